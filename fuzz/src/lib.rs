@@ -20,7 +20,7 @@ use synod_mvcc::{
 };
 use synod_wal::{Disk, Journal, MARK_FILE, MemDisk, Options, SEGMENT_HEADER_LEN, segment_name};
 
-/// Whose journal [`journal`] opens.
+/// Whose journal [`storage::journal_writer`] opens.
 pub const NODE: u64 = 7;
 /// Bytes of its segments.
 pub const SEGMENT: u64 = 4_096;
@@ -170,7 +170,7 @@ pub fn stream(data: &[u8]) -> bool {
 pub fn json(data: &[u8]) -> bool {
     let Some(end) = data.iter().position(|b| *b == b'\n') else { return false };
     let Ok(path) = std::str::from_utf8(&data[..end]) else { return false };
-    let Some(mut framed) = synod_door_etcd::framed_of_json(path, &data[end + 1..]) else {
+    let Some(mut framed) = synod_door_etcd::json_to_frames(path, &data[end + 1..]) else {
         return false;
     };
     let mut count = 0;
@@ -242,7 +242,7 @@ pub fn chunk(data: &[u8]) -> bool {
 /// The bytes as a group of packed chunks, without its checksum. All that is read off columns
 /// is a chunk that can be read.
 pub fn packed(data: &[u8]) -> bool {
-    let read = synod_tsdb::each_of_group(data, |stored, encoding, chunk| {
+    let read = synod_tsdb::decode_group(data, |stored, encoding, chunk| {
         let whole = stored || encoding == 1 && synod_tsdb::samples(chunk).is_ok();
         assert!(whole, "columns gave a chunk that cannot be read: {chunk:?}");
     });
@@ -347,7 +347,7 @@ pub fn pushed(data: &[u8]) -> bool {
     };
     let request = Request::put("/metrics/job/a/instance@base64/Yg").header("content-type", kind);
     let request = request.body(Bytes::copy_from_slice(body)).expect("a request");
-    synod_door_prom::read_pushed(&request).is_ok_and(|families| families > 0)
+    synod_door_prom::validate_push(&request).is_ok_and(|families| families > 0)
 }
 
 /// A monitor that takes what is written to it, for as long as the process lives.
@@ -359,8 +359,8 @@ fn monitor() -> &'static (tokio::runtime::Runtime, synod_door_prom::Monitor) {
         // The folder goes at once: nothing is written there that soon.
         let dir = tempfile::tempdir().expect("a folder");
         let mut settings = synod_door_prom::Settings::in_dir(&dir.path().join("series"));
-        settings.sync_every = std::time::Duration::from_secs(100_000);
-        let around = synod_door_prom::Surroundings::none();
+        settings.sync_interval = std::time::Duration::from_secs(100_000);
+        let around = synod_door_prom::ClusterContext::none();
         let monitor = synod_door_prom::Monitor::start(settings, around).expect("it starts");
         while !monitor.is_ready() {
             std::thread::sleep(std::time::Duration::from_millis(1));
@@ -427,7 +427,7 @@ pub fn series_record(data: &[u8]) -> bool {
 pub fn monitored(samples: i64) -> (synod_tsdb::Head, MemDisk) {
     let mut head = synod_tsdb::Head::new(synod_tsdb::Limits::default());
     let opened = synod_tsdb::SeriesLog::open(MemDisk::default(), log_options(), &mut head);
-    let (mut log, mut gather) = (opened.expect("memory").0, synod_tsdb::Gather::default());
+    let (mut log, mut gather) = (opened.expect("memory").0, synod_tsdb::LogBuffer::default());
     let series = ["a", "b"].map(|name| {
         head.series(&synod_promql::Labels::new([("__name__", name), ("job", "j")])).expect("room")
     });
@@ -456,7 +456,7 @@ pub fn chunk_file(data: &[u8]) -> bool {
     }
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("0_0.chunks"), file).expect("space");
-    let mut spill = synod_tsdb::Spill::open(dir.path()).expect("a folder");
+    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).expect("a folder");
     let mut head = synod_tsdb::Head::new(synod_tsdb::Limits::default());
     let log = LOG.get_or_init(|| monitored(300).1).clone();
     let opened =
@@ -465,7 +465,7 @@ pub fn chunk_file(data: &[u8]) -> bool {
     assert_eq!((recovered.samples, recovered.skipped), (600, 0), "samples of the log are lost");
     // A chunk may be found to be damaged only now.
     let read = head.select(&[], i64::MIN, i64::MAX).is_ok();
-    read && recovered.in_files > 0
+    read && recovered.from_spill > 0
 }
 
 /// The bytes as they come to the load balancer by HTTP/1.1, from a client or from an instance. How they are

@@ -8,13 +8,13 @@ struct Panel {
     title: &'static str,
     unit: &'static str,
     width: u32,
-    shows: &'static [(&'static str, &'static str)],
+    queries: &'static [(&'static str, &'static str)],
 }
 
 struct Dashboard {
     file: &'static str,
     title: &'static str,
-    says: &'static str,
+    description: &'static str,
     panels: &'static [Panel],
 }
 
@@ -22,19 +22,19 @@ const fn panel(
     title: &'static str,
     unit: &'static str,
     width: u32,
-    shows: &'static [(&'static str, &'static str)],
+    queries: &'static [(&'static str, &'static str)],
 ) -> Panel {
-    Panel { title, unit, width, shows }
+    Panel { title, unit, width, queries }
 }
 
-/// Matchers for the dashboard variables, substituted for `ALL` in queries.
-const ALL: &str = "cluster=~\"$cluster\",node=~\"$node\"";
+/// Matchers for the dashboard variables, substituted for `MATCHERS` in queries.
+const MATCHERS: &str = "cluster=~\"$cluster\",node=~\"$node\"";
 
 const DASHBOARDS: &[Dashboard] = &[
     Dashboard {
         file: "cluster",
         title: "Synod: cluster",
-        says: "Is it up, does it lead, how much does it do, what does that cost.",
+        description: "Is it up, does it lead, how much does it do, what does that cost.",
         panels: &[
             panel(
                 "Nodes up",
@@ -127,7 +127,7 @@ const DASHBOARDS: &[Dashboard] = &[
     Dashboard {
         file: "consensus",
         title: "Synod: consensus",
-        says: "Terms and roles, what is agreed on and applied, the disk under it, the links between the nodes.",
+        description: "Terms and roles, what is agreed on and applied, the disk under it, the links between the nodes.",
         panels: &[
             panel("Role", "short", 12, &[("synod_consensus_role{ALL} == 1", "{{node}} {{role}}")]),
             panel("Term", "short", 6, &[("synod_consensus_term{ALL}", "{{node}}")]),
@@ -250,7 +250,7 @@ const DASHBOARDS: &[Dashboard] = &[
     Dashboard {
         file: "keyspace",
         title: "Synod: keyspace and watches",
-        says: "What clients do with keys, how large they are, whether watches keep up.",
+        description: "What clients do with keys, how large they are, whether watches keep up.",
         panels: &[
             panel(
                 "Puts",
@@ -357,7 +357,7 @@ const DASHBOARDS: &[Dashboard] = &[
     Dashboard {
         file: "locks",
         title: "Synod: locks, elections, sessions, files",
-        says: "What clients ask of locks and elections, how leases are renewed, what caches of files cost.",
+        description: "What clients ask of locks and elections, how leases are renewed, what caches of files cost.",
         panels: &[
             panel(
                 "Calls",
@@ -456,7 +456,7 @@ const DASHBOARDS: &[Dashboard] = &[
     Dashboard {
         file: "host",
         title: "Synod: hosts and monitoring",
-        says: "The machines under the nodes, and what monitoring itself costs.",
+        description: "The machines under the nodes, and what monitoring itself costs.",
         panels: &[
             panel(
                 "Process CPU",
@@ -593,7 +593,7 @@ fn json_of(dashboard: &Dashboard) -> Value {
     json!({
         "uid": format!("synod-{}", dashboard.file),
         "title": dashboard.title,
-        "description": dashboard.says,
+        "description": dashboard.description,
         "tags": ["synod"],
         "schemaVersion": 39,
         "version": 1,
@@ -616,7 +616,7 @@ fn variable(name: &str, query: &str) -> Value {
         "name": name,
         "label": name,
         "type": "query",
-        "datasource": source(),
+        "datasource": datasource(),
         "query": {"query": query, "refId": "variable"},
         "definition": query,
         "includeAll": true,
@@ -628,7 +628,7 @@ fn variable(name: &str, query: &str) -> Value {
     })
 }
 
-fn source() -> Value {
+fn datasource() -> Value {
     json!({"type": "prometheus", "uid": "${datasource}"})
 }
 
@@ -636,14 +636,14 @@ fn panel_json(panel: &Panel, number: usize, x: u32, y: u32) -> Value {
     // Narrow panels show a single value, and wide ones a time series.
     let kind = if panel.width <= 4 { "stat" } else { "timeseries" };
     let targets: Vec<Value> = panel
-        .shows
+        .queries
         .iter()
         .zip(b'A'..)
         .map(|((query, legend), letter)| {
             json!({
                 "refId": char::from(letter).to_string(),
-                "datasource": source(),
-                "expr": query.replace("ALL", ALL),
+                "datasource": datasource(),
+                "expr": query.replace("ALL", MATCHERS),
                 "legendFormat": legend,
                 "range": true,
                 "instant": false,
@@ -655,7 +655,7 @@ fn panel_json(panel: &Panel, number: usize, x: u32, y: u32) -> Value {
         "id": number + 1,
         "type": kind,
         "title": panel.title,
-        "datasource": source(),
+        "datasource": datasource(),
         "gridPos": {"h": 7, "w": panel.width, "x": x, "y": y},
         "fieldConfig": {"defaults": {"unit": panel.unit, "min": 0}, "overrides": []},
         "options": match kind {

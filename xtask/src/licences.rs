@@ -53,41 +53,41 @@ pub fn check(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
 fn is_allowed(expression: &str) -> bool {
     // `/` is the legacy syntax for OR.
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
-    let mut words = spaced.split_whitespace().peekable();
-    any_of(&mut words) == Some(true) && words.next().is_none()
+    let mut tokens = spaced.split_whitespace().peekable();
+    eval_or(&mut tokens) == Some(true) && tokens.next().is_none()
 }
 
-type Words<'a> = std::iter::Peekable<std::str::SplitWhitespace<'a>>;
+type Tokens<'a> = std::iter::Peekable<std::str::SplitWhitespace<'a>>;
 
 /// Evaluates an OR expression. Returns `None` on a syntax error.
-fn any_of(words: &mut Words<'_>) -> Option<bool> {
-    let mut allowed = all_of(words)?;
-    while words.next_if_eq(&"OR").is_some() {
-        allowed |= all_of(words)?;
+fn eval_or(tokens: &mut Tokens<'_>) -> Option<bool> {
+    let mut allowed = eval_and(tokens)?;
+    while tokens.next_if_eq(&"OR").is_some() {
+        allowed |= eval_and(tokens)?;
     }
     Some(allowed)
 }
 
 /// Evaluates an AND expression.
-fn all_of(words: &mut Words<'_>) -> Option<bool> {
-    let mut allowed = one(words)?;
-    while words.next_if_eq(&"AND").is_some() {
-        allowed &= one(words)?;
+fn eval_and(tokens: &mut Tokens<'_>) -> Option<bool> {
+    let mut allowed = eval_term(tokens)?;
+    while tokens.next_if_eq(&"AND").is_some() {
+        allowed &= eval_term(tokens)?;
     }
     Some(allowed)
 }
 
-fn one(words: &mut Words<'_>) -> Option<bool> {
-    let word = words.next()?;
-    if word == "(" {
-        let inner = any_of(words)?;
-        return (words.next()? == ")").then_some(inner);
+fn eval_term(tokens: &mut Tokens<'_>) -> Option<bool> {
+    let token = tokens.next()?;
+    if token == "(" {
+        let inner = eval_or(tokens)?;
+        return (tokens.next()? == ")").then_some(inner);
     }
-    if words.next_if_eq(&"WITH").is_some() {
-        let whole = format!("{word} WITH {}", words.next()?);
+    if tokens.next_if_eq(&"WITH").is_some() {
+        let whole = format!("{token} WITH {}", tokens.next()?);
         return Some(ALLOWED.contains(&whole.as_str()));
     }
-    Some(ALLOWED.contains(&word))
+    Some(ALLOWED.contains(&token))
 }
 
 #[cfg(test)]

@@ -2,10 +2,10 @@
 
 mod compare;
 mod dashboards;
-mod fitting;
+mod test_selection;
 mod levels;
 mod licences;
-mod logs;
+mod log_lint;
 mod manual;
 mod package;
 mod peers;
@@ -63,12 +63,12 @@ cargo xtask <command>
 
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = args.iter().map(String::as_str).collect();
-    let done = match words.as_slice() {
+    let argv: Vec<&str> = args.iter().map(String::as_str).collect();
+    let done = match argv.as_slice() {
         ["test", "--all"] => levels::all(),
         ["test", "--cluster", rest @ ..] => levels::cluster(rest),
         ["test", "--packages", rest @ ..] => levels::packages(rest),
-        ["test", "-p", name] => fitting::run(&root(), name),
+        ["test", "-p", name] => test_selection::run(&root(), name),
         ["test", rest @ ..] => levels::quick(rest),
         ["verify", rest @ ..] => verify(rest),
         ["tidy"] => tidy::run(&root()),
@@ -85,7 +85,7 @@ fn main() -> ExitCode {
         ["compare", "etcd", rest @ ..] => compare::etcd(&root(), rest),
         ["compare", "idle"] => compare::idle(&root()),
         ["compare", "locks", rest @ ..] => compare::locks(&root(), rest),
-        ["compare", "words", rest @ ..] => compare::words(&root(), rest),
+        ["compare", "words", rest @ ..] => compare::word_count(&root(), rest),
         ["compare", "mapreduce", rest @ ..] => compare::mapreduce(&root(), rest),
         ["compare", "older", program] => compare::older(&root(), program),
         ["compare", "protocols", rest @ ..] => compare::protocols(&root(), rest),
@@ -99,7 +99,7 @@ fn main() -> ExitCode {
         ["bench", "cores", rest @ ..] => compare::cores(&root(), rest),
         _ => {
             print!("{HELP}");
-            return if words.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
+            return if argv.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
         }
     };
     match done {
@@ -124,7 +124,7 @@ pub fn run(dir: &Path, program: &str, args: &[&str]) -> Result<(), String> {
 /// Removes the Cargo variables that describe xtask itself. Otherwise a build script that watches
 /// them would rerun, rebuilding its dependents, whenever you alternate between `cargo xtask` and
 /// plain Cargo.
-fn forget_xtask(command: &mut Command) {
+fn clear_cargo_env(command: &mut Command) {
     for (name, _) in std::env::vars_os() {
         let about_xtask = ["CARGO_PKG_", "CARGO_MANIFEST_"];
         if name.to_str().is_some_and(|name| about_xtask.iter().any(|a| name.starts_with(a))) {
@@ -137,7 +137,7 @@ fn run_with(dir: &Path, program: &str, args: &[&str], env: &[(&str, &str)]) -> R
     let set: String = env.iter().map(|(name, value)| format!("{name}={value} ")).collect();
     eprintln!("+ {set}{program} {}", args.join(" "));
     let mut command = Command::new(program);
-    forget_xtask(&mut command);
+    clear_cargo_env(&mut command);
     let status = command
         .args(args)
         .envs(env.iter().copied())

@@ -7,7 +7,7 @@ const SOURCE: &str = "crates/server/src/settings.rs";
 const PAGE: &str = "docs/reference/settings.md";
 
 /// The first setting and the title of each section.
-const PARTS: &[(&str, &str)] = &[
+const SECTIONS: &[(&str, &str)] = &[
     ("name", "Addresses and members"),
     ("cert-file", "TLS"),
     ("protocol", "Agreement"),
@@ -49,7 +49,7 @@ fn settings(source: &str) -> Result<String, String> {
         }
         let name = line.split(':').next().unwrap_or_default().replace('_', "-");
         let value = line.rsplit('"').nth(1).unwrap_or_default();
-        if let Some((_, title)) = PARTS.iter().find(|(first, _)| *first == name) {
+        if let Some((_, title)) = SECTIONS.iter().find(|(first, _)| *first == name) {
             page += &format!(
                 "\n## {title}\n\n| setting | value | default | meaning |\n|---|---|---|---|\n"
             );
@@ -69,12 +69,12 @@ fn settings(source: &str) -> Result<String, String> {
 }
 
 /// Reports broken links to pages and headings, and pages missing from `docs/README.md`.
-pub fn links(root: &Path, found: &mut Vec<String>) {
+pub fn check_links(root: &Path, findings: &mut Vec<String>) {
     let mut pages = Vec::new();
     walk(root, &mut pages);
     walk(&root.join("docs"), &mut pages);
-    for folder in ["operate", "use", "reference", "internals", "decisions"] {
-        walk(&root.join("docs").join(folder), &mut pages);
+    for dir in ["operate", "use", "reference", "internals", "decisions"] {
+        walk(&root.join("docs").join(dir), &mut pages);
     }
     let texts: BTreeMap<PathBuf, String> = pages
         .into_iter()
@@ -97,7 +97,7 @@ pub fn links(root: &Path, found: &mut Vec<String>) {
                     || texts.get(to).is_some_and(|text| headings(text).any(|h| h == heading))
             });
             if !there {
-                found.push(format!("{short} links to {link}, which does not exist"));
+                findings.push(format!("{short} links to {link}, which does not exist"));
             }
             if Some(page) == map.as_ref() {
                 named.extend(to.ok());
@@ -105,16 +105,16 @@ pub fn links(root: &Path, found: &mut Vec<String>) {
         }
     }
     for page in texts.keys().filter(|page| page.starts_with(root.join("docs"))) {
-        let decision = page.parent().is_some_and(|folder| folder.ends_with("decisions"));
+        let decision = page.parent().is_some_and(|dir| dir.ends_with("decisions"));
         if !decision && !named.contains(page) && Some(page) != map.as_ref() {
-            found.push(format!("docs/README.md does not name {}", page.display()));
+            findings.push(format!("docs/README.md does not name {}", page.display()));
         }
     }
 }
 
 /// Collects the Markdown pages in a directory.
-fn walk(folder: &Path, pages: &mut Vec<PathBuf>) {
-    let files = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|e| e.path());
+fn walk(dir: &Path, pages: &mut Vec<PathBuf>) {
+    let files = std::fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     pages.extend(files.filter(|path| path.extension().is_some_and(|e| e == "md")));
 }
 

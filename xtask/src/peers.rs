@@ -67,7 +67,7 @@ const KAFKA: [&str; 2] =
 /// HBase's servers and its client.
 const HBASE: [&str; 1] = ["org.apache.hbase:hbase-server:2.6.4-hadoop3"];
 /// The reference ZooKeeper for comparing responses, with its server dependencies.
-const JUDGE: [&str; 4] = [
+const REFERENCE_ZOOKEEPER: [&str; 4] = [
     "org.apache.zookeeper:zookeeper:3.9.6",
     "io.dropwizard.metrics:metrics-core:4.1.12.1",
     "org.xerial.snappy:snappy-java:1.1.10.5",
@@ -129,7 +129,7 @@ pub fn etcd_server(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// Fetches Spark, mrjob and Hadoop if they are missing, and returns the directory.
-pub fn batch(root: &Path) -> Result<PathBuf, String> {
+pub fn batch_tools(root: &Path) -> Result<PathBuf, String> {
     let dir = dir(root);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     python(&dir, "spark", &[SPARK])?;
@@ -150,8 +150,8 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     python(&dir, "kazoo", &KAZOO)?;
     maven(&dir, "kafka", &KAFKA)?;
     maven(&dir, "hbase", &HBASE)?;
-    judge(root)?;
-    batch(root)?;
+    reference_zookeeper(root)?;
+    batch_tools(root)?;
     for (name, version) in DEBIAN {
         debian(&dir, name, version)?;
     }
@@ -160,8 +160,8 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// Fetches the reference ZooKeeper if it is missing, and returns its classpath.
-pub fn judge(root: &Path) -> Result<String, String> {
-    maven(&dir(root), "zookeeper", &JUDGE)?;
+pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
+    maven(&dir(root), "zookeeper", &REFERENCE_ZOOKEEPER)?;
     Ok(format!("{}/zookeeper/lib/*", dir(root).display()))
 }
 
@@ -191,12 +191,12 @@ fn maven(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
         return Ok(());
     }
     eprintln!("fetching with Maven into target/peers/{name}: {}", packages.join(", "));
-    let words = |e: std::io::Error| format!("{}: {e}", dir.display());
-    std::fs::create_dir_all(&dir).map_err(words)?;
-    std::fs::write(&pom, &wanted).map_err(words)?;
+    let io_error = |e: std::io::Error| format!("{}: {e}", dir.display());
+    std::fs::create_dir_all(&dir).map_err(io_error)?;
+    std::fs::write(&pom, &wanted).map_err(io_error)?;
     let what = "dependency:copy-dependencies";
     run(&dir, "mvn", &["--quiet", "--batch-mode", what, "-DoutputDirectory=lib"])?;
-    std::fs::rename(&pom, &stamp).map_err(words)
+    std::fs::rename(&pom, &stamp).map_err(io_error)
 }
 
 /// Builds the test program that uses the `etcd-client` crate.
@@ -220,8 +220,8 @@ pub fn protox(dir: &Path) -> Result<PathBuf, String> {
     if !protox.exists() {
         eprintln!("fetching from crates.io into target/peers/protox: protox {PROTOX}");
         let what = ["install", "protox", "--version", PROTOX, "--features", "bin"];
-        let how = ["--locked", "--debug", "--quiet", "--root", "protox", "--target-dir", "rust"];
-        run(dir, "cargo", &[&what[..], &how[..]].concat())?;
+        let flags = ["--locked", "--debug", "--quiet", "--root", "protox", "--target-dir", "rust"];
+        run(dir, "cargo", &[&what[..], &flags[..]].concat())?;
     }
     Ok(protox)
 }
@@ -271,7 +271,7 @@ pub fn zookeeper(dir: &Path) -> Result<ZooKeeper, String> {
     }
     let unpacked = |name: &str| dir.join("deb").join(name);
     let (jre, _, home) = ZOOKEEPER[0];
-    own_settings(&unpacked(jre), &unpacked(jre).join(home[0]))?;
+    relink_etc(&unpacked(jre), &unpacked(jre).join(home[0]))?;
     let jars = ZOOKEEPER[1..].iter().flat_map(|(name, _, jars)| {
         jars.iter().map(|jar| unpacked(name).join("usr/share/java").join(jar))
     });
@@ -344,19 +344,19 @@ pub fn newest_etcd(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// Redirects an unpacked package's symlinks from `/etc` to its own `etc` directory.
-fn own_settings(unpacked: &Path, below: &Path) -> Result<(), String> {
-    let words = |e: std::io::Error| format!("{}: {e}", below.display());
-    for entry in std::fs::read_dir(below).map_err(words)? {
-        let path = entry.map_err(words)?.path();
+fn relink_etc(unpacked: &Path, below: &Path) -> Result<(), String> {
+    let io_error = |e: std::io::Error| format!("{}: {e}", below.display());
+    for entry in std::fs::read_dir(below).map_err(io_error)? {
+        let path = entry.map_err(io_error)?.path();
         if path.is_symlink() {
-            let to = std::fs::read_link(&path).map_err(words)?;
+            let to = std::fs::read_link(&path).map_err(io_error)?;
             if let Ok(inside) = to.strip_prefix("/etc") {
-                std::fs::remove_file(&path).map_err(words)?;
+                std::fs::remove_file(&path).map_err(io_error)?;
                 let to = unpacked.join("etc").join(inside);
-                std::os::unix::fs::symlink(to, &path).map_err(words)?;
+                std::os::unix::fs::symlink(to, &path).map_err(io_error)?;
             }
         } else if path.is_dir() {
-            own_settings(unpacked, &path)?;
+            relink_etc(unpacked, &path)?;
         }
     }
     Ok(())

@@ -3,29 +3,29 @@
 use crate::run;
 use std::path::Path;
 
-const HOME: &str = "crates/etcd-proto";
+const PROTO_CRATE: &str = "crates/etcd-proto";
 
 /// Regenerates the code and records the checksums of its sources.
 pub fn write(root: &Path) -> Result<(), String> {
-    let manifest = format!("{HOME}/generate/Cargo.toml");
+    let manifest = format!("{PROTO_CRATE}/generate/Cargo.toml");
     let args = ["run", "--quiet", "--locked", "--manifest-path", &manifest, "--target-dir"];
     run(root, "cargo", &[&args[..], &["target/proto"]].concat())?;
-    let path = root.join(HOME).join("src/generated/SOURCES");
+    let path = root.join(PROTO_CRATE).join("src/generated/SOURCES");
     std::fs::write(&path, sources(root)?).map_err(|e| format!("{}: {e}", path.display()))
 }
 
 /// Checks that the generated code matches the current `.proto` files.
 pub fn check(root: &Path) -> Result<(), String> {
-    let made = std::fs::read_to_string(root.join(HOME).join("src/generated/SOURCES"));
+    let made = std::fs::read_to_string(root.join(PROTO_CRATE).join("src/generated/SOURCES"));
     match made.is_ok_and(|made| sources(root).is_ok_and(|now| now == made)) {
         true => Ok(()),
-        false => Err(format!("{HOME}/proto has changed: run `cargo xtask proto`")),
+        false => Err(format!("{PROTO_CRATE}/proto has changed: run `cargo xtask proto`")),
     }
 }
 
 /// Returns one line per file, with its checksum and name.
 fn sources(root: &Path) -> Result<String, String> {
-    let dir = root.join(HOME).join("proto");
+    let dir = root.join(PROTO_CRATE).join("proto");
     let mut lines = Vec::new();
     for entry in std::fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?.flatten() {
         let text = std::fs::read(entry.path()).map_err(|e| e.to_string())?;

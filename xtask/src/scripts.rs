@@ -4,8 +4,8 @@
 use crate::run;
 use std::path::Path;
 
-const FOR_PAGES: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
-const FOR_PYTHON: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
+const JS_TOOLS: [&str; 2] = ["typescript@5.9.3", "eslint@9.39.1"];
+const PYTHON_TOOLS: [&str; 2] = ["ruff==0.14.5", "mypy==1.18.2"];
 
 const PAGES: &str = "crates/console/pages/console.js";
 const PROGRAMS: [&str; 14] = [
@@ -38,11 +38,11 @@ pub fn generate(root: &Path) -> Result<(), String> {
 pub fn check(root: &Path) -> Result<(), String> {
     let tools = root.join("target/lint");
     std::fs::create_dir_all(&tools).map_err(|e| format!("{}: {e}", tools.display()))?;
-    let pages = tools.join(FOR_PAGES.join("-"));
+    let pages = tools.join(JS_TOOLS.join("-"));
     if !pages.join("node_modules").exists() {
         let into = pages.display().to_string();
         let install = ["install", "--no-audit", "--no-fund", "--silent", "--prefix", &into];
-        run(root, "npm", &[&install[..], &FOR_PAGES].concat())?;
+        run(root, "npm", &[&install[..], &JS_TOOLS].concat())?;
     }
     let of_pages = |name: &str| pages.join("node_modules/.bin").join(name).display().to_string();
     let strict = "--noEmit --allowJs --checkJs --strict --noUncheckedIndexedAccess --target es2022 \
@@ -55,12 +55,12 @@ pub fn check(root: &Path) -> Result<(), String> {
     )?;
     run(&root.join("crates/console"), &of_pages("eslint"), &["--max-warnings", "0", "pages"])?;
 
-    let python = tools.join(FOR_PYTHON.join("-"));
+    let python = tools.join(PYTHON_TOOLS.join("-"));
     let of_python = |name: &str| python.join("bin").join(name).display().to_string();
     if !python.join("bin/mypy").exists() {
         run(root, "python3", &["-m", "venv", &python.display().to_string()])?;
         let install = ["install", "--quiet", "--disable-pip-version-check"];
-        run(root, &of_python("pip"), &[&install[..], &FOR_PYTHON].concat())?;
+        run(root, &of_python("pip"), &[&install[..], &PYTHON_TOOLS].concat())?;
     }
     run(root, &of_python("ruff"), &[&["check", "--quiet", "--no-cache"][..], &PROGRAMS].concat())?;
     for program in PROGRAMS {

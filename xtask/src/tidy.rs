@@ -1,7 +1,7 @@
 //! Checks beyond the compiler: crate layering, banned calls in pure crates,
 //! `ARCHITECTURE.md`, log statements, links and size limits.
 
-use crate::logs;
+use crate::log_lint;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -98,31 +98,31 @@ const FUNCTION_LINES_MAX: usize = 90;
 
 /// Runs all checks. The error lists every finding.
 pub fn run(root: &Path) -> Result<(), String> {
-    let mut found = Vec::new();
-    layers(root, &mut found)?;
-    shared_build(root, &mut found)?;
-    let (fields, mut used) = (logs::names(root)?, BTreeSet::new());
+    let mut findings = Vec::new();
+    check_layers(root, &mut findings)?;
+    check_shared_build(root, &mut findings)?;
+    let (fields, mut used) = (log_lint::documented_fields(root)?, BTreeSet::new());
     for file in sources(root) {
         let text =
             std::fs::read_to_string(&file).map_err(|e| format!("{}: {e}", file.display()))?;
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
-        banned(&name, &text, &mut found);
-        sizes(&name, &text, &mut found);
-        logs::check(&name, &text, &fields, &mut used, &mut found);
+        check_banned(&name, &text, &mut findings);
+        check_sizes(&name, &text, &mut findings);
+        log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
-    logs::unused(&fields, &used, &mut found);
-    map(root, &mut found)?;
-    traps(root, &mut found)?;
-    crate::fitting::check(root, &mut found)?;
-    crate::licences::check(root, &mut found)?;
-    crate::manual::links(root, &mut found);
-    found.extend(crate::manual::write(root, true).err());
-    found.extend(crate::dashboards::write(root, true).err());
-    found.extend(crate::proto::check(root).err());
-    if found.is_empty() {
+    log_lint::check_unused(&fields, &used, &mut findings);
+    check_architecture(root, &mut findings)?;
+    check_traps(root, &mut findings)?;
+    crate::test_selection::check(root, &mut findings)?;
+    crate::licences::check(root, &mut findings)?;
+    crate::manual::check_links(root, &mut findings);
+    findings.extend(crate::manual::write(root, true).err());
+    findings.extend(crate::dashboards::write(root, true).err());
+    findings.extend(crate::proto::check(root).err());
+    if findings.is_empty() {
         return Ok(());
     }
-    Err(format!("tidy found {}:\n  {}", found.len(), found.join("\n  ")))
+    Err(format!("tidy found {}:\n  {}", findings.len(), findings.join("\n  ")))
 }
 
 fn sources(root: &Path) -> Vec<PathBuf> {
@@ -147,7 +147,7 @@ fn walk(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+fn check_layers(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let out = Command::new("cargo")
         .args(["metadata", "--format-version", "1", "--no-deps", "--locked"])
         .current_dir(root)
@@ -158,17 +158,17 @@ fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let known: BTreeMap<&str, (u8, &[&str])> =
         LAYERS.iter().map(|(n, l, same)| (*n, (*l, *same))).collect();
     for name in PURE.iter().filter(|name| !root.join("crates").join(name).exists()) {
-        found.push(format!("xtask/src/tidy.rs calls crates/{name} pure, which does not exist"));
+        findings.push(format!("xtask/src/tidy.rs calls crates/{name} pure, which does not exist"));
     }
     let packages = || meta["packages"].as_array().into_iter().flatten();
     let run: Vec<_> = packages().filter_map(|p| p["default_run"].as_str()).collect();
     if run != ["synod"] {
-        found.push(format!("`cargo run`, as the README has it, would run {run:?}: not synod"));
+        findings.push(format!("`cargo run`, as the README has it, would run {run:?}: not synod"));
     }
     for package in packages() {
         let name = package["name"].as_str().unwrap_or("");
         let Some((layer, same)) = known.get(name) else {
-            found.push(format!("crate {name} has no layer in xtask/src/tidy.rs"));
+            findings.push(format!("crate {name} has no layer in xtask/src/tidy.rs"));
             continue;
         };
         for dep in package["dependencies"].as_array().into_iter().flatten() {
@@ -176,7 +176,7 @@ fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
             let Some((below, _)) = known.get(to) else { continue };
             let dev = dep["kind"].as_str() == Some("dev");
             if below >= layer && !same.contains(&to) && !dev {
-                found.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
+                findings.push(format!("{name} (L{layer}) must not depend on {to} (L{below})"));
             }
         }
     }
@@ -184,7 +184,7 @@ fn layers(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
 }
 
 /// Checks that tests enable no feature that `cargo run` lacks, which would compile crates twice.
-fn shared_build(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let features = |edges: &str| {
         let output = Command::new("cargo")
             .args(["tree", "--workspace", "--locked", "--prefix", "none", "--format", "{p} {f}"])
@@ -201,12 +201,12 @@ fn shared_build(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
     let (run, test) = (features("normal,build")?, features("normal,build,dev")?);
     for line in run.difference(&test) {
         let name = line.split(' ').next().unwrap_or_default();
-        found.push(format!("tests add features to {name}: enable them in crates/testkit too"));
+        findings.push(format!("tests add features to {name}: enable them in crates/testkit too"));
     }
     Ok(())
 }
 
-fn banned(name: &str, text: &str, found: &mut Vec<String>) {
+fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
     let pure = PURE.iter().any(|p| name.starts_with(&format!("crates/{p}/src")));
     // The conformance suite is test code that stores outside the crate also run.
     if !pure || name.ends_with("conformance.rs") {
@@ -222,16 +222,16 @@ fn banned(name: &str, text: &str, found: &mut Vec<String>) {
         let code = line.split("//").next().unwrap_or("");
         for (call, why) in BANNED {
             if code.contains(call) {
-                found.push(format!("{name}:{}: {call} in a pure crate: {why}", number + 1));
+                findings.push(format!("{name}:{}: {call} in a pure crate: {why}", number + 1));
             }
         }
     }
 }
 
-fn sizes(name: &str, text: &str, found: &mut Vec<String>) {
+fn check_sizes(name: &str, text: &str, findings: &mut Vec<String>) {
     let lines = text.lines().count();
     if lines > FILE_LINES_MAX && !name.contains("/tests") {
-        found
+        findings
             .push(format!("{name}: {lines} lines (at most {FILE_LINES_MAX}): split it by concern"));
     }
     // rustfmt puts a function's closing brace on its own line, at the function's indentation.
@@ -243,7 +243,7 @@ fn sizes(name: &str, text: &str, found: &mut Vec<String>) {
             if indent == *depth && code.starts_with('}') {
                 let length = number - at + 1;
                 if length > FUNCTION_LINES_MAX {
-                    found.push(format!(
+                    findings.push(format!(
                         "{name}:{}: {title} has {length} lines (at most {FUNCTION_LINES_MAX})",
                         at + 1
                     ));
@@ -267,7 +267,7 @@ fn is_function(code: &str) -> bool {
 }
 
 /// Checks that every path in `ARCHITECTURE.md` exists and that every crate is listed there.
-fn map(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+fn check_architecture(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let text = std::fs::read_to_string(root.join("ARCHITECTURE.md"))
         .map_err(|e| format!("ARCHITECTURE.md: {e}"))?;
     let named: BTreeSet<&str> = text
@@ -278,20 +278,20 @@ fn map(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
         .collect();
     for path in &named {
         if !root.join(path.trim_end_matches('/')).exists() {
-            found.push(format!("ARCHITECTURE.md names `{path}`, which does not exist"));
+            findings.push(format!("ARCHITECTURE.md names `{path}`, which does not exist"));
         }
     }
     for entry in std::fs::read_dir(root.join("crates")).map_err(|e| e.to_string())?.flatten() {
         let name = format!("crates/{}", entry.file_name().to_string_lossy());
         if !named.iter().any(|n| n.trim_end_matches('/') == name) {
-            found.push(format!("ARCHITECTURE.md does not mention `{name}`"));
+            findings.push(format!("ARCHITECTURE.md does not mention `{name}`"));
         }
     }
     Ok(())
 }
 
 /// Checks that every test, planted bug and transcript named on the known-traps page exists.
-fn traps(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
+fn check_traps(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
     let page = "docs/internals/known-traps.md";
     let text = std::fs::read_to_string(root.join(page)).map_err(|e| format!("{page}: {e}"))?;
     let mut files = Vec::new();
@@ -305,7 +305,7 @@ fn traps(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
             || code.contains(&format!("(\"{name}\", "))
             || ["raft", "paxos", "zab"].iter().any(transcript);
         if !there {
-            found.push(format!("{page} names `{name}`, which does not exist"));
+            findings.push(format!("{page} names `{name}`, which does not exist"));
         }
     }
     Ok(())
@@ -315,16 +315,16 @@ fn traps(root: &Path, found: &mut Vec<String>) -> Result<(), String> {
 mod tests {
     #[test]
     fn a_banned_call_and_a_long_function_are_found() {
-        let mut found = Vec::new();
-        super::banned("crates/cell/src/x.rs", "let t = Instant::now();", &mut found);
-        super::banned("crates/host/src/x.rs", "let t = Instant::now();", &mut found);
-        assert_eq!(found.len(), 1, "{found:?}");
+        let mut findings = Vec::new();
+        super::check_banned("crates/cell/src/x.rs", "let t = Instant::now();", &mut findings);
+        super::check_banned("crates/host/src/x.rs", "let t = Instant::now();", &mut findings);
+        assert_eq!(findings.len(), 1, "{findings:?}");
         let behind = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
-        super::banned("crates/cell/src/x.rs", behind, &mut found);
-        assert_eq!(found.len(), 2, "{found:?}");
-        found.pop();
+        super::check_banned("crates/cell/src/x.rs", behind, &mut findings);
+        assert_eq!(findings.len(), 2, "{findings:?}");
+        findings.pop();
         let long = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
-        super::sizes("crates/cell/src/x.rs", &long, &mut found);
-        assert_eq!(found.len(), 2, "{found:?}");
+        super::check_sizes("crates/cell/src/x.rs", &long, &mut findings);
+        assert_eq!(findings.len(), 2, "{findings:?}");
     }
 }

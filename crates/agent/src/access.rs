@@ -10,10 +10,10 @@ use std::sync::OnceLock;
 use synod_client::{Access, Client};
 
 /// Environment variable for the password, which keeps it out of the process list.
-pub const PASSWORD: &str = "SYNOD_PASSWORD";
+pub const PASSWORD_VARIABLE: &str = "SYNOD_PASSWORD";
 
 /// Default endpoints: those of a `synod up` cluster.
-pub const ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379";
+pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379";
 
 /// Settings of all commands that ask a cluster.
 #[derive(Args, Clone, Default)]
@@ -48,7 +48,7 @@ pub struct MembersArgs {
     #[arg(
         long,
         env = "SYNOD_ENDPOINTS",
-        default_value = ENDPOINTS,
+        default_value = DEFAULT_ENDPOINTS,
         value_delimiter = ',',
         value_name = "HOST:PORT"
     )]
@@ -65,7 +65,7 @@ impl AccessArgs {
     }
 
     /// Returns the paths of the client certificate and its key.
-    pub fn own(&self) -> Option<(&Path, &Path)> {
+    pub fn client_cert(&self) -> Option<(&Path, &Path)> {
         self.own_cert.as_deref().zip(self.own_key.as_deref())
     }
 
@@ -76,7 +76,7 @@ impl AccessArgs {
             let name = user.split_once(':').map_or(user, |(name, _)| name);
             return access.with_cluster_file(file, name).map_err(|e| e.to_string());
         }
-        let own = self.own();
+        let own = self.client_cert();
         if own.is_none() && (self.own_cert.is_some() || self.own_key.is_some()) {
             return Err("--cert and --key go together".into());
         }
@@ -89,10 +89,10 @@ impl AccessArgs {
         let Some(user) = &self.user else { return Ok(access) };
         let (name, password) = match user.split_once(':') {
             Some((name, password)) => (name, password.to_owned()),
-            None => (&user[..], std::env::var(PASSWORD).unwrap_or_default()),
+            None => (&user[..], std::env::var(PASSWORD_VARIABLE).unwrap_or_default()),
         };
         if name.is_empty() || password.is_empty() {
-            return Err(format!("--user {name} needs a password: put it into {PASSWORD}"));
+            return Err(format!("--user {name} needs a password: put it into {PASSWORD_VARIABLE}"));
         }
         Ok(access.with_user(name, &password))
     }
@@ -100,15 +100,15 @@ impl AccessArgs {
 
 static ACCESS: OnceLock<Access> = OnceLock::new();
 /// Whether the endpoints were given explicitly.
-static NAMED: OnceLock<bool> = OnceLock::new();
+static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
 
 /// Returns whether the command line or the environment specifies the endpoints.
-pub fn named() -> bool {
-    NAMED.get() == Some(&true)
+pub fn has_explicit_endpoints() -> bool {
+    EXPLICIT_ENDPOINTS.get() == Some(&true)
 }
 
 /// Returns a hint for an error message that does not already suggest a fix.
-pub fn advice(failure: &str) -> Option<&'static str> {
+pub fn hint_for(failure: &str) -> Option<&'static str> {
     if failure.contains(synod_client::NO_GRPC) || failure.contains("does not speak HTTP") {
         return Some(
             "for TLS name the cluster's file with --cluster-file, or its authority with --cacert",
@@ -127,7 +127,7 @@ pub fn advice(failure: &str) -> Option<&'static str> {
             "ask as a user whose role has a right on these keys, or give it one (`synod role`)",
         );
     }
-    failure.contains("no endpoint answers").then(|| match named() {
+    failure.contains("no endpoint answers").then(|| match has_explicit_endpoints() {
         true => "do the nodes run, and does this machine reach them at these addresses?",
         false => {
             "name your cluster with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start one here with \
@@ -147,17 +147,17 @@ pub fn parse<C: CommandFactory + FromArgMatches>(
     with_tip: fn(clap::Error) -> clap::Error,
 ) -> Outcome<C> {
     let mut command = C::command();
-    let all = command.try_get_matches_from_mut(words).unwrap_or_else(|e| refuse(&with_tip(e)));
+    let all = command.try_get_matches_from_mut(words).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
     let (mut innermost, mut command) = (&all, &command);
     while let Some((name, inner)) = innermost.subcommand() {
         innermost = inner;
         command = command.find_subcommand(name).unwrap_or(command);
     }
-    if has(command, "endpoints") {
+    if has_argument(command, "endpoints") {
         let source = innermost.value_source("endpoints");
-        let _ = NAMED.set(source.is_some_and(|source| source != ValueSource::DefaultValue));
+        let _ = EXPLICIT_ENDPOINTS.set(source.is_some_and(|source| source != ValueSource::DefaultValue));
     }
-    if has(command, "cacert") && has(command, "own_cert") {
+    if has_argument(command, "cacert") && has_argument(command, "own_cert") {
         let args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
         // `ACCESS` is still unset, because nothing has connected yet.
         let _ = ACCESS.set(args.open()?);
@@ -166,7 +166,7 @@ pub fn parse<C: CommandFactory + FromArgMatches>(
 }
 
 /// The standard library's number parsing errors, with friendlier replacements.
-const NUMBERS: [(&str, &str); 5] = [
+const NUMBER_ERRORS: [(&str, &str); 5] = [
     ("invalid digit found in string", "a whole number is expected"),
     ("cannot parse integer from empty string", "a whole number is expected"),
     ("number too large to fit in target type", "the number is too large"),
@@ -175,20 +175,20 @@ const NUMBERS: [(&str, &str); 5] = [
 ];
 
 /// Prints a usage error or the requested help, and exits.
-fn refuse(e: &clap::Error) -> ! {
+fn exit_with_usage(e: &clap::Error) -> ! {
     if e.kind() == ErrorKind::ValueValidation {
-        eprint!("{}", in_plain_words(&e.to_string()));
+        eprint!("{}", reword_number_errors(&e.to_string()));
         std::process::exit(e.exit_code());
     }
     e.exit()
 }
 
-fn in_plain_words(told: &str) -> String {
-    NUMBERS.iter().fold(told.to_owned(), |told, (theirs, ours)| told.replace(theirs, ours))
+fn reword_number_errors(message: &str) -> String {
+    NUMBER_ERRORS.iter().fold(message.to_owned(), |message, (theirs, ours)| message.replace(theirs, ours))
 }
 
 /// Returns whether a command defines an argument. `ArgMatches` knows only in debug builds.
-fn has(command: &Command, argument: &str) -> bool {
+fn has_argument(command: &Command, argument: &str) -> bool {
     command.get_arguments().any(|known| known.get_id() == argument)
 }
 
@@ -215,16 +215,16 @@ mod tests {
             ("99999999999999999999", "the number is too large"),
         ] {
             let e = Sample::command().try_get_matches_from(["sample", "--count", given]);
-            let told = in_plain_words(&e.expect_err(given).to_string());
-            assert!(told.contains("--count") && told.contains(wanted), "{told}");
+            let message = reword_number_errors(&e.expect_err(given).to_string());
+            assert!(message.contains("--count") && message.contains(wanted), "{message}");
         }
         assert_eq!(Sample { count: None }.count, None);
     }
 
     #[test]
     fn who_named_no_cluster_is_told_how() {
-        let advice = advice("no endpoint answers (127.0.0.1:2379: refused)");
+        let advice = hint_for("no endpoint answers (127.0.0.1:2379: refused)");
         assert!(advice.is_some_and(|advice| advice.contains("--endpoints")));
-        assert_eq!(super::advice("there is no key"), None);
+        assert_eq!(super::hint_for("there is no key"), None);
     }
 }

@@ -5,20 +5,20 @@
 //! with all its descendants, before the cluster can grant it to another holder.
 
 pub mod access;
-pub mod check;
-pub mod hold;
+pub mod health_check;
+pub mod guarded;
 pub mod progress;
-pub mod reports;
-pub mod say;
+pub mod heartbeats;
+pub mod print;
 pub mod service;
 pub mod shell;
 pub mod signals;
 pub mod terminal;
 pub mod watchdog;
 
-pub use say::{note, printable};
+pub use print::{note, printable};
 pub use synod_client::reason as words;
-pub use synod_keeper::processes;
+pub use synod_keeper::process_tree;
 
 /// A result whose error is a message for the user.
 pub type Outcome<T = ()> = Result<T, String>;

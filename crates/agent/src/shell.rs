@@ -3,15 +3,15 @@
 
 use crate::Outcome;
 use std::process::{Command, Stdio};
-use synod_keeper::{Program, Reach};
+use synod_keeper::{Program, Tracking};
 
 /// The policy for processes that a successful command leaves running.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum LeftBehind {
+pub enum Leftovers {
     /// Keep them: a hook may start a server.
-    Stays,
+    Keep,
     /// Kill them.
-    Ends,
+    Kill,
 }
 
 /// Runs a command to completion. If it fails or the future is dropped, kills the command and its
@@ -20,15 +20,15 @@ pub async fn run(
     command: &str,
     environment: &[(&'static str, String)],
     stdout: Stdio,
-    left: LeftBehind,
+    leftovers: Leftovers,
 ) -> Outcome {
     let mut shell = Command::new("sh");
     shell.args(["-c", command]).stdin(Stdio::null()).stdout(stdout);
     shell.envs(environment.iter().map(|(name, value)| (name, value)));
-    let shell = Program::start(&mut shell, Reach::Group).map_err(|e| format!("sh: {e}"))?;
-    let status = shell.ended().await.map_err(|e| format!("sh: {e}"))?;
-    if !status.success() || left == LeftBehind::Ends {
-        shell.end_rest();
+    let shell = Program::start(&mut shell, Tracking::Group).map_err(|e| format!("sh: {e}"))?;
+    let status = shell.exited().await.map_err(|e| format!("sh: {e}"))?;
+    if !status.success() || leftovers == Leftovers::Kill {
+        shell.kill_remaining();
     }
     status.success().then_some(()).ok_or_else(|| format!("{command}: {status}"))
 }
@@ -55,15 +55,15 @@ mod tests {
         read() != before
     }
 
-    async fn ends(then: &str, left: LeftBehind) -> (bool, bool) {
-        ends_below("", then, left).await
+    async fn ends(then: &str, leftovers: Leftovers) -> (bool, bool) {
+        ends_below("", then, leftovers).await
     }
 
-    async fn ends_below(above: &str, then: &str, left: LeftBehind) -> (bool, bool) {
+    async fn ends_below(above: &str, then: &str, leftovers: Leftovers) -> (bool, bool) {
         let dir = tempfile::tempdir().expect("a folder");
         let beats = dir.path().join("beats");
         let command = format!("{above} {}", busy(&beats, then));
-        let done = tokio::time::timeout(SOON, run(&command, &[], Stdio::null(), left)).await;
+        let done = tokio::time::timeout(SOON, run(&command, &[], Stdio::null(), leftovers)).await;
         let seen = (done.is_ok_and(|d| d.is_ok()), beats_on(&beats).await);
         std::fs::remove_dir_all(dir.path()).expect("removed");
         seen
@@ -71,12 +71,12 @@ mod tests {
 
     #[tokio::test]
     async fn what_a_command_started_ends_with_it() {
-        assert_eq!(ends("; true", LeftBehind::Ends).await, (false, false), "given up");
+        assert_eq!(ends("; true", Leftovers::Kill).await, (false, false), "given up");
         // It makes a group of its own.
-        let below = ends_below("timeout 60", "; true", LeftBehind::Ends).await;
+        let below = ends_below("timeout 60", "; true", Leftovers::Kill).await;
         assert_eq!(below, (false, false), "given up below another");
-        assert_eq!(ends("& exit 3", LeftBehind::Stays).await, (false, false), "failed");
-        assert_eq!(ends("& sleep 0.1", LeftBehind::Ends).await, (true, false), "a check's");
+        assert_eq!(ends("& exit 3", Leftovers::Keep).await, (false, false), "failed");
+        assert_eq!(ends("& sleep 0.1", Leftovers::Kill).await, (true, false), "a check's");
     }
 
     #[tokio::test]
@@ -84,10 +84,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let beats = dir.path().join("beats");
         let command = format!("echo $$ >{}.pid; {}", beats.display(), busy(&beats, "&"));
-        assert!(run(&command, &[], Stdio::null(), LeftBehind::Stays).await.is_ok());
+        assert!(run(&command, &[], Stdio::null(), Leftovers::Keep).await.is_ok());
         assert!(beats_on(&beats).await);
         let pid = std::fs::read_to_string(dir.path().join("beats.pid")).expect("its group");
         let group = rustix::process::Pid::from_raw(pid.trim().parse().expect("a number"));
-        synod_keeper::processes::end_all(group.expect("a group"));
+        synod_keeper::process_tree::kill_tree(group.expect("a group"));
     }
 }

@@ -9,9 +9,9 @@ use std::task::Poll;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Termination signals.
-const END: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
+const TERMINATION: [Signal; 4] = [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT];
 /// Other forwarded signals: the application-defined ones, and `CONT`, which resumes a job.
-const OTHERS: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::CONT];
+const FORWARDED: [Signal; 3] = [Signal::USR1, Signal::USR2, Signal::CONT];
 
 /// A stream of incoming signals. Once one exists, these signals no longer kill this process.
 pub struct Signals(Vec<(Signal, tokio::signal::unix::Signal)>);
@@ -20,8 +20,8 @@ impl Signals {
     /// Starts listening. Signals ignored at startup, as under `nohup`, stay ignored for the command
     /// too.
     pub fn listen() -> Outcome<Signals> {
-        note_origins();
-        let wanted = END.into_iter().chain(OTHERS).filter(|s| !is_ignored(*s));
+        track_origins();
+        let wanted = TERMINATION.into_iter().chain(FORWARDED).filter(|s| !is_ignored(*s));
         let open = |s: Signal| match signal(SignalKind::from_raw(s.as_raw())) {
             Ok(stream) => Ok((s, stream)),
             Err(e) => Err(format!("cannot listen for signals: {e}")),
@@ -43,10 +43,10 @@ impl Signals {
     }
 
     /// Waits for the next termination signal.
-    pub async fn end(&mut self) -> Signal {
+    pub async fn termination(&mut self) -> Signal {
         loop {
             let signal = self.next().await;
-            if asks_to_end(signal) {
+            if is_termination(signal) {
                 return signal;
             }
         }
@@ -54,22 +54,22 @@ impl Signals {
 }
 
 /// Returns whether this is a termination signal.
-pub fn asks_to_end(signal: Signal) -> bool {
-    END.contains(&signal)
+pub fn is_termination(signal: Signal) -> bool {
+    TERMINATION.contains(&signal)
 }
 
 /// Bit set, by signal number, of the signals whose last delivery came from the terminal.
-static TYPED: AtomicU64 = AtomicU64::new(0);
+static FROM_TERMINAL: AtomicU64 = AtomicU64::new(0);
 
 /// Returns whether the signal's last delivery came from the terminal, as with Ctrl-C. In that case
 /// the whole foreground job received it.
 pub fn came_from_terminal(signal: Signal) -> bool {
-    TYPED.load(Ordering::Relaxed) & (1 << signal.as_raw()) != 0
+    FROM_TERMINAL.load(Ordering::Relaxed) & (1 << signal.as_raw()) != 0
 }
 
 /// Installs handlers that record the origin of `INT` and `QUIT`.
 #[allow(unsafe_code)]
-fn note_origins() {
+fn track_origins() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         for signal in [Signal::INT, Signal::QUIT].into_iter().filter(|s| !is_ignored(*s)) {
@@ -77,8 +77,8 @@ fn note_origins() {
             let note = move |info: &libc::siginfo_t| {
                 // `si_code` is positive only for signals sent by the kernel.
                 match info.si_code > 0 {
-                    true => TYPED.fetch_or(bit, Ordering::Relaxed),
-                    false => TYPED.fetch_and(!bit, Ordering::Relaxed),
+                    true => FROM_TERMINAL.fetch_or(bit, Ordering::Relaxed),
+                    false => FROM_TERMINAL.fetch_and(!bit, Ordering::Relaxed),
                 };
             };
             // SAFETY: the handler only updates an atomic, which is async-signal-safe. If
@@ -89,7 +89,7 @@ fn note_origins() {
 }
 
 /// Formats the error for a wait that a signal interrupted.
-pub fn while_waiting(signal: Signal) -> String {
+pub fn interrupted_message(signal: Signal) -> String {
     let what = if signal == Signal::INT { "interrupted" } else { "terminated" };
     format!("{what} while waiting")
 }

@@ -1,29 +1,29 @@
 //! The load balancer of one service: endpoint selection and outlier ejection.
 
 use crate::RetryBudget;
-use crate::endpoint::{EndpointId, Member, Outcome, Standing, State, Word};
-use crate::event::Event;
-use crate::maglev::{self, SLOTS, Walk};
+use crate::endpoint::{EndpointId, Member, Outcome, Availability, EndpointState, RegistryStatus};
+use crate::event::BalancerEvent;
+use crate::maglev::{self, SLOTS, Permutation};
 use crate::policy::Policy;
-use crate::rotation::{self, Turn};
+use crate::round_robin::{self, Candidate};
 use std::cmp::Ordering;
 use synod_base::{Rng, Tick};
 
 /// `least` compares all endpoints up to this count, and two random ones beyond it.
-const LEAST_ALL: usize = 8;
+const LEAST_SCAN_MAX: usize = 8;
 /// In-flight requests that `hash` always allows per endpoint. Otherwise, at low load, two
 /// concurrent requests would move a key to another endpoint.
-const HASHED_FREE: u32 = 16;
+const HASH_CAPACITY_MIN: u32 = 16;
 /// Maximum endpoints that `peak_ewma` compares, from a random offset.
-const PEAK_ALL: usize = 64;
-/// At most 1/`EJECT_ONE_OF` of the endpoints are ejected, rounded up.
-const EJECT_ONE_OF: usize = 3;
+const EWMA_SCAN_MAX: usize = 64;
+/// At most 1/`EJECT_DIVISOR` of the endpoints are ejected, rounded up.
+const EJECT_DIVISOR: usize = 3;
 /// Maximum buffered events; later ones are dropped.
 const EVENTS_MAX: usize = 1_024;
 
 /// A service's load balancing options.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Options {
+pub struct BalancerOptions {
     /// The selection policy.
     pub policy: Policy,
     /// Maximum in-flight requests; more are refused.
@@ -32,15 +32,15 @@ pub struct Options {
     pub slow_start_ms: u64,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options { policy: Policy::default(), open_max: 16_384, slow_start_ms: 0 }
+impl Default for BalancerOptions {
+    fn default() -> BalancerOptions {
+        BalancerOptions { policy: Policy::default(), open_max: 16_384, slow_start_ms: 0 }
     }
 }
 
 /// The per-request input of a pick.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Request<'a> {
+pub struct PickRequest<'a> {
     /// The hash key for the `hash` policy.
     pub key: u64,
     /// The endpoints already tried.
@@ -49,11 +49,11 @@ pub struct Request<'a> {
 
 /// The reason a request gets no endpoint.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum PickError {
     /// The in-flight limit, given here, has been reached.
     Full(u32),
     /// None of this many instances is available.
-    NoneUp(usize),
+    NoneAvailable(usize),
     /// All available endpoints have been tried.
     AllTried,
 }
@@ -66,7 +66,7 @@ pub struct Endpoint {
     /// Its registry entry.
     pub member: Member,
     /// Its availability.
-    pub standing: Standing,
+    pub availability: Availability,
     /// Its in-flight requests.
     pub in_flight: u32,
 }
@@ -74,41 +74,41 @@ pub struct Endpoint {
 /// The load balancer of one service.
 #[derive(Debug)]
 pub struct Balancer {
-    options: Options,
+    options: BalancerOptions,
     /// Active/passive mode: only the active instance may receive requests.
     exclusive: bool,
     rng: Rng,
     /// Sorted by name.
-    endpoints: Vec<State>,
+    endpoints: Vec<EndpointState>,
     /// Indexes of the endpoints that receive requests.
-    offered: Vec<usize>,
+    eligible: Vec<usize>,
     panic: bool,
     /// The time until which `offered` is valid.
-    until: Tick,
+    valid_until: Tick,
     /// The Maglev table for `hash`: an endpoint index per slot.
     table: Vec<u32>,
     next_id: u64,
     picks: u64,
-    open: u32,
+    in_flight: u32,
     budget: RetryBudget,
-    events: Vec<Event>,
+    events: Vec<BalancerEvent>,
 }
 
 impl Balancer {
     /// Creates a balancer without endpoints.
-    pub fn new(options: Options, seed: u64) -> Balancer {
+    pub fn new(options: BalancerOptions, seed: u64) -> Balancer {
         Balancer {
             options,
             exclusive: false,
             rng: Rng::new(seed),
             endpoints: Vec::new(),
-            offered: Vec::new(),
+            eligible: Vec::new(),
             panic: false,
-            until: Tick(u64::MAX),
+            valid_until: Tick(u64::MAX),
             table: Vec::new(),
             next_id: 1,
             picks: 0,
-            open: 0,
+            in_flight: 0,
             budget: RetryBudget::default(),
             events: Vec::new(),
         }
@@ -116,26 +116,26 @@ impl Balancer {
 
     /// Replaces the endpoints with the registry's current members. `exclusive` marks an
     /// active/passive service.
-    pub fn set(&mut self, mut members: Vec<Member>, exclusive: bool, now: Tick) {
+    pub fn set_members(&mut self, mut members: Vec<Member>, exclusive: bool, now: Tick) {
         members.sort_by(|a, b| (&a.name, &a.address).cmp(&(&b.name, &b.address)));
         // The initial instances were already running, so they skip slow start.
         let warm_from = Some(now).filter(|_| !self.endpoints.is_empty());
         let mut before = std::mem::take(&mut self.endpoints);
         for member in members {
             let same =
-                |e: &State| e.member.name == member.name && e.member.address == member.address;
+                |e: &EndpointState| e.member.name == member.name && e.member.address == member.address;
             let state = match before.iter().position(same) {
                 Some(at) => {
                     let mut state = before.swap_remove(at);
-                    if state.hear(member, warm_from) {
+                    if state.update(member, warm_from) {
                         let instance = state.member.name.clone();
-                        self.tell(Event::Returned { instance, recovered: true });
+                        self.emit(BalancerEvent::Returned { instance, recovered: true });
                     }
                     state
                 }
                 None => {
                     self.next_id += 1;
-                    State::new(EndpointId(self.next_id), member, warm_from)
+                    EndpointState::new(EndpointId(self.next_id), member, warm_from)
                 }
             };
             self.endpoints.push(state);
@@ -144,8 +144,8 @@ impl Balancer {
         // deposed.
         self.exclusive = exclusive || (self.exclusive && self.endpoints.is_empty());
         if self.options.policy == Policy::Hash {
-            let walk = |e: &State| Walk::of(&e.member.name, e.member.weight);
-            self.table = maglev::table(&self.endpoints.iter().map(walk).collect::<Vec<_>>(), SLOTS);
+            let walk = |e: &EndpointState| Permutation::new(&e.member.name, e.member.weight);
+            self.table = maglev::build_table(&self.endpoints.iter().map(walk).collect::<Vec<_>>(), SLOTS);
         }
         self.refresh(now);
     }
@@ -153,104 +153,104 @@ impl Balancer {
     /// Recomputes which endpoints receive requests.
     fn refresh(&mut self, now: Tick) {
         for at in 0..self.endpoints.len() {
-            if self.endpoints[at].may_return(now) {
+            if self.endpoints[at].expire_ejection(now) {
                 let instance = self.endpoints[at].member.name.clone();
-                self.tell(Event::Returned { instance, recovered: false });
+                self.emit(BalancerEvent::Returned { instance, recovered: false });
             }
         }
-        let count = |fit: fn(&State) -> bool| self.endpoints.iter().filter(|e| fit(e)).count();
-        let (free, all) = (count(State::is_free), count(State::could));
+        let count = |fit: fn(&EndpointState) -> bool| self.endpoints.iter().filter(|e| fit(e)).count();
+        let (free, all) = (count(EndpointState::is_healthy), count(EndpointState::can_serve));
         let panic = !self.exclusive && free * 2 < all;
         if panic != std::mem::replace(&mut self.panic, panic) {
-            self.tell(if panic { Event::Panic { usable: free, all } } else { Event::Calm });
+            self.emit(if panic { BalancerEvent::Panic { usable: free, all } } else { BalancerEvent::PanicEnded });
         }
         let exclusive = self.exclusive;
-        self.offered.clear();
-        for (number, e) in self.endpoints.iter_mut().enumerate() {
-            e.offered = match (exclusive, panic) {
-                (true, _) => e.could() && e.member.word == Word::Active,
-                (false, true) => e.could(),
-                (false, false) => e.is_free(),
+        self.eligible.clear();
+        for (index, e) in self.endpoints.iter_mut().enumerate() {
+            e.eligible = match (exclusive, panic) {
+                (true, _) => e.can_serve() && e.member.status == RegistryStatus::Active,
+                (false, true) => e.can_serve(),
+                (false, false) => e.is_healthy(),
             };
-            if e.offered {
-                self.offered.push(number);
+            if e.eligible {
+                self.eligible.push(index);
             }
         }
-        let returns = self.endpoints.iter().filter_map(State::returns_at).min();
-        self.until = returns.unwrap_or(Tick(u64::MAX));
+        let returns = self.endpoints.iter().filter_map(EndpointState::ejection_end).min();
+        self.valid_until = returns.unwrap_or(Tick(u64::MAX));
     }
 
-    /// Admits a request, which counts as in flight until [`Balancer::leave`].
-    pub fn enter(&mut self, now: Tick) -> Result<(), Refusal> {
-        if self.open >= self.options.open_max {
-            return Err(Refusal::Full(self.options.open_max));
+    /// Admits a request, which counts as in flight until [`Balancer::finish`].
+    pub fn admit(&mut self, now: Tick) -> Result<(), PickError> {
+        if self.in_flight >= self.options.open_max {
+            return Err(PickError::Full(self.options.open_max));
         }
-        self.open += 1;
-        self.budget.request(now);
+        self.in_flight += 1;
+        self.budget.record_request(now);
         Ok(())
     }
 
     /// Marks a client's request as finished.
-    pub fn leave(&mut self) {
-        self.open = self.open.saturating_sub(1);
+    pub fn finish(&mut self) {
+        self.in_flight = self.in_flight.saturating_sub(1);
     }
 
     /// Charges the retry budget for a request that may already have been processed. Returns whether
     /// the retry is allowed.
-    pub fn retry(&mut self, now: Tick) -> bool {
-        self.budget.retry(now, self.open)
+    pub fn try_retry(&mut self, now: Tick) -> bool {
+        self.budget.try_retry(now, self.in_flight)
     }
 
     /// Picks an endpoint. The request counts as in flight there until [`Balancer::release`].
-    pub fn pick(&mut self, now: Tick, request: Request<'_>) -> Result<EndpointId, Refusal> {
-        if now >= self.until {
+    pub fn pick(&mut self, now: Tick, request: PickRequest<'_>) -> Result<EndpointId, PickError> {
+        if now >= self.valid_until {
             self.refresh(now);
         }
-        if self.offered.is_empty() {
-            return Err(Refusal::NoneUp(self.endpoints.len()));
+        if self.eligible.is_empty() {
+            return Err(PickError::NoneAvailable(self.endpoints.len()));
         }
-        let all = std::mem::take(&mut self.offered);
+        let all = std::mem::take(&mut self.eligible);
         let picked = if request.tried.is_empty() {
             self.choose(&all, now, request)
         } else {
             let fresh = |n: &usize| !request.tried.contains(&self.endpoints[*n].id);
             let left: Vec<usize> = all.iter().copied().filter(fresh).collect();
             // Avoid suspected endpoints for a retry if there are others.
-            let free = |n: &usize| self.endpoints[*n].is_free();
+            let free = |n: &usize| self.endpoints[*n].is_healthy();
             let best: Vec<usize> = left.iter().copied().filter(free).collect();
             self.choose(if best.is_empty() { &left } else { &best }, now, request)
         };
-        self.offered = all;
-        let number = picked.ok_or(Refusal::AllTried)?;
+        self.eligible = all;
+        let index = picked.ok_or(PickError::AllTried)?;
         self.picks += 1;
-        let endpoint = &mut self.endpoints[number];
+        let endpoint = &mut self.endpoints[index];
         endpoint.picked = self.picks;
         endpoint.in_flight += 1;
         Ok(endpoint.id)
     }
 
-    fn choose(&mut self, among: &[usize], now: Tick, request: Request<'_>) -> Option<usize> {
-        match (among, self.options.policy) {
+    fn choose(&mut self, candidates: &[usize], now: Tick, request: PickRequest<'_>) -> Option<usize> {
+        match (candidates, self.options.policy) {
             ([], _) => None,
             ([one], _) => Some(*one),
-            (_, Policy::Random) => self.random(among, now),
-            (_, Policy::RoundRobin) => self.in_turn(among, now),
-            (_, Policy::Least) => self.least(among, now),
-            (_, Policy::PeakEwma) => self.quickest(among, now),
+            (_, Policy::Random) => self.random(candidates, now),
+            (_, Policy::RoundRobin) => self.round_robin(candidates, now),
+            (_, Policy::Least) => self.least(candidates, now),
+            (_, Policy::PeakEwma) => self.lowest_latency(candidates, now),
             (_, Policy::Hash) => {
-                self.by_key(among.len(), request).or_else(|| self.least(among, now))
+                self.by_hash(candidates.len(), request).or_else(|| self.least(candidates, now))
             }
         }
     }
 
-    fn weight(&self, number: usize, now: Tick) -> u64 {
-        self.endpoints[number].weight(now, self.options.slow_start_ms)
+    fn weight(&self, index: usize, now: Tick) -> u64 {
+        self.endpoints[index].weight(now, self.options.slow_start_ms)
     }
 
-    fn random(&mut self, among: &[usize], now: Tick) -> Option<usize> {
-        let sum = among.iter().map(|n| self.weight(*n, now)).sum();
+    fn random(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
+        let sum = candidates.iter().map(|n| self.weight(*n, now)).sum();
         let mut left = self.rng.below(sum);
-        among.iter().copied().find(|n| {
+        candidates.iter().copied().find(|n| {
             let weight = self.weight(*n, now);
             let here = left < weight;
             left = left.saturating_sub(weight);
@@ -258,89 +258,89 @@ impl Balancer {
         })
     }
 
-    fn in_turn(&mut self, among: &[usize], now: Tick) -> Option<usize> {
+    fn round_robin(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
         let slow_start_ms = self.options.slow_start_ms;
         // `among` is sorted by endpoint index.
-        let mut wanted = among.iter().copied().peekable();
+        let mut wanted = candidates.iter().copied().peekable();
         let chosen = self.endpoints.iter_mut().enumerate();
-        let chosen = chosen.filter(|(n, _)| wanted.next_if_eq(n).is_some()).map(|(_, e)| Turn {
+        let chosen = chosen.filter(|(n, _)| wanted.next_if_eq(n).is_some()).map(|(_, e)| Candidate {
             weight: i64::try_from(e.weight(now, slow_start_ms)).unwrap_or(i64::MAX),
-            owed: &mut e.owed,
+            credit: &mut e.credit,
         });
-        rotation::next(chosen).map(|at| among[at])
+        round_robin::next(chosen).map(|at| candidates[at])
     }
 
-    fn least(&mut self, among: &[usize], now: Tick) -> Option<usize> {
+    fn least(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
         let mut two;
-        let among = if among.len() > LEAST_ALL {
-            let first = self.rng.below(among.len() as u64) as usize;
-            let second = self.rng.below(among.len() as u64 - 1) as usize;
-            two = [among[first], among[if second < first { second } else { second + 1 }]];
+        let candidates = if candidates.len() > LEAST_SCAN_MAX {
+            let first = self.rng.below(candidates.len() as u64) as usize;
+            let second = self.rng.below(candidates.len() as u64 - 1) as usize;
+            two = [candidates[first], candidates[if second < first { second } else { second + 1 }]];
             two.sort_unstable();
             &two[..]
         } else {
-            among
+            candidates
         };
         // Do not count the new request: idle endpoints then tie, so low-weight ones get their turn
         // too.
-        let (mut alike, mut count) = ([0; LEAST_ALL], 0);
-        for number in among.iter().copied() {
+        let (mut tied, mut count) = ([0; LEAST_SCAN_MAX], 0);
+        for index in candidates.iter().copied() {
             let load = |of: usize, by: usize| {
                 u64::from(self.endpoints[of].in_flight) * self.weight(by, now)
             };
-            let best = alike[0];
-            match load(number, best).cmp(&load(best, number)) {
+            let best = tied[0];
+            match load(index, best).cmp(&load(best, index)) {
                 Ordering::Greater if count > 0 => continue,
                 Ordering::Equal if count > 0 => {}
                 _ => count = 0,
             }
-            alike[count] = number;
+            tied[count] = index;
             count += 1;
         }
-        self.in_turn(&alike[..count], now)
+        self.round_robin(&tied[..count], now)
     }
 
-    fn quickest(&mut self, among: &[usize], now: Tick) -> Option<usize> {
-        let from = match among.len() {
-            0..=PEAK_ALL => 0,
+    fn lowest_latency(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
+        let from = match candidates.len() {
+            0..=EWMA_SCAN_MAX => 0,
             many => self.rng.below(many as u64) as usize,
         };
-        let some = among.iter().copied().cycle().skip(from).take(among.len().min(PEAK_ALL));
+        let some = candidates.iter().copied().cycle().skip(from).take(candidates.len().min(EWMA_SCAN_MAX));
         let cost = |n: usize| {
             let e = &self.endpoints[n];
             e.ewma.cost(now, e.in_flight) / self.weight(n, now) as f64
         };
         let costs = some.map(|n| (n, cost(n), self.endpoints[n].picked));
-        costs.min_by(|a, b| a.1.total_cmp(&b.1).then(a.2.cmp(&b.2))).map(|(number, _, _)| number)
+        costs.min_by(|a, b| a.1.total_cmp(&b.1).then(a.2.cmp(&b.2))).map(|(index, _, _)| index)
     }
 
     /// Returns the key's endpoint, or the next one in the table with spare capacity.
-    fn by_key(&self, offered: usize, request: Request<'_>) -> Option<usize> {
+    fn by_hash(&self, offered: usize, request: PickRequest<'_>) -> Option<usize> {
         let open = self.endpoints.iter().map(|e| e.in_flight).sum();
-        let capacity = maglev::capacity(open, offered).max(HASHED_FREE);
+        let capacity = maglev::capacity(open, offered).max(HASH_CAPACITY_MIN);
         let (before, after) = self.table.split_at((request.key % SLOTS as u64) as usize);
         let mut slots = after.iter().chain(before).map(|n| *n as usize);
         slots.find(|n| {
             let e = &self.endpoints[*n];
-            e.offered && e.in_flight < capacity && !request.tried.contains(&e.id)
+            e.eligible && e.in_flight < capacity && !request.tried.contains(&e.id)
         })
     }
 
     /// Records a request's outcome, and ejects the endpoint after repeated failures.
-    pub fn judge(&mut self, id: EndpointId, now: Tick, outcome: Outcome) {
+    pub fn record_outcome(&mut self, id: EndpointId, now: Tick, outcome: Outcome) {
         let Some(at) = self.endpoints.iter().position(|e| e.id == id) else { return };
-        if !self.endpoints[at].judge(now, outcome) || self.exclusive {
+        if !self.endpoints[at].record_outcome(now, outcome) || self.exclusive {
             return;
         }
-        let serving = self.endpoints.iter().filter(|e| e.could()).count();
-        let ejected = self.endpoints.iter().filter(|e| e.could() && e.is_ejected()).count();
-        let others = self.endpoints.iter().filter(|e| e.id != id && e.is_free()).count();
-        if ejected >= serving.div_ceil(EJECT_ONE_OF) || others == 0 {
+        let serving = self.endpoints.iter().filter(|e| e.can_serve()).count();
+        let ejected = self.endpoints.iter().filter(|e| e.can_serve() && e.is_ejected()).count();
+        let others = self.endpoints.iter().filter(|e| e.id != id && e.is_healthy()).count();
+        if ejected >= serving.div_ceil(EJECT_DIVISOR) || others == 0 {
             return;
         }
         let (failures, ms) = self.endpoints[at].eject(now);
         let instance = self.endpoints[at].member.name.clone();
-        self.tell(Event::Ejected { instance, failures, seconds: ms / 1_000 });
+        self.emit(BalancerEvent::Ejected { instance, failures, seconds: ms / 1_000 });
         self.refresh(now);
     }
 
@@ -351,35 +351,35 @@ impl Balancer {
         }
     }
 
-    fn tell(&mut self, event: Event) {
+    fn emit(&mut self, event: BalancerEvent) {
         if self.events.len() < EVENTS_MAX {
             self.events.push(event);
         }
     }
 
     /// Takes the buffered events.
-    pub fn events(&mut self) -> Vec<Event> {
+    pub fn take_events(&mut self) -> Vec<BalancerEvent> {
         std::mem::take(&mut self.events)
     }
 
     /// Returns whether an endpoint of an exclusive service is no longer the active one, so its
     /// pending responses are obsolete.
-    pub fn has_lost_office(&self, id: EndpointId) -> bool {
-        self.exclusive && !self.endpoints.iter().any(|e| e.id == id && e.offered)
+    pub fn is_deposed(&self, id: EndpointId) -> bool {
+        self.exclusive && !self.endpoints.iter().any(|e| e.id == id && e.eligible)
     }
 
     /// Returns whether the registry marks an endpoint as out or has removed it.
     pub fn is_out(&self, id: EndpointId) -> bool {
-        self.endpoints.iter().find(|e| e.id == id).is_none_or(|e| e.member.word == Word::Out)
+        self.endpoints.iter().find(|e| e.id == id).is_none_or(|e| e.member.status == RegistryStatus::Out)
     }
 
     /// Returns the number of in-flight requests.
-    pub fn open(&self) -> u32 {
-        self.open
+    pub fn in_flight(&self) -> u32 {
+        self.in_flight
     }
 
     /// Returns whether the balancer is in panic mode, which ignores silence and ejections.
-    pub fn panics(&self) -> bool {
+    pub fn is_in_panic(&self) -> bool {
         self.panic
     }
 
@@ -389,7 +389,7 @@ impl Balancer {
         self.endpoints.iter().map(move |e| Endpoint {
             id: e.id,
             member: e.member.clone(),
-            standing: e.standing(now, slow_start_ms),
+            availability: e.availability(now, slow_start_ms),
             in_flight: e.in_flight,
         })
     }

@@ -10,9 +10,9 @@ const EJECT_MS: u64 = 30_000;
 /// The maximum ejection time, ms. This long without an ejection resets the count.
 const EJECT_MS_MAX: u64 = 300_000;
 /// The minimum weight during slow start, in thousandths of the full weight.
-const WARM_LEAST: u64 = 100;
+const SLOW_START_MIN: u64 = 100;
 /// A weight of 1, in thousandths.
-const WHOLE: u64 = 1_000;
+const FULL_WEIGHT: u64 = 1_000;
 
 /// An endpoint's ID, stable while it belongs to the service.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -20,7 +20,7 @@ pub struct EndpointId(pub u64);
 
 /// An instance's status in the registry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Word {
+pub enum RegistryStatus {
     /// It should receive requests.
     Active,
     /// It would be active, but its agent has stopped sending heartbeats.
@@ -39,7 +39,7 @@ pub struct Member {
     /// The relative weight; 0 means no new requests.
     pub weight: u32,
     /// The registry status.
-    pub word: Word,
+    pub status: RegistryStatus,
 }
 
 /// A request's outcome, as far as it reflects on the endpoint.
@@ -54,7 +54,7 @@ pub enum Outcome {
 
 /// An endpoint's availability.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
+pub enum Availability {
     /// It receives requests.
     Up,
     /// It is in slow start for this many more ms.
@@ -71,7 +71,7 @@ pub enum Standing {
 
 /// The balancer's state for one endpoint.
 #[derive(Clone, Debug)]
-pub(crate) struct State {
+pub(crate) struct EndpointState {
     pub id: EndpointId,
     pub member: Member,
     /// Requests whose response is not complete.
@@ -79,10 +79,10 @@ pub(crate) struct State {
     /// The sequence number of the last pick that chose it; 0 if none did.
     pub picked: u64,
     /// Its round-robin credit.
-    pub owed: i64,
+    pub credit: i64,
     pub ewma: Ewma,
     /// Whether it currently receives requests.
-    pub offered: bool,
+    pub eligible: bool,
     /// Consecutive failures.
     failures: u32,
     /// The number of recent ejections, and the end of the latest.
@@ -90,47 +90,47 @@ pub(crate) struct State {
     ejected_until: Tick,
     ejected: bool,
     /// The start of slow start, if that applies.
-    warm_from: Option<Tick>,
+    slow_start_from: Option<Tick>,
 }
 
-impl State {
-    pub fn new(id: EndpointId, member: Member, warm_from: Option<Tick>) -> State {
-        State {
+impl EndpointState {
+    pub fn new(id: EndpointId, member: Member, slow_start_from: Option<Tick>) -> EndpointState {
+        EndpointState {
             id,
             member,
             in_flight: 0,
             picked: 0,
-            owed: 0,
+            credit: 0,
             ewma: Ewma::default(),
-            offered: false,
+            eligible: false,
             failures: 0,
             ejections: 0,
             ejected_until: Tick(0),
             ejected: false,
-            warm_from,
+            slow_start_from,
         }
     }
 
     /// Applies a registry update. Returns whether that ends an ejection, which happens when failed
     /// checks pass again.
-    pub fn hear(&mut self, member: Member, warm_from: Option<Tick>) -> bool {
-        let recovered = self.member.word == Word::Out && member.word == Word::Active;
+    pub fn update(&mut self, member: Member, slow_start_from: Option<Tick>) -> bool {
+        let recovered = self.member.status == RegistryStatus::Out && member.status == RegistryStatus::Active;
         self.member = member;
         if recovered {
-            self.warm_from = warm_from;
+            self.slow_start_from = slow_start_from;
             self.failures = 0;
         }
         recovered && std::mem::take(&mut self.ejected)
     }
 
     /// Returns whether it could serve in panic mode.
-    pub fn could(&self) -> bool {
-        self.member.weight > 0 && self.member.word != Word::Out
+    pub fn can_serve(&self) -> bool {
+        self.member.weight > 0 && self.member.status != RegistryStatus::Out
     }
 
     /// Returns whether it is active and not suspected.
-    pub fn is_free(&self) -> bool {
-        self.could() && self.member.word == Word::Active && !self.ejected
+    pub fn is_healthy(&self) -> bool {
+        self.can_serve() && self.member.status == RegistryStatus::Active && !self.ejected
     }
 
     pub fn is_ejected(&self) -> bool {
@@ -138,12 +138,12 @@ impl State {
     }
 
     /// Returns the end of its ejection.
-    pub fn returns_at(&self) -> Option<Tick> {
+    pub fn ejection_end(&self) -> Option<Tick> {
         self.ejected.then_some(self.ejected_until)
     }
 
     /// Ends an expired ejection. One more failure ejects the endpoint again.
-    pub fn may_return(&mut self, now: Tick) -> bool {
+    pub fn expire_ejection(&mut self, now: Tick) -> bool {
         let over = self.ejected && now >= self.ejected_until;
         if over {
             self.ejected = false;
@@ -153,14 +153,14 @@ impl State {
     }
 
     /// Records an outcome. Returns whether the endpoint should be ejected.
-    pub fn judge(&mut self, now: Tick, outcome: Outcome) -> bool {
+    pub fn record_outcome(&mut self, now: Tick, outcome: Outcome) -> bool {
         match outcome {
             Outcome::Answered(us) => {
-                self.ewma.answered(now, us);
+                self.ewma.record_response(now, us);
                 self.failures = 0;
             }
             Outcome::Failed(us) => {
-                self.ewma.failed(now, us);
+                self.ewma.record_failure(now, us);
                 self.failures = self.failures.saturating_add(1);
             }
         }
@@ -180,24 +180,24 @@ impl State {
 
     /// Returns the effective weight under slow start, in thousandths.
     pub fn weight(&self, now: Tick, slow_start_ms: u64) -> u64 {
-        let part = match self.warm_from {
+        let part = match self.slow_start_from {
             Some(from) if now.since(from) < slow_start_ms => {
-                (now.since(from) * WHOLE / slow_start_ms).max(WARM_LEAST)
+                (now.since(from) * FULL_WEIGHT / slow_start_ms).max(SLOW_START_MIN)
             }
-            _ => WHOLE,
+            _ => FULL_WEIGHT,
         };
         u64::from(self.member.weight) * part
     }
 
-    pub fn standing(&self, now: Tick, slow_start_ms: u64) -> Standing {
-        let warm = self.warm_from.map_or(slow_start_ms, |from| now.since(from));
-        match self.member.word {
-            Word::Out => Standing::Out,
-            _ if self.member.weight == 0 => Standing::Drained,
-            _ if self.ejected => Standing::Ejected(self.ejected_until.since(now)),
-            Word::Silent => Standing::Silent,
-            Word::Active if warm < slow_start_ms => Standing::Warming(slow_start_ms - warm),
-            Word::Active => Standing::Up,
+    pub fn availability(&self, now: Tick, slow_start_ms: u64) -> Availability {
+        let warm = self.slow_start_from.map_or(slow_start_ms, |from| now.since(from));
+        match self.member.status {
+            RegistryStatus::Out => Availability::Out,
+            _ if self.member.weight == 0 => Availability::Drained,
+            _ if self.ejected => Availability::Ejected(self.ejected_until.since(now)),
+            RegistryStatus::Silent => Availability::Silent,
+            RegistryStatus::Active if warm < slow_start_ms => Availability::Warming(slow_start_ms - warm),
+            RegistryStatus::Active => Availability::Up,
         }
     }
 }
@@ -206,10 +206,10 @@ impl State {
 mod tests {
     use super::*;
 
-    fn state(warm_from: Option<Tick>) -> State {
+    fn state(slow_start_from: Option<Tick>) -> EndpointState {
         let member =
-            Member { name: "a".into(), address: "x:1".into(), weight: 1, word: Word::Active };
-        State::new(EndpointId(1), member, warm_from)
+            Member { name: "a".into(), address: "x:1".into(), weight: 1, status: RegistryStatus::Active };
+        EndpointState::new(EndpointId(1), member, slow_start_from)
     }
 
     #[test]
@@ -218,7 +218,7 @@ mod tests {
         let at = |ms| new.weight(Tick(ms), 60_000);
         assert_eq!([at(1_000), at(15_000), at(30_000), at(60_000)], [100, 250, 500, 1_000]);
         assert_eq!(state(None).weight(Tick(0), 60_000), 1_000);
-        assert_eq!(new.standing(Tick(15_000), 60_000), Standing::Warming(45_000));
+        assert_eq!(new.availability(Tick(15_000), 60_000), Availability::Warming(45_000));
     }
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
             let (_, ms) = e.eject(now);
             seconds.push(ms / 1_000);
             now = now.plus(ms);
-            assert!(e.may_return(now));
+            assert!(e.expire_ejection(now));
         }
         assert_eq!(seconds, [30, 60, 90, 120, 150, 180, 210, 240, 270, 300, 300]);
         assert_eq!(e.eject(now.plus(300_001)).1, 30_000);
@@ -238,12 +238,12 @@ mod tests {
     #[test]
     fn five_failures_in_a_row_and_one_after_a_return() {
         let mut e = state(None);
-        let fails = |e: &mut State| e.judge(Tick(0), Outcome::Failed(1));
+        let fails = |e: &mut EndpointState| e.record_outcome(Tick(0), Outcome::Failed(1));
         assert!((0..4).all(|_| !fails(&mut e)));
-        assert!(!e.judge(Tick(0), Outcome::Answered(1)));
+        assert!(!e.record_outcome(Tick(0), Outcome::Answered(1)));
         assert!((0..4).all(|_| !fails(&mut e)) && fails(&mut e));
         e.eject(Tick(0));
-        assert!(!e.may_return(Tick(29_999)) && e.may_return(Tick(30_000)));
+        assert!(!e.expire_ejection(Tick(29_999)) && e.expire_ejection(Tick(30_000)));
         assert!(fails(&mut e), "it has not recovered");
     }
 }

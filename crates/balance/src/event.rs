@@ -4,7 +4,7 @@ use std::fmt;
 
 /// A decision that changes where requests go.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Event {
+pub enum BalancerEvent {
     /// An endpoint was temporarily ejected.
     Ejected {
         /// Its name.
@@ -29,47 +29,47 @@ pub enum Event {
         all: usize,
     },
     /// Panic mode ended.
-    Calm,
+    PanicEnded,
 }
 
-impl Event {
+impl BalancerEvent {
     /// Returns the event's kind, for logs and metrics.
     pub fn kind(&self) -> &'static str {
         match self {
-            Event::Ejected { .. } => "ejected",
-            Event::Returned { .. } => "returned",
-            Event::Panic { .. } => "panic",
-            Event::Calm => "calm",
+            BalancerEvent::Ejected { .. } => "ejected",
+            BalancerEvent::Returned { .. } => "returned",
+            BalancerEvent::Panic { .. } => "panic",
+            BalancerEvent::PanicEnded => "calm",
         }
     }
 
     /// Returns the affected instance's name, or an empty string.
     pub fn instance(&self) -> &str {
         match self {
-            Event::Ejected { instance, .. } | Event::Returned { instance, .. } => instance,
-            Event::Panic { .. } | Event::Calm => "",
+            BalancerEvent::Ejected { instance, .. } | BalancerEvent::Returned { instance, .. } => instance,
+            BalancerEvent::Panic { .. } | BalancerEvent::PanicEnded => "",
         }
     }
 }
 
-impl fmt::Display for Event {
+impl fmt::Display for BalancerEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Event::Ejected { instance, failures, seconds } => write!(
+            BalancerEvent::Ejected { instance, failures, seconds } => write!(
                 f,
                 "{instance} gets no requests for {seconds} s: {failures} failed there in a row"
             ),
-            Event::Returned { instance, recovered: true } => {
+            BalancerEvent::Returned { instance, recovered: true } => {
                 write!(f, "{instance} gets requests again: its checks failed and pass again")
             }
-            Event::Returned { instance, recovered: false } => {
+            BalancerEvent::Returned { instance, recovered: false } => {
                 write!(f, "{instance} gets requests again: its time is over")
             }
-            Event::Panic { usable, all } => write!(
+            BalancerEvent::Panic { usable, all } => write!(
                 f,
                 "only {usable} of {all} instances are free of suspicion: all get requests"
             ),
-            Event::Calm => f.write_str("suspected instances get no requests again"),
+            BalancerEvent::PanicEnded => f.write_str("suspected instances get no requests again"),
         }
     }
 }

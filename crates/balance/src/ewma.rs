@@ -20,20 +20,20 @@ pub(crate) struct Ewma {
 impl Ewma {
     /// Returns the decayed estimate. It decays while idle too; otherwise one slow response would
     /// keep all requests away, and a recovery would go unnoticed.
-    fn faded(&self, now: Tick) -> f64 {
+    fn decayed(&self, now: Tick) -> f64 {
         self.estimate * weight(now.since(self.at))
     }
 
     /// Records a response's latency.
-    pub fn answered(&mut self, now: Tick, us: u64) {
+    pub fn record_response(&mut self, now: Tick, us: u64) {
         let (us, w) = (us as f64, weight(now.since(self.at)));
         self.estimate = if us > self.estimate { us } else { self.estimate * w + us * (1.0 - w) };
         self.at = now;
     }
 
     /// Records a failure. It can only raise the estimate, since failing fast is no sign of speed.
-    pub fn failed(&mut self, now: Tick, us: u64) {
-        if us as f64 > self.faded(now) {
+    pub fn record_failure(&mut self, now: Tick, us: u64) {
+        if us as f64 > self.decayed(now) {
             (self.estimate, self.at) = (us as f64, now);
         }
     }
@@ -43,7 +43,7 @@ impl Ewma {
         match (self.estimate, in_flight) {
             (0.0, 0) => 0.0,
             (0.0, n) => UNKNOWN_US * f64::from(n),
-            (_, n) => self.faded(now) * (f64::from(n) + 1.0),
+            (_, n) => self.decayed(now) * (f64::from(n) + 1.0),
         }
     }
 }
@@ -59,9 +59,9 @@ mod tests {
     #[test]
     fn a_peak_counts_at_once_and_is_forgotten_slowly() {
         let mut e = Ewma::default();
-        e.answered(Tick(0), 10_000);
+        e.record_response(Tick(0), 10_000);
         let mut after = |at, us| {
-            e.answered(Tick(at), us);
+            e.record_response(Tick(at), us);
             (e.estimate / 10.0).round() / 100.0
         };
         assert_eq!(after(1_000, 100_000), 100.0);
@@ -73,10 +73,10 @@ mod tests {
     #[test]
     fn a_quick_failure_does_not_attract() {
         let mut e = Ewma::default();
-        e.answered(Tick(0), 10_000);
-        e.failed(Tick(0), 50);
+        e.record_response(Tick(0), 10_000);
+        e.record_failure(Tick(0), 50);
         assert_eq!(e.cost(Tick(0), 0), 10_000.0);
-        e.failed(Tick(0), 2_000_000);
+        e.record_failure(Tick(0), 2_000_000);
         assert_eq!(e.cost(Tick(0), 1), 4_000_000.0);
     }
 }

@@ -13,16 +13,16 @@
 //! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as a seed.
 
 mod balancer;
-mod budget;
+mod retry_budget;
 mod endpoint;
 mod event;
 mod ewma;
 mod maglev;
 mod policy;
-mod rotation;
+mod round_robin;
 
-pub use balancer::{Balancer, Endpoint, Options, Refusal, Request};
-pub use budget::RetryBudget;
-pub use endpoint::{EndpointId, Member, Outcome, Standing, Word};
-pub use event::Event;
+pub use balancer::{Balancer, Endpoint, BalancerOptions, PickError, PickRequest};
+pub use retry_budget::RetryBudget;
+pub use endpoint::{EndpointId, Member, Outcome, Availability, RegistryStatus};
+pub use event::BalancerEvent;
 pub use policy::Policy;

@@ -8,40 +8,40 @@ pub(crate) const SLOTS: usize = 65_537;
 
 /// An endpoint's permutation of the slots: offset and stride.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Walk {
+pub(crate) struct Permutation {
     offset: usize,
     skip: usize,
     weight: u32,
 }
 
-impl Walk {
-    pub fn of(name: &str, weight: u32) -> Walk {
+impl Permutation {
+    pub fn new(name: &str, weight: u32) -> Permutation {
         let hash = |what: &[u8]| hash64(&[what, name.as_bytes()]) as usize;
-        Walk { offset: hash(b"offset") % SLOTS, skip: hash(b"skip") % (SLOTS - 1) + 1, weight }
+        Permutation { offset: hash(b"offset") % SLOTS, skip: hash(b"skip") % (SLOTS - 1) + 1, weight }
     }
 }
 
 /// Builds the table of endpoint indexes. It is empty if no endpoint has a weight.
-pub(crate) fn table(walks: &[Walk], slots: usize) -> Vec<u32> {
+pub(crate) fn build_table(permutations: &[Permutation], slots: usize) -> Vec<u32> {
     const FREE: u32 = u32::MAX;
-    let heaviest = walks.iter().map(|w| w.weight).max().unwrap_or(0);
+    let heaviest = permutations.iter().map(|w| w.weight).max().unwrap_or(0);
     if heaviest == 0 {
         return Vec::new();
     }
     let (mut table, mut left) = (vec![FREE; slots], slots);
-    let mut at: Vec<usize> = walks.iter().map(|w| w.offset % slots).collect();
-    let mut credit = vec![0u64; walks.len()];
+    let mut at: Vec<usize> = permutations.iter().map(|w| w.offset % slots).collect();
+    let mut credit = vec![0u64; permutations.len()];
     loop {
-        for (number, walk) in walks.iter().enumerate() {
+        for (number, permutation) in permutations.iter().enumerate() {
             // The heaviest endpoint takes a slot every round; one with half its weight, every other
             // round.
-            credit[number] += u64::from(walk.weight);
+            credit[number] += u64::from(permutation.weight);
             if credit[number] < u64::from(heaviest) {
                 continue;
             }
             credit[number] -= u64::from(heaviest);
             while table[at[number]] != FREE {
-                at[number] = (at[number] + walk.skip) % slots;
+                at[number] = (at[number] + permutation.skip) % slots;
             }
             table[at[number]] = number as u32;
             left -= 1;
@@ -66,24 +66,24 @@ mod tests {
 
     #[test]
     fn the_table_of_the_paper() {
-        let walk = |offset, skip| Walk { offset, skip, weight: 1 };
-        let (a, b, c) = (walk(3, 4), walk(0, 2), walk(3, 1));
-        assert_eq!(table(&[a, b, c], 7), [1, 0, 1, 0, 2, 2, 0]);
+        let permutation = |offset, skip| Permutation { offset, skip, weight: 1 };
+        let (a, b, c) = (permutation(3, 4), permutation(0, 2), permutation(3, 1));
+        assert_eq!(build_table(&[a, b, c], 7), [1, 0, 1, 0, 2, 2, 0]);
         // Without the second: 0 and 2 are the first and the third again.
-        assert_eq!(table(&[a, c], 7), [0, 0, 0, 0, 1, 1, 1]);
-        assert!(table(&[], 7).is_empty());
+        assert_eq!(build_table(&[a, c], 7), [0, 0, 0, 0, 1, 1, 1]);
+        assert!(build_table(&[], 7).is_empty());
     }
 
     #[test]
     fn shares_follow_the_weights_and_few_keys_move() {
-        let walks: Vec<_> = (1..=4).map(|w| Walk::of(&format!("web-{w}"), w)).collect();
-        let all = table(&walks, SLOTS);
-        for (number, walk) in walks.iter().enumerate() {
+        let permutations: Vec<_> = (1..=4).map(|w| Permutation::new(&format!("web-{w}"), w)).collect();
+        let all = build_table(&permutations, SLOTS);
+        for (number, permutation) in permutations.iter().enumerate() {
             let share = all.iter().filter(|n| **n == number as u32).count() as f64;
-            let wanted = SLOTS as f64 * f64::from(walk.weight) / 10.0;
+            let wanted = SLOTS as f64 * f64::from(permutation.weight) / 10.0;
             assert!((share / wanted - 1.0).abs() < 0.01, "{number}: {share} of {wanted}");
         }
-        let without = table(&walks[1..], SLOTS);
+        let without = build_table(&permutations[1..], SLOTS);
         let moved = all.iter().zip(&without).filter(|(a, b)| **a != 0 && **a != **b + 1).count();
         assert!(moved < SLOTS / 10, "{moved}");
     }

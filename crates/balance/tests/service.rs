@@ -1,19 +1,19 @@
 //! A service from outside: who gets requests while instances come, fail and go.
 
 use synod_balance::{
-    Balancer, EndpointId, Event, Member, Options, Outcome, Policy, Refusal, Request, Standing, Word,
+    Balancer, EndpointId, BalancerEvent, Member, BalancerOptions, Outcome, Policy, PickError, PickRequest, Availability, RegistryStatus,
 };
 use synod_base::Tick;
 
 const NOW: Tick = Tick(1_000);
 
-fn member(name: &str, weight: u32, word: Word) -> Member {
-    Member { name: name.into(), address: format!("{name}:80"), weight, word }
+fn member(name: &str, weight: u32, status: RegistryStatus) -> Member {
+    Member { name: name.into(), address: format!("{name}:80"), weight, status }
 }
 
 fn service(policy: Policy, members: &[(&str, u32)]) -> Balancer {
-    let mut b = Balancer::new(Options { policy, ..Options::default() }, 7);
-    b.set(members.iter().map(|(n, w)| member(n, *w, Word::Active)).collect(), false, NOW);
+    let mut b = Balancer::new(BalancerOptions { policy, ..BalancerOptions::default() }, 7);
+    b.set_members(members.iter().map(|(n, w)| member(n, *w, RegistryStatus::Active)).collect(), false, NOW);
     b
 }
 
@@ -24,7 +24,7 @@ fn name(b: &Balancer, id: EndpointId) -> String {
 /// Picks one after the other, each ended before the next.
 fn sequence(b: &mut Balancer, count: usize) -> Vec<String> {
     let mut one = || {
-        let id = b.pick(NOW, Request::default()).expect("somebody");
+        let id = b.pick(NOW, PickRequest::default()).expect("somebody");
         b.release(id);
         name(b, id)
     };
@@ -37,7 +37,7 @@ fn share(names: &[String], of: &str) -> usize {
 
 fn fail(b: &mut Balancer, of: &str, times: u32, now: Tick) {
     let id = b.endpoints(now).find(|e| e.member.name == of).expect("an endpoint").id;
-    (0..times).for_each(|_| b.judge(id, now, Outcome::Failed(100)));
+    (0..times).for_each(|_| b.record_outcome(id, now, Outcome::Failed(100)));
 }
 
 #[test]
@@ -60,7 +60,7 @@ fn weights_are_shares() {
     assert_eq!(order.join(" "), "a a b a a a b a");
     // Open requests fill up in proportion.
     let mut b = service(Policy::Least, &[("a", 3), ("b", 1)]);
-    let open: Vec<_> = (0..8).map(|_| b.pick(NOW, Request::default()).expect("one")).collect();
+    let open: Vec<_> = (0..8).map(|_| b.pick(NOW, PickRequest::default()).expect("one")).collect();
     let names: Vec<_> = open.iter().map(|id| name(&b, *id)).collect();
     assert_eq!(share(&names, "a"), 6);
 }
@@ -70,7 +70,7 @@ fn of_many_the_less_loaded_of_two_is_taken() {
     let names: Vec<String> = (0..20).map(|n| format!("i{n:02}")).collect();
     let members: Vec<_> = names.iter().map(|n| (&**n, 1)).collect();
     let mut b = service(Policy::Least, &members);
-    (0..2_000).for_each(|_| assert!(b.pick(NOW, Request::default()).is_ok()));
+    (0..2_000).for_each(|_| assert!(b.pick(NOW, PickRequest::default()).is_ok()));
     let most = b.endpoints(NOW).map(|e| e.in_flight).max();
     assert!(most.is_some_and(|m| m <= 104), "{most:?}: by chance alone it would be 120");
 }
@@ -80,10 +80,10 @@ fn the_slow_one_gets_less() {
     let mut b = service(Policy::PeakEwma, &[("a", 1), ("b", 1)]);
     let (mut now, mut slow) = (NOW, 0);
     for _ in 0..100 {
-        let id = b.pick(now, Request::default()).expect("one");
+        let id = b.pick(now, PickRequest::default()).expect("one");
         let is_slow = name(&b, id) == "a";
         slow += u32::from(is_slow);
-        b.judge(id, now, Outcome::Answered(if is_slow { 30_000 } else { 10_000 }));
+        b.record_outcome(id, now, Outcome::Answered(if is_slow { 30_000 } else { 10_000 }));
         b.release(id);
         now = now.plus(10);
     }
@@ -93,7 +93,7 @@ fn the_slow_one_gets_less() {
 #[test]
 fn a_key_stays_where_it_is_while_there_is_room() {
     let mut b = service(Policy::Hash, &[("a", 1), ("b", 1), ("c", 1), ("d", 1)]);
-    let key = Request { key: 4_711, tried: &[] };
+    let key = PickRequest { key: 4_711, tried: &[] };
     let home = b.pick(NOW, key).expect("one");
     b.release(home);
     assert!((0..20).all(|_| {
@@ -114,14 +114,14 @@ fn who_fails_is_left_out_for_a_while() {
     assert_eq!(share(&sequence(&mut b, 6), "a"), 2);
     fail(&mut b, "a", 1, NOW);
     assert_eq!(share(&sequence(&mut b, 6), "a"), 0);
-    let ejected = Event::Ejected { instance: "a".into(), failures: 5, seconds: 30 };
-    assert_eq!(b.events(), [ejected]);
+    let ejected = BalancerEvent::Ejected { instance: "a".into(), failures: 5, seconds: 30 };
+    assert_eq!(b.take_events(), [ejected]);
     // One of three at most.
     fail(&mut b, "b", 9, NOW);
     assert_eq!(share(&sequence(&mut b, 6), "b"), 3);
     let later = NOW.plus(30_000);
-    b.pick(later, Request::default()).expect("one");
-    assert_eq!(b.events(), [Event::Returned { instance: "a".into(), recovered: false }]);
+    b.pick(later, PickRequest::default()).expect("one");
+    assert_eq!(b.take_events(), [BalancerEvent::Returned { instance: "a".into(), recovered: false }]);
 }
 
 #[test]
@@ -130,21 +130,21 @@ fn the_last_one_is_never_left_out() {
     fail(&mut b, "a", 50, NOW);
     assert_eq!(sequence(&mut b, 1), ["a"]);
     // Nor if the other one is out by the registry's word.
-    b.set(vec![member("a", 1, Word::Active), member("b", 1, Word::Out)], false, NOW);
+    b.set_members(vec![member("a", 1, RegistryStatus::Active), member("b", 1, RegistryStatus::Out)], false, NOW);
     fail(&mut b, "a", 50, NOW);
     assert_eq!(sequence(&mut b, 1), ["a"]);
-    assert!(b.events().is_empty());
+    assert!(b.take_events().is_empty());
 }
 
 #[test]
 fn checks_that_pass_again_end_an_ejection() {
     let mut b = service(Policy::Least, &[("a", 1), ("b", 1)]);
     fail(&mut b, "a", 5, NOW);
-    b.events();
-    b.set(vec![member("a", 1, Word::Out), member("b", 1, Word::Active)], false, NOW);
+    b.take_events();
+    b.set_members(vec![member("a", 1, RegistryStatus::Out), member("b", 1, RegistryStatus::Active)], false, NOW);
     assert_eq!(share(&sequence(&mut b, 4), "a"), 0);
-    b.set(vec![member("a", 1, Word::Active), member("b", 1, Word::Active)], false, NOW);
-    assert_eq!(b.events(), [Event::Returned { instance: "a".into(), recovered: true }]);
+    b.set_members(vec![member("a", 1, RegistryStatus::Active), member("b", 1, RegistryStatus::Active)], false, NOW);
+    assert_eq!(b.take_events(), [BalancerEvent::Returned { instance: "a".into(), recovered: true }]);
     assert_eq!(share(&sequence(&mut b, 4), "a"), 2);
 }
 
@@ -152,44 +152,44 @@ fn checks_that_pass_again_end_an_ejection() {
 fn too_many_suspicions_are_ignored_but_failed_checks_are_not() {
     let mut b = service(Policy::Least, &[("a", 1)]);
     let words = |c| {
-        let silent = member("b", 1, Word::Silent);
-        vec![member("a", 1, Word::Active), silent, member("c", 1, c), member("d", 1, Word::Out)]
+        let silent = member("b", 1, RegistryStatus::Silent);
+        vec![member("a", 1, RegistryStatus::Active), silent, member("c", 1, c), member("d", 1, RegistryStatus::Out)]
     };
-    b.set(words(Word::Silent), false, NOW);
-    assert_eq!(b.events(), [Event::Panic { usable: 1, all: 3 }]);
+    b.set_members(words(RegistryStatus::Silent), false, NOW);
+    assert_eq!(b.take_events(), [BalancerEvent::Panic { usable: 1, all: 3 }]);
     let names = sequence(&mut b, 6);
     assert_eq!(["a", "b", "c", "d"].map(|n| share(&names, n)), [2, 2, 2, 0]);
     // What failed at one of them goes to the one that is not suspected.
     let id = b.endpoints(NOW).find(|e| e.member.name == "b").expect("b").id;
     for _ in 0..4 {
-        let second = b.pick(NOW, Request { key: 0, tried: &[id] }).expect("one");
+        let second = b.pick(NOW, PickRequest { key: 0, tried: &[id] }).expect("one");
         assert_eq!(name(&b, second), "a");
     }
-    b.set(words(Word::Active), false, NOW);
-    assert_eq!(b.events(), [Event::Calm]);
+    b.set_members(words(RegistryStatus::Active), false, NOW);
+    assert_eq!(b.take_events(), [BalancerEvent::PanicEnded]);
     assert_eq!(share(&sequence(&mut b, 6), "b"), 0);
 }
 
 #[test]
 fn of_active_passive_only_the_active_one_whatever_fails() {
     for policy in Policy::ALL {
-        let mut b = Balancer::new(Options { policy, ..Options::default() }, 1);
-        let members = |a, b| vec![member("a", 1, a), member("b", 1, b), member("c", 1, Word::Out)];
-        b.set(members(Word::Active, Word::Out), true, NOW);
+        let mut b = Balancer::new(BalancerOptions { policy, ..BalancerOptions::default() }, 1);
+        let members = |a, b| vec![member("a", 1, a), member("b", 1, b), member("c", 1, RegistryStatus::Out)];
+        b.set_members(members(RegistryStatus::Active, RegistryStatus::Out), true, NOW);
         fail(&mut b, "a", 100, NOW);
         assert_eq!(share(&sequence(&mut b, 10), "a"), 10);
-        let tried = [b.pick(NOW, Request::default()).expect("a")];
-        let again = b.pick(NOW, Request { key: 0, tried: &tried });
-        assert_eq!(again, Err(Refusal::AllTried));
-        assert!(!b.has_lost_office(tried[0]));
-        b.set(members(Word::Out, Word::Active), true, NOW);
-        assert!(b.has_lost_office(tried[0]));
-        let follower = b.pick(NOW, Request::default()).expect("b");
-        b.set(Vec::new(), false, NOW);
-        assert!(b.has_lost_office(follower));
-        b.set(members(Word::Silent, Word::Out), true, NOW);
-        assert_eq!(b.pick(NOW, Request::default()), Err(Refusal::NoneUp(3)));
-        assert!(b.events().is_empty());
+        let tried = [b.pick(NOW, PickRequest::default()).expect("a")];
+        let again = b.pick(NOW, PickRequest { key: 0, tried: &tried });
+        assert_eq!(again, Err(PickError::AllTried));
+        assert!(!b.is_deposed(tried[0]));
+        b.set_members(members(RegistryStatus::Out, RegistryStatus::Active), true, NOW);
+        assert!(b.is_deposed(tried[0]));
+        let follower = b.pick(NOW, PickRequest::default()).expect("b");
+        b.set_members(Vec::new(), false, NOW);
+        assert!(b.is_deposed(follower));
+        b.set_members(members(RegistryStatus::Silent, RegistryStatus::Out), true, NOW);
+        assert_eq!(b.pick(NOW, PickRequest::default()), Err(PickError::NoneAvailable(3)));
+        assert!(b.take_events().is_empty());
     }
 }
 
@@ -199,32 +199,32 @@ fn a_retry_goes_elsewhere_until_none_is_left() {
         let mut b = service(policy, &[("a", 1), ("b", 1), ("c", 1)]);
         let mut tried = Vec::new();
         for _ in 0..3 {
-            let id = b.pick(NOW, Request { key: 9, tried: &tried }).expect("another");
+            let id = b.pick(NOW, PickRequest { key: 9, tried: &tried }).expect("another");
             assert!(!tried.contains(&id), "{policy}");
             tried.push(id);
         }
-        let more = b.pick(NOW, Request { key: 9, tried: &tried });
-        assert_eq!(more, Err(Refusal::AllTried));
+        let more = b.pick(NOW, PickRequest { key: 9, tried: &tried });
+        assert_eq!(more, Err(PickError::AllTried));
     }
 }
 
 #[test]
 fn a_limit_refuses_and_the_gone_are_forgotten() {
-    let mut b = Balancer::new(Options { open_max: 2, ..Options::default() }, 1);
-    assert_eq!(b.pick(NOW, Request::default()), Err(Refusal::NoneUp(0)));
-    b.set(vec![member("a", 1, Word::Active)], false, NOW);
-    assert!(b.enter(NOW).is_ok() && b.enter(NOW).is_ok());
-    assert_eq!(b.enter(NOW), Err(Refusal::Full(2)));
-    b.leave();
-    assert!(b.enter(NOW).is_ok());
+    let mut b = Balancer::new(BalancerOptions { open_max: 2, ..BalancerOptions::default() }, 1);
+    assert_eq!(b.pick(NOW, PickRequest::default()), Err(PickError::NoneAvailable(0)));
+    b.set_members(vec![member("a", 1, RegistryStatus::Active)], false, NOW);
+    assert!(b.admit(NOW).is_ok() && b.admit(NOW).is_ok());
+    assert_eq!(b.admit(NOW), Err(PickError::Full(2)));
+    b.finish();
+    assert!(b.admit(NOW).is_ok());
     // Its request ends after it has gone, and another has its name at another address.
-    let old = b.pick(NOW, Request::default()).expect("a");
-    let moved = Member { address: "elsewhere:80".into(), ..member("a", 1, Word::Active) };
-    b.set(vec![moved], false, NOW);
+    let old = b.pick(NOW, PickRequest::default()).expect("a");
+    let moved = Member { address: "elsewhere:80".into(), ..member("a", 1, RegistryStatus::Active) };
+    b.set_members(vec![moved], false, NOW);
     b.release(old);
-    b.judge(old, NOW, Outcome::Failed(1));
-    let new = b.pick(NOW, Request::default()).expect("a");
+    b.record_outcome(old, NOW, Outcome::Failed(1));
+    let new = b.pick(NOW, PickRequest::default()).expect("a");
     assert!(new != old);
-    let all: Vec<_> = b.endpoints(NOW).map(|e| (e.in_flight, e.standing)).collect();
-    assert_eq!(all, [(1, Standing::Up)]);
+    let all: Vec<_> = b.endpoints(NOW).map(|e| (e.in_flight, e.availability)).collect();
+    assert_eq!(all, [(1, Availability::Up)]);
 }

@@ -10,15 +10,15 @@
 
 pub mod codec;
 mod id;
-mod plant;
+mod planted_bugs;
 mod rng;
-mod sum;
+mod checksum;
 mod text;
 
 pub use id::{CellId, NodeId, Tick};
 #[cfg(feature = "planted")]
-pub use plant::plant;
-pub use plant::planted;
+pub use planted_bugs::plant;
+pub use planted_bugs::planted;
 pub use rng::Rng;
-pub use sum::{crc32c, crc32c_append, hash64};
-pub use text::{kind, misfit, text_of};
+pub use checksum::{crc32c, crc32c_concat, hash64};
+pub use text::{describe_type, explain_serde_error, decode_text};

@@ -2,15 +2,15 @@
 
 /// Decodes a file as UTF-8 with an optional byte-order mark, or as UTF-16 with one. The error tells
 /// the user how to fix the file.
-pub fn text_of(bytes: &[u8]) -> Result<String, String> {
-    let wide = |read: fn([u8; 2]) -> u16| {
+pub fn decode_text(bytes: &[u8]) -> Result<String, String> {
+    let decode_utf16 = |read: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| read([pair[0], pair[1]]));
         let text: Result<String, _> = char::decode_utf16(units).collect();
         text.map_err(|_| "it begins as UTF-16 and is none: save it as UTF-8".to_owned())
     };
     match bytes {
-        [0xff, 0xfe, ..] => wide(u16::from_le_bytes),
-        [0xfe, 0xff, ..] => wide(u16::from_be_bytes),
+        [0xff, 0xfe, ..] => decode_utf16(u16::from_le_bytes),
+        [0xfe, 0xff, ..] => decode_utf16(u16::from_be_bytes),
         // Text contains no zero bytes, but in UTF-16 every other byte of ASCII text is zero.
         _ if bytes.contains(&0) => {
             Err("it has zero bytes, as UTF-16 without its mark has: save it as UTF-8".into())
@@ -28,26 +28,26 @@ pub fn text_of(bytes: &[u8]) -> Result<String, String> {
 
 /// Rewrites a serde error about a field or value in plain language. Omits string values, which may
 /// be secret. Returns `None` for other errors, such as syntax errors.
-pub fn misfit(told: &str) -> Option<String> {
+pub fn explain_serde_error(message: &str) -> Option<String> {
     let quoted = |text: &str| text.split('`').nth(1).map(str::to_owned);
-    if let Some(names) = told.strip_prefix("unknown field ") {
+    if let Some(names) = message.strip_prefix("unknown field ") {
         let name = quoted(names)?;
-        let hint = match nearest(&name, names.split('`').skip(3).step_by(2)) {
+        let hint = match closest_name(&name, names.split('`').skip(3).step_by(2)) {
             Some(known) => format!(": is {known:?} meant?"),
             None => String::new(),
         };
         return Some(format!("{name:?} is not known here{hint}"));
     }
-    if let Some(name) = told.strip_prefix("missing field ") {
+    if let Some(name) = message.strip_prefix("missing field ") {
         return Some(format!("{} is missing", quoted(name)?));
     }
-    let value = told.strip_prefix("invalid type: ").or(told.strip_prefix("invalid value: "))?;
-    let (found, wanted) = value.rsplit_once(", expected ")?;
-    Some(format!("{} is expected here, not {}", kind(wanted), kind(found)))
+    let value = message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))?;
+    let (found, expected) = value.rsplit_once(", expected ")?;
+    Some(format!("{} is expected here, not {}", describe_type(expected), describe_type(found)))
 }
 
 /// Translates a parser's name for a type into plain language.
-pub fn kind(name: &str) -> String {
+pub fn describe_type(name: &str) -> String {
     let plain = match name {
         "u8" => "a whole number from 0 to 255",
         "u16" => "a whole number from 0 to 65535",
@@ -69,13 +69,13 @@ pub fn kind(name: &str) -> String {
 }
 
 /// Returns the closest known name within an edit distance of two.
-fn nearest<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
-    let (changes, known) = known.map(|known| (distance(name, known), known)).min()?;
-    (changes <= 2 && changes < name.chars().count()).then_some(known)
+fn closest_name<'a>(name: &str, known: impl Iterator<Item = &'a str>) -> Option<&'a str> {
+    let (edits, known) = known.map(|known| (edit_distance(name, known), known)).min()?;
+    (edits <= 2 && edits < name.chars().count()).then_some(known)
 }
 
 /// Returns the Levenshtein distance between two strings.
-fn distance(from: &str, to: &str) -> usize {
+fn edit_distance(from: &str, to: &str) -> usize {
     let to: Vec<char> = to.chars().collect();
     let mut row: Vec<usize> = (0..=to.len()).collect();
     for (i, letter) in from.chars().enumerate() {
@@ -95,26 +95,26 @@ mod tests {
 
     #[test]
     fn marks_and_wide_letters_are_read() {
-        let wide = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
+        let decode_utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(write).collect()
         };
         for bytes in [
             "a: ä\n".as_bytes().to_vec(),
             "\u{feff}a: ä\n".as_bytes().to_vec(),
-            wide("a: ä\n", u16::to_le_bytes),
-            wide("a: ä\n", u16::to_be_bytes),
+            decode_utf16("a: ä\n", u16::to_le_bytes),
+            decode_utf16("a: ä\n", u16::to_be_bytes),
         ] {
-            assert_eq!(text_of(&bytes).as_deref(), Ok("a: ä\n"));
+            assert_eq!(decode_text(&bytes).as_deref(), Ok("a: ä\n"));
         }
-        let why = text_of(b"a\nb: \xe4\n");
+        let why = decode_text(b"a\nb: \xe4\n");
         assert_eq!(why, Err("line 2 is not UTF-8: save the file as UTF-8".into()));
-        let unmarked = &wide("a: b\n", u16::to_le_bytes)[2..];
-        assert!(text_of(unmarked).is_err_and(|why| why.contains("UTF-16 without its mark")));
+        let unmarked = &decode_utf16("a: b\n", u16::to_le_bytes)[2..];
+        assert!(decode_text(unmarked).is_err_and(|why| why.contains("UTF-16 without its mark")));
     }
 
     #[test]
     fn a_misfit_is_told_without_its_value() {
-        for (told, plain) in [
+        for (message, plain) in [
             (
                 "unknown field `nmae`, expected one of `data-dir`, `name`",
                 "\"nmae\" is not known here: is \"name\" meant?",
@@ -132,15 +132,15 @@ mod tests {
             ("invalid type: map, expected a sequence", "a list is expected here, not a section"),
             ("invalid type: sequence, expected a string", "a text is expected here, not a list"),
         ] {
-            assert_eq!(misfit(told).as_deref(), Some(plain), "{told}");
+            assert_eq!(explain_serde_error(message).as_deref(), Some(plain), "{message}");
         }
-        assert_eq!(misfit("unclosed array, expected `]`"), None);
+        assert_eq!(explain_serde_error("unclosed array, expected `]`"), None);
     }
 
     #[test]
     fn letters_are_counted() {
-        for (from, to, changes) in [("", "ab", 2), ("name", "nmae", 2), ("for", "for", 0)] {
-            assert_eq!((distance(from, to), distance(to, from)), (changes, changes));
+        for (from, to, edits) in [("", "ab", 2), ("name", "nmae", 2), ("for", "for", 0)] {
+            assert_eq!((edit_distance(from, to), edit_distance(to, from)), (edits, edits));
         }
     }
 }

@@ -21,7 +21,7 @@ pub struct Conn {
 }
 
 impl Conn {
-    /// Connects to `HOST:PORT`, with or without `http://`.
+    /// Connects to `HOST::PORT`, with or without `http://`.
     pub async fn open(endpoint: &str) -> Result<Conn, String> {
         let authority = endpoint.trim_start_matches("http://").trim_end_matches('/').to_owned();
         let connected =
@@ -60,20 +60,20 @@ impl Conn {
         path: &str,
         message: Bytes,
     ) -> Result<O, String> {
-        let words = |e: h2::Error| e.to_string();
+        let to_message = |e: h2::Error| e.to_string();
         let request = self.request(path).map_err(|e| e.to_string())?;
-        let mut send = self.send.clone().ready().await.map_err(words)?;
-        let (response, mut body) = send.send_request(request, false).map_err(words)?;
-        body.send_data(message, true).map_err(words)?;
-        let response = response.await.map_err(words)?;
-        check(response.headers())?;
+        let mut send = self.send.clone().ready().await.map_err(to_message)?;
+        let (response, mut body) = send.send_request(request, false).map_err(to_message)?;
+        body.send_data(message, true).map_err(to_message)?;
+        let response = response.await.map_err(to_message)?;
+        check_status(response.headers())?;
         let (mut body, mut bytes) = (response.into_body(), BytesMut::new());
-        while let Some(piece) = body.data().await.transpose().map_err(words)? {
+        while let Some(piece) = body.data().await.transpose().map_err(to_message)? {
             bytes.extend_from_slice(&piece);
-            body.flow_control().release_capacity(piece.len()).map_err(words)?;
+            body.flow_control().release_capacity(piece.len()).map_err(to_message)?;
         }
-        if let Some(trailers) = body.trailers().await.map_err(words)? {
-            check(&trailers)?;
+        if let Some(trailers) = body.trailers().await.map_err(to_message)? {
+            check_status(&trailers)?;
         }
         if bytes.len() < 5 {
             return Err("an answer without a message".into());
@@ -82,7 +82,7 @@ impl Conn {
     }
 }
 
-fn check(headers: &http::HeaderMap) -> Result<(), String> {
+fn check_status(headers: &http::HeaderMap) -> Result<(), String> {
     if headers.get("grpc-status").is_none_or(|status| status == "0") {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 //! cluster on an idle machine, on a busy one, and with occasional pauses. The benchmark measures
 //! the false suspicion rate and the time to detect a real failure.
 
-use crate::{Nodes, Outcome};
+use crate::{NodesArgs, Outcome};
 use clap::Args;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::process::Command;
 #[derive(Args, Clone)]
 pub struct DetectorArgs {
     #[command(flatten)]
-    cluster: Nodes,
+    cluster: NodesArgs,
     /// How long each of the three conditions lasts, in seconds
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
@@ -61,47 +61,47 @@ enum Condition {
 }
 
 /// A failure detector: phi accrual or a fixed timeout.
-enum Judge {
+enum Detector {
     Phi(PhiOptions),
     Fixed(u64),
 }
 
-fn judges(every: u64) -> Vec<(String, Judge)> {
+fn detectors(every: u64) -> Vec<(String, Detector)> {
     let mut all = Vec::new();
     for acceptable_pause_ms in [0.0, 200.0, 500.0] {
         for threshold in [1.0, 3.0, 8.0, 12.0] {
             let options = PhiOptions { threshold, acceptable_pause_ms, ..PhiOptions::default() };
             let name = format!("phi {threshold}, pause {acceptable_pause_ms} ms");
-            all.push((name, Judge::Phi(options)));
+            all.push((name, Detector::Phi(options)));
         }
     }
     for times in [3, 5, 10] {
-        all.push((format!("fixed, {} ms", every * times), Judge::Fixed(every * times)));
+        all.push((format!("fixed, {} ms", every * times), Detector::Fixed(every * times)));
     }
     all
 }
 
 /// Returns the number of false suspicions and the mean detection time in milliseconds.
-fn judge(judge: &Judge, heard: &[u64]) -> (u64, f64) {
+fn evaluate(evaluate: &Detector, arrivals: &[u64]) -> (u64, f64) {
     let (mut wrong, mut sum, mut count) = (0, 0, 0u64);
-    let mut phi = match judge {
-        Judge::Phi(options) => Some(PhiDetector::new(*options)),
-        Judge::Fixed(_) => None,
+    let mut phi = match evaluate {
+        Detector::Phi(options) => Some(PhiDetector::new(*options)),
+        Detector::Fixed(_) => None,
     };
-    for (i, at) in heard.iter().enumerate() {
+    for (i, at) in arrivals.iter().enumerate() {
         let Some(phi) = &mut phi else { break };
         // The first heartbeats only train the detector.
         if i > 10 {
             wrong += u64::from(phi.is_suspect(*at));
         }
-        phi.heard(*at);
+        phi.record_heartbeat(*at);
         if i > 10 && i % 10 == 0 {
             sum += phi.suspect_at_ms().map_or(0, |s| s - at);
             count += 1;
         }
     }
-    if let Judge::Fixed(ms) = judge {
-        wrong = heard.windows(2).skip(10).filter(|w| w[1] - w[0] > *ms).count() as u64;
+    if let Detector::Fixed(ms) = evaluate {
+        wrong = arrivals.windows(2).skip(10).filter(|w| w[1] - w[0] > *ms).count() as u64;
         (sum, count) = (*ms, 1);
     }
     (wrong, sum as f64 / count.max(1) as f64)
@@ -116,25 +116,25 @@ pub async fn run(args: DetectorArgs) -> Outcome {
     println!("| judged by | quiet | busy machine | paused now and then |\n|---|---|---|---|");
     let mut columns = Vec::new();
     for condition in [Condition::Quiet, Condition::Busy, Condition::Paused] {
-        columns.push(listen(&args, condition).await?);
+        columns.push(record_arrivals(&args, condition).await?);
     }
     let hours = args.seconds / 3_600.0;
-    for (name, by) in judges(args.every) {
-        let cell = |heard: &Vec<u64>| {
-            let (wrong, after) = judge(&by, heard);
+    for (name, by) in detectors(args.every) {
+        let cell = |arrivals: &Vec<u64>| {
+            let (wrong, after) = evaluate(&by, arrivals);
             format!("{:.0} an hour, {after:.0} ms", wrong as f64 / hours)
         };
         let cells: Vec<String> = columns.iter().map(cell).collect();
         println!("| {name} | {} |", cells.join(" | "));
     }
-    let longest = |heard: &Vec<u64>| heard.windows(2).map(|w| w[1] - w[0]).max().unwrap_or(0);
+    let longest = |arrivals: &Vec<u64>| arrivals.windows(2).map(|w| w[1] - w[0]).max().unwrap_or(0);
     let longest: Vec<String> = columns.iter().map(|h| format!("{} ms", longest(h))).collect();
     println!("| longest silence | {} |", longest.join(" | "));
     Ok(())
 }
 
 /// Returns the reports' arrival times in milliseconds.
-async fn listen(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> {
+async fn record_arrivals(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> {
     let client = Client::connect(&args.cluster.endpoints).await.map_err(|e| e.to_string())?;
     let session = client.open_session(SessionOptions::named("bench")).await;
     let session = session.map_err(|e| e.to_string())?;
@@ -151,14 +151,14 @@ async fn listen(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> 
         .kill_on_drop(true)
         .spawn()
         .map_err(|e| format!("cannot start the process that reports: {e}"))?;
-    let busy = Busy::start(if condition == Condition::Busy { 2 } else { 0 });
+    let busy = Busy::spawn(if condition == Condition::Busy { 2 } else { 0 });
     let pid = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32));
     let pauses = tokio::spawn(pause(pid.filter(|_| condition == Condition::Paused)));
-    let (begun, mut heard) = (Instant::now(), Vec::new());
+    let (begun, mut arrivals) = (Instant::now(), Vec::new());
     let end = tokio::time::Instant::now() + Duration::from_secs_f64(args.seconds);
     loop {
         match tokio::time::timeout_at(end, reports.next()).await {
-            Ok(Ok(_)) => heard.push(begun.elapsed().as_millis() as u64),
+            Ok(Ok(_)) => arrivals.push(begun.elapsed().as_millis() as u64),
             Ok(Err(e)) => return Err(e.to_string()),
             Err(_) => break,
         }
@@ -167,7 +167,7 @@ async fn listen(args: &DetectorArgs, condition: Condition) -> Outcome<Vec<u64>> 
     drop(busy);
     let _ = child.kill().await;
     let _ = session.close().await;
-    Ok(heard)
+    Ok(arrivals)
 }
 
 async fn pause(pid: Option<rustix::process::Pid>) {
@@ -187,7 +187,7 @@ struct Busy(Arc<AtomicBool>, Vec<std::thread::JoinHandle<()>>);
 
 impl Busy {
     /// Starts `times` threads per core.
-    fn start(times: usize) -> Busy {
+    fn spawn(times: usize) -> Busy {
         let stop = Arc::new(AtomicBool::new(false));
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let spin = |_| {

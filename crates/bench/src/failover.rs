@@ -2,8 +2,8 @@
 //! the leader during the run is up to the caller.
 
 use super::conn::{Conn, frame};
-use super::loads::key;
-use super::{Nodes, Output};
+use super::kv::key;
+use super::{NodesArgs, OutputFormat};
 use crate::Outcome;
 use clap::Args;
 use serde::Serialize;
@@ -16,7 +16,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 #[derive(Args, Clone)]
 pub struct FailoverArgs {
     #[command(flatten)]
-    cluster: Nodes,
+    cluster: NodesArgs,
     /// How long, in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
@@ -27,8 +27,8 @@ pub struct FailoverArgs {
     #[arg(long, default_value_t = 2)]
     pause_ms: u64,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
@@ -41,8 +41,8 @@ struct Gap {
     at_s: f64,
 }
 
-struct Seen {
-    begun: Instant,
+struct GapStats {
+    started: Instant,
     last: Cell<Instant>,
     longest: Cell<(Duration, Instant)>,
     ok: Cell<u64>,
@@ -52,8 +52,8 @@ struct Seen {
 
 pub async fn run(args: FailoverArgs) -> Outcome {
     let now = Instant::now();
-    let seen = Rc::new(Seen {
-        begun: now,
+    let stats = Rc::new(GapStats {
+        started: now,
         last: Cell::new(now),
         longest: Cell::new((Duration::ZERO, now)),
         ok: Cell::new(0),
@@ -63,23 +63,23 @@ pub async fn run(args: FailoverArgs) -> Outcome {
     let end = now + Duration::from_secs_f64(args.seconds);
     let local = tokio::task::LocalSet::new();
     for (i, endpoint) in args.cluster.endpoints.iter().enumerate() {
-        local.spawn_local(client(seen.clone(), endpoint.clone(), i as u64, end, args.clone()));
+        local.spawn_local(client(stats.clone(), endpoint.clone(), i as u64, end, args.clone()));
     }
     local.await;
-    if seen.ok.get() == 0 {
-        return Err(seen.error.borrow().clone().unwrap_or_else(|| "no write succeeded".into()));
+    if stats.ok.get() == 0 {
+        return Err(stats.error.borrow().clone().unwrap_or_else(|| "no write succeeded".into()));
     }
-    let (gap, at) = seen.longest.get();
+    let (gap, at) = stats.longest.get();
     let gap = Gap {
         load: "failover",
-        ok: seen.ok.get(),
-        failed: seen.failed.get(),
+        ok: stats.ok.get(),
+        failed: stats.failed.get(),
         longest_gap_ms: gap.as_secs_f64() * 1e3,
-        at_s: at.duration_since(seen.begun).as_secs_f64(),
+        at_s: at.duration_since(stats.started).as_secs_f64(),
     };
     match args.output {
-        Output::Json => println!("{}", serde_json::to_string(&gap).unwrap_or_default()),
-        Output::Text => println!(
+        OutputFormat::Json => println!("{}", serde_json::to_string(&gap).unwrap_or_default()),
+        OutputFormat::Text => println!(
             "longest time without a write: {:.0} ms, {:.1} s after the start ({} written, {} failed)",
             gap.longest_gap_ms, gap.at_s, gap.ok, gap.failed
         ),
@@ -87,7 +87,7 @@ pub async fn run(args: FailoverArgs) -> Outcome {
     Ok(())
 }
 
-async fn client(seen: Rc<Seen>, endpoint: String, number: u64, end: Instant, args: FailoverArgs) {
+async fn client(stats: Rc<GapStats>, endpoint: String, number: u64, end: Instant, args: FailoverArgs) {
     let mut conn: Option<Conn> = None;
     let put = pb::PutRequest { key: key(number), value: "x".into(), ..Default::default() };
     let message = frame(&put);
@@ -104,24 +104,24 @@ async fn client(seen: Rc<Seen>, endpoint: String, number: u64, end: Instant, arg
         };
         let put = open.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", message.clone());
         match tokio::time::timeout(Duration::from_millis(args.timeout_ms), put).await {
-            Ok(Ok(_)) => success(&seen),
+            Ok(Ok(_)) => record_success(&stats),
             Ok(Err(e)) => {
-                seen.failed.set(seen.failed.get() + 1);
-                *seen.error.borrow_mut() = Some(e);
+                stats.failed.set(stats.failed.get() + 1);
+                *stats.error.borrow_mut() = Some(e);
             }
-            Err(_) => seen.failed.set(seen.failed.get() + 1),
+            Err(_) => stats.failed.set(stats.failed.get() + 1),
         }
         conn = Some(open);
         tokio::time::sleep(Duration::from_millis(args.pause_ms)).await;
     }
 }
 
-fn success(seen: &Seen) {
+fn record_success(stats: &GapStats) {
     let now = Instant::now();
-    let before = seen.last.replace(now);
+    let before = stats.last.replace(now);
     let gap = now.duration_since(before);
-    if gap > seen.longest.get().0 {
-        seen.longest.set((gap, before));
+    if gap > stats.longest.get().0 {
+        stats.longest.set((gap, before));
     }
-    seen.ok.set(seen.ok.get() + 1);
+    stats.ok.set(stats.ok.get() + 1);
 }

@@ -7,12 +7,12 @@
 mod conn;
 mod detector;
 mod failover;
-mod loads;
-mod nothing;
+mod kv;
+mod noop_server;
 mod objects;
-mod others;
+mod latency_probe;
 mod series;
-mod servers;
+mod process_stats;
 mod service;
 mod session;
 mod size;
@@ -30,39 +30,39 @@ use synod_agent::Outcome;
 #[derive(Args)]
 pub struct BenchArgs {
     #[command(subcommand)]
-    load: Load,
+    load: Workload,
 }
 
 #[derive(Subcommand)]
-enum Load {
+enum Workload {
     /// Write one key a request
-    Put(Common),
+    Put(CommonArgs),
     /// Read one key a request (writes the keys first)
-    Get(Common),
+    Get(CommonArgs),
     /// Read --limit keys a request (writes the keys first)
-    Range(Common),
+    Range(CommonArgs),
     /// Compare, then write, one transaction a request
-    Txn(Common),
+    Txn(CommonArgs),
     /// Write 100 neighbouring keys a request; --keys counts these hundreds
-    Batch(Common),
+    Batch(CommonArgs),
     /// Write bench/N and bench-too/N at once: in two cells, if one has the prefix bench-too/
-    Transfer(Common),
+    Transfer(CommonArgs),
     /// Grant and revoke a lease, as one request
-    Lease(Common),
+    Lease(CommonArgs),
     /// Take and give back one of --keys locks, by etcd's interface
-    Lock(Common),
+    Lock(CommonArgs),
     /// The same by Synod's own interface, with sequencers
-    FencedLock(Common),
+    FencedLock(CommonArgs),
     /// The locks of a ZooKeeper, by its recipe, with a connection for each client
     #[command(hide = true)]
-    ZookeeperLock(Common),
+    ZookeeperLock(CommonArgs),
     /// Ask any ZooKeeper endpoint, with a session and a connection for each client
     Zookeeper {
         /// What each request does
         #[arg(value_enum)]
-        kind: zookeeper::Kind,
+        kind: zookeeper::ZkOperation,
         #[command(flatten)]
-        common: Common,
+        common: CommonArgs,
     },
     /// Keep many sessions that do nothing, and see what they cost the servers
     Session(session::SessionArgs),
@@ -78,7 +78,7 @@ enum Load {
     Reporter(detector::ReporterArgs),
     /// A server that does nothing, to compare with
     #[command(hide = true)]
-    Nothing(nothing::NothingArgs),
+    Nothing(noop_server::NoopArgs),
     /// Push the series of a made-up fleet by remote-write
     Series(series::SeriesArgs),
     /// Show them as a page to scrape
@@ -96,7 +96,7 @@ enum Load {
 
 /// The cluster of three that a load is put on.
 #[derive(Args, Clone)]
-struct Nodes {
+struct NodesArgs {
     /// Endpoints, separated by commas; clients are spread over them
     #[arg(
         long,
@@ -109,7 +109,7 @@ struct Nodes {
 
 /// What all loads share.
 #[derive(Args, Clone)]
-pub struct Common {
+pub struct CommonArgs {
     /// Endpoints, separated by commas; clients are spread over them
     #[arg(
         long,
@@ -156,13 +156,13 @@ pub struct Common {
     #[arg(long, default_value_t = 1.0)]
     pub warmup: f64,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    pub output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    pub output: OutputFormat,
 }
 
 /// How a result is printed.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
+pub enum OutputFormat {
     /// For people
     Text,
     /// One JSON object on one line
@@ -171,7 +171,7 @@ pub enum Output {
 
 /// The results of a benchmark. Latencies are in milliseconds.
 #[derive(Serialize, Debug)]
-pub struct Report {
+pub struct BenchReport {
     /// The workload's name.
     pub load: &'static str,
     /// Number of clients.
@@ -206,29 +206,29 @@ pub fn run(args: BenchArgs) -> Outcome {
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(async {
         match args.load {
-            Load::Nothing(a) => nothing::run(a).await,
-            Load::Put(c) => loads::run("put", c, loads::Kind::Put).await,
-            Load::Get(c) => loads::run("get", c, loads::Kind::Get).await,
-            Load::Range(c) => loads::run("range", c, loads::Kind::Range).await,
-            Load::Txn(c) => loads::run("txn", c, loads::Kind::Txn).await,
-            Load::Batch(c) => loads::run("batch", c, loads::Kind::Batch).await,
-            Load::Transfer(c) => loads::run("transfer", c, loads::Kind::Transfer).await,
-            Load::Lease(c) => loads::run("lease", c, loads::Kind::Lease).await,
-            Load::Lock(c) => loads::run("lock", c, loads::Kind::Lock).await,
-            Load::FencedLock(c) => loads::run("fenced-lock", c, loads::Kind::FencedLock).await,
-            Load::ZookeeperLock(c) => zookeeper::run(zookeeper::Kind::Lock, c).await,
-            Load::Zookeeper { kind, common } => zookeeper::run(kind, common).await,
-            Load::Session(s) => session::run(s).await,
-            Load::Service(s) => service::run(s).await,
-            Load::Worker(w) => service::work(w).await,
-            Load::Detector(d) => detector::run(d).await,
-            Load::Reporter(r) => detector::report(r).await,
-            Load::Series(s) => s.run().await,
-            Load::Page(p) => p.run().await,
-            Load::Watch(w) => watch::run(w).await,
-            Load::Size(s) => size::run(s).await,
-            Load::Object(o) => objects::run(o).await,
-            Load::Failover(f) => failover::run(f).await,
+            Workload::Nothing(a) => noop_server::run(a).await,
+            Workload::Put(c) => kv::run("put", c, kv::KvOperation::Put).await,
+            Workload::Get(c) => kv::run("get", c, kv::KvOperation::Get).await,
+            Workload::Range(c) => kv::run("range", c, kv::KvOperation::Range).await,
+            Workload::Txn(c) => kv::run("txn", c, kv::KvOperation::Txn).await,
+            Workload::Batch(c) => kv::run("batch", c, kv::KvOperation::Batch).await,
+            Workload::Transfer(c) => kv::run("transfer", c, kv::KvOperation::Transfer).await,
+            Workload::Lease(c) => kv::run("lease", c, kv::KvOperation::Lease).await,
+            Workload::Lock(c) => kv::run("lock", c, kv::KvOperation::Lock).await,
+            Workload::FencedLock(c) => kv::run("fenced-lock", c, kv::KvOperation::FencedLock).await,
+            Workload::ZookeeperLock(c) => zookeeper::run(zookeeper::ZkOperation::Lock, c).await,
+            Workload::Zookeeper { kind, common } => zookeeper::run(kind, common).await,
+            Workload::Session(s) => session::run(s).await,
+            Workload::Service(s) => service::run(s).await,
+            Workload::Worker(w) => service::work(w).await,
+            Workload::Detector(d) => detector::run(d).await,
+            Workload::Reporter(r) => detector::report(r).await,
+            Workload::Series(s) => s.run().await,
+            Workload::Page(p) => p.run().await,
+            Workload::Watch(w) => watch::run(w).await,
+            Workload::Size(s) => size::run(s).await,
+            Workload::Object(o) => objects::run(o).await,
+            Workload::Failover(f) => failover::run(f).await,
         }
     })
 }
@@ -239,7 +239,7 @@ pub(crate) fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, 600_000_000, 3).expect("valid bounds")
 }
 
-impl Report {
+impl BenchReport {
     pub(crate) fn new(
         load: &'static str,
         clients: usize,
@@ -247,9 +247,9 @@ impl Report {
         failed: u64,
         seconds: f64,
         error: Option<String>,
-    ) -> Report {
+    ) -> BenchReport {
         let at = |q: f64| h.value_at_quantile(q) as f64 / 1e3;
-        Report {
+        BenchReport {
             load,
             clients,
             ok: h.len(),
@@ -265,10 +265,10 @@ impl Report {
         }
     }
 
-    pub(crate) fn print(&self, output: Output) {
+    pub(crate) fn print(&self, output: OutputFormat) {
         match output {
-            Output::Json => println!("{}", serde_json::to_string(self).unwrap_or_default()),
-            Output::Text => {
+            OutputFormat::Json => println!("{}", serde_json::to_string(self).unwrap_or_default()),
+            OutputFormat::Text => {
                 println!(
                     "{} {} clients: {:.0}/s  ({} answered, {} failed, {:.1} s)",
                     self.load, self.clients, self.per_second, self.ok, self.failed, self.seconds

@@ -1,7 +1,7 @@
 //! Write, read and list workloads for any S3 store. Requests use presigned URLs and unsigned
 //! bodies, to keep the client cheap.
 
-use super::{Output, Report, histogram, show_progress};
+use super::{OutputFormat, BenchReport, histogram, show_progress};
 use crate::Outcome;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
@@ -14,19 +14,19 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 use synod_base::Rng;
-use synod_s3::{Access, now, presign};
+use synod_s3::{KeyPair, now, presign};
 use tokio::net::TcpStream;
 
 /// Lifetime of a signature in seconds. It outlasts a run.
-const GOOD_FOR: u64 = 86_400;
+const PRESIGN_TTL_SECS: u64 = 86_400;
 /// Number of objects per common prefix, for listings with a delimiter.
-const IN_A_FOLDER: u64 = 1_000;
+const OBJECTS_PER_PREFIX: u64 = 1_000;
 /// Bytes of an error response after which the rest is dropped.
-const WORDS_MAX: usize = 300;
+const MAX_ERROR_BYTES: usize = 300;
 
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum What {
+enum ObjectOperation {
     /// Writes an object
     Put,
     /// Reads one, after all were written
@@ -41,7 +41,7 @@ enum What {
 #[derive(Args, Clone)]
 pub struct ObjectArgs {
     /// What a request does
-    what: What,
+    what: ObjectOperation,
     /// Endpoints of S3, separated by commas; clients are spread over them
     #[arg(long, default_value = "127.0.0.1:9000", value_delimiter = ',', value_name = "HOST:PORT")]
     endpoints: Vec<String>,
@@ -69,24 +69,24 @@ pub struct ObjectArgs {
     #[arg(long)]
     filled: bool,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 /// A connection that reconnects when it breaks.
-struct Caller {
+struct S3Connection {
     host: String,
-    access: Access,
+    access: KeyPair,
     open: Option<SendRequest<Full<Bytes>>>,
 }
 
-impl Caller {
-    fn new(args: &ObjectArgs, number: usize) -> Caller {
+impl S3Connection {
+    fn new(args: &ObjectArgs, number: usize) -> S3Connection {
         let host = args.endpoints[number % args.endpoints.len()].clone();
         let host = host.trim_start_matches("http://").to_owned();
         let access =
-            Access { access_key: args.access_key.clone(), secret_key: args.secret_key.clone() };
-        Caller { host, access, open: None }
+            KeyPair { access_key: args.access_key.clone(), secret_key: args.secret_key.clone() };
+        S3Connection { host, access, open: None }
     }
 
     /// Sends a request, and returns the body length of a successful response.
@@ -97,7 +97,7 @@ impl Caller {
         query: &[(&str, &str)],
         body: &Bytes,
     ) -> Outcome<u64> {
-        let path = presign(&self.access, &method, &self.host, path, query, now() / 1_000, GOOD_FOR);
+        let path = presign(&self.access, &method, &self.host, path, query, now() / 1_000, PRESIGN_TTL_SECS);
         let mut sender = match self.open.take() {
             Some(open) => open,
             None => {
@@ -112,31 +112,31 @@ impl Caller {
         };
         let request = Request::builder().method(method).uri(&path).header("host", &self.host);
         let request = request.body(Full::new(body.clone())).map_err(|e| e.to_string())?;
-        let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
-        let (status, mut body, mut length) = (answer.status(), answer.into_body(), 0);
-        let mut words = Vec::new();
+        let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+        let (status, mut body, mut length) = (response.status(), response.into_body(), 0);
+        let mut error_body = Vec::new();
         while let Some(frame) = body.frame().await {
             let frame = frame.map_err(|e| e.to_string())?;
             let data = frame.data_ref().map_or(&[][..], |data| data);
             length += data.len() as u64;
-            if status != StatusCode::OK && words.len() < WORDS_MAX {
-                words.extend_from_slice(data);
+            if status != StatusCode::OK && error_body.len() < MAX_ERROR_BYTES {
+                error_body.extend_from_slice(data);
             }
         }
         self.open = sender.is_ready().then_some(sender);
         match status {
             StatusCode::OK => Ok(length),
-            _ => Err(format!("{status}: {}", String::from_utf8_lossy(&words))),
+            _ => Err(format!("{status}: {}", String::from_utf8_lossy(&error_body))),
         }
     }
 }
 
-struct Shared {
+struct LoadState {
     args: ObjectArgs,
     data: Bytes,
     /// The deadline, or `None` to write each object once, in order.
     end: Option<Instant>,
-    begun: Cell<u64>,
+    started: Cell<u64>,
     done: Cell<u64>,
     failed: Cell<u64>,
     latencies: RefCell<Histogram<u64>>,
@@ -144,33 +144,33 @@ struct Shared {
 }
 
 fn key(number: u64) -> String {
-    format!("{:06}/{:09}", number / IN_A_FOLDER, number)
+    format!("{:06}/{:09}", number / OBJECTS_PER_PREFIX, number)
 }
 
-async fn client(shared: Rc<Shared>, number: usize) {
+async fn client(shared: Rc<LoadState>, number: usize) {
     let args = &shared.args;
-    let (mut caller, mut rng) = (Caller::new(args, number), Rng::new(number as u64 + 1));
+    let (mut caller, mut rng) = (S3Connection::new(args, number), Rng::new(number as u64 + 1));
     loop {
         let begun = Instant::now();
         let at = match shared.end {
-            None if shared.begun.get() == args.keys => return,
-            None => shared.begun.replace(shared.begun.get() + 1),
+            None if shared.started.get() == args.keys => return,
+            None => shared.started.replace(shared.started.get() + 1),
             Some(end) if begun > end => return,
             Some(_) => rng.below(args.keys),
         };
         let (key, none) = (key(at), Bytes::new());
         let (bucket, object) = (format!("/{}", args.bucket), format!("/{}/{key}", args.bucket));
         let page = [("list-type", "2"), ("start-after", &*key)];
-        let folders = [page[0], page[1], ("delimiter", "/")];
-        let what = if shared.end.is_none() { What::Put } else { args.what };
-        let done = match what {
-            What::Put => caller.call(Method::PUT, &object, &[], &shared.data).await,
-            What::Get => caller.call(Method::GET, &object, &[], &none).await,
-            What::List => caller.call(Method::GET, &bucket, &page, &none).await,
-            What::Folders => caller.call(Method::GET, &bucket, &folders, &none).await,
+        let dirs = [page[0], page[1], ("delimiter", "/")];
+        let operation = if shared.end.is_none() { ObjectOperation::Put } else { args.what };
+        let done = match operation {
+            ObjectOperation::Put => caller.call(Method::PUT, &object, &[], &shared.data).await,
+            ObjectOperation::Get => caller.call(Method::GET, &object, &[], &none).await,
+            ObjectOperation::List => caller.call(Method::GET, &bucket, &page, &none).await,
+            ObjectOperation::Folders => caller.call(Method::GET, &bucket, &dirs, &none).await,
         };
-        let done = done.and_then(|length| match what {
-            What::Get if length != args.bytes as u64 => Err(format!("{length} bytes were read")),
+        let done = done.and_then(|length| match operation {
+            ObjectOperation::Get if length != args.bytes as u64 => Err(format!("{length} bytes were read")),
             _ => Ok(()),
         });
         match done {
@@ -189,14 +189,14 @@ async fn client(shared: Rc<Shared>, number: usize) {
     }
 }
 
-async fn drive(name: &'static str, args: &ObjectArgs, fill: bool) -> Report {
+async fn drive(name: &'static str, args: &ObjectArgs, fill: bool) -> BenchReport {
     let begun = Instant::now();
     let total = Duration::from_secs_f64(if fill { 3_600.0 } else { args.seconds });
-    let shared = Rc::new(Shared {
+    let shared = Rc::new(LoadState {
         data: (0..args.bytes).map(|at| ((at * 31) >> 3) as u8).collect(),
         args: args.clone(),
         end: (!fill).then(|| begun + total),
-        begun: Cell::new(0),
+        started: Cell::new(0),
         done: Cell::new(0),
         failed: Cell::new(0),
         latencies: RefCell::new(histogram()),
@@ -213,26 +213,26 @@ async fn drive(name: &'static str, args: &ObjectArgs, fill: bool) -> Report {
     }
     let (latencies, error) = (shared.latencies.borrow(), shared.error.borrow().clone());
     let seconds = begun.elapsed().as_secs_f64();
-    Report::new(name, args.clients, &latencies, shared.failed.get(), seconds, error)
+    BenchReport::new(name, args.clients, &latencies, shared.failed.get(), seconds, error)
 }
 
 pub async fn run(args: ObjectArgs) -> Outcome {
     let name = match args.what {
-        What::Put => "put",
-        What::Get => "get",
-        What::List => "list",
-        What::Folders => "folders",
+        ObjectOperation::Put => "put",
+        ObjectOperation::Get => "get",
+        ObjectOperation::List => "list",
+        ObjectOperation::Folders => "folders",
     };
     let local = tokio::task::LocalSet::new();
     let made = async {
-        let mut caller = Caller::new(&args, 0);
+        let mut caller = S3Connection::new(&args, 0);
         caller.call(Method::PUT, &format!("/{}", args.bucket), &[], &Bytes::new()).await
     };
     match local.run_until(made).await {
         Err(e) if !e.contains("BucketAlreadyOwnedByYou") => return Err(e),
         _ => {}
     }
-    if args.what != What::Put && !args.filled {
+    if args.what != ObjectOperation::Put && !args.filled {
         let filled = drive("fill", &args, true).await;
         if filled.failed > 0 {
             return Err(filled.error.unwrap_or_default());

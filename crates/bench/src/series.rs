@@ -24,7 +24,7 @@ use tokio::sync::Barrier;
 const REQUEST_SAMPLES: usize = 2_000;
 /// Number of steps after which connections synchronize, because servers reject samples much older
 /// than their newest.
-const TOGETHER: usize = 30;
+const SYNC_STEPS: usize = 30;
 /// Number of distinct pages, served in rotation.
 const PAGES: usize = 4;
 
@@ -72,22 +72,22 @@ pub struct Fleet {
 }
 
 /// Returns a deterministic pseudorandom number from 0 to 1.
-fn chance(host: usize, series: usize, step: usize) -> f64 {
+fn pseudo_random(host: usize, series: usize, step: usize) -> f64 {
     let seed = ((host as u64) << 40) ^ ((series as u64) << 24) ^ step as u64;
     Rng::new(seed).below(1 << 53) as f64 / (1u64 << 53) as f64
 }
 
 /// Returns a sample. Of ten series, five are counters, three are gauges and two are constant.
 fn value(host: usize, series: usize, step: usize) -> f64 {
-    let size = 10.0 + (chance(host, series, 0xff_ffff) * 1_000.0).floor();
+    let size = 10.0 + (pseudo_random(host, series, 0xff_ffff) * 1_000.0).floor();
     match series % 10 {
         0..5 => {
             let steady = (step as f64 * size).floor();
-            steady + (chance(host, series, step) * size).floor()
+            steady + (pseudo_random(host, series, step) * size).floor()
         }
         5..8 => {
             let wave = (step as f64 / 30.0 + size).sin() * size;
-            ((wave + chance(host, series, step) * 5.0) * 100.0).round() / 100.0
+            ((wave + pseudo_random(host, series, step) * 5.0) * 100.0).round() / 100.0
         }
         _ => size,
     }
@@ -112,25 +112,25 @@ impl SeriesArgs {
         let page = page.map_err(|e| format!("--cluster: {e}"))?.unwrap_or_default();
         let cluster = Arc::new(self.cluster(&page)?);
         let total = ((self.fleet.hosts * self.fleet.series + cluster.len()) * self.samples) as u64;
-        let together = Arc::new(Barrier::new(self.connections));
+        let barrier = Arc::new(Barrier::new(self.connections));
         let args = Arc::new(self);
         let mut tasks = tokio::task::JoinSet::new();
         for number in 0..args.connections {
-            let beside = if number == 0 { cluster.clone() } else { Arc::default() };
-            tasks.spawn(push(args.clone(), number, beside, now, together.clone(), done.clone()));
+            let extra = if number == 0 { cluster.clone() } else { Arc::default() };
+            tasks.spawn(push(args.clone(), number, extra, now, barrier.clone(), done.clone()));
         }
         let progress = Progress::new("pushing");
         let mut ticker = tokio::time::interval(Duration::from_millis(500));
         loop {
             tokio::select! {
-                _ = ticker.tick() => progress.count(done.load(Ordering::Relaxed), total),
+                _ = ticker.tick() => progress.show_count(done.load(Ordering::Relaxed), total),
                 ended = tasks.join_next() => match ended {
                     None => break,
                     Some(ended) => ended.map_err(|e| e.to_string())??,
                 },
             }
         }
-        progress.end();
+        progress.finish();
         let (samples, seconds) = (done.load(Ordering::Relaxed), begun.elapsed().as_secs_f64());
         let rate = samples as f64 / seconds;
         println!("{{\"samples\":{samples},\"seconds\":{seconds:.2},\"per_second\":{rate:.0}}}");
@@ -138,7 +138,7 @@ impl SeriesArgs {
     }
 
     /// Replicates a metrics page's series for three nodes. Counters grow; the rest fluctuate.
-    fn cluster(&self, page: &str) -> Outcome<Vec<Named>> {
+    fn cluster(&self, page: &str) -> Outcome<Vec<FleetSeries>> {
         let mut all = Vec::new();
         let lines = page.lines().filter(|l| !l.starts_with('#')).enumerate();
         for (i, (series, _)) in lines.filter_map(|(i, l)| Some((i, l.rsplit_once(' ')?))) {
@@ -155,7 +155,7 @@ impl SeriesArgs {
     }
 
     /// Returns the series of the given hosts, in order.
-    fn names(&self, hosts: &[usize]) -> Vec<Named> {
+    fn host_series(&self, hosts: &[usize]) -> Vec<FleetSeries> {
         let of = |host: usize| {
             (0..self.fleet.series).map(move |series| {
                 let labels = Labels::new([
@@ -172,36 +172,36 @@ impl SeriesArgs {
 }
 
 /// A series: the host and series numbers that seed its values, and its labels.
-type Named = (usize, usize, Labels);
+type FleetSeries = (usize, usize, Labels);
 
 /// Pushes this connection's share of the hosts, plus the series in `beside`, in time order.
 async fn push(
     args: Arc<SeriesArgs>,
     number: usize,
-    beside: Arc<Vec<Named>>,
+    extra: Arc<Vec<FleetSeries>>,
     now: i64,
-    together: Arc<Barrier>,
+    barrier: Arc<Barrier>,
     done: Arc<AtomicU64>,
 ) -> Outcome {
     let hosts: Vec<usize> = (number..args.fleet.hosts).step_by(args.connections).collect();
-    let mut names = args.names(&hosts);
-    names.extend(beside.iter().cloned());
+    let mut names = args.host_series(&hosts);
+    names.extend(extra.iter().cloned());
     let address = args.url.authority().ok_or("--url names no host")?.to_string();
     let stream = TcpStream::connect(&address).await.map_err(|e| format!("{address}: {e}"))?;
     stream.set_nodelay(true).map_err(|e| e.to_string())?;
-    let shaken = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
-    let (mut sender, connection) = shaken.map_err(|e| e.to_string())?;
+    let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = handshake.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
     for step in 0..args.samples {
-        if step % TOGETHER == 0 {
-            together.wait().await;
+        if step % SYNC_STEPS == 0 {
+            barrier.wait().await;
         }
         let at = now - (args.samples - 1 - step) as i64 * args.step * 1_000;
         for some in names.chunks(REQUEST_SAMPLES) {
             let series = some.iter().map(|(host, series, labels)| {
                 (labels.clone(), vec![(at, value(*host, *series, step))])
             });
-            let body = synod_door_prom::packed_write(series);
+            let body = synod_door_prom::encode_write_request(series);
             let path = args.url.path_and_query().map_or("/", |p| p.as_str());
             let request = Request::post(path)
                 .header("host", &address)
@@ -210,11 +210,11 @@ async fn push(
                 .header("x-prometheus-remote-write-version", "0.1.0")
                 .body(Full::new(body))
                 .map_err(|e| e.to_string())?;
-            let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
-            let status = answer.status();
-            let told = answer.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
+            let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+            let status = response.status();
+            let error_body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
             if !status.is_success() {
-                return Err(format!("{}: {status}: {}", args.url, String::from_utf8_lossy(&told)));
+                return Err(format!("{}: {status}: {}", args.url, String::from_utf8_lossy(&error_body)));
             }
             done.fetch_add(some.len() as u64, Ordering::Relaxed);
         }
@@ -226,12 +226,12 @@ impl PageArgs {
     pub async fn run(self) -> Outcome {
         let pages: Arc<Vec<Bytes>> = Arc::new((0..PAGES).map(|step| self.page(step)).collect());
         let listener = TcpListener::bind(self.listen).await.map_err(|e| e.to_string())?;
-        let asked = Arc::new(AtomicUsize::new(0));
+        let scrapes = Arc::new(AtomicUsize::new(0));
         loop {
             let (stream, _) = listener.accept().await.map_err(|e| e.to_string())?;
-            let (pages, asked) = (pages.clone(), asked.clone());
+            let (pages, scrapes) = (pages.clone(), scrapes.clone());
             let service = hyper::service::service_fn(move |_| {
-                let page = pages[asked.fetch_add(1, Ordering::Relaxed) % PAGES].clone();
+                let page = pages[scrapes.fetch_add(1, Ordering::Relaxed) % PAGES].clone();
                 async move {
                     let response = http::Response::builder()
                         .header("content-type", "text/plain; version=0.0.4")

@@ -2,7 +2,7 @@
 //! refusing its health check. Measures the time until another instance is active, and detects if
 //! two are ever active at once.
 
-use super::{Nodes, Output, histogram};
+use super::{NodesArgs, OutputFormat, histogram};
 use crate::Outcome;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -18,31 +18,31 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 
 /// Timeout for each step.
-const PATIENCE: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Arguments of `synod bench service`.
 #[derive(Args, Clone)]
 pub struct ServiceArgs {
     #[command(flatten)]
-    cluster: Nodes,
+    cluster: NodesArgs,
     /// How often the active instance fails
     #[arg(long, default_value_t = 200)]
     kills: usize,
     /// What fails of it
-    #[arg(long, value_enum, default_value_t = Kill::Agent)]
-    kill: Kill,
+    #[arg(long, value_enum, default_value_t = FailureMode::Agent)]
+    kill: FailureMode,
     /// Instances of the service, each with an agent of its own
     #[arg(long, default_value_t = 3)]
     instances: usize,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 /// How an active instance fails.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Kill {
+enum FailureMode {
     /// Its agent is killed (kill -9)
     Agent,
     /// Nobody listens any more where its check (tcp) connects to
@@ -57,10 +57,10 @@ pub struct WorkerArgs {
 }
 
 #[derive(Serialize)]
-struct Switches {
+struct FailoverReport {
     load: &'static str,
     instances: usize,
-    kill: Kill,
+    kill: FailureMode,
     kills: u64,
     p50_ms: f64,
     p90_ms: f64,
@@ -84,55 +84,55 @@ fn monotonic_ms() -> f64 {
 
 /// Runs as the active instance. Logs its start, and whether it got an exclusive file lock.
 pub async fn work(args: WorkerArgs) -> Outcome {
-    let words = |e: &dyn std::fmt::Display| format!("{}: {e}", args.log.display());
-    let lock = File::create(args.log.with_extension("lock")).map_err(|e| words(&e))?;
+    let to_message = |e: &dyn std::fmt::Display| format!("{}: {e}", args.log.display());
+    let lock = File::create(args.log.with_extension("lock")).map_err(|e| to_message(&e))?;
     let alone = lock.try_lock().is_ok();
-    let began = monotonic_ms();
+    let activations = monotonic_ms();
     let of = |name: &str| std::env::var(name).unwrap_or_default();
-    let line = format!("{began} {} {} {alone}\n", of("SYNOD_INSTANCE"), of("SYNOD_TOKEN"));
+    let line = format!("{activations} {} {} {alone}\n", of("SYNOD_INSTANCE"), of("SYNOD_TOKEN"));
     let mut log = OpenOptions::new().append(true).create(true).open(&args.log);
-    let log = log.as_mut().map_err(|e| words(&e))?;
-    log.write_all(line.as_bytes()).map_err(|e| words(&e))?;
+    let log = log.as_mut().map_err(|e| to_message(&e))?;
+    log.write_all(line.as_bytes()).map_err(|e| to_message(&e))?;
     std::future::pending().await
 }
 
 /// One line of the log.
-struct Began {
+struct Activation {
     at_ms: f64,
     instance: usize,
     token: i64,
     alone: bool,
 }
 
-fn read(log: &Path) -> Vec<Began> {
+fn read_log(log: &Path) -> Vec<Activation> {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let whole = text.rfind('\n').map_or("", |end| &text[..end]);
     let line = |line: &str| {
-        let mut words = line.split(' ');
-        Some(Began {
-            at_ms: words.next()?.parse().ok()?,
-            instance: words.next()?.parse().ok()?,
-            token: words.next()?.parse().ok()?,
-            alone: words.next()? == "true",
+        let mut to_message = line.split(' ');
+        Some(Activation {
+            at_ms: to_message.next()?.parse().ok()?,
+            instance: to_message.next()?.parse().ok()?,
+            token: to_message.next()?.parse().ok()?,
+            alone: to_message.next()? == "true",
         })
     };
     whole.lines().filter_map(line).collect()
 }
 
 /// The listener that an instance's health check connects to.
-struct Listening {
+struct HealthListener {
     port: u16,
     task: Option<JoinHandle<()>>,
 }
 
-impl Listening {
+impl HealthListener {
     /// Listens on `port`, or on any free port if it is 0.
-    async fn at(port: u16) -> Outcome<Listening> {
-        let words = |e: std::io::Error| format!("cannot listen: {e}");
-        let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(words)?;
-        let port = listener.local_addr().map_err(words)?.port();
+    async fn bind(port: u16) -> Outcome<HealthListener> {
+        let to_message = |e: std::io::Error| format!("cannot listen: {e}");
+        let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(to_message)?;
+        let port = listener.local_addr().map_err(to_message)?.port();
         let accept = async move { while listener.accept().await.is_ok() {} };
-        Ok(Listening { port, task: Some(tokio::spawn(accept)) })
+        Ok(HealthListener { port, task: Some(tokio::spawn(accept)) })
     }
 
     async fn stop(&mut self) {
@@ -150,7 +150,7 @@ struct Agents {
     dir: PathBuf,
     children: Vec<Child>,
     /// One listener per instance, if the instances have health checks.
-    listening: Vec<Listening>,
+    listeners: Vec<HealthListener>,
 }
 
 impl Agents {
@@ -161,7 +161,7 @@ impl Agents {
     fn start(&self, instance: usize) -> Outcome<Child> {
         let own = std::env::current_exe().map_err(|e| format!("where is this program? {e}"))?;
         let check =
-            self.listening.get(instance).map(|l| format!("--check=tcp:127.0.0.1:{}", l.port));
+            self.listeners.get(instance).map(|l| format!("--check=tcp:127.0.0.1:{}", l.port));
         Command::new(&own)
             .args(["service", "register", &self.service, "--endpoints", &self.endpoints])
             .args(["--instance", &instance.to_string()])
@@ -178,16 +178,16 @@ impl Agents {
     }
 
     /// Waits until all instances are healthy again and one is active.
-    async fn settle(&self, client: &Client, count: usize, began: usize) -> Outcome {
+    async fn settle(&self, client: &Client, count: usize, activations: usize) -> Outcome {
         let begun = Instant::now();
         loop {
             let found = client.instances(Some(&self.service)).await.map_err(|e| e.to_string())?;
             if found.iter().filter(|i| i.is_healthy()).count() == count
-                && read(&self.log()).len() >= began
+                && read_log(&self.log()).len() >= activations
             {
                 return Ok(());
             }
-            if begun.elapsed() > PATIENCE {
+            if begun.elapsed() > STEP_TIMEOUT {
                 return Err(format!("the instances are not ready: {} are known", found.len()));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -210,9 +210,9 @@ pub async fn run(args: ServiceArgs) -> Outcome {
     std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let endpoints = args.cluster.endpoints.join(",");
     let (service, children) = (format!("bench-{id}"), Vec::new());
-    let mut agents = Agents { service, endpoints, dir, children, listening: Vec::new() };
-    for _ in (0..args.instances).filter(|_| args.kill == Kill::Check) {
-        agents.listening.push(Listening::at(0).await?);
+    let mut agents = Agents { service, endpoints, dir, children, listeners: Vec::new() };
+    for _ in (0..args.instances).filter(|_| args.kill == FailureMode::Check) {
+        agents.listeners.push(HealthListener::bind(0).await?);
     }
     for instance in 0..args.instances {
         let child = agents.start(instance)?;
@@ -225,21 +225,21 @@ pub async fn run(args: ServiceArgs) -> Outcome {
         agents.settle(&client, args.instances, kill).await?;
         // Fail at a random point between two renewals.
         tokio::time::sleep(Duration::from_millis(rng.between(100, 1_100))).await;
-        took.saturating_record(switch(&mut agents).await?);
-        if args.output == Output::Text && kill % 20 == 0 {
+        took.saturating_record(fail_over(&mut agents).await?);
+        if args.output == OutputFormat::Text && kill % 20 == 0 {
             eprintln!("{kill} of {} kills", args.kills);
         }
     }
-    print(&report(&args, &took, &read(&agents.log())), args.output);
+    print(&report(&args, &took, &read_log(&agents.log())), args.output);
     Ok(())
 }
 
 /// Fails the active instance, and returns the microseconds until another is active.
-async fn switch(agents: &mut Agents) -> Outcome<u64> {
-    let log = read(&agents.log());
-    let (active, began) = (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());
+async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
+    let log = read_log(&agents.log());
+    let (active, activations) = (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());
     let killed = monotonic_ms();
-    match agents.listening.get_mut(active) {
+    match agents.listeners.get_mut(active) {
         Some(listening) => listening.stop().await,
         None => {
             let child = agents.children.get_mut(active).ok_or("an instance of another service")?;
@@ -248,23 +248,23 @@ async fn switch(agents: &mut Agents) -> Outcome<u64> {
     }
     let begun = Instant::now();
     let next = loop {
-        let log = read(&agents.log());
-        if let Some(next) = log.get(began) {
+        let log = read_log(&agents.log());
+        if let Some(next) = log.get(activations) {
             break next.at_ms;
         }
-        if begun.elapsed() > PATIENCE {
+        if begun.elapsed() > STEP_TIMEOUT {
             return Err(format!("nobody follows instance {active}"));
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    match agents.listening.get(active).map(|l| l.port) {
-        Some(port) => agents.listening[active] = Listening::at(port).await?,
+    match agents.listeners.get(active).map(|l| l.port) {
+        Some(port) => agents.listeners[active] = HealthListener::bind(port).await?,
         None => agents.children[active] = agents.start(active)?,
     }
     Ok(((next - killed).max(0.0) * 1e3) as u64)
 }
 
-fn report(args: &ServiceArgs, took: &hdrhistogram::Histogram<u64>, log: &[Began]) -> Switches {
+fn report(args: &ServiceArgs, took: &hdrhistogram::Histogram<u64>, log: &[Activation]) -> FailoverReport {
     let at = |q: f64| took.value_at_quantile(q) as f64 / 1e3;
     let steps = [400, 500, 600, 700, 800, 900, 1_000, 1_100, 1_200, 1_300, 1_400, 1_500];
     let mut by_ms: Vec<(u64, u64)> = Vec::new();
@@ -274,7 +274,7 @@ fn report(args: &ServiceArgs, took: &hdrhistogram::Histogram<u64>, log: &[Began]
         by_ms.push((ms, upto - counted));
         counted = upto;
     }
-    Switches {
+    FailoverReport {
         load: "service",
         instances: args.instances,
         kill: args.kill,
@@ -290,17 +290,17 @@ fn report(args: &ServiceArgs, took: &hdrhistogram::Histogram<u64>, log: &[Began]
     }
 }
 
-fn print(s: &Switches, output: Output) {
+fn print(s: &FailoverReport, output: OutputFormat) {
     match output {
-        Output::Json => println!("{}", serde_json::to_string(s).unwrap_or_default()),
-        Output::Text => {
+        OutputFormat::Json => println!("{}", serde_json::to_string(s).unwrap_or_default()),
+        OutputFormat::Text => {
             println!(
                 "{} failures ({}) of the active one of {}: {} times two were active, {} tokens did not grow, \
                  {} switches without one",
                 s.kills,
                 match s.kill {
-                    Kill::Agent => "agent killed",
-                    Kill::Check => "check refused",
+                    FailureMode::Agent => "agent killed",
+                    FailureMode::Check => "check refused",
                 },
                 s.instances,
                 s.doubles,

@@ -1,7 +1,7 @@
 //! Measures the server CPU and memory that idle sessions cost.
 
-use super::servers::Servers;
-use super::{Nodes, Output};
+use super::process_stats::ServerProcesses;
+use super::{NodesArgs, OutputFormat};
 use crate::Outcome;
 use clap::Args;
 use serde::Serialize;
@@ -10,7 +10,7 @@ use synod_client::{Client, Session, SessionOptions};
 use tokio::task::JoinSet;
 
 /// Number of sessions opened concurrently.
-const OPENING: usize = 64;
+const CONCURRENT_OPENS: usize = 64;
 /// Time for the servers to settle before the baseline is measured.
 const SETTLE: Duration = Duration::from_secs(3);
 
@@ -18,7 +18,7 @@ const SETTLE: Duration = Duration::from_secs(3);
 #[derive(Args, Clone)]
 pub struct SessionArgs {
     #[command(flatten)]
-    cluster: Nodes,
+    cluster: NodesArgs,
     /// Sessions, each with a stream of renewals of its own
     #[arg(long, default_value_t = 10_000)]
     sessions: usize,
@@ -32,12 +32,12 @@ pub struct SessionArgs {
     #[arg(long, default_value_t = 48.0)]
     seconds: f64,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 #[derive(Serialize)]
-struct Cost {
+struct SessionCost {
     load: &'static str,
     sessions: usize,
     connections: usize,
@@ -58,7 +58,7 @@ struct Cost {
 }
 
 pub async fn run(args: SessionArgs) -> Outcome {
-    let servers = Servers::of(&args.cluster.endpoints);
+    let servers = ServerProcesses::find(&args.cluster.endpoints);
     if servers.count() == 0 {
         return Err(format!(
             "no process of this machine listens at {}",
@@ -69,7 +69,7 @@ pub async fn run(args: SessionArgs) -> Outcome {
     let mut clients = connect(&args.cluster.endpoints).await?;
     let warm = open(&clients, clients.len(), &args).await?;
     tokio::time::sleep(SETTLE).await;
-    let (idle_cpu_percent, idle_memory_mib) = watch(&servers, args.seconds).await;
+    let (idle_cpu_percent, idle_memory_mib) = measure_usage(&servers, args.seconds).await;
     let begun = Instant::now();
     for _ in 1..args.connections {
         clients.extend(connect(&args.cluster.endpoints).await?);
@@ -78,8 +78,8 @@ pub async fn run(args: SessionArgs) -> Outcome {
     let opened_s = begun.elapsed().as_secs_f64();
     // Exclude each session's first renewal, which opens its stream.
     tokio::time::sleep(Duration::from_secs(args.ttl)).await;
-    let (cpu, memory) = watch(&servers, args.seconds).await;
-    let cost = Cost {
+    let (cpu, memory) = measure_usage(&servers, args.seconds).await;
+    let cost = SessionCost {
         load: "session",
         sessions: sessions.len(),
         connections: clients.len(),
@@ -110,7 +110,7 @@ async fn connect(endpoints: &[String]) -> Outcome<Vec<Client>> {
 async fn open(clients: &[Client], count: usize, args: &SessionArgs) -> Outcome<Vec<Session>> {
     let (mut opening, mut sessions) = (JoinSet::new(), Vec::with_capacity(count));
     for number in 0..count {
-        if opening.len() >= OPENING {
+        if opening.len() >= CONCURRENT_OPENS {
             sessions.extend(opened(opening.join_next().await)?);
         }
         let client = clients[number % clients.len()].clone();
@@ -136,17 +136,17 @@ fn opened(done: Opened) -> Outcome<Option<Session>> {
 }
 
 /// Returns CPU usage over `seconds` in percent of one core, and memory at the end.
-async fn watch(servers: &Servers, seconds: f64) -> (f64, f64) {
+async fn measure_usage(servers: &ServerProcesses, seconds: f64) -> (f64, f64) {
     let (begun, before) = (Instant::now(), servers.cpu_s());
     tokio::time::sleep(Duration::from_secs_f64(seconds)).await;
     let cpu = servers.cpu_s() - before;
     (cpu * 100.0 / begun.elapsed().as_secs_f64(), servers.memory_mib())
 }
 
-fn print(cost: &Cost, output: Output) {
+fn print(cost: &SessionCost, output: OutputFormat) {
     match output {
-        Output::Json => println!("{}", serde_json::to_string(cost).unwrap_or_default()),
-        Output::Text => {
+        OutputFormat::Json => println!("{}", serde_json::to_string(cost).unwrap_or_default()),
+        OutputFormat::Text => {
             println!(
                 "{} idle sessions of {} s on {} connections, opened in {:.1} s, {} not safe",
                 cost.sessions, cost.ttl_s, cost.connections, cost.opened_s, cost.unsafe_sessions

@@ -1,9 +1,9 @@
 //! Measures the server cost of one very large workload, and its effect on other clients' latency.
 
 use super::conn::{Conn, frame};
-use super::others::{Others, Waits};
-use super::servers::Servers;
-use super::{Nodes, Output};
+use super::latency_probe::{LatencyProbes, MaxLatencies};
+use super::process_stats::ServerProcesses;
+use super::{NodesArgs, OutputFormat};
 use crate::Outcome;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
@@ -24,7 +24,7 @@ use tonic::transport::{Channel, Endpoint};
 /// What there is much of.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum What {
+enum SizeWorkload {
     /// Keys, written in transactions of 100
     Keys,
     /// Keys, of which the first page of 100 is read
@@ -49,7 +49,7 @@ enum What {
 #[derive(Args, Clone)]
 pub struct SizeArgs {
     /// What there is much of
-    what: What,
+    what: SizeWorkload,
     /// How many
     #[arg(long, default_value_t = 10_000)]
     size: u64,
@@ -57,16 +57,16 @@ pub struct SizeArgs {
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
     #[command(flatten)]
-    cluster: Nodes,
+    cluster: NodesArgs,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 /// The measured cost of a workload.
 #[derive(Serialize)]
-struct Cost {
-    load: What,
+struct WorkloadCost {
+    load: SizeWorkload,
     size: u64,
     /// Number of keys, requests, watchers, renewals, locks or instances.
     done: u64,
@@ -78,7 +78,7 @@ struct Cost {
     /// Number of leases that expired despite renewals, or were never granted.
     lost: u64,
     /// Maximum latencies of the other clients.
-    others: Waits,
+    others: MaxLatencies,
 }
 
 const PREFIX: &str = "size/";
@@ -86,50 +86,50 @@ const PUTS: u64 = 100;
 /// Number of repetitions of a repeated request.
 const REPEATS: u64 = 300;
 /// Number of watchers per stream.
-const STREAM: u64 = 1_000;
+const WATCHERS_PER_STREAM: u64 = 1_000;
 /// Maximum number of streams per connection.
-const STREAMS: u64 = 200;
+const STREAMS_PER_CONN: u64 = 200;
 /// TTL of the leases, which one stream renews every third of the TTL.
 const LEASE_TTL: Duration = Duration::from_secs(10);
 /// Timeout for granting all leases. Those not granted count as lost.
-const GRANTED_WITHIN: Duration = Duration::from_secs(60);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Duration of the renewal phase.
-const RENEWED: Duration = Duration::from_secs(25);
+const RENEW_DURATION: Duration = Duration::from_secs(25);
 /// Time to wait for a delete to finish after its request timed out.
-const GONE_WITHIN: Duration = Duration::from_secs(120);
+const DELETE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for outstanding responses at the end.
-const LATE: Duration = Duration::from_secs(3);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of lock handoffs between waiters.
-const TURNS: u64 = 20;
+const LOCK_HANDOFFS: u64 = 20;
 /// A TTL that outlasts a run.
 const HOLDER_TTL_S: i64 = 3_600;
 const LOCK_NAME: &str = "size-lock";
 /// Idle period for measuring the servers' baseline CPU usage.
-const REST: Duration = Duration::from_secs(3);
+const BASELINE_DURATION: Duration = Duration::from_secs(3);
 
 const RANGE: &str = "/etcdserverpb.KV/Range";
 const GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 
 pub async fn run(args: SizeArgs) -> Outcome {
-    let servers = Servers::of(&args.cluster.endpoints);
+    let servers = ServerProcesses::find(&args.cluster.endpoints);
     if servers.count() == 0 {
         let endpoints = args.cluster.endpoints.join(",");
         return Err(format!("no process of this machine listens at {endpoints}"));
     }
-    let load = Load::new(&args).await?;
-    if matches!(args.what, What::Page | What::Count | What::Read | What::Delete) {
+    let load = SizeLoad::new(&args).await?;
+    if matches!(args.what, SizeWorkload::Page | SizeWorkload::Count | SizeWorkload::Read | SizeWorkload::Delete) {
         load.fill().await?;
     }
-    let others = Others::begin(&args.cluster.endpoints);
-    tokio::time::sleep(REST).await;
+    let others = LatencyProbes::start(&args.cluster.endpoints);
+    tokio::time::sleep(BASELINE_DURATION).await;
     let (cpu, memory) = (servers.cpu_s(), servers.memory_mib());
-    tokio::time::sleep(REST).await;
-    let idle = (servers.cpu_s() - cpu) / REST.as_secs_f64();
+    tokio::time::sleep(BASELINE_DURATION).await;
+    let idle = (servers.cpu_s() - cpu) / BASELINE_DURATION.as_secs_f64();
     let (cpu, begun) = (servers.cpu_s(), Instant::now());
     let (done, lost) = load.run(args.what).await?;
     let seconds = begun.elapsed().as_secs_f64();
     let used = (servers.cpu_s() - cpu - idle * seconds).max(0.0);
-    let cost = Cost {
+    let cost = WorkloadCost {
         load: args.what,
         size: args.size,
         done,
@@ -137,22 +137,22 @@ pub async fn run(args: SizeArgs) -> Outcome {
         cpu_ms: used * 1e3 / done.max(1) as f64,
         memory_mib: servers.memory_mib() - memory,
         lost,
-        others: others.end()?,
+        others: others.stop()?,
     };
     print(&cost, args.output);
     Ok(())
 }
 
-fn print(cost: &Cost, output: Output) {
-    if output == Output::Json {
+fn print(cost: &WorkloadCost, output: OutputFormat) {
+    if output == OutputFormat::Json {
         println!("{}", serde_json::to_string(cost).unwrap_or_default());
         return;
     }
-    let Cost { size, done, seconds, cpu_ms, memory_mib, lost, others, .. } = cost;
+    let WorkloadCost { size, done, seconds, cpu_ms, memory_mib, lost, others, .. } = cost;
     let name = format!("{:?}", cost.load).to_lowercase();
     println!("{name}, size {size}: {done} in {seconds:.2} s, {lost} lost");
     println!("  servers: {cpu_ms:.3} ms of CPU for each, {memory_mib:.0} MiB more");
-    let Waits { read_ms, write_ms, renewal_ms } = others;
+    let MaxLatencies { read_ms, write_ms, renewal_ms } = others;
     println!(
         "  others waited at most: reads {read_ms:.0} ms, writes {write_ms:.0} ms, renewals \
          {renewal_ms:.0} ms"
@@ -160,13 +160,13 @@ fn print(cost: &Cost, output: Output) {
 }
 
 /// Runs `call` for each number in `0..count`, with at most `at_once` in flight.
-async fn each<F>(count: u64, at_once: usize, call: impl Fn(u64) -> F) -> Outcome
+async fn for_each_concurrent<F>(count: u64, concurrency: usize, call: impl Fn(u64) -> F) -> Outcome
 where
     F: Future<Output = Outcome> + Send + 'static,
 {
     let mut calls = JoinSet::new();
     for number in 0..count {
-        if calls.len() >= at_once
+        if calls.len() >= concurrency
             && let Some(done) = calls.join_next().await
         {
             done.map_err(|e| e.to_string())??;
@@ -179,7 +179,7 @@ where
     Ok(())
 }
 
-struct Load {
+struct SizeLoad {
     conns: Vec<Conn>,
     channel: Channel,
     size: u64,
@@ -188,19 +188,19 @@ struct Load {
     kept: Mutex<Vec<Box<dyn Any>>>,
 }
 
-impl Load {
-    async fn new(args: &SizeArgs) -> Outcome<Load> {
+impl SizeLoad {
+    async fn new(args: &SizeArgs) -> Outcome<SizeLoad> {
         let endpoints = &args.cluster.endpoints;
-        let streams = if args.what == What::Waiters { args.size } else { 0 };
+        let streams = if args.what == SizeWorkload::Waiters { args.size } else { 0 };
         let mut conns = Vec::new();
-        for number in 0..(streams / STREAMS + 4) as usize {
+        for number in 0..(streams / STREAMS_PER_CONN + 4) as usize {
             conns.push(Conn::open(&endpoints[number % endpoints.len()]).await?);
         }
         let url = format!("http://{}", endpoints[0].trim_start_matches("http://"));
         let endpoint = Endpoint::from_shared(url).map_err(|e| e.to_string())?.tcp_nodelay(true);
         let channel = endpoint.connect().await.map_err(|e| format!("cannot reach it: {e}"))?;
         let value = vec![b'v'; args.value_bytes].into();
-        Ok(Load { conns, channel, size: args.size, value, kept: Mutex::default() })
+        Ok(SizeLoad { conns, channel, size: args.size, value, kept: Mutex::default() })
     }
 
     fn keep(&self, what: impl Any) {
@@ -213,14 +213,14 @@ impl Load {
 
     /// Writes all keys.
     async fn fill(&self) -> Outcome {
-        each(self.size.div_ceil(PUTS), 16, |number| {
+        for_each_concurrent(self.size.div_ceil(PUTS), 16, |number| {
             let end = self.size.min((number + 1) * PUTS);
             let put = |n: u64| pb::PutRequest {
                 key: key(n),
                 value: self.value.clone(),
                 ..Default::default()
             };
-            let success = (number * PUTS..end).map(put).map(super::loads::put_op).collect();
+            let success = (number * PUTS..end).map(put).map(super::kv::put_op).collect();
             let txn = frame(&pb::TxnRequest { success, ..Default::default() });
             let conn = self.conn(number);
             async move { conn.unary::<pb::TxnResponse>("/etcdserverpb.KV/Txn", txn).await.map(drop) }
@@ -229,42 +229,42 @@ impl Load {
     }
 
     /// Runs the workload, and returns the numbers of completed items and lost leases.
-    async fn run(&self, what: What) -> Outcome<(u64, u64)> {
+    async fn run(&self, what: SizeWorkload) -> Outcome<(u64, u64)> {
         let all = pb::RangeRequest {
             key: PREFIX.into(),
-            range_end: end_of(PREFIX),
+            range_end: prefix_end(PREFIX),
             ..Default::default()
         };
         let done = match what {
-            What::Keys => self.fill().await.map(|()| self.size),
-            What::Page => self.ask(pb::RangeRequest { limit: 100, ..all }, REPEATS).await,
-            What::Count => self.ask(pb::RangeRequest { count_only: true, ..all }, REPEATS).await,
-            What::Read => self.ask(all, 1).await,
-            What::Delete => {
+            SizeWorkload::Keys => self.fill().await.map(|()| self.size),
+            SizeWorkload::Page => self.repeat_range(pb::RangeRequest { limit: 100, ..all }, REPEATS).await,
+            SizeWorkload::Count => self.repeat_range(pb::RangeRequest { count_only: true, ..all }, REPEATS).await,
+            SizeWorkload::Read => self.repeat_range(all, 1).await,
+            SizeWorkload::Delete => {
                 let (key, range_end) = (all.key.clone(), all.range_end.clone());
                 let delete = pb::DeleteRangeRequest { key, range_end, ..Default::default() };
                 let path = "/etcdserverpb.KV/DeleteRange";
-                let answer = self.conns[0].unary(path, frame(&delete)).await;
-                let done = match answer {
-                    Ok(pb::DeleteRangeResponse { deleted, .. }) => same(deleted, self.size),
+                let response = self.conns[0].unary(path, frame(&delete)).await;
+                let done = match response {
+                    Ok(pb::DeleteRangeResponse { deleted, .. }) => expect_count(deleted, self.size),
                     // Servers time out after seven seconds but keep deleting.
-                    Err(why) => self.until_gone(all, why).await,
+                    Err(reason) => self.wait_empty(all, reason).await,
                 };
                 done.map(|()| 1)
             }
-            What::Watchers => self.watch().await,
-            What::Leases => return self.renew().await,
-            What::Waiters => self.wait().await,
-            What::Instances => self.register().await,
+            SizeWorkload::Watchers => self.watch().await,
+            SizeWorkload::Leases => return self.renew().await,
+            SizeWorkload::Waiters => self.contend_lock().await,
+            SizeWorkload::Instances => self.register().await,
         };
         done.map(|done| (done, 0))
     }
 
-    async fn ask(&self, range: pb::RangeRequest, repeats: u64) -> Outcome<u64> {
+    async fn repeat_range(&self, range: pb::RangeRequest, repeats: u64) -> Outcome<u64> {
         let range = frame(&range);
         for _ in 0..repeats {
-            let answer: pb::RangeResponse = self.conns[0].unary(RANGE, range.clone()).await?;
-            same(answer.count, self.size)?;
+            let response: pb::RangeResponse = self.conns[0].unary(RANGE, range.clone()).await?;
+            expect_count(response.count, self.size)?;
         }
         Ok(repeats)
     }
@@ -273,11 +273,11 @@ impl Load {
     async fn watch(&self) -> Outcome<u64> {
         let (mut streams, mut next) = (Vec::new(), 0);
         while next < self.size {
-            let end = self.size.min(next + STREAM);
+            let end = self.size.min(next + WATCHERS_PER_STREAM);
             let (to, requests) = tokio::sync::mpsc::channel(64);
             let mut client = WatchClient::new(self.channel.clone());
             let keys = next..end;
-            let asked = tokio::spawn(async move {
+            let sender = tokio::spawn(async move {
                 for number in keys {
                     let create = pb::WatchCreateRequest { key: key(number), ..Default::default() };
                     let union = pb::watch_request::RequestUnion::CreateRequest(create);
@@ -286,14 +286,14 @@ impl Load {
                 // The stream lasts as long as its sender.
                 to
             });
-            let answers = client.watch(ReceiverStream::new(requests)).await;
-            let mut answers = answers.map_err(|e| e.to_string())?.into_inner();
+            let responses = client.watch(ReceiverStream::new(requests)).await;
+            let mut responses = responses.map_err(|e| e.to_string())?.into_inner();
             let mut created = 0;
             while created < end - next {
-                let answer = answers.message().await.map_err(|e| e.to_string())?;
-                created += u64::from(answer.ok_or("a stream of watchers ended")?.created);
+                let response = responses.message().await.map_err(|e| e.to_string())?;
+                created += u64::from(response.ok_or("a stream of watchers ended")?.created);
             }
-            streams.push((asked.await, answers));
+            streams.push((sender.await, responses));
             next = end;
         }
         self.keep(streams);
@@ -301,17 +301,17 @@ impl Load {
     }
 
     /// Waits until a range is empty. Fails with `why` on timeout.
-    async fn until_gone(&self, range: pb::RangeRequest, why: String) -> Outcome {
+    async fn wait_empty(&self, range: pb::RangeRequest, reason: String) -> Outcome {
         let count = frame(&pb::RangeRequest { count_only: true, ..range });
         let begun = Instant::now();
-        while begun.elapsed() < GONE_WITHIN {
+        while begun.elapsed() < DELETE_TIMEOUT {
             let left = self.conns[0].unary::<pb::RangeResponse>(RANGE, count.clone()).await;
             if left.is_ok_and(|left| left.count == 0) {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        Err(why)
+        Err(reason)
     }
 
     /// Grants leases while one stream renews them all. Returns the numbers of renewals and lost
@@ -336,24 +336,24 @@ impl Load {
         let (end, mut ended) = tokio::sync::oneshot::channel::<()>();
         let renewed = tokio::spawn(async move {
             // etcd sends headers only at the first renewal, so grants must run concurrently.
-            let answers = client.lease_keep_alive(ReceiverStream::new(requests)).await;
-            let mut answers = answers.map_err(|e| e.to_string())?.into_inner();
+            let responses = client.lease_keep_alive(ReceiverStream::new(requests)).await;
+            let mut responses = responses.map_err(|e| e.to_string())?.into_inner();
             let (mut renewed, mut lost) = (0, BTreeSet::new());
             loop {
-                let answer = tokio::select! {
-                    answer = answers.message() => answer,
+                let response = tokio::select! {
+                    response = responses.message() => response,
                     _ = &mut ended => break,
                 };
-                let Ok(Some(answer)) = answer else { break };
+                let Ok(Some(response)) = response else { break };
                 renewed += 1;
-                if answer.ttl <= 0 {
-                    lost.insert(answer.id);
+                if response.ttl <= 0 {
+                    lost.insert(response.id);
                 }
             }
             Ok::<_, String>((renewed, lost.len() as u64))
         });
         let grant = frame(&pb::LeaseGrantRequest { ttl: LEASE_TTL.as_secs() as i64, id: 0 });
-        let granted = each(self.size, 64, |number| {
+        let granted = for_each_concurrent(self.size, 64, |number| {
             let (conn, grant, leases) = (self.conn(number), grant.clone(), leases.clone());
             async move {
                 let lease: pb::LeaseGrantResponse = conn.unary(GRANT, grant).await?;
@@ -362,21 +362,21 @@ impl Load {
             }
         });
         // Renewals may starve new grants.
-        if let Ok(done) = tokio::time::timeout(GRANTED_WITHIN, granted).await {
+        if let Ok(done) = tokio::time::timeout(GRANT_TIMEOUT, granted).await {
             done?;
         }
         let granted = leases.lock().unwrap_or_else(PoisonError::into_inner).len() as u64;
-        tokio::time::sleep(RENEWED).await;
+        tokio::time::sleep(RENEW_DURATION).await;
         sends.abort();
         // Do not wait for a server that is minutes behind.
-        tokio::time::sleep(LATE).await;
+        tokio::time::sleep(DRAIN_TIMEOUT).await;
         drop(end);
         let (renewed, lost) = renewed.await.map_err(|e| e.to_string())??;
         Ok((renewed, lost + self.size - granted))
     }
 
     /// Queues all clients on one lock, then hands it over a few times.
-    async fn wait(&self) -> Outcome<u64> {
+    async fn contend_lock(&self) -> Outcome<u64> {
         let (to, mut held) = tokio::sync::mpsc::channel(1);
         let mut waiters = JoinSet::new();
         for number in 0..self.size {
@@ -391,7 +391,7 @@ impl Load {
         }
         let queued = pb::RangeRequest {
             key: format!("{LOCK_NAME}/").into(),
-            range_end: end_of(&format!("{LOCK_NAME}/")),
+            range_end: prefix_end(&format!("{LOCK_NAME}/")),
             count_only: true,
             ..Default::default()
         };
@@ -404,7 +404,7 @@ impl Load {
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        for _ in 0..TURNS.min(self.size) {
+        for _ in 0..LOCK_HANDOFFS.min(self.size) {
             let key = held.recv().await.ok_or("nobody holds the lock")?;
             let unlock = frame(&v3lockpb::UnlockRequest { key });
             self.conns[0]
@@ -417,7 +417,7 @@ impl Load {
 
     /// Registers the instances, each with its own session.
     async fn register(&self) -> Outcome<u64> {
-        each(self.size, 16, |number| {
+        for_each_concurrent(self.size, 16, |number| {
             let conn = self.conn(number);
             async move {
                 let open = v1::SessionOpenRequest { ttl_s: HOLDER_TTL_S, ..Default::default() };
@@ -446,7 +446,7 @@ fn key(number: u64) -> bytes::Bytes {
 }
 
 /// Returns the range end for a prefix.
-fn end_of(prefix: &str) -> bytes::Bytes {
+fn prefix_end(prefix: &str) -> bytes::Bytes {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
         // The prefixes here are text, so this cannot overflow.
@@ -455,6 +455,6 @@ fn end_of(prefix: &str) -> bytes::Bytes {
     end.into()
 }
 
-fn same(found: i64, wanted: u64) -> Outcome {
+fn expect_count(found: i64, wanted: u64) -> Outcome {
     if found as u64 == wanted { Ok(()) } else { Err(format!("{found} keys instead of {wanted}")) }
 }

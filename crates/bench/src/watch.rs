@@ -1,7 +1,7 @@
 //! Measures event throughput to many watchers of one key, and checks that no event is lost.
 
 use super::conn::{Conn, frame};
-use super::{Output, Report, histogram};
+use super::{OutputFormat, BenchReport, histogram};
 use crate::Outcome;
 use clap::Args;
 use std::cell::{Cell, RefCell};
@@ -39,12 +39,12 @@ pub struct WatchArgs {
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
     /// How to print the result
-    #[arg(long, value_enum, default_value_t = Output::Text)]
-    output: Output,
+    #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
-struct Seen {
-    begun: Instant,
+struct WatchStats {
+    started: Instant,
     events: Cell<u64>,
     writes: Cell<u64>,
     latencies: RefCell<hdrhistogram::Histogram<u64>>,
@@ -54,24 +54,24 @@ struct Seen {
 const KEY: &[u8] = b"bench/watched";
 
 pub async fn run(args: WatchArgs) -> Outcome {
-    let seen = Rc::new(Seen {
-        begun: Instant::now(),
+    let stats = Rc::new(WatchStats {
+        started: Instant::now(),
         events: Cell::new(0),
         writes: Cell::new(0),
         latencies: RefCell::new(histogram()),
         error: RefCell::new(None),
     });
     let local = tokio::task::LocalSet::new();
-    let report = local.run_until(drive(args.clone(), seen.clone())).await?;
+    let report = local.run_until(drive(args.clone(), stats.clone())).await?;
     report.print(args.output);
-    let (want, got) = (seen.writes.get() * args.watchers as u64, seen.events.get());
+    let (want, got) = (stats.writes.get() * args.watchers as u64, stats.events.get());
     if want != got {
         return Err(format!("{want} events were due and {got} came"));
     }
     Ok(())
 }
 
-async fn drive(args: WatchArgs, seen: Rc<Seen>) -> Outcome<Report> {
+async fn drive(args: WatchArgs, stats: Rc<WatchStats>) -> Outcome<BenchReport> {
     let mut channels = Vec::new();
     for _ in 0..args.connections {
         for e in &args.endpoints {
@@ -88,46 +88,46 @@ async fn drive(args: WatchArgs, seen: Rc<Seen>) -> Outcome<Report> {
     for i in 0..args.watchers {
         let client = WatchClient::new(channels[i % channels.len()].clone());
         let (tx, rx) = tokio::sync::oneshot::channel();
-        tokio::task::spawn_local(watcher(client, seen.clone(), tx));
+        tokio::task::spawn_local(watcher(client, stats.clone(), tx));
         ready.push(rx);
     }
     for rx in ready {
         if rx.await.is_err() {
-            let error = seen.error.borrow().clone();
+            let error = stats.error.borrow().clone();
             return Err(error.unwrap_or_else(|| "a watch was not created".into()));
         }
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut writers = Vec::new();
     for i in 0..args.clients {
         let conn = Conn::open(&args.endpoints[i % args.endpoints.len()]).await?;
-        writers.push(tokio::task::spawn_local(writer(conn, seen.clone(), args.clone(), begun)));
+        writers.push(tokio::task::spawn_local(writer(conn, stats.clone(), args.clone(), started)));
     }
     for w in writers {
         w.await.map_err(|e| e.to_string())?;
     }
     // Wait for events in flight; they count, and so does their delivery time.
-    let want = seen.writes.get() * args.watchers as u64;
-    let patience = Instant::now() + Duration::from_secs(20);
-    while seen.events.get() < want && Instant::now() < patience {
+    let want = stats.writes.get() * args.watchers as u64;
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while stats.events.get() < want && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    let seconds = begun.elapsed().as_secs_f64();
-    let latencies = seen.latencies.borrow();
-    let missing = want - seen.events.get().min(want);
-    let error = seen.error.borrow().clone();
-    Ok(Report::new("watch", args.watchers, &latencies, missing, seconds, error))
+    let seconds = started.elapsed().as_secs_f64();
+    let latencies = stats.latencies.borrow();
+    let missing = want - stats.events.get().min(want);
+    let error = stats.error.borrow().clone();
+    Ok(BenchReport::new("watch", args.watchers, &latencies, missing, seconds, error))
 }
 
-async fn writer(conn: Conn, seen: Rc<Seen>, args: WatchArgs, begun: Instant) {
-    while begun.elapsed().as_secs_f64() < args.seconds {
+async fn writer(conn: Conn, stats: Rc<WatchStats>, args: WatchArgs, started: Instant) {
+    while started.elapsed().as_secs_f64() < args.seconds {
         let mut value = vec![0; args.value_bytes.max(8)];
-        value[..8].copy_from_slice(&(seen.begun.elapsed().as_micros() as u64).to_le_bytes());
+        value[..8].copy_from_slice(&(stats.started.elapsed().as_micros() as u64).to_le_bytes());
         let put = pb::PutRequest { key: KEY.into(), value: value.into(), ..Default::default() };
         match conn.unary::<pb::PutResponse>("/etcdserverpb.KV/Put", frame(&put)).await {
-            Ok(_) => seen.writes.set(seen.writes.get() + 1),
+            Ok(_) => stats.writes.set(stats.writes.get() + 1),
             Err(e) => {
-                *seen.error.borrow_mut() = Some(e);
+                *stats.error.borrow_mut() = Some(e);
                 return;
             }
         }
@@ -136,7 +136,7 @@ async fn writer(conn: Conn, seen: Rc<Seen>, args: WatchArgs, begun: Instant) {
 
 async fn watcher(
     mut client: WatchClient<tonic::transport::Channel>,
-    seen: Rc<Seen>,
+    stats: Rc<WatchStats>,
     created: tokio::sync::oneshot::Sender<()>,
 ) {
     let create = pb::WatchCreateRequest { key: KEY.into(), ..Default::default() };
@@ -150,26 +150,26 @@ async fn watcher(
     let answer = match client.watch(stream).await {
         Ok(answer) => answer,
         Err(e) => {
-            *seen.error.borrow_mut() = Some(e.to_string());
+            *stats.error.borrow_mut() = Some(e.to_string());
             return;
         }
     };
-    let mut answers = answer.into_inner();
+    let mut responses = answer.into_inner();
     let mut created = Some(created);
-    while let Ok(Some(response)) = answers.message().await {
+    while let Ok(Some(response)) = responses.message().await {
         if response.created
             && let Some(created) = created.take()
         {
             let _ = created.send(());
         }
-        let now = seen.begun.elapsed().as_micros() as u64;
+        let now = stats.started.elapsed().as_micros() as u64;
         for event in &response.events {
             let value = event.kv.as_ref().map(|kv| &kv.value);
             if let Some(Ok(sent)) = value.and_then(|v| v.get(..8)).map(<[u8; 8]>::try_from) {
                 let us = now.saturating_sub(u64::from_le_bytes(sent));
-                let _ = seen.latencies.borrow_mut().record(us.max(1));
+                let _ = stats.latencies.borrow_mut().record(us.max(1));
             }
-            seen.events.set(seen.events.get() + 1);
+            stats.events.set(stats.events.get() + 1);
         }
     }
 }

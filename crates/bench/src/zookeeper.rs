@@ -1,7 +1,7 @@
 //! ZooKeeper workloads on raw connections. Implements just enough of the protocol for reads, writes
 //! and the lock recipe (sequential create, list, watch the predecessor, delete).
 
-use super::{Common, Report, histogram, show_progress};
+use super::{CommonArgs, BenchReport, histogram, show_progress};
 use crate::Outcome;
 use bytes::{Buf, BufMut, Bytes};
 use hdrhistogram::Histogram;
@@ -16,16 +16,16 @@ use tokio::net::TcpStream;
 const CREATE: i32 = 1;
 const DELETE: i32 = 2;
 /// `getData`, which sets a watch only if the znode exists.
-const READ: i32 = 4;
-const WRITE: i32 = 5;
-const LIST: i32 = 8;
+const GET_DATA: i32 = 4;
+const SET_DATA: i32 = 5;
+const GET_CHILDREN: i32 = 8;
 /// The xid of a watch notification.
-const FIRED: i32 = -1;
+const NOTIFICATION_XID: i32 = -1;
 const NO_NODE: i32 = -101;
 const NODE_EXISTS: i32 = -110;
 /// Create flags for an ephemeral sequential znode.
-const EPHEMERAL_IN_ORDER: i32 = 3;
-const IN_ORDER: i32 = 2;
+const EPHEMERAL_SEQUENTIAL: i32 = 3;
+const SEQUENTIAL: i32 = 2;
 const PERSISTENT: i32 = 0;
 const ANY_VERSION: i32 = -1;
 /// The longest session timeout that a server allows by default.
@@ -35,7 +35,7 @@ const PACKET_MAX: usize = 16 << 20;
 
 /// What a request does.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Kind {
+pub enum ZkOperation {
     /// Make a new node
     Create,
     /// Read the client's own node
@@ -46,10 +46,10 @@ pub enum Kind {
     Lock,
 }
 
-struct Shared {
-    kind: Kind,
+struct LoadState {
+    kind: ZkOperation,
     value: Vec<u8>,
-    args: Common,
+    args: CommonArgs,
     count_from: Instant,
     end: Instant,
     done: Cell<u64>,
@@ -59,19 +59,19 @@ struct Shared {
 }
 
 /// Runs `synod bench zookeeper`. All sessions are opened before the load starts.
-pub async fn run(kind: Kind, args: Common) -> Outcome {
+pub async fn run(kind: ZkOperation, args: CommonArgs) -> Outcome {
     let name = match kind {
-        Kind::Create => "zookeeper-create",
-        Kind::Get => "zookeeper-get",
-        Kind::Set => "zookeeper-set",
-        Kind::Lock => "zookeeper-lock",
+        ZkOperation::Create => "zookeeper-create",
+        ZkOperation::Get => "zookeeper-get",
+        ZkOperation::Set => "zookeeper-set",
+        ZkOperation::Lock => "zookeeper-lock",
     };
     let value = vec![b'v'; args.value_bytes];
     let sessions = prepare(kind, &args, &value).await?;
     let warmup = Duration::from_secs_f64(args.warmup);
     let count_from = Instant::now() + warmup;
     let (clients, output) = (args.clients, args.output);
-    let shared = Rc::new(Shared {
+    let shared = Rc::new(LoadState {
         kind,
         value,
         count_from,
@@ -98,7 +98,7 @@ pub async fn run(kind: Kind, args: Common) -> Outcome {
         () = show_progress(name, total, move || progress.done.get()) => {}
     }
     let counted = Instant::now().min(shared.end).saturating_duration_since(count_from);
-    let report = Report::new(
+    let report = BenchReport::new(
         name,
         clients,
         &shared.latencies.borrow(),
@@ -114,24 +114,24 @@ pub async fn run(kind: Kind, args: Common) -> Outcome {
 }
 
 /// Opens a session and creates a znode for each client.
-async fn prepare(kind: Kind, args: &Common, value: &[u8]) -> Outcome<Vec<(Session, String)>> {
+async fn prepare(kind: ZkOperation, args: &CommonArgs, value: &[u8]) -> Outcome<Vec<(Session, String)>> {
     let endpoint = |number: usize| &args.endpoints[number % args.endpoints.len()];
     let mut first = Session::open(endpoint(0)).await?;
-    first.make("/bench").await?;
-    for lock in (0..args.keys).take_while(|_| kind == Kind::Lock) {
-        first.make(&format!("/bench/{lock}")).await?;
+    first.ensure_znode("/bench").await?;
+    for lock in (0..args.keys).take_while(|_| kind == ZkOperation::Lock) {
+        first.ensure_znode(&format!("/bench/{lock}")).await?;
     }
     let mut all = Vec::new();
     for number in 0..args.clients {
         let mut session = Session::open(endpoint(number)).await?;
-        let own = session.create("/bench/client-", value, IN_ORDER).await?;
+        let own = session.create("/bench/client-", value, SEQUENTIAL).await?;
         let own = take_text(&mut own.map_err(|e| format!("cannot create a node: error {e}"))?)?;
         all.push((session, own));
     }
     Ok(all)
 }
 
-async fn client(shared: &Shared, number: usize, mut session: Session, own: &str) -> Outcome {
+async fn client(shared: &LoadState, number: usize, mut session: Session, own: &str) -> Outcome {
     let mut rng = Rng::new(number as u64 + 1);
     let (value, child) = (&shared.value[..], format!("{own}/"));
     loop {
@@ -140,21 +140,21 @@ async fn client(shared: &Shared, number: usize, mut session: Session, own: &str)
             return Ok(());
         }
         match shared.kind {
-            Kind::Create => {
-                let created = session.create(&child, value, IN_ORDER).await?;
+            ZkOperation::Create => {
+                let created = session.create(&child, value, SEQUENTIAL).await?;
                 created.map_err(|e| format!("cannot create below {own}: error {e}"))?
             }
-            Kind::Get => {
-                session.call(READ, |out| put_text_and(out, own, |out| out.put_u8(0))).await?
+            ZkOperation::Get => {
+                session.call(GET_DATA, |out| put_text_and(out, own, |out| out.put_u8(0))).await?
             }
-            Kind::Set => {
+            ZkOperation::Set => {
                 let rest = |out: &mut Vec<u8>| {
                     put_bytes(out, value);
                     out.put_i32(ANY_VERSION);
                 };
-                session.call(WRITE, |out| put_text_and(out, own, rest)).await?
+                session.call(SET_DATA, |out| put_text_and(out, own, rest)).await?
             }
-            Kind::Lock => {
+            ZkOperation::Lock => {
                 let node =
                     session.acquire(&format!("/bench/{}", rng.below(shared.args.keys))).await?;
                 let rest = |out: &mut Vec<u8>| out.put_i32(ANY_VERSION);
@@ -173,7 +173,7 @@ async fn client(shared: &Shared, number: usize, mut session: Session, own: &str)
 
 struct Session {
     stream: BufReader<TcpStream>,
-    asked: i32,
+    xid: i32,
     /// Paths whose watches have fired.
     fired: BTreeSet<String>,
 }
@@ -181,11 +181,11 @@ struct Session {
 impl Session {
     async fn open(endpoint: &str) -> Outcome<Session> {
         let at = endpoint.trim_start_matches("http://");
-        let words = |e: std::io::Error| format!("{at}: {e}");
-        let stream = TcpStream::connect(at).await.map_err(words)?;
-        stream.set_nodelay(true).map_err(words)?;
+        let to_message = |e: std::io::Error| format!("{at}: {e}");
+        let stream = TcpStream::connect(at).await.map_err(to_message)?;
+        stream.set_nodelay(true).map_err(to_message)?;
         let mut session =
-            Session { stream: BufReader::new(stream), asked: 0, fired: BTreeSet::new() };
+            Session { stream: BufReader::new(stream), xid: 0, fired: BTreeSet::new() };
         let mut hello = Vec::new();
         hello.put_i32(0); // The protocol's version.
         hello.put_i64(0); // Nothing was seen yet.
@@ -216,13 +216,13 @@ impl Session {
     }
 
     /// Reads the next response or watch notification as (xid, error code, body).
-    async fn answer(&mut self) -> Outcome<(i32, i32, Bytes)> {
+    async fn read_response(&mut self) -> Outcome<(i32, i32, Bytes)> {
         let mut packet = self.packet().await?;
         if packet.remaining() < 16 {
             return Err("an answer without a head".into());
         }
         let (number, _, error) = (packet.get_i32(), packet.get_i64(), packet.get_i32());
-        if number == FIRED && packet.remaining() >= 8 {
+        if number == NOTIFICATION_XID && packet.remaining() >= 8 {
             packet.advance(8);
             self.fired.insert(take_text(&mut packet)?);
         }
@@ -235,15 +235,15 @@ impl Session {
         kind: i32,
         fill: impl FnOnce(&mut Vec<u8>),
     ) -> Outcome<Result<Bytes, i32>> {
-        self.asked += 1;
+        self.xid += 1;
         let mut request = Vec::new();
-        request.put_i32(self.asked);
+        request.put_i32(self.xid);
         request.put_i32(kind);
         fill(&mut request);
         self.send(&request).await?;
         loop {
-            let (number, error, rest) = self.answer().await?;
-            if number == self.asked {
+            let (number, error, rest) = self.read_response().await?;
+            if number == self.xid {
                 return Ok(if error == 0 { Ok(rest) } else { Err(error) });
             }
         }
@@ -267,7 +267,7 @@ impl Session {
     }
 
     /// Creates a persistent znode if it does not exist.
-    async fn make(&mut self, path: &str) -> Outcome {
+    async fn ensure_znode(&mut self, path: &str) -> Outcome {
         match self.create(path, b"", PERSISTENT).await? {
             Ok(_) | Err(NODE_EXISTS) => Ok(()),
             Err(e) => Err(format!("cannot create {path}: error {e}")),
@@ -276,21 +276,21 @@ impl Session {
 
     /// Acquires a lock by ZooKeeper's recipe: join the queue, then watch the predecessor.
     async fn acquire(&mut self, lock: &str) -> Outcome<String> {
-        let created = self.create(&format!("{lock}/lock-"), b"", EPHEMERAL_IN_ORDER).await?;
+        let created = self.create(&format!("{lock}/lock-"), b"", EPHEMERAL_SEQUENTIAL).await?;
         let mut created = created.map_err(|e| format!("cannot queue at {lock}: error {e}"))?;
         let node = take_text(&mut created)?;
         let own = node.rsplit_once('/').map_or("", |(_, name)| name).to_owned();
         loop {
-            let list = self.call(LIST, |out| put_text_and(out, lock, |out| out.put_u8(0))).await?;
+            let list = self.call(GET_CHILDREN, |out| put_text_and(out, lock, |out| out.put_u8(0))).await?;
             let queue = take_list(list)?;
             let Some(before) = queue.range(..own.clone()).next_back() else { return Ok(node) };
             let before = format!("{lock}/{before}");
             self.fired.clear();
             let watch = |out: &mut Vec<u8>| put_text_and(out, &before, |out| out.put_u8(1));
-            match self.try_call(READ, watch).await? {
+            match self.try_call(GET_DATA, watch).await? {
                 Ok(_) => {
                     while !self.fired.contains(&before) {
-                        self.answer().await?;
+                        self.read_response().await?;
                     }
                 }
                 Err(NO_NODE) => {}

@@ -9,22 +9,22 @@
 //!
 //! **Must not know**: clocks, sockets, the keyspace.
 
-mod arrange;
+mod rebalance;
 mod stray;
 
-pub use arrange::{Step, arrange};
-pub use stray::{Stray, stray_copy, stray_part};
+pub use rebalance::{RebalanceStep, plan_rebalance};
+pub use stray::{StrayAction, classify_stray_replica, classify_stray_shard};
 use synod_base::hash64;
 
 /// The replication factor, if the cluster has enough nodes.
-const COPIES: usize = 3;
+const REPLICATION_FACTOR: usize = 3;
 /// The minimum blob size for erasure coding. Smaller blobs would produce many small files.
-const PARTS_FROM: u64 = 1 << 20;
+const MIN_ERASURE_BYTES: u64 = 1 << 20;
 /// The maximum configurable number of data shards.
-const DATA_MAX: usize = 16;
+const MAX_DATA_SHARDS: usize = 16;
 /// Default erasure codes as (minimum nodes, data shards, parity shards). Each leaves one spare node
 /// to take over from a lost one.
-const PARTS: [(usize, usize, usize); 4] = [(12, 8, 3), (7, 4, 2), (6, 3, 2), (5, 2, 2)];
+const DEFAULT_ERASURE_CODES: [(usize, usize, usize); 4] = [(12, 8, 3), (7, 4, 2), (6, 3, 2), (5, 2, 2)];
 
 /// A blob's replication or erasure coding scheme.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,31 +37,31 @@ pub struct Redundancy {
 
 impl Redundancy {
     /// Returns the default scheme for a cluster size and a blob size, if known.
-    pub fn of(nodes: usize, size: Option<u64>) -> Redundancy {
-        let large = size.is_some_and(|size| size >= PARTS_FROM);
-        let parts = PARTS.iter().find(|(least, ..)| large && nodes >= *least);
-        let copies = (0, 1, nodes.clamp(1, COPIES) - 1);
-        let (_, data, parity) = *parts.unwrap_or(&copies);
+    pub fn default_for(nodes: usize, size: Option<u64>) -> Redundancy {
+        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        let parts = DEFAULT_ERASURE_CODES.iter().find(|(least, ..)| large && nodes >= *least);
+        let replicas = (0, 1, nodes.clamp(1, REPLICATION_FACTOR) - 1);
+        let (_, data, parity) = *parts.unwrap_or(&replicas);
         Redundancy { data, parity }
     }
 
     /// Returns the configured scheme if the blob is large and there are enough nodes, otherwise the
     /// default.
-    pub fn chosen(choice: Option<Redundancy>, nodes: usize, size: Option<u64>) -> Redundancy {
-        let large = size.is_some_and(|size| size >= PARTS_FROM);
-        choice
-            .filter(|of| large && of.parts() <= nodes)
-            .unwrap_or_else(|| Redundancy::of(nodes, size))
+    pub fn select(configured: Option<Redundancy>, nodes: usize, size: Option<u64>) -> Redundancy {
+        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        configured
+            .filter(|scheme| large && scheme.total_shards() <= nodes)
+            .unwrap_or_else(|| Redundancy::default_for(nodes, size))
     }
 
     /// Returns the total number of shards or replicas.
-    pub fn parts(self) -> usize {
+    pub fn total_shards(self) -> usize {
         self.data + self.parity
     }
 
     /// Returns the write quorum: the shards or replicas that must be durable before
     /// acknowledgement.
-    pub fn durable(self) -> usize {
+    pub fn write_quorum(self) -> usize {
         self.data + self.parity.div_ceil(2)
     }
 }
@@ -74,11 +74,11 @@ impl std::str::FromStr for Redundancy {
         let both = text.split_once('+').and_then(|(data, parity)| {
             Some(Redundancy { data: data.parse().ok()?, parity: parity.parse().ok()? })
         });
-        both.filter(|of| (2..=DATA_MAX).contains(&of.data) && (1..=of.data).contains(&of.parity))
+        both.filter(|scheme| (2..=MAX_DATA_SHARDS).contains(&scheme.data) && (1..=scheme.data).contains(&scheme.parity))
             .ok_or_else(|| {
                 format!(
                     "{text:?} does not say how objects are kept: write DATA+PARITY, such as 2+2, \
-                 with 2 to {DATA_MAX} parts with data and not more with parity"
+                 with 2 to {MAX_DATA_SHARDS} parts with data and not more with parity"
                 )
             })
     }
@@ -86,40 +86,40 @@ impl std::str::FromStr for Redundancy {
 
 /// A storage node that is a candidate for placement.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Place<'a> {
+pub struct Candidate<'a> {
     /// The node's name.
     pub node: &'a str,
     /// Whether the node responded to the last request.
-    pub answers: bool,
+    pub reachable: bool,
 }
 
 /// Chooses `count` holders for a new blob. Unreachable nodes are used only if there are too few
 /// others, and get their data later through repair.
-pub fn holders<'a>(blob: &[u8], places: &[Place<'a>], count: usize) -> Vec<&'a str> {
-    let mut places = places.to_vec();
-    places.sort_by_key(|p| (!p.answers, std::cmp::Reverse(weight(blob, p.node)), p.node));
-    places.dedup_by_key(|p| p.node);
-    places.truncate(count);
-    places.into_iter().map(|p| p.node).collect()
+pub fn choose_holders<'a>(blob: &[u8], candidates: &[Candidate<'a>], count: usize) -> Vec<&'a str> {
+    let mut candidates = candidates.to_vec();
+    candidates.sort_by_key(|p| (!p.reachable, std::cmp::Reverse(rendezvous_weight(blob, p.node)), p.node));
+    candidates.dedup_by_key(|p| p.node);
+    candidates.truncate(count);
+    candidates.into_iter().map(|p| p.node).collect()
 }
 
 /// Returns the order in which node `here` tries a blob's holders: itself first, then reachable
 /// nodes. The order varies by blob to spread the load.
-pub fn reading_order<'a>(blob: &[u8], here: &str, holders: &[Place<'a>]) -> Vec<&'a str> {
+pub fn read_order<'a>(blob: &[u8], local_node: &str, holders: &[Candidate<'a>]) -> Vec<&'a str> {
     let mut holders = holders.to_vec();
-    holders.sort_by_key(|p| (p.node != here, !p.answers, weight(blob, p.node)));
+    holders.sort_by_key(|p| (p.node != local_node, !p.reachable, rendezvous_weight(blob, p.node)));
     holders.into_iter().map(|p| p.node).collect()
 }
 
 /// Returns the rendezvous hash weight; the highest wins. A node that joins or leaves moves only its
 /// own blobs.
-fn weight(blob: &[u8], node: &str) -> u64 {
+fn rendezvous_weight(blob: &[u8], node: &str) -> u64 {
     hash64(&[blob, node.as_bytes()])
 }
 
 /// The state of one replica or shard.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum CopyState {
+pub enum ReplicaState {
     /// Complete, with valid checksums.
     Whole,
     /// The file does not exist.
@@ -132,11 +132,11 @@ pub enum CopyState {
 
 /// A blob's overall health.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum BlobHealth {
     /// All replicas or shards are intact.
-    Safe,
+    Healthy,
     /// Readable, but this many replicas or shards are not known to be intact.
-    Short(usize),
+    Degraded(usize),
     /// Too few are known to be intact, but unreachable nodes may hold enough.
     Unreadable,
     /// Too few are intact to read the blob.
@@ -144,14 +144,14 @@ pub enum Verdict {
 }
 
 /// Computes a blob's health from its replicas or shards, of which a read requires `needed`.
-pub fn judge(copies: &[CopyState], needed: usize) -> Verdict {
-    let count = |state| copies.iter().filter(|copy| **copy == state).count();
-    let (whole, unknown) = (count(CopyState::Whole), count(CopyState::Unknown));
+pub fn assess_health(replicas: &[ReplicaState], needed: usize) -> BlobHealth {
+    let count = |state| replicas.iter().filter(|copy| **copy == state).count();
+    let (whole, unknown) = (count(ReplicaState::Whole), count(ReplicaState::Unknown));
     match needed {
-        _ if whole >= needed && whole == copies.len() => Verdict::Safe,
-        _ if whole >= needed => Verdict::Short(copies.len() - whole),
-        _ if whole + unknown >= needed => Verdict::Unreadable,
-        _ => Verdict::Lost,
+        _ if whole >= needed && whole == replicas.len() => BlobHealth::Healthy,
+        _ if whole >= needed => BlobHealth::Degraded(replicas.len() - whole),
+        _ if whole + unknown >= needed => BlobHealth::Unreadable,
+        _ => BlobHealth::Lost,
     }
 }
 
@@ -161,29 +161,29 @@ mod tests {
 
     const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
-    fn places(down: &str) -> Vec<Place<'static>> {
-        NAMES.iter().map(|node| Place { node, answers: !down.contains(node) }).collect()
+    fn places(down: &str) -> Vec<Candidate<'static>> {
+        NAMES.iter().map(|node| Candidate { node, reachable: !down.contains(node) }).collect()
     }
 
     #[test]
     fn more_are_durable_than_a_reader_needs() {
-        let of = |nodes, size| {
-            let found = Redundancy::of(nodes, size);
-            (found.data, found.parity, found.durable())
+        let scheme = |nodes, size| {
+            let found = Redundancy::default_for(nodes, size);
+            (found.data, found.parity, found.write_quorum())
         };
-        let small = [0, 1, 2, 3, 9].map(|nodes| of(nodes, None));
+        let small = [0, 1, 2, 3, 9].map(|nodes| scheme(nodes, None));
         assert_eq!(small, [(1, 0, 1), (1, 0, 1), (1, 1, 2), (1, 2, 2), (1, 2, 2)]);
-        let large = [3, 5, 6, 7, 12].map(|nodes| of(nodes, Some(1 << 20)));
+        let large = [3, 5, 6, 7, 12].map(|nodes| scheme(nodes, Some(1 << 20)));
         assert_eq!(large, [(1, 2, 2), (2, 2, 3), (3, 2, 4), (4, 2, 5), (8, 3, 10)]);
-        assert_eq!(of(7, Some((1 << 20) - 1)), (1, 2, 2));
+        assert_eq!(scheme(7, Some((1 << 20) - 1)), (1, 2, 2));
     }
 
     #[test]
     fn a_choice_counts_where_there_are_enough_nodes() {
-        let choice = Some("2+2".parse().expect("a choice"));
+        let configured = Some("2+2".parse().expect("a choice"));
         let parts = |nodes, size| {
-            let of = Redundancy::chosen(choice, nodes, Some(size));
-            (of.data, of.parity)
+            let scheme = Redundancy::select(configured, nodes, Some(size));
+            (scheme.data, scheme.parity)
         };
         assert_eq!([parts(4, 1 << 20), parts(7, 1 << 20)], [(2, 2), (2, 2)]);
         assert_eq!([parts(4, 1000), parts(3, 1 << 20)], [(1, 2), (1, 2)], "copies");
@@ -198,38 +198,38 @@ mod tests {
         let mut kept = [0; 6];
         for n in 0..3_000_u32 {
             let blob = n.to_be_bytes();
-            let chosen = holders(&blob, &places(""), 3);
+            let chosen = choose_holders(&blob, &places(""), 3);
             assert_eq!(chosen.len(), 3);
             for (node, kept) in NAMES.iter().zip(&mut kept) {
                 *kept += usize::from(chosen.contains(node));
             }
             // The loss of a node that is no holder changes nothing.
             let other = NAMES.iter().find(|node| !chosen.contains(node)).expect("three of six");
-            assert_eq!(holders(&blob, &places(other), 3), chosen);
+            assert_eq!(choose_holders(&blob, &places(other), 3), chosen);
         }
         assert!(kept.iter().all(|kept| (1_300..1_700).contains(kept)), "{kept:?}");
     }
 
     #[test]
     fn who_does_not_answer_comes_last() {
-        let chosen = holders(b"x", &places("abc"), 3);
+        let chosen = choose_holders(b"x", &places("abc"), 3);
         assert!(chosen.iter().all(|node| "def".contains(node)), "{chosen:?}");
         let three = &places("b")[..3];
-        assert_eq!(holders(b"x", three, 3).last(), Some(&"b"));
-        let order = reading_order(b"x", "c", three);
+        assert_eq!(choose_holders(b"x", three, 3).last(), Some(&"b"));
+        let order = read_order(b"x", "c", three);
         assert_eq!((order[0], order[2]), ("c", "b"));
     }
 
     #[test]
     fn verdicts() {
-        use CopyState::*;
-        assert_eq!(judge(&[Whole, Whole], 1), Verdict::Safe);
-        assert_eq!(judge(&[Whole, Missing, Unknown], 1), Verdict::Short(2));
-        assert_eq!(judge(&[Damaged, Unknown], 1), Verdict::Unreadable);
-        assert_eq!(judge(&[Damaged, Missing], 1), Verdict::Lost);
-        assert_eq!(judge(&[Whole, Whole, Damaged, Missing], 2), Verdict::Short(2));
-        assert_eq!(judge(&[Whole, Unknown, Damaged, Missing], 2), Verdict::Unreadable);
-        assert_eq!(judge(&[Whole, Damaged, Damaged, Missing], 2), Verdict::Lost);
-        assert_eq!(judge(&[], 1), Verdict::Lost);
+        use ReplicaState::*;
+        assert_eq!(assess_health(&[Whole, Whole], 1), BlobHealth::Healthy);
+        assert_eq!(assess_health(&[Whole, Missing, Unknown], 1), BlobHealth::Degraded(2));
+        assert_eq!(assess_health(&[Damaged, Unknown], 1), BlobHealth::Unreadable);
+        assert_eq!(assess_health(&[Damaged, Missing], 1), BlobHealth::Lost);
+        assert_eq!(assess_health(&[Whole, Whole, Damaged, Missing], 2), BlobHealth::Degraded(2));
+        assert_eq!(assess_health(&[Whole, Unknown, Damaged, Missing], 2), BlobHealth::Unreadable);
+        assert_eq!(assess_health(&[Whole, Damaged, Damaged, Missing], 2), BlobHealth::Lost);
+        assert_eq!(assess_health(&[], 1), BlobHealth::Lost);
     }
 }

@@ -4,11 +4,11 @@
 //!
 //! **Invariant**: a file is surplus only if the listed holders have the same data intact.
 
-use crate::CopyState;
+use crate::ReplicaState;
 
 /// The action to take on a stray file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Stray {
+pub enum StrayAction {
     /// The file is needed. Contains the blob's new holders, including this node.
     Adopt(Vec<String>),
     /// Other nodes have the same data, so the file may be deleted.
@@ -19,43 +19,43 @@ pub enum Stray {
 
 /// Decides what to do with a stray replica on node `here`. `states` has one entry per holder, and
 /// `wanted` is the target replica count.
-pub fn stray_copy(here: &str, holders: &[String], states: &[CopyState], wanted: usize) -> Stray {
+pub fn classify_stray_replica(local_node: &str, holders: &[String], states: &[ReplicaState], wanted: usize) -> StrayAction {
     let mut next = holders.to_vec();
-    match states.iter().position(|state| lacks(*state)) {
-        _ if holders.len() < wanted.max(1) => next.push(here.to_owned()),
-        Some(lacking) => here.clone_into(&mut next[lacking]),
-        None if states.contains(&CopyState::Unknown) => return Stray::Undecided,
-        None => return Stray::Surplus,
+    match states.iter().position(|state| is_lacking(*state)) {
+        _ if holders.len() < wanted.max(1) => next.push(local_node.to_owned()),
+        Some(lacking) => local_node.clone_into(&mut next[lacking]),
+        None if states.contains(&ReplicaState::Unknown) => return StrayAction::Undecided,
+        None => return StrayAction::Surplus,
     }
-    Stray::Adopt(next)
+    StrayAction::Adopt(next)
 }
 
 /// Decides what to do with stray shard `part` on node `here`. `state` is the state at the shard's
 /// listed holder.
-pub fn stray_part(here: &str, holders: &[String], part: usize, state: CopyState) -> Stray {
-    if state == CopyState::Whole {
-        return Stray::Surplus;
+pub fn classify_stray_shard(local_node: &str, holders: &[String], shard: usize, state: ReplicaState) -> StrayAction {
+    if state == ReplicaState::Whole {
+        return StrayAction::Surplus;
     }
-    if !lacks(state) || part >= holders.len() {
-        return Stray::Undecided;
+    if !is_lacking(state) || shard >= holders.len() {
+        return StrayAction::Undecided;
     }
     let mut next = holders.to_vec();
     // A node holds at most one shard, so the former holder takes over this node's other shard.
-    match holders.iter().position(|holder| holder == here) {
-        Some(own) => next.swap(own, part),
-        None => here.clone_into(&mut next[part]),
+    match holders.iter().position(|holder| holder == local_node) {
+        Some(own) => next.swap(own, shard),
+        None => local_node.clone_into(&mut next[shard]),
     }
-    Stray::Adopt(next)
+    StrayAction::Adopt(next)
 }
 
-fn lacks(state: CopyState) -> bool {
-    matches!(state, CopyState::Missing | CopyState::Damaged)
+fn is_lacking(state: ReplicaState) -> bool {
+    matches!(state, ReplicaState::Missing | ReplicaState::Damaged)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use CopyState::{Damaged, Missing, Unknown, Whole};
+    use ReplicaState::{Damaged, Missing, Unknown, Whole};
 
     fn names(letters: &str) -> Vec<String> {
         letters.chars().map(String::from).collect()
@@ -63,13 +63,13 @@ mod tests {
 
     #[test]
     fn a_copy_is_surplus_only_if_enough_holders_are_whole() {
-        let of = |holders, states: &[CopyState]| stray_copy("x", &names(holders), states, 3);
-        assert_eq!(of("abc", &[Whole, Whole, Whole]), Stray::Surplus);
-        assert_eq!(of("abc", &[Whole, Unknown, Whole]), Stray::Undecided);
-        assert_eq!(of("abc", &[Unknown, Missing, Whole]), Stray::Adopt(names("axc")));
-        assert_eq!(of("abc", &[Whole, Whole, Damaged]), Stray::Adopt(names("abx")));
-        assert_eq!(of("ab", &[Whole, Whole]), Stray::Adopt(names("abx")));
-        assert_eq!(of("", &[]), Stray::Adopt(names("x")));
+        let of = |holders, states: &[ReplicaState]| classify_stray_replica("x", &names(holders), states, 3);
+        assert_eq!(of("abc", &[Whole, Whole, Whole]), StrayAction::Surplus);
+        assert_eq!(of("abc", &[Whole, Unknown, Whole]), StrayAction::Undecided);
+        assert_eq!(of("abc", &[Unknown, Missing, Whole]), StrayAction::Adopt(names("axc")));
+        assert_eq!(of("abc", &[Whole, Whole, Damaged]), StrayAction::Adopt(names("abx")));
+        assert_eq!(of("ab", &[Whole, Whole]), StrayAction::Adopt(names("abx")));
+        assert_eq!(of("", &[]), StrayAction::Adopt(names("x")));
     }
 
     #[test]
@@ -77,17 +77,17 @@ mod tests {
         let disks = names("cadb");
         for listed in ["abcd", "dcba", "wxyz", "axbz"] {
             let mut holders = names(listed);
-            for (part, node) in disks.iter().enumerate() {
-                if holders[part] != *node {
-                    let Stray::Adopt(next) = stray_part(node, &holders, part, Missing) else {
-                        panic!("{node} has the only part {part}");
+            for (shard, node) in disks.iter().enumerate() {
+                if holders[shard] != *node {
+                    let StrayAction::Adopt(next) = classify_stray_shard(node, &holders, shard, Missing) else {
+                        panic!("{node} has the only part {shard}");
                     };
                     holders = next;
                 }
             }
             assert_eq!(holders, disks);
         }
-        assert_eq!(stray_part("x", &disks, 1, Whole), Stray::Surplus);
-        assert_eq!(stray_part("x", &disks, 1, Unknown), Stray::Undecided);
+        assert_eq!(classify_stray_shard("x", &disks, 1, Whole), StrayAction::Surplus);
+        assert_eq!(classify_stray_shard("x", &disks, 1, Unknown), StrayAction::Undecided);
     }
 }

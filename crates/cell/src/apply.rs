@@ -1,15 +1,15 @@
 //! Applies committed entries to the state machine and responds to waiting requests.
 
-use crate::away::LongWork;
-use crate::cell::{Agreed, Cell, CellOutput, Failure, Reply};
-use crate::envelope::{ConfigContext, open};
+use crate::background_apply::BackgroundApply;
+use crate::cell::{ObservedEntry, Replica, CellOutput, RequestFailure, CellReply};
+use crate::envelope::{ConfigContext, decode_envelope};
 use bytes::Bytes;
 use synod_base::NodeId;
 use synod_consensus::{Entry, EntryKind, Input, Membership};
-use synod_mvcc::{Command, Outcome, State, Store, StoreError};
+use synod_mvcc::{Command, Outcome, StateMachine, Store, StoreError};
 
 /// A decoded committed entry.
-pub(crate) struct Agreement {
+pub(crate) struct CommittedEntry {
     pub index: u64,
     pub term: u64,
     pub origin: NodeId,
@@ -20,15 +20,15 @@ pub(crate) struct Agreement {
 }
 
 /// The result of a command: its outcome, or the state machine's rejection.
-pub(crate) type Applied = Result<Outcome, synod_mvcc::Error>;
+pub(crate) type ApplyResult = Result<Outcome, synod_mvcc::Error>;
 
 /// Decodes a log entry.
-pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
+pub(crate) fn decode_committed(entry: &Entry, observed: bool) -> Result<CommittedEntry, String> {
     let (index, term) = (entry.index, entry.term);
     let broken = |e: &dyn std::fmt::Display| {
         format!("the agreed entry {index} cannot be applied: {e}; its bytes must have been damaged")
     };
-    let mut agreement = Agreement {
+    let mut committed = CommittedEntry {
         index,
         term,
         origin: NodeId::NONE,
@@ -37,15 +37,15 @@ pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
         encoded: Vec::new(),
     };
     let mut add = |command: Bytes| {
-        agreement.encoded.extend(observed.then(|| command.clone()));
-        Command::decode(command).map(|command| agreement.commands.push(command)).map_err(|e| {
+        committed.encoded.extend(observed.then(|| command.clone()));
+        Command::decode(command).map(|command| committed.commands.push(command)).map_err(|e| {
             format!("the agreed entry {index} is not a command that this version knows: {e}")
         })
     };
-    (agreement.origin, agreement.ticket) = match entry.kind {
+    (committed.origin, committed.ticket) = match entry.kind {
         EntryKind::Noop => (NodeId::NONE, 0),
         EntryKind::Command => {
-            let (origin, ticket, command) = open(entry.data.clone()).map_err(|e| broken(&e))?;
+            let (origin, ticket, command) = decode_envelope(entry.data.clone()).map_err(|e| broken(&e))?;
             add(command)?;
             (origin, ticket)
         }
@@ -57,154 +57,154 @@ pub(crate) fn read(entry: &Entry, observed: bool) -> Result<Agreement, String> {
             (context.origin, context.ticket)
         }
     };
-    Ok(agreement)
+    Ok(committed)
 }
 
 /// Applies one entry's commands to the state machine. An error comes from the store and is fatal.
-pub(crate) fn take_in<S: Store>(
-    state: &mut State<S>,
-    agreement: &Agreement,
-) -> Result<Applied, String> {
-    let (index, term) = (agreement.index, agreement.term);
+pub(crate) fn apply_committed<S: Store>(
+    state: &mut StateMachine<S>,
+    committed: &CommittedEntry,
+) -> Result<ApplyResult, String> {
+    let (index, term) = (committed.index, committed.term);
     let mut result = Ok(Outcome::Done);
-    if agreement.commands.is_empty() {
+    if committed.commands.is_empty() {
         state.skip(index, term);
     }
-    for command in &agreement.commands {
+    for command in &committed.commands {
         let applied = state.apply(index, term, command);
         result = applied.map_err(|e| format!("the state's store failed: {e}"))?;
     }
     Ok(result)
 }
 
-/// The inline apply budget, as a multiple of `long_keys`. Once short commands have touched that
+/// The inline apply budget, as a multiple of `inline_keys_max`. Once short commands have touched that
 /// many keys, the next one is applied in the background.
-const LONG_TURN: usize = 8;
+const INLINE_BUDGET_FACTOR: usize = 8;
 
-impl<S: Store> Cell<S> {
+impl<S: Store> Replica<S> {
     pub(crate) fn apply(&mut self, entries: &[Entry], out: &mut Vec<CellOutput>) {
-        let taken = if self.state.is_some() { self.apply_here(entries.iter(), out) } else { 0 };
+        let consumed = if self.state.is_some() { self.apply_inline(entries.iter(), out) } else { 0 };
         if self.state.is_none() {
-            self.put_off(&entries[taken..], out);
+            self.queue_entries(&entries[consumed..], out);
         }
     }
 
     /// Applies entries until one must run in the background, and returns the number consumed,
     /// including that one. The protocol is notified only after all its current outputs have
     /// started, which keeps its writes in order.
-    pub(crate) fn apply_here<'e>(
+    pub(crate) fn apply_inline<'e>(
         &mut self,
         entries: impl Iterator<Item = &'e Entry>,
         out: &mut Vec<CellOutput>,
     ) -> usize {
-        self.applied_news = true;
-        let mut answers = Vec::new();
-        let (mut bytes, mut keys) = (0, LONG_TURN * self.limits.long_keys);
+        self.applied_changed = true;
+        let mut responses = Vec::new();
+        let (mut bytes, mut keys) = (0, INLINE_BUDGET_FACTOR * self.limits.inline_keys_max);
         // A new leader treats earlier leaders' lease clock stamps as a follower does.
-        let led = self.leads_caught_up();
-        let mut taken = 0;
+        let was_leader = self.is_caught_up_leader();
+        let mut consumed = 0;
         for entry in entries {
-            taken += 1;
+            consumed += 1;
             if entry.index <= self.applied() {
                 continue;
             }
-            let agreement = match read(entry, self.observed.is_some()) {
-                Ok(agreement) => agreement,
+            let committed = match decode_committed(entry, self.observed.is_some()) {
+                Ok(committed) => committed,
                 Err(why) => {
                     out.push(CellOutput::Fatal(why));
-                    return taken;
+                    return consumed;
                 }
             };
-            match self.cost(&agreement, keys.min(self.limits.long_keys)) {
+            match self.cost(&committed, keys.min(self.limits.inline_keys_max)) {
                 Ok(Some(cost)) => keys -= cost,
                 Ok(None) => {
                     // Respond to the preceding requests first.
                     if bytes > 0 {
-                        self.publish(bytes, led, &mut answers, out);
+                        self.publish(bytes, was_leader, &mut responses, out);
                     }
-                    self.send_away(agreement, led, out);
-                    return taken;
+                    self.start_background_apply(committed, was_leader, out);
+                    return consumed;
                 }
                 Err(e) => {
                     self.fatal(&e, out);
-                    return taken;
+                    return consumed;
                 }
             }
             bytes += entry.data.len() + 32;
-            if let Err(why) = self.apply_one(agreement, &mut answers) {
+            if let Err(why) = self.apply_one(committed, &mut responses) {
                 out.push(CellOutput::Fatal(why));
-                return taken;
+                return consumed;
             }
             if bytes >= self.limits.apply_batch_bytes {
-                self.publish(std::mem::take(&mut bytes), led, &mut answers, out);
+                self.publish(std::mem::take(&mut bytes), was_leader, &mut responses, out);
             }
         }
         if bytes > 0 {
-            self.publish(bytes, led, &mut answers, out);
+            self.publish(bytes, was_leader, &mut responses, out);
         }
-        taken
+        consumed
     }
 
     /// Returns the number of keys that an entry touches, or `None` if it exceeds `most`.
-    fn cost(&self, agreement: &Agreement, most: usize) -> Result<Option<usize>, StoreError> {
-        match (&self.state, &agreement.commands[..]) {
-            (Some(state), [command]) => state.cost(command, most),
+    fn cost(&self, committed: &CommittedEntry, max_keys: usize) -> Result<Option<usize>, StoreError> {
+        match (&self.state, &committed.commands[..]) {
+            (Some(state), [command]) => state.cost(command, max_keys),
             _ => Ok(Some(0)),
         }
     }
 
     /// Hands the state machine to the driver to apply a long command in the background.
-    fn send_away(&mut self, agreement: Agreement, led: bool, out: &mut Vec<CellOutput>) {
+    fn start_background_apply(&mut self, committed: CommittedEntry, was_leader: bool, out: &mut Vec<CellOutput>) {
         let Some(state) = self.state.take() else { return };
-        self.away.begin(&state, &agreement, led, self.now);
-        self.long_work = Some(LongWork::new(state, agreement));
-        out.push(CellOutput::Apply);
+        self.background.begin(&state, &committed, was_leader, self.now);
+        self.background_job = Some(BackgroundApply::new(state, committed));
+        out.push(CellOutput::BackgroundApply);
     }
 
     fn apply_one(
         &mut self,
-        agreement: Agreement,
-        answers: &mut Vec<CellOutput>,
+        committed: CommittedEntry,
+        responses: &mut Vec<CellOutput>,
     ) -> Result<(), String> {
         let Some(state) = &mut self.state else { return Ok(()) };
-        let before = state.applied_term();
-        let result = take_in(state, &agreement)?;
+        let prev_term = state.applied_term();
+        let result = apply_committed(state, &committed)?;
         let revision = state.revision();
-        self.settle(agreement, result, revision, before, answers);
+        self.respond_applied(committed, result, revision, prev_term, responses);
         Ok(())
     }
 
     /// Responds to the request waiting for an applied entry. `before` is the previous entry's term.
-    pub(crate) fn settle(
+    pub(crate) fn respond_applied(
         &mut self,
-        agreement: Agreement,
-        result: Applied,
+        committed: CommittedEntry,
+        result: ApplyResult,
         revision: i64,
-        before: u64,
-        answers: &mut Vec<CellOutput>,
+        prev_term: u64,
+        responses: &mut Vec<CellOutput>,
     ) {
-        let Agreement { index, term, origin, ticket, commands, encoded } = agreement;
+        let CommittedEntry { index, term, origin, ticket, commands, encoded } = committed;
         if commands.iter().any(|command| command.clock().is_some()) {
-            self.duties.applied_stamp();
+            self.duties.on_stamp_applied();
         }
         if let Some(observed) = &mut self.observed {
-            observed.push(Agreed { index, term, origin, ticket, commands: encoded });
+            observed.push(ObservedEntry { index, term, origin, ticket, commands: encoded });
         }
         let ours = (origin == self.id).then_some(ticket);
-        let (answered, lost) = self.requests.settle(index, ours);
+        let (answered, lost) = self.requests.resolve_index(index, ours);
         if let Some(ticket) = answered {
             let result = result
-                .map(|outcome| Reply::Applied { outcome, revision, term })
-                .map_err(Failure::State);
-            answers.push(CellOutput::Done { ticket, result });
+                .map(|outcome| CellReply::Applied { outcome, revision, term })
+                .map_err(RequestFailure::State);
+            responses.push(CellOutput::Respond { ticket, result });
         }
         if let Some(ticket) = lost {
             // Another leader's entry took its index, so the request can never commit.
-            let result = Err(Failure::Refused(synod_consensus::Refusal::LeaderChanged));
-            answers.push(CellOutput::Done { ticket, result });
+            let result = Err(RequestFailure::Rejected(synod_consensus::Refusal::LeaderChanged));
+            responses.push(CellOutput::Respond { ticket, result });
         }
-        if term > before {
-            self.requests.lost_before(term);
+        if term > prev_term {
+            self.requests.requeue_before(term);
         }
     }
 
@@ -212,38 +212,38 @@ impl<S: Store> Cell<S> {
     fn publish(
         &mut self,
         bytes: usize,
-        led: bool,
-        answers: &mut Vec<CellOutput>,
+        was_leader: bool,
+        responses: &mut Vec<CellOutput>,
         out: &mut Vec<CellOutput>,
     ) {
         let Some(state) = &mut self.state else { return };
         match state.commit() {
-            Ok(revisions) => self.is_published(revisions, bytes, led, answers, out),
+            Ok(revisions) => self.on_published(revisions, bytes, was_leader, responses, out),
             Err(e) => self.fatal(&e, out),
         }
     }
 
     /// Emits the revisions and responses, now that readers can see the applied entries.
-    pub(crate) fn is_published(
+    pub(crate) fn on_published(
         &mut self,
         revisions: Vec<synod_mvcc::Revision>,
         bytes: usize,
-        led: bool,
-        answers: &mut Vec<CellOutput>,
+        was_leader: bool,
+        responses: &mut Vec<CellOutput>,
         out: &mut Vec<CellOutput>,
     ) {
         if !revisions.is_empty() {
             out.push(CellOutput::Revisions(revisions));
         }
-        out.append(answers);
+        out.append(responses);
         self.unsynced_bytes += bytes;
-        let leads = led && self.leads_caught_up();
+        let leads = was_leader && self.is_caught_up_leader();
         if let Some(state) = &self.state {
-            self.duties.heard(state.lease_clock(), leads, self.now);
+            self.duties.sync_clock(state.lease_clock(), leads, self.now);
         }
     }
 
-    pub(crate) fn tell_applied(&mut self, out: &mut Vec<CellOutput>) {
+    pub(crate) fn report_applied(&mut self, out: &mut Vec<CellOutput>) {
         let index = self.applied();
         self.drive(Input::Applied { index, durable: self.synced.min(index) }, out);
     }

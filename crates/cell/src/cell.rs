@@ -1,18 +1,18 @@
 //! The cell, its inputs and outputs, and its turn loop.
 //!
-//! A driver feeds any number of inputs with [`Cell::step`] and then calls [`Cell::turn`] once. The
+//! A driver feeds any number of inputs with [`Replica::step`] and then calls [`Replica::turn`] once. The
 //! proposals and reads of one turn share one journal write, one append per peer and one read
 //! barrier.
 
-use crate::away::{Away, LongWork};
-use crate::envelope::Work;
+use crate::background_apply::{BackgroundState, BackgroundApply};
+use crate::envelope::WriteRequest;
 use crate::event::CellEvent;
-use crate::lease::LeaseDuties;
+use crate::leader_duties::LeaderDuties;
 use crate::message::{Outgoing, PeerMessage};
-use crate::pledges::Pledges;
-use crate::propose::Requests;
-use crate::read::Reads;
-use crate::snapshot::{SnapshotJob, SnapshotPieces, SnapshotProgress, Transfers};
+use crate::pledges::PledgeTracker;
+use crate::propose::PendingRequests;
+use crate::read::PendingReads;
+use crate::snapshot::{SnapshotJob, SnapshotChunks, SnapshotProgress, SnapshotTransfers};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ use synod_consensus::{
     Recovered, Refusal, Role, Status, WriteSeq,
 };
 use synod_mvcc::{
-    Command, Count, Counted, Outcome, Published, Reader, Revision, State, Store, StoreError,
+    Command, KeyCountTask, KeyCountResult, Outcome, PublishedState, StateReader, Revision, StateMachine, Store, StoreError,
 };
 
 /// Bounds and timings of a cell. Times in milliseconds.
@@ -31,11 +31,11 @@ pub struct CellLimits {
     /// The consensus protocol's limits.
     pub consensus: Limits,
     /// The request timeout.
-    pub request_ms: u64,
+    pub request_timeout_ms: u64,
     /// Maximum bytes of pending requests on this node.
-    pub waiting_bytes_max: usize,
+    pub pending_bytes_max: usize,
     /// Maximum number of pending requests on this node.
-    pub waiting_max: usize,
+    pub pending_max: usize,
     /// Committed bytes applied in one atomic batch.
     pub apply_batch_bytes: usize,
     /// The store is synced after this many applied bytes.
@@ -46,17 +46,17 @@ pub struct CellLimits {
     /// Logical bytes of the keyspace at which writes are refused; 0: no quota.
     pub quota_bytes: u64,
     /// Maximum keys read or written in one step. A larger command is applied in the background
-    /// ([`CellOutput::Apply`]).
-    pub long_keys: usize,
+    /// ([`CellOutput::BackgroundApply`]).
+    pub inline_keys_max: usize,
     /// Records of superseded versions removed in one turn.
     pub compact_budget: usize,
     /// Approximate size of a snapshot chunk. Reasonable values are 64 KiB to 4 MiB.
-    pub snapshot_piece_bytes: usize,
+    pub snapshot_chunk_bytes: usize,
     /// Maximum snapshot chunks in flight.
     pub snapshot_window: usize,
     /// The idle timeout of a snapshot transfer.
     pub snapshot_idle_ms: u64,
-    /// Pauses the lease clock until [`Cell::resume_leases`], because clients cannot reach this node
+    /// Pauses the lease clock until [`Replica::resume_leases`], because clients cannot reach this node
     /// yet.
     pub leases_paused: bool,
 }
@@ -65,16 +65,16 @@ impl Default for CellLimits {
     fn default() -> CellLimits {
         CellLimits {
             consensus: Limits::default(),
-            request_ms: 7_000,
-            waiting_bytes_max: 64 << 20,
-            waiting_max: 100_000,
+            request_timeout_ms: 7_000,
+            pending_bytes_max: 64 << 20,
+            pending_max: 100_000,
             apply_batch_bytes: 1 << 20,
             sync_bytes: 32 << 20,
             sync_ms: 30_000,
             quota_bytes: 2 << 30,
-            long_keys: 1_000,
+            inline_keys_max: 1_000,
             compact_budget: 500,
-            snapshot_piece_bytes: 256 << 10,
+            snapshot_chunk_bytes: 256 << 10,
             snapshot_window: 8,
             snapshot_idle_ms: 10_000,
             leases_paused: false,
@@ -99,7 +99,7 @@ pub enum CellInput {
         /// The driver's request ID.
         ticket: u64,
         /// The command or membership change.
-        work: Work,
+        work: WriteRequest,
     },
     /// A client's linearizable read, which waits for a read barrier.
     Read {
@@ -118,9 +118,9 @@ pub enum CellInput {
     /// The store is durable up to this applied index.
     StateSynced(u64),
     /// The keys were counted.
-    Counted(Counted),
+    KeysCounted(KeyCountResult),
     /// A job of [`CellOutput::ReadSnapshot`] is done.
-    SnapshotRead(SnapshotPieces),
+    SnapshotRead(SnapshotChunks),
     /// The response to [`CellOutput::ReadJournal`].
     JournalRead {
         /// The peer that needs the entries.
@@ -134,12 +134,12 @@ pub enum CellInput {
     Disconnected(NodeId),
     /// Requests recently forwarded to this peer may have been lost without a disconnect, and should
     /// be resent.
-    Again(NodeId),
+    ResendForwards(NodeId),
 }
 
 /// A cell's response to a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Reply {
+pub enum CellReply {
     /// The command was applied.
     Applied {
         /// The command's result.
@@ -150,18 +150,18 @@ pub enum Reply {
         term: u64,
     },
     /// The read may proceed, because the published state is recent enough.
-    ReadNow,
+    ReadReady,
     /// The leadership transfer completed.
     Done,
 }
 
 /// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Failure {
+pub enum RequestFailure {
     /// The state machine rejected the request; nothing was changed.
     State(synod_mvcc::Error),
     /// The consensus protocol refused the request; nothing was changed.
-    Refused(Refusal),
+    Rejected(Refusal),
     /// The request timed out before reaching the log; nothing was changed.
     TimedOut,
     /// The request may or may not take effect.
@@ -186,29 +186,29 @@ pub enum CellOutput {
         message: PeerMessage,
     },
     /// Respond to a request.
-    Done {
+    Respond {
         /// The driver's request ID.
         ticket: u64,
         /// The response.
-        result: Result<Reply, Failure>,
+        result: Result<CellReply, RequestFailure>,
     },
     /// These revisions were published (for watches), in order.
     Revisions(Vec<Revision>),
     /// A snapshot replaced the state, so watches must resynchronise.
-    Replaced,
+    StateReplaced,
     /// Sync the store, then report [`CellInput::StateSynced`].
     SyncState {
         /// The applied index that the sync makes durable.
         index: u64,
     },
-    /// Call [`Cell::take_work`], run the work in the background, then call [`Cell::worked`].
-    Apply,
-    /// Run this in the background, then report [`CellInput::Counted`].
-    CountKeys(Count),
+    /// Call [`Replica::take_background_apply`], run the work in the background, then call [`Replica::finish_background_apply`].
+    BackgroundApply,
+    /// Run this in the background, then report [`CellInput::KeysCounted`].
+    CountKeys(KeyCountTask),
     /// Run this in the background, then report [`CellInput::SnapshotRead`].
     ReadSnapshot(SnapshotJob),
     /// Journal records that only concern indexes up to `upto` may be dropped.
-    Forget {
+    TruncateJournal {
         /// The index.
         upto: u64,
     },
@@ -233,7 +233,7 @@ pub enum CellOutput {
     Hash {
         /// The peer.
         peer: NodeId,
-        /// [`PeerMessage::HashAsk`] or [`PeerMessage::HashTell`].
+        /// [`PeerMessage::HashRequest`] or [`PeerMessage::HashResponse`].
         message: PeerMessage,
     },
     /// A decision, for logs and metrics.
@@ -244,7 +244,7 @@ pub enum CellOutput {
 
 /// An applied log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Agreed {
+pub struct ObservedEntry {
     /// Its index.
     pub index: u64,
     /// The ballot it was proposed in.
@@ -279,22 +279,22 @@ pub struct CellStatus {
 }
 
 /// One member of one cell.
-pub struct Cell<S: Store> {
+pub struct Replica<S: Store> {
     pub(crate) id: NodeId,
     pub(crate) limits: CellLimits,
     pub(crate) core: Box<dyn Consensus>,
     /// The state machine, or `None` while it applies a long command in the background.
-    pub(crate) state: Option<State<S>>,
-    pub(crate) away: Away,
+    pub(crate) state: Option<StateMachine<S>>,
+    pub(crate) background: BackgroundState,
     /// Background work that the driver has not taken yet.
-    pub(crate) long_work: Option<LongWork<S>>,
-    pub(crate) reader: Reader<S::View>,
+    pub(crate) background_job: Option<BackgroundApply<S>>,
+    pub(crate) reader: StateReader<S::StoreView>,
     /// A key count not yet passed to the state machine.
-    counted: Option<Counted>,
-    pub(crate) requests: Requests,
-    pub(crate) reads: Reads,
-    pub(crate) duties: LeaseDuties,
-    pub(crate) transfers: Transfers<S::View>,
+    key_count: Option<KeyCountResult>,
+    pub(crate) requests: PendingRequests,
+    pub(crate) reads: PendingReads,
+    pub(crate) duties: LeaderDuties,
+    pub(crate) transfers: SnapshotTransfers<S::StoreView>,
     /// Finished snapshot transfers not yet reported to the protocol.
     pub(crate) snapshots_ended: Vec<(NodeId, Option<u64>)>,
     /// Messages that wait for a write, in order of that write.
@@ -308,27 +308,27 @@ pub struct Cell<S: Store> {
     pub(crate) status: Status,
     /// Whether the protocol has stepped since `status` was refreshed.
     stepped: bool,
-    pledges: Pledges,
+    pledges: PledgeTracker,
     pub(crate) now: Tick,
     /// Whether the applied index has advanced since the protocol was last notified.
-    pub(crate) applied_news: bool,
+    pub(crate) applied_changed: bool,
     core_out: Outputs,
     /// The applied entries, or `None` if the cell is not being observed.
-    pub(crate) observed: Option<Vec<Agreed>>,
+    pub(crate) observed: Option<Vec<ObservedEntry>>,
 }
 
-impl<S: Store> Cell<S> {
+impl<S: Store> Replica<S> {
     /// A member recovered from its journal and store. `recovered.applied`, and
     /// the boundary of a snapshot that was installed, are taken from the state.
     pub fn new(
         protocol: Protocol,
         id: NodeId,
         limits: CellLimits,
-        state: State<S>,
+        state: StateMachine<S>,
         mut recovered: Recovered,
         seed: u64,
         now: Tick,
-    ) -> Result<Cell<S>, String> {
+    ) -> Result<Replica<S>, String> {
         recovered.applied = state.applied();
         let stored = state.boundary().map_err(|e| e.to_string())?;
         let stored = stored.map(crate::snapshot::decode_meta).transpose();
@@ -340,15 +340,15 @@ impl<S: Store> Cell<S> {
             .start(id, limits.consensus.clone(), seed, recovered, now)
             .map_err(|e| format!("the journal's records of this cell do not fit: {e}"))?;
         let status = core.status();
-        let duties = LeaseDuties::new(state.lease_clock(), now);
+        let duties = LeaderDuties::new(state.lease_clock(), now);
         let synced = state.applied();
-        Ok(Cell {
+        Ok(Replica {
             id,
             core,
-            requests: Requests::new(seed),
-            reads: Reads::default(),
+            requests: PendingRequests::new(seed),
+            reads: PendingReads::default(),
             duties,
-            transfers: Transfers::new(seed),
+            transfers: SnapshotTransfers::new(seed),
             snapshots_ended: Vec::new(),
             gated: VecDeque::new(),
             persisted: WriteSeq(0),
@@ -358,28 +358,28 @@ impl<S: Store> Cell<S> {
             last_sync: now,
             status,
             stepped: false,
-            pledges: Pledges::default(),
+            pledges: PledgeTracker::default(),
             now,
-            applied_news: false,
+            applied_changed: false,
             core_out: Vec::new(),
             observed: None,
             limits,
-            away: Away::default(),
-            long_work: None,
-            counted: None,
+            background: BackgroundState::default(),
+            background_job: None,
+            key_count: None,
             reader: state.reader(),
             state: Some(state),
         })
     }
 
-    /// Processes one input. Call [`Cell::turn`] after the last available input.
+    /// Processes one input. Call [`Replica::turn`] after the last available input.
     pub fn step(&mut self, now: Tick, input: CellInput, out: &mut Vec<CellOutput>) {
         self.now = now;
         match input {
             CellInput::Tick => self.tick(out),
             CellInput::Peer { from, message } => self.receive(from, message, out),
-            CellInput::Propose { ticket, work } => self.take_request(ticket, work, out),
-            CellInput::Read { ticket } => self.take_read(ticket, out),
+            CellInput::Propose { ticket, work } => self.enqueue_request(ticket, work, out),
+            CellInput::Read { ticket } => self.enqueue_read(ticket, out),
             CellInput::Transfer { ticket, to } => {
                 let ticket = self.requests.expect_transfer(ticket);
                 self.drive(Input::Transfer { ticket, to }, out);
@@ -387,22 +387,22 @@ impl<S: Store> Cell<S> {
             CellInput::Persisted(seq) => {
                 self.persisted = seq;
                 self.drive(Input::Persisted(seq), out);
-                self.release(out);
+                self.release_gated(out);
             }
             CellInput::StateSynced(index) => {
                 self.syncing = false;
                 self.synced = self.synced.max(index);
-                self.tell_applied(out);
+                self.report_applied(out);
             }
-            CellInput::Counted(counted) => {
-                self.counted = Some(counted);
-                self.take_count(out);
+            CellInput::KeysCounted(counted) => {
+                self.key_count = Some(counted);
+                self.install_key_count(out);
             }
-            CellInput::SnapshotRead(pieces) => self.snapshot_read(pieces, out),
+            CellInput::SnapshotRead(pieces) => self.on_snapshot_read(pieces, out),
             CellInput::JournalRead { to, from, entries } => {
                 self.drive(Input::JournalRead { to, from, entries }, out);
             }
-            CellInput::Again(peer) => self.forward_again(peer, out),
+            CellInput::ResendForwards(peer) => self.resend_forwards(peer, out),
             CellInput::Disconnected(peer) => {
                 self.transfers.disconnected(peer);
                 self.drive(Input::Disconnected(peer), out);
@@ -424,13 +424,13 @@ impl<S: Store> Cell<S> {
         self.drive(Input::Tick, out);
         self.refresh();
         self.expire_requests(out);
-        self.lead_duties(out);
+        self.run_leader_duties(out);
         self.pump_transfers(out);
-        self.take_count(out);
-        if let Some(count) = self.state.as_mut().and_then(State::count_keys) {
+        self.install_key_count(out);
+        if let Some(count) = self.state.as_mut().and_then(StateMachine::count_keys) {
             out.push(CellOutput::CountKeys(count));
         }
-        if let Some(state) = self.state.as_mut().filter(|state| state.compaction_due()) {
+        if let Some(state) = self.state.as_mut().filter(|state| state.is_compaction_due()) {
             let swept = state.compact_step(self.limits.compact_budget);
             if let Err(e) = swept.and_then(|_| state.commit()) {
                 self.fatal(&e, out);
@@ -439,10 +439,10 @@ impl<S: Store> Cell<S> {
     }
 
     /// Passes a finished key count to the state machine, unless background work holds it.
-    fn take_count(&mut self, out: &mut Vec<CellOutput>) {
+    fn install_key_count(&mut self, out: &mut Vec<CellOutput>) {
         if let Some(state) = &mut self.state
-            && let Some(counted) = self.counted.take()
-            && let Err(e) = state.counted(counted)
+            && let Some(counted) = self.key_count.take()
+            && let Err(e) = state.install_key_counts(counted)
         {
             self.fatal(&e, out);
         }
@@ -451,20 +451,20 @@ impl<S: Store> Cell<S> {
     fn receive(&mut self, from: NodeId, message: PeerMessage, out: &mut Vec<CellOutput>) {
         match message {
             PeerMessage::Consensus(message) => {
-                if let Some(shown) = message.pledge() {
-                    self.pledges.heard(from, &shown);
+                if let Some(pledge) = message.pledge() {
+                    self.pledges.record(from, &pledge);
                 }
                 self.drive(Input::Receive { from, message }, out);
             }
-            PeerMessage::Forward { term, id, items } => self.take_forwarded(from, term, id, items),
-            PeerMessage::Forwarded(items) => self.forwarded(from, items, out),
+            PeerMessage::Forward { term, id, items } => self.on_forward(from, term, id, items),
+            PeerMessage::ForwardResponse(items) => self.on_forward_response(from, items, out),
             PeerMessage::SnapshotChunk { stream, number, last, bytes } => {
-                self.take_chunk(from, stream, number, last, bytes, out);
+                self.on_chunk(from, stream, number, last, bytes, out);
             }
             PeerMessage::SnapshotAck { stream, next, installed, failed } => {
-                self.chunk_acked(from, stream, next, installed, failed, out);
+                self.on_chunk_acked(from, stream, next, installed, failed, out);
             }
-            message @ (PeerMessage::HashAsk { .. } | PeerMessage::HashTell { .. }) => {
+            message @ (PeerMessage::HashRequest { .. } | PeerMessage::HashResponse { .. }) => {
                 out.push(CellOutput::Hash { peer: from, message });
             }
         }
@@ -474,7 +474,7 @@ impl<S: Store> Cell<S> {
     pub(crate) fn refresh(&mut self) {
         if std::mem::take(&mut self.stepped) {
             self.status = self.core.status();
-            self.pledges.look(&self.status);
+            self.pledges.record_matched(&self.status);
         }
     }
 
@@ -491,14 +491,14 @@ impl<S: Store> Cell<S> {
                 }
                 Output::Accepted { tickets, index, term } => {
                     for (ticket, index) in tickets.into_iter().zip(index..) {
-                        self.accepted(ticket, index, term, out);
+                        self.on_accepted(ticket, index, term, out);
                     }
                 }
                 Output::Commit(entries) => self.apply(&entries, out),
-                Output::ReadReady { tickets, index } => self.reads_ready(&tickets, index, out),
-                Output::Refused { ticket, why, leader } => self.refused(ticket, why, leader, out),
+                Output::ReadReady { tickets, index } => self.on_reads_ready(&tickets, index, out),
+                Output::Refused { ticket, why, leader } => self.on_rejected(ticket, why, leader, out),
                 Output::NeedSnapshot { to } => self.start_transfer(to, out),
-                Output::Forget { upto } => out.push(CellOutput::Forget { upto }),
+                Output::Forget { upto } => out.push(CellOutput::TruncateJournal { upto }),
                 Output::KeepJournal { from } => out.push(CellOutput::KeepJournal { from }),
                 Output::ReadJournal { to, from, upto } => {
                     out.push(CellOutput::ReadJournal { to, from, upto });
@@ -511,14 +511,14 @@ impl<S: Store> Cell<S> {
             }
         }
         self.core_out = outputs;
-        self.tell_news(out);
+        self.notify_applied(out);
     }
 
     /// Reports the applied index to the protocol and releases the reads that waited for it.
-    pub(crate) fn tell_news(&mut self, out: &mut Vec<CellOutput>) {
-        if std::mem::take(&mut self.applied_news) {
-            self.tell_applied(out);
-            self.answer_reads(out);
+    pub(crate) fn notify_applied(&mut self, out: &mut Vec<CellOutput>) {
+        if std::mem::take(&mut self.applied_changed) {
+            self.report_applied(out);
+            self.release_reads(out);
         }
     }
 
@@ -537,7 +537,7 @@ impl<S: Store> Cell<S> {
         self.gated.insert(at, (after, (to, message)));
     }
 
-    fn release(&mut self, out: &mut Vec<CellOutput>) {
+    fn release_gated(&mut self, out: &mut Vec<CellOutput>) {
         while self.gated.front().is_some_and(|(seq, _)| *seq <= self.persisted) {
             if let Some((_, (to, message))) = self.gated.pop_front() {
                 out.push(CellOutput::Send { to, message });
@@ -550,15 +550,15 @@ impl<S: Store> Cell<S> {
     }
 
     /// Returns whether this node is the leader.
-    pub(crate) fn leads(&self) -> bool {
+    pub(crate) fn is_leader(&self) -> bool {
         self.status.role == Role::Leader
     }
 
     /// Returns whether this node is the leader and has applied an entry of its ballot. It has then
     /// seen all earlier leaders' lease clock stamps, and its lease clock continues from the last
     /// one.
-    pub(crate) fn leads_caught_up(&self) -> bool {
-        self.leads() && self.applied_term() == self.status.term
+    pub(crate) fn is_caught_up_leader(&self) -> bool {
+        self.is_leader() && self.applied_term() == self.status.term
     }
 
     /// Returns the current status.
@@ -608,45 +608,45 @@ impl<S: Store> Cell<S> {
 
     /// Returns the applied index.
     pub fn applied(&self) -> u64 {
-        self.state.as_ref().map_or(self.away.applied, State::applied)
+        self.state.as_ref().map_or(self.background.applied, StateMachine::applied)
     }
 
     pub(crate) fn applied_term(&self) -> u64 {
-        self.state.as_ref().map_or(self.away.applied_term, State::applied_term)
+        self.state.as_ref().map_or(self.background.applied_term, StateMachine::applied_term)
     }
 
     /// Returns the state machine, unless it is applying a long command in the background.
-    pub fn state(&self) -> Option<&State<S>> {
+    pub fn state(&self) -> Option<&StateMachine<S>> {
         self.state.as_ref()
     }
 
     /// Returns the published state that readers see.
-    pub fn published(&self) -> Arc<Published<S::View>> {
+    pub fn published(&self) -> Arc<PublishedState<S::StoreView>> {
         self.reader.published()
     }
 
-    /// Starts recording applied entries for [`Cell::take_observed`].
+    /// Starts recording applied entries for [`Replica::take_observed`].
     pub fn observe(&mut self) {
         self.observed = Some(Vec::new());
     }
 
     /// Returns the entries applied since the last call, in order.
-    pub fn take_observed(&mut self) -> Vec<Agreed> {
+    pub fn take_observed(&mut self) -> Vec<ObservedEntry> {
         self.observed.as_mut().map(std::mem::take).unwrap_or_default()
     }
 
     /// Returns the state machine at shutdown, or `None` if the driver holds it.
-    pub fn into_state(self) -> Option<State<S>> {
-        self.state.or_else(|| self.long_work.map(LongWork::into_state))
+    pub fn into_state(self) -> Option<StateMachine<S>> {
+        self.state.or_else(|| self.background_job.map(BackgroundApply::into_state))
     }
 
     /// Returns a handle that always reads the latest published state.
-    pub fn reader(&self) -> Reader<S::View> {
+    pub fn reader(&self) -> StateReader<S::StoreView> {
         self.reader.clone()
     }
 
     /// Proposes a housekeeping command that no client waits for.
-    pub(crate) fn propose_own(&mut self, command: &Command) {
-        self.requests.push_own(command.encode());
+    pub(crate) fn propose_internal(&mut self, command: &Command) {
+        self.requests.push_internal(command.encode());
     }
 }

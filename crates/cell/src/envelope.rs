@@ -3,34 +3,34 @@
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 use synod_consensus::Change;
 
 /// A write request for the leader to propose.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Work {
+pub enum WriteRequest {
     /// An encoded [`synod_mvcc::Command`].
     Command(Bytes),
     /// A membership change and its accompanying commands.
     Change(Change, Vec<Bytes>),
 }
 
-impl Work {
+impl WriteRequest {
     /// Returns the approximate memory used while the request is pending.
     pub fn size(&self) -> usize {
         match self {
-            Work::Command(c) => c.len(),
-            Work::Change(_, commands) => 64 + commands.iter().map(Bytes::len).sum::<usize>(),
+            WriteRequest::Command(c) => c.len(),
+            WriteRequest::Change(_, commands) => 64 + commands.iter().map(Bytes::len).sum::<usize>(),
         }
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Work::Command(c) => {
+            WriteRequest::Command(c) => {
                 out.push(0);
                 put_bytes(out, c);
             }
-            Work::Change(change, commands) => {
+            WriteRequest::Change(change, commands) => {
                 out.push(1);
                 for set in [
                     &change.add_learners,
@@ -52,11 +52,11 @@ impl Work {
         }
     }
 
-    pub(crate) fn decode(r: &mut Reader) -> Result<Work, Malformed> {
+    pub(crate) fn decode(r: &mut Reader) -> Result<WriteRequest, DecodeError> {
         if r.u8("kind of work")? == 0 {
-            return Ok(Work::Command(r.bytes("command")?));
+            return Ok(WriteRequest::Command(r.bytes("command")?));
         }
-        let mut set = || -> Result<BTreeSet<NodeId>, Malformed> {
+        let mut set = || -> Result<BTreeSet<NodeId>, DecodeError> {
             let n = r.count("member count")?;
             (0..n).map(|_| Ok(NodeId(r.varint("member id")?))).collect()
         };
@@ -69,12 +69,12 @@ impl Work {
         };
         let n = r.count("command count")?;
         let commands = (0..n).map(|_| r.bytes("command")).collect::<Result<_, _>>()?;
-        Ok(Work::Change(change, commands))
+        Ok(WriteRequest::Change(change, commands))
     }
 }
 
 /// Encodes a command entry: `origin`, `ticket`, then the command.
-pub(crate) fn seal(origin: NodeId, ticket: u64, command: &[u8]) -> Bytes {
+pub(crate) fn encode_envelope(origin: NodeId, ticket: u64, command: &[u8]) -> Bytes {
     let mut out = Vec::with_capacity(command.len() + 20);
     put_varint(&mut out, origin.0);
     put_varint(&mut out, ticket);
@@ -82,8 +82,8 @@ pub(crate) fn seal(origin: NodeId, ticket: u64, command: &[u8]) -> Bytes {
     out.into()
 }
 
-/// Decodes the output of [`seal`] without copying.
-pub(crate) fn open(data: Bytes) -> Result<(NodeId, u64, Bytes), Malformed> {
+/// Decodes the output of [`encode_envelope`] without copying.
+pub(crate) fn decode_envelope(data: Bytes) -> Result<(NodeId, u64, Bytes), DecodeError> {
     let mut r = Reader::new(data);
     let origin = NodeId(r.varint("origin")?);
     let ticket = r.varint("ticket")?;
@@ -114,7 +114,7 @@ impl ConfigContext {
         out.into()
     }
 
-    pub(crate) fn decode(data: Bytes) -> Result<ConfigContext, Malformed> {
+    pub(crate) fn decode(data: Bytes) -> Result<ConfigContext, DecodeError> {
         if data.is_empty() {
             return Ok(ConfigContext::default());
         }

@@ -1,7 +1,7 @@
 use std::fmt;
 use synod_base::NodeId;
 use synod_consensus::Event;
-use synod_mvcc::{AlarmKind, Backlog};
+use synod_mvcc::{AlarmKind, StoreBacklog};
 
 /// A decision of a cell, with its reason.
 #[derive(Clone, PartialEq, Debug)]
@@ -70,7 +70,7 @@ pub enum CellEvent {
     /// The store started or stopped throttling commits to let flushing and merging catch up.
     Slowed {
         /// The store's backlog.
-        backlog: Backlog,
+        backlog: StoreBacklog,
         /// The duration of the throttling in milliseconds, or `None` at its start.
         ended_ms: Option<u64>,
     },
@@ -82,7 +82,7 @@ pub enum CellEvent {
         /// Time since the peer's last heartbeat.
         silence_ms: u64,
         /// The typical heartbeat interval.
-        usual_ms: u64,
+        mean_interval_ms: u64,
         /// The suspicion level: the negative logarithm of the probability that the peer is merely
         /// late.
         phi: f64,
@@ -145,9 +145,9 @@ impl fmt::Display for CellEvent {
             CellEvent::Slowed { ended_ms: Some(ms), .. } => {
                 write!(f, "commits go as fast as they can again, after {ms} ms")
             }
-            CellEvent::PeerSuspected { peer, silence_ms, usual_ms, phi } => write!(
+            CellEvent::PeerSuspected { peer, silence_ms, mean_interval_ms, phi } => write!(
                 f,
-                "suspects {peer}: silent for {silence_ms} ms, usually {usual_ms} ms (phi {phi:.1})"
+                "suspects {peer}: silent for {silence_ms} ms, usually {mean_interval_ms} ms (phi {phi:.1})"
             ),
             CellEvent::PeerHeard { peer, silence_ms } => {
                 write!(f, "heard {peer} again after {silence_ms} ms")

@@ -14,21 +14,21 @@
 //! **Must not know**: protobuf, HTTP, the underlying store or disk.
 
 mod apply;
-mod away;
+mod background_apply;
 mod cell;
 mod envelope;
 mod event;
-mod lease;
+mod leader_duties;
 mod message;
 mod pledges;
 mod propose;
 mod read;
-mod rest;
+mod idle;
 mod snapshot;
 
-pub use away::{LongWork, LongWorkDone};
-pub use cell::{Agreed, Cell, CellInput, CellLimits, CellOutput, CellStatus, Failure, Reply};
-pub use envelope::{ConfigContext, Work};
+pub use background_apply::{BackgroundApply, BackgroundApplyResult};
+pub use cell::{ObservedEntry, Replica, CellInput, CellLimits, CellOutput, CellStatus, RequestFailure, CellReply};
+pub use envelope::{ConfigContext, WriteRequest};
 pub use event::CellEvent;
-pub use message::{ForwardId, PeerMessage, Verdict};
-pub use snapshot::{SnapshotJob, SnapshotPieces, SnapshotProgress};
+pub use message::{ForwardId, PeerMessage, ForwardResult};
+pub use snapshot::{SnapshotJob, SnapshotChunks, SnapshotProgress};

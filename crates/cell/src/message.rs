@@ -1,9 +1,9 @@
 //! Messages between the members of a cell.
 
-use crate::envelope::Work;
+use crate::envelope::WriteRequest;
 use bytes::Bytes;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 use synod_consensus::{Message, Refusal};
 
 /// Identifies a [`PeerMessage::Forward`], so that duplicated or delayed messages are processed at
@@ -11,14 +11,14 @@ use synod_consensus::{Message, Refusal};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct ForwardId {
     /// The sender's incarnation, chosen randomly at each start.
-    pub life: u64,
+    pub incarnation: u64,
     /// The sequence number within the incarnation, starting at 1.
     pub number: u64,
 }
 
 /// The result of forwarding one request: the message ID, the ticket, and either the entry's (index,
 /// term) or the reason it was not proposed.
-pub type Verdict = (ForwardId, u64, Result<(u64, u64), Refusal>);
+pub type ForwardResult = (ForwardId, u64, Result<(u64, u64), Refusal>);
 
 /// A message from one member of a cell to another.
 #[derive(Clone, PartialEq, Debug)]
@@ -33,10 +33,10 @@ pub enum PeerMessage {
         /// The message ID, for deduplication.
         id: ForwardId,
         /// The requests.
-        items: Vec<(u64, Work)>,
+        items: Vec<(u64, WriteRequest)>,
     },
     /// The leader's response to `Forward`.
-    Forwarded(Vec<Verdict>),
+    ForwardResponse(Vec<ForwardResult>),
     /// A snapshot chunk.
     SnapshotChunk {
         /// The sender's stream ID.
@@ -60,12 +60,12 @@ pub enum PeerMessage {
         failed: bool,
     },
     /// Requests the keyspace hash at a revision.
-    HashAsk {
+    HashRequest {
         /// The revision.
         revision: i64,
     },
-    /// The response to `HashAsk`.
-    HashTell {
+    /// The response to `HashRequest`.
+    HashResponse {
         /// The revision.
         revision: i64,
         /// The hash and the compacted revision that it was computed with, or `None` if the revision
@@ -90,12 +90,12 @@ const REFUSALS: [Refusal; 12] = [
 ];
 
 fn put_id(out: &mut Vec<u8>, id: ForwardId) {
-    put_varint(out, id.life);
+    put_varint(out, id.incarnation);
     put_varint(out, id.number);
 }
 
-fn id(r: &mut Reader) -> Result<ForwardId, Malformed> {
-    Ok(ForwardId { life: r.varint("life")?, number: r.varint("number of the forward")? })
+fn id(r: &mut Reader) -> Result<ForwardId, DecodeError> {
+    Ok(ForwardId { incarnation: r.varint("life")?, number: r.varint("number of the forward")? })
 }
 
 impl PeerMessage {
@@ -116,7 +116,7 @@ impl PeerMessage {
                     work.encode(out);
                 }
             }
-            PeerMessage::Forwarded(items) => {
+            PeerMessage::ForwardResponse(items) => {
                 out.push(3);
                 put_varint(out, items.len() as u64);
                 for (id, ticket, result) in items {
@@ -149,11 +149,11 @@ impl PeerMessage {
                 put_varint(out, installed.map_or(0, |i| i + 1));
                 out.push(u8::from(*failed));
             }
-            PeerMessage::HashAsk { revision } => {
+            PeerMessage::HashRequest { revision } => {
                 out.push(6);
                 put_varint(out, *revision as u64);
             }
-            PeerMessage::HashTell { revision, hash } => {
+            PeerMessage::HashResponse { revision, hash } => {
                 out.push(7);
                 put_varint(out, *revision as u64);
                 out.push(u8::from(hash.is_some()));
@@ -166,7 +166,7 @@ impl PeerMessage {
     }
 
     /// Reads an encoded message; payloads share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<PeerMessage, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<PeerMessage, DecodeError> {
         let mut r = Reader::new(bytes);
         let message = match r.u8("kind of message")? {
             1 => return Ok(PeerMessage::Consensus(Message::decode(r.rest())?)),
@@ -176,7 +176,7 @@ impl PeerMessage {
                 let n = r.count("forward count")?;
                 let mut items = Vec::with_capacity(n.min(1024));
                 for _ in 0..n {
-                    items.push((r.varint("ticket")?, Work::decode(&mut r)?));
+                    items.push((r.varint("ticket")?, WriteRequest::decode(&mut r)?));
                 }
                 PeerMessage::Forward { term, id, items }
             }
@@ -190,11 +190,11 @@ impl PeerMessage {
                         255 => Ok((r.varint("index")?, r.varint("term")?)),
                         code => Err(*REFUSALS
                             .get(code as usize)
-                            .ok_or(Malformed { what: "refusal", at: 0 })?),
+                            .ok_or(DecodeError { what: "refusal", at: 0 })?),
                     };
                     items.push((id, ticket, result));
                 }
-                PeerMessage::Forwarded(items)
+                PeerMessage::ForwardResponse(items)
             }
             4 => PeerMessage::SnapshotChunk {
                 stream: r.varint("stream")?,
@@ -208,15 +208,15 @@ impl PeerMessage {
                 installed: r.varint("installed")?.checked_sub(1),
                 failed: r.u8("failed")? != 0,
             },
-            6 => PeerMessage::HashAsk { revision: r.varint("revision")? as i64 },
-            7 => PeerMessage::HashTell {
+            6 => PeerMessage::HashRequest { revision: r.varint("revision")? as i64 },
+            7 => PeerMessage::HashResponse {
                 revision: r.varint("revision")? as i64,
                 hash: match r.u8("has hash")? {
                     0 => None,
                     _ => Some((r.varint("hash")? as u32, r.varint("compacted")? as i64)),
                 },
             },
-            _ => return Err(Malformed { what: "kind of message", at: 0 }),
+            _ => return Err(DecodeError { what: "kind of message", at: 0 }),
         };
         r.end("end of the message")?;
         Ok(message)

@@ -6,22 +6,22 @@ use synod_consensus::{Membership, Pledge, Status};
 
 /// Pledges by member. There are few enough for a linear search.
 #[derive(Debug, Default)]
-pub(crate) struct Pledges(Vec<(NodeId, Pledge)>);
+pub(crate) struct PledgeTracker(Vec<(NodeId, Pledge)>);
 
-impl Pledges {
+impl PledgeTracker {
     /// Records the state that a member's message proves.
-    pub fn heard(&mut self, id: NodeId, shown: &Pledge) {
+    pub fn record(&mut self, id: NodeId, observed: &Pledge) {
         match self.0.iter_mut().find(|(known, _)| *known == id) {
-            Some((_, pledge)) => pledge.join(shown),
-            None => self.0.push((id, *shown)),
+            Some((_, pledge)) => pledge.join(observed),
+            None => self.0.push((id, *observed)),
         }
     }
 
     /// Records each follower's committed match index (on a leader).
-    pub fn look(&mut self, status: &Status) {
+    pub fn record_matched(&mut self, status: &Status) {
         for (id, matched) in &status.matched {
             let index = (*matched).min(status.commit);
-            self.heard(*id, &Pledge { index, ..Pledge::default() });
+            self.record(*id, &Pledge { index, ..Pledge::default() });
         }
     }
 

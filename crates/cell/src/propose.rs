@@ -1,10 +1,10 @@
 //! The write path: this node receives a request, the leader appends it to the log, and this node
 //! responds after applying it.
 
-use crate::cell::{Cell, CellOutput, Failure, Reply};
-use crate::envelope::{ConfigContext, Work, seal};
+use crate::cell::{Replica, CellOutput, RequestFailure, CellReply};
+use crate::envelope::{ConfigContext, WriteRequest, encode_envelope};
 use crate::event::CellEvent;
-use crate::message::{ForwardId, PeerMessage, Verdict};
+use crate::message::{ForwardId, PeerMessage, ForwardResult};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::{NodeId, Tick, planted};
@@ -12,70 +12,70 @@ use synod_consensus::{Change, Input, Proposal, Refusal};
 use synod_mvcc::{Command, Store};
 
 /// The state of a local request.
-enum Place {
+enum RequestState {
     /// Waiting locally for a leader.
-    Here,
+    Queued,
     /// Forwarded to this leader, in this ballot and message, and not yet acknowledged.
-    Sent(NodeId, u64, ForwardId),
+    Forwarded(NodeId, u64, ForwardId),
     /// In the log at this index, in this ballot.
-    Log(u64, u64),
+    Appended(u64, u64),
 }
 
-struct Pending {
+struct PendingRequest {
     deadline: Tick,
-    work: Work,
-    place: Place,
+    work: WriteRequest,
+    state: RequestState,
 }
 
 /// The origin of a request that was passed to the protocol.
 #[derive(Clone, Copy)]
-enum Asker {
+enum RequestOrigin {
     /// A request of this node.
-    Own(u64),
+    Local(u64),
     /// A request of another node.
     Peer(NodeId, ForwardId, u64),
     /// The leader's housekeeping.
-    Nobody,
+    Internal,
 }
 
 /// Pending local requests and, on a leader, forwarded ones.
 #[derive(Default)]
-pub(crate) struct Requests {
-    pending: BTreeMap<u64, Pending>,
+pub(crate) struct PendingRequests {
+    pending: BTreeMap<u64, PendingRequest>,
     bytes: usize,
     /// Requests not yet proposed or forwarded, in arrival order.
-    fresh: Vec<u64>,
+    unsent: Vec<u64>,
     /// The (ballot, ticket) of each local request in the log, by index.
-    placed: BTreeMap<u64, (u64, u64)>,
+    appended: BTreeMap<u64, (u64, u64)>,
     /// Deadlines in order.
     deadlines: BTreeSet<(Tick, u64)>,
     transfers: BTreeMap<u64, u64>,
     /// Forwarded requests to propose in the next turn.
-    foreign: Vec<(NodeId, ForwardId, u64, Work)>,
-    own: Vec<Bytes>,
-    askers: BTreeMap<u64, Asker>,
+    from_peers: Vec<(NodeId, ForwardId, u64, WriteRequest)>,
+    internal: Vec<Bytes>,
+    origins: BTreeMap<u64, RequestOrigin>,
     next_core_ticket: u64,
     /// Responses to forwarded requests, sent at the end of the turn.
-    verdicts: BTreeMap<NodeId, Vec<Verdict>>,
+    forward_results: BTreeMap<NodeId, Vec<ForwardResult>>,
     /// The ID of the last `Forward` message sent.
-    forwarded: ForwardId,
-    /// The `Forward` messages received in ballot `taken_in`.
-    taken: BTreeMap<(NodeId, u64), Taken>,
-    taken_in: u64,
+    last_forward: ForwardId,
+    /// The `Forward` messages received in ballot `replay_term`.
+    replay_windows: BTreeMap<(NodeId, u64), ReplayWindow>,
+    replay_term: u64,
 }
 
 /// The anti-replay window for one incarnation of a sender (RFC 4303, 3.4.3). Messages older than
 /// the window are rejected.
 #[derive(Default)]
-struct Taken {
+struct ReplayWindow {
     newest: u64,
     /// Bit `i` is set if message `newest - i` was received.
     window: u128,
 }
 
-impl Taken {
+impl ReplayWindow {
     /// Marks `number` as received and returns whether it is new.
-    fn first_time(&mut self, number: u64) -> bool {
+    fn insert(&mut self, number: u64) -> bool {
         if number > self.newest {
             let ahead = number - self.newest;
             self.window = if ahead < 128 { self.window << ahead } else { 0 };
@@ -96,24 +96,24 @@ impl Taken {
 
 /// Maximum sender incarnations tracked in one ballot. Beyond this, the one with the lowest key is
 /// evicted.
-const LIVES_MAX: usize = 1_000;
+const INCARNATIONS_MAX: usize = 1_000;
 
-impl Requests {
+impl PendingRequests {
     /// Creates an empty set. `life` must differ on each restart.
-    pub fn new(life: u64) -> Requests {
-        Requests { forwarded: ForwardId { life, number: 0 }, ..Requests::default() }
+    pub fn new(incarnation: u64) -> PendingRequests {
+        PendingRequests { last_forward: ForwardId { incarnation, number: 0 }, ..PendingRequests::default() }
     }
 
     /// Returns whether this message is new in this ballot, and records it.
-    fn takes(&mut self, from: NodeId, id: ForwardId, term: u64) -> bool {
-        if term != self.taken_in {
-            self.taken_in = term;
-            self.taken.clear();
+    fn accept_forward(&mut self, from: NodeId, id: ForwardId, term: u64) -> bool {
+        if term != self.replay_term {
+            self.replay_term = term;
+            self.replay_windows.clear();
         }
-        if self.taken.len() >= LIVES_MAX && !self.taken.contains_key(&(from, id.life)) {
-            self.taken.pop_first();
+        if self.replay_windows.len() >= INCARNATIONS_MAX && !self.replay_windows.contains_key(&(from, id.incarnation)) {
+            self.replay_windows.pop_first();
         }
-        self.taken.entry((from, id.life)).or_default().first_time(id.number)
+        self.replay_windows.entry((from, id.incarnation)).or_default().insert(id.number)
     }
 
     pub fn len(&self) -> usize {
@@ -121,7 +121,7 @@ impl Requests {
     }
 
     /// Removes a local request and returns whether it was still pending.
-    pub fn answered(&mut self, ticket: u64) -> bool {
+    pub fn complete(&mut self, ticket: u64) -> bool {
         self.remove(ticket).is_some()
     }
 
@@ -134,43 +134,43 @@ impl Requests {
     }
 
     /// Queues a membership change initiated by the leader.
-    pub fn push_own_change(&mut self, change: Change, commands: Vec<Bytes>) {
-        self.foreign.push((NodeId::NONE, ForwardId::default(), 0, Work::Change(change, commands)));
+    pub fn push_internal_change(&mut self, change: Change, commands: Vec<Bytes>) {
+        self.from_peers.push((NodeId::NONE, ForwardId::default(), 0, WriteRequest::Change(change, commands)));
     }
 
-    pub fn push_own(&mut self, command: Bytes) {
-        self.own.push(command);
+    pub fn push_internal(&mut self, command: Bytes) {
+        self.internal.push(command);
     }
 
-    fn remove(&mut self, ticket: u64) -> Option<Pending> {
+    fn remove(&mut self, ticket: u64) -> Option<PendingRequest> {
         let pending = self.pending.remove(&ticket)?;
         self.bytes -= pending.work.size();
         self.deadlines.remove(&(pending.deadline, ticket));
-        if let Place::Log(index, _) = pending.place
-            && self.placed.get(&index).is_some_and(|(_, t)| *t == ticket)
+        if let RequestState::Appended(index, _) = pending.state
+            && self.appended.get(&index).is_some_and(|(_, t)| *t == ticket)
         {
-            self.placed.remove(&index);
+            self.appended.remove(&index);
         }
         Some(pending)
     }
 
-    fn core_ticket(&mut self, asker: Asker) -> u64 {
+    fn core_ticket(&mut self, requester: RequestOrigin) -> u64 {
         self.next_core_ticket += 1;
-        self.askers.insert(self.next_core_ticket, asker);
+        self.origins.insert(self.next_core_ticket, requester);
         self.next_core_ticket
     }
 
-    fn place(&mut self, ticket: u64, index: u64, term: u64) {
+    fn mark_appended(&mut self, ticket: u64, index: u64, term: u64) {
         if let Some(pending) = self.pending.get_mut(&ticket) {
-            pending.place = Place::Log(index, term);
-            self.placed.insert(index, (term, ticket));
+            pending.state = RequestState::Appended(index, term);
+            self.appended.insert(index, (term, ticket));
         }
     }
 
     /// Returns the local request that the entry at `index` completes, and the one that it
     /// displaced.
-    pub fn settle(&mut self, index: u64, ours: Option<u64>) -> (Option<u64>, Option<u64>) {
-        let placed = self.placed.remove(&index).map(|(_, ticket)| ticket);
+    pub fn resolve_index(&mut self, index: u64, ours: Option<u64>) -> (Option<u64>, Option<u64>) {
+        let placed = self.appended.remove(&index).map(|(_, ticket)| ticket);
         let answered = ours.filter(|t| self.remove(*t).is_some());
         let lost = placed.filter(|t| Some(*t) != ours && self.remove(*t).is_some());
         (answered, lost)
@@ -178,29 +178,29 @@ impl Requests {
 
     /// Requeues pending requests of earlier ballots after an entry of ballot `term` was applied.
     /// They can no longer commit, because a forward is bound to its ballot.
-    pub fn lost_before(&mut self, term: u64) {
+    pub fn requeue_before(&mut self, term: u64) {
         for (ticket, p) in &mut self.pending {
-            let old = match p.place {
-                Place::Here => false,
-                Place::Sent(_, t, _) | Place::Log(_, t) => {
+            let old = match p.state {
+                RequestState::Queued => false,
+                RequestState::Forwarded(_, t, _) | RequestState::Appended(_, t) => {
                     t < term || planted("cell: an open request is proposed again too early")
                 }
             };
             if old {
-                p.place = Place::Here;
-                self.fresh.push(*ticket);
+                p.state = RequestState::Queued;
+                self.unsent.push(*ticket);
             }
         }
-        self.placed.retain(|_, (t, _)| *t >= term);
+        self.appended.retain(|_, (t, _)| *t >= term);
     }
 
     /// Removes and returns the requests whose outcome a snapshot up to `index` may hide: those at
     /// or below `index`, and those with an unknown index.
-    pub fn swallowed(&mut self, index: u64) -> Vec<u64> {
-        let gone = |p: &Pending| match p.place {
-            Place::Here => false,
-            Place::Sent(..) => true,
-            Place::Log(i, _) => i <= index,
+    pub fn take_covered_by_snapshot(&mut self, index: u64) -> Vec<u64> {
+        let gone = |p: &PendingRequest| match p.state {
+            RequestState::Queued => false,
+            RequestState::Forwarded(..) => true,
+            RequestState::Appended(i, _) => i <= index,
         };
         let tickets: Vec<u64> =
             self.pending.iter().filter(|(_, p)| gone(p)).map(|(t, _)| *t).collect();
@@ -208,44 +208,44 @@ impl Requests {
     }
 }
 
-impl<S: Store> Cell<S> {
-    pub(crate) fn take_request(&mut self, ticket: u64, work: Work, out: &mut Vec<CellOutput>) {
-        let full = self.requests.pending.len() >= self.limits.waiting_max
-            || self.requests.bytes + work.size() > self.limits.waiting_bytes_max;
+impl<S: Store> Replica<S> {
+    pub(crate) fn enqueue_request(&mut self, ticket: u64, work: WriteRequest, out: &mut Vec<CellOutput>) {
+        let full = self.requests.pending.len() >= self.limits.pending_max
+            || self.requests.bytes + work.size() > self.limits.pending_bytes_max;
         if full {
-            let result = Err(Failure::Refused(Refusal::Overloaded));
-            out.push(CellOutput::Done { ticket, result });
+            let result = Err(RequestFailure::Rejected(Refusal::Overloaded));
+            out.push(CellOutput::Respond { ticket, result });
             return;
         }
-        let deadline = self.now.plus(self.limits.request_ms);
+        let deadline = self.now.plus(self.limits.request_timeout_ms);
         self.requests.bytes += work.size();
         self.requests.deadlines.insert((deadline, ticket));
-        self.requests.pending.insert(ticket, Pending { deadline, work, place: Place::Here });
-        self.requests.fresh.push(ticket);
+        self.requests.pending.insert(ticket, PendingRequest { deadline, work, state: RequestState::Queued });
+        self.requests.unsent.push(ticket);
     }
 
-    pub(crate) fn take_forwarded(
+    pub(crate) fn on_forward(
         &mut self,
         from: NodeId,
         term: u64,
         id: ForwardId,
-        items: Vec<(u64, Work)>,
+        items: Vec<(u64, WriteRequest)>,
     ) {
         self.refresh();
-        let leads = term == self.status.term && self.leads();
+        let is_leader = term == self.status.term && self.is_leader();
         // This node leads or once led that ballot, so the message may duplicate one that is already
         // in the log. Only an incarnation that would remember the original may refuse it. Otherwise
         // the sender finds out in the next ballot.
-        let remembers = leads || term == self.requests.taken_in;
-        let first = remembers && self.requests.takes(from, id, term);
+        let remembers = is_leader || term == self.requests.replay_term;
+        let first = remembers && self.requests.accept_forward(from, id, term);
         if !first && !planted("cell: a forwarded request is taken twice") {
             return;
         }
         for (ticket, work) in items {
-            if leads {
-                self.requests.foreign.push((from, id, ticket, work));
+            if is_leader {
+                self.requests.from_peers.push((from, id, ticket, work));
             } else {
-                self.verdict(from, id, ticket, Err(Refusal::NotLeader));
+                self.queue_forward_result(from, id, ticket, Err(Refusal::NotLeader));
             }
         }
     }
@@ -253,67 +253,67 @@ impl<S: Store> Cell<S> {
     /// Proposes the queued requests or forwards them to the leader, at the end of a turn.
     pub(crate) fn flush_requests(&mut self, out: &mut Vec<CellOutput>) {
         // Keep arrival order, and deduplicate so that no request is proposed twice.
-        self.requests.fresh.sort_unstable();
-        self.requests.fresh.dedup();
-        if self.leads() {
+        self.requests.unsent.sort_unstable();
+        self.requests.unsent.dedup();
+        if self.is_leader() {
             self.propose_all(out);
         } else {
-            self.forward_fresh(out);
-            self.requests.own.clear();
-            for (from, id, ticket, _) in std::mem::take(&mut self.requests.foreign) {
-                self.verdict(from, id, ticket, Err(Refusal::NotLeader));
+            self.forward_unsent(out);
+            self.requests.internal.clear();
+            for (from, id, ticket, _) in std::mem::take(&mut self.requests.from_peers) {
+                self.queue_forward_result(from, id, ticket, Err(Refusal::NotLeader));
             }
         }
-        for (to, items) in std::mem::take(&mut self.requests.verdicts) {
-            out.push(CellOutput::Send { to, message: PeerMessage::Forwarded(items) });
+        for (to, items) in std::mem::take(&mut self.requests.forward_results) {
+            out.push(CellOutput::Send { to, message: PeerMessage::ForwardResponse(items) });
         }
     }
 
     fn propose_all(&mut self, out: &mut Vec<CellOutput>) {
         let mut batch = Vec::new();
-        for command in std::mem::take(&mut self.requests.own) {
-            let ticket = self.requests.core_ticket(Asker::Nobody);
-            batch.push(Proposal { ticket, data: seal(NodeId::NONE, 0, &command) });
+        for command in std::mem::take(&mut self.requests.internal) {
+            let ticket = self.requests.core_ticket(RequestOrigin::Internal);
+            batch.push(Proposal { ticket, data: encode_envelope(NodeId::NONE, 0, &command) });
         }
-        let fresh = std::mem::take(&mut self.requests.fresh);
-        let own = fresh.into_iter().filter_map(|ticket| {
+        let unsent = std::mem::take(&mut self.requests.unsent);
+        let own = unsent.into_iter().filter_map(|ticket| {
             let work = self.requests.pending.get(&ticket)?.work.clone();
             Some((self.id, ForwardId::default(), ticket, work))
         });
         let mut all: Vec<_> = own.collect();
-        all.append(&mut self.requests.foreign);
-        if !self.knows_clock() && !planted("lease: a new leader's clock is ahead of the stamps") {
+        all.append(&mut self.requests.from_peers);
+        if !self.has_current_lease_clock() && !planted("lease: a new leader's clock is ahead of the stamps") {
             // Do not stamp the lease clock until all earlier stamps have been seen.
-            let has_clock = |w: &Work| matches!(w, Work::Command(c) if Command::has_clock(c));
+            let has_clock = |w: &WriteRequest| matches!(w, WriteRequest::Command(c) if Command::has_clock(c));
             let (later, now): (Vec<_>, Vec<_>) =
                 all.into_iter().partition(|(_, _, _, work)| has_clock(work));
             all = now;
             for request in later {
                 if request.0 == self.id {
-                    self.requests.fresh.push(request.2);
+                    self.requests.unsent.push(request.2);
                 } else {
-                    self.requests.foreign.push(request);
+                    self.requests.from_peers.push(request);
                 }
             }
         }
         for (origin, forward, ticket, work) in all {
-            let asker = match origin {
-                NodeId::NONE => Asker::Nobody,
-                id if id == self.id => Asker::Own(ticket),
-                id => Asker::Peer(id, forward, ticket),
+            let requester = match origin {
+                NodeId::NONE => RequestOrigin::Internal,
+                id if id == self.id => RequestOrigin::Local(ticket),
+                id => RequestOrigin::Peer(id, forward, ticket),
             };
             match work {
-                Work::Command(command) => {
+                WriteRequest::Command(command) => {
                     let Some(data) = self.stamp(origin, ticket, command) else {
-                        self.answer(asker, Err(Refusal::BadChange), out);
+                        self.on_proposal_result(requester, Err(Refusal::BadChange), out);
                         continue;
                     };
-                    let ticket = self.requests.core_ticket(asker);
+                    let ticket = self.requests.core_ticket(requester);
                     batch.push(Proposal { ticket, data });
                 }
-                Work::Change(change, commands) => {
+                WriteRequest::Change(change, commands) => {
                     let context = ConfigContext { origin, ticket, commands }.encode();
-                    let ticket = self.requests.core_ticket(asker);
+                    let ticket = self.requests.core_ticket(requester);
                     self.drive(
                         Input::Reconfigure { ticket, change: Box::new(change), context },
                         out,
@@ -330,22 +330,22 @@ impl<S: Store> Cell<S> {
     /// the command cannot be decoded.
     fn stamp(&self, origin: NodeId, ticket: u64, command: Bytes) -> Option<Bytes> {
         if !Command::has_clock(&command) {
-            return Some(seal(origin, ticket, &command));
+            return Some(encode_envelope(origin, ticket, &command));
         }
         let mut command = Command::decode(command).ok()?;
         command.stamp_clock(self.duties.clock(self.now));
-        Some(seal(origin, ticket, &command.encode()))
+        Some(encode_envelope(origin, ticket, &command.encode()))
     }
 
-    fn forward_fresh(&mut self, out: &mut Vec<CellOutput>) {
+    fn forward_unsent(&mut self, out: &mut Vec<CellOutput>) {
         let Some(leader) = self.status.leader.filter(|l| *l != self.id) else { return };
         let term = self.status.term;
-        self.requests.forwarded.number += 1;
-        let id = self.requests.forwarded;
+        self.requests.last_forward.number += 1;
+        let id = self.requests.last_forward;
         let mut items = Vec::new();
-        for ticket in std::mem::take(&mut self.requests.fresh) {
+        for ticket in std::mem::take(&mut self.requests.unsent) {
             if let Some(pending) = self.requests.pending.get_mut(&ticket) {
-                pending.place = Place::Sent(leader, term, id);
+                pending.state = RequestState::Forwarded(leader, term, id);
                 items.push((ticket, pending.work.clone()));
             }
         }
@@ -356,10 +356,10 @@ impl<S: Store> Cell<S> {
     }
 
     /// Resends unacknowledged forwards to a peer, which deduplicates them by ID.
-    pub(crate) fn forward_again(&mut self, peer: NodeId, out: &mut Vec<CellOutput>) {
-        let mut open: BTreeMap<(u64, ForwardId), Vec<(u64, Work)>> = BTreeMap::new();
+    pub(crate) fn resend_forwards(&mut self, peer: NodeId, out: &mut Vec<CellOutput>) {
+        let mut open: BTreeMap<(u64, ForwardId), Vec<(u64, WriteRequest)>> = BTreeMap::new();
         for (ticket, pending) in &self.requests.pending {
-            if let Place::Sent(leader, term, id) = pending.place
+            if let RequestState::Forwarded(leader, term, id) = pending.state
                 && leader == peer
             {
                 open.entry((term, id)).or_default().push((*ticket, pending.work.clone()));
@@ -371,35 +371,35 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    fn verdict(
+    fn queue_forward_result(
         &mut self,
         to: NodeId,
         id: ForwardId,
         ticket: u64,
         result: Result<(u64, u64), Refusal>,
     ) {
-        self.requests.verdicts.entry(to).or_default().push((id, ticket, result));
+        self.requests.forward_results.entry(to).or_default().push((id, ticket, result));
     }
 
     /// Handles the leader's response to forwarded requests.
-    pub(crate) fn forwarded(
+    pub(crate) fn on_forward_response(
         &mut self,
         from: NodeId,
-        items: Vec<Verdict>,
+        items: Vec<ForwardResult>,
         out: &mut Vec<CellOutput>,
     ) {
         for (id, ticket, result) in items {
             // Ignore responses to an earlier attempt.
             let sent = self.requests.pending.get(&ticket).is_some_and(
-                |p| matches!(p.place, Place::Sent(leader, _, by) if leader == from && by == id),
+                |p| matches!(p.state, RequestState::Forwarded(leader, _, by) if leader == from && by == id),
             );
             if sent {
-                self.answer(Asker::Own(ticket), result, out);
+                self.on_proposal_result(RequestOrigin::Local(ticket), result, out);
             }
         }
     }
 
-    pub(crate) fn accepted(
+    pub(crate) fn on_accepted(
         &mut self,
         core_ticket: u64,
         index: u64,
@@ -407,15 +407,15 @@ impl<S: Store> Cell<S> {
         out: &mut Vec<CellOutput>,
     ) {
         if let Some(ticket) = self.requests.transfers.remove(&core_ticket) {
-            out.push(CellOutput::Done { ticket, result: Ok(Reply::Done) });
+            out.push(CellOutput::Respond { ticket, result: Ok(CellReply::Done) });
             return;
         }
-        if let Some(asker) = self.requests.askers.remove(&core_ticket) {
-            self.answer(asker, Ok((index, term)), out);
+        if let Some(requester) = self.requests.origins.remove(&core_ticket) {
+            self.on_proposal_result(requester, Ok((index, term)), out);
         }
     }
 
-    pub(crate) fn refused(
+    pub(crate) fn on_rejected(
         &mut self,
         core_ticket: u64,
         why: Refusal,
@@ -423,43 +423,43 @@ impl<S: Store> Cell<S> {
         out: &mut Vec<CellOutput>,
     ) {
         if let Some(ticket) = self.requests.transfers.remove(&core_ticket) {
-            let result = Err(Failure::Refused(why));
-            out.push(CellOutput::Done { ticket, result });
-        } else if let Some(asker) = self.requests.askers.remove(&core_ticket) {
-            self.answer(asker, Err(why), out);
+            let result = Err(RequestFailure::Rejected(why));
+            out.push(CellOutput::Respond { ticket, result });
+        } else if let Some(requester) = self.requests.origins.remove(&core_ticket) {
+            self.on_proposal_result(requester, Err(why), out);
         } else {
-            self.read_refused(core_ticket, why, out);
+            self.on_read_rejected(core_ticket, why, out);
         }
     }
 
     /// Handles the acceptance or refusal of a request. Retries refusals caused by a leader change,
     /// which is safe because nothing was proposed.
-    fn answer(
+    fn on_proposal_result(
         &mut self,
-        asker: Asker,
+        requester: RequestOrigin,
         result: Result<(u64, u64), Refusal>,
         out: &mut Vec<CellOutput>,
     ) {
-        match (asker, result) {
-            (Asker::Nobody, _) => {}
-            (Asker::Peer(from, id, ticket), result) => self.verdict(from, id, ticket, result),
-            (Asker::Own(ticket), Ok((index, term))) => {
-                self.requests.place(ticket, index, term);
+        match (requester, result) {
+            (RequestOrigin::Internal, _) => {}
+            (RequestOrigin::Peer(from, id, ticket), result) => self.queue_forward_result(from, id, ticket, result),
+            (RequestOrigin::Local(ticket), Ok((index, term))) => {
+                self.requests.mark_appended(ticket, index, term);
                 if index <= self.applied() {
                     self.already_applied(ticket, out);
                 }
             }
-            (Asker::Own(ticket), Err(why)) if may_wait(why) => {
+            (RequestOrigin::Local(ticket), Err(why)) if is_retryable(why) => {
                 // Do not retry in this turn. A leader that is transferring leadership, for example,
                 // would keep refusing.
                 if let Some(p) = self.requests.pending.get_mut(&ticket) {
-                    p.place = Place::Here;
+                    p.state = RequestState::Queued;
                 }
             }
-            (Asker::Own(ticket), Err(why)) => {
+            (RequestOrigin::Local(ticket), Err(why)) => {
                 if self.requests.remove(ticket).is_some() {
-                    let result = Err(Failure::Refused(why));
-                    out.push(CellOutput::Done { ticket, result });
+                    let result = Err(RequestFailure::Rejected(why));
+                    out.push(CellOutput::Respond { ticket, result });
                 }
             }
         }
@@ -469,34 +469,34 @@ impl<S: Store> Cell<S> {
     /// had been this request, it would already have been answered.
     fn already_applied(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
         if self.requests.remove(ticket).is_some() {
-            let result = Err(Failure::Unknown);
-            out.push(CellOutput::Done { ticket, result });
+            let result = Err(RequestFailure::Unknown);
+            out.push(CellOutput::Respond { ticket, result });
         }
     }
 
     pub(crate) fn expire_requests(&mut self, out: &mut Vec<CellOutput>) {
         // Retry requests that wait for a leader on each tick.
         if self.status.leader.is_some() {
-            let here = self.requests.pending.iter().filter(|(_, p)| matches!(p.place, Place::Here));
-            let here: Vec<u64> = here.map(|(t, _)| *t).collect();
-            self.requests.fresh = here;
+            let queued = self.requests.pending.iter().filter(|(_, p)| matches!(p.state, RequestState::Queued));
+            let queued: Vec<u64> = queued.map(|(t, _)| *t).collect();
+            self.requests.unsent = queued;
         }
         while let Some(&(deadline, ticket)) = self.requests.deadlines.first() {
             if deadline > self.now {
                 break;
             }
             let Some(pending) = self.requests.remove(ticket) else { break };
-            let placed = !matches!(pending.place, Place::Here);
-            let failure = if placed { Failure::Unknown } else { Failure::TimedOut };
+            let placed = !matches!(pending.state, RequestState::Queued);
+            let failure = if placed { RequestFailure::Unknown } else { RequestFailure::TimedOut };
             out.push(CellOutput::Event(CellEvent::RequestTimedOut { placed }));
-            out.push(CellOutput::Done { ticket, result: Err(failure) });
+            out.push(CellOutput::Respond { ticket, result: Err(failure) });
         }
-        self.requests.fresh.retain(|t| self.requests.pending.contains_key(t));
+        self.requests.unsent.retain(|t| self.requests.pending.contains_key(t));
     }
 }
 
 /// Returns whether a refused request should wait for another leader instead of failing.
-fn may_wait(why: Refusal) -> bool {
+fn is_retryable(why: Refusal) -> bool {
     matches!(
         why,
         Refusal::NotLeader | Refusal::NoLeader | Refusal::LeaderChanged | Refusal::Transferring

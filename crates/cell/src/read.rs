@@ -1,18 +1,18 @@
 //! Linearizable reads. All reads of one turn share one barrier.
 
-use crate::cell::{Cell, CellOutput, Failure, Reply};
+use crate::cell::{Replica, CellOutput, RequestFailure, CellReply};
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::{Tick, planted};
 use synod_consensus::{Input, Refusal};
 use synod_mvcc::Store;
 
 /// The bit that distinguishes read tickets from proposal tickets.
-const READ_TICKETS: u64 = 1 << 63;
+const READ_TICKET_BIT: u64 = 1 << 63;
 
 /// Reads that wait for a barrier, or for the state to reach it.
 #[derive(Default)]
-pub(crate) struct Reads {
-    fresh: Vec<u64>,
+pub(crate) struct PendingReads {
+    unsent: Vec<u64>,
     /// Barrier -> the reads that share it.
     waiting: BTreeMap<u64, Vec<u64>>,
     /// Index -> the reads that may proceed once it is applied.
@@ -22,7 +22,7 @@ pub(crate) struct Reads {
     next_barrier: u64,
 }
 
-impl Reads {
+impl PendingReads {
     pub fn len(&self) -> usize {
         self.open.len()
     }
@@ -35,40 +35,40 @@ impl Reads {
     }
 }
 
-impl<S: Store> Cell<S> {
-    pub(crate) fn take_read(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
-        if self.reads.open.len() >= self.limits.waiting_max {
-            let result = Err(Failure::Refused(Refusal::Overloaded));
-            out.push(CellOutput::Done { ticket, result });
+impl<S: Store> Replica<S> {
+    pub(crate) fn enqueue_read(&mut self, ticket: u64, out: &mut Vec<CellOutput>) {
+        if self.reads.open.len() >= self.limits.pending_max {
+            let result = Err(RequestFailure::Rejected(Refusal::Overloaded));
+            out.push(CellOutput::Respond { ticket, result });
             return;
         }
-        let deadline = self.now.plus(self.limits.request_ms);
+        let deadline = self.now.plus(self.limits.request_timeout_ms);
         self.reads.open.insert(ticket, deadline);
         self.reads.deadlines.insert((deadline, ticket));
-        self.reads.fresh.push(ticket);
+        self.reads.unsent.push(ticket);
     }
 
     pub(crate) fn flush_reads(&mut self, out: &mut Vec<CellOutput>) {
-        if self.reads.fresh.is_empty() || self.status.leader.is_none() {
+        if self.reads.unsent.is_empty() || self.status.leader.is_none() {
             return;
         }
-        let fresh = std::mem::take(&mut self.reads.fresh);
+        let unsent = std::mem::take(&mut self.reads.unsent);
         self.reads.next_barrier += 1;
-        let barrier = READ_TICKETS | self.reads.next_barrier;
-        self.reads.waiting.insert(barrier, fresh);
+        let barrier = READ_TICKET_BIT | self.reads.next_barrier;
+        self.reads.waiting.insert(barrier, unsent);
         self.drive(Input::Read { ticket: barrier }, out);
     }
 
-    pub(crate) fn reads_ready(&mut self, barriers: &[u64], index: u64, out: &mut Vec<CellOutput>) {
+    pub(crate) fn on_reads_ready(&mut self, barriers: &[u64], index: u64, out: &mut Vec<CellOutput>) {
         for barrier in barriers {
             if let Some(tickets) = self.reads.waiting.remove(barrier) {
                 self.reads.ready.entry(index).or_default().extend(tickets);
             }
         }
-        self.answer_reads(out);
+        self.release_reads(out);
     }
 
-    pub(crate) fn answer_reads(&mut self, out: &mut Vec<CellOutput>) {
+    pub(crate) fn release_reads(&mut self, out: &mut Vec<CellOutput>) {
         let applied = self.applied();
         while let Some(entry) = self.reads.ready.first_entry() {
             if *entry.key() > applied && !planted("cell: a read does not wait for the state") {
@@ -76,24 +76,24 @@ impl<S: Store> Cell<S> {
             }
             for ticket in entry.remove() {
                 if self.reads.close(ticket) {
-                    out.push(CellOutput::Done { ticket, result: Ok(Reply::ReadNow) });
+                    out.push(CellOutput::Respond { ticket, result: Ok(CellReply::ReadReady) });
                 }
             }
         }
     }
 
-    pub(crate) fn read_refused(&mut self, barrier: u64, why: Refusal, out: &mut Vec<CellOutput>) {
+    pub(crate) fn on_read_rejected(&mut self, barrier: u64, why: Refusal, out: &mut Vec<CellOutput>) {
         let Some(tickets) = self.reads.waiting.remove(&barrier) else { return };
         if why == Refusal::Overloaded {
             for ticket in tickets {
                 if self.reads.close(ticket) {
-                    let result = Err(Failure::Refused(why));
-                    out.push(CellOutput::Done { ticket, result });
+                    let result = Err(RequestFailure::Rejected(why));
+                    out.push(CellOutput::Respond { ticket, result });
                 }
             }
         } else {
             // Reads have no side effects, so retry with the next leader.
-            self.reads.fresh.extend(tickets);
+            self.reads.unsent.extend(tickets);
         }
     }
 
@@ -103,10 +103,10 @@ impl<S: Store> Cell<S> {
                 break;
             }
             self.reads.close(ticket);
-            out.push(CellOutput::Done { ticket, result: Err(Failure::TimedOut) });
+            out.push(CellOutput::Respond { ticket, result: Err(RequestFailure::TimedOut) });
         }
         let open = &self.reads.open;
-        self.reads.fresh.retain(|t| open.contains_key(t));
+        self.reads.unsent.retain(|t| open.contains_key(t));
         self.reads.waiting.retain(|_, tickets| tickets.iter().any(|t| open.contains_key(t)));
     }
 }

@@ -16,49 +16,49 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
-use crate::cell::{Cell, CellLimits, CellOutput, Failure};
+use crate::cell::{Replica, CellLimits, CellOutput, RequestFailure};
 use crate::event::CellEvent;
 use crate::message::PeerMessage;
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 use synod_base::{NodeId, Tick, planted};
 use synod_consensus::{Input, Membership, SnapshotMeta};
 use synod_mvcc::{
-    Published, SnapshotCursor, SnapshotReader, SnapshotWriter, Store, StoreError, View,
+    PublishedState, SnapshotCursor, SnapshotReader, SnapshotWriter, Store, StoreError, StoreView,
 };
 
-const RESEND_MS: u64 = 500;
+const RESEND_INTERVAL_MS: u64 = 500;
 /// The receiver flushes the whole snapshot before it acknowledges the last chunk. The sender waits
 /// this many idle timeouts for that, because giving up would also drop the receiver's backlog.
 const INSTALL_IDLE_TIMEOUTS: u64 = 6;
 
 /// Streams that this node sends, and the one that it receives.
-pub(crate) struct Transfers<V: View> {
-    sending: BTreeMap<NodeId, Sending<V>>,
-    receiving: Option<Receiving>,
+pub(crate) struct SnapshotTransfers<V: StoreView> {
+    sending: BTreeMap<NodeId, OutgoingSnapshot<V>>,
+    receiving: Option<IncomingSnapshot>,
     next_stream: u64,
 }
 
-struct Sending<V: View> {
+struct OutgoingSnapshot<V: StoreView> {
     stream: u64,
     /// Chunk 0, resent as a keepalive while there is nothing else to send.
     meta: Bytes,
-    state: Arc<Published<V>>,
+    state: Arc<PublishedState<V>>,
     cursor: SnapshotCursor,
     /// Whether a read job is running.
     reading: bool,
     /// The time at which the last read job finished. Keepalives stop if the next one takes too
     /// long.
-    read: Tick,
+    last_read: Tick,
     /// Unacknowledged chunks as (number, last, bytes), sent or not.
     unacked: VecDeque<(u64, bool, Bytes)>,
     next: u64,
     complete: bool,
-    heard: Tick,
-    sent: Tick,
+    last_ack: Tick,
+    last_sent: Tick,
     resend: bool,
     acked_bytes: u64,
 }
@@ -80,23 +80,23 @@ pub struct SnapshotProgress {
 pub struct SnapshotJob {
     to: NodeId,
     stream: u64,
-    read: Box<dyn FnOnce() -> Result<Vec<Piece>, StoreError> + Send>,
+    read: Box<dyn FnOnce() -> Result<Vec<Chunk>, StoreError> + Send>,
 }
 
 /// A chunk and the cursor after it.
-type Piece = (Bytes, SnapshotCursor);
+type Chunk = (Bytes, SnapshotCursor);
 
 /// The result of a [`SnapshotJob`], for [`crate::CellInput::SnapshotRead`].
-pub struct SnapshotPieces {
+pub struct SnapshotChunks {
     to: NodeId,
     stream: u64,
-    read: Result<Vec<Piece>, StoreError>,
+    read: Result<Vec<Chunk>, StoreError>,
 }
 
 impl SnapshotJob {
     /// Reads the chunks.
-    pub fn run(self) -> SnapshotPieces {
-        SnapshotPieces { to: self.to, stream: self.stream, read: (self.read)() }
+    pub fn run(self) -> SnapshotChunks {
+        SnapshotChunks { to: self.to, stream: self.stream, read: (self.read)() }
     }
 }
 
@@ -106,43 +106,43 @@ impl fmt::Debug for SnapshotJob {
     }
 }
 
-impl fmt::Debug for SnapshotPieces {
+impl fmt::Debug for SnapshotChunks {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "SnapshotPieces(stream {} to {})", self.stream, self.to)
     }
 }
 
-struct Receiving {
+struct IncomingSnapshot {
     from: NodeId,
     stream: u64,
     next: u64,
     meta: SnapshotMeta,
     reader: SnapshotReader,
     /// The arrival time of the last chunk.
-    heard: Tick,
+    last_chunk: Tick,
     /// Whether the connection to the sender has dropped since then.
-    cut: bool,
+    disconnected: bool,
 }
 
-impl Receiving {
-    fn is(&self, from: NodeId, stream: u64) -> bool {
+impl IncomingSnapshot {
+    fn is_stream(&self, from: NodeId, stream: u64) -> bool {
         (self.from, self.stream) == (from, stream)
     }
 }
 
-impl<V: View> Transfers<V> {
+impl<V: StoreView> SnapshotTransfers<V> {
     /// Returns whether no snapshot is being sent or received.
     pub fn is_idle(&self) -> bool {
         self.sending.is_empty() && self.receiving.is_none()
     }
 
-    pub fn new(seed: u64) -> Transfers<V> {
+    pub fn new(seed: u64) -> SnapshotTransfers<V> {
         // Stream IDs differ across restarts.
-        Transfers { sending: BTreeMap::new(), receiving: None, next_stream: seed >> 8 }
+        SnapshotTransfers { sending: BTreeMap::new(), receiving: None, next_stream: seed >> 8 }
     }
 
     pub fn progress(&self) -> Vec<SnapshotProgress> {
-        let progress = |(to, s): (&NodeId, &Sending<V>)| SnapshotProgress {
+        let progress = |(to, s): (&NodeId, &OutgoingSnapshot<V>)| SnapshotProgress {
             to: *to,
             index: s.state.applied(),
             sent_bytes: s.acked_bytes,
@@ -156,7 +156,7 @@ impl<V: View> Transfers<V> {
             s.resend = true;
         }
         if let Some(r) = self.receiving.as_mut().filter(|r| r.from == peer) {
-            r.cut = true;
+            r.disconnected = true;
         }
     }
 }
@@ -170,7 +170,7 @@ fn encode_meta(meta: &SnapshotMeta) -> Bytes {
     out.into()
 }
 
-pub(crate) fn decode_meta(bytes: Bytes) -> Result<SnapshotMeta, Malformed> {
+pub(crate) fn decode_meta(bytes: Bytes) -> Result<SnapshotMeta, DecodeError> {
     let mut r = Reader::new(bytes);
     let (index, term) = (r.varint("index")?, r.varint("term")?);
     let membership = Membership::decode(&mut r)?;
@@ -180,7 +180,7 @@ pub(crate) fn decode_meta(bytes: Bytes) -> Result<SnapshotMeta, Malformed> {
     Ok(SnapshotMeta { index, term, membership, joint_until })
 }
 
-impl<S: Store> Cell<S> {
+impl<S: Store> Replica<S> {
     pub(crate) fn start_transfer(&mut self, to: NodeId, out: &mut Vec<CellOutput>) {
         if self.transfers.sending.contains_key(&to) {
             return;
@@ -195,18 +195,18 @@ impl<S: Store> Cell<S> {
         let index = meta.index;
         let meta = encode_meta(&meta);
         let first = (0, false, meta.clone());
-        let sending = Sending {
+        let sending = OutgoingSnapshot {
             stream,
             meta,
             state: published,
             cursor: SnapshotCursor::default(),
             reading: false,
-            read: self.now,
+            last_read: self.now,
             unacked: [first].into(),
             next: 1,
             complete: false,
-            heard: self.now,
-            sent: self.now,
+            last_ack: self.now,
+            last_sent: self.now,
             resend: true,
             acked_bytes: 0,
         };
@@ -232,7 +232,7 @@ impl<S: Store> Cell<S> {
             let waits = !s.unacked.is_empty();
             let timeouts = if s.complete { INSTALL_IDLE_TIMEOUTS } else { 1 };
             let timeout = self.limits.snapshot_idle_ms * timeouts;
-            if !member || waits && self.now.since(s.heard) > timeout {
+            if !member || waits && self.now.since(s.last_ack) > timeout {
                 self.end_transfer(to, None, out);
                 continue;
             }
@@ -241,8 +241,8 @@ impl<S: Store> Cell<S> {
     }
 
     /// Sends the chunks that a job has read.
-    pub(crate) fn snapshot_read(&mut self, pieces: SnapshotPieces, out: &mut Vec<CellOutput>) {
-        let SnapshotPieces { to, stream, read } = pieces;
+    pub(crate) fn on_snapshot_read(&mut self, chunks: SnapshotChunks, out: &mut Vec<CellOutput>) {
+        let SnapshotChunks { to, stream, read } = chunks;
         let sending = self.transfers.sending.get_mut(&to).filter(|s| s.stream == stream);
         let Some(s) = sending else { return };
         let read = match read {
@@ -252,18 +252,18 @@ impl<S: Store> Cell<S> {
                 return self.end_transfer(to, None, out);
             }
         };
-        (s.reading, s.read) = (false, self.now);
+        (s.reading, s.last_read) = (false, self.now);
         if s.unacked.is_empty() {
-            s.heard = self.now;
+            s.last_ack = self.now;
         }
-        s.sent = self.now;
+        s.last_sent = self.now;
         for (bytes, cursor) in read {
             s.complete = cursor.is_end();
             s.cursor = cursor;
-            let piece = (s.next, s.complete, bytes);
+            let chunk = (s.next, s.complete, bytes);
             s.next += 1;
-            out.push(chunk(to, s.stream, &piece));
-            s.unacked.push_back(piece);
+            out.push(chunk_message(to, s.stream, &chunk));
+            s.unacked.push_back(chunk);
         }
         self.pump_transfers(out);
     }
@@ -275,7 +275,7 @@ impl<S: Store> Cell<S> {
         }
     }
 
-    pub(crate) fn chunk_acked(
+    pub(crate) fn on_chunk_acked(
         &mut self,
         from: NodeId,
         stream: u64,
@@ -287,7 +287,7 @@ impl<S: Store> Cell<S> {
         let Some(s) = self.transfers.sending.get_mut(&from).filter(|s| s.stream == stream) else {
             return;
         };
-        s.heard = self.now;
+        s.last_ack = self.now;
         let first = s.unacked.front().map_or(s.next, |u| u.0);
         if failed || installed.is_some() || next < first {
             // An acknowledgement below the retained chunks means that the receiver restarted, so
@@ -302,22 +302,22 @@ impl<S: Store> Cell<S> {
     }
 
     /// Returns how long an incoming stream counts as active after its last chunk.
-    pub(crate) fn living_ms(&self) -> u64 {
-        let some = (8 * self.limits.consensus.election_ms).max(4 * RESEND_MS);
+    pub(crate) fn stream_active_ms(&self) -> u64 {
+        let some = (8 * self.limits.consensus.election_ms).max(4 * RESEND_INTERVAL_MS);
         some.min(self.limits.snapshot_idle_ms)
     }
 
     /// Returns the sender of an active incoming stream, if it is not `from`.
-    fn stream_before(&self, from: NodeId) -> Option<NodeId> {
-        let (now, living) = (self.now, self.living_ms());
-        let lives = |r: &&Receiving| {
+    fn other_active_sender(&self, from: NodeId) -> Option<NodeId> {
+        let (now, active_ms) = (self.now, self.stream_active_ms());
+        let is_active = |r: &&IncomingSnapshot| {
             let useful = r.meta.index > self.applied();
-            r.from != from && useful && !r.cut && now.since(r.heard) < living
+            r.from != from && useful && !r.disconnected && now.since(r.last_chunk) < active_ms
         };
-        self.transfers.receiving.as_ref().filter(lives).map(|r| r.from)
+        self.transfers.receiving.as_ref().filter(is_active).map(|r| r.from)
     }
 
-    pub(crate) fn take_chunk(
+    pub(crate) fn on_chunk(
         &mut self,
         from: NodeId,
         stream: u64,
@@ -331,7 +331,7 @@ impl<S: Store> Cell<S> {
             return;
         }
         let (mut installed, mut failed) = (None, false);
-        if let Some(other) = self.stream_before(from).filter(|_| number == 0) {
+        if let Some(other) = self.other_active_sender(from).filter(|_| number == 0) {
             let why = format!("that of {other} is being received");
             out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, why }));
             let message =
@@ -350,7 +350,7 @@ impl<S: Store> Cell<S> {
                 out.push(CellOutput::Event(CellEvent::SnapshotRefused { from, why }));
             }
         }
-        let receiving = self.transfers.receiving.as_ref().filter(|r| r.is(from, stream));
+        let receiving = self.transfers.receiving.as_ref().filter(|r| r.is_stream(from, stream));
         let next = receiving.map_or(0, |r| r.next);
         let message = PeerMessage::SnapshotAck { stream, next, installed, failed };
         out.push(CellOutput::Send { to: from, message });
@@ -366,8 +366,8 @@ impl<S: Store> Cell<S> {
         out: &mut Vec<CellOutput>,
     ) -> Result<Option<u64>, String> {
         let now = self.now;
-        let known = self.transfers.receiving.as_mut().filter(|r| r.is(from, stream));
-        let known = known.map(|r| (r.heard, r.cut) = (now, false)).is_some();
+        let known = self.transfers.receiving.as_mut().filter(|r| r.is_stream(from, stream));
+        let known = known.map(|r| (r.last_chunk, r.disconnected) = (now, false)).is_some();
         let Some(state) = &mut self.state else { return Ok(None) };
         if number == 0 && !known {
             let meta = decode_meta(bytes).map_err(|e| e.to_string())?;
@@ -376,12 +376,12 @@ impl<S: Store> Cell<S> {
             }
             state.store_mut().stage_begin().map_err(|e| e.to_string())?;
             let reader = SnapshotReader::new();
-            let (heard, cut) = (now, false);
-            let receiving = Receiving { from, stream, next: 1, meta, reader, heard, cut };
+            let (last_chunk, disconnected) = (now, false);
+            let receiving = IncomingSnapshot { from, stream, next: 1, meta, reader, last_chunk, disconnected };
             self.transfers.receiving = Some(receiving);
             return Ok(None);
         }
-        let Some(r) = self.transfers.receiving.as_mut().filter(|r| r.is(from, stream)) else {
+        let Some(r) = self.transfers.receiving.as_mut().filter(|r| r.is_stream(from, stream)) else {
             return Ok(None);
         };
         if number != r.next {
@@ -430,60 +430,60 @@ impl<S: Store> Cell<S> {
             return Ok(None);
         }
         self.synced = index;
-        self.duties.heard(clock, self.leads(), self.now);
+        self.duties.sync_clock(clock, self.is_leader(), self.now);
         out.push(CellOutput::Event(CellEvent::SnapshotInstalled { from, index, revision }));
-        out.push(CellOutput::Replaced);
-        for ticket in self.requests.swallowed(index) {
-            out.push(CellOutput::Done { ticket, result: Err(Failure::Unknown) });
+        out.push(CellOutput::StateReplaced);
+        for ticket in self.requests.take_covered_by_snapshot(index) {
+            out.push(CellOutput::Respond { ticket, result: Err(RequestFailure::Unknown) });
         }
         self.drive(Input::SnapshotInstalled(meta), out);
-        self.tell_applied(out);
-        self.answer_reads(out);
+        self.report_applied(out);
+        self.release_reads(out);
         Ok(Some(index))
     }
 }
 
 /// Wraps a chunk in a message.
-fn chunk(to: NodeId, stream: u64, (number, last, bytes): &(u64, bool, Bytes)) -> CellOutput {
+fn chunk_message(to: NodeId, stream: u64, (number, last, bytes): &(u64, bool, Bytes)) -> CellOutput {
     let (number, last, bytes) = (*number, *last, bytes.clone());
     CellOutput::Send { to, message: PeerMessage::SnapshotChunk { stream, number, last, bytes } }
 }
 
-fn pump<V: View>(
-    s: &mut Sending<V>,
+fn pump<V: StoreView>(
+    s: &mut OutgoingSnapshot<V>,
     to: NodeId,
     now: Tick,
     limits: &CellLimits,
     out: &mut Vec<CellOutput>,
 ) {
     let window = limits.snapshot_window;
-    if s.resend || (now.since(s.sent) >= RESEND_MS && now.since(s.heard) >= RESEND_MS) {
+    if s.resend || (now.since(s.last_sent) >= RESEND_INTERVAL_MS && now.since(s.last_ack) >= RESEND_INTERVAL_MS) {
         s.resend = false;
-        s.sent = now;
-        out.extend(s.unacked.iter().map(|u| chunk(to, s.stream, u)));
-        if s.unacked.is_empty() && now.since(s.read) < limits.snapshot_idle_ms {
-            out.push(chunk(to, s.stream, &(0, false, s.meta.clone())));
+        s.last_sent = now;
+        out.extend(s.unacked.iter().map(|u| chunk_message(to, s.stream, u)));
+        if s.unacked.is_empty() && now.since(s.last_read) < limits.snapshot_idle_ms {
+            out.push(chunk_message(to, s.stream, &(0, false, s.meta.clone())));
         }
     }
     // Read nothing until the stream is accepted. Then read at least half a window at a time,
     // because each job costs a thread.
-    let untaken = s.unacked.front().is_some_and(|u| u.0 == 0);
-    if untaken || s.complete || s.reading || s.unacked.len() > window / 2 {
+    let first_unacked = s.unacked.front().is_some_and(|u| u.0 == 0);
+    if first_unacked || s.complete || s.reading || s.unacked.len() > window / 2 {
         return;
     }
     s.reading = true;
     let (writer, mut cursor) =
-        (SnapshotWriter::new(s.state.clone(), limits.snapshot_piece_bytes), s.cursor.clone());
+        (SnapshotWriter::new(s.state.clone(), limits.snapshot_chunk_bytes), s.cursor.clone());
     let count = window - s.unacked.len();
     let read = move || {
-        let mut pieces = Vec::new();
-        while pieces.len() < count
+        let mut chunks = Vec::new();
+        while chunks.len() < count
             && let Some((bytes, next)) = writer.chunk(&cursor)?
         {
             cursor = next.clone();
-            pieces.push((bytes, next));
+            chunks.push((bytes, next));
         }
-        Ok(pieces)
+        Ok(chunks)
     };
     out.push(CellOutput::ReadSnapshot(SnapshotJob { to, stream: s.stream, read: Box::new(read) }));
 }

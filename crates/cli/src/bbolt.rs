@@ -14,12 +14,12 @@ type Outcome<T = ()> = Result<T, String>;
 pub const MAGIC: u32 = 0xED0C_DAED;
 const VERSION: u32 = 2;
 /// Page header size: page ID, type, entry count and overflow page count.
-const HEAD: usize = 16;
-const ENTRY: usize = 16;
+const PAGE_HEADER_BYTES: usize = 16;
+const ENTRY_BYTES: usize = 16;
 const BRANCH: u16 = 1;
 const LEAF: u16 = 2;
 /// Size of the metadata after a meta page's header, without the checksum that follows.
-const WHOLE: usize = 56;
+const META_BYTES: usize = 56;
 const PAGE_SIZES: [u64; 5] = [4 << 10, 8 << 10, 16 << 10, 32 << 10, 64 << 10];
 /// Maximum size of a page plus its overflow pages, which are read into memory together.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
@@ -40,39 +40,39 @@ pub enum Bucket {
     Inline(Vec<u8>),
 }
 
-fn damaged(why: &str) -> String {
-    format!("the database is damaged: {why}")
+fn corrupt_error(reason: &str) -> String {
+    format!("the database is damaged: {reason}")
 }
 
-fn number<const N: usize>(bytes: &[u8], at: usize) -> Outcome<[u8; N]> {
+fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Outcome<[u8; N]> {
     let found = bytes.get(at..).and_then(|rest| rest.first_chunk::<N>());
-    found.copied().ok_or_else(|| damaged("a page ends early"))
+    found.copied().ok_or_else(|| corrupt_error("a page ends early"))
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Outcome<u16> {
-    number(bytes, at).map(u16::from_le_bytes)
+    array_at(bytes, at).map(u16::from_le_bytes)
 }
 
 fn u32_at(bytes: &[u8], at: usize) -> Outcome<u32> {
-    number(bytes, at).map(u32::from_le_bytes)
+    array_at(bytes, at).map(u32::from_le_bytes)
 }
 
 fn u64_at(bytes: &[u8], at: usize) -> Outcome<u64> {
-    number(bytes, at).map(u64::from_le_bytes)
+    array_at(bytes, at).map(u64::from_le_bytes)
 }
 
 /// FNV-1a.
-fn hash(bytes: &[u8]) -> u64 {
+fn fnv1a(bytes: &[u8]) -> u64 {
     let step = |hash: u64, byte: &u8| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, step)
 }
 
 /// Parses a meta page into transaction ID, page size, page count and root page.
-fn whole(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
-    let about = bytes.get(HEAD..HEAD + WHOLE)?;
+fn parse_meta(bytes: &[u8]) -> Option<(u64, u64, u64, u64)> {
+    let about = bytes.get(PAGE_HEADER_BYTES..PAGE_HEADER_BYTES + META_BYTES)?;
     let is_good = u32_at(about, 0).ok()? == MAGIC
         && u32_at(about, 4).ok()? == VERSION
-        && u64_at(bytes, HEAD + WHOLE).ok()? == hash(about);
+        && u64_at(bytes, PAGE_HEADER_BYTES + META_BYTES).ok()? == fnv1a(about);
     let page_bytes = u64::from(u32_at(about, 8).ok()?);
     let (root, pages) = (u64_at(about, 16).ok()?, u64_at(about, 40).ok()?);
     let known = is_good && PAGE_SIZES.contains(&page_bytes);
@@ -84,18 +84,18 @@ impl Bbolt {
     pub fn open(path: &Path) -> Outcome<Bbolt> {
         let file = File::open(path).map_err(|e| e.to_string())?;
         // The two meta pages are written alternately, so one is always valid.
-        let places = [0].into_iter().chain(PAGE_SIZES);
-        let found = places.filter_map(|place| {
-            let mut begin = [0; HEAD + WHOLE + 8];
+        let offsets = [0].into_iter().chain(PAGE_SIZES);
+        let found = offsets.filter_map(|place| {
+            let mut begin = [0; PAGE_HEADER_BYTES + META_BYTES + 8];
             file.read_exact_at(&mut begin, place).ok()?;
-            whole(&begin)
+            parse_meta(&begin)
         });
         let (_, page_bytes, pages, root) =
-            found.max().ok_or_else(|| damaged("neither description of the whole is good"))?;
+            found.max().ok_or_else(|| corrupt_error("neither description of the whole is good"))?;
         // Every later bound relies on the page count.
         let length = file.metadata().map_err(|e| e.to_string())?.len();
         if pages > length / page_bytes {
-            return Err(damaged(&format!(
+            return Err(corrupt_error(&format!(
                 "it declares {pages} pages of {page_bytes} bytes, but the file has {length} bytes"
             )));
         }
@@ -105,7 +105,7 @@ impl Bbolt {
     fn page(&self, id: u64) -> Outcome<Vec<u8>> {
         let read = |count: u64| {
             if id.checked_add(count).is_none_or(|end| end > self.pages) {
-                return Err(damaged("it names a page beyond its end"));
+                return Err(corrupt_error("it names a page beyond its end"));
             }
             if count * self.page_bytes > PAGE_BYTES_MAX {
                 let most = PAGE_BYTES_MAX >> 20;
@@ -113,12 +113,12 @@ impl Bbolt {
             }
             let mut bytes = vec![0; (count * self.page_bytes) as usize];
             let read = self.file.read_exact_at(&mut bytes, id * self.page_bytes);
-            read.map_err(|_| damaged("the file ends early"))?;
+            read.map_err(|_| corrupt_error("the file ends early"))?;
             Ok(bytes)
         };
         let first = read(1)?;
         if u64_at(&first, 0)? != id {
-            return Err(damaged("a page has another's number"));
+            return Err(corrupt_error("a page has another's number"));
         }
         match u32_at(&first, 12)? {
             0 => Ok(first),
@@ -129,7 +129,7 @@ impl Bbolt {
     /// Looks up a top-level bucket.
     pub fn bucket(&self, name: &str) -> Outcome<Option<Bucket>> {
         let mut found = None;
-        self.each(&Bucket::Tree(self.root), |key, value| {
+        self.for_each(&Bucket::Tree(self.root), |key, value| {
             if key == name.as_bytes() {
                 found = Some(match u64_at(value, 0)? {
                     0 => Bucket::Inline(value.get(16..).unwrap_or_default().to_vec()),
@@ -142,10 +142,10 @@ impl Bbolt {
     }
 
     /// Calls `take` for each pair, in key order.
-    pub fn each(&self, bucket: &Bucket, mut take: impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome {
+    pub fn for_each(&self, bucket: &Bucket, mut visit: impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome {
         // Stack of pages to visit.
         let mut left = match bucket {
-            Bucket::Inline(page) => return entries(page, &mut take).map(drop),
+            Bucket::Inline(page) => return visit_page(page, &mut visit).map(drop),
             Bucket::Tree(root) => vec![*root],
         };
         let mut seen = HashSet::new();
@@ -153,9 +153,9 @@ impl Bbolt {
             let page = self.page(id)?;
             let end = id + page.len() as u64 / self.page_bytes;
             if !(id..end).all(|part| seen.insert(part)) {
-                return Err(damaged("a tree uses a page twice"));
+                return Err(corrupt_error("a tree uses a page twice"));
             }
-            let below = entries(&page, &mut take)?;
+            let below = visit_page(&page, &mut visit)?;
             left.extend(below.into_iter().rev());
         }
         Ok(())
@@ -163,12 +163,12 @@ impl Bbolt {
 }
 
 /// Calls `take` for each pair of a leaf page, or returns the children of a branch page.
-fn entries(page: &[u8], take: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
+fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
-    let room = page.len().checked_sub(HEAD + count * ENTRY);
-    let mut room = room.ok_or_else(|| damaged("a page declares more entries than it holds"))?;
+    let room = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);
+    let mut room = room.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
     let mut below = Vec::new();
-    for entry in (0..count).map(|n| HEAD + n * ENTRY) {
+    for entry in (0..count).map(|n| PAGE_HEADER_BYTES + n * ENTRY_BYTES) {
         match kind {
             BRANCH => below.push(u64_at(page, entry + 8)?),
             LEAF => {
@@ -176,11 +176,11 @@ fn entries(page: &[u8], take: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outco
                     [4, 8, 12].map(|field| u32_at(page, entry + field).map(|n| n as usize));
                 let (from, key, value) = (entry + at?, key?, value?);
                 let both = page.get(from..from + key + value);
-                let both = both.ok_or_else(|| damaged("a pair lies beyond its page"))?;
-                room = room.checked_sub(both.len()).ok_or_else(|| damaged("pairs overlap"))?;
-                take(&both[..key], &both[key..])?;
+                let both = both.ok_or_else(|| corrupt_error("a pair lies beyond its page"))?;
+                room = room.checked_sub(both.len()).ok_or_else(|| corrupt_error("pairs overlap"))?;
+                visit(&both[..key], &both[key..])?;
             }
-            _ => return Err(damaged("a tree has a page of another kind")),
+            _ => return Err(corrupt_error("a tree has a page of another kind")),
         }
     }
     Ok(below)
@@ -206,14 +206,14 @@ mod tests {
     fn count(pages: u64, length: u64, tree: &[u8]) -> Outcome<usize> {
         let mut meta = [MAGIC, VERSION, PAGE as u32, 0].map(u32::to_le_bytes).concat();
         meta.extend([1, 0, 0, pages, 0].map(u64::to_le_bytes).concat());
-        let checksum = hash(&meta);
+        let checksum = fnv1a(&meta);
         meta.extend(checksum.to_le_bytes());
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), [&page(0, 4, 0, 0, &meta)[..], tree].concat())
             .expect("written");
         file.as_file().set_len(length * PAGE as u64).expect("resized");
         let mut pairs = 0;
-        Bbolt::open(file.path())?.each(&Bucket::Tree(1), |_, _| {
+        Bbolt::open(file.path())?.for_each(&Bucket::Tree(1), |_, _| {
             pairs += 1;
             Ok(())
         })?;
@@ -223,8 +223,8 @@ mod tests {
     #[test]
     fn declared_sizes_are_checked_before_they_are_used() {
         let refused = |pages: u64, length: u64, tree: &[u8], words: &str| {
-            let why = count(pages, length, tree).expect_err(words);
-            assert!(why.contains(words), "{why}");
+            let reason = count(pages, length, tree).expect_err(words);
+            assert!(reason.contains(words), "{reason}");
         };
         let pair = [0, 32, 1, 3_000].map(u32::to_le_bytes).concat();
         let branch = |children: [u64; 2]| {

@@ -1,15 +1,15 @@
 //! `synod certificate`: issues a certificate, or revokes one.
 
 use crate::Outcome;
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use std::path::PathBuf;
 use synod_agent::printable;
-use synod_coord::{RECORDS_HEADER, REVOKED};
+use synod_coord::{RECORDS_HEADER, REVOKED_PREFIX};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::auth_client::AuthClient;
-use synod_net::{MEMBER, PeerCertificate};
+use synod_net::{MEMBER_COMMON_NAME, PeerCertificate};
 use synod_server::CertificateArgs;
 use tonic::metadata::MetadataValue;
 
@@ -35,7 +35,7 @@ pub struct RevokeArgs {
     #[arg(long)]
     list: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl FromArgMatches for CertificateCommand {
@@ -100,7 +100,7 @@ impl RevokeArgs {
             };
         };
         let certificate = PeerCertificate::open(file)?;
-        if certificate.name.as_deref() == Some(MEMBER) {
+        if certificate.name.as_deref() == Some(MEMBER_COMMON_NAME) {
             return Err("this is a node's certificate: replace the cluster file instead".into());
         }
         let damaged = || format!("{}: the certificate is damaged", file.display());
@@ -109,33 +109,33 @@ impl RevokeArgs {
     }
 }
 
-async fn revoke(connect: &Connect, serial: &str) -> Outcome {
+async fn revoke(connect: &ConnectArgs, serial: &str) -> Outcome {
     let mut auth = AuthClient::new(connect.open().await?);
     if !connect.call(auth.auth_status(pb::AuthStatusRequest {})).await?.enabled {
-        let why = "users are off, so nothing would check the revocation: turn them on, or list \
+        let reason = "users are off, so nothing would check the revocation: turn them on, or list \
                    the certificate in client-crl-file";
-        return Err(why.into());
+        return Err(reason.into());
     }
-    let record = pb::AuthRoleAddRequest { name: format!("{REVOKED}{serial}") };
-    if let Err(why) = connect.call(auth.role_add(record)).await
-        && !why.contains("role name already exists")
+    let record = pb::AuthRoleAddRequest { name: format!("{REVOKED_PREFIX}{serial}") };
+    if let Err(reason) = connect.call(auth.role_add(record)).await
+        && !reason.contains("role name already exists")
     {
-        return Err(why);
+        return Err(reason);
     }
-    match connect.json() {
+    match connect.is_json() {
         true => println!("{}", json!({ "serial": serial })),
         false => println!("certificate {serial} is revoked"),
     }
     Ok(())
 }
 
-async fn list(connect: &Connect) -> Outcome {
+async fn list(connect: &ConnectArgs) -> Outcome {
     let mut auth = AuthClient::new(connect.open().await?);
     let mut request = tonic::Request::new(pb::AuthRoleListRequest {});
     request.metadata_mut().insert(RECORDS_HEADER, MetadataValue::from_static("1"));
     let roles = connect.call(auth.role_list(request)).await?.roles;
-    for serial in roles.iter().filter_map(|role| role.strip_prefix(REVOKED)) {
-        match connect.json() {
+    for serial in roles.iter().filter_map(|role| role.strip_prefix(REVOKED_PREFIX)) {
+        match connect.is_json() {
             true => println!("{}", json!({ "serial": serial })),
             false => println!("{}", printable(serial)),
         }

@@ -1,10 +1,10 @@
 //! `synod config`: validates a monitoring configuration offline.
 
 use crate::Outcome;
-use crate::up::quoted;
+use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
-use synod_door_prom::config::{Config, Findings};
+use synod_door_prom::config::{Config, LintReport};
 
 /// Arguments of `synod config`.
 #[derive(Args)]
@@ -37,21 +37,21 @@ pub fn run(args: &ConfigArgs) -> Outcome {
 /// Prints the findings for a file, and returns whether it is valid.
 fn check(file: &Path) -> bool {
     println!("Checking {}", file.display());
-    let Findings { wrong, ignored, doubtful, jobs, rule_files } = Config::examine(file);
-    if wrong.is_empty() {
+    let LintReport { errors, ignored, warnings, jobs, rule_files } = Config::lint(file);
+    if errors.is_empty() {
         println!("  SUCCESS: {jobs} scrape jobs, {} rule files", rule_files.len());
         rule_files.iter().for_each(|(name, rules)| println!("  {name}: {rules} rules found"));
     } else {
         println!("  FAILED:");
-        wrong.iter().for_each(|why| println!("    {why}"));
-        if wrong.iter().any(|why| why.contains("\"groups\" is not known")) {
+        errors.iter().for_each(|why| println!("    {why}"));
+        if errors.iter().any(|why| why.contains("\"groups\" is not known")) {
             println!(
                 "    this is a file of rules: `synod rules check {}`",
-                quoted(&file.display().to_string())
+                shell_quote(&file.display().to_string())
             );
         }
     }
-    doubtful.iter().for_each(|what| println!("  WARNING: {what}"));
+    warnings.iter().for_each(|what| println!("  WARNING: {what}"));
     ignored.iter().for_each(|field| println!("  no effect: {field}"));
-    wrong.is_empty()
+    errors.is_empty()
 }

@@ -7,13 +7,13 @@ use prost::Message;
 use std::collections::HashMap;
 use synod_etcd_proto::{authpb, mvccpb};
 use synod_mvcc::{
-    Grant, Import, KEY_BYTES_MAX, KeyRange, KeyValue, SnapshotHead, StagedPairs, User, Users,
+    RangeGrant, StateImporter, KEY_BYTES_MAX, KeyRange, KeyValue, SnapshotHeader, StagedPairs, User, AuthStore,
 };
 
 type Outcome<T = ()> = Result<T, String>;
 
 /// Number of records per batch.
-const AT_ONCE: usize = 1_000;
+const BATCH_SIZE: usize = 1_000;
 
 /// etcd's record of a lease.
 #[derive(Clone, PartialEq, Message)]
@@ -27,13 +27,13 @@ struct Lease {
     left: i64,
 }
 
-fn strange<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> String {
+fn decode_error<E: std::fmt::Display>(what: &str) -> impl FnOnce(E) -> String {
     let what = what.to_owned();
     move |e| format!("{what} cannot be read: {e}")
 }
 
 /// Decodes an etcd revision key into main revision, sub-revision and tombstone flag.
-fn place(key: &[u8]) -> Outcome<(i64, u32, bool)> {
+fn decode_revision(key: &[u8]) -> Outcome<(i64, u32, bool)> {
     let number = |at: usize| {
         let bytes = key.get(at..at + 8)?;
         Some(u64::from_be_bytes(bytes.try_into().ok()?))
@@ -45,10 +45,10 @@ fn place(key: &[u8]) -> Outcome<(i64, u32, bool)> {
 }
 
 /// Converts an etcd key-value pair. Fails if the key is too long for Synod.
-pub fn pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
+pub fn convert_pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
     let mvccpb::KeyValue { key, create_revision, mod_revision, version, value, lease } = kv;
     if key.len() > KEY_BYTES_MAX {
-        let begin = crate::client::show_in_line(&key[..60]);
+        let begin = crate::client::display_inline(&key[..60]);
         return Err(format!("a key has more than {KEY_BYTES_MAX} bytes: delete {begin}… first"));
     }
     Ok(KeyValue { key, create_revision, mod_revision, version, value, lease })
@@ -58,38 +58,38 @@ pub fn pair(kv: mvccpb::KeyValue) -> Outcome<KeyValue> {
 pub fn read(
     file: &Bbolt,
     mut take: impl FnMut(StagedPairs) -> Outcome,
-) -> Outcome<(SnapshotHead, u64)> {
-    let mut import = Import::default();
-    let head = pairs(file, &mut import, &mut take)?;
+) -> Outcome<(SnapshotHeader, u64)> {
+    let mut import = StateImporter::default();
+    let head = read_pairs(file, &mut import, &mut take)?;
     let mut some = StagedPairs::new();
     if let Some(leases) = file.bucket("lease")? {
-        file.each(&leases, |_, value| {
-            let Lease { id, ttl, left } = Lease::decode(value).map_err(strange("a lease"))?;
+        file.for_each(&leases, |_, value| {
+            let Lease { id, ttl, left } = Lease::decode(value).map_err(decode_error("a lease"))?;
             some.extend(import.lease(id, ttl, if left > 0 { left } else { ttl }));
             Ok(())
         })?;
     }
     take(some)?;
     let count = import.pairs();
-    take(import.finish(head.revision, &users(file)?))?;
+    take(import.finish(head.revision, &read_users(file)?))?;
     Ok((head, count))
 }
 
 /// Passes the live pairs to `take`, and returns the snapshot header.
-pub fn pairs(
+pub fn read_pairs(
     file: &Bbolt,
-    import: &mut Import,
+    import: &mut StateImporter,
     mut take: impl FnMut(StagedPairs) -> Outcome,
-) -> Outcome<SnapshotHead> {
+) -> Outcome<SnapshotHeader> {
     let history =
         file.bucket("key")?.ok_or("this database of bbolt is not etcd's: no bucket `key`")?;
-    let mut head = head(file)?;
+    let mut head = read_header(file)?;
     // Find each key's latest revision, omitting deleted keys.
     let mut live: HashMap<Bytes, (i64, u32)> = HashMap::new();
-    file.each(&history, |at, value| {
-        let (main, sub, deleted) = place(at)?;
+    file.for_each(&history, |at, value| {
+        let (main, sub, deleted) = decode_revision(at)?;
         head.revision = head.revision.max(main);
-        let key = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?.key;
+        let key = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?.key;
         // A restore that bumps the revision leaves a record with an empty key.
         match deleted || key.is_empty() {
             true => drop(live.remove(&key)),
@@ -98,25 +98,25 @@ pub fn pairs(
         Ok(())
     })?;
     let mut some = StagedPairs::new();
-    file.each(&history, |at, value| {
-        let (main, sub, deleted) = place(at)?;
-        let kv = mvccpb::KeyValue::decode(value).map_err(strange("a pair"))?;
+    file.for_each(&history, |at, value| {
+        let (main, sub, deleted) = decode_revision(at)?;
+        let kv = mvccpb::KeyValue::decode(value).map_err(decode_error("a pair"))?;
         if deleted || live.get(&kv.key) != Some(&(main, sub)) {
             return Ok(());
         }
-        some.extend(import.pair(pair(kv)?, sub));
-        if some.len() >= AT_ONCE { take(std::mem::take(&mut some)) } else { Ok(()) }
+        some.extend(import.pair(convert_pair(kv)?, sub));
+        if some.len() >= BATCH_SIZE { take(std::mem::take(&mut some)) } else { Ok(()) }
     })?;
     take(some)?;
     Ok(head)
 }
 
 /// Reads etcd's `meta` bucket.
-fn head(file: &Bbolt) -> Outcome<SnapshotHead> {
-    let mut head = SnapshotHead { applied: 0, term: 0, revision: 1, compacted: 0 };
+fn read_header(file: &Bbolt) -> Outcome<SnapshotHeader> {
+    let mut head = SnapshotHeader { applied: 0, term: 0, revision: 1, compacted: 0 };
     let number = |value: &[u8]| value.first_chunk().map_or(0, |n| u64::from_be_bytes(*n));
     if let Some(about) = file.bucket("meta")? {
-        file.each(&about, |key, value| {
+        file.for_each(&about, |key, value| {
             match key {
                 b"consistent_index" => head.applied = number(value),
                 b"term" => head.term = number(value),
@@ -131,11 +131,11 @@ fn head(file: &Bbolt) -> Outcome<SnapshotHead> {
 }
 
 /// Reads the users and roles. The token signing key is established at the first start.
-pub fn users(file: &Bbolt) -> Outcome<Users> {
-    let mut all = Users::default();
+pub fn read_users(file: &Bbolt) -> Outcome<AuthStore> {
+    let mut all = AuthStore::default();
     let each = |name: &str, take: &mut dyn FnMut(&[u8], &[u8]) -> Outcome| -> Outcome {
         let bucket: Option<Bucket> = file.bucket(name)?;
-        bucket.map_or(Ok(()), |bucket| file.each(&bucket, take))
+        bucket.map_or(Ok(()), |bucket| file.for_each(&bucket, take))
     };
     each("auth", &mut |key, value| {
         match key {
@@ -149,9 +149,9 @@ pub fn users(file: &Bbolt) -> Outcome<Users> {
         Ok(())
     })?;
     each("authRoles", &mut |_, value| {
-        let role = authpb::Role::decode(value).map_err(strange("a role"))?;
-        let name = String::from_utf8(role.name.to_vec()).map_err(strange("a role's name"))?;
-        let grants = role.key_permission.into_iter().map(|allowed| Grant {
+        let role = authpb::Role::decode(value).map_err(decode_error("a role"))?;
+        let name = String::from_utf8(role.name.to_vec()).map_err(decode_error("a role's name"))?;
+        let grants = role.key_permission.into_iter().map(|allowed| RangeGrant {
             read: allowed.perm_type != authpb::permission::Type::Write as i32,
             write: allowed.perm_type != authpb::permission::Type::Read as i32,
             range: KeyRange { key: allowed.key, end: allowed.range_end },
@@ -163,8 +163,8 @@ pub fn users(file: &Bbolt) -> Outcome<Users> {
         Ok(())
     })?;
     each("authUsers", &mut |_, value| {
-        let user = authpb::User::decode(value).map_err(strange("a user"))?;
-        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(strange("a user"));
+        let user = authpb::User::decode(value).map_err(decode_error("a user"))?;
+        let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).map_err(decode_error("a user"));
         let (name, hash) = (text(&user.name)?, text(&user.password)?);
         let number = all.users.len() as u64 + 1;
         all.users.insert(name, User { number, hash, roles: user.roles.into_iter().collect() });

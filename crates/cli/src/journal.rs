@@ -4,17 +4,17 @@ use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
 use synod_consensus::RecordView;
-use synod_wal::{JournalError, MARK_FILE, Mark, Tail, scan_segment};
+use synod_wal::{JournalError, MARK_FILE, SegmentMark, SegmentTail, scan_segment};
 
 /// Arguments of `synod journal`.
 #[derive(Args)]
 pub struct JournalArgs {
     #[command(subcommand)]
-    what: What,
+    what: JournalCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum JournalCommand {
     /// Print every record
     Dump {
         /// The node's data directory
@@ -30,8 +30,8 @@ enum What {
 /// Runs `synod journal`.
 pub fn run(args: &JournalArgs) -> Outcome {
     match &args.what {
-        What::Dump { data_dir } => walk(data_dir, true),
-        What::Verify { data_dir } => walk(data_dir, false),
+        JournalCommand::Dump { data_dir } => walk(data_dir, true),
+        JournalCommand::Verify { data_dir } => walk(data_dir, false),
     }
 }
 
@@ -47,12 +47,12 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
     files.sort();
     let (mut batches, mut records, mut bad) = (0, 0, Vec::new());
     let number = |file: &PathBuf| u64::from_str_radix(file.file_stem()?.to_str()?, 16).ok();
-    let mark = read_mark(&dir).unwrap_or_else(|what| {
-        bad.push(what);
+    let mark = read_mark(&dir).unwrap_or_else(|reason| {
+        bad.push(reason);
         None
     });
     let segments: Vec<u64> = files.iter().filter_map(number).collect();
-    bad.extend(mark.and_then(|mark| mark.check(&segments).err()).map(|e| in_short(&e)));
+    bad.extend(mark.and_then(|mark| mark.check(&segments).err()).map(|e| without_remedy(&e)));
     for (i, file) in files.iter().enumerate() {
         let bytes = std::fs::read(file).map_err(|e| format!("{}: {e}", file.display()))?;
         let scan =
@@ -76,14 +76,14 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
             }
         }
         match scan.tail {
-            Tail::Clean => {}
-            Tail::Torn { offset } if last => println!(
+            SegmentTail::Clean => {}
+            SegmentTail::Torn { offset } if last => println!(
                 "{name}: a torn write at byte {offset}; it was never acknowledged and is cut at the next start"
             ),
-            Tail::Torn { offset } => {
+            SegmentTail::Torn { offset } => {
                 bad.push(format!("{name}: a batch is missing at byte {offset}"))
             }
-            Tail::Damaged { offset, what } => bad.push(format!("{name}: byte {offset}: {what}")),
+            SegmentTail::Corrupt { offset, reason } => bad.push(format!("{name}: byte {offset}: {reason}")),
         }
     }
     if !dump {
@@ -100,18 +100,18 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
 }
 
 /// Reads the mark file that describes the segments. Journals of older versions have none.
-fn read_mark(dir: &Path) -> Result<Option<Mark>, String> {
+fn read_mark(dir: &Path) -> Result<Option<SegmentMark>, String> {
     match std::fs::read(dir.join(MARK_FILE)) {
-        Ok(bytes) => Mark::decode(&bytes, 0).map(Some).map_err(|e| in_short(&e)),
+        Ok(bytes) => SegmentMark::decode(&bytes, 0).map(Some).map_err(|e| without_remedy(&e)),
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(format!("{MARK_FILE}: {e}")),
     }
 }
 
 /// Formats an error without its remedy, which is printed once at the end.
-fn in_short(error: &JournalError) -> String {
+fn without_remedy(error: &JournalError) -> String {
     match error {
-        JournalError::Damaged { file, what, .. } => format!("{file}: {what}"),
+        JournalError::Corrupt { file, reason, .. } => format!("{file}: {reason}"),
         other => other.to_string(),
     }
 }

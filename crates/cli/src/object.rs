@@ -5,9 +5,9 @@ mod key;
 pub(crate) use key::confirm_rotation;
 
 use crate::Outcome;
-use crate::client::page::{first, refusal};
+use crate::client::node_http::{get_hedged, rejection_message};
 use crate::client::table::print;
-use crate::client::{Connect, Format};
+use crate::client::{ConnectArgs, OutputFormat};
 use clap::{Args, Subcommand};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::Method;
@@ -19,26 +19,26 @@ use std::time::Duration;
 use synod_agent::{note, printable, progress::Progress};
 use synod_client::{Client, address_of};
 use synod_s3::{
-    ACCESS, Access, Explained, NODES, Node, NodeStatus, Right, Scrub, Status, now, presign,
+    KEY_PAIR_KEY, KeyPair, ObjectReport, NODES, NodeRecord, NodeStatus, ActionDecision, ScrubProgress, StorageStatus, now, presign,
 };
-use synod_schedule::bytes_text;
+use synod_schedule::format_bytes;
 
 /// Lifetime of a presigned request, in seconds.
-const GOOD_FOR: u64 = 60;
-const ANSWER_MAX: usize = 16 << 20;
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const PRESIGN_TTL_SECS: u64 = 60;
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Arguments of `synod object`.
 #[derive(Args)]
 pub struct ObjectArgs {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
     #[command(subcommand)]
-    what: What,
+    what: ObjectCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum ObjectCommand {
     /// Print the key pair that S3's clients need, as variables for a shell
     Key {
         /// A user of the cluster, whose pair may do what his roles may do with the keys
@@ -56,7 +56,7 @@ enum What {
     Scrub,
     /// List, recover or discard the files that no object refers to, as after a restore
     #[command(subcommand)]
-    Quarantine(crate::quarantine::Command),
+    Quarantine(crate::quarantine::QuarantineCommand),
     /// Which nodes hold the copies of an object, whether their checksums are right, and who may do what
     /// with it
     Explain {
@@ -76,7 +76,7 @@ pub fn run(args: ObjectArgs) -> Outcome {
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
     runtime.block_on(async {
-        if let What::Status = args.what {
+        if let ObjectCommand::Status = args.what {
             return status(&args.connect).await;
         }
         let client = synod_agent::access::connect(&args.connect.endpoints).await?;
@@ -84,28 +84,28 @@ pub fn run(args: ObjectArgs) -> Outcome {
         let access = tokio::time::timeout(within, key::credentials(&args.connect, &client)).await;
         let access = access.map_err(|_| format!("no answer within {} s", within.as_secs()))??;
         match args.what {
-            What::Key { name, rotate } => {
+            ObjectCommand::Key { name, rotate } => {
                 key::run(&args.connect, &client, access, name.as_deref(), rotate).await
             }
-            What::Status => status(&args.connect).await,
-            What::Scrub => scrub(&args.connect, &client, &access).await,
-            What::Quarantine(command) => command.run(&args.connect, &client, &access).await,
-            What::Explain { object, who } => {
-                tell(&args.connect, &client, &access, &object, who.as_deref()).await
+            ObjectCommand::Status => status(&args.connect).await,
+            ObjectCommand::Scrub => scrub(&args.connect, &client, &access).await,
+            ObjectCommand::Quarantine(command) => command.run(&args.connect, &client, &access).await,
+            ObjectCommand::Explain { object, who: caller } => {
+                print_explanation(&args.connect, &client, &access, &object, caller.as_deref()).await
             }
         }
     })
 }
 
 /// Runs `synod object status`.
-async fn status(connect: &Connect) -> Outcome {
+async fn status(connect: &ConnectArgs) -> Outcome {
     let take = |status: u16, text: String| match status {
         200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
-        _ => Err(refusal(status, &text, "synod/api/metrics").unwrap_or(text.trim_end().into())),
+        _ => Err(rejection_message(status, &text, "synod/api/metrics").unwrap_or(text.trim_end().into())),
     };
-    let found = first(connect, "/synod/objects", take).await;
-    let (_, nodes) = found.map_err(|why| why.join("\n"))?;
-    if connect.output == Format::Json {
+    let found = get_hedged(connect, "/synod/objects", take).await;
+    let (_, nodes) = found.map_err(|reason| reason.join("\n"))?;
+    if connect.output == OutputFormat::Json {
         println!("{}", serde_json::json!(nodes));
         return Ok(());
     }
@@ -121,7 +121,7 @@ async fn status(connect: &Connect) -> Outcome {
         (files + status.quarantined, bytes + status.quarantined_bytes)
     });
     if files > 0 {
-        let bytes = bytes_text(bytes);
+        let bytes = format_bytes(bytes);
         note(&format!(
             "{files} files ({bytes}) are quarantined: see `synod object quarantine list`"
         ));
@@ -130,36 +130,36 @@ async fn status(connect: &Connect) -> Outcome {
 }
 
 /// Runs `synod object scrub`: starts a scrub on all nodes and waits for it to finish.
-async fn scrub(connect: &Connect, client: &Client, access: &Access) -> Outcome {
-    let what = ("synod-scrub", "");
-    let mut nodes: Vec<NodeStatus> = ask(client, access, &Method::POST, "/", what).await?;
+async fn scrub(connect: &ConnectArgs, client: &Client, access: &KeyPair) -> Outcome {
+    let query = ("synod-scrub", "");
+    let mut nodes: Vec<NodeStatus> = call(client, access, &Method::POST, "/", query).await?;
     let progress = Progress::new("copies read");
     let of = |node: &NodeStatus| node.status.clone().unwrap_or_default();
-    while nodes.iter().any(|node| of(node).scrub.runs()) {
+    while nodes.iter().any(|node| of(node).scrub.is_running()) {
         let done = nodes.iter().map(|node| of(node).scrub.checked).sum();
-        progress.count(done, nodes.iter().map(|node| of(node).copies).sum::<u64>().max(done));
-        tokio::time::sleep(LOOK_EVERY).await;
-        nodes = ask(client, access, &Method::GET, "/", what).await?;
+        progress.show_count(done, nodes.iter().map(|node| of(node).copies).sum::<u64>().max(done));
+        tokio::time::sleep(POLL_INTERVAL).await;
+        nodes = call(client, access, &Method::GET, "/", query).await?;
     }
-    progress.end();
+    progress.finish();
     nodes.retain(|node| !node.lost);
     match connect.output {
-        Format::Json => println!("{}", serde_json::json!(nodes)),
-        Format::Text => {
+        OutputFormat::Json => println!("{}", serde_json::json!(nodes)),
+        OutputFormat::Text => {
             let row = |node: &NodeStatus| {
-                let Scrub { checked, made, failed, .. } = of(node).scrub;
+                let ScrubProgress { checked, made, failed, .. } = of(node).scrub;
                 [node.name.clone(), checked.to_string(), made.to_string(), failed.to_string()]
             };
             let rows: Vec<[String; 4]> = nodes.iter().map(row).collect();
             print(["NODE", "READ", "MADE AGAIN", "NOT MADE"], &rows);
         }
     }
-    let wrong: Vec<String> = nodes.iter().flat_map(unfinished).collect();
+    let wrong: Vec<String> = nodes.iter().flat_map(unresolved_problems).collect();
     if wrong.is_empty() { Ok(()) } else { Err(wrong.join("\n")) }
 }
 
 /// Returns the problems that a scrub left unresolved on a node.
-fn unfinished(node: &NodeStatus) -> Vec<String> {
+fn unresolved_problems(node: &NodeStatus) -> Vec<String> {
     let name = printable(&node.name);
     match &node.status {
         None => vec![format!("{name} does not answer: {}", printable(&node.why))],
@@ -167,115 +167,115 @@ fn unfinished(node: &NodeStatus) -> Vec<String> {
         Some(status) if status.scrub.asked == 0 => {
             vec![format!("{name} was started again meanwhile, or is of an older version")]
         }
-        Some(Status { scrub, .. }) => {
+        Some(StorageStatus { scrub, .. }) => {
             let more = scrub.failed.saturating_sub(scrub.why.len() as u64);
-            let told = scrub.why.iter().map(|why| format!("{name}: {}", printable(why)));
-            told.chain((more > 0).then(|| format!("{name}: and {more} more"))).collect()
+            let reasons = scrub.why.iter().map(|reason| format!("{name}: {}", printable(reason)));
+            reasons.chain((more > 0).then(|| format!("{name}: and {more} more"))).collect()
         }
     }
 }
 
 fn row(node: &NodeStatus) -> [String; 6] {
-    let of = |value: fn(&Status) -> String| node.status.as_ref().map(value).unwrap_or_default();
+    let of = |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
     let state = match &node.status {
         _ if node.lost => "lost: others make its copies".into(),
         None => format!("does not answer: {}", node.why),
-        Some(Status { unreadable: count @ 1.., .. }) => format!("{count} objects cannot be read"),
+        Some(StorageStatus { unreadable: count @ 1.., .. }) => format!("{count} objects cannot be read"),
         Some(status) if status.free == 0 && status.disk > 0 => "full".into(),
-        Some(Status { missing: 0, .. }) => "whole".into(),
-        Some(Status { missing, lost: 0, .. }) => format!("{missing} copies are to be made"),
-        Some(Status { missing, lost, .. }) => {
+        Some(StorageStatus { missing: 0, .. }) => "whole".into(),
+        Some(StorageStatus { missing, lost: 0, .. }) => format!("{missing} copies are to be made"),
+        Some(StorageStatus { missing, lost, .. }) => {
             format!("{missing} copies are to be made; {lost} could not be made yet")
         }
     };
-    let copies = of(|status| status.copies.to_string());
-    let (bytes, free) = (of(|s| bytes_text(s.bytes)), of(|s| bytes_text(s.free)));
-    [node.name.clone(), state, copies, bytes, free, node.url.clone()]
+    let replicas = of(|status| status.copies.to_string());
+    let (bytes, free) = (of(|s| format_bytes(s.bytes)), of(|s| format_bytes(s.free)));
+    [node.name.clone(), state, replicas, bytes, free, node.url.clone()]
 }
 
 /// Runs `synod explain object`.
-pub(crate) async fn explain(connect: &Connect, object: &str) -> Outcome {
+pub(crate) async fn explain(connect: &ConnectArgs, object: &str) -> Outcome {
     let client = synod_agent::access::connect(&connect.endpoints).await?;
     let access = key::credentials(connect, &client).await?;
-    tell(connect, &client, &access, object, None).await
+    print_explanation(connect, &client, &access, object, None).await
 }
 
-async fn tell(
-    connect: &Connect,
+async fn print_explanation(
+    connect: &ConnectArgs,
     client: &Client,
-    access: &Access,
+    access: &KeyPair,
     object: &str,
     user: Option<&str>,
 ) -> Outcome {
-    let explained = find(client, access, object, user.unwrap_or_default()).await?;
+    let explained = fetch_explanation(client, access, object, user.unwrap_or_default()).await?;
     match connect.output {
-        Format::Json => println!("{}", serde_json::json!(explained)),
-        Format::Text => print!("{}", words(object, user.unwrap_or("everybody"), &explained)),
+        OutputFormat::Json => println!("{}", serde_json::json!(explained)),
+        OutputFormat::Text => print!("{}", format_explanation(object, user.unwrap_or("everybody"), &explained)),
     }
     Ok(())
 }
 
 /// Returns the cluster's S3 key pair.
-pub async fn access(client: &Client) -> Outcome<Access> {
-    let found = client.get(ACCESS).await.map_err(|e| e.to_string())?;
+pub async fn access(client: &Client) -> Outcome<KeyPair> {
+    let found = client.get(KEY_PAIR_KEY).await.map_err(|e| e.to_string())?;
     let found = found.ok_or(
         "the cluster has no objects: start its nodes with --listen-s3-urls, http://HOST:9000 say",
     )?;
-    from_slice(&found).map_err(|e| format!("the key {ACCESS}: {e}"))
+    from_slice(&found).map_err(|e| format!("the key {KEY_PAIR_KEY}: {e}"))
 }
 
 /// Formats a key pair as shell variable assignments.
-pub fn variables(access: &Access) -> String {
+pub fn shell_variables(access: &KeyPair) -> String {
     format!("AWS_ACCESS_KEY_ID={} AWS_SECRET_ACCESS_KEY={}", access.access_key, access.secret_key)
 }
 
 /// Fetches an object's details from the first node that responds.
-async fn find(client: &Client, access: &Access, object: &str, user: &str) -> Outcome<Explained> {
+async fn fetch_explanation(client: &Client, access: &KeyPair, object: &str, user: &str) -> Outcome<ObjectReport> {
     // Accept the `s3://` form that S3 clients use.
     let object = object.strip_prefix("s3://").unwrap_or(object);
     if object.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
         return Err(format!("{object:?} is not BUCKET/KEY"));
     }
-    ask(client, access, &Method::GET, &format!("/{object}"), ("synod-explain", user)).await
+    call(client, access, &Method::GET, &format!("/{object}"), ("synod-explain", user)).await
 }
 
 /// Fetches a cluster user's key pair.
-async fn of_user(client: &Client, access: &Access, user: &str) -> Outcome<Access> {
-    ask(client, access, &Method::GET, "/", ("synod-key", user)).await
+async fn user_key_pair(client: &Client, access: &KeyPair, user: &str) -> Outcome<KeyPair> {
+    call(client, access, &Method::GET, "/", ("synod-key", user)).await
 }
 
 /// Sends a request to each storage node in turn, until one gives a definitive response.
-async fn ask<T: DeserializeOwned>(
+async fn call<T: DeserializeOwned>(
     client: &Client,
-    access: &Access,
+    access: &KeyPair,
     method: &Method,
     path: &str,
-    what: (&str, &str),
+    query: (&str, &str),
 ) -> Outcome<T> {
-    ask_with(client, access, (method, path), what, &[]).await
+    call_with_body(client, access, (method, path), query, &[]).await
 }
 
 /// Like `ask`, but with a request body.
-pub(crate) async fn ask_with<T: DeserializeOwned>(
+pub(crate) async fn call_with_body<T: DeserializeOwned>(
     client: &Client,
-    access: &Access,
+    access: &KeyPair,
     (method, path): (&Method, &str),
-    what: (&str, &str),
+    query: (&str, &str),
     body: &[u8],
 ) -> Outcome<T> {
     let mut refused = Vec::new();
     for (key, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
         let name = String::from_utf8_lossy(&key[NODES.len()..]).into_owned();
-        let node: Node = from_slice(&node).map_err(|e| format!("the node {name}: {e}"))?;
-        match ask_node(access, &node.url, method, path, what, body).await {
+        let node: NodeRecord = from_slice(&node).map_err(|e| format!("the node {name}: {e}"))?;
+        match call_node(access, &node.url, method, path, query, body).await {
             Ok((200, text)) => return from_slice(&text).map_err(|e| format!("{name}: {e}")),
             Ok((status, text)) => {
                 let text = String::from_utf8_lossy(&text).into_owned();
                 let inner = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
-                let why = inner.unwrap_or(&text).replace("&quot;", "\"");
+                let reason = inner.unwrap_or(&text).replace("&quot;", "\"");
                 match status {
-                    404 | 409 => return Err(why),
-                    _ => refused.push(format!("  {name}: HTTP status {status}: {why}")),
+                    404 | 409 => return Err(reason),
+                    _ => refused.push(format!("  {name}: HTTP status {status}: {reason}")),
                 }
             }
             Err(e) => refused.push(format!("  {name} at {}: {e}", node.url)),
@@ -284,16 +284,16 @@ pub(crate) async fn ask_with<T: DeserializeOwned>(
     Err(format!("no node with objects can say it:\n{}", refused.join("\n")))
 }
 
-async fn ask_node(
-    access: &Access,
+async fn call_node(
+    access: &KeyPair,
     url: &str,
     method: &Method,
     path: &str,
-    what: (&str, &str),
+    query: (&str, &str),
     body: &[u8],
 ) -> Outcome<(u16, Vec<u8>)> {
     let host = address_of(url);
-    let path = presign(access, method, host, path, &[what], now() / 1_000, GOOD_FOR);
+    let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
     let dialled = synod_agent::access::access().dial(url, "http/1.1").await;
     let stream = dialled.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
@@ -301,15 +301,15 @@ async fn ask_node(
     tokio::spawn(connection);
     let request = hyper::Request::builder().method(method).uri(path).header("host", host);
     let request = request.body(Full::new(bytes::Bytes::copy_from_slice(body)));
-    let answer = sender.send_request(request.map_err(|e| e.to_string())?).await;
-    let answer = answer.map_err(|e| e.to_string())?;
-    let status = answer.status().as_u16();
-    let body = Limited::new(answer.into_body(), ANSWER_MAX).collect().await;
+    let response = sender.send_request(request.map_err(|e| e.to_string())?).await;
+    let response = response.map_err(|e| e.to_string())?;
+    let status = response.status().as_u16();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     Ok((status, body.map_err(|e| e.to_string())?.to_bytes().to_vec()))
 }
 
 /// Formats an object's details as text.
-fn words(object: &str, who: &str, found: &Explained) -> String {
+fn format_explanation(object: &str, caller: &str, found: &ObjectReport) -> String {
     let mut out = format!(
         "{}: {} bytes, written {}, ETag {}\n",
         printable(object),
@@ -325,13 +325,13 @@ fn words(object: &str, who: &str, found: &Explained) -> String {
         out +=
             &format!("piece {} of {}, {} bytes: {verdict}\n", number + 1, found.count, piece.size);
         for copy in &piece.copies {
-            let why = if copy.why.is_empty() { String::new() } else { format!(": {}", copy.why) };
-            out += &format!("  {:<8} {}{}\n", printable(&copy.node), copy.state, printable(&why));
+            let reason = if copy.why.is_empty() { String::new() } else { format!(": {}", copy.why) };
+            out += &format!("  {:<8} {}{}\n", printable(&copy.node), copy.state, printable(&reason));
         }
     }
-    for Right { action, allowed, rule } in &found.rights {
+    for ActionDecision { action, allowed, rule } in &found.rights {
         let said = if *allowed { "allowed" } else { "refused" };
-        out += &format!("{}: {action} is {said}: {}\n", printable(who), printable(rule));
+        out += &format!("{}: {action} is {said}: {}\n", printable(caller), printable(rule));
     }
     out
 }

@@ -2,8 +2,8 @@
 
 use crate::Outcome;
 use crate::client::table::print;
-use crate::client::{Connect, Format};
-use crate::object::ask_with;
+use crate::client::{ConnectArgs, OutputFormat};
+use crate::object::call_with_body;
 use clap::{Args, Subcommand};
 use hyper::Method;
 use serde::de::DeserializeOwned;
@@ -12,17 +12,17 @@ use std::collections::BTreeMap;
 use synod_agent::{note, printable, progress::Progress};
 use synod_client::Client;
 use synod_s3::{
-    Access, BlobId, DISCARDED_MAX, IMAGES, QuarantinePage, QuarantineRequest, Quarantined,
-    Recovered,
+    KeyPair, BlobId, MAX_DISCARD_BLOBS, IMAGES, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+    RecoveredObject,
 };
-use synod_schedule::bytes_text;
+use synod_schedule::format_bytes;
 
 /// S3's smallest size for a part of a multipart upload, except for the last one.
 const PART_MIN: u64 = 5 << 20;
 
 /// The subcommands of `synod object quarantine`.
 #[derive(Subcommand)]
-pub enum Command {
+pub enum QuarantineCommand {
     /// List the quarantined blobs, with the bucket and key in their headers
     List {
         /// Only those whose BUCKET/KEY begins with this
@@ -63,79 +63,79 @@ pub struct Selection {
 
 struct Cluster<'a> {
     client: &'a Client,
-    access: &'a Access,
+    access: &'a KeyPair,
 }
 
 impl Cluster<'_> {
-    async fn ask<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> Outcome<T> {
+    async fn call<T: DeserializeOwned>(&self, request: &QuarantineRequest) -> Outcome<T> {
         let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
         let operation = ("synod-quarantine", "");
-        ask_with(self.client, self.access, (&Method::POST, "/"), operation, &body).await
+        call_with_body(self.client, self.access, (&Method::POST, "/"), operation, &body).await
     }
 
     /// Lists blobs by key and age. The second value is an error if the list may be incomplete.
-    async fn list(&self, prefix: Option<&str>) -> Outcome<(Vec<Quarantined>, Outcome)> {
+    async fn list(&self, prefix: Option<&str>) -> Outcome<(Vec<QuarantinedBlob>, Outcome)> {
         let prefix = prefix.unwrap_or_default();
         let prefix = prefix.strip_prefix("s3://").unwrap_or(prefix);
         let (mut blobs, mut silent, mut next) = (Vec::new(), BTreeMap::new(), Some(0));
         while let Some(from) = next {
-            let page: QuarantinePage = self.ask(&QuarantineRequest::List { from }).await?;
+            let page: QuarantinePage = self.call(&QuarantineRequest::List { from }).await?;
             blobs.extend(page.blobs.into_iter().filter(|blob| name(blob).starts_with(prefix)));
             silent.extend(page.silent);
             next = page.next;
         }
         blobs.sort_by_cached_key(|blob| (name(blob), blob.blob));
-        let why = |(node, why)| printable(&format!("the files of {node} are not listed: {why}"));
-        Ok((blobs, all_of(&silent.into_iter().map(why).collect::<Vec<_>>())))
+        let reason = |(node, reason)| printable(&format!("the files of {node} are not listed: {reason}"));
+        Ok((blobs, combine_failures(&silent.into_iter().map(reason).collect::<Vec<_>>())))
     }
 }
 
-fn all_of(failures: &[String]) -> Outcome {
+fn combine_failures(failures: &[String]) -> Outcome {
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
 }
 
-fn name(blob: &Quarantined) -> String {
+fn name(blob: &QuarantinedBlob) -> String {
     format!("{}/{}", blob.bucket, blob.key)
 }
 
-impl Command {
+impl QuarantineCommand {
     /// Runs the command.
-    pub async fn run(self, connect: &Connect, client: &Client, access: &Access) -> Outcome {
+    pub async fn run(self, connect: &ConnectArgs, client: &Client, access: &KeyPair) -> Outcome {
         let cluster = Cluster { client, access };
         match self {
-            Command::List { prefix } => {
+            QuarantineCommand::List { prefix } => {
                 let (blobs, complete) = cluster.list(prefix.as_deref()).await?;
                 show(&blobs, connect.output);
                 complete
             }
-            Command::Recover { selection, into, replace } => {
+            QuarantineCommand::Recover { selection, into, replace } => {
                 let request =
                     |blobs| QuarantineRequest::Recover { blobs, into: into.clone(), replace };
                 recover(&cluster, selection, request, connect.output).await
             }
-            Command::Discard { selection } => discard(&cluster, &selection, connect.output).await,
+            QuarantineCommand::Discard { selection } => discard(&cluster, &selection, connect.output).await,
         }
     }
 }
 
-fn show(blobs: &[Quarantined], output: Format) {
-    let row = |blob: &Quarantined| {
-        let size = blob.size.map_or("incomplete".into(), bytes_text);
+fn show(blobs: &[QuarantinedBlob], output: OutputFormat) {
+    let row = |blob: &QuarantinedBlob| {
+        let size = blob.size.map_or("incomplete".into(), format_bytes);
         let part = blob.upload.as_ref().map_or("-".into(), |(_, number)| number.to_string());
         let object = if blob.bucket.is_empty() { "unknown".into() } else { name(blob) };
         [blob.blob.to_string(), blob.written.clone(), size, part, blob.nodes.join(","), object]
     };
     match output {
-        Format::Json => println!("{}", json!(blobs)),
-        Format::Text if blobs.is_empty() => note("no quarantined files were found"),
-        Format::Text => {
+        OutputFormat::Json => println!("{}", json!(blobs)),
+        OutputFormat::Text if blobs.is_empty() => note("no quarantined files were found"),
+        OutputFormat::Text => {
             let rows: Vec<_> = blobs.iter().map(row).collect();
             print(["BLOB", "WRITTEN", "SIZE", "PART", "NODES", "OBJECT"], &rows);
         }
     }
 }
 
-async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: Format) -> Outcome {
+async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: OutputFormat) -> Outcome {
     let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
     complete?;
     let mut blobs: Vec<BlobId> = listed.iter().map(|blob| blob.blob).collect();
@@ -144,12 +144,12 @@ async fn discard(cluster: &Cluster<'_>, selection: &Selection, output: Format) -
     }
     blobs.retain(|blob| selection.blobs.is_empty() || selection.blobs.contains(blob));
     let mut files = 0;
-    for some in blobs.chunks(DISCARDED_MAX) {
-        files += cluster.ask::<u64>(&QuarantineRequest::Discard { blobs: some.to_vec() }).await?;
+    for some in blobs.chunks(MAX_DISCARD_BLOBS) {
+        files += cluster.call::<u64>(&QuarantineRequest::Discard { blobs: some.to_vec() }).await?;
     }
     match output {
-        Format::Json => println!("{}", json!({ "blobs": blobs.len(), "files": files })),
-        Format::Text => println!("discarded {} blobs in {files} files", blobs.len()),
+        OutputFormat::Json => println!("{}", json!({ "blobs": blobs.len(), "files": files })),
+        OutputFormat::Text => println!("discarded {} blobs in {files} files", blobs.len()),
     }
     Ok(())
 }
@@ -158,7 +158,7 @@ async fn recover(
     cluster: &Cluster<'_>,
     selection: Selection,
     request: impl Fn(Vec<BlobId>) -> QuarantineRequest,
-    output: Format,
+    output: OutputFormat,
 ) -> Outcome {
     let (listed, complete) = cluster.list(selection.prefix.as_deref()).await?;
     // A node that does not answer may have a newer version, or the last parts of an upload.
@@ -166,40 +166,40 @@ async fn recover(
         Some(first) => vec![(first.to_string(), Ok(selection.blobs))],
         None => complete.map(|()| plan(&listed))?,
     };
-    let (mut recovered, mut failed) = (Vec::<Recovered>::new(), Vec::new());
+    let (mut recovered, mut failed) = (Vec::<RecoveredObject>::new(), Vec::new());
     let (progress, count) = (Progress::new("objects"), plans.len() as u64);
     for (done, (object, blobs)) in (0..).zip(plans) {
-        progress.count(done, count);
+        progress.show_count(done, count);
         let outcome = match blobs {
-            Ok(blobs) => cluster.ask(&request(blobs)).await,
-            Err(why) => Err(why),
+            Ok(blobs) => cluster.call(&request(blobs)).await,
+            Err(reason) => Err(reason),
         };
         match outcome {
             Ok(object) => recovered.push(object),
-            Err(why) => failed.push((object, why)),
+            Err(reason) => failed.push((object, reason)),
         }
     }
-    progress.end();
-    if output == Format::Json {
-        let failed = failed.iter().map(|(object, why)| json!({ "object": object, "error": why }));
+    progress.finish();
+    if output == OutputFormat::Json {
+        let failed = failed.iter().map(|(object, reason)| json!({ "object": object, "error": reason }));
         println!("{}", json!({ "recovered": recovered, "failed": failed.collect::<Vec<_>>() }));
     } else {
-        for Recovered { bucket, key, size, parts } in &recovered {
+        for RecoveredObject { bucket, key, size, parts } in &recovered {
             let object = printable(&format!("{bucket}/{key}"));
             let parts = if *parts > 1 { format!(" in {parts} parts") } else { String::new() };
-            println!("recovered {object} ({}{parts})", bytes_text(*size));
+            println!("recovered {object} ({}{parts})", format_bytes(*size));
         }
     }
-    let why = |(object, why): &(String, String)| printable(&format!("{object}: {why}"));
-    all_of(&failed.iter().map(why).collect::<Vec<_>>())
+    let reason = |(object, reason): &(String, String)| printable(&format!("{object}: {reason}"));
+    combine_failures(&failed.iter().map(reason).collect::<Vec<_>>())
 }
 
 /// An object's name, and its blobs in order or the reason why they are unknown.
 type Plan = (String, Outcome<Vec<BlobId>>);
 
 /// Selects the blobs of each object's newest version. `listed` is sorted by key and age.
-fn plan(listed: &[Quarantined]) -> Vec<Plan> {
-    let mut objects: BTreeMap<_, Vec<&Quarantined>> = BTreeMap::new();
+fn plan(listed: &[QuarantinedBlob]) -> Vec<Plan> {
+    let mut objects: BTreeMap<_, Vec<&QuarantinedBlob>> = BTreeMap::new();
     for blob in listed {
         // All layers of an image are uploaded under one key.
         let is_layer = blob.bucket == IMAGES && blob.key.starts_with("uploads/");
@@ -209,11 +209,11 @@ fn plan(listed: &[Quarantined]) -> Vec<Plan> {
     objects.into_iter().map(|((name, _), blobs)| (name, newest_version(&blobs))).collect()
 }
 
-fn newest_version(blobs: &[&Quarantined]) -> Outcome<Vec<BlobId>> {
+fn newest_version(blobs: &[&QuarantinedBlob]) -> Outcome<Vec<BlobId>> {
     let Some((newest, older)) = blobs.split_last() else { return Ok(Vec::new()) };
     let Some((upload, _)) = &newest.upload else {
         // Not every part has its number in the header: older releases and UploadPartCopy leave it out.
-        let is_large = |blob: &&Quarantined| blob.size.is_none_or(|size| size >= PART_MIN);
+        let is_large = |blob: &&QuarantinedBlob| blob.size.is_none_or(|size| size >= PART_MIN);
         if !older.is_empty() && blobs.iter().any(is_large) {
             return Err(
                 "its blobs may be versions or parts of one upload: choose with --blob".into()
@@ -241,7 +241,7 @@ mod tests {
 
     /// Plans blobs of one key, oldest first; returns their positions in each object.
     fn planned(name: (&str, &str), blobs: &[Found]) -> Vec<Option<Vec<u8>>> {
-        let blob = |(id, (size, upload)): (u8, &Found)| Quarantined {
+        let blob = |(id, (size, upload)): (u8, &Found)| QuarantinedBlob {
             blob: BlobId([id; 16]),
             bucket: name.0.into(),
             key: name.1.into(),
@@ -250,7 +250,7 @@ mod tests {
             upload: upload.map(|(id, number)| (id.to_owned(), number)),
             nodes: Vec::new(),
         };
-        let listed: Vec<Quarantined> = (0..).zip(blobs).map(blob).collect();
+        let listed: Vec<QuarantinedBlob> = (0..).zip(blobs).map(blob).collect();
         let ids = |blobs: Vec<BlobId>| blobs.iter().map(|blob| blob.0[0]).collect();
         plan(&listed).into_iter().map(|(_, blobs)| blobs.ok().map(ids)).collect()
     }

@@ -4,12 +4,12 @@ use crate::Outcome;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use synod_agent::progress::Progress;
-use synod_base::text_of;
+use synod_base::decode_text;
 use synod_rules::unit::{TestFile, run};
-use synod_rules::{RuleFile, duplicates, modern_names};
+use synod_rules::{RuleFile, duplicates, utf8_names};
 
 /// promtool's exit code for lint warnings.
-const DOUBTFUL: i32 = 3;
+const EXIT_LINT: i32 = 3;
 
 fn read(path: &Path) -> Outcome<String> {
     let at = path.display();
@@ -20,11 +20,11 @@ fn read(path: &Path) -> Outcome<String> {
         std::fs::File::open(path).and_then(|mut file| file.read_to_end(&mut bytes))
     };
     read.map_err(|e| format!("{at}: {e}"))?;
-    text_of(&bytes).map_err(|why| format!("{at}: {why}"))
+    decode_text(&bytes).map_err(|why| format!("{at}: {why}"))
 }
 
 /// Parses a rule file, returning one message per error on failure.
-fn rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
+fn load_rule_file(path: &Path) -> Result<RuleFile, Vec<String>> {
     let name = path.display();
     let text = read(path).map_err(|why| vec![why])?;
     RuleFile::parse(&text).map_err(|errors| errors.iter().map(|e| format!("{name}: {e}")).collect())
@@ -35,7 +35,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
     let (mut wrong, mut doubtful) = (0, 0);
     for path in paths {
         println!("Checking {}", path.display());
-        let file = match rule_file(path) {
+        let file = match load_rule_file(path) {
             Ok(file) => file,
             Err(errors) => {
                 println!("  FAILED:");
@@ -50,7 +50,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
         for (name, labels) in &twice {
             println!("  there is more than one rule {name} with the labels {labels}");
         }
-        let modern = modern_names([&file]);
+        let modern = utf8_names([&file]);
         for name in &modern {
             println!("  {name:?} is a name only for Prometheus 3.0 and later");
         }
@@ -61,7 +61,7 @@ pub fn check(paths: &[PathBuf], lint_fatal: bool) -> Outcome {
     }
     if lint_fatal && doubtful > 0 {
         eprintln!("synod: {doubtful} doubtful rules or names");
-        std::process::exit(DOUBTFUL);
+        std::process::exit(EXIT_LINT);
     }
     Ok(())
 }
@@ -105,7 +105,7 @@ fn test_file(path: &Path) -> Vec<String> {
             println!("  WARNING: no file match pattern {pattern}");
         }
         for path in found {
-            match rule_file(&path) {
+            match load_rule_file(&path) {
                 Ok(file) => rules.push((path.display().to_string(), file)),
                 Err(errors) => failures.extend(errors),
             }
@@ -116,16 +116,16 @@ fn test_file(path: &Path) -> Vec<String> {
     }
     let (progress, total) = (Progress::new("tests"), file.tests.len() as u64);
     for (i, test) in file.tests.iter().enumerate() {
-        progress.count(i as u64, total);
+        progress.show_count(i as u64, total);
         let name = match test.name.as_str() {
-            "" => format!("test {} (line {})", i + 1, test.place.line),
-            name => format!("test {name:?} (line {})", test.place.line),
+            "" => format!("test {} (line {})", i + 1, test.position.line),
+            name => format!("test {name:?} (line {})", test.position.line),
         };
         let outcome = run(&file, test, &rules);
         failures.extend(outcome.failures.into_iter().map(|f| format!("{name}: {f}")));
     }
     if total > 20 {
-        progress.end();
+        progress.finish();
     }
     failures
 }

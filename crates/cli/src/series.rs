@@ -5,17 +5,17 @@ use clap::{Args, Subcommand};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use synod_tsdb::{BlockId, Fault, unpack};
+use synod_tsdb::{BlockId, BlockError, unpack};
 
 /// Arguments of `synod series`.
 #[derive(Args)]
 pub struct SeriesArgs {
     #[command(subcommand)]
-    what: What,
+    what: SeriesCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum SeriesCommand {
     /// Write blocks as Prometheus and its tools read them, packed ones and others, into
     /// another folder. The node may run meanwhile
     Unpack {
@@ -30,19 +30,19 @@ enum What {
 /// Runs `synod series`.
 pub fn run(args: &SeriesArgs) -> Outcome {
     match &args.what {
-        What::Unpack { dir, to } => unpack_all(dir, to),
+        SeriesCommand::Unpack { dir, to } => unpack_all(dir, to),
     }
 }
 
 fn unpack_all(dir: &Path, to: &Path) -> Outcome {
-    let blocks = blocks_of(dir)?;
+    let blocks = block_dirs(dir)?;
     // Prometheus's tools expect a `wal` directory next to the blocks, even if it is empty.
     fs::create_dir_all(to.join("wal")).map_err(|e| format!("cannot make {}: {e}", to.display()))?;
     let mut went = 0;
     for block in &blocks {
         match unpack(block, to) {
             Ok(made) => println!("{}", made.display()),
-            Err(Fault::Io(e)) if e.kind() == ErrorKind::AlreadyExists => {
+            Err(BlockError::Io(e)) if e.kind() == ErrorKind::AlreadyExists => {
                 eprintln!("{}: {} has it already", block.display(), to.display());
             }
             // The node compacted, packed or dropped the block.
@@ -59,7 +59,7 @@ fn unpack_all(dir: &Path, to: &Path) -> Outcome {
 }
 
 /// Returns the block directories that `dir` refers to, oldest first.
-fn blocks_of(dir: &Path) -> Outcome<Vec<PathBuf>> {
+fn block_dirs(dir: &Path) -> Outcome<Vec<PathBuf>> {
     if dir.join("meta.json").exists() {
         // The directory's real name matters, even if it was given as `.`.
         let whole = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
@@ -70,7 +70,7 @@ fn blocks_of(dir: &Path) -> Outcome<Vec<PathBuf>> {
     let entries = fs::read_dir(folder)
         .map_err(|e| format!("cannot read {}: {e}; is it a folder of blocks?", folder.display()))?;
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
-    let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::of_folder(p).is_some()).collect();
+    let mut blocks: Vec<PathBuf> = paths.filter(|p| BlockId::from_dir(p).is_some()).collect();
     blocks.sort();
     if blocks.is_empty() {
         return Err(format!(

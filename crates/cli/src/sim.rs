@@ -68,7 +68,7 @@ impl SimArgs {
             file_clients: self.file_clients,
             writers: self.writers,
             ms: self.ms,
-            without: self.without.iter().copied().collect(),
+            skipped_faults: self.without.iter().copied().collect(),
         }
     }
 
@@ -92,12 +92,12 @@ impl SimArgs {
         }
         match self.seeds {
             Some(count) => self.sweep(count),
-            None => self.one(),
+            None => self.run_one(),
         }
     }
 
-    fn one(&self) -> Outcome {
-        let begun = Instant::now();
+    fn run_one(&self) -> Outcome {
+        let started = Instant::now();
         let scenario = self.scenario(self.seed);
         let to = self.to.unwrap_or(self.from.saturating_add(500));
         let (report, lines, svg) = run_traced(&scenario, self.from, to);
@@ -107,44 +107,44 @@ impl SimArgs {
         if let Some(path) = &self.svg {
             std::fs::write(path, svg).map_err(|e| format!("{}: {e}", path.display()))?;
         }
-        summary(&report, 1, begun);
-        verdict(&report, &scenario)
+        print_summary(&report, 1, started);
+        report_verdict(&report, &scenario)
     }
 
     fn sweep(&self, count: u64) -> Outcome {
         let progress = synod_agent::progress::Progress::new("seeds");
-        let begun = Instant::now();
+        let started = Instant::now();
         let mut sum: Option<Report> = None;
         for seed in self.seed..self.seed.saturating_add(count) {
             let scenario = self.scenario(seed);
             let report = run(&scenario);
             if report.violation.is_some() {
-                progress.end();
+                progress.finish();
                 eprintln!("seed {seed} fails; looking for a smaller one");
                 let small = shrink(&scenario, SHRINK_RUNS).map_or(scenario, |(s, _)| s);
-                return verdict(&run(&small), &small);
+                return report_verdict(&run(&small), &small);
             }
-            progress.count(seed - self.seed + 1, count);
+            progress.show_count(seed - self.seed + 1, count);
             let sum = sum.get_or_insert(Report { violation: None, ..Report::default() });
             sum.ms += report.ms;
-            sum.agreed += report.agreed;
+            sum.committed += report.committed;
             sum.answered += report.answered;
             sum.faults += report.faults;
             sum.messages += report.messages;
             sum.watched += report.watched;
             sum.cached += report.cached;
-            sum.graces += report.graces;
-            sum.withdrawn += report.withdrawn;
+            sum.jeopardy_recoveries += report.jeopardy_recoveries;
+            sum.revoked_writes += report.revoked_writes;
         }
-        progress.end();
-        summary(&sum.unwrap_or_default(), count, begun);
+        progress.finish();
+        print_summary(&sum.unwrap_or_default(), count, started);
         Ok(())
     }
 }
 
 /// Prints the totals. The elapsed time goes to stderr, so that stdout is deterministic.
-fn summary(r: &Report, seeds: u64, begun: Instant) {
-    let took = begun.elapsed().as_secs_f64();
+fn print_summary(r: &Report, seeds: u64, started: Instant) {
+    let took = started.elapsed().as_secs_f64();
     eprintln!("took {took:.2} s: {:.0} x", r.ms as f64 / 1e3 / took);
     println!(
         "{seeds} seeds: {:.1} s simulated, {} faults, {} messages, {} \
@@ -153,16 +153,16 @@ fn summary(r: &Report, seeds: u64, begun: Instant) {
         r.ms as f64 / 1e3,
         r.faults,
         r.messages,
-        r.agreed,
+        r.committed,
         r.answered,
         r.watched,
         r.cached,
-        r.graces,
-        r.withdrawn
+        r.jeopardy_recoveries,
+        r.revoked_writes
     );
 }
 
-fn verdict(report: &Report, scenario: &Scenario) -> Outcome {
+fn report_verdict(report: &Report, scenario: &Scenario) -> Outcome {
     match &report.violation {
         None => {
             println!("no rule was broken");
@@ -172,7 +172,7 @@ fn verdict(report: &Report, scenario: &Scenario) -> Outcome {
             "at {} ms a rule was broken: {}: {}\nrun it again: {}",
             v.at_ms,
             v.rule,
-            v.what,
+            v.detail,
             scenario.command()
         )),
     }

@@ -7,8 +7,8 @@
 
 use crate::Outcome;
 use crate::bbolt::Bbolt;
-use crate::client::{Connect, Format, InCell};
-use crate::up::quoted;
+use crate::client::{ConnectArgs, OutputFormat, CellFlag};
+use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
@@ -25,38 +25,38 @@ use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::cells_client::CellsClient;
 use synod_host::{RestoreTarget, StartError};
-use synod_mvcc::{SnapshotHead, SnapshotReader, Space};
+use synod_mvcc::{SnapshotHeader, SnapshotReader, Space};
 use synod_server::settings::Settings;
 use synod_services::Error as Refusal;
 
 /// Timeout for listing the other cells.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Arguments of `synod snapshot`.
 #[derive(Args)]
 pub struct SnapshotArgs {
     #[command(subcommand)]
-    what: What,
+    what: SnapshotCommand,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum SnapshotCommand {
     /// Write the state of a running cluster to a file
     Save {
         /// The file, made anew
         file: PathBuf,
         #[command(flatten)]
-        cell: InCell,
+        cell: CellFlag,
         #[command(flatten)]
-        connect: Connect,
+        connect: ConnectArgs,
     },
     /// Check a file and tell what it holds
     Status {
         /// The file
         file: PathBuf,
         /// How to print the answer
-        #[arg(short, long, value_enum, default_value_t = Format::Text)]
-        output: Format,
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+        output: OutputFormat,
     },
     /// Write the tree of a running ZooKeeper to a file, for `synod snapshot restore`
     Zookeeper {
@@ -80,7 +80,7 @@ struct RestoreArgs {
     /// The file
     file: PathBuf,
     #[command(flatten)]
-    node: NewNode,
+    node: NewNodeArgs,
     /// The snapshot of another cell, from `snapshot save --cell NAME`; may be repeated. Cells without
     /// one start empty
     #[arg(long = "cell", value_name = "NAME=FILE", value_parser = cell_and_file)]
@@ -90,8 +90,8 @@ struct RestoreArgs {
     #[arg(long, default_value_t = synod_mvcc::REVISION_BUMP)]
     bump_revision: i64,
     /// How to print the answer
-    #[arg(short, long, value_enum, default_value_t = Format::Text)]
-    output: Format,
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
 }
 
 fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
@@ -101,7 +101,7 @@ fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
 
 /// A member of a new cluster.
 #[derive(Args)]
-pub(crate) struct NewNode {
+pub(crate) struct NewNodeArgs {
     /// The node's data directory; must not hold one yet [default: NAME.synod]
     #[arg(long)]
     data_dir: Option<PathBuf>,
@@ -121,15 +121,15 @@ pub(crate) struct NewNode {
 }
 
 /// Summary of a snapshot file.
-struct Held {
-    head: SnapshotHead,
+struct SnapshotSummary {
+    head: SnapshotHeader,
     keys: u64,
     bytes: u64,
     /// The checksum at the end of the file, in hex.
     sha256: String,
 }
 
-impl Held {
+impl SnapshotSummary {
     fn json(&self) -> serde_json::Value {
         serde_json::json!({
             "revision": self.head.revision,
@@ -146,59 +146,59 @@ impl Held {
 /// Runs `synod snapshot`.
 pub fn run(args: SnapshotArgs) -> Outcome {
     match args.what {
-        What::Save { file, cell, connect } => {
+        SnapshotCommand::Save { file, cell, connect } => {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
                 .map_err(|e| format!("cannot start a runtime: {e}"))?;
             runtime.block_on(save(&file, &cell, &connect))
         }
-        What::Status { file, output } => {
-            status(&read(&file, |_| Ok(())).map_err(|why| named(&file, &why))?, output);
+        SnapshotCommand::Status { file, output } => {
+            status(&read(&file, |_| Ok(())).map_err(|reason| with_path(&file, &reason))?, output);
             Ok(())
         }
-        What::Zookeeper { server, file, auth, map_acl } => {
+        SnapshotCommand::Zookeeper { server, file, auth, map_acl } => {
             from_zookeeper(&server, &file, &auth, &map_acl)
         }
-        What::Restore(args) => restore(&args),
+        SnapshotCommand::Restore(args) => restore(&args),
     }
 }
 
 fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]) -> Outcome {
     let tree = crate::zookeeper::read(server, auth, map_acl)?;
-    let part = Part::beside(path)?;
+    let temp = TempFile::next_to(path)?;
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut file = BufWriter::new(File::options().write(true).open(&part.0).map_err(io)?);
+    let mut file = BufWriter::new(File::options().write(true).open(&temp.0).map_err(io)?);
     let mut written = Ok(());
     let done = synod_services::snapshot::write(tree.state, |piece, _| {
         written = file.write_all(&piece);
         written.as_ref().map(drop).map_err(|e| Refusal::Unavailable(e.to_string()))
     });
     written.map_err(io)?;
-    done.map_err(|why| why.to_string())?;
+    done.map_err(|reason| reason.to_string())?;
     file.into_inner().map_err(|e| io(e.into_error()))?.sync_all().map_err(io)?;
-    let held = read(&part.0, |_| Ok(())).map_err(|why| named(path, &why))?;
-    std::fs::rename(&part.0, path).map_err(io)?;
+    let summary = read(&temp.0, |_| Ok(())).map_err(|reason| with_path(path, &reason))?;
+    std::fs::rename(&temp.0, path).map_err(io)?;
     println!(
         "saved {} nodes in {}, as of transaction {:#x}",
         tree.nodes,
         path.display(),
-        held.head.revision
+        summary.head.revision
     );
-    if tree.left_out > 0 {
+    if tree.skipped > 0 {
         note(&format!(
             "{} ephemeral nodes are not in it: they end with their sessions",
-            tree.left_out
+            tree.skipped
         ));
     }
     Ok(())
 }
 
-fn status(held: &Held, output: Format) {
-    let Held { head, keys, bytes, sha256 } = held;
+fn status(summary: &SnapshotSummary, output: OutputFormat) {
+    let SnapshotSummary { head, keys, bytes, sha256 } = summary;
     match output {
-        Format::Json => println!("{}", held.json()),
-        Format::Text => println!(
+        OutputFormat::Json => println!("{}", summary.json()),
+        OutputFormat::Text => println!(
             "revision {}, compacted {}, keys {keys}, bytes {bytes}, applied index {} of term {}, \
              SHA-256 {sha256}",
             head.revision, head.compacted, head.applied, head.term
@@ -207,25 +207,25 @@ fn status(held: &Held, output: Format) {
 }
 
 /// A uniquely named temporary file, deleted on drop unless it has been renamed.
-pub(crate) struct Part(PathBuf);
+pub(crate) struct TempFile(PathBuf);
 
-impl Part {
+impl TempFile {
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 
-    pub(crate) fn beside(path: &Path) -> Outcome<Part> {
+    pub(crate) fn next_to(path: &Path) -> Outcome<TempFile> {
         let name = path.file_name().ok_or_else(|| format!("{}: no file", path.display()))?;
         // Use a random suffix, because PIDs are not unique across containers.
         let life = RandomState::new().hash_one(name);
-        let part = format!(".{}.{life:016x}.part", name.to_string_lossy());
-        let part = path.with_file_name(part);
-        File::create_new(&part).map_err(|e| format!("{}: {e}", path.display()))?;
-        Ok(Part(part))
+        let temp = format!(".{}.{life:016x}.part", name.to_string_lossy());
+        let temp = path.with_file_name(temp);
+        File::create_new(&temp).map_err(|e| format!("{}: {e}", path.display()))?;
+        Ok(TempFile(temp))
     }
 }
 
-impl Drop for Part {
+impl Drop for TempFile {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(&self.0);
     }
@@ -234,42 +234,42 @@ impl Drop for Part {
 /// Downloads a snapshot to `part`, the temporary file for `path`, and returns its size.
 pub(crate) async fn download(
     server: &Connection,
-    wanted: tonic::Request<pb::SnapshotRequest>,
-    part: &Part,
+    request: tonic::Request<pb::SnapshotRequest>,
+    temp: &TempFile,
     path: &Path,
 ) -> Outcome<u64> {
     let mut client = MaintenanceClient::new(server.clone()).max_decoding_message_size(usize::MAX);
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    let mut file = File::options().write(true).open(&part.0).map_err(io)?;
-    let answer = client.snapshot(wanted).await.map_err(|e| match e.code() {
+    let mut file = File::options().write(true).open(&temp.0).map_err(io)?;
+    let response = client.snapshot(request).await.map_err(|e| match e.code() {
         tonic::Code::PermissionDenied => {
             format!("{}: a snapshot has all keys and users, so it needs the role root", words(&e))
         }
         _ => words(&e),
     })?;
-    let mut pieces = answer.into_inner();
+    let mut pieces = response.into_inner();
     let mut done = 0u64;
     let bar = synod_agent::progress::Progress::new("saving");
     while let Some(piece) = pieces.message().await.map_err(|e| words(&e))? {
         file.write_all(&piece.blob).map_err(io)?;
         done += piece.blob.len() as u64;
-        bar.show(done, done + piece.remaining_bytes);
+        bar.show_bytes(done, done + piece.remaining_bytes);
     }
-    bar.end();
+    bar.finish();
     Ok(done)
 }
 
-async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
-    let (part, channel) = (Part::beside(path)?, connect.open().await?);
-    let wanted = cell.around(connect, &channel, pb::SnapshotRequest {}).await?;
-    let done = download(&channel, wanted, &part, path).await?;
+async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> Outcome {
+    let (temp, channel) = (TempFile::next_to(path)?, connect.open().await?);
+    let request = cell.wrap_request(connect, &channel, pb::SnapshotRequest {}).await?;
+    let done = download(&channel, request, &temp, path).await?;
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
-    File::open(&part.0).and_then(|file| file.sync_all()).map_err(io)?;
-    let held = read(&part.0, |_| Ok(())).map_err(|why| named(path, &why))?;
-    std::fs::rename(&part.0, path).map_err(io)?;
+    File::open(&temp.0).and_then(|file| file.sync_all()).map_err(io)?;
+    let summary = read(&temp.0, |_| Ok(())).map_err(|reason| with_path(path, &reason))?;
+    std::fs::rename(&temp.0, path).map_err(io)?;
     let mut cells = CellsClient::new(channel);
     // Listing cells needs a quorum, so it may time out.
-    let listed = tokio::time::timeout(TOLD_WITHIN, cells.list(v1::CellListRequest {}));
+    let listed = tokio::time::timeout(LIST_TIMEOUT, cells.list(v1::CellListRequest {}));
     if !cell.is_named()
         && let Ok(Ok(all)) = listed.await
     {
@@ -277,8 +277,8 @@ async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
             note(&format!("cell {} is not in it: save it with --cell {0}", cell.name));
         }
     }
-    if connect.json() {
-        let mut json = held.json();
+    if connect.is_json() {
+        let mut json = summary.json();
         json["file"] = path.display().to_string().into();
         println!("{json}");
     } else {
@@ -289,66 +289,66 @@ async fn save(path: &Path, cell: &InCell, connect: &Connect) -> Outcome {
 
 type Pairs = Vec<(synod_mvcc::Space, bytes::Bytes, bytes::Bytes)>;
 
-fn named(path: &Path, why: &str) -> String {
-    format!("{}: {why}", path.display())
+fn with_path(path: &Path, reason: &str) -> String {
+    format!("{}: {reason}", path.display())
 }
 
-fn bad(why: &str) -> String {
-    format!("not a whole snapshot: {why}")
+fn invalid_snapshot(reason: &str) -> String {
+    format!("not a whole snapshot: {reason}")
 }
 
 /// Verifies the file and passes its records to `take`. Errors omit the path, which may be that of a
 /// temporary file.
-fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Held> {
+fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<SnapshotSummary> {
     let io = |e: std::io::Error| e.to_string();
     let bytes = std::fs::metadata(path).map_err(io)?.len();
-    if is_etcds(path).map_err(io)? {
+    if is_etcd_snapshot(path).map_err(io)? {
         // A raw copy of the database has no trailing checksum.
-        let sha256 = if bytes % 512 == 32 { check_sum(path, bytes)?.1 } else { String::new() };
+        let sha256 = if bytes % 512 == 32 { verify_checksum(path, bytes)?.1 } else { String::new() };
         let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, take)?;
-        return Ok(Held { head, keys, bytes, sha256 });
+        return Ok(SnapshotSummary { head, keys, bytes, sha256 });
     }
     if bytes < 512 + 32 || bytes % 512 != 32 {
-        return Err(bad("its size is not that of a file saved from Synod"));
+        return Err(invalid_snapshot("its size is not that of a file saved from Synod"));
     }
-    let (mut left, sha256) = check_sum(path, bytes)?;
+    let (mut left, sha256) = verify_checksum(path, bytes)?;
     let mut file = File::open(path).map_err(io)?;
     let (mut reader, mut keys) = (SnapshotReader::new(), 0);
     let mut buffer = vec![0; 1 << 20];
     while left > 0 {
         let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io)?;
         if n == 0 {
-            return Err(bad("its stated length is beyond its end"));
+            return Err(invalid_snapshot("its stated length is beyond its end"));
         }
-        let pairs = reader.feed(&buffer[..n]).map_err(|e| bad(&e.to_string()))?;
+        let pairs = reader.feed(&buffer[..n]).map_err(|e| invalid_snapshot(&e.to_string()))?;
         keys += pairs.iter().filter(|(space, _, _)| *space == Space::Latest).count() as u64;
         take(pairs)?;
         left -= n as u64;
     }
-    let head = reader.finish().map_err(|e| bad(&e.to_string()))?;
-    Ok(Held { head, keys, bytes, sha256 })
+    let head = reader.finish().map_err(|e| invalid_snapshot(&e.to_string()))?;
+    Ok(SnapshotSummary { head, keys, bytes, sha256 })
 }
 
 /// Opens a snapshot downloaded from etcd, after verifying its checksum.
-pub(crate) fn open_etcds(path: &Path) -> Outcome<Bbolt> {
+pub(crate) fn open_etcd_snapshot(path: &Path) -> Outcome<Bbolt> {
     let bytes = std::fs::metadata(path).map_err(|e| e.to_string())?.len();
     if bytes % 512 != 32 {
-        return Err(bad("it ends early"));
+        return Err(invalid_snapshot("it ends early"));
     }
-    check_sum(path, bytes)?;
+    verify_checksum(path, bytes)?;
     Bbolt::open(path)
 }
 
 /// Returns whether the file is a bbolt (etcd) database, by checking the magic number after the
 /// first page's 16-byte header.
-fn is_etcds(path: &Path) -> std::io::Result<bool> {
+fn is_etcd_snapshot(path: &Path) -> std::io::Result<bool> {
     let mut begin = Vec::new();
     File::open(path)?.take(20).read_to_end(&mut begin)?;
     Ok(begin.get(16..) == Some(&crate::bbolt::MAGIC.to_le_bytes()[..]))
 }
 
 /// Verifies the trailing checksum. Returns the data length stored before it, and the checksum.
-fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
+fn verify_checksum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
     let io = |e: std::io::Error| e.to_string();
     let mut file = File::open(path).map_err(io)?;
     let (mut hash, mut left) = (Sha256::new(), bytes - 32);
@@ -357,7 +357,7 @@ fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
     while left > 0 {
         let n = file.read(&mut buffer[..(1usize << 20).min(left as usize)]).map_err(io)?;
         if n == 0 {
-            return Err(bad("it ends early"));
+            return Err(invalid_snapshot("it ends early"));
         }
         hash.update(&buffer[..n]);
         left -= n as u64;
@@ -368,34 +368,34 @@ fn check_sum(path: &Path, bytes: u64) -> Outcome<(u64, String)> {
     let mut stored = [0u8; 32];
     file.read_exact(&mut stored).map_err(io)?;
     if hash.finalize()[..] != stored {
-        return Err(bad("its SHA-256 does not hold"));
+        return Err(invalid_snapshot("its SHA-256 does not hold"));
     }
     let digits = stored.iter().map(|b| format!("{b:02x}")).collect();
     Ok((u64::from_le_bytes(tail), digits))
 }
 
 fn restore(args: &RestoreArgs) -> Outcome {
-    let wrong = |why: String| named(&args.file, &why);
+    let wrong = |reason: String| with_path(&args.file, &reason);
     // Validate before creating anything. Other errors surface before the directory is finalized.
-    if !is_etcds(&args.file).map_err(|e| wrong(e.to_string()))? {
+    if !is_etcd_snapshot(&args.file).map_err(|e| wrong(e.to_string()))? {
         read(&args.file, |_| Ok(())).map_err(wrong)?;
     }
     let mut files = BTreeMap::new();
     for (name, file) in &args.cells {
-        read(file, |_| Ok(())).map_err(|why| named(file, &why))?;
+        read(file, |_| Ok(())).map_err(|reason| with_path(file, &reason))?;
         if files.insert(name.as_str(), file).is_some() {
             return Err(format!("--cell {name} is given twice"));
         }
     }
     let mut target = args.node.begin()?;
-    let held = read(&args.file, |pairs| target.put(pairs).map_err(|e| e.to_string()));
-    let keys = held.map_err(wrong)?.keys;
+    let summary = read(&args.file, |pairs| target.put(pairs).map_err(|e| e.to_string()));
+    let keys = summary.map_err(wrong)?.keys;
     let fill = |name: &str, cell: &mut RestoreTarget| {
-        let held = read(files[name], |pairs| cell.put(pairs).map_err(|e| e.to_string()));
-        let held = held.map_err(|why| StartError(named(files[name], &why)))?;
+        let summary = read(files[name], |pairs| cell.put(pairs).map_err(|e| e.to_string()));
+        let summary = summary.map_err(|reason| StartError(with_path(files[name], &reason)))?;
         // Members restored from different files must not form one cell.
-        let mark = held.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
-        cell.tell_apart(mark.unwrap_or(held.bytes));
+        let mark = summary.sha256.get(..16).and_then(|digits| u64::from_str_radix(digits, 16).ok());
+        cell.salt_token(mark.unwrap_or(summary.bytes));
         Ok(())
     };
     let saved: Vec<&str> = files.keys().copied().collect();
@@ -404,20 +404,20 @@ fn restore(args: &RestoreArgs) -> Outcome {
     Ok(())
 }
 
-impl NewNode {
+impl NewNodeArgs {
     /// Returns the node's settings, with the same defaults as `synod server`.
     fn settings(&self) -> Settings {
         let mut settings = Settings { name: self.name.clone(), ..Settings::default() };
         settings.data_dir = self.data_dir.clone().unwrap_or_default();
         settings.initial_cluster = self.initial_cluster.clone().unwrap_or_default();
-        settings.complete();
+        settings.fill_derived();
         settings
     }
 
     /// Starts creating the data directory.
     pub(crate) fn begin(&self) -> Outcome<RestoreTarget> {
         let Settings { name, data_dir, initial_cluster, .. } = &self.settings();
-        let members = synod_server::settings::members(initial_cluster)?;
+        let members = synod_server::settings::parse_initial_cluster(initial_cluster)?;
         RestoreTarget::create(data_dir, name, &members, &self.initial_cluster_token, self.protocol)
             .map_err(|e| e.to_string())
     }
@@ -428,17 +428,17 @@ impl NewNode {
         target: RestoreTarget,
         bump: i64,
         keys: u64,
-        output: Format,
+        output: OutputFormat,
     ) -> Outcome {
         self.report(target.finish(bump).map_err(|e| e.to_string())?, keys, output);
         Ok(())
     }
 
-    fn report(&self, done: (i64, Vec<(String, bytes::Bytes)>), keys: u64, output: Format) {
+    fn report(&self, done: (i64, Vec<(String, bytes::Bytes)>), keys: u64, output: OutputFormat) {
         let Settings { name, data_dir, initial_cluster: cluster, .. } = &self.settings();
         let (revision, empty) = done;
         for (cell, prefix) in &empty {
-            let prefix = crate::client::show_in_line(prefix);
+            let prefix = crate::client::display_inline(prefix);
             note(&format!(
                 "cell {cell} with the keys below {prefix} starts empty: to bring its keys back, \
                  restore with --cell {cell}=FILE"
@@ -446,7 +446,7 @@ impl NewNode {
         }
         let dir = data_dir.display();
         match output {
-            Format::Json => println!(
+            OutputFormat::Json => println!(
                 "{}",
                 serde_json::json!({
                     "data_dir": dir.to_string(),
@@ -457,12 +457,12 @@ impl NewNode {
                     "empty_cells": empty.iter().map(|(cell, _)| cell).collect::<Vec<_>>(),
                 })
             ),
-            Format::Text => println!(
+            OutputFormat::Text => println!(
                 "restored into {dir} at revision {revision}; start it with --data-dir {} --name {} \
              --initial-cluster {}",
-                quoted(&dir.to_string()),
-                quoted(name),
-                quoted(cluster)
+                shell_quote(&dir.to_string()),
+                shell_quote(name),
+                shell_quote(cluster)
             ),
         }
     }

@@ -16,9 +16,9 @@ mod switch;
 
 use crate::Outcome;
 use crate::bbolt::Bbolt;
-use crate::client::{Connect, silent};
+use crate::client::{ConnectArgs, unreachable_message};
 use crate::etcd_snapshot;
-use crate::snapshot::{NewNode, Part, download};
+use crate::snapshot::{NewNodeArgs, TempFile, download};
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use synod_agent::{access, note, words};
@@ -30,31 +30,31 @@ use synod_etcd_proto::etcdserverpb::{
 use synod_etcd_proto::mvccpb;
 use synod_etcd_proto::synod::v1::{self, cells_client::CellsClient};
 use synod_host::RestoreTarget;
-use synod_mvcc::{Import, Users};
+use synod_mvcc::{StateImporter, AuthStore};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
 /// The member ID in the switch's alarm: "synod" in ASCII, which no real member has.
-const SWITCHED: u64 = 0x73_796e_6f64;
+const SWITCH_MEMBER_ID: u64 = 0x73_796e_6f64;
 /// Polling interval for detecting the switch.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
-const CONNECT_AGAIN: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// Number of leases queried concurrently.
-const LEASES_AT_ONCE: usize = 64;
+const CONCURRENT_LEASES: usize = 64;
 
 /// Arguments of `synod takeover`.
 #[derive(Args)]
 pub struct TakeoverArgs {
     #[command(subcommand)]
-    what: What,
+    what: TakeoverCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
-enum What {
+enum TakeoverCommand {
     /// Copy a running etcd into the data directory of a new node, and follow it until the switch
-    Follow(NewNode),
+    Follow(NewNodeArgs),
     /// Make that etcd refuse all writes, so that the copies finish; `etcdctl alarm disarm` undoes it
     Switch,
 }
@@ -63,7 +63,7 @@ enum What {
 pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(async {
-        if !access::named() {
+        if !access::has_explicit_endpoints() {
             return Err("say where the etcd is, with --endpoints".into());
         }
         let etcd = open(&connect).await?;
@@ -72,104 +72,104 @@ pub fn run(TakeoverArgs { what, connect }: TakeoverArgs) -> Outcome {
             return Err("this is a Synod: give the addresses of the etcd with --endpoints".into());
         }
         match what {
-            What::Follow(node) => follow(&node, &connect, etcd).await,
-            What::Switch => switch::run(&connect, &etcd).await,
+            TakeoverCommand::Follow(node) => follow(&node, &connect, etcd).await,
+            TakeoverCommand::Switch => switch::run(&connect, &etcd).await,
         }
     })
 }
 
 /// Connects to the first member that has a quorum.
-async fn open(connect: &Connect) -> Outcome<Connection> {
+async fn open(connect: &ConnectArgs) -> Outcome<Connection> {
     let mut failed = Vec::new();
     for address in &connect.endpoints {
         match log_in(connect, address).await {
             Ok(etcd) => return Ok(etcd),
-            Err(why) => failed.push(format!("{address}: {why}")),
+            Err(reason) => failed.push(format!("{address}: {reason}")),
         }
     }
-    Err(silent(&failed))
+    Err(unreachable_message(&failed))
 }
 
-async fn log_in(connect: &Connect, address: &str) -> Outcome<Connection> {
+async fn log_in(connect: &ConnectArgs, address: &str) -> Outcome<Connection> {
     let by = |token: Option<String>| {
         let access = access::access().clone().with_tokens(move || token.clone());
         access.lazily(address, |plain| plain.tcp_nodelay(true)).map_err(|e| e.to_string())
     };
     let mut etcd = by(None)?;
     if let Some((name, password)) = access::access().user().cloned() {
-        let ask = pb::AuthenticateRequest { name, password };
-        match connect.call(AuthClient::new(etcd.clone()).authenticate(ask)).await {
-            Ok(answer) => etcd = by(Some(answer.token))?,
-            Err(why) if why.contains("authentication is not enabled") => {}
-            Err(why) => return Err(why),
+        let request = pb::AuthenticateRequest { name, password };
+        match connect.call(AuthClient::new(etcd.clone()).authenticate(request)).await {
+            Ok(response) => etcd = by(Some(response.token))?,
+            Err(reason) if reason.contains("authentication is not enabled") => {}
+            Err(reason) => return Err(reason),
         }
     }
     last_revision(connect, &etcd).await.map(|_| etcd)
 }
 
 /// Sends a request for the switch's alarm. Returns etcd's revision if the response lists it.
-async fn alarm(connect: &Connect, etcd: &Connection, action: AlarmAction) -> Outcome<Option<i64>> {
+async fn alarm(connect: &ConnectArgs, etcd: &Connection, action: AlarmAction) -> Outcome<Option<i64>> {
     let corrupt = pb::AlarmType::Corrupt.into();
-    let request = pb::AlarmRequest { action: action.into(), member_id: SWITCHED, alarm: corrupt };
+    let request = pb::AlarmRequest { action: action.into(), member_id: SWITCH_MEMBER_ID, alarm: corrupt };
     let found = connect.call(MaintenanceClient::new(etcd.clone()).alarm(request)).await?;
-    let is_switched = found.alarms.iter().any(|alarm| alarm.member_id == SWITCHED);
+    let is_switched = found.alarms.iter().any(|alarm| alarm.member_id == SWITCH_MEMBER_ID);
     Ok(found.header.filter(|_| is_switched).map(|header| header.revision))
 }
 
 /// Returns etcd's final revision if it has been switched. This request also goes through consensus,
 /// so the responding member has applied everything before the alarm.
-async fn last_revision(connect: &Connect, etcd: &Connection) -> Outcome<Option<i64>> {
+async fn last_revision(connect: &ConnectArgs, etcd: &Connection) -> Outcome<Option<i64>> {
     alarm(connect, etcd, AlarmAction::Get).await
 }
 
 /// Returns a value that changes whenever users or roles change.
-async fn users_mark(connect: &Connect, etcd: &Connection) -> Outcome<(bool, u64)> {
+async fn auth_fingerprint(connect: &ConnectArgs, etcd: &Connection) -> Outcome<(bool, u64)> {
     let mut auth = AuthClient::new(etcd.clone());
     let status = connect.call(auth.auth_status(pb::AuthStatusRequest {})).await;
-    let status = status.map_err(|why| format!("{why} (etcd must be 3.5 or later)"))?;
+    let status = status.map_err(|reason| format!("{reason} (etcd must be 3.5 or later)"))?;
     Ok((status.enabled, status.auth_revision))
 }
 
 /// The reason replication stopped.
-enum Stop {
+enum ReplicationError {
     /// A transient error; reconnecting may help.
     Lost(String),
     Failed(String),
 }
 
 /// The state of the copy in progress.
-struct Follower<'c> {
-    connect: &'c Connect,
+struct EtcdFollower<'c> {
+    connect: &'c ConnectArgs,
     target: RestoreTarget,
-    import: Import,
+    import: StateImporter,
     revision: i64,
-    users: Users,
-    users_mark: (bool, u64),
+    users: AuthStore,
+    auth_fingerprint: (bool, u64),
 }
 
-async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outcome {
-    let (target, users_mark) = (node.begin()?, users_mark(connect, &etcd).await?);
+async fn follow(node: &NewNodeArgs, connect: &ConnectArgs, mut etcd: Connection) -> Outcome {
+    let (target, users_mark) = (node.begin()?, auth_fingerprint(connect, &etcd).await?);
     let (import, users) = Default::default();
-    let mut copy = Follower { connect, target, import, revision: 0, users, users_mark };
+    let mut copy = EtcdFollower { connect, target, import, revision: 0, users, auth_fingerprint: users_mark };
     {
         let (_part, file) = copy.snapshot(&etcd).await?;
         let put = |pairs| copy.target.put(pairs).map_err(|e| e.to_string());
-        copy.revision = etcd_snapshot::pairs(&file, &mut copy.import, put)?.revision;
-        copy.users = etcd_snapshot::users(&file)?;
+        copy.revision = etcd_snapshot::read_pairs(&file, &mut copy.import, put)?.revision;
+        copy.users = etcd_snapshot::read_users(&file)?;
     }
     let (mut leases, members) = loop {
         match copy.until_switched(&etcd).await {
             Ok(leases) => match shutdown::members(connect, &etcd).await {
                 Ok(members) => break (leases, members),
-                Err(why) => note(&format!("{why}; trying again")),
+                Err(reason) => note(&format!("{reason}; trying again")),
             },
-            Err(Stop::Failed(why)) => return Err(why),
-            Err(Stop::Lost(why)) => note(&format!("{why}; trying again")),
+            Err(ReplicationError::Failed(reason)) => return Err(reason),
+            Err(ReplicationError::Lost(reason)) => note(&format!("{reason}; trying again")),
         }
-        tokio::time::sleep(CONNECT_AGAIN).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
         etcd = open(connect).await.unwrap_or(etcd);
     };
-    let Follower { mut target, import, revision, users, .. } = copy;
+    let EtcdFollower { mut target, import, revision, users, .. } = copy;
     let keys = import.pairs();
     leases.sort_unstable();
     let mut pairs: Vec<_> =
@@ -177,7 +177,7 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
     pairs.extend(import.finish(revision, &users));
     // These records include the revision, size, leases and users.
     let all: Vec<&[u8]> = pairs.iter().flat_map(|(_, key, value)| [&key[..], &value[..]]).collect();
-    target.tell_apart(synod_base::hash64(&all));
+    target.salt_token(synod_base::hash64(&all));
     target.put(pairs).map_err(|e| e.to_string())?;
     if !leases.is_empty() {
         shutdown::wait(connect, &etcd, &members, revision).await?;
@@ -185,19 +185,19 @@ async fn follow(node: &NewNode, connect: &Connect, mut etcd: Connection) -> Outc
     node.finish(target, 0, keys, connect.output)
 }
 
-impl Follower<'_> {
+impl EtcdFollower<'_> {
     /// Downloads a snapshot, the only source of password hashes.
-    async fn snapshot(&self, etcd: &Connection) -> Outcome<(Part, Bbolt)> {
-        let path = self.target.scratch().join("etcd.db");
-        let part = Part::beside(&path)?;
-        download(etcd, tonic::Request::new(pb::SnapshotRequest {}), &part, &path).await?;
-        let file = crate::snapshot::open_etcds(part.path())?;
-        Ok((part, file))
+    async fn snapshot(&self, etcd: &Connection) -> Outcome<(TempFile, Bbolt)> {
+        let path = self.target.scratch_dir().join("etcd.db");
+        let temp = TempFile::next_to(&path)?;
+        download(etcd, tonic::Request::new(pb::SnapshotRequest {}), &temp, &path).await?;
+        let file = crate::snapshot::open_etcd_snapshot(temp.path())?;
+        Ok((temp, file))
     }
 
     /// Applies etcd's changes up to the final revision, then returns its leases and their TTLs.
-    async fn until_switched(&mut self, etcd: &Connection) -> Result<Vec<(i64, i64)>, Stop> {
-        let lost = |e: tonic::Status| Stop::Lost(words(&e));
+    async fn until_switched(&mut self, etcd: &Connection) -> Result<Vec<(i64, i64)>, ReplicationError> {
+        let lost = |e: tonic::Status| ReplicationError::Lost(words(&e));
         let (key, range_end) = ("\0".into(), "\0".into());
         let start_revision = self.revision + 1;
         let all = pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
@@ -205,22 +205,22 @@ impl Follower<'_> {
         let asks = tokio_stream::once(pb::WatchRequest { request_union: all });
         let mut watch = WatchClient::new(etcd.clone()).max_decoding_message_size(usize::MAX);
         let watching = self.connect.call(watch.watch(asks.chain(tokio_stream::pending())));
-        let mut changes = watching.await.map_err(Stop::Lost)?;
-        let mut looks = tokio::time::interval(LOOK_EVERY);
+        let mut changes = watching.await.map_err(ReplicationError::Lost)?;
+        let mut looks = tokio::time::interval(POLL_INTERVAL);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut behind = Some(self.present(etcd).await?.0);
+        let mut behind = Some(self.revision_and_count(etcd).await?.0);
         loop {
             if behind.take_if(|revision| *revision <= self.revision).is_some() {
                 let revision = self.revision;
                 note(&format!("in step at revision {revision}: ready for `synod takeover switch`"));
             }
             tokio::select! {
-                told = changes.message() => {
-                    let told = told.map_err(lost)?;
-                    self.take(told.ok_or_else(|| Stop::Lost("etcd ended the watch".into()))?)?;
+                response = changes.message() => {
+                    let response = response.map_err(lost)?;
+                    self.apply_events(response.ok_or_else(|| ReplicationError::Lost("etcd ended the watch".into()))?)?;
                 }
                 _ = looks.tick() => {
-                    if let Some(leases) = self.look(etcd).await? {
+                    if let Some(leases) = self.poll_switch(etcd).await? {
                         return Ok(leases);
                     }
                     looks.reset();
@@ -229,82 +229,82 @@ impl Follower<'_> {
         }
     }
 
-    fn take(&mut self, told: pb::WatchResponse) -> Result<(), Stop> {
-        if told.compact_revision > 0 {
+    fn apply_events(&mut self, response: pb::WatchResponse) -> Result<(), ReplicationError> {
+        if response.compact_revision > 0 {
             let revision = self.revision + 1;
-            return Err(Stop::Failed(format!(
+            return Err(ReplicationError::Failed(format!(
                 "etcd has compacted revision {revision} before it was copied: run this again, \
                  with compaction turned off if it happens twice"
             )));
         }
-        if told.canceled {
-            return Err(Stop::Lost(format!("etcd ended the watch: {}", told.cancel_reason)));
+        if response.canceled {
+            return Err(ReplicationError::Lost(format!("etcd ended the watch: {}", response.cancel_reason)));
         }
         // A watch response never splits a revision.
         let mut sub = 0;
-        for event in told.events {
+        for event in response.events {
             let is_deleted = event.r#type() == mvccpb::event::EventType::Delete;
-            let kv = etcd_snapshot::pair(event.kv.unwrap_or_default()).map_err(Stop::Failed)?;
+            let kv = etcd_snapshot::convert_pair(event.kv.unwrap_or_default()).map_err(ReplicationError::Failed)?;
             sub = if kv.mod_revision == self.revision { sub + 1 } else { 0 };
             self.revision = kv.mod_revision;
-            let changed = self.target.change(|view| self.import.change(view, kv, sub, is_deleted));
-            changed.map_err(|e| Stop::Failed(e.to_string()))?;
+            let changed = self.target.change(|view| self.import.apply_write(view, kv, sub, is_deleted));
+            changed.map_err(|e| ReplicationError::Failed(e.to_string()))?;
         }
         Ok(())
     }
 
     /// Syncs the users. Returns the leases if etcd is switched and the copy has caught up.
-    async fn look(&mut self, etcd: &Connection) -> Result<Option<Vec<(i64, i64)>>, Stop> {
-        let last = last_revision(self.connect, etcd).await.map_err(Stop::Lost)?;
-        let mark = users_mark(self.connect, etcd).await.map_err(Stop::Lost)?;
-        if mark != self.users_mark {
+    async fn poll_switch(&mut self, etcd: &Connection) -> Result<Option<Vec<(i64, i64)>>, ReplicationError> {
+        let last = last_revision(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
+        let mark = auth_fingerprint(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
+        if mark != self.auth_fingerprint {
             note("etcd's users have changed: they are copied again");
-            let (_part, file) = self.snapshot(etcd).await.map_err(Stop::Lost)?;
-            (self.users, self.users_mark) =
-                (etcd_snapshot::users(&file).map_err(Stop::Failed)?, mark);
+            let (_part, file) = self.snapshot(etcd).await.map_err(ReplicationError::Lost)?;
+            (self.users, self.auth_fingerprint) =
+                (etcd_snapshot::read_users(&file).map_err(ReplicationError::Failed)?, mark);
             return Ok(None);
         }
         if last != Some(self.revision) {
             return Ok(None);
         }
-        let leases = leases(self.connect, etcd).await.map_err(Stop::Lost)?;
-        let ((revision, keys), copied) = (self.present(etcd).await?, self.import.pairs());
+        let leases = leases(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
+        let ((revision, keys), copied) = (self.revision_and_count(etcd).await?, self.import.pairs());
         // The alarm may have been disarmed in the meantime.
         if revision != self.revision || last_revision(self.connect, etcd).await != Ok(last) {
             return Ok(None);
         }
         if keys != copied {
-            let why = format!("etcd has {keys} keys and the copy {copied}: run this again");
-            return Err(Stop::Failed(why));
+            let reason = format!("etcd has {keys} keys and the copy {copied}: run this again");
+            return Err(ReplicationError::Failed(reason));
         }
         Ok(Some(leases))
     }
 
     /// Returns etcd's revision and key count.
-    async fn present(&self, etcd: &Connection) -> Result<(i64, u64), Stop> {
+    async fn revision_and_count(&self, etcd: &Connection) -> Result<(i64, u64), ReplicationError> {
         let (key, range_end) = ("\0".into(), "\0".into());
         let all = pb::RangeRequest { key, range_end, count_only: true, ..Default::default() };
         let found = self.connect.call(KvClient::new(etcd.clone()).range(all)).await;
-        let found = found.map_err(Stop::Lost)?;
+        let found = found.map_err(ReplicationError::Lost)?;
         Ok((found.header.map_or(0, |header| header.revision), found.count as u64))
     }
 }
 
 /// Returns each lease with its granted TTL, which restarts as after an etcd leader change.
-async fn leases(connect: &Connect, etcd: &Connection) -> Outcome<Vec<(i64, i64)>> {
+async fn leases(connect: &ConnectArgs, etcd: &Connection) -> Outcome<Vec<(i64, i64)>> {
     let mut client = LeaseClient::new(etcd.clone()).max_decoding_message_size(usize::MAX);
     let listed = connect.call(client.lease_leases(pb::LeaseLeasesRequest {})).await?.leases;
     let mut all = Vec::new();
-    for some in listed.chunks(LEASES_AT_ONCE) {
-        let mut asked = JoinSet::new();
+    for some in listed.chunks(CONCURRENT_LEASES) {
+        let mut requests = JoinSet::new();
         for lease in some {
             let (mut client, id) = (client.clone(), lease.id);
-            let ask = pb::LeaseTimeToLiveRequest { id, keys: false };
-            asked.spawn(async move { client.lease_time_to_live(ask).await });
+            let request = pb::LeaseTimeToLiveRequest { id, keys: false };
+            requests.spawn(async move { client.lease_time_to_live(request).await });
         }
-        let answered = async { Ok(tonic::Response::new(asked.join_all().await)) };
-        for answer in connect.call(answered).await? {
-            let lease = answer.map_err(|e| words(&e))?.into_inner();
+        let answered = async { Ok(tonic::Response::new(requests.join_all().await)) };
+        for response in connect.call(answered).await? {
+            let lease = response.map_err(|e| words(&e))?.into_inner();
             if lease.granted_ttl <= 0 {
                 return Err(format!("etcd lists lease {:x} and does not know it", lease.id));
             }

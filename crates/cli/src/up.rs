@@ -22,11 +22,11 @@ const HTTP_PORT: u16 = 7_070;
 const S3_PORT: u16 = 9_000;
 const ZOOKEEPER_PORT: u16 = 2_181;
 /// Timeout for the S3 keys, which the first node creates once there is a leader.
-const KEYS_WITHIN: Duration = Duration::from_secs(5);
+const S3_KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 const NODES_MAX: usize = 9;
 /// File in the data directory that stores the port offset, since member addresses depend on it.
 const OFFSET_FILE: &str = "port-offset";
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments of `synod up`.
 #[derive(Args)]
@@ -79,12 +79,12 @@ pub fn run(args: UpArgs) -> Outcome {
     let offset = port_offset(&args)?;
     let mut nodes: Vec<Node> = (0..args.nodes).map(|i| node(i, &args.data_dir, offset)).collect();
     check_ports(&nodes)?;
-    let no_objects = no_objects(&args, &nodes);
-    if no_objects.is_some() {
+    let s3_disabled = s3_disabled_reason(&args, &nodes);
+    if s3_disabled.is_some() {
         nodes.iter_mut().for_each(|node| node.s3 = None);
     }
     let zookeeper = zookeeper(&args, &mut nodes);
-    let door = door(args.proxy.as_deref(), offset)?;
+    let proxy_plan = plan_proxy(args.proxy.as_deref(), offset)?;
     prepare_dirs(&args, &nodes)?;
     let file = args.data_dir.join(OFFSET_FILE);
     std::fs::write(&file, offset.to_string())
@@ -93,11 +93,11 @@ pub fn run(args: UpArgs) -> Outcome {
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    runtime.block_on(supervise(&args, &nodes, door, no_objects, &zookeeper))
+    runtime.block_on(supervise(&args, &nodes, proxy_plan, s3_disabled, &zookeeper))
 }
 
 /// Returns why the default S3 ports are not used: one is taken, or the settings override them.
-fn no_objects(args: &UpArgs, nodes: &[Node]) -> Option<String> {
+fn s3_disabled_reason(args: &UpArgs, nodes: &[Node]) -> Option<String> {
     if args.settings.iter().any(|setting| setting.starts_with("--listen-s3-urls")) {
         return Some("where the settings say".into());
     }
@@ -182,16 +182,16 @@ fn check_ports(nodes: &[Node]) -> Outcome {
 }
 
 /// Whether a proxy runs alongside the nodes.
-enum Proxy {
+enum ProxyPlan {
     /// The proxy listens on these addresses.
-    At(Ports),
+    Enabled(ProxyPorts),
     /// The proxy cannot start, for this reason.
-    Shut(String),
-    Unwanted,
+    Unavailable(String),
+    Disabled,
 }
 
 /// The proxy's listen addresses.
-struct Ports {
+struct ProxyPorts {
     /// The address for service traffic.
     listen: String,
     /// The status page and DNS addresses, if their ports are free.
@@ -200,31 +200,31 @@ struct Ports {
 }
 
 /// Adds the offset to a default address's port.
-fn moved(address: &str, offset: u16) -> String {
+fn offset_address(address: &str, offset: u16) -> String {
     let parts =
         address.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     parts.map_or(address.to_owned(), |(host, port)| format!("{host}:{}", port + offset))
 }
 
 /// Chooses the proxy's addresses. A busy port is an error only if `--proxy` was given.
-fn door(wanted: Option<&str>, offset: u16) -> Outcome<Proxy> {
-    let address = wanted.map_or_else(|| moved(synod_server::PROXY_LISTEN, offset), str::to_owned);
+fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
+    let address = wanted.map_or_else(|| offset_address(synod_server::PROXY_LISTEN, offset), str::to_owned);
     if address == "off" {
-        return Ok(Proxy::Unwanted);
+        return Ok(ProxyPlan::Disabled);
     }
     let free = |address: &str| {
-        let address = moved(address, offset);
+        let address = offset_address(address, offset);
         let free = TcpListener::bind(&address).is_ok() && UdpSocket::bind(&address).is_ok();
         free.then_some(address)
     };
     match (TcpListener::bind(&address), wanted) {
-        (Ok(_), _) => Ok(Proxy::At(Ports {
+        (Ok(_), _) => Ok(ProxyPlan::Enabled(ProxyPorts {
             listen: address,
             pages: free(synod_server::PROXY_PAGES),
             dns: free(synod_server::PROXY_DNS),
         })),
         (Err(e), Some(_)) => Err(format!("--proxy {address}: cannot listen there: {e}")),
-        (Err(e), None) => Ok(Proxy::Shut(format!("{address}: {e}; --proxy HOST:PORT moves it"))),
+        (Err(e), None) => Ok(ProxyPlan::Unavailable(format!("{address}: {e}; --proxy HOST:PORT moves it"))),
     }
 }
 
@@ -295,7 +295,7 @@ fn start(node: &Node, nodes: &[Node], args: &UpArgs) -> Outcome<Child> {
 }
 
 /// Returns the arguments for starting the proxy.
-fn proxy_args(args: &UpArgs, ports: &Ports, nodes: &[Node]) -> Vec<String> {
+fn proxy_args(args: &UpArgs, ports: &ProxyPorts, nodes: &[Node]) -> Vec<String> {
     let members: Vec<_> = nodes.iter().map(|n| format!("127.0.0.1:{}", n.client)).collect();
     let registered = args.data_dir.join("registered").display().to_string();
     let (listen, members) = (&ports.listen, members.join(","));
@@ -333,7 +333,7 @@ fn spawn(args: &[String], log: &Path) -> Outcome<Child> {
 }
 
 /// Returns the banner lines with the S3 URLs and credentials.
-async fn objects(nodes: &[Node]) -> Vec<String> {
+async fn s3_banner_lines(nodes: &[Node]) -> Vec<String> {
     let ports: Vec<u16> = nodes.iter().filter_map(|node| node.s3).collect();
     if ports.is_empty() {
         return Vec::new();
@@ -344,12 +344,12 @@ async fn objects(nodes: &[Node]) -> Vec<String> {
         let client = Client::connect(endpoints).await.ok()?;
         loop {
             if let Ok(access) = object::access(&client).await {
-                return Some(object::variables(&access));
+                return Some(object::shell_variables(&access));
             }
             tokio::time::sleep(Duration::from_millis(30)).await;
         }
     };
-    let keys = tokio::time::timeout(KEYS_WITHIN, keys).await.ok().flatten();
+    let keys = tokio::time::timeout(S3_KEYS_TIMEOUT, keys).await.ok().flatten();
     let later = || format!("{} object key  shows the keys", this_program());
     vec![urls.join("  "), keys.unwrap_or_else(later)]
 }
@@ -357,8 +357,8 @@ async fn objects(nodes: &[Node]) -> Vec<String> {
 async fn supervise(
     args: &UpArgs,
     nodes: &[Node],
-    door: Proxy,
-    no_objects: Option<String>,
+    proxy_plan: ProxyPlan,
+    s3_disabled: Option<String>,
     zookeeper: &str,
 ) -> Outcome {
     let begun = Instant::now();
@@ -370,38 +370,38 @@ async fn supervise(
     for node in nodes {
         children.push(start(node, nodes, args)?);
     }
-    let mut told = vec![false; nodes.len()];
+    let mut reported = vec![false; nodes.len()];
     let ended = tokio::select! {
         ready = wait_ready(nodes, &mut children) => ready.err(),
         _ = interrupt.recv() => Some(String::new()),
         _ = terminate.recv() => Some(String::new()),
         _ = hangup.recv() => Some(String::new()),
     };
-    if let Some(why) = ended {
+    if let Some(reason) = ended {
         stop(&mut children).await;
-        return if why.is_empty() { Ok(()) } else { Err(why) };
+        return if reason.is_empty() { Ok(()) } else { Err(reason) };
     }
-    let mut proxy = match &door {
-        Proxy::At(ports) => Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?),
-        Proxy::Shut(_) | Proxy::Unwanted => None,
+    let mut proxy = match &proxy_plan {
+        ProxyPlan::Enabled(ports) => Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?),
+        ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
     };
     let after = begun.elapsed();
-    let objects = match no_objects {
-        Some(why) => vec![why],
-        None => objects(nodes).await,
+    let objects = match s3_disabled {
+        Some(reason) => vec![reason],
+        None => s3_banner_lines(nodes).await,
     };
     let more = (&objects[..], zookeeper);
-    banner(args, nodes, &mut children, &door, more, after);
+    print_banner(args, nodes, &mut children, &proxy_plan, more, after);
     loop {
-        tell_ended(args, nodes, &mut children, &mut told);
-        if let (Some(Ok(Some(status))), Proxy::At(ports)) =
-            (proxy.as_mut().map(Child::try_wait), &door)
+        report_exits(args, nodes, &mut children, &mut reported);
+        if let (Some(Ok(Some(status))), ProxyPlan::Enabled(ports)) =
+            (proxy.as_mut().map(Child::try_wait), &proxy_plan)
         {
             proxy = None;
-            say(&last_words("the proxy", &proxy_log(args), &status));
-            say(&again(&proxy_args(args, ports, nodes)));
+            print_line(&exit_message("the proxy", &proxy_log(args), &status));
+            print_line(&restart_hint(&proxy_args(args, ports, nodes)));
         }
-        if told.iter().all(|t| *t) {
+        if reported.iter().all(|t| *t) {
             return Err("all nodes have ended; their logs say why".into());
         }
         tokio::select! {
@@ -411,7 +411,7 @@ async fn supervise(
             () = tokio::time::sleep(Duration::from_millis(300)) => {}
         }
     }
-    say("stopping");
+    print_line("stopping");
     children.extend(proxy);
     stop(&mut children).await;
     Ok(())
@@ -419,32 +419,32 @@ async fn supervise(
 
 /// Reports nodes that exited or were killed, for example as a failure drill. The other nodes keep
 /// running.
-fn tell_ended(args: &UpArgs, nodes: &[Node], children: &mut [Child], told: &mut [bool]) {
-    for ((node, child), told) in nodes.iter().zip(children).zip(told) {
-        if let (false, Ok(Some(status))) = (*told, child.try_wait()) {
-            *told = true;
-            say(&last_words(&node.name, &node.dir.join("log"), &status));
-            say(&again(&server_args(node, nodes, args)));
+fn report_exits(args: &UpArgs, nodes: &[Node], children: &mut [Child], reported: &mut [bool]) {
+    for ((node, child), reported) in nodes.iter().zip(children).zip(reported) {
+        if let (false, Ok(Some(status))) = (*reported, child.try_wait()) {
+            *reported = true;
+            print_line(&exit_message(&node.name, &node.dir.join("log"), &status));
+            print_line(&restart_hint(&server_args(node, nodes, args)));
         }
     }
 }
 
-fn again(args: &[String]) -> String {
-    let args: Vec<_> = args.iter().map(|a| quoted(a)).collect();
+fn restart_hint(args: &[String]) -> String {
+    let args: Vec<_> = args.iter().map(|a| shell_quote(a)).collect();
     format!("start it again:  {} {}", this_program(), args.join(" "))
 }
 
-fn last_words(name: &str, log: &Path, status: &std::process::ExitStatus) -> String {
+fn exit_message(name: &str, log: &Path, status: &std::process::ExitStatus) -> String {
     // A node killed by a signal logged no reason.
-    let said = match status.code() {
-        Some(_) => why(&std::fs::read_to_string(log).unwrap_or_default(), 3),
+    let summary = match status.code() {
+        Some(_) => exit_log_lines(&std::fs::read_to_string(log).unwrap_or_default(), 3),
         None => String::new(),
     };
-    format!("{name} has ended ({status}):\n{said}  (its log: {})", log.display())
+    format!("{name} has ended ({status}):\n{summary}  (its log: {})", log.display())
 }
 
 /// Returns the log lines that explain an exit: from the last error on, or else the last lines.
-fn why(log: &str, count: usize) -> String {
+fn exit_log_lines(log: &str, count: usize) -> String {
     let lines: Vec<&str> = log.lines().filter(|l| !l.trim().is_empty()).collect();
     let names =
         |l: &&str| l.starts_with("error:") || l.starts_with("synod:") || l.contains(" ERROR ");
@@ -461,7 +461,7 @@ async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> Outcome {
         let mut ended = Vec::new();
         for ((node, child), ready) in nodes.iter().zip(children.iter_mut()).zip(&mut ready) {
             if let Ok(Some(status)) = child.try_wait() {
-                ended.push(last_words(&node.name, &node.dir.join("log"), &status));
+                ended.push(exit_message(&node.name, &node.dir.join("log"), &status));
                 *ready = true;
             } else if !*ready {
                 *ready = knows_leader(node).await;
@@ -473,10 +473,10 @@ async fn wait_ready(nodes: &[Node], children: &mut [Child]) -> Outcome {
         if ready.iter().all(|ready| *ready) {
             return Ok(());
         }
-        if begun.elapsed() > READY_WITHIN {
+        if begun.elapsed() > READY_TIMEOUT {
             let late = nodes.iter().zip(&ready).filter(|(_, ready)| !**ready);
             let names: Vec<_> = late.map(|(node, _)| &*node.name).collect();
-            return Err(format!("{} not ready after {READY_WITHIN:?}", names.join(", ")));
+            return Err(format!("{} not ready after {READY_TIMEOUT:?}", names.join(", ")));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
@@ -492,11 +492,11 @@ async fn knows_leader(node: &Node) -> bool {
     status.is_ok_and(|s| s.into_inner().leader != 0)
 }
 
-fn banner(
+fn print_banner(
     args: &UpArgs,
     nodes: &[Node],
     children: &mut [Child],
-    door: &Proxy,
+    proxy_plan: &ProxyPlan,
     (objects, zookeeper): (&[String], &str),
     after: Duration,
 ) {
@@ -506,43 +506,43 @@ fn banner(
     let up = children.iter_mut().filter_map(|child| child.try_wait().ok()).filter(Option::is_none);
     let (up, after) = (up.count(), after.as_secs_f64());
     match up == nodes.len() {
-        true => say(&format!("{up} nodes are up after {after:.1} s")),
-        false => say(&format!("{up} of {} nodes are up after {after:.1} s", nodes.len())),
+        true => print_line(&format!("{up} nodes are up after {after:.1} s")),
+        false => print_line(&format!("{up} of {} nodes are up after {after:.1} s", nodes.len())),
     }
-    say(&format!("  etcd clients  {}", list(|n| n.client)));
-    say(&format!("  http          {}  (/metrics, /health)", list(|n| n.http)));
-    say(&format!("  console       http://127.0.0.1:{}/console", nodes[0].client));
-    match door {
-        Proxy::At(Ports { listen, pages, dns }) => {
+    print_line(&format!("  etcd clients  {}", list(|n| n.client)));
+    print_line(&format!("  http          {}  (/metrics, /health)", list(|n| n.http)));
+    print_line(&format!("  console       http://127.0.0.1:{}/console", nodes[0].client));
+    match proxy_plan {
+        ProxyPlan::Enabled(ProxyPorts { listen, pages, dns }) => {
             let pages = pages.iter().map(|at| format!("  (what it does: http://{at}/)"));
             let dns = dns.iter().map(|at| format!("  (DNS: {at})"));
             let more: String = pages.chain(dns).collect();
-            say(&format!("  services      http://{listen}/NAME/{more}"));
+            print_line(&format!("  services      http://{listen}/NAME/{more}"));
         }
-        Proxy::Shut(why) => say(&format!("  services      no proxy at {why}")),
-        Proxy::Unwanted => {}
+        ProxyPlan::Unavailable(reason) => print_line(&format!("  services      no proxy at {reason}")),
+        ProxyPlan::Disabled => {}
     }
     for (title, line) in ["objects (S3)", ""].iter().zip(objects) {
-        say(&format!("  {title:<12}  {line}"));
+        print_line(&format!("  {title:<12}  {line}"));
     }
-    say(&format!("  ZooKeeper     {zookeeper}"));
-    say(&format!("  data, logs    {}", args.data_dir.display()));
+    print_line(&format!("  ZooKeeper     {zookeeper}"));
+    print_line(&format!("  data, logs    {}", args.data_dir.display()));
     let synod = this_program();
-    let words = ["put greeting hello", "watch greeting --from 1", "status"];
-    let mut hints: Vec<String> = words.iter().map(|words| format!("{synod} {words}")).collect();
+    let examples = ["put greeting hello", "watch greeting --from 1", "status"];
+    let mut hints: Vec<String> = examples.iter().map(|examples| format!("{synod} {examples}")).collect();
     if nodes[0].client != CLIENT_PORT {
         // Commands would otherwise use the default ports.
         let endpoints = list(|n| n.client).replace("  ", ",");
         hints.insert(0, format!("export SYNOD_ENDPOINTS={endpoints}"));
     }
     for (i, hint) in hints.iter().enumerate() {
-        say(&format!("{}{hint}", if i == 0 { "try   " } else { "      " }));
+        print_line(&format!("{}{hint}", if i == 0 { "try   " } else { "      " }));
     }
-    say("Ctrl-C stops them; the data stay.");
+    print_line("Ctrl-C stops them; the data stay.");
 }
 
 /// Prints a line, ignoring errors so that the nodes survive a closed stdout.
-fn say(line: &str) {
+fn print_line(line: &str) {
     let _ = writeln!(std::io::stdout(), "{line}");
 }
 
@@ -553,12 +553,12 @@ fn this_program() -> String {
     let found = std::env::split_paths(&path).map(|dir| dir.join("synod")).find(|p| p.exists());
     match found.and_then(|found| found.canonicalize().ok()) == program.canonicalize().ok() {
         true => "synod".into(),
-        false => quoted(&program.display().to_string()),
+        false => shell_quote(&program.display().to_string()),
     }
 }
 
 /// Quotes a string as one shell word.
-pub(crate) fn quoted(word: &str) -> String {
+pub(crate) fn shell_quote(word: &str) -> String {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=,@%+".contains(c);
     match !word.is_empty() && word.chars().all(plain) {
         true => word.into(),
@@ -589,23 +589,23 @@ fn terminate(id: u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::{quoted, why};
+    use super::{shell_quote, exit_log_lines};
 
     #[test]
     fn words_for_a_shell() {
         for (word, wanted) in
             [("n1", "n1"), ("a b", "'a b'"), ("", "''"), ("it's", "'it'\\''s'"), ("$x", "'$x'")]
         {
-            assert_eq!(quoted(word), wanted);
+            assert_eq!(shell_quote(word), wanted);
         }
     }
 
     #[test]
     fn what_names_the_error_is_shown() {
         let wrong_flag = "error: unexpected argument '--x' found\n\nUsage: a\n\nFor more, try b.\n";
-        assert!(why(wrong_flag, 3).starts_with("  error: unexpected argument '--x' found\n"));
-        assert_eq!(why("INFO a\nsynod: no room\n", 3), "  synod: no room\n");
-        assert_eq!(why("1\n2\n3\n4\n", 3), "  2\n  3\n  4\n");
-        assert_eq!(why("", 3), "");
+        assert!(exit_log_lines(wrong_flag, 3).starts_with("  error: unexpected argument '--x' found\n"));
+        assert_eq!(exit_log_lines("INFO a\nsynod: no room\n", 3), "  synod: no room\n");
+        assert_eq!(exit_log_lines("1\n2\n3\n4\n", 3), "  2\n  3\n  4\n");
+        assert_eq!(exit_log_lines("", 3), "");
     }
 }

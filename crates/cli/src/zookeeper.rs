@@ -11,9 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use synod_agent::note;
 use synod_agent::progress::Progress;
-use synod_door_zookeeper::jute::{Malformed, Put, Reader};
+use synod_door_zookeeper::jute::{Malformed, JuteWrite, JuteReader};
 use synod_mvcc::{
-    Acl, AclEntry, AuthId, Import, MemStore, Published, State, StateLimits, Store, Users,
+    Acl, AclEntry, AuthId, StateImporter, MemStore, PublishedState, StateMachine, StateLimits, Store, AuthStore,
     ZnodeStat, join_path, perms, split_path, znode_pairs,
 };
 use unwritable::AclMap;
@@ -21,12 +21,12 @@ use unwritable::AclMap;
 type Outcome<T = ()> = Result<T, String>;
 
 /// Number of znodes requested per batch.
-const AT_ONCE: usize = 200;
+const BATCH_SIZE: usize = 200;
 /// Maximum response size in bytes.
-const ANSWER_MAX: usize = 256 << 20;
-const WITHIN: Duration = Duration::from_secs(30);
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
+const IO_TIMEOUT: Duration = Duration::from_secs(30);
 /// The znode that lists ZooKeeper's servers. It is emptied so that clients do not go back.
-const CONFIG: &str = "/zookeeper/config";
+const CONFIG_PATH: &str = "/zookeeper/config";
 
 const EXISTS: i32 = 3;
 const GET_DATA: i32 = 4;
@@ -38,14 +38,14 @@ const NO_NODE: i32 = -101;
 const NO_AUTH: i32 = -102;
 
 /// A ZooKeeper client session.
-struct Source {
+struct SourceSession {
     stream: TcpStream,
     /// The highest zxid seen in a response.
-    newest: i64,
+    last_zxid: i64,
 }
 
 /// A znode read from the source.
-struct Found {
+struct SourceZnode {
     path: Bytes,
     data: Option<Bytes>,
     stat: ZnodeStat,
@@ -56,11 +56,11 @@ fn malformed(_: Malformed) -> String {
     "ZooKeeper's answer is malformed".into()
 }
 
-fn lost(e: std::io::Error) -> String {
+fn connection_error(e: std::io::Error) -> String {
     format!("ZooKeeper's connection was lost: {e}")
 }
 
-fn stat(r: &mut Reader) -> Result<ZnodeStat, Malformed> {
+fn stat(r: &mut JuteReader) -> Result<ZnodeStat, Malformed> {
     Ok(ZnodeStat {
         czxid: r.long()?,
         mzxid: r.long()?,
@@ -76,64 +76,64 @@ fn stat(r: &mut Reader) -> Result<ZnodeStat, Malformed> {
     })
 }
 
-fn acl(r: &mut Reader) -> Result<Acl, Malformed> {
-    let entry = |r: &mut Reader| {
+fn acl(r: &mut JuteReader) -> Result<Acl, Malformed> {
+    let entry = |r: &mut JuteReader| {
         let (perms, scheme, id) = (r.int()?, r.string()?, r.string()?);
-        Ok(AclEntry { perms, to: AuthId { scheme, id } })
+        Ok(AclEntry { perms, grantee: AuthId { scheme, id } })
     };
     let entries = r.list(entry)?;
-    let is_open = entries == [AclEntry { perms: perms::ALL, to: AuthId::ANYONE }];
+    let is_open = entries == [AclEntry { perms: perms::ALL, grantee: AuthId::ANYONE }];
     Ok(if is_open { Acl::default() } else { Acl(entries) })
 }
 
-impl Source {
-    fn open(address: &str, auth: &[String]) -> Outcome<Source> {
+impl SourceSession {
+    fn open(address: &str, auth: &[String]) -> Outcome<SourceSession> {
         let stream = TcpStream::connect(address).map_err(|e| format!("{address}: {e}"))?;
-        stream.set_read_timeout(Some(WITHIN)).map_err(lost)?;
-        let mut source = Source { stream, newest: 0 };
+        stream.set_read_timeout(Some(IO_TIMEOUT)).map_err(connection_error)?;
+        let mut source = SourceSession { stream, last_zxid: 0 };
         let mut hello = BytesMut::new();
         hello.put_i32(0);
         hello.put_i64(0);
-        hello.put_i32(WITHIN.as_millis() as i32);
+        hello.put_i32(IO_TIMEOUT.as_millis() as i32);
         hello.put_i64(0);
         hello.string(&[0; 16]);
         hello.put_u8(0);
         source.send(&hello)?;
-        let mut welcome = Reader(source.receive()?);
+        let mut welcome = JuteReader(source.receive()?);
         let (_version, timeout) =
             (welcome.int().map_err(malformed)?, welcome.int().map_err(malformed)?);
         if timeout <= 0 {
             return Err(format!("{address} gives no session"));
         }
         for pair in auth {
-            source.ask(AUTH, |out| {
+            source.send_request(AUTH, |out| {
                 out.put_i32(0);
                 out.string(b"digest");
                 out.string(pair.as_bytes());
             })?;
-            source.answer()?.map_err(|_| format!("{address} does not take --auth"))?;
+            source.read_response()?.map_err(|_| format!("{address} does not take --auth"))?;
         }
         Ok(source)
     }
 
     fn send(&mut self, message: &[u8]) -> Outcome {
         let length = (message.len() as i32).to_be_bytes();
-        self.stream.write_all(&[&length, message].concat()).map_err(lost)
+        self.stream.write_all(&[&length, message].concat()).map_err(connection_error)
     }
 
     fn receive(&mut self) -> Outcome<Bytes> {
         let mut length = [0; 4];
-        self.stream.read_exact(&mut length).map_err(lost)?;
+        self.stream.read_exact(&mut length).map_err(connection_error)?;
         let length = u32::from_be_bytes(length) as usize;
-        if length > ANSWER_MAX {
+        if length > MAX_RESPONSE_BYTES {
             return Err(malformed(Malformed));
         }
         let mut message = vec![0; length];
-        self.stream.read_exact(&mut message).map_err(lost)?;
+        self.stream.read_exact(&mut message).map_err(connection_error)?;
         Ok(message.into())
     }
 
-    fn ask(&mut self, kind: i32, fill: impl FnOnce(&mut BytesMut)) -> Outcome {
+    fn send_request(&mut self, kind: i32, fill: impl FnOnce(&mut BytesMut)) -> Outcome {
         let mut request = BytesMut::new();
         request.put_i32(1);
         request.put_i32(kind);
@@ -142,23 +142,23 @@ impl Source {
     }
 
     /// Reads the next response. Responses arrive in request order.
-    fn answer(&mut self) -> Outcome<Result<Reader, i32>> {
-        let mut r = Reader(self.receive()?);
+    fn read_response(&mut self) -> Outcome<Result<JuteReader, i32>> {
+        let mut r = JuteReader(self.receive()?);
         let mut head = || Ok((r.int()?, r.long()?, r.int()?));
         let (_, newest, error) = head().map_err(malformed)?;
-        self.newest = self.newest.max(newest);
+        self.last_zxid = self.last_zxid.max(newest);
         Ok(if error == 0 { Ok(r) } else { Err(error) })
     }
 
     /// Reads a znode and its children's names. Returns `None` if it has been deleted.
-    fn found(&mut self, path: &Bytes) -> Outcome<Option<(Found, Vec<Bytes>)>> {
-        let answers = [self.answer()?, self.answer()?, self.answer()?];
+    fn read_znode(&mut self, path: &Bytes) -> Outcome<Option<(SourceZnode, Vec<Bytes>)>> {
+        let responses = [self.read_response()?, self.read_response()?, self.read_response()?];
         let shown = String::from_utf8_lossy(path);
         let closed = || {
             format!("{shown}: its ACL hides it: add --auth NAME:PASSWORD of whoever may change it")
         };
-        let [Ok(mut data), Ok(mut about), Ok(mut names)] = answers else {
-            let errors: Vec<i32> = answers.into_iter().filter_map(Result::err).collect();
+        let [Ok(mut data), Ok(mut about), Ok(mut names)] = responses else {
+            let errors: Vec<i32> = responses.into_iter().filter_map(Result::err).collect();
             return match errors[..] {
                 [NO_AUTH, ..] => Err(closed()),
                 [NO_NODE, ..] => Ok(None),
@@ -167,45 +167,45 @@ impl Source {
         };
         let mut read = || {
             let (data, stat) = (data.buffer()?, stat(&mut data)?);
-            let (acl, names) = (acl(&mut about)?, names.list(Reader::string)?);
-            Ok((Found { path: path.clone(), data, stat, acl }, names))
+            let (acl, names) = (acl(&mut about)?, names.list(JuteReader::string)?);
+            Ok((SourceZnode { path: path.clone(), data, stat, acl }, names))
         };
         let (found, names) = read().map_err(malformed)?;
         // ZooKeeper masks digest hashes for clients without admin permission.
         let is_hidden =
-            |entry: &AclEntry| entry.to.scheme == "digest" && entry.to.id.ends_with(b":x");
+            |entry: &AclEntry| entry.grantee.scheme == "digest" && entry.grantee.id.ends_with(b":x");
         if found.acl.0.iter().any(is_hidden) { Err(closed()) } else { Ok(Some((found, names))) }
     }
 
-    fn tree(&mut self) -> Outcome<Vec<Found>> {
+    fn tree(&mut self) -> Outcome<Vec<SourceZnode>> {
         let (mut all, mut left) = (Vec::new(), VecDeque::from([Bytes::from_static(b"/")]));
         let bar = Progress::new("reading");
         while !left.is_empty() {
-            let some: Vec<Bytes> = left.drain(..left.len().min(AT_ONCE)).collect();
+            let some: Vec<Bytes> = left.drain(..left.len().min(BATCH_SIZE)).collect();
             for path in &some {
-                self.ask(GET_DATA, |out| put_path(out, path))?;
-                self.ask(GET_ACL, |out| out.string(path))?;
-                self.ask(GET_CHILDREN, |out| put_path(out, path))?;
+                self.send_request(GET_DATA, |out| put_path(out, path))?;
+                self.send_request(GET_ACL, |out| out.string(path))?;
+                self.send_request(GET_CHILDREN, |out| put_path(out, path))?;
             }
             for path in &some {
-                let Some((found, names)) = self.found(path)? else { continue };
+                let Some((found, names)) = self.read_znode(path)? else { continue };
                 left.extend(names.iter().map(|name| join_path(path, name)));
                 all.push(found);
             }
-            bar.count(all.len() as u64, (all.len() + left.len()) as u64);
+            bar.show_count(all.len() as u64, (all.len() + left.len()) as u64);
         }
-        bar.end();
+        bar.finish();
         Ok(all)
     }
 
     /// Checks that no znode has changed, which proves that the tree is a consistent snapshot.
-    fn look_again(&mut self, all: &[Found]) -> Outcome {
-        for some in all.chunks(AT_ONCE) {
+    fn verify_unchanged(&mut self, all: &[SourceZnode]) -> Outcome {
+        for some in all.chunks(BATCH_SIZE) {
             for found in some {
-                self.ask(EXISTS, |out| put_path(out, &found.path))?;
+                self.send_request(EXISTS, |out| put_path(out, &found.path))?;
             }
             for found in some {
-                let now = self.answer()?.map(|mut r| stat(&mut r)).ok().transpose();
+                let now = self.read_response()?.map(|mut r| stat(&mut r)).ok().transpose();
                 if now.map_err(malformed)? != Some(found.stat) {
                     let path = String::from_utf8_lossy(&found.path);
                     return Err(format!(
@@ -224,24 +224,24 @@ fn put_path(out: &mut BytesMut, path: &[u8]) {
 }
 
 /// An imported tree.
-pub struct Tree {
+pub struct ImportedTree {
     /// The tree as key-value state.
-    pub state: Arc<Published<<MemStore as Store>::View>>,
+    pub state: Arc<PublishedState<<MemStore as Store>::StoreView>>,
     /// Number of imported znodes.
     pub nodes: usize,
     /// Number of skipped ephemeral znodes.
-    pub left_out: usize,
+    pub skipped: usize,
 }
 
-/// Reads the tree of the ZooKeeper at `address`. `auth` holds `NAME:PASSWORD` pairs, and `map_acl`
+/// Reads the tree of the ZooKeeper at `address`. `auth` holds `NAME::PASSWORD_VARIABLE` pairs, and `map_acl`
 /// the values of `--map-acl`. Warns about znodes that clients could not write in Synod.
-pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree> {
+pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<ImportedTree> {
     let acl_map = AclMap::parse(map_acl)?;
-    let mut source = Source::open(address, auth)?;
+    let mut source = SourceSession::open(address, auth)?;
     let mut all = source.tree()?;
-    source.look_again(&all)?;
+    source.verify_unchanged(&all)?;
     // If this fails, the session expires.
-    let _ = source.ask(CLOSE, |_| {});
+    let _ = source.send_request(CLOSE, |_| {});
     let mut ephemeral: HashMap<Bytes, i32> = HashMap::new();
     let found = all.len();
     all.retain(|node| {
@@ -253,17 +253,17 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree>
         node.stat.owner == 0
     });
     let store = |e: synod_mvcc::StoreError| e.to_string();
-    let (mut import, mut kept) = (Import::default(), MemStore::new());
+    let (mut import, mut kept) = (StateImporter::default(), MemStore::new());
     // Sub-revision counters, to distinguish writes within one revision.
     let mut written: HashMap<i64, u32> = HashMap::new();
     kept.stage_begin().map_err(store)?;
     let nodes = all.len();
-    for Found { path, data, mut stat, acl } in all {
+    for SourceZnode { path, data, mut stat, acl } in all {
         // Adjust the stat as if the ephemeral children had been deleted.
         let gone = ephemeral.get(&path).copied().unwrap_or_default();
         stat.children -= gone;
         stat.cversion = stat.cversion.wrapping_add(gone);
-        let data = if path == CONFIG { Some(Bytes::new()) } else { data };
+        let data = if path == CONFIG_PATH { Some(Bytes::new()) } else { data };
         let acl = acl_map.apply(acl);
         for warning in unwritable::warnings(&path, data.as_ref().map_or(0, Bytes::len), &acl) {
             note(&format!("warning: {warning}"));
@@ -274,8 +274,8 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Tree>
             *sub += 1;
         }
     }
-    kept.stage_put(import.finish(source.newest, &Users::default())).map_err(store)?;
+    kept.stage_put(import.finish(source.last_zxid, &AuthStore::default())).map_err(store)?;
     kept.stage_swap().map_err(store)?;
-    let state = State::open(kept, StateLimits::default()).map_err(store)?;
-    Ok(Tree { state: state.reader().published(), nodes, left_out: found - nodes })
+    let state = StateMachine::open(kept, StateLimits::default()).map_err(store)?;
+    Ok(ImportedTree { state: state.reader().published(), nodes, skipped: found - nodes })
 }

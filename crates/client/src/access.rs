@@ -7,7 +7,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use synod_net::{Authority, CallerTls, Stream};
+use synod_net::{ClusterCa, ClientTls, Stream};
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -22,7 +22,7 @@ pub type Connection = InterceptedService<Channel, Credentials>;
 /// TLS settings and credentials for a cluster. The default uses neither.
 #[derive(Clone, Default)]
 pub struct Access {
-    tls: Option<CallerTls>,
+    tls: Option<ClientTls>,
     credentials: Credentials,
     user: Option<(String, String)>,
     inside: Option<Arc<dyn Fn() -> DuplexStream + Send + Sync>>,
@@ -47,8 +47,8 @@ fn header(text: &str) -> Option<MetadataValue<Ascii>> {
 
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = self.credentials.0.is_some();
-        f.debug_struct("Access").field("tls", &self.tls.is_some()).field("user", &named).finish()
+        let has_credentials = self.credentials.0.is_some();
+        f.debug_struct("Access").field("tls", &self.tls.is_some()).field("user", &has_credentials).finish()
     }
 }
 
@@ -61,18 +61,18 @@ impl Interceptor for Credentials {
     }
 }
 
-/// A parsed endpoint: `host:port` with an optional scheme and credentials.
-struct Place<'a> {
-    /// `host:port`
+/// A parsed endpoint: `host::port` with an optional scheme and credentials.
+struct ParsedEndpoint<'a> {
+    /// `host::port`
     address: &'a str,
-    /// `name:password`
+    /// `name::password`
     user: Option<&'a str>,
     /// Whether the scheme selects TLS; `None` without a scheme.
     tls: Option<bool>,
 }
 
-impl Place<'_> {
-    fn read(endpoint: &str) -> Place<'_> {
+impl ParsedEndpoint<'_> {
+    fn parse(endpoint: &str) -> ParsedEndpoint<'_> {
         let (rest, tls) = match endpoint.trim().split_once("://") {
             Some(("https", rest)) => (rest, Some(true)),
             Some((_, rest)) => (rest, Some(false)),
@@ -80,16 +80,16 @@ impl Place<'_> {
         };
         let rest = rest.trim_end_matches('/').trim();
         let (user, address) = rest.rsplit_once('@').map_or((None, rest), |(u, a)| (Some(u), a));
-        Place { address, user, tls }
+        ParsedEndpoint { address, user, tls }
     }
 }
 
-/// Returns the `host:port` part of an endpoint.
+/// Returns the `host::port` part of an endpoint.
 pub fn address_of(endpoint: &str) -> &str {
-    Place::read(endpoint).address
+    ParsedEndpoint::parse(endpoint).address
 }
 
-fn basic(user: &str) -> String {
+fn basic_auth(user: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(user))
 }
 
@@ -97,13 +97,13 @@ impl Access {
     /// Enables TLS, trusting the CA in `ca` and presenting `own` (client certificate and key). All
     /// files are PEM.
     pub fn with_tls(self, ca: &Path, own: Option<(&Path, &Path)>) -> Result<Access, Error> {
-        let tls = CallerTls::open(ca, own).map_err(Error::BadEndpoint)?;
+        let tls = ClientTls::open(ca, own).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
     }
 
     /// Authenticates as this user.
     pub fn with_user(self, name: &str, password: &str) -> Access {
-        let value = header(&basic(&format!("{name}:{password}")));
+        let value = header(&basic_auth(&format!("{name}:{password}")));
         let user = Some((name.to_owned(), password.to_owned()));
         Access { credentials: Credentials(Some(Arc::new(move || value.clone()))), user, ..self }
     }
@@ -122,7 +122,7 @@ impl Access {
 
     /// Authenticates as `user` with the cluster file that secures the cluster.
     pub fn with_cluster_file(self, file: &Path, user: &str) -> Result<Access, Error> {
-        let tls = Authority::caller(file, user).map_err(Error::BadEndpoint)?;
+        let tls = ClusterCa::client_tls(file, user).map_err(Error::BadEndpoint)?;
         Ok(Access { tls: Some(tls), ..self })
     }
 
@@ -140,23 +140,23 @@ impl Access {
     /// configured for TLS sends no credentials to a plaintext endpoint. Credentials in the endpoint
     /// itself take precedence.
     pub fn header_at(&self, endpoint: &str) -> Option<String> {
-        let place = Place::read(endpoint);
-        match place.user {
-            Some(user) => Some(basic(user)),
-            None if place.tls == Some(false) && self.tls.is_some() => None,
+        let parsed = ParsedEndpoint::parse(endpoint);
+        match parsed.user {
+            Some(user) => Some(basic_auth(user)),
+            None if parsed.tls == Some(false) && self.tls.is_some() => None,
             None => self.header(),
         }
     }
 
     /// Connects to the in-process node, if there is one.
-    pub(crate) fn connect_inside(&self) -> Option<DuplexStream> {
+    pub(crate) fn connect_in_process(&self) -> Option<DuplexStream> {
         self.inside.as_ref().map(|connect| connect())
     }
 
-    /// Connects to `host:port`, `http://host:port` or `https://host:port`. Without a scheme, uses
+    /// Connects to `host::port`, `http://host:port` or `https://host:port`. Without a scheme, uses
     /// TLS if certificates are configured.
     pub async fn dial(&self, endpoint: &str, protocol: &str) -> io::Result<Stream> {
-        let Place { address, tls: wants, .. } = Place::read(endpoint);
+        let ParsedEndpoint { address, tls: wants, .. } = ParsedEndpoint::parse(endpoint);
         let tls = match (wants, &self.tls) {
             (Some(false), _) | (None, None) => None,
             (_, Some(tls)) => Some(tls),
@@ -179,11 +179,11 @@ impl Access {
         endpoint: &str,
         settings: impl FnOnce(Endpoint) -> Endpoint,
     ) -> Result<Connection, Error> {
-        let Place { address, user, tls: wants } = Place::read(endpoint);
+        let ParsedEndpoint { address, user, tls: wants } = ParsedEndpoint::parse(endpoint);
         if user.is_some() {
             // The credentials would leak into error messages.
-            let why = format!("the endpoint {address} has a user in it: name users with --user");
-            return Err(Error::BadEndpoint(why));
+            let reason = format!("the endpoint {address} has a user in it: name users with --user");
+            return Err(Error::BadEndpoint(reason));
         }
         let bad =
             |_| Error::BadEndpoint(format!("endpoint {endpoint:?} is no address: say HOST:PORT"));
@@ -220,8 +220,8 @@ mod tests {
     #[test]
     fn an_endpoint_says_whether_it_speaks_tls() {
         let read = |endpoint| {
-            let place = Place::read(endpoint);
-            (place.address, place.user, place.tls)
+            let parsed = ParsedEndpoint::parse(endpoint);
+            (parsed.address, parsed.user, parsed.tls)
         };
         assert_eq!(read("a:1"), ("a:1", None, None));
         assert_eq!(read("http://a:1/"), ("a:1", None, Some(false)));

@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 /// Initial mean delay.
-const FIRST: Duration = Duration::from_millis(100);
+const INITIAL_DELAY: Duration = Duration::from_millis(100);
 /// Maximum mean delay.
-const LONGEST: Duration = Duration::from_secs(1);
+const MAX_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns a random duration between 0.5 and 1.5 times `mean`.
 pub(crate) fn jittered(mean: Duration) -> Duration {
@@ -16,10 +16,10 @@ pub(crate) fn jittered(mean: Duration) -> Duration {
 
 /// Returns the mean delay after `failures` consecutive failures. The delay doubles after each pass
 /// over all `endpoints`, as long as one pass fits into `round`.
-pub(crate) fn mean_pause(failures: u32, endpoints: usize, round: Duration) -> Duration {
+pub(crate) fn mean_delay(failures: u32, endpoints: usize, round: Duration) -> Duration {
     let endpoints = u32::try_from(endpoints).unwrap_or(u32::MAX).max(1);
-    let longest = (round / endpoints).clamp(FIRST, LONGEST);
-    FIRST.saturating_mul(2_u32.saturating_pow(failures / endpoints)).min(longest)
+    let longest = (round / endpoints).clamp(INITIAL_DELAY, MAX_DELAY);
+    INITIAL_DELAY.saturating_mul(2_u32.saturating_pow(failures / endpoints)).min(longest)
 }
 
 #[cfg(test)]
@@ -30,7 +30,7 @@ mod tests {
     #[test]
     fn pauses_double_after_each_round_up_to_a_limit() {
         let ms =
-            |failures, round| mean_pause(failures, 3, Duration::from_millis(round)).as_millis();
+            |failures, round| mean_delay(failures, 3, Duration::from_millis(round)).as_millis();
         assert_eq!([1, 2, 3, 6, u32::MAX].map(|n| ms(n, 60_000)), [100, 100, 200, 400, 1_000]);
         assert_eq!(ms(50, 900), 300, "a short session tries all endpoints in time");
         assert_eq!(ms(50, 0), 100);
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn pauses_are_spread_around_their_mean() {
-        let pauses: BTreeSet<Duration> = (0..100).map(|_| jittered(FIRST)).collect();
+        let pauses: BTreeSet<Duration> = (0..100).map(|_| jittered(INITIAL_DELAY)).collect();
         assert!(pauses.len() > 50);
         assert!(pauses.iter().all(|pause| (50..=150).contains(&pause.as_millis())));
     }

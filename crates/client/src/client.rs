@@ -1,8 +1,8 @@
 //! Calls that need no session.
 
 use crate::endpoints::Endpoints;
-use crate::error::{is_of_learner, is_unanswered, reason};
-use crate::files::moved;
+use crate::error::{is_learner_rejection, is_unanswered, reason};
+use crate::files::wait_for_failover;
 use crate::session::{LeftSession, Session, SessionOptions};
 use crate::{Access, Connection, Error, NO_GRPC, Sequencer, WENT_AWAY};
 use bytes::Bytes;
@@ -27,7 +27,7 @@ const HEDGE_AFTER: Duration = Duration::from_millis(500);
 
 /// Page size and maximum response size (bytes) for listing sessions. Each session lists the keys of
 /// everything it holds.
-const SESSIONS_AT_ONCE: i64 = 500;
+const SESSIONS_PAGE_SIZE: i64 = 500;
 const SESSIONS_BYTES_MAX: usize = 256 << 20;
 
 /// A client for one cluster. It is cheap to clone and connects lazily.
@@ -37,7 +37,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Creates a client from member addresses (`http://host:port` or `host:port`). A subset is
+    /// Creates a client from member addresses (`http://host:port` or `host::port`). A subset is
     /// enough; with all members, the client survives the failure of any minority. It connects
     /// lazily, on the current runtime.
     pub async fn connect<S: AsRef<str>>(
@@ -85,7 +85,7 @@ impl Client {
             let check = check.clone();
             async move { LockClient::new(channel).check(check).await }
         };
-        Ok(self.again(check).await?.good)
+        Ok(self.call_with_retry(check).await?.good)
     }
 
     /// Returns a lock's holders and waiters.
@@ -95,7 +95,7 @@ impl Client {
             let describe = v1::LockDescribeRequest { name: name.clone() };
             async move { LockClient::new(channel).describe(describe).await }
         };
-        self.again(describe).await
+        self.call_with_retry(describe).await
     }
 
     /// Lists all sessions in the cluster.
@@ -103,12 +103,12 @@ impl Client {
         let mut all: Vec<v1::SessionInfo> = Vec::new();
         loop {
             let after = all.last().map_or(0, |s| s.session);
-            let page = v1::SessionListRequest { limit: SESSIONS_AT_ONCE, after };
+            let page = v1::SessionListRequest { limit: SESSIONS_PAGE_SIZE, after };
             let list = |channel| async move {
                 let client = SessionClient::new(channel);
                 client.max_decoding_message_size(SESSIONS_BYTES_MAX).list(page).await
             };
-            let found = self.again(list).await?;
+            let found = self.call_with_retry(list).await?;
             let more = found.more && !found.sessions.is_empty();
             all.extend(found.sessions);
             if !more {
@@ -134,15 +134,15 @@ impl Client {
         service: &str,
         instance: &str,
         healthy: bool,
-        why: &str,
+        message: &str,
     ) -> Result<(), Error> {
-        let (service, instance, why) = (service.into(), instance.into(), why.into());
-        let report = v1::ServiceReportRequest { service, instance, healthy, why };
+        let (service, instance, message) = (service.into(), instance.into(), message.into());
+        let report = v1::ServiceReportRequest { service, instance, healthy, why: message };
         let report = |channel| {
             let report = report.clone();
             async move { ServiceClient::new(channel).report(report).await }
         };
-        self.again(report).await.map(drop)
+        self.call_with_retry(report).await.map(drop)
     }
 
     /// Writes a key if the sequencer is valid at commit time, and returns the revision. Otherwise
@@ -159,7 +159,7 @@ impl Client {
             let put = fenced(put.clone(), sequencer);
             async move { KvClient::new(channel).put(put).await }
         };
-        let header = self.once(put).await?.header;
+        let header = self.call_once(put).await?.header;
         Ok(header.map_or(0, |h| h.revision))
     }
 
@@ -172,7 +172,7 @@ impl Client {
             let put = pb::PutRequest { key, value, lease: session, ..Default::default() };
             async move { KvClient::new(channel).put(put).await }
         };
-        self.again(put).await.map(drop)
+        self.call_with_retry(put).await.map(drop)
     }
 
     /// Returns the key-value pairs under a prefix, in key order.
@@ -183,7 +183,7 @@ impl Client {
             let get = pb::RangeRequest { key, range_end, ..Default::default() };
             async move { KvClient::new(channel).range(get).await }
         };
-        let found = self.again(list).await?.kvs;
+        let found = self.call_with_retry(list).await?.kvs;
         Ok(found.into_iter().map(|kv| (kv.key, kv.value)).collect())
     }
 
@@ -199,11 +199,11 @@ impl Client {
             let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
             async move { KvClient::new(channel).range(get).await }
         };
-        Ok(self.again(get).await?.kvs.into_iter().next().map(|kv| kv.value))
+        Ok(self.call_with_retry(get).await?.kvs.into_iter().next().map(|kv| kv.value))
     }
 
     /// Makes an idempotent call, retrying across endpoints until one responds.
-    pub(crate) async fn again<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
+    pub(crate) async fn call_with_retry<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
@@ -219,7 +219,7 @@ impl Client {
 
     /// Makes a non-idempotent call. Retries only if a learner rejects it, which has no side
     /// effects.
-    pub(crate) async fn once<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
+    pub(crate) async fn call_once<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
@@ -228,8 +228,8 @@ impl Client {
             tries += 1;
             let (number, channel) = self.endpoints.current();
             let done = call(channel).await;
-            let elsewhere = done.as_ref().is_err_and(is_of_learner);
-            let done = self.note(number, done);
+            let elsewhere = done.as_ref().is_err_and(is_learner_rejection);
+            let done = self.record_outcome(number, done);
             if !elsewhere || tries >= self.endpoints.count() {
                 return done.map(tonic::Response::into_inner);
             }
@@ -250,29 +250,29 @@ impl Client {
         tokio::pin!(first);
         if self.endpoints.count() > 1 {
             if let Ok(done) = tokio::time::timeout(HEDGE_AFTER, &mut first).await {
-                return self.note(number, done);
+                return self.record_outcome(number, done);
             }
             let (other, channel) = self.endpoints.after(number);
             let second = call(channel);
             tokio::select! {
-                done = &mut first => return self.note(number, done),
-                done = second => match self.note(other, done) {
+                done = &mut first => return self.record_outcome(number, done),
+                done = second => match self.record_outcome(other, done) {
                     // Switch to the endpoint that responded.
-                    Ok(answer) => {
-                        self.endpoints.failed(number);
-                        return Ok(answer);
+                    Ok(response) => {
+                        self.endpoints.mark_failed(number);
+                        return Ok(response);
                     }
                     Err(Error::Unavailable(_)) => {}
                     Err(e) => return Err(e),
                 },
             }
         }
-        self.note(number, first.await)
+        self.record_outcome(number, first.await)
     }
 
     /// Awaits a long-running call, but abandons it once other calls fail over. A partitioned member
     /// receives no updates even though our connection to it may be healthy.
-    pub(crate) async fn waited<T>(
+    pub(crate) async fn await_or_failover<T>(
         &self,
         number: usize,
         call: impl Future<Output = Result<T, Status>>,
@@ -280,25 +280,25 @@ impl Client {
         let done = tokio::select! {
             biased;
             done = call => done,
-            () = moved(self, number) => Err(elsewhere()),
+            () = wait_for_failover(self, number) => Err(failed_over_status()),
         };
-        self.note(number, done)
+        self.record_outcome(number, done)
     }
 
     /// Records the call's outcome for the endpoint, failing over if it did not respond.
-    pub(crate) fn note<T>(&self, number: usize, done: Result<T, Status>) -> Result<T, Error> {
-        done.inspect(|_| self.endpoints.answered(number)).map_err(|status| {
+    pub(crate) fn record_outcome<T>(&self, number: usize, done: Result<T, Status>) -> Result<T, Error> {
+        done.inspect(|_| self.endpoints.mark_responded(number)).map_err(|status| {
             if is_unanswered(&status) {
-                self.endpoints.failed(number);
+                self.endpoints.mark_failed(number);
                 let name = self.endpoints.name(number);
-                let why = match reason(&status) {
+                let message = match reason(&status) {
                     // This endpoint has never responded, so it may not be a gRPC server.
-                    why if why == WENT_AWAY && !self.endpoints.has_answered(number) => {
+                    message if message == WENT_AWAY && !self.endpoints.has_responded(number) => {
                         NO_GRPC.to_owned()
                     }
-                    why => why,
+                    message => message,
                 };
-                return Error::Unavailable(format!("{name}: {why}"));
+                return Error::Unavailable(format!("{name}: {message}"));
             }
             status.into()
         })
@@ -306,7 +306,7 @@ impl Client {
 }
 
 /// Returns the status for a call abandoned because the client failed over.
-pub(crate) fn elsewhere() -> Status {
+pub(crate) fn failed_over_status() -> Status {
     Status::unavailable("others found that it does not answer")
 }
 
@@ -316,18 +316,18 @@ pub struct Follower {
     key: String,
     /// Revision of the last write seen, or the revision at which the watch began.
     seen: Option<i64>,
-    open: Option<Watching>,
+    open: Option<WatchStream>,
 }
 
 /// A watch stream to one member.
-struct Watching {
+struct WatchStream {
     /// Endpoint index.
-    number: usize,
+    endpoint: usize,
     /// Keeps the request stream open for the lifetime of the watch.
     _requests: mpsc::Sender<pb::WatchRequest>,
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
     /// Writes received but not yet returned.
-    written: VecDeque<KeyValue>,
+    pending: VecDeque<KeyValue>,
 }
 
 impl Follower {
@@ -340,7 +340,7 @@ impl Follower {
             None => self.watch().await?,
         };
         loop {
-            while let Some(kv) = open.written.pop_front() {
+            while let Some(kv) = open.pending.pop_front() {
                 // The watch may repeat the value read when it was opened.
                 if self.seen.is_none_or(|seen| kv.mod_revision > seen) {
                     self.seen = Some(kv.mod_revision);
@@ -348,16 +348,16 @@ impl Follower {
                     return Ok(kv.value);
                 }
             }
-            let answer = self.client.message(open.number, &mut open.answers).await?;
-            if answer.canceled {
+            let response = self.client.next_watch_response(open.endpoint, &mut open.responses).await?;
+            if response.canceled {
                 return Err(Error::Unavailable("the watch ended".into()));
             }
-            open.written.extend(answer.events.into_iter().filter_map(|e| e.kv));
+            open.pending.extend(response.events.into_iter().filter_map(|e| e.kv));
         }
     }
 
-    async fn watch(&mut self) -> Result<Watching, Error> {
-        let (number, channel) = self.client.endpoints.current();
+    async fn watch(&mut self) -> Result<WatchStream, Error> {
+        let (endpoint, channel) = self.client.endpoints.current();
         let key = Bytes::copy_from_slice(self.key.as_bytes());
         let create = pb::WatchCreateRequest {
             key: key.clone(),
@@ -371,23 +371,23 @@ impl Follower {
         let mut request = Request::new(ReceiverStream::new(rx));
         // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let answers = WatchClient::new(channel.clone()).watch(request).await;
-        let mut answers = self.client.note(number, answers)?.into_inner();
-        let created = self.client.message(number, &mut answers).await?;
+        let responses = WatchClient::new(channel.clone()).watch(request).await;
+        let mut responses = self.client.record_outcome(endpoint, responses)?.into_inner();
+        let created = self.client.next_watch_response(endpoint, &mut responses).await?;
         if created.canceled {
             return Err(Error::Unavailable("the watch was refused".into()));
         }
-        let mut written = VecDeque::new();
+        let mut pending = VecDeque::new();
         match self.seen {
             // Read only after the watch exists, so that no write falls in between.
             Some(_) => {
                 let get = pb::RangeRequest { key, ..Default::default() };
-                let found = self.client.waited(number, KvClient::new(channel).range(get)).await?;
-                written.extend(found.into_inner().kvs);
+                let found = self.client.await_or_failover(endpoint, KvClient::new(channel).range(get)).await?;
+                pending.extend(found.into_inner().kvs);
             }
             None => self.seen = created.header.map(|h| h.revision),
         }
-        Ok(Watching { number, _requests: requests, answers, written })
+        Ok(WatchStream { endpoint, _requests: requests, responses, pending })
     }
 }
 

@@ -6,14 +6,14 @@ use crate::{Client, Error, Sequencer, Session};
 use bytes::Bytes;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
-use synod_coord::{CandidateRecord, outranked};
+use synod_coord::{CandidateRecord, preempting_candidate};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::election_client::ElectionClient;
 use tokio::runtime::Handle;
 use tonic::{Code, Status, Streaming};
 
 /// Delay before retrying on another endpoint.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A candidate's election parameters.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -61,7 +61,7 @@ impl<'a> Candidate<'a> {
         let (name, candidacy) = (name.to_owned(), Mutex::new(candidacy));
         let runtime = Handle::current();
         let candidate = Candidate { session, name, candidacy, withdrawn: false, runtime };
-        candidate.tell().await?;
+        candidate.publish_candidacy().await?;
         Ok(candidate)
     }
 
@@ -69,7 +69,7 @@ impl<'a> Candidate<'a> {
         self.candidacy.lock().unwrap_or_else(|e| e.into_inner())
     }
 
-    async fn tell(&self) -> Result<(), Error> {
+    async fn publish_candidacy(&self) -> Result<(), Error> {
         let c = self.candidacy().clone();
         let stand = v1::ElectionStandRequest {
             name: self.name.clone().into(),
@@ -83,21 +83,21 @@ impl<'a> Candidate<'a> {
             let stand = stand.clone();
             async move { ElectionClient::new(channel).stand(stand).await }
         };
-        self.session.client().again(stand).await.map(drop)
+        self.session.client().call_with_retry(stand).await.map(drop)
     }
 
     /// Sets whether the candidate is ineligible, before or during a campaign. A failing leader
     /// should resign instead.
     pub async fn set_failing(&self, failing: bool) -> Result<(), Error> {
         self.candidacy().failing = failing;
-        self.tell().await
+        self.publish_candidacy().await
     }
 
     /// Waits until this candidate is the leader, registering it again if it had resigned. If the
     /// future is dropped, the candidacy remains, and others wait until it campaigns again or
     /// withdraws. Like [`Session::lock_with`], succeeds only while the session is safe.
     pub async fn campaign(&self) -> Result<Leadership<'a>, Error> {
-        self.tell().await?;
+        self.publish_candidacy().await?;
         let (session, client) = (self.session, self.session.client());
         let (acquisitions, value) = (session.acquisitions(), self.candidacy().value.clone());
         let request = v1::ElectionCampaignRequest {
@@ -107,7 +107,7 @@ impl<'a> Candidate<'a> {
             attempt: acquisitions.next(),
         };
         // Leadership is a lock, so a campaign with an unknown outcome is cleaned up like one.
-        let mut unanswered = acquisitions.unanswered(
+        let mut guard = acquisitions.guard(
             client,
             v1::LockAcquireRequest {
                 name: request.name.clone(),
@@ -118,16 +118,16 @@ impl<'a> Candidate<'a> {
             },
         );
         let won = tokio::select! {
-            won = ask(client, acquisitions, request) => won,
+            won = campaign_with_retry(client, acquisitions, request) => won,
             () = session.over() => Err(Error::SessionOver),
         };
-        unanswered.answered();
+        guard.disarm();
         let bad = |e| Error::Refused(Status::internal(format!("{e}")));
         let sequencer = won?.parse::<Sequencer>().map_err(bad)?;
         let (name, runtime) = (self.name.clone(), self.runtime.clone());
-        let office = Leadership { session, name, sequencer, leads: true, runtime };
+        let leadership = Leadership { session, name, sequencer, leads: true, runtime };
         // On failure, dropping `office` resigns in the background.
-        session.relied_on().await.then_some(office).ok_or(Error::SessionOver)
+        session.relied_on().await.then_some(leadership).ok_or(Error::SessionOver)
     }
 
     /// Withdraws the candidacy. A dropped candidate withdraws in the background instead, so its
@@ -152,7 +152,7 @@ impl Drop for Candidate<'_> {
 
 /// Retries until a server decides, and returns the sequencer. The attempt number lets a retry find
 /// its own queue entry.
-async fn ask(
+async fn campaign_with_retry(
     client: &Client,
     acquisitions: &Acquisitions,
     request: v1::ElectionCampaignRequest,
@@ -161,9 +161,9 @@ async fn ask(
         let (number, channel) = client.endpoints.current();
         let cleaned = acquisitions.cleaned();
         let mut elections = ElectionClient::new(channel);
-        match client.waited(number, elections.campaign(request.clone())).await {
-            Ok(answer) => return Ok(answer.into_inner().sequencer),
-            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
+        match client.await_or_failover(number, elections.campaign(request.clone())).await {
+            Ok(response) => return Ok(response.into_inner().sequencer),
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(RETRY_DELAY)).await,
             // The entry may belong to a call that was just cancelled.
             Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
                 if !acquisitions.left(cleaned).await {
@@ -180,7 +180,7 @@ async fn withdraw(client: &Client, name: &str, session: i64) -> Result<(), Error
         let withdraw = v1::ElectionWithdrawRequest { name: name.to_owned().into(), session };
         async move { ElectionClient::new(channel).withdraw(withdraw).await }
     };
-    client.again(withdraw).await.map(drop)
+    client.call_with_retry(withdraw).await.map(drop)
 }
 
 /// Leadership of an election, held while the session is safe and until it is resigned. Use its
@@ -212,7 +212,7 @@ impl Leadership<'_> {
             let proclaim = v1::ElectionProclaimRequest { sequencer, value };
             async move { ElectionClient::new(channel).proclaim(proclaim).await }
         };
-        self.session.client().again(proclaim).await.map(drop)
+        self.session.client().call_with_retry(proclaim).await.map(drop)
     }
 
     /// Waits until the leader must stop, and returns the reason: less than `margin` remains before
@@ -228,13 +228,13 @@ impl Leadership<'_> {
     async fn outranked(&self) -> String {
         loop {
             let mut seen = self.session.client().observe(&self.name);
-            while let Ok(office) = seen.next().await {
-                let candidates: Vec<_> = office.candidates.into_iter().map(candidate).collect();
-                if let Some(better) = outranked(&candidates, self.session.id()) {
+            while let Ok(leadership) = seen.next().await {
+                let candidates: Vec<_> = leadership.candidates.into_iter().map(candidate).collect();
+                if let Some(better) = preempting_candidate(&candidates, self.session.id()) {
                     return better.record.owner.clone();
                 }
             }
-            tokio::time::sleep(jittered(AFTER_FAILURE)).await;
+            tokio::time::sleep(jittered(RETRY_DELAY)).await;
         }
     }
 
@@ -278,14 +278,14 @@ async fn resign(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
         let (number, channel) = client.endpoints.current();
         let resign = v1::ElectionResignRequest { sequencer: sequencer.clone() };
         let done = ElectionClient::new(channel).resign(resign).await;
-        match client.note(number, done) {
+        match client.record_outcome(number, done) {
             Ok(_) => return Ok(()),
             // An earlier attempt may have succeeded.
             Err(Error::Stale(_)) if tries > 1 => return Ok(()),
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));
             }
-            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(RETRY_DELAY)).await,
             Err(e) => return Err(e),
         }
     }
@@ -309,10 +309,10 @@ impl Observer {
                 let (number, channel) = self.client.endpoints.current();
                 let request = v1::ElectionObserveRequest { name: self.name.clone().into() };
                 let opened = ElectionClient::new(channel).observe(request).await;
-                (number, self.client.note(number, opened)?.into_inner())
+                (number, self.client.record_outcome(number, opened)?.into_inner())
             }
         };
-        let seen = self.client.waited(number, stream.message()).await?;
+        let seen = self.client.await_or_failover(number, stream.message()).await?;
         let seen = seen.ok_or_else(|| Error::Unavailable("the stream ended".into()))?;
         self.stream = Some((number, stream));
         Ok(seen)

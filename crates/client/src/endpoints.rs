@@ -5,15 +5,15 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::transport::Endpoint;
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// TCP keepalive drops an unresponsive host after four seconds. The kernel answers the probes, so
 /// idle connections cost the server nothing.
-const PROBE_AFTER: Duration = Duration::from_secs(2);
-const PROBE_EVERY: Duration = Duration::from_secs(1);
-const PROBES: u32 = 2;
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+const KEEPALIVE_PROBES: u32 = 2;
 /// HTTP/2 pings detect a stalled process when no renewal or hedged call does so sooner.
-const PING_EVERY: Duration = Duration::from_secs(20);
-const PONG_WITHIN: Duration = Duration::from_secs(2);
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One channel per endpoint. The current one is used until it fails.
 pub(crate) struct Endpoints {
@@ -22,11 +22,11 @@ pub(crate) struct Endpoints {
     names: Vec<String>,
     current: AtomicUsize,
     /// Whether each endpoint has ever responded.
-    answered: Vec<AtomicBool>,
+    responded: Vec<AtomicBool>,
 }
 
 impl Endpoints {
-    /// Creates lazy channels. `access` decides whether a bare `host:port` uses TLS.
+    /// Creates lazy channels. `access` decides whether a bare `host::port` uses TLS.
     pub fn new<S: AsRef<str>>(
         endpoints: impl IntoIterator<Item = S>,
         access: &Access,
@@ -35,12 +35,12 @@ impl Endpoints {
             endpoints.into_iter().map(|text| text.as_ref().trim().to_owned()).collect();
         let settings = |endpoint: Endpoint| {
             endpoint
-                .connect_timeout(CONNECT_WITHIN)
-                .tcp_keepalive(Some(PROBE_AFTER))
-                .tcp_keepalive_interval(Some(PROBE_EVERY))
-                .tcp_keepalive_retries(Some(PROBES))
-                .http2_keep_alive_interval(PING_EVERY)
-                .keep_alive_timeout(PONG_WITHIN)
+                .connect_timeout(CONNECT_TIMEOUT)
+                .tcp_keepalive(Some(KEEPALIVE_IDLE))
+                .tcp_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+                .tcp_keepalive_retries(Some(KEEPALIVE_PROBES))
+                .http2_keep_alive_interval(PING_INTERVAL)
+                .keep_alive_timeout(PING_TIMEOUT)
                 .tcp_nodelay(true)
         };
         let channel = |text: &String| access.lazily(text, settings);
@@ -48,8 +48,8 @@ impl Endpoints {
         if channels.is_empty() {
             return Err(Error::BadEndpoint("no endpoint is given".into()));
         }
-        let answered = names.iter().map(|_| AtomicBool::new(false)).collect();
-        Ok(Endpoints { channels, names, current: AtomicUsize::new(0), answered })
+        let responded = names.iter().map(|_| AtomicBool::new(false)).collect();
+        Ok(Endpoints { channels, names, current: AtomicUsize::new(0), responded })
     }
 
     /// Returns the endpoint as configured.
@@ -58,13 +58,13 @@ impl Endpoints {
     }
 
     /// Records a response, which proves that the endpoint is a Synod server.
-    pub fn answered(&self, number: usize) {
-        self.answered[number].store(true, Ordering::Relaxed);
+    pub fn mark_responded(&self, number: usize) {
+        self.responded[number].store(true, Ordering::Relaxed);
     }
 
     /// Returns whether the endpoint has ever responded.
-    pub fn has_answered(&self, number: usize) -> bool {
-        self.answered[number].load(Ordering::Relaxed)
+    pub fn has_responded(&self, number: usize) -> bool {
+        self.responded[number].load(Ordering::Relaxed)
     }
 
     /// Returns the number of endpoints.
@@ -72,7 +72,7 @@ impl Endpoints {
         self.channels.len()
     }
 
-    /// Returns the current endpoint and its index for [`Endpoints::failed`].
+    /// Returns the current endpoint and its index for [`Endpoints::mark_failed`].
     pub fn current(&self) -> (usize, Connection) {
         let number = self.current.load(Ordering::Relaxed);
         (number, self.channels[number].clone())
@@ -85,7 +85,7 @@ impl Endpoints {
     }
 
     /// Fails over from endpoint `number`, unless another call already has.
-    pub fn failed(&self, number: usize) {
+    pub fn mark_failed(&self, number: usize) {
         let next = (number + 1) % self.channels.len();
         let _ = self.current.compare_exchange(number, next, Ordering::Relaxed, Ordering::Relaxed);
     }

@@ -48,41 +48,41 @@ impl fmt::Display for Error {
 impl std::error::Error for Error {}
 
 /// Prefix of Synod's own error messages.
-const OWN: &str = "synod: ";
+const SYNOD_PREFIX: &str = "synod: ";
 
 impl From<Status> for Error {
     fn from(status: Status) -> Error {
-        let words = status.message();
-        let words = words.strip_prefix(OWN).unwrap_or(words).to_owned();
+        let message = status.message();
+        let message = message.strip_prefix(SYNOD_PREFIX).unwrap_or(message).to_owned();
         match status.code() {
-            _ if is_unanswered(&status) => Error::Unavailable(words),
-            Code::DeadlineExceeded if words.contains("nothing was written") => Error::Cached(words),
-            Code::Aborted | Code::DeadlineExceeded => Error::Held(words),
-            Code::FailedPrecondition if words.contains("sequencer is stale") => Error::Stale(words),
-            Code::FailedPrecondition if words.contains("is no candidate") => {
-                Error::NoCandidate(words)
+            _ if is_unanswered(&status) => Error::Unavailable(message),
+            Code::DeadlineExceeded if message.contains("nothing was written") => Error::Cached(message),
+            Code::Aborted | Code::DeadlineExceeded => Error::Held(message),
+            Code::FailedPrecondition if message.contains("sequencer is stale") => Error::Stale(message),
+            Code::FailedPrecondition if message.contains("is no candidate") => {
+                Error::NoCandidate(message)
             }
             Code::FailedPrecondition | Code::AlreadyExists
-                if words.contains("is of generation") =>
+                if message.contains("is of generation") =>
             {
-                Error::Changed(words)
+                Error::Changed(message)
             }
-            Code::AlreadyExists if words.contains("cannot be registered") => Error::Taken(words),
-            Code::NotFound if words.contains("there is no session") => Error::SessionOver,
-            Code::NotFound if words.contains("there is no node") => Error::Changed(words),
-            _ => Error::Refused(Status::new(status.code(), words)),
+            Code::AlreadyExists if message.contains("cannot be registered") => Error::Taken(message),
+            Code::NotFound if message.contains("there is no session") => Error::SessionOver,
+            Code::NotFound if message.contains("there is no node") => Error::Changed(message),
+            _ => Error::Refused(Status::new(status.code(), message)),
         }
     }
 }
 
 /// Transport error for a response that is not HTTP/2: HTTP/1, or a TLS reply to a plaintext
 /// request.
-const FOREIGN: &str = "frame with invalid size";
+const NOT_HTTP2: &str = "frame with invalid size";
 /// Error message for an endpoint that does not speak plaintext gRPC.
 pub const NO_GRPC: &str =
     "it does not speak gRPC in the plain: is this an address for clients, and does it want TLS?";
 /// Transport errors for a connection that closed during a call.
-const BROKEN: [&str; 5] = [
+const BROKEN_CONNECTION: [&str; 5] = [
     "broken pipe",
     "connection reset",
     "unexpected end of file",
@@ -99,17 +99,17 @@ pub fn reason(status: &Status) -> String {
         cause = Some(deeper);
     }
     let Some(cause) = cause else {
-        let words = status.message();
-        return words.strip_prefix(OWN).unwrap_or(words).to_owned();
+        let message = status.message();
+        return message.strip_prefix(SYNOD_PREFIX).unwrap_or(message).to_owned();
     };
     let cause = cause.to_string();
     let lower = cause.to_ascii_lowercase();
-    if lower.contains(FOREIGN) {
+    if lower.contains(NOT_HTTP2) {
         return NO_GRPC.into();
     }
     // A server that shuts down cancels in-flight calls with this message.
     let stopped = lower.contains("not a result of an error");
-    match stopped || BROKEN.iter().any(|broken| lower.contains(broken)) {
+    match stopped || BROKEN_CONNECTION.iter().any(|broken| lower.contains(broken)) {
         true => WENT_AWAY.into(),
         false => cause,
     }
@@ -121,15 +121,15 @@ pub(crate) fn is_unanswered(status: &Status) -> bool {
     // Transport errors have a source; server errors do not.
     status.code() == Code::Unavailable
         || std::error::Error::source(status).is_some()
-        || is_of_learner(status)
+        || is_learner_rejection(status)
 }
 
 /// Error from a non-voting member. The call had no effect and can be retried elsewhere.
-const LEARNER: &str = "rpc not supported for learner";
+const LEARNER_REJECTION: &str = "rpc not supported for learner";
 
 /// Returns whether a learner rejected the call. etcd's API signals this only in the message.
-pub(crate) fn is_of_learner(status: &Status) -> bool {
-    status.message().ends_with(LEARNER)
+pub(crate) fn is_learner_rejection(status: &Status) -> bool {
+    status.message().ends_with(LEARNER_REJECTION)
 }
 
 #[cfg(test)]
@@ -145,7 +145,7 @@ mod tests {
     const GO_AWAY: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
     /// What is said of a server that answers so and ends the connection, at once or a moment later.
-    async fn said(answer: Vec<u8>, at_once: bool, has_answered: bool) -> String {
+    async fn said(response: Vec<u8>, at_once: bool, has_answered: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address").to_string();
         tokio::spawn(async move {
@@ -153,7 +153,7 @@ mod tests {
                 let (mut stream, _) = listener.accept().await.expect("a client");
                 let mut buffer = [0; 4096];
                 let _ = stream.read(&mut buffer).await;
-                let _ = stream.write_all(&answer).await;
+                let _ = stream.write_all(&response).await;
                 if !at_once {
                     tokio::time::sleep(Duration::from_millis(50)).await;
                 }
@@ -161,7 +161,7 @@ mod tests {
         });
         let client = Client::connect([at]).await.expect("a client");
         if has_answered {
-            client.endpoints.answered(0);
+            client.endpoints.mark_responded(0);
         }
         client.get("x").await.expect_err("no answer").to_string()
     }

@@ -1,13 +1,13 @@
 //! Small files and their client-side cache.
 
 use crate::backoff::jittered;
-use crate::session::Shared as Life;
+use crate::session::SessionShared as Life;
 use crate::{Client, Error, Sequencer};
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use synod_coord::file::{
-    Cache, CacheLimits, CacheStats, Cached, Child, Expect, FilePath, Fill, Kind, Node, Object,
+    FileCache, CacheLimits, CacheStats, CachedValue, Child, Expect, FilePath, FillId, CacheKeyKind, Node, CacheKey,
     Registration,
 };
 use synod_etcd_proto::synod::v1;
@@ -16,11 +16,11 @@ use synod_etcd_proto::synod::v1::file_event::Kind as EventKind;
 use tonic::{Status, Streaming};
 
 /// Delay before reopening a stream.
-const AFTER_FAILURE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which a stream checks whether the client has failed over.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const FAILOVER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum registrations released per call.
-const RELEASES: usize = 128;
+const RELEASE_BATCH_SIZE: usize = 128;
 
 /// Options for writing a file.
 #[derive(Clone, Debug, Default)]
@@ -42,7 +42,7 @@ pub struct SetOptions {
 /// before it began. Ephemeral nodes, and listings that contain one, are never cached.
 pub struct Files {
     shared: Arc<Shared>,
-    listens: tokio::task::JoinHandle<()>,
+    listener: tokio::task::JoinHandle<()>,
 }
 
 struct Shared {
@@ -50,34 +50,34 @@ struct Shared {
     session: i64,
     /// Tracks whether the session is safe.
     life: Arc<Life>,
-    cache: Mutex<Cache>,
+    cache: Mutex<FileCache>,
 }
 
 /// An in-flight read. Dropping it discards the response.
-struct Filling<'a> {
+struct FillGuard<'a> {
     shared: &'a Shared,
-    fill: Fill,
-    object: Object,
+    fill: FillId,
+    object: CacheKey,
 }
 
-impl Drop for Filling<'_> {
+impl Drop for FillGuard<'_> {
     fn drop(&mut self) {
-        self.shared.cache().filled(self.fill, self.object.clone(), None, true);
+        self.shared.cache().finish_fill(self.fill, self.object.clone(), None, true);
     }
 }
 
 impl Shared {
-    fn cache(&self) -> MutexGuard<'_, Cache> {
+    fn cache(&self) -> MutexGuard<'_, FileCache> {
         self.cache.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Releases cache registrations. If that fails, they end with the session, or a waiting writer
     /// invalidates them again.
     async fn release(&self, registrations: Vec<Registration>) {
-        for some in registrations.chunks(RELEASES) {
+        for some in registrations.chunks(RELEASE_BATCH_SIZE) {
             let wire = |r: &Registration| v1::FileRegistration {
                 path: r.object.path.to_string(),
-                children: r.object.kind == Kind::Children,
+                children: r.object.kind == CacheKeyKind::Children,
                 registered: r.revision,
             };
             let registrations: Vec<_> = some.iter().map(wire).collect();
@@ -86,16 +86,16 @@ impl Shared {
                 let release = release.clone();
                 async move { FileClient::new(channel).release(release).await }
             };
-            let _ = self.client.again(release).await;
+            let _ = self.client.call_with_retry(release).await;
         }
     }
 
     /// Evicts the invalidated entry, then acknowledges by releasing its registration.
-    fn invalidated(self: &Arc<Shared>, news: v1::FileInvalidation) {
-        let Some(r) = news.registration else { return };
+    fn invalidate(self: &Arc<Shared>, invalidation: v1::FileInvalidation) {
+        let Some(r) = invalidation.registration else { return };
         let Ok(path) = r.path.parse() else { return };
-        let object = if r.children { Object::children(path) } else { Object::contents(path) };
-        let registration = self.cache().invalidated(&object, r.registered);
+        let object = if r.children { CacheKey::children(path) } else { CacheKey::contents(path) };
+        let registration = self.cache().invalidate(&object, r.registered);
         let shared = self.clone();
         tokio::spawn(async move { shared.release(vec![registration]).await });
     }
@@ -104,15 +104,15 @@ impl Shared {
     async fn listen(self: Arc<Shared>) {
         loop {
             let (number, channel) = self.client.endpoints.current();
-            match self.hear(number, channel).await {
+            match self.read_invalidations(number, channel).await {
                 Err(Error::SessionOver) => return self.cache().flush(),
-                _ => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
+                _ => tokio::time::sleep(jittered(RETRY_DELAY)).await,
             }
         }
     }
 
     /// Reads one invalidation stream until it ends or the client fails over.
-    async fn hear(
+    async fn read_invalidations(
         self: &Arc<Shared>,
         number: usize,
         channel: crate::Connection,
@@ -120,54 +120,54 @@ impl Shared {
         let client = &self.client;
         let request = v1::FileInvalidationsRequest { session: self.session };
         let opened = FileClient::new(channel).invalidations(request).await;
-        let mut news = client.note(number, opened)?.into_inner();
+        let mut invalidation = client.record_outcome(number, opened)?.into_inner();
         loop {
             tokio::select! {
-                told = news.message() => match client.note(number, told)? {
-                    Some(told) => self.invalidated(told),
+                told = invalidation.message() => match client.record_outcome(number, told)? {
+                    Some(told) => self.invalidate(told),
                     None => return Ok(()),
                 },
-                () = moved(client, number) => return Ok(()),
+                () = wait_for_failover(client, number) => return Ok(()),
             }
         }
     }
 
-    async fn ask(&self, object: &Object, cache_for: i64) -> Result<(Cached, i64), Error> {
+    async fn fetch(&self, object: &CacheKey, cache_for: i64) -> Result<(CachedValue, i64), Error> {
         let path = object.path.to_string();
-        if object.kind == Kind::Contents {
+        if object.kind == CacheKeyKind::Contents {
             let get = |channel| {
                 let get = v1::FileGetRequest { path: path.clone(), cache_for, lock: false };
                 async move { FileClient::new(channel).get(get).await }
             };
-            let answer = self.client.again(get).await?;
-            return Ok((Cached::Node(answer.node.map(node)), answer.registered));
+            let response = self.client.call_with_retry(get).await?;
+            return Ok((CachedValue::Node(response.node.map(node)), response.registered));
         }
         let list = |channel| {
             let list = v1::FileListRequest { path: path.clone(), cache_for, ..Default::default() };
             async move { FileClient::new(channel).max_decoding_message_size(8 << 20).list(list).await }
         };
-        let answer = self.client.again(list).await?;
+        let response = self.client.call_with_retry(list).await?;
         let child =
             |c: v1::FileChild| Child { name: c.name, instance: c.instance, session: c.session };
-        let children = answer.children.into_iter().map(child).collect();
-        Ok((Cached::Children(children), answer.registered))
+        let children = response.children.into_iter().map(child).collect();
+        Ok((CachedValue::Children(children), response.registered))
     }
 
-    async fn read(self: &Arc<Shared>, object: Object) -> Result<Cached, Error> {
+    async fn read(self: &Arc<Shared>, object: CacheKey) -> Result<CachedValue, Error> {
         if let Some(seen) = self.cache().get(&object, self.life.is_safe()) {
             return Ok(seen.clone());
         }
         if !self.life.is_safe() {
-            return Ok(self.ask(&object, 0).await?.0);
+            return Ok(self.fetch(&object, 0).await?.0);
         }
-        let fill = self.cache().fill(object.clone());
-        let filling = Filling { shared: self, fill, object: object.clone() };
-        let (seen, registered) = match self.ask(&object, self.session).await {
-            Err(Error::SessionOver) => self.ask(&object, 0).await?,
-            answer => answer?,
+        let fill = self.cache().begin_fill(object.clone());
+        let filling = FillGuard { shared: self, fill, object: object.clone() };
+        let (seen, registered) = match self.fetch(&object, self.session).await {
+            Err(Error::SessionOver) => self.fetch(&object, 0).await?,
+            response => response?,
         };
-        let answer = (registered > 0).then(|| (registered, seen.clone()));
-        let gone = self.cache().filled(fill, object, answer, self.life.is_safe());
+        let response = (registered > 0).then(|| (registered, seen.clone()));
+        let gone = self.cache().finish_fill(fill, object, response, self.life.is_safe());
         drop(filling);
         if !gone.is_empty() {
             let shared = self.clone();
@@ -177,9 +177,9 @@ impl Shared {
     }
 
     /// Releases our own cache entries for `path` so that they do not block our write.
-    async fn make_way(&self, path: &FilePath) {
-        let parent = path.parent().map(Object::children);
-        let objects = std::iter::once(Object::contents(path.clone())).chain(parent);
+    async fn evict_own(&self, path: &FilePath) {
+        let parent = path.parent().map(CacheKey::children);
+        let objects = std::iter::once(CacheKey::contents(path.clone())).chain(parent);
         let mine: Vec<_> = {
             let mut cache = self.cache();
             objects.filter_map(|o| cache.forget(&o)).collect()
@@ -189,9 +189,9 @@ impl Shared {
 }
 
 /// Waits until the client fails over from endpoint `number`.
-pub(crate) async fn moved(client: &Client, number: usize) {
+pub(crate) async fn wait_for_failover(client: &Client, number: usize) {
     while client.endpoints.current().0 == number {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(FAILOVER_POLL_INTERVAL).await;
     }
 }
 
@@ -215,25 +215,25 @@ fn path(text: &str) -> Result<FilePath, Error> {
 impl Files {
     /// Creates a session's only cache. Two caches would release each other's registrations.
     pub(crate) fn new(client: Client, session: i64, life: Arc<Life>, limits: CacheLimits) -> Files {
-        let cache = Mutex::new(Cache::new(limits));
+        let cache = Mutex::new(FileCache::new(limits));
         let shared = Arc::new(Shared { client, session, life, cache });
-        let listens = tokio::spawn(shared.clone().listen());
-        Files { shared, listens }
+        let listener = tokio::spawn(shared.clone().listen());
+        Files { shared, listener }
     }
 
     /// Returns a node, or `None` if it does not exist.
     pub async fn get(&self, at: &str) -> Result<Option<Node>, Error> {
-        match self.shared.read(Object::contents(path(at)?)).await? {
-            Cached::Node(node) => Ok(node),
-            Cached::Children(_) => Ok(None),
+        match self.shared.read(CacheKey::contents(path(at)?)).await? {
+            CachedValue::Node(node) => Ok(node),
+            CachedValue::Children(_) => Ok(None),
         }
     }
 
     /// Lists a node's children by name. The empty path is the root.
     pub async fn list(&self, at: &str) -> Result<Vec<Child>, Error> {
-        match self.shared.read(Object::children(path(at)?)).await? {
-            Cached::Children(all) => Ok(all),
-            Cached::Node(_) => Ok(Vec::new()),
+        match self.shared.read(CacheKey::children(path(at)?)).await? {
+            CachedValue::Children(all) => Ok(all),
+            CachedValue::Node(_) => Ok(Vec::new()),
         }
     }
 
@@ -245,8 +245,8 @@ impl Files {
             let get = v1::FileGetRequest { path: at.clone(), cache_for: 0, lock: true };
             async move { FileClient::new(channel).get(get).await }
         };
-        let answer = self.shared.client.again(get).await?;
-        Ok(answer.node.map(|node| node.lock_generation))
+        let response = self.shared.client.call_with_retry(get).await?;
+        Ok(response.node.map(|node| node.lock_generation))
     }
 
     /// Writes a node, creating it if needed, and returns its generation.
@@ -262,7 +262,7 @@ impl Files {
         contents: impl Into<Bytes>,
         options: SetOptions,
     ) -> Result<i64, Error> {
-        self.shared.make_way(&path(at)?).await;
+        self.shared.evict_own(&path(at)?).await;
         let (absent, generation) = match options.expect {
             Expect::Anything => (false, 0),
             Expect::Absent => (true, 0),
@@ -282,18 +282,18 @@ impl Files {
             let set = set.clone();
             async move { FileClient::new(channel).set(set).await }
         };
-        Ok(self.shared.client.once(set).await?.generation)
+        Ok(self.shared.client.call_once(set).await?.generation)
     }
 
     /// Deletes a childless node if its contents have this generation (0 matches any). Not retried.
     pub async fn delete(&self, at: &str, generation: i64) -> Result<(), Error> {
-        self.shared.make_way(&path(at)?).await;
+        self.shared.evict_own(&path(at)?).await;
         let delete = v1::FileDeleteRequest { path: at.into(), generation, ..Default::default() };
         let delete = |channel| {
             let delete = delete.clone();
             async move { FileClient::new(channel).delete(delete).await }
         };
-        self.shared.client.once(delete).await.map(drop)
+        self.shared.client.call_once(delete).await.map(drop)
     }
 
     /// Watches a node, its children and its lock.
@@ -311,7 +311,7 @@ impl Drop for Files {
     /// Cached entries block writers until the session ends, so the cache is dropped only with the
     /// session.
     fn drop(&mut self) {
-        self.listens.abort();
+        self.listener.abort();
     }
 }
 
@@ -343,15 +343,15 @@ impl Events {
         }
         let mut failures = 0;
         loop {
-            match self.next_here().await {
-                Ok(Some(event)) => return Ok(self.told(event)),
+            match self.next_on_stream().await {
+                Ok(Some(event)) => return Ok(self.mark_failover(event)),
                 Err(Error::Unavailable(e)) if failures >= 2 * self.client.endpoints.count() => {
                     return Err(Error::Unavailable(e));
                 }
                 Ok(None) | Err(Error::Unavailable(_)) => {
                     self.stream = None;
                     failures += 1;
-                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
+                    tokio::time::sleep(jittered(RETRY_DELAY)).await;
                 }
                 Err(e) => return Err(e),
             }
@@ -360,7 +360,7 @@ impl Events {
 
     /// Inserts a failover event if a new stream begins in a later term, which that stream cannot
     /// report itself.
-    fn told(&mut self, event: v1::FileEvent) -> v1::FileEvent {
+    fn mark_failover(&mut self, event: v1::FileEvent) -> v1::FileEvent {
         let term = event.header.map_or(0, |h| h.raft_term);
         let before = self.term;
         self.term = before.max(term);
@@ -372,17 +372,17 @@ impl Events {
         v1::FileEvent { header, kind: EventKind::FailedOver.into(), ..Default::default() }
     }
 
-    async fn next_here(&mut self) -> Result<Option<v1::FileEvent>, Error> {
+    async fn next_on_stream(&mut self) -> Result<Option<v1::FileEvent>, Error> {
         if self.stream.is_none() {
             let (number, channel) = self.client.endpoints.current();
             let request = v1::FileEventsRequest { path: self.path.clone() };
             let opened = FileClient::new(channel).events(request).await;
-            self.stream = Some((number, self.client.note(number, opened)?.into_inner()));
+            self.stream = Some((number, self.client.record_outcome(number, opened)?.into_inner()));
         }
         let Some((number, stream)) = &mut self.stream else { return Ok(None) };
         tokio::select! {
-            event = stream.message() => self.client.note(*number, event),
-            () = moved(&self.client, *number) => Ok(None),
+            event = stream.message() => self.client.record_outcome(*number, event),
+            () = wait_for_failover(&self.client, *number) => Ok(None),
         }
     }
 }

@@ -17,9 +17,9 @@ use tonic::metadata::MetadataValue;
 use tonic::{Request, Streaming};
 
 /// Page size for range reads.
-const KEYS_AT_ONCE: i64 = 1_000;
+const KEYS_PAGE_SIZE: i64 = 1_000;
 /// Maximum response size in bytes, sized for a page of maximum-size values.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const MAX_RESPONSE_BYTES: usize = 1 << 30;
 
 /// A key's value and metadata.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn of(kv: KeyValue) -> (Bytes, Entry) {
+    pub(crate) fn from_kv(kv: KeyValue) -> (Bytes, Entry) {
         let (created, modified) = (kv.create_revision, kv.mod_revision);
         (kv.key, Entry { value: kv.value, created, modified, session: kv.lease })
     }
@@ -132,7 +132,7 @@ impl Client {
             }
             async move { KvClient::new(channel).txn(request).await }
         };
-        let done = self.once(write).await?;
+        let done = self.call_once(write).await?;
         Ok(done.succeeded.then(|| done.header.map_or(0, |h| h.revision)))
     }
 
@@ -144,22 +144,22 @@ impl Client {
             let get = pb::RangeRequest {
                 key: key.clone(),
                 range_end: end.clone(),
-                limit: KEYS_AT_ONCE,
+                limit: KEYS_PAGE_SIZE,
                 revision: at,
                 ..Default::default()
             };
             let get = |channel| {
                 let get = get.clone();
-                let client = KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+                let client = KvClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
                 async move { { client }.range(get).await }
             };
-            let found = self.again(get).await?;
+            let found = self.call_with_retry(get).await?;
             if at == 0 {
                 at = found.header.map_or(0, |h| h.revision);
             }
             // The next possible key is the last key plus a zero byte.
             let last = found.kvs.last().map(|kv| [&kv.key[..], &[0]].concat());
-            all.extend(found.kvs.into_iter().map(Entry::of));
+            all.extend(found.kvs.into_iter().map(Entry::from_kv));
             match last {
                 Some(last) if found.more => key = last.into(),
                 _ => return Ok((at, all)),
@@ -181,16 +181,16 @@ pub struct Mirror {
     entries: BTreeMap<Bytes, Entry>,
     /// The copy includes all writes up to this revision.
     revision: i64,
-    open: Option<Following>,
+    open: Option<WatchStream>,
 }
 
 /// A watch stream to one member.
-struct Following {
+struct WatchStream {
     /// Endpoint index.
-    number: usize,
+    endpoint: usize,
     /// Keeps the request stream open for the lifetime of the watch.
     _requests: mpsc::Sender<pb::WatchRequest>,
-    answers: Streaming<pb::WatchResponse>,
+    responses: Streaming<pb::WatchResponse>,
 }
 
 impl Mirror {
@@ -214,14 +214,14 @@ impl Mirror {
             return Ok(());
         }
         let Some(open) = &mut self.open else { return Ok(()) };
-        let answer = match self.client.message(open.number, &mut open.answers).await {
-            Ok(answer) if answer.canceled => {
-                Err(Error::Unavailable(format!("the watch ended {}", answer.cancel_reason)))
+        let response = match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
+            Ok(response) if response.canceled => {
+                Err(Error::Unavailable(format!("the watch ended {}", response.cancel_reason)))
             }
-            answer => answer,
+            response => response,
         };
-        match answer {
-            Ok(answer) => self.take(answer),
+        match response {
+            Ok(response) => self.apply(response),
             Err(e) => {
                 self.open = None;
                 return Err(e);
@@ -230,20 +230,20 @@ impl Mirror {
         Ok(())
     }
 
-    fn take(&mut self, answer: pb::WatchResponse) {
-        for event in answer.events {
+    fn apply(&mut self, response: pb::WatchResponse) {
+        for event in response.events {
             let deleted = event.r#type() == EventType::Delete;
             let Some(kv) = event.kv else { continue };
             self.revision = self.revision.max(kv.mod_revision);
             match deleted {
                 true => drop(self.entries.remove(&kv.key)),
-                false => self.entries.extend([Entry::of(kv)]),
+                false => self.entries.extend([Entry::from_kv(kv)]),
             }
         }
     }
 
-    async fn follow(&self, start_revision: i64) -> Result<Following, Error> {
-        let (number, channel) = self.client.endpoints.current();
+    async fn follow(&self, start_revision: i64) -> Result<WatchStream, Error> {
+        let (endpoint, channel) = self.client.endpoints.current();
         let create = pb::WatchCreateRequest {
             key: self.prefix.clone().into(),
             range_end: range_end(&self.prefix),
@@ -256,12 +256,12 @@ impl Mirror {
         let mut request = Request::new(ReceiverStream::new(rx));
         // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
-        let mut watches = WatchClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
-        let mut answers = self.client.note(number, watches.watch(request).await)?.into_inner();
-        let created = self.client.message(number, &mut answers).await?;
+        let mut watches = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
+        let mut responses = self.client.record_outcome(endpoint, watches.watch(request).await)?.into_inner();
+        let created = self.client.next_watch_response(endpoint, &mut responses).await?;
         if created.canceled {
             return Err(Error::Unavailable("the watch was refused".into()));
         }
-        Ok(Following { number, _requests: requests, answers })
+        Ok(WatchStream { endpoint, _requests: requests, responses })
     }
 }

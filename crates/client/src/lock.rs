@@ -1,8 +1,8 @@
 //! Acquiring and releasing locks.
 
 use crate::backoff::jittered;
-use crate::client::elsewhere;
-use crate::files::moved;
+use crate::client::failed_over_status;
+use crate::files::wait_for_failover;
 use crate::{Client, Error, Mode, Sequencer};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 /// Delay before retrying on another endpoint.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum calls per acquisition left pending on unresponsive members.
-const EARLIER_MAX: usize = 64;
+const MAX_PENDING_CALLS: usize = 64;
 /// Time by which a call may exceed the caller's timeout.
-const SLACK: Duration = Duration::from_secs(5);
+const TIMEOUT_SLACK: Duration = Duration::from_secs(5);
 
 /// Timeout for acquiring a lock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -36,7 +36,7 @@ pub enum Wait {
 
 impl Wait {
     /// Returns the deadline for a call that starts now, if any.
-    fn until(self) -> Option<Instant> {
+    fn deadline(self) -> Option<Instant> {
         match self {
             Wait::Forever => None,
             Wait::AtMost(wait) => Instant::now().checked_add(wait),
@@ -46,8 +46,8 @@ impl Wait {
 
     /// Returns the hard deadline. It falls just after that of the acquire call, whose error message
     /// is more useful.
-    pub(crate) fn end(self) -> Option<Instant> {
-        self.until()?.checked_add(SLACK + AFTER_FAILURE)
+    pub(crate) fn hard_deadline(self) -> Option<Instant> {
+        self.deadline()?.checked_add(TIMEOUT_SLACK + RETRY_DELAY)
     }
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Acquisitions {
     /// Latest attempt number. It lets a retry find its own queue entry and never another call's.
     latest: AtomicU64,
     /// Cleanup progress of abandoned acquisitions.
-    leaving: Arc<watch::Sender<Leaving>>,
+    cleanups: Arc<watch::Sender<CleanupCounts>>,
 }
 
 /// An acquired lock, held while its session is safe and until it is released. Use its [`Sequencer`]
@@ -84,9 +84,9 @@ pub struct Lock {
 
 /// Counts of abandoned acquisitions.
 #[derive(Clone, Copy, Default)]
-struct Leaving {
+struct CleanupCounts {
     /// Cleanups pending.
-    open: usize,
+    pending: usize,
     /// Cleanups completed.
     done: u64,
 }
@@ -94,7 +94,7 @@ struct Leaving {
 impl Acquisitions {
     /// Continues a resumed session's numbering. The first acquisition reuses the last attempt
     /// number, so it takes over that queue entry, which may hold the lock.
-    pub fn after(count: u64) -> Acquisitions {
+    pub fn starting_after(count: u64) -> Acquisitions {
         Acquisitions { latest: AtomicU64::new(count.saturating_sub(1)), ..Acquisitions::default() }
     }
 
@@ -109,26 +109,26 @@ impl Acquisitions {
     }
 
     /// Returns a guard that cleans up the call unless it is marked as answered.
-    pub fn unanswered(&self, client: &Client, request: v1::LockAcquireRequest) -> Unanswered {
-        let (client, leaving) = (client.clone(), self.leaving.clone());
-        Unanswered { client, request: Some(request), leaving, runtime: Handle::current() }
+    pub fn guard(&self, client: &Client, request: v1::LockAcquireRequest) -> AcquireGuard {
+        let (client, cleanups) = (client.clone(), self.cleanups.clone());
+        AcquireGuard { client, request: Some(request), cleanups, runtime: Handle::current() }
     }
 
     /// Returns the number of completed cleanups.
     pub fn cleaned(&self) -> u64 {
-        self.leaving.borrow().done
+        self.cleanups.borrow().done
     }
 
     /// Waits for pending cleanups. Returns `false` if none is pending and the completed count still
     /// equals `cleaned`. (A cleanup may have finished while a response was in flight.)
     pub async fn left(&self, cleaned: u64) -> bool {
-        let mut leaving = self.leaving.subscribe();
+        let mut leaving = self.cleanups.subscribe();
         let now = *leaving.borrow();
-        if now.open == 0 {
+        if now.pending == 0 {
             return now.done != cleaned;
         }
         // Cannot fail: `self` owns the sender.
-        let _ = leaving.wait_for(|l| l.open == 0).await;
+        let _ = leaving.wait_for(|l| l.pending == 0).await;
         true
     }
 
@@ -153,10 +153,10 @@ impl Acquisitions {
             owner: options.owner,
             value: options.value,
         };
-        let until = options.wait.until();
-        let mut unanswered = self.unanswered(client, request.clone());
-        let asking = self.ask(client, request, until);
-        let done = match until.and_then(|until| until.checked_add(SLACK)) {
+        let until = options.wait.deadline();
+        let mut unanswered = self.guard(client, request.clone());
+        let asking = self.acquire_with_retry(client, request, until);
+        let done = match until.and_then(|until| until.checked_add(TIMEOUT_SLACK)) {
             None => asking.await,
             Some(end) => tokio::time::timeout_at(end, asking).await.unwrap_or_else(|_| {
                 Err(Error::Unavailable("the lock's queue could not be entered in time".into()))
@@ -164,7 +164,7 @@ impl Acquisitions {
         };
         // A call that a server decided needs no cleanup.
         if !matches!(done, Err(Error::Unavailable(_))) {
-            unanswered.answered();
+            unanswered.disarm();
         }
         let sequencer = done?.parse::<Sequencer>();
         let bad = |e| Error::Refused(Status::internal(format!("{e}")));
@@ -173,7 +173,7 @@ impl Acquisitions {
     }
 
     /// Retries until a server decides, and returns the sequencer.
-    async fn ask(
+    async fn acquire_with_retry(
         &self,
         client: &Client,
         mut request: v1::LockAcquireRequest,
@@ -188,28 +188,28 @@ impl Acquisitions {
             }
             let (number, channel) = client.endpoints.current();
             let cleaned = self.cleaned();
-            let asked = request.clone();
-            let mut call = Box::pin(async move { LockClient::new(channel).acquire(asked).await });
+            let attempt_request = request.clone();
+            let mut call = Box::pin(async move { LockClient::new(channel).acquire(attempt_request).await });
             let done = tokio::select! {
                 biased;
                 done = &mut call => done,
-                () = moved(client, number) => {
+                () = wait_for_failover(client, number) => {
                     // Dropping the call could give up our position in the queue, so keep it until a
                     // retry takes the position over.
-                    earlier.truncate(EARLIER_MAX - 1);
+                    earlier.truncate(MAX_PENDING_CALLS - 1);
                     earlier.push(call);
-                    Err(elsewhere())
+                    Err(failed_over_status())
                 }
             };
-            match client.note(number, done) {
-                Ok(answer) => return Ok(answer.into_inner().sequencer),
+            match client.record_outcome(number, done) {
+                Ok(response) => return Ok(response.into_inner().sequencer),
                 Err(Error::Unavailable(e)) => {
                     rounds += 1;
                     let over = until.is_some_and(|until| Instant::now() >= until);
                     if over && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
-                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
+                    tokio::time::sleep(jittered(RETRY_DELAY)).await;
                 }
                 // The entry may belong to a call that was just cancelled.
                 Err(Error::Refused(s)) if s.code() == Code::AlreadyExists => {
@@ -225,42 +225,42 @@ impl Acquisitions {
 
 /// Guard for an acquire call with an unknown outcome. If the caller stops waiting, the session must
 /// not hold the lock unknowingly.
-pub(crate) struct Unanswered {
+pub(crate) struct AcquireGuard {
     client: Client,
     request: Option<v1::LockAcquireRequest>,
-    leaving: Arc<watch::Sender<Leaving>>,
+    cleanups: Arc<watch::Sender<CleanupCounts>>,
     runtime: Handle,
 }
 
-impl Unanswered {
+impl AcquireGuard {
     /// Disarms the guard because the outcome is known.
-    pub fn answered(&mut self) {
+    pub fn disarm(&mut self) {
         self.request = None;
     }
 }
 
-impl Drop for Unanswered {
+impl Drop for AcquireGuard {
     fn drop(&mut self) {
         let Some(request) = self.request.take() else { return };
-        let (client, leaving) = (self.client.clone(), self.leaving.clone());
-        leaving.send_modify(|l| l.open += 1);
+        let (client, leaving) = (self.client.clone(), self.cleanups.clone());
+        leaving.send_modify(|l| l.pending += 1);
         self.runtime.spawn(async move {
-            leave(&client, v1::LockAcquireRequest { r#try: true, wait_ms: 0, ..request }).await;
-            leaving.send_modify(|l| *l = Leaving { open: l.open - 1, done: l.done + 1 });
+            abandon(&client, v1::LockAcquireRequest { r#try: true, wait_ms: 0, ..request }).await;
+            leaving.send_modify(|l| *l = CleanupCounts { pending: l.pending - 1, done: l.done + 1 });
         });
     }
 }
 
 /// Takes over the call's queue entry (or creates one) in order to remove it, releasing the lock if
 /// it was granted. Retries until a server decides, because nothing else would free the lock.
-async fn leave(client: &Client, request: v1::LockAcquireRequest) {
+async fn abandon(client: &Client, request: v1::LockAcquireRequest) {
     let asking = |channel| {
         let request = request.clone();
         async move { LockClient::new(channel).acquire(request).await }
     };
-    let mut pause = AFTER_FAILURE;
+    let mut pause = RETRY_DELAY;
     loop {
-        let left = match tokio::time::timeout(SLACK, client.again(asking)).await {
+        let left = match tokio::time::timeout(TIMEOUT_SLACK, client.call_with_retry(asking)).await {
             Ok(Ok(held)) => match held.sequencer.parse() {
                 Ok(sequencer) => release(client, &sequencer).await,
                 Err(_) => return,
@@ -272,7 +272,7 @@ async fn leave(client: &Client, request: v1::LockAcquireRequest) {
             return;
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(SLACK);
+        pause = (pause * 2).min(TIMEOUT_SLACK);
     }
 }
 
@@ -321,14 +321,14 @@ async fn release(client: &Client, sequencer: &Sequencer) -> Result<(), Error> {
         let (number, channel) = client.endpoints.current();
         let release = v1::LockReleaseRequest { sequencer: sequencer.clone() };
         let done = LockClient::new(channel).release(release).await;
-        match client.note(number, done) {
+        match client.record_outcome(number, done) {
             Ok(_) => return Ok(()),
             // An earlier attempt may have released it, making the token stale.
             Err(Error::Stale(_)) if tries > 1 => return Ok(()),
             Err(Error::Unavailable(e)) if tries > 2 * client.endpoints.count() => {
                 return Err(Error::Unavailable(e));
             }
-            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(AFTER_FAILURE)).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(jittered(RETRY_DELAY)).await,
             Err(e) => return Err(e),
         }
     }
@@ -343,8 +343,8 @@ mod tests {
         let all = Acquisitions::default();
         let before = all.cleaned();
         assert!(!all.left(before).await, "none was given up");
-        all.leaving.send_modify(|l| l.open += 1);
-        all.leaving.send_modify(|l| *l = Leaving { open: 0, done: 1 });
+        all.cleanups.send_modify(|l| l.pending += 1);
+        all.cleanups.send_modify(|l| *l = CleanupCounts { pending: 0, done: 1 });
         assert!(all.left(before).await, "one was, meanwhile");
         assert!(!all.left(all.cleaned()).await, "not since then");
     }

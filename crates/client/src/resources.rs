@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 use tokio::time::Instant;
 
 /// Delay before retrying on another endpoint.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Options for acquiring resources.
 #[derive(Clone, Debug, Default)]
@@ -40,11 +40,11 @@ pub struct Grant {
     pub token: i64,
     key: String,
     /// Releases the grant on drop.
-    asked: Asked,
+    guard: GrantGuard,
 }
 
 /// Guard for a resource request that may have been granted.
-struct Asked {
+struct GrantGuard {
     client: Client,
     session: i64,
     attempt: u64,
@@ -52,7 +52,7 @@ struct Asked {
     open: bool,
 }
 
-impl Drop for Asked {
+impl Drop for GrantGuard {
     fn drop(&mut self) {
         if self.open {
             let (client, session, attempt) = (self.client.clone(), self.session, self.attempt);
@@ -66,7 +66,7 @@ async fn release(client: &Client, session: i64, attempt: u64) -> Result<(), Erro
     let release = |channel| async move {
         ResourceClient::new(channel).release(v1::ResourceReleaseRequest { session, attempt }).await
     };
-    match client.again(release).await {
+    match client.call_with_retry(release).await {
         Ok(_) | Err(Error::SessionOver) => Ok(()),
         Err(e) => Err(e),
     }
@@ -77,7 +77,7 @@ impl Session {
     /// timeout. Dropping the future cancels the request.
     pub async fn acquire_resources(&self, options: ResourceOptions) -> Result<Grant, Error> {
         let taking = async {
-            let grant = self.ask_for(options).await?;
+            let grant = self.request_grant(options).await?;
             // On failure, dropping `grant` releases it in the background.
             self.relied_on().await.then_some(grant).ok_or(Error::SessionOver)
         };
@@ -88,9 +88,9 @@ impl Session {
         }
     }
 
-    async fn ask_for(&self, options: ResourceOptions) -> Result<Grant, Error> {
+    async fn request_grant(&self, options: ResourceOptions) -> Result<Grant, Error> {
         let (client, attempt) = (self.client().clone(), self.acquisitions().next());
-        let mut asked = Asked {
+        let mut guard = GrantGuard {
             client: client.clone(),
             session: self.id(),
             attempt,
@@ -115,25 +115,25 @@ impl Session {
             }
             let (number, channel) = client.endpoints.current();
             let mut resources = ResourceClient::new(channel);
-            match client.waited(number, resources.acquire(request.clone())).await {
-                Ok(answer) => break answer.into_inner(),
+            match client.await_or_failover(number, resources.acquire(request.clone())).await {
+                Ok(response) => break response.into_inner(),
                 Err(Error::Unavailable(e)) => {
                     rounds += 1;
                     let over = until.is_some_and(|until| Instant::now() >= until);
                     if over && rounds >= client.endpoints.count() {
                         return Err(Error::Unavailable(e));
                     }
-                    tokio::time::sleep(jittered(AFTER_FAILURE)).await;
+                    tokio::time::sleep(jittered(RETRY_DELAY)).await;
                 }
                 Err(e) => {
                     // A server rejected the request, so there is nothing to release.
-                    asked.open = false;
+                    guard.open = false;
                     return Err(e);
                 }
             }
         };
         let v1::ResourceAcquireResponse { node, gpus, ports, token, key, .. } = got;
-        Ok(Grant { node, gpus, ports, token, key, asked })
+        Ok(Grant { node, gpus, ports, token, key, guard })
     }
 }
 
@@ -148,16 +148,16 @@ impl Grant {
     /// session's deadline instead.
     pub async fn lost(&self) {
         let key = Bytes::copy_from_slice(self.key.as_bytes());
-        while !matches!(self.asked.client.gone(&key, (self.token, 0)).await, Ok(true)) {
-            tokio::time::sleep(jittered(AFTER_FAILURE)).await;
+        while !matches!(self.guard.client.wait_until_lost(&key, (self.token, 0)).await, Ok(true)) {
+            tokio::time::sleep(jittered(RETRY_DELAY)).await;
         }
     }
 
     /// Releases the resources.
     pub async fn release(mut self) -> Result<(), Error> {
-        let done = release(&self.asked.client, self.asked.session, self.asked.attempt).await;
+        let done = release(&self.guard.client, self.guard.session, self.guard.attempt).await;
         // On error, `Drop` retries in the background.
-        self.asked.open = done.is_err();
+        self.guard.open = done.is_err();
         done
     }
 }
@@ -168,6 +168,6 @@ impl Client {
         let list = |channel| async move {
             ResourceClient::new(channel).list(v1::ResourceListRequest {}).await
         };
-        Ok(self.again(list).await?.grants)
+        Ok(self.call_with_retry(list).await?.grants)
     }
 }

@@ -18,7 +18,7 @@ pub struct ServiceHealth {
 }
 
 /// Page size that keeps a response under gRPC's default limit of 4 MiB.
-const INSTANCES_AT_ONCE: i64 = 1_000;
+const INSTANCES_PAGE_SIZE: i64 = 1_000;
 
 impl Client {
     /// Registers or updates a service instance for the lifetime of `session`. The server sets the
@@ -33,7 +33,7 @@ impl Client {
         session: i64,
         record: &InstanceRecord,
     ) -> Result<(), Error> {
-        let (mode, health) = words(record);
+        let (mode, health) = mode_and_health(record);
         let register = v1::ServiceRegisterRequest {
             service: service.into(),
             instance: instance.into(),
@@ -53,7 +53,7 @@ impl Client {
             let register = register.clone();
             async move { ServiceClient::new(channel).register(register).await }
         };
-        self.again(register).await.map(drop)
+        self.call_with_retry(register).await.map(drop)
     }
 
     /// Lists the instances of one service, or of all services, across the cluster.
@@ -61,12 +61,12 @@ impl Client {
         let (mut all, mut after) = (Vec::new(), String::new());
         loop {
             let service = service.unwrap_or_default().to_owned();
-            let page = v1::ServiceListRequest { service, limit: INSTANCES_AT_ONCE, after };
+            let page = v1::ServiceListRequest { service, limit: INSTANCES_PAGE_SIZE, after };
             let list = |channel| {
                 let page = page.clone();
                 async move { ServiceClient::new(channel).list(page).await }
             };
-            let found = self.again(list).await?;
+            let found = self.call_with_retry(list).await?;
             all.extend(found.instances.into_iter().map(instance));
             let Some(last) = all.last().filter(|_| found.more) else { return Ok(all) };
             after = format!("{}/{}", last.service, last.instance);
@@ -79,7 +79,7 @@ impl Client {
             let health = v1::ServiceHealthRequest { service: service.into() };
             async move { ServiceClient::new(channel).health(health).await }
         };
-        let r = self.again(health).await?;
+        let r = self.call_with_retry(health).await?;
         Ok(ServiceHealth { active: r.active, healthy: r.healthy, instances: r.instances })
     }
 
@@ -100,12 +100,12 @@ impl Client {
         self.service_health(service).await?;
         let (number, channel) = self.endpoints.current();
         let done = ServiceClient::new(channel).failover(failover).await;
-        let after = self.note(number, done)?.into_inner();
+        let after = self.record_outcome(number, done)?.into_inner();
         Ok((after.instance, after.token))
     }
 }
 
-fn words(record: &InstanceRecord) -> (v1::ServiceMode, v1::InstanceHealth) {
+fn mode_and_health(record: &InstanceRecord) -> (v1::ServiceMode, v1::InstanceHealth) {
     let mode = match record.mode {
         ServiceMode::ActivePassive => v1::ServiceMode::ActivePassive,
         ServiceMode::ActiveActive => v1::ServiceMode::ActiveActive,

@@ -1,6 +1,6 @@
 //! Sessions and their keep-alive loop.
 
-use crate::backoff::{jittered, mean_pause};
+use crate::backoff::{jittered, mean_delay};
 use crate::election::{Candidacy, Candidate};
 use crate::files::Files;
 use crate::lock::{Acquisitions, Lock, LockOptions};
@@ -16,12 +16,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 /// Effectively infinite, but small enough to add to any instant without overflow.
-const FOR_EVER: Duration = Duration::from_secs(10 * 365 * 86_400);
+const FOREVER: Duration = Duration::from_secs(10 * 365 * 86_400);
 /// Maximum single sleep, because timers do not count time spent suspended.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const MAX_SLEEP: Duration = Duration::from_secs(1);
 /// Polling interval for renewals that do not change the session's state.
-const AFTER_FAILURE: Duration = Duration::from_millis(100);
-const NO_ANSWER: &str = "the stream ended without an answer";
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+const NO_RESPONSE: &str = "the stream ended without an answer";
 
 /// Options for opening a session.
 #[derive(Clone, Debug)]
@@ -75,15 +75,15 @@ pub struct LeftSession {
 pub struct Session {
     client: Client,
     id: i64,
-    shared: Arc<Shared>,
-    alive: tokio::task::JoinHandle<()>,
+    shared: Arc<SessionShared>,
+    renew_task: tokio::task::JoinHandle<()>,
     acquisitions: Acquisitions,
     cache: CacheLimits,
     files: OnceLock<Files>,
 }
 
 fn clock_of(options: &SessionOptions, sent_ms: u64, ttl_s: i64) -> SessionClock {
-    let grace_ms = options.grace.min(FOR_EVER).as_millis() as u64;
+    let grace_ms = options.grace.min(FOREVER).as_millis() as u64;
     let clock = SessionClock::new(sent_ms, ttl_s as u64 * 1_000, grace_ms);
     match options.heartbeat {
         Some(heartbeat) => clock.with_heartbeat(heartbeat.as_millis() as u64),
@@ -105,20 +105,20 @@ pub fn since_boot_ms() -> u64 {
 }
 
 /// State shared by the session's tasks.
-pub(crate) struct Shared {
+pub(crate) struct SessionShared {
     /// Start time, measured by [`since_boot`].
-    begun: Duration,
+    started: Duration,
     clock: Mutex<SessionClock>,
     state: watch::Sender<SessionState>,
 }
 
-impl Shared {
+impl SessionShared {
     fn clock(&self) -> MutexGuard<'_, SessionClock> {
         self.clock.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     fn now_ms(&self) -> u64 {
-        since_boot().saturating_sub(self.begun).as_millis() as u64
+        since_boot().saturating_sub(self.started).as_millis() as u64
     }
 
     /// See [`Session::is_safe`].
@@ -130,13 +130,13 @@ impl Shared {
     }
 
     /// Sleeps until `ms` on the session's clock, or slightly longer after a suspend.
-    async fn until(&self, ms: u64) {
+    async fn sleep_until(&self, ms: u64) {
         loop {
             let left = Duration::from_millis(ms.saturating_sub(self.now_ms()));
             if left.is_zero() {
                 return;
             }
-            tokio::time::sleep(left.min(LOOK_EVERY)).await;
+            tokio::time::sleep(left.min(MAX_SLEEP)).await;
         }
     }
 
@@ -150,7 +150,7 @@ impl Shared {
                 return;
             }
             tokio::select! {
-                () = self.until(stop) => {}
+                () = self.sleep_until(stop) => {}
                 // The servers may end the session long before its deadline.
                 _ = state.changed() => {}
             }
@@ -172,12 +172,12 @@ impl Shared {
                 return false;
             }
             // A renewal just after the deadline may not trigger a state change.
-            let _ = tokio::time::timeout(AFTER_FAILURE, state.changed()).await;
+            let _ = tokio::time::timeout(RETRY_DELAY, state.changed()).await;
         }
         true
     }
 
-    fn tell(&self, state: Option<SessionState>) {
+    fn publish(&self, state: Option<SessionState>) {
         if let Some(state) = state {
             self.state.send_replace(state);
         }
@@ -196,21 +196,21 @@ impl Session {
             name: options.name.clone(),
             within,
         };
-        let begun = since_boot();
+        let started = since_boot();
         // Safe to retry: an orphaned session simply expires.
         let opening = |channel| {
             let open = open.clone();
             async move {
                 // Record the send time per attempt: the TTL counts from the one that succeeds.
-                let sent_ms = (since_boot() - begun).as_millis() as u64;
+                let sent_ms = (since_boot() - started).as_millis() as u64;
                 let opened = SessionClient::new(channel).open(open).await;
-                opened.map(|answer| answer.map(|opened| (sent_ms, opened)))
+                opened.map(|response| response.map(|opened| (sent_ms, opened)))
             }
         };
-        let (sent_ms, opened) = client.again(opening).await?;
+        let (sent_ms, opened) = client.call_with_retry(opening).await?;
         let clock = clock_of(&options, sent_ms, opened.ttl_s);
         let left = LeftSession { id: opened.session, acquisitions: 0 };
-        Ok(Session::begin(client, left, begun, clock, options.cache))
+        Ok(Session::begin(client, left, started, clock, options.cache))
     }
 
     /// Resumes a session that another process detached.
@@ -219,39 +219,39 @@ impl Session {
         left: LeftSession,
         options: SessionOptions,
     ) -> Result<Session, Error> {
-        let begun = since_boot();
+        let started = since_boot();
         let renewing = |channel| async move {
-            let sent_ms = (since_boot() - begun).as_millis() as u64;
+            let sent_ms = (since_boot() - started).as_millis() as u64;
             let request = v1::SessionKeepAliveRequest { session: left.id };
             let mut client = SessionClient::new(channel);
             let mut renewals = client.keep_alive(tokio_stream::once(request)).await?.into_inner();
-            let answer = renewals.message().await?;
-            let answer = answer.ok_or_else(|| Status::unavailable(NO_ANSWER))?;
-            Ok(tonic::Response::new((sent_ms, answer.ttl_s)))
+            let response = renewals.message().await?;
+            let response = response.ok_or_else(|| Status::unavailable(NO_RESPONSE))?;
+            Ok(tonic::Response::new((sent_ms, response.ttl_s)))
         };
-        let (sent_ms, ttl_s) = client.again(renewing).await?;
+        let (sent_ms, ttl_s) = client.call_with_retry(renewing).await?;
         if ttl_s == 0 {
             return Err(Error::SessionOver);
         }
         let clock = clock_of(&options, sent_ms, ttl_s);
-        Ok(Session::begin(client, left, begun, clock, options.cache))
+        Ok(Session::begin(client, left, started, clock, options.cache))
     }
 
     fn begin(
         client: Client,
         LeftSession { id, acquisitions }: LeftSession,
-        begun: Duration,
+        started: Duration,
         clock: SessionClock,
         cache: CacheLimits,
     ) -> Session {
-        let shared = Arc::new(Shared {
-            begun,
+        let shared = Arc::new(SessionShared {
+            started,
             clock: Mutex::new(clock),
             state: watch::Sender::new(SessionState::Safe),
         });
-        let alive = tokio::spawn(keep_alive(client.clone(), id, shared.clone()));
-        let acquisitions = Acquisitions::after(acquisitions);
-        Session { client, id, shared, alive, acquisitions, cache, files: OnceLock::new() }
+        let renew_task = tokio::spawn(keep_alive(client.clone(), id, shared.clone()));
+        let acquisitions = Acquisitions::starting_after(acquisitions);
+        Session { client, id, shared, renew_task, acquisitions, cache, files: OnceLock::new() }
     }
 
     /// Detaches without closing the session. A process that resumes it before it expires keeps
@@ -335,7 +335,7 @@ impl Session {
     /// Succeeds only while the session is safe. A lock granted in jeopardy may already be lost, so
     /// the call then waits until the session is renewed or ends.
     pub async fn lock_with(&self, name: &str, options: LockOptions) -> Result<Lock, Error> {
-        let end = options.wait.end();
+        let end = options.wait.hard_deadline();
         let taking = async {
             let lock = self.acquisitions.acquire(&self.client, self.id, name, options).await?;
             // On failure, dropping `lock` releases it in the background.
@@ -361,7 +361,7 @@ impl Session {
         Candidate::stand(self, name, candidacy).await
     }
 
-    /// See [`Shared::relied_on`].
+    /// See [`SessionShared::relied_on`].
     pub(crate) async fn relied_on(&self) -> bool {
         self.shared.relied_on().await
     }
@@ -376,10 +376,10 @@ impl Session {
 
     /// Closes the session and releases everything it holds.
     pub async fn close(self) -> Result<(), Error> {
-        self.alive.abort();
+        self.renew_task.abort();
         let close = v1::SessionCloseRequest { session: self.id };
         let closing = |channel| async move { SessionClient::new(channel).close(close).await };
-        match self.client.again(closing).await {
+        match self.client.call_with_retry(closing).await {
             // An earlier attempt may have succeeded.
             Ok(_) | Err(Error::SessionOver) => Ok(()),
             Err(e) => Err(e),
@@ -390,55 +390,55 @@ impl Session {
 impl Drop for Session {
     /// Without [`Session::close`], the session lives until its TTL expires.
     fn drop(&mut self) {
-        self.alive.abort();
+        self.renew_task.abort();
     }
 }
 
 /// A keep-alive stream to one member. Each request gets one response, in order.
-struct Renewals {
+struct KeepAliveStream {
     /// Endpoint index.
-    number: usize,
+    endpoint: usize,
     requests: mpsc::Sender<v1::SessionKeepAliveRequest>,
-    answers: Streaming<v1::SessionKeepAliveResponse>,
+    responses: Streaming<v1::SessionKeepAliveResponse>,
 }
 
-impl Renewals {
+impl KeepAliveStream {
     /// Opens a stream to the current endpoint and sends the first request.
     async fn open(
         client: &Client,
         request: v1::SessionKeepAliveRequest,
-    ) -> Result<Renewals, Error> {
-        let (number, channel) = client.endpoints.current();
+    ) -> Result<KeepAliveStream, Error> {
+        let (endpoint, channel) = client.endpoints.current();
         let (requests, rx) = mpsc::channel(1);
         let _ = requests.try_send(request);
         let opened = SessionClient::new(channel).keep_alive(ReceiverStream::new(rx)).await;
-        let answers = client.note(number, opened)?.into_inner();
-        Ok(Renewals { number, requests, answers })
+        let responses = client.record_outcome(endpoint, opened)?.into_inner();
+        Ok(KeepAliveStream { endpoint, requests, responses })
     }
 
-    async fn answer(&mut self) -> Result<v1::SessionKeepAliveResponse, Status> {
-        let answer = self.answers.message().await?;
-        answer.ok_or_else(|| Status::unavailable(NO_ANSWER))
+    async fn next_response(&mut self) -> Result<v1::SessionKeepAliveResponse, Status> {
+        let response = self.responses.message().await?;
+        response.ok_or_else(|| Status::unavailable(NO_RESPONSE))
     }
 }
 
 /// Renews the session and publishes its state until it ends. One stream carries all renewals until
 /// it breaks.
-async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
+async fn keep_alive(client: Client, session: i64, shared: Arc<SessionShared>) {
     let (mut stream, mut failures) = (None, 0_u32);
     loop {
         let (renew_at, ends) = {
             let clock = shared.clock();
-            (clock.renew_at_ms(), clock.next_ms())
+            (clock.renew_at_ms(), clock.next_tick_ms())
         };
         // The session has ended.
         let Some(ends) = ends else { return };
         let renewal = async {
-            shared.until(renew_at).await;
+            shared.sleep_until(renew_at).await;
             renew(&client, session, &shared, &mut stream).await
         };
         tokio::select! {
-            answer = renewal => match answer {
+            response = renewal => match response {
                 Ok(()) => failures = 0,
                 Err(_) => {
                     tick(&shared);
@@ -446,62 +446,62 @@ async fn keep_alive(client: Client, session: i64, shared: Arc<Shared>) {
                     back_off(&client, &shared, failures, ends).await;
                 }
             },
-            () = shared.until(ends) => {}
+            () = shared.sleep_until(ends) => {}
         }
         tick(&shared);
     }
 }
 
 /// Backs off after a failed renewal, but not past `ends`, the next state change.
-async fn back_off(client: &Client, shared: &Shared, failures: u32, ends: u64) {
+async fn back_off(client: &Client, shared: &SessionShared, failures: u32, ends: u64) {
     // While the session is safe, any attempt may save its locks, so delays stay short. Afterwards,
     // all endpoints are still tried well within the time that a recovered cluster gives the
     // session.
-    let round_ms = if shared.is_safe() { 0 } else { shared.clock().attempt_ms() };
-    let mean = mean_pause(failures, client.endpoints.count(), Duration::from_millis(round_ms));
-    let _ = tokio::time::timeout(jittered(mean), shared.until(ends)).await;
+    let round_ms = if shared.is_safe() { 0 } else { shared.clock().attempt_timeout_ms() };
+    let mean = mean_delay(failures, client.endpoints.count(), Duration::from_millis(round_ms));
+    let _ = tokio::time::timeout(jittered(mean), shared.sleep_until(ends)).await;
 }
 
-fn tick(shared: &Shared) {
+fn tick(shared: &SessionShared) {
     let now = shared.now_ms();
-    let told = shared.clock().tick(now);
-    shared.tell(told);
+    let transition = shared.clock().tick(now);
+    shared.publish(transition);
 }
 
 /// Renews once, failing over if the member times out.
 async fn renew(
     client: &Client,
     session: i64,
-    shared: &Shared,
-    stream: &mut Option<Renewals>,
+    shared: &SessionShared,
+    stream: &mut Option<KeepAliveStream>,
 ) -> Result<(), Error> {
     let sent = shared.now_ms();
-    let within = Duration::from_millis(shared.clock().attempt_ms());
+    let within = Duration::from_millis(shared.clock().attempt_timeout_ms());
     // Restored only on success: a late response must not count for a later request.
     let before = stream.take();
-    let number = before.as_ref().map_or(client.endpoints.current().0, |open| open.number);
-    let asked = async {
+    let number = before.as_ref().map_or(client.endpoints.current().0, |open| open.endpoint);
+    let renewal = async {
         let request = v1::SessionKeepAliveRequest { session };
         let mut open = match before {
             Some(open) if open.requests.try_send(request).is_ok() => open,
-            _ => Renewals::open(client, request).await?,
+            _ => KeepAliveStream::open(client, request).await?,
         };
-        let answer = client.note(open.number, open.answer().await)?;
-        Ok::<_, Error>((open, answer))
+        let response = client.record_outcome(open.endpoint, open.next_response().await)?;
+        Ok::<_, Error>((open, response))
     };
-    let (open, answer) = match tokio::time::timeout(within, asked).await {
+    let (open, response) = match tokio::time::timeout(within, renewal).await {
         Ok(done) => done?,
-        Err(_) => client.note(number, Err(Status::unavailable("no answer in time")))?,
+        Err(_) => client.record_outcome(number, Err(Status::unavailable("no answer in time")))?,
     };
     *stream = Some(open);
-    let told = match answer.ttl_s {
-        0 => shared.clock().gone(),
+    let transition = match response.ttl_s {
+        0 => shared.clock().on_not_found(),
         _ => {
             let now = shared.now_ms();
-            shared.clock().renewed(sent, now)
+            shared.clock().on_renewed(sent, now)
         }
     };
-    shared.tell(told);
+    shared.publish(transition);
     Ok(())
 }
 
@@ -511,8 +511,8 @@ mod tests {
 
     #[tokio::test]
     async fn what_was_taken_past_the_deadline_waits_for_a_renewal_or_the_end() {
-        let shared = |ttl_ms| Shared {
-            begun: since_boot(),
+        let shared = |ttl_ms| SessionShared {
+            started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, ttl_ms, 3_600_000)),
             state: watch::Sender::new(SessionState::Safe),
         };
@@ -524,30 +524,30 @@ mod tests {
             assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
             tick(&shared);
             assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
-            let told = match renewed {
+            let transition = match renewed {
                 true => {
                     *shared.clock() = SessionClock::new(shared.now_ms(), 60_000, 0);
                     Some(SessionState::Safe)
                 }
-                false => shared.clock().gone(),
+                false => shared.clock().on_not_found(),
             };
-            shared.tell(told);
+            shared.publish(transition);
             assert_eq!(shared.relied_on().await, renewed);
         }
     }
 
     #[tokio::test]
     async fn who_waits_for_the_deadline_hears_of_the_end_before_it() {
-        let shared = Shared {
-            begun: since_boot(),
+        let shared = SessionShared {
+            started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, 60_000, 0)),
             state: watch::Sender::new(SessionState::Safe),
         };
         let waits = tokio::time::timeout(Duration::from_secs(10), shared.closer_than(500));
         let ends = async {
             tokio::time::sleep(Duration::from_millis(20)).await;
-            let told = shared.clock().gone();
-            shared.tell(told);
+            let transition = shared.clock().on_not_found();
+            shared.publish(transition);
         };
         let (heard, ()) = tokio::join!(waits, ends);
         heard.expect("a minute before the deadline");

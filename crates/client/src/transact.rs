@@ -74,7 +74,7 @@ impl Client {
             let request = v1::TransactionRequest { txn: Some(txn.clone()) };
             async move { TransactionClient::new(channel).run(request).await }
         };
-        self.once(run).await
+        self.call_once(run).await
     }
 }
 
@@ -83,6 +83,6 @@ fn entries(done: v1::TransactionResponse) -> BTreeMap<String, Entry> {
         Some(Response::ResponseRange(found)) => found.kvs.into_iter().next(),
         _ => None,
     });
-    let named = responses.map(Entry::of);
+    let named = responses.map(Entry::from_kv);
     named.map(|(key, entry)| (String::from_utf8_lossy(&key).into_owned(), entry)).collect()
 }

@@ -1,6 +1,6 @@
 //! The interface between a protocol and its driver.
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::entries::Entries;
 use crate::event::Event;
 use crate::pledge::Pledge;

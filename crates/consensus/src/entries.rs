@@ -31,10 +31,10 @@ pub struct Entries {
 
 impl Entries {
     /// Returns the entries at these positions in the batch (not log indexes).
-    pub fn part(&self, places: Range<usize>) -> Entries {
-        let cost = self.cost_of(places.clone());
-        let from = self.from + places.start as u32;
-        Entries { all: self.all.clone(), from, to: from + places.len() as u32, cost, ..*self }
+    pub fn subrange(&self, positions: Range<usize>) -> Entries {
+        let cost = self.cost_of(positions.clone());
+        let from = self.from + positions.start as u32;
+        Entries { all: self.all.clone(), from, to: from + positions.len() as u32, cost, ..*self }
     }
 
     /// Returns the total accounted size.
@@ -44,12 +44,12 @@ impl Entries {
 
     /// Returns the accounted size of a range, by summing the range or its complement, whichever is
     /// shorter.
-    pub(crate) fn cost_of(&self, places: Range<usize>) -> u64 {
-        assert!(places.start <= places.end && places.end <= self.len(), "a part of the row");
-        if 2 * places.len() <= self.len() {
-            return sum(&self[places]);
+    pub(crate) fn cost_of(&self, positions: Range<usize>) -> u64 {
+        assert!(positions.start <= positions.end && positions.end <= self.len(), "a part of the row");
+        if 2 * positions.len() <= self.len() {
+            return sum(&self[positions]);
         }
-        self.cost - sum(&self[..places.start]) - sum(&self[places.end..])
+        self.cost - sum(&self[..positions.start]) - sum(&self[positions.end..])
     }
 
     /// Returns the configuration entries.
@@ -59,8 +59,8 @@ impl Entries {
     }
 
     /// Returns all but the first `places` entries.
-    pub fn skip(&self, places: usize) -> Entries {
-        self.part(places.min(self.len())..self.len())
+    pub fn skip(&self, positions: usize) -> Entries {
+        self.subrange(positions.min(self.len())..self.len())
     }
 
     /// Converts proposals into their tickets and entries starting at index `first`.

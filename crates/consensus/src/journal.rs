@@ -5,7 +5,7 @@ use crate::entries::Entries;
 use crate::protocol::{Record, RecordView};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
-use synod_base::codec::Malformed;
+use synod_base::codec::DecodeError;
 
 fn span(indexes: impl Iterator<Item = u64> + Clone) -> Option<(u64, u64)> {
     indexes.clone().min().zip(indexes.max())
@@ -37,7 +37,7 @@ pub fn committed_entries(
     records: impl IntoIterator<Item = Bytes>,
     from: u64,
     upto: u64,
-) -> Result<Entries, Malformed> {
+) -> Result<Entries, DecodeError> {
     let mut found = BTreeMap::new();
     for bytes in records {
         for (_, entry) in RecordView::decode(bytes)?.entries {

@@ -17,7 +17,7 @@
 //! **Must not know**: the meaning of commands (they are opaque bytes), files, sockets, clocks or
 //! threads. The protocols do not depend on each other.
 
-mod config;
+mod membership;
 mod contract;
 mod entries;
 mod event;
@@ -30,7 +30,7 @@ mod protocol;
 pub mod raft;
 pub mod zab;
 
-pub use config::{Change, Membership};
+pub use membership::{Change, Membership};
 pub use contract::{
     Consensus, Entry, EntryKind, Input, Limits, Output, Outputs, Proposal, Recovered, Refusal,
     Role, SnapshotMeta, Status, WriteSeq,

@@ -31,7 +31,7 @@ pub(crate) const ENTERED: u8 = 2;
 
 impl Pledge {
     /// Returns whether this state is behind the state that peers have observed (`known`).
-    pub fn falls_short_of(&self, known: &Pledge) -> bool {
+    pub fn is_behind(&self, known: &Pledge) -> bool {
         let less = (self.ballot, self.stage) < (known.ballot, known.stage);
         (less || self.index < known.index) && !planted("member: what it forgot is not noticed")
     }
@@ -50,7 +50,7 @@ impl Message {
             Message::Raft(raft::Message { term, body }) => {
                 use raft::Body;
                 let stage = match body {
-                    Body::Vote(_) | Body::VoteAnswer(raft::Answer { refused: None, .. }) => VOTED,
+                    Body::Vote(_) | Body::VoteAnswer(raft::VoteResponse { refused: None, .. }) => VOTED,
                     Body::VoteAnswer(_)
                     | Body::Appended { .. }
                     | Body::HeartbeatAnswer { .. }
@@ -93,21 +93,21 @@ mod tests {
         let known = Pledge { ballot: 3, stage: VOTED, index: 9 };
         let has = |ballot, stage, index| Pledge { ballot, stage, index };
         for whole in [known, has(3, VOTED, 12), has(4, SEEN, 9)] {
-            assert!(!whole.falls_short_of(&known), "{whole:?}");
+            assert!(!whole.is_behind(&known), "{whole:?}");
         }
         for less in [has(3, VOTED, 8), has(3, SEEN, 9), has(2, VOTED, 20), has(7, VOTED, 8)] {
-            assert!(less.falls_short_of(&known), "{less:?}");
+            assert!(less.is_behind(&known), "{less:?}");
         }
     }
 
     #[test]
     fn what_may_be_said_before_it_is_durable_shows_nothing() {
-        let ask = raft::Ask { term: 5, last_index: 1, last_term: 1, transfer: false };
+        let ask = raft::VoteRequest { term: 5, last_index: 1, last_term: 1, transfer: false };
         let of = |body| Message::Raft(raft::Message { term: 5, body }).pledge();
         assert_eq!(of(raft::Body::PreVote(ask)), None);
         assert_eq!(of(raft::Body::Vote(ask)), Some(Pledge { ballot: 5, stage: VOTED, index: 0 }));
         let refused = Some(crate::VoteRefusal::LogBehind);
-        let no = raft::Body::VoteAnswer(raft::Answer { term: 5, refused });
+        let no = raft::Body::VoteAnswer(raft::VoteResponse { term: 5, refused });
         assert_eq!(of(no), Some(Pledge { ballot: 5, stage: SEEN, index: 0 }));
     }
 }

@@ -1,11 +1,11 @@
 //! Protocol selection, and protocol-independent wrappers for messages and records.
 
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Consensus, Entry, Limits, Recovered, SnapshotMeta};
 use crate::{paxos, raft, zab};
 use bytes::Bytes;
 use std::fmt;
-use synod_base::codec::Malformed;
+use synod_base::codec::DecodeError;
 use synod_base::{NodeId, Tick};
 
 /// A cell's consensus protocol, fixed when the cell is created.
@@ -115,12 +115,12 @@ impl Message {
     }
 
     /// Reads an encoded message; payloads share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
         match bytes.first() {
             Some(b'R') => Ok(Message::Raft(raft::Message::decode(bytes.slice(1..))?)),
             Some(b'P') => Ok(Message::Paxos(paxos::Message::decode(bytes.slice(1..))?)),
             Some(b'Z') => Ok(Message::Zab(zab::Message::decode(bytes.slice(1..))?)),
-            _ => Err(Malformed { what: "protocol byte", at: 0 }),
+            _ => Err(DecodeError { what: "protocol byte", at: 0 }),
         }
     }
 }
@@ -196,12 +196,12 @@ pub struct RecordView {
 
 impl RecordView {
     /// Decodes a record of any protocol, which the first byte identifies.
-    pub fn decode(bytes: Bytes) -> Result<RecordView, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<RecordView, DecodeError> {
         match bytes.first().map(|flags| flags >> 6) {
             Some(0) => Ok(raft::Record::decode(bytes)?.view()),
             Some(1) => Ok(paxos::Record::decode(bytes)?.view()),
             Some(0b10) => Ok(zab::Record::decode(bytes)?.view()),
-            _ => Err(Malformed { what: "record flags", at: 0 }),
+            _ => Err(DecodeError { what: "record flags", at: 0 }),
         }
     }
 

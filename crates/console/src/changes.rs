@@ -6,17 +6,17 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
-use synod_diagnose::{Kind, Node, Service, Timeline};
-use synod_host::Handle;
+use synod_diagnose::{ChangeKind, Node, ServiceSummary, Timeline};
+use synod_host::MemberHandle;
 
 /// The tracked objects of each kind, each as a name and a description of its state.
-pub type Things = Vec<(Kind, Vec<(String, String)>)>;
+pub type TrackedObjects = Vec<(ChangeKind, Vec<(String, String)>)>;
 
-const TIMELINE: &str = "changes.json";
-const INCIDENTS: &str = "incidents.json";
-const SETTINGS: &str = "settings.json";
+const TIMELINE_FILE: &str = "changes.json";
+const INCIDENTS_FILE: &str = "incidents.json";
+const SETTINGS_FILE: &str = "settings.json";
 /// Prefix of a setting value that has been replaced by its checksum.
-const HIDDEN: char = '#';
+const CHECKSUM_PREFIX: char = '#';
 
 /// Loads a JSON file. Errors are ignored, since a missing or corrupt file loses only history.
 fn load<T: DeserializeOwned>(file: &Path) -> Option<T> {
@@ -30,65 +30,65 @@ fn store(file: &Path, value: &impl Serialize) -> std::io::Result<()> {
 }
 
 /// Loads the timeline from a node's recording directory.
-pub fn kept_timeline(dir: &Path) -> Timeline {
-    load(&dir.join(TIMELINE)).unwrap_or_default()
+pub fn load_timeline(dir: &Path) -> Timeline {
+    load(&dir.join(TIMELINE_FILE)).unwrap_or_default()
 }
 
-pub(crate) fn keep_timeline(dir: &Path, timeline: &Timeline) -> std::io::Result<()> {
-    store(&dir.join(TIMELINE), timeline)
+pub(crate) fn save_timeline(dir: &Path, timeline: &Timeline) -> std::io::Result<()> {
+    store(&dir.join(TIMELINE_FILE), timeline)
 }
 
 /// Loads the incidents saved by earlier runs of this node, as JSON.
-pub(crate) fn kept_incidents(dir: &Path) -> Vec<Value> {
-    load(&dir.join(INCIDENTS)).unwrap_or_default()
+pub(crate) fn load_incidents(dir: &Path) -> Vec<Value> {
+    load(&dir.join(INCIDENTS_FILE)).unwrap_or_default()
 }
 
 /// Saves the incidents, marking open ones as ended now. The next run detects them again if they
 /// persist.
-pub(crate) fn keep_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> std::io::Result<()> {
+pub(crate) fn save_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> std::io::Result<()> {
     for past in all.iter_mut().filter(|past| past.is_object() && past["until_ms"].is_null()) {
         past["until_ms"] = now_ms.into();
     }
-    store(&dir.join(INCIDENTS), &all)
+    store(&dir.join(INCIDENTS_FILE), &all)
 }
 
 /// Returns the stored form of a setting's value. Strings may contain passwords, so only their
 /// checksum is kept.
-pub fn setting(value: &Value) -> String {
+pub fn encode_setting(value: &Value) -> String {
     match value.as_str() {
-        Some(text) => format!("{HIDDEN}{:x}", synod_base::crc32c_append(&[text.as_bytes()])),
+        Some(text) => format!("{CHECKSUM_PREFIX}{:x}", synod_base::crc32c_concat(&[text.as_bytes()])),
         None => value.to_string(),
     }
 }
 
 /// Describes the settings that changed since the last start, and saves the current ones for the
 /// next.
-pub(crate) fn new_settings(dir: &Path, now: &BTreeMap<String, String>) -> Vec<String> {
-    let file = dir.join(SETTINGS);
-    let was: BTreeMap<String, String> = load(&file).unwrap_or_default();
+pub(crate) fn changed_settings(dir: &Path, now: &BTreeMap<String, String>) -> Vec<String> {
+    let file = dir.join(SETTINGS_FILE);
+    let previous: BTreeMap<String, String> = load(&file).unwrap_or_default();
     // If this fails, the next start has no current baseline to compare with.
     let _ = store(&file, now);
-    let words = |(name, value): (&String, &String)| {
-        let before = was.get(name).filter(|before| *before != value)?;
-        Some(match value.starts_with(HIDDEN) {
+    let describe = |(name, value): (&String, &String)| {
+        let before = previous.get(name).filter(|before| *before != value)?;
+        Some(match value.starts_with(CHECKSUM_PREFIX) {
             true => format!("another {name}"),
             false => format!("{name} {value} (before: {before})"),
         })
     };
-    now.iter().filter_map(words).collect()
+    now.iter().filter_map(describe).collect()
 }
 
 /// Returns whether this node has applied everything that the members had applied one round ago. A
 /// node that is catching up would report old changes as new. `most` holds the previous round's
 /// highest applied index and is updated.
-pub(crate) fn is_current(handle: &Handle, nodes: &[Node], most: &mut Option<u64>) -> bool {
-    let told = nodes.iter().filter_map(|node| node.signals.as_ref());
-    let before = std::mem::replace(most, told.map(|signals| signals.applied).max());
-    handle.leader().is_some() && before.is_some_and(|most| handle.published().applied() >= most)
+pub(crate) fn is_caught_up(handle: &MemberHandle, nodes: &[Node], max_applied: &mut Option<u64>) -> bool {
+    let reports = nodes.iter().filter_map(|node| node.signals.as_ref());
+    let before = std::mem::replace(max_applied, reports.map(|signals| signals.applied).max());
+    handle.leader().is_some() && before.is_some_and(|max_applied| handle.published().applied() >= max_applied)
 }
 
 /// Describes the members, cells, users and the releases of `services`.
-pub(crate) fn things(handle: &Handle, services: &[Service]) -> Things {
+pub(crate) fn tracked_objects(handle: &MemberHandle, services: &[ServiceSummary]) -> TrackedObjects {
     let (published, status) = (handle.published(), handle.status());
     let members = published.members().values().filter(|member| !member.name.is_empty());
     let members = members.map(|member| {
@@ -111,10 +111,10 @@ pub(crate) fn things(handle: &Handle, services: &[Service]) -> Things {
         (service.name.clone(), all)
     });
     vec![
-        (Kind::Member, members.collect()),
-        (Kind::Cell, cells.collect()),
-        (Kind::Users, users),
-        (Kind::Service, releases.collect()),
+        (ChangeKind::Member, members.collect()),
+        (ChangeKind::Cell, cells.collect()),
+        (ChangeKind::Users, users),
+        (ChangeKind::Service, releases.collect()),
     ]
 }
 
@@ -128,16 +128,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let start = |ms: u64, hook: &str| {
             let all = [("election-ms", json!(ms)), ("monitor-webhooks", json!(hook))];
-            new_settings(
+            changed_settings(
                 dir.path(),
-                &all.map(|(name, value)| (name.into(), setting(&value))).into(),
+                &all.map(|(name, value)| (name.into(), encode_setting(&value))).into(),
             )
         };
         assert_eq!(start(1_000, "http://a:secret@b"), [""; 0]);
         assert_eq!(start(1_000, "http://a:secret@b"), [""; 0]);
-        let told = start(100, "http://a:secret2@b");
-        assert_eq!(told, ["election-ms 100 (before: 1000)", "another monitor-webhooks"]);
-        let kept = std::fs::read_to_string(dir.path().join(SETTINGS)).expect("a file");
+        let reports = start(100, "http://a:secret2@b");
+        assert_eq!(reports, ["election-ms 100 (before: 1000)", "another monitor-webhooks"]);
+        let kept = std::fs::read_to_string(dir.path().join(SETTINGS_FILE)).expect("a file");
         assert!(!kept.contains("secret"), "{kept}");
     }
 }

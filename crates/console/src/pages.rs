@@ -1,11 +1,11 @@
 //! The console's static files, and the redirect from `/`.
 
-use crate::{page, refuse};
+use crate::{page, error_response};
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
-use synod_http::{Answer, Api, Body, Caller, Refusal, Request, only_reads};
+use synod_http::{ResponseFuture, Api, Body, Caller, Rejection, Request, is_read_only};
 
-pub(crate) const CONSOLE: &str = "/console";
+pub(crate) const CONSOLE_PATH: &str = "/console";
 
 macro_rules! files {
     ($($name:literal)*) => { &[$(($name, include_bytes!(concat!("../pages/", $name)))),*] };
@@ -17,13 +17,13 @@ const FILES: &[(&str, &[u8])] = files! {
     "now.js" "objects.js" "patch.js" "query.js" "services.js" "sessions.js" "zookeeper.js"
 };
 
-/// Serves a static file under [`CONSOLE`].
-pub(crate) async fn file(request: Request, _: Caller) -> Response<Body> {
-    at(request.uri().path())
+/// Serves a static file under [`CONSOLE_PATH`].
+pub(crate) async fn serve(request: Request, _: Caller) -> Response<Body> {
+    static_file(request.uri().path())
 }
 
-fn at(path: &str) -> Response<Body> {
-    let name = path.strip_prefix(CONSOLE).unwrap_or(path).trim_matches('/');
+fn static_file(path: &str) -> Response<Body> {
+    let name = path.strip_prefix(CONSOLE_PATH).unwrap_or(path).trim_matches('/');
     let name = if name.is_empty() { "index.html" } else { name };
     let kind = match name.rsplit('.').next() {
         Some("html") => "text/html; charset=utf-8",
@@ -32,36 +32,36 @@ fn at(path: &str) -> Response<Body> {
     };
     match FILES.iter().find(|(known, _)| *known == name) {
         Some((_, text)) => page(kind, Bytes::from_static(text)),
-        None => refuse(StatusCode::NOT_FOUND, "404 page not found"),
+        None => error_response(StatusCode::NOT_FOUND, "404 page not found"),
     }
 }
 
 /// Returns whether the request is a read of `/`.
 pub fn is_root(request: &Request) -> bool {
-    request.uri().path() == "/" && only_reads(request.method())
+    request.uri().path() == "/" && is_read_only(request.method())
 }
 
 /// Wraps the fallback API and redirects browsers from `/` to the console.
-pub struct Rooted<A>(pub A);
+pub struct RootRedirect<A>(pub A);
 
-impl<A: Api> Api for Rooted<A> {
-    fn answer(&self, request: Request, caller: Caller) -> Answer {
+impl<A: Api> Api for RootRedirect<A> {
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
         if !is_root(&request) {
-            return self.0.answer(request, caller);
+            return self.0.handle(request, caller);
         }
         // Clients other than browsers get a 404, as from etcd.
         let mut response =
-            refuse(StatusCode::NOT_FOUND, "404 page not found; the console is at /console");
+            error_response(StatusCode::NOT_FOUND, "404 page not found; the console is at /console");
         let accepts = request.headers().get(header::ACCEPT).and_then(|all| all.to_str().ok());
         if accepts.is_some_and(|all| all.contains("text/html")) {
-            response = refuse(StatusCode::FOUND, "the console is at /console");
-            response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(CONSOLE));
+            response = error_response(StatusCode::FOUND, "the console is at /console");
+            response.headers_mut().insert(header::LOCATION, HeaderValue::from_static(CONSOLE_PATH));
         }
         Box::pin(std::future::ready(response))
     }
 
-    fn refuse(&self, request: &Request, why: &Refusal) -> Response<Body> {
-        self.0.refuse(request, why)
+    fn reject(&self, request: &Request, reason: &Rejection) -> Response<Body> {
+        self.0.reject(request, reason)
     }
 }
 
@@ -121,9 +121,9 @@ mod tests {
         let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/pages"));
         for file in folder.expect("the folder").flatten() {
             let path = format!("/console/{}", file.file_name().display());
-            assert_eq!(super::at(&path).status(), 200, "{path}");
+            assert_eq!(super::static_file(&path).status(), 200, "{path}");
         }
-        assert_eq!(super::at("/console").status(), 200);
-        assert_eq!(super::at("/console/none.js").status(), 404);
+        assert_eq!(super::static_file("/console").status(), 200);
+        assert_eq!(super::static_file("/console/none.js").status(), 404);
     }
 }

@@ -9,13 +9,13 @@
 //!
 //! **Must not know**: jobs, the scheduler.
 
-mod image;
+mod image_cache;
 mod registry;
-mod root;
+mod rootfs;
 mod runtime;
 mod unpack;
 
-pub use image::{Image, Images};
-pub use registry::{Registry, Resolved};
-pub use root::contain;
-pub use runtime::{Runtime, Task};
+pub use image_cache::{Image, ImageCache};
+pub use registry::{Registry, PinnedImage};
+pub use rootfs::exec_in_rootfs;
+pub use runtime::{ContainerRuntime, ContainerTask};

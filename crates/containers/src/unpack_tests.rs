@@ -30,12 +30,12 @@ fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
 fn descriptor(file: &[u8]) -> Descriptor {
     let mut sum = Context::new(&SHA256);
     sum.update(file);
-    let (digest, size) = (Digest::of(sum.finish().as_ref()), file.len() as u64);
+    let (digest, size) = (Digest::from_sha256(sum.finish().as_ref()), file.len() as u64);
     Descriptor { media_type: String::new(), digest, size, platform: None, urls: Vec::new() }
 }
 
 fn unpack(root: &Path, file: &[u8]) -> io::Result<()> {
-    layer(root, &descriptor(file), file, &mut 1_000_000)
+    apply_layer(root, &descriptor(file), file, &mut 1_000_000)
 }
 
 /// Returns whether the test runs as root, which `chown` requires.
@@ -128,13 +128,13 @@ fn what_is_not_as_it_was_named_is_refused() {
     let root = tempfile::tempdir().expect("a folder");
     let file = archive_of(&[("a", Regular, "12345")]);
     let mut other = descriptor(&file);
-    other.digest = Digest::of(&[0; 32]);
-    let why = layer(root.path(), &other, &*file, &mut 100).expect_err("other bytes");
+    other.digest = Digest::from_sha256(&[0; 32]);
+    let why = apply_layer(root.path(), &other, &*file, &mut 100).expect_err("other bytes");
     assert!(
         why.to_string().contains("its digest") || why.to_string().contains("their digest"),
         "{why}"
     );
-    let why = layer(root.path(), &descriptor(&file), &*file, &mut 4).expect_err("too large");
+    let why = apply_layer(root.path(), &descriptor(&file), &*file, &mut 4).expect_err("too large");
     assert!(why.to_string().contains("GiB"), "{why}");
     let cut = &file[..600];
     assert!(unpack(root.path(), cut).is_err());
@@ -161,7 +161,7 @@ fn file_contents_do_not_count_as_headers() {
     let root = tempfile::tempdir().expect("a folder");
     let content = "x".repeat(2 << 20);
     let file = archive_of(&[("a", Regular, content.as_str()), ("b", Regular, "b")]);
-    let done = layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
+    let done = apply_layer(root.path(), &descriptor(&file), &*file, &mut (4 << 20));
     // Only root can give the file to its owner, which happens after it is written.
     assert_eq!(done.is_ok(), is_root(), "{done:?}");
     assert_eq!(std::fs::metadata(root.path().join("a")).expect("a file").len(), 2 << 20);

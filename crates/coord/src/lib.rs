@@ -29,66 +29,52 @@
 //!
 //! **Must not know**: protobuf, clocks, sockets. Times are passed in as milliseconds.
 
-mod access;
-mod acquire;
-mod authorize;
-mod claim;
-mod clock;
-mod deadlock;
-mod elect;
+mod discovery;
+mod lock;
+mod auth;
+mod session_clock;
 pub mod file;
-mod identity;
-mod listener;
-mod newest;
-mod phi;
-mod queue;
-mod registry;
-mod reserved;
-mod rights;
-mod sequencer;
-mod service;
-mod steps;
 #[cfg(test)]
 mod tests;
 pub mod txn;
 
-pub use access::{Kind, Need, Who};
-pub use acquire::{Acquisition, Step, Way};
-pub use authorize::{Action, Denial, ResourcePolicy, by_roles, decide};
-pub use claim::{Claim, SessionRecord};
-pub use clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
-pub use deadlock::{Wait, circle};
-pub use elect::{
-    CANDIDATES, Candidate, CandidateRecord, Choice, best, candidate_key, candidates, choice,
-    outranked, read_candidates, take_office, took_office,
+pub use auth::access::{ErrorCode, RequiredAccess, Principal};
+pub use lock::acquire::{Acquisition, AcquireStep, AcquireKind};
+pub use auth::authorize::{AuthAction, DenialReason, ResourcePolicy, check_roles, check_access};
+pub use lock::claim::{LockClaim, SessionRecord};
+pub use session_clock::{DRIFT_MAX_PERCENT, SessionClock, SessionState};
+pub use lock::deadlock::{WaitEdge, find_cycle};
+pub use lock::election::{
+    CANDIDATES, Candidate, CandidateRecord, CampaignAction, best_candidate, candidate_key, candidates_prefix, campaign_action,
+    preempting_candidate, read_candidates, take_leadership, parse_leadership_result,
 };
-pub use identity::{Certificate, Deletion, RECORDS_HEADER, REVOKED, UserId, is_record};
-pub use listener::{Hearing, Listener, Verdict};
-pub use newest::Newest;
-pub use phi::{PhiDetector, PhiOptions};
-pub use queue::{
-    Contender, Standing, behind, contenders, delays, holders, is_ahead, is_contender, is_free,
-    key_of, read_queue, standing, without_idle_guards, would_hold,
+pub use auth::identity::{ClientCertificate, UserDeletion, RECORDS_HEADER, REVOKED_PREFIX, UserId, is_record};
+pub use discovery::heartbeats::{Suspicion, HeartbeatMonitor, LivenessChange};
+pub use lock::token_tracker::Newest;
+pub use discovery::phi_accrual::{PhiDetector, PhiOptions};
+pub use lock::queue::{
+    Contender, QueueStatus, next_scan_key, queue_prefix, delaying_guards, holders, is_ahead, is_contender, is_free,
+    queue_key, read_queue, queue_status, without_idle_guards, would_hold,
 };
-pub use registry::{
-    Instance, Unregistered, cannot_follow, check_service_name, follower, hands_over, need_not_wait,
+pub use discovery::registry::{
+    Instance, RegisterError, handover_blocker, check_service_name, find_successor, check_handover, can_stop_yielding,
     read_instances, register,
 };
-pub use reserved::{
-    KEYRING, Keeper, Over, Touches, around_keyring, is_of_jobs, is_reserved, touches, written_over,
+pub use auth::reserved_keys::{
+    KEYRING, KeyOwner, AffectedReserved, ReservedOverlap, split_around_keyring, is_job_range, is_reserved, reserved_overlap, affected_reserved,
 };
-pub use reserved::{S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS, covers_secret, is_secret};
-pub use rights::{
-    governing, key_of_file, keys_below_file, keys_of_lock, keys_of_service, keys_of_sessions,
+pub use auth::reserved_keys::{S3_ACCESS, S3_BUCKETS, S3_SECRET, S3_USERS, covers_secret, is_secret};
+pub use auth::permission_keys::{
+    governing_range, key_of_file, keys_below_file, keys_of_lock, keys_of_service, keys_of_sessions,
 };
-pub use sequencer::{BadSequencer, Mode, Sequencer};
-pub use service::{
-    Duty, Health, InstanceRecord, OFFICES, Report, Role, SERVICES, SILENCES, ServiceMode, WARNING,
-    handover_key, instance_key, office, report_key, silence_key,
+pub use lock::sequencer::{BadSequencer, Mode, Sequencer};
+pub use discovery::instance::{
+    InstanceAction, HealthTracker, InstanceRecord, LEADER_LOCKS, HealthReport, InstanceRole, SERVICES, SILENCES, ServiceMode, WARNING_PREFIX,
+    handover_key, instance_key, leader_lock_name, report_key, silence_key,
 };
-pub use steps::{
-    ASKS, Entered, HELD, JOB_OFFICE, JOB_RECORDS, JOBS, JOBS_HEADER, Place, SESSIONS, ask_id,
-    claim_key, enter, entered, fence, fenced, leave, mark_held, read_ask_id, resign, resume,
+pub use lock::txns::{
+    RESOURCE_REQUESTS, EnqueueResult, RESOURCE_GRANTS, JOB_LEADER_LOCK, JOB_RECORDS, JOBS, JOBS_HEADER, QueueEntry, SESSIONS, resource_request_id,
+    claim_key, enqueue, parse_enqueue_result, fence, fenced, leave, mark_held, parse_resource_request_id, resign, resume,
     session_key, withdraw,
 };
 

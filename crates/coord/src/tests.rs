@@ -3,20 +3,20 @@
 use super::*;
 use proptest::prelude::*;
 use synod_mvcc::{
-    Command, DeleteRequest, KeyValue, MemStore, Op, Outcome, PutRequest, RangeRequest, State,
+    Command, DeleteRequest, KeyValue, MemStore, Op, Outcome, PutRequest, RangeRequest, StateMachine,
     StateLimits,
 };
 
 /// A keyspace that does what it is told.
 pub(crate) struct Cell {
-    pub state: State<MemStore>,
+    pub state: StateMachine<MemStore>,
     index: u64,
     clock: u64,
 }
 
 impl Cell {
     pub fn new() -> Cell {
-        let state = State::open(MemStore::default(), StateLimits::default()).expect("memory");
+        let state = StateMachine::open(MemStore::default(), StateLimits::default()).expect("memory");
         Cell { state, index: 0, clock: 1_000 }
     }
 
@@ -48,20 +48,20 @@ impl Cell {
         self.state.reader().published().revision()
     }
 
-    pub fn enter(&mut self, place: &Place) -> (Entered, i64) {
-        let result = self.txn(enter(place));
-        (entered(result).expect("an answer to it"), self.revision())
+    pub fn enter(&mut self, place: &QueueEntry) -> (EnqueueResult, i64) {
+        let result = self.txn(enqueue(place));
+        (parse_enqueue_result(result).expect("an answer to it"), self.revision())
     }
 
     fn queue(&self, name: &[u8]) -> Vec<Contender> {
-        let range = prefix_range(&contenders(name));
+        let range = prefix_range(&queue_prefix(name));
         let all = RangeRequest { range, ..RangeRequest::default() };
         let found = self.state.reader().published().range(&all).expect("memory").expect("read");
         read_queue(name, found.kvs)
     }
 
-    fn standing(&self, place: &Place, token: i64) -> Standing {
-        standing(&self.queue(&place.name), &place.key(), token)
+    fn standing(&self, place: &QueueEntry, token: i64) -> QueueStatus {
+        queue_status(&self.queue(&place.name), &place.key(), token)
     }
 
     /// Whether a write with this sequencer is done.
@@ -71,12 +71,12 @@ impl Cell {
     }
 }
 
-pub(crate) fn place(session: i64, mode: Mode) -> Place {
-    let claim = Claim::new(mode, &format!("s{session}"), 7);
-    Place { name: b"jobs".to_vec(), session, guard: 0, claim, value: None }
+pub(crate) fn place(session: i64, mode: Mode) -> QueueEntry {
+    let claim = LockClaim::new(mode, &format!("s{session}"), 7);
+    QueueEntry { name: b"jobs".to_vec(), session, guard: 0, claim, value: None }
 }
 
-pub(crate) fn sequencer(place: &Place, token: i64) -> Sequencer {
+pub(crate) fn sequencer(place: &QueueEntry, token: i64) -> Sequencer {
     let (mode, session) = (place.claim.mode(), place.session);
     Sequencer { token, mode, session, name: place.name.clone() }
 }
@@ -85,21 +85,21 @@ pub(crate) fn sequencer(place: &Place, token: i64) -> Sequencer {
 fn a_queue_is_served_in_its_order_and_tokens_grow() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 10));
-    let places: Vec<Place> = (1..=3).map(|id| place(id, Mode::Exclusive)).collect();
+    let places: Vec<QueueEntry> = (1..=3).map(|id| place(id, Mode::Exclusive)).collect();
     let (first, a) = cell.enter(&places[0]);
     let (second, b) = cell.enter(&places[1]);
     let (third, c) = cell.enter(&places[2]);
-    assert_eq!((first, second, third), (Entered::Holds, Entered::Waits, Entered::Waits));
+    assert_eq!((first, second, third), (EnqueueResult::Acquired, EnqueueResult::Queued, EnqueueResult::Queued));
     assert!(a < b && b < c);
     // Each waits for the one before it only: no herd.
-    assert_eq!(cell.standing(&places[1], b), Standing::WaitsFor(places[0].key()));
-    assert_eq!(cell.standing(&places[2], c), Standing::WaitsFor(places[1].key()));
+    assert_eq!(cell.standing(&places[1], b), QueueStatus::WaitsFor(places[0].key()));
+    assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[1].key()));
     // One gives up; the last moves up.
     assert!(cell.txn(leave(&places[1], b)).succeeded);
-    assert_eq!(cell.standing(&places[1], b), Standing::Gone);
-    assert_eq!(cell.standing(&places[2], c), Standing::WaitsFor(places[0].key()));
+    assert_eq!(cell.standing(&places[1], b), QueueStatus::Gone);
+    assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[0].key()));
     assert!(cell.txn(leave(&places[0], a)).succeeded);
-    assert_eq!(cell.standing(&places[2], c), Standing::Holds);
+    assert_eq!(cell.standing(&places[2], c), QueueStatus::Holds);
     assert_eq!(holders(&cell.queue(b"jobs")).count(), 1);
 }
 
@@ -110,7 +110,7 @@ fn a_session_has_one_place() {
     let place = place(1, Mode::Exclusive);
     let (_, token) = cell.enter(&place);
     let (again, _) = cell.enter(&place);
-    assert!(matches!(again, Entered::Already(kv, _) if kv.create_revision == token));
+    assert!(matches!(again, EnqueueResult::AlreadyQueued(kv, _) if kv.create_revision == token));
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn a_call_that_gives_up_takes_no_place_from_one_that_went_on_with_it() {
     assert!(cell.txn(resume(&place, token)).succeeded);
     let resumed = cell.revision();
     assert!(!cell.txn(withdraw(&place, token, token)).succeeded);
-    assert_eq!(cell.standing(&place, token), Standing::Holds);
+    assert_eq!(cell.standing(&place, token), QueueStatus::Holds);
     assert!(cell.txn(withdraw(&place, token, resumed)).succeeded);
     assert!(!cell.txn(resume(&place, token)).succeeded, "there is nothing to go on with");
 }
@@ -132,13 +132,13 @@ fn sharers_hold_together_and_an_exclusive_waits_for_all_of_them() {
     let mut cell = Cell::new();
     (1..=4).for_each(|id| cell.lease(id, 10));
     let modes = [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared];
-    let places: Vec<Place> = (1..).zip(modes).map(|(id, mode)| place(id, mode)).collect();
+    let places: Vec<QueueEntry> = (1..).zip(modes).map(|(id, mode)| place(id, mode)).collect();
     let tokens: Vec<i64> = places.iter().map(|p| cell.enter(p).1).collect();
-    let standings = |cell: &Cell| -> Vec<Standing> {
+    let standings = |cell: &Cell| -> Vec<QueueStatus> {
         places.iter().zip(&tokens).map(|(p, t)| cell.standing(p, *t)).collect()
     };
-    let waits = |i: usize| Standing::WaitsFor(places[i].key());
-    use Standing::{Gone, Holds};
+    let waits = |i: usize| QueueStatus::WaitsFor(places[i].key());
+    use QueueStatus::{Gone, Holds};
     // The last one does not pass the exclusive one that waits.
     assert_eq!(standings(&cell), [Holds, Holds, waits(1), waits(2)]);
     cell.txn(leave(&places[1], tokens[1]));
@@ -159,7 +159,7 @@ fn a_write_of_a_lost_holder_is_refused() {
     let (old, new) = (sequencer(&one, a), sequencer(&two, b));
     assert!(cell.writes(&old));
     cell.pass(11, &[1]);
-    assert_eq!(cell.standing(&two, b), Standing::Holds);
+    assert_eq!(cell.standing(&two, b), QueueStatus::Holds);
     assert!(!cell.writes(&old) && cell.writes(&new));
     // Not even when its session's number is used again and takes the lock again.
     cell.txn(leave(&two, b));
@@ -175,11 +175,11 @@ fn a_write_of_a_lost_holder_is_refused() {
 }
 
 /// Session 1 has a lock-delay of 5 s: its guard is lease 100.
-fn guarded(cell: &mut Cell) -> Place {
+fn guarded(cell: &mut Cell) -> QueueEntry {
     cell.lease(1, 10);
     cell.lease(100, 15);
     cell.lease(2, 60);
-    Place { guard: 100, ..place(1, Mode::Exclusive) }
+    QueueEntry { guard: 100, ..place(1, Mode::Exclusive) }
 }
 
 #[test]
@@ -191,11 +191,11 @@ fn a_lock_that_is_lost_stays_closed_for_the_lock_delay() {
     cell.pass(11, &[1, 100]);
     let queue = cell.queue(b"jobs");
     assert_eq!(holders(&queue).count(), 0);
-    assert_eq!(delays(&queue).map(|c| c.kv.lease).collect::<Vec<_>>(), [100]);
-    assert_eq!(cell.standing(&two, b), Standing::WaitsFor(key_of(b"jobs", 100)));
+    assert_eq!(delaying_guards(&queue).map(|c| c.kv.lease).collect::<Vec<_>>(), [100]);
+    assert_eq!(cell.standing(&two, b), QueueStatus::WaitsFor(queue_key(b"jobs", 100)));
     assert!(!cell.writes(&sequencer(&one, a)), "the guard holds nothing");
     cell.pass(5, &[100]);
-    assert_eq!(cell.standing(&two, b), Standing::Holds);
+    assert_eq!(cell.standing(&two, b), QueueStatus::Holds);
 }
 
 #[test]
@@ -205,7 +205,7 @@ fn a_lock_that_is_given_back_is_free_at_once() {
     let (_, a) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
     assert!(cell.txn(leave(&one, a)).succeeded);
-    assert_eq!(cell.standing(&two, b), Standing::Holds);
+    assert_eq!(cell.standing(&two, b), QueueStatus::Holds);
 }
 
 #[test]
@@ -218,21 +218,21 @@ fn a_guard_counts_only_when_its_session_is_over() {
     let range = KeyRange { key: one.key(), end: Bytes::new() };
     cell.run(Command::Delete(DeleteRequest { range, prev_kv: false }));
     let mut queue = cell.queue(b"jobs");
-    assert!(matches!(standing(&queue, &two.key(), b), Standing::WaitsFor(_)));
+    assert!(matches!(queue_status(&queue, &two.key(), b), QueueStatus::WaitsFor(_)));
     without_idle_guards(&mut queue, |session| session == 1);
-    assert_eq!(standing(&queue, &two.key(), b), Standing::Holds);
+    assert_eq!(queue_status(&queue, &two.key(), b), QueueStatus::Holds);
 }
 
 #[test]
 fn a_candidates_claim_stands_beside_its_value() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
-    let claim = Claim::new(Mode::Exclusive, "me", 7).attempt(3);
-    let place = Place { value: Some("hello".into()), claim, ..place(1, Mode::Exclusive) };
+    let claim = LockClaim::new(Mode::Exclusive, "me", 7).attempt(3);
+    let place = QueueEntry { value: Some("hello".into()), claim, ..place(1, Mode::Exclusive) };
     let (_, token) = cell.enter(&place);
     assert_eq!(cell.queue(b"jobs")[0].kv.value, "hello");
     let (again, _) = cell.enter(&place);
-    assert!(matches!(again, Entered::Already(_, claim) if claim.attempt == 3));
+    assert!(matches!(again, EnqueueResult::AlreadyQueued(_, claim) if claim.attempt == 3));
     assert!(cell.txn(leave(&place, token)).succeeded);
     let all = RangeRequest { range: prefix_range(b"synod/"), ..RangeRequest::default() };
     let left = cell.state.reader().published().range(&all).expect("memory").expect("read");
@@ -249,9 +249,9 @@ fn a_waiter_that_is_lost_delays_nobody() {
     cell.enter(&one);
     let (_, c) = cell.enter(&three);
     cell.pass(11, &[1]);
-    assert_eq!(cell.standing(&three, c), Standing::WaitsFor(two.key()));
+    assert_eq!(cell.standing(&three, c), QueueStatus::WaitsFor(two.key()));
     cell.txn(leave(&two, a));
-    assert_eq!(cell.standing(&three, c), Standing::Holds);
+    assert_eq!(cell.standing(&three, c), QueueStatus::Holds);
 }
 
 #[test]
@@ -261,11 +261,11 @@ fn a_waiter_that_came_to_hold_is_guarded_once_that_is_noted() {
     let (_, a) = cell.enter(&two);
     let (_, b) = cell.enter(&one);
     cell.txn(leave(&two, a));
-    assert_eq!(cell.standing(&one, b), Standing::Holds);
+    assert_eq!(cell.standing(&one, b), QueueStatus::Holds);
     assert!(cell.txn(mark_held(&one, b, 9)).succeeded);
     let (_, c) = cell.enter(&two);
     cell.pass(11, &[1]);
-    assert!(matches!(cell.standing(&two, c), Standing::WaitsFor(_)));
+    assert!(matches!(cell.standing(&two, c), QueueStatus::WaitsFor(_)));
     assert!(!cell.txn(mark_held(&one, b, 10)).succeeded, "its session is over");
 }
 
@@ -273,20 +273,20 @@ fn a_waiter_that_came_to_hold_is_guarded_once_that_is_noted() {
 fn a_lock_below_another_is_another_lock() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let below = Place { name: b"jobs/x".to_vec(), ..place(1, Mode::Exclusive) };
+    let below = QueueEntry { name: b"jobs/x".to_vec(), ..place(1, Mode::Exclusive) };
     cell.enter(&below);
     let above = place(2, Mode::Exclusive);
     let (_, token) = cell.enter(&above);
-    assert_eq!(cell.standing(&above, token), Standing::Holds);
+    assert_eq!(cell.standing(&above, token), QueueStatus::Holds);
 }
 
 #[test]
 fn another_clients_key_is_an_exclusive_claim() {
     for value in [&b""[..], b"host-7", b"{\"a\":1}", b"{\"synod-lock\":9,\"shared\":true}"] {
-        assert_eq!(Claim::decode(value).mode(), Mode::Exclusive, "{value:?}");
+        assert_eq!(LockClaim::decode(value).mode(), Mode::Exclusive, "{value:?}");
     }
-    let shared = Claim::new(Mode::Shared, "me", 1).held(2);
-    assert_eq!(Claim::decode(&shared.encode()), shared);
+    let shared = LockClaim::new(Mode::Shared, "me", 1).held(2);
+    assert_eq!(LockClaim::decode(&shared.encode()), shared);
     let text = String::from_utf8(shared.encode().to_vec()).expect("JSON");
     assert_eq!(text, r#"{"synod-lock":1,"shared":true,"owner":"me","asked_ms":1,"held_ms":2}"#);
 }
@@ -299,16 +299,16 @@ fn a_session_passes_from_safe_to_jeopardy_and_back_or_over() {
     assert_eq!(clock.tick(9_899), None);
     assert_eq!(clock.tick(9_900), Some(Jeopardy));
     // What was sent before and answered late says that it lived then, not now.
-    assert_eq!(clock.renewed(3_000, 12_900), None);
+    assert_eq!(clock.on_renewed(3_000, 12_900), None);
     assert_eq!((clock.state(), clock.deadline_ms()), (Jeopardy, 12_900));
-    assert_eq!(clock.renewed(13_000, 13_100), Some(Safe));
+    assert_eq!(clock.on_renewed(13_000, 13_100), Some(Safe));
     assert_eq!(clock.tick(22_900), Some(Jeopardy));
     assert_eq!(clock.tick(67_899), None);
     assert_eq!(clock.tick(67_900), Some(Expired));
-    assert_eq!(clock.renewed(68_000, 68_001), None, "what is over stays over");
+    assert_eq!(clock.on_renewed(68_000, 68_001), None, "what is over stays over");
     let mut clock = SessionClock::new(0, 10_000, 45_000);
-    assert_eq!(clock.gone(), Some(Expired));
-    assert_eq!(clock.next_ms(), None);
+    assert_eq!(clock.on_not_found(), Some(Expired));
+    assert_eq!(clock.next_tick_ms(), None);
     // For ever is not too long.
     let mut clock = SessionClock::new(5, 10_000, u64::MAX);
     assert_eq!((clock.tick(10_000), clock.grace_ends_ms()), (Some(Jeopardy), u64::MAX));
@@ -316,56 +316,56 @@ fn a_session_passes_from_safe_to_jeopardy_and_back_or_over() {
 
 #[test]
 fn health_believes_what_lasts() {
-    let mut health = Health::new(2, 3);
-    let mut told = |passed| health.checked(passed);
+    let mut health = HealthTracker::new(2, 3);
+    let mut told = |passed| health.record_check(passed);
     assert_eq!([told(true), told(true), told(true)], [None, Some(true), None]);
     // Two failures, then one pass: nothing happened.
     assert_eq!([told(false), told(false), told(true)], [None, None, None]);
     assert_eq!([told(false), told(false), told(false)], [None, None, Some(false)]);
     assert_eq!([told(true), told(false), told(true), told(true)], [None, None, None, Some(true)]);
     // From nothing, one failure is not enough either.
-    let mut health = Health::new(1, 2);
-    assert_eq!((health.checked(false), health.healthy()), (None, None));
-    assert_eq!(health.checked(false), Some(false));
+    let mut health = HealthTracker::new(1, 2);
+    assert_eq!((health.record_check(false), health.healthy()), (None, None));
+    assert_eq!(health.record_check(false), Some(false));
 }
 
 #[test]
 fn health_in_doubt_is_looked_at_again_soon_and_what_is_sure_is_believed() {
-    let mut health = Health::new(1, 3);
-    assert!(health.checked(false).is_none() && !health.is_in_doubt(), "nothing to lose yet");
-    assert!(health.checked(true).is_some() && !health.is_in_doubt());
-    assert!(health.checked(false).is_none() && health.is_in_doubt());
-    assert!(health.checked(true).is_none() && !health.is_in_doubt());
+    let mut health = HealthTracker::new(1, 3);
+    assert!(health.record_check(false).is_none() && !health.is_in_doubt(), "nothing to lose yet");
+    assert!(health.record_check(true).is_some() && !health.is_in_doubt());
+    assert!(health.record_check(false).is_none() && health.is_in_doubt());
+    assert!(health.record_check(true).is_none() && !health.is_in_doubt());
     // For sure: one word is enough, and it is said once.
-    assert!(health.fails() && !health.fails() && !health.is_in_doubt());
-    assert_eq!((health.healthy(), health.checked(false)), (Some(false), None));
-    assert_eq!(health.checked(true), Some(true));
+    assert!(health.mark_unhealthy() && !health.mark_unhealthy() && !health.is_in_doubt());
+    assert_eq!((health.healthy(), health.record_check(false)), (Some(false), None));
+    assert_eq!(health.record_check(true), Some(true));
 }
 
 #[test]
 fn an_instance_serves_when_it_is_healthy_and_in_office() {
-    let mut role = Role::new(ServiceMode::ActivePassive);
-    assert_eq!(role.duty(0), Duty::Rest);
-    role.is_healthy(true);
-    assert_eq!(role.duty(0), Duty::Contend);
-    role.holds(true);
-    assert_eq!(role.duty(0), Duty::Serve);
-    role.steps_aside(500);
-    assert_eq!((role.duty(499), role.duty(500)), (Duty::Rest, Duty::Serve));
-    role.holds(false);
-    assert_eq!(role.duty(500), Duty::Contend);
-    role.steps_aside(900);
-    assert_eq!(role.duty(600), Duty::Rest);
-    role.returns();
-    assert_eq!(role.duty(600), Duty::Contend, "another has followed");
-    role.is_healthy(false);
-    assert_eq!(role.duty(500), Duty::Rest);
-    let mut role = Role::new(ServiceMode::ActiveActive);
-    role.is_healthy(true);
-    assert_eq!(role.duty(0), Duty::Serve);
+    let mut role = InstanceRole::new(ServiceMode::ActivePassive);
+    assert_eq!(role.action(0), InstanceAction::Idle);
+    role.set_healthy(true);
+    assert_eq!(role.action(0), InstanceAction::Contend);
+    role.set_holds_lock(true);
+    assert_eq!(role.action(0), InstanceAction::Serve);
+    role.yield_until(500);
+    assert_eq!((role.action(499), role.action(500)), (InstanceAction::Idle, InstanceAction::Serve));
+    role.set_holds_lock(false);
+    assert_eq!(role.action(500), InstanceAction::Contend);
+    role.yield_until(900);
+    assert_eq!(role.action(600), InstanceAction::Idle);
+    role.stop_yielding();
+    assert_eq!(role.action(600), InstanceAction::Contend, "another has followed");
+    role.set_healthy(false);
+    assert_eq!(role.action(500), InstanceAction::Idle);
+    let mut role = InstanceRole::new(ServiceMode::ActiveActive);
+    role.set_healthy(true);
+    assert_eq!(role.action(0), InstanceAction::Serve);
     // What could not be made active is tried again after a while.
-    role.steps_aside(500);
-    assert_eq!((role.duty(499), role.duty(500)), (Duty::Rest, Duty::Serve));
+    role.yield_until(500);
+    assert_eq!((role.action(499), role.action(500)), (InstanceAction::Idle, InstanceAction::Serve));
 }
 
 #[test]
@@ -404,7 +404,7 @@ proptest! {
     #[test]
     fn any_text_is_read_or_refused(text in ".*") {
         let _ = text.parse::<Sequencer>();
-        let _ = Claim::decode(text.as_bytes());
+        let _ = LockClaim::decode(text.as_bytes());
         let _ = SessionRecord::decode(text.as_bytes());
     }
 }
@@ -415,14 +415,14 @@ proptest! {
 fn several_renewals_fit_before_the_deadline() {
     for ttl_ms in [1_000, 3_000, 6_000, 12_000, 60_000] {
         let clock = SessionClock::new(0, ttl_ms, 0);
-        let tries = (clock.deadline_ms() - clock.renew_at_ms()) / clock.attempt_ms();
+        let tries = (clock.deadline_ms() - clock.renew_at_ms()) / clock.attempt_timeout_ms();
         assert!(tries >= 2, "{ttl_ms}: {tries}");
     }
 }
 
 #[test]
 fn a_queue_is_read_on_behind_the_keys_of_other_locks() {
-    let next = |key: &[u8]| behind(b"big", key).to_vec();
+    let next = |key: &[u8]| next_scan_key(b"big", key).to_vec();
     assert_eq!(next(b"big/1f"), b"big/1f\0");
     assert_eq!(next(b"big/other/1f"), b"big/other0");
     assert_eq!(next(b"big/other/deep/1f"), b"big/other0");
@@ -440,22 +440,22 @@ fn what_is_synods_own_is_told_from_what_is_its_clients() {
     let services = ["synod/service/web/a", "synod/handover/web", "synod/silence/", "synod/report/"];
     let locks = ["synod/office/web/1f", "synod/session/", "synod/claim/1/x", "synod/candidate/x/1"];
     for own in locks.iter().chain(&services) {
-        assert_eq!(touches(&range(own, "")), Touches::Own, "{own}");
-        assert_eq!(touches(&range(own, "\0")), Touches::Own, "{own}");
+        assert_eq!(reserved_overlap(&range(own, "")), ReservedOverlap::Inside, "{own}");
+        assert_eq!(reserved_overlap(&range(own, "\0")), ReservedOverlap::Inside, "{own}");
     }
-    let jobs = |key, end: &str| is_of_jobs(&range(key, end));
+    let jobs = |key, end: &str| is_job_range(&range(key, end));
     assert!(jobs("synod/job/a", "") && jobs("synod/job/", "synod/job0"));
     assert!(
         !jobs("synod/job", "") && !jobs("synod/job/a", "\0") && !jobs("synod/job/a", "synod/k")
     );
     for theirs in ["synod/office", "jobs/1f", "synod/file/x", "synod/other"] {
-        assert_eq!(touches(&range(theirs, "")), Touches::Theirs, "{theirs}");
+        assert_eq!(reserved_overlap(&range(theirs, "")), ReservedOverlap::Disjoint, "{theirs}");
     }
     for (key, end) in [("a", "synod/office/x"), ("synod/", "synod0"), ("\0", "\0"), ("a", "\0")] {
-        assert_eq!(touches(&range(key, end)), Touches::Both, "{key:?} to {end:?}");
+        assert_eq!(reserved_overlap(&range(key, end)), ReservedOverlap::Partial, "{key:?} to {end:?}");
     }
     for (key, end) in [("a", "synod"), ("synod0", "\0"), ("synod/other/", "synod/other0")] {
-        assert_eq!(touches(&range(key, end)), Touches::Theirs, "{key:?} to {end:?}");
+        assert_eq!(reserved_overlap(&range(key, end)), ReservedOverlap::Disjoint, "{key:?} to {end:?}");
     }
 }
 

@@ -6,7 +6,7 @@ use synod_mvcc::{
 };
 
 /// Returns the range of a single key.
-pub fn one(key: impl Into<Bytes>) -> KeyRange {
+pub fn single_key(key: impl Into<Bytes>) -> KeyRange {
     KeyRange { key: key.into(), end: Bytes::new() }
 }
 
@@ -17,22 +17,22 @@ pub fn between(from: impl Into<Bytes>, to: impl Into<Bytes>) -> KeyRange {
 
 /// Requires a key's field to equal `target`. A revision or version of 0 means that the key is
 /// absent.
-pub fn is(key: impl Into<Bytes>, target: CompareTarget) -> Compare {
-    Compare { range: one(key), target, result: CompareResult::Equal }
+pub fn compare_eq(key: impl Into<Bytes>, target: CompareTarget) -> Compare {
+    Compare { range: single_key(key), target, result: CompareResult::Equal }
 }
 
 /// Requires a key to have this modification revision, or to be absent for 0.
 pub fn written_at(key: impl Into<Bytes>, revision: i64) -> Compare {
-    is(key, CompareTarget::Mod(revision))
+    compare_eq(key, CompareTarget::Mod(revision))
 }
 
 /// Requires a key to exist.
-pub fn is_there(key: impl Into<Bytes>) -> Compare {
-    Compare { range: one(key), target: CompareTarget::Create(0), result: CompareResult::Greater }
+pub fn key_exists(key: impl Into<Bytes>) -> Compare {
+    Compare { range: single_key(key), target: CompareTarget::Create(0), result: CompareResult::Greater }
 }
 
 /// Requires a range to be empty.
-pub fn nothing_in(range: KeyRange) -> Compare {
+pub fn range_is_empty(range: KeyRange) -> Compare {
     Compare { range, target: CompareTarget::Create(1), result: CompareResult::Less }
 }
 

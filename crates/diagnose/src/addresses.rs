@@ -1,24 +1,24 @@
 //! Detects a member's address being answered by a different member.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, told};
-use crate::links::{heard, returns};
+use crate::diagnosis::{Certainty, Incident, reporting};
+use crate::links::{peer_view, is_rejoining};
 use crate::signals::Node;
 
 /// Collects the evidence for one member.
 fn evidence(node: &Node, nodes: &[Node]) -> Vec<String> {
     // A member that lost its data rejoins under a new ID at its old address.
-    if returns(node, nodes) {
+    if is_rejoining(node, nodes) {
         return Vec::new();
     }
     let name = &node.name;
     let other = nodes.iter().find(|other| other.id == node.instead && other.name != *name);
-    let asked =
+    let at_client_url =
         other.map(|other| format!("{} answers at {}, where {name} should", other.name, node.url));
-    let dialled = told(nodes)
-        .filter(|(_, signals)| heard(signals, node).is_some_and(|peer| peer.another))
+    let dialled = reporting(nodes)
+        .filter(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.another))
         .map(|(by, _)| format!("{} finds another member at {name}'s address for peers", by.name));
-    asked.into_iter().chain(dialled).collect()
+    at_client_url.into_iter().chain(dialled).collect()
 }
 
 /// Returns whether another member answers at one of this member's addresses.
@@ -52,15 +52,15 @@ pub(crate) fn incident(nodes: &[Node]) -> Option<Incident> {
 
 #[cfg(test)]
 mod tests {
-    use crate::judge::tests::{causes, without_n2};
-    use crate::signals::Peer;
+    use crate::diagnosis::tests::{causes, without_n2};
+    use crate::signals::PeerView;
     use crate::{Cause, Certainty};
 
     #[test]
     fn who_answers_in_the_place_of_another_is_not_taken_for_its_end() {
         let wrong = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
-        let silent = Peer { suspected: true, ..Peer::default() };
-        assert_eq!(causes(without_n2(Peer { another: true, ..silent.clone() })), wrong);
+        let silent = PeerView { suspected: true, ..PeerView::default() };
+        assert_eq!(causes(without_n2(PeerView { another: true, ..silent.clone() })), wrong);
         let with = |instead: &str| {
             let mut nodes = without_n2(silent.clone());
             nodes[1].instead = instead.into();

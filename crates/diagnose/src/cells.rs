@@ -1,8 +1,8 @@
 //! Detects leaderless cells and alarms that make a cell reject requests.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, told};
-use crate::signals::{Cell, Node, Signals};
+use crate::diagnosis::{Certainty, Incident, reporting};
+use crate::signals::{CellSignals, Node, Signals};
 use std::collections::BTreeSet;
 
 /// Longer than an election takes.
@@ -12,7 +12,7 @@ const LEADERLESS_MS: u64 = 5_000;
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let mut all = alarms(nodes, None);
     let names =
-        told(nodes).flat_map(|(_, signals)| signals.cells.iter().map(|cell| &cell.name[..]));
+        reporting(nodes).flat_map(|(_, signals)| signals.cells.iter().map(|cell| &cell.name[..]));
     for name in names.collect::<BTreeSet<_>>() {
         all.extend(alarms(nodes, Some(name)));
         all.extend(leaderless(nodes, name));
@@ -20,7 +20,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     all
 }
 
-fn of<'a>(signals: &'a Signals, name: &str) -> Option<&'a Cell> {
+fn find_cell<'a>(signals: &'a Signals, name: &str) -> Option<&'a CellSignals> {
     signals.cells.iter().find(|cell| cell.name == name)
 }
 
@@ -30,11 +30,11 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
         let has = |signals: &Signals| {
             let all = match cell {
                 None => Some(&signals.alarms),
-                Some(name) => of(signals, name).map(|cell| &cell.alarms),
+                Some(name) => find_cell(signals, name).map(|cell| &cell.alarms),
             };
             all.is_some_and(|all| all.iter().any(|raised| raised == alarm))
         };
-        let by = told(nodes).filter(|(_, signals)| has(signals));
+        let by = reporting(nodes).filter(|(_, signals)| has(signals));
         by.map(|(node, _)| format!("{} has the alarm {alarm}", node.name)).collect::<Vec<_>>()
     };
     let incident = |cause, what: String, harm: &str, evidence: Vec<String>, remedy: String| {
@@ -83,8 +83,8 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
 /// separately.
 fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
     let members =
-        || told(nodes).filter_map(|(node, signals)| Some((node, signals, of(signals, name)?)));
-    let alone = |(_, signals, cell): (&Node, &Signals, &Cell)| {
+        || reporting(nodes).filter_map(|(node, signals)| Some((node, signals, find_cell(signals, name)?)));
+    let alone = |(_, signals, cell): (&Node, &Signals, &CellSignals)| {
         cell.leaderless_ms >= LEADERLESS_MS && !signals.leader.is_empty()
     };
     if !members().all(alone) {
@@ -114,7 +114,7 @@ fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
 mod tests {
     use super::*;
 
-    fn nodes(cell: &Cell) -> Vec<Node> {
+    fn nodes(cell: &CellSignals) -> Vec<Node> {
         let signals =
             Signals { leader: "1".into(), cells: vec![cell.clone()], ..Signals::default() };
         let node = |name: &str| Node {
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn a_cell_is_told_of_by_its_name() {
-        let mut cell = Cell { name: "orders".into(), ..Cell::default() };
+        let mut cell = CellSignals { name: "orders".into(), ..CellSignals::default() };
         assert_eq!(incidents(&nodes(&cell)), []);
         cell.alarms = vec!["NOSPACE".into()];
         cell.leaderless_ms = LEADERLESS_MS;

@@ -3,19 +3,19 @@
 //! **Invariant**: a single observation is not an incident, so a starting node or a brief election
 //! is not recorded.
 
-use crate::judge::{Diagnosis, Incident};
+use crate::diagnosis::{Diagnosis, Incident};
 use serde::Serialize;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Consecutive observations needed to confirm an incident.
-const LOOKS: u32 = 3;
+const CONFIRMATIONS: u32 = 3;
 /// Maximum resolved incidents retained.
-const KEPT: usize = 200;
+const RESOLVED_MAX: usize = 200;
 
 /// An incident with its start and end, Unix time, ms.
 #[derive(Clone, PartialEq, Debug, Serialize)]
-pub struct Past {
+pub struct IncidentRecord {
     /// The incident as last observed.
     #[serde(flatten)]
     pub incident: Incident,
@@ -25,8 +25,8 @@ pub struct Past {
     pub until_ms: Option<u64>,
 }
 
-struct Open {
-    past: Past,
+struct OpenIncident {
+    record: IncidentRecord,
     seen: u32,
 }
 
@@ -39,61 +39,61 @@ fn key(incident: &Incident) -> Key {
 
 /// Trims a newest-first list of incidents to the retention limit. Takes from each cause in turn, so
 /// hundreds of failed services cannot displace the failure of their node.
-pub fn remembered<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
+pub fn trim_history<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut turn = |past| *counts.entry(cause(past)).and_modify(|count| *count += 1).or_default();
-    let mut turns: Vec<(usize, usize)> = all.iter().map(&mut turn).zip(0..).collect();
-    turns.sort_unstable();
-    let kept: BTreeSet<usize> = turns.into_iter().take(KEPT).map(|(_, at)| at).collect();
-    all.into_iter().zip(0..).filter(|(_, at)| kept.contains(at)).map(|(past, _)| past).collect()
+    let mut turn = |record| *counts.entry(cause(record)).and_modify(|count| *count += 1).or_default();
+    let mut ranks: Vec<(usize, usize)> = all.iter().map(&mut turn).zip(0..).collect();
+    ranks.sort_unstable();
+    let kept: BTreeSet<usize> = ranks.into_iter().take(RESOLVED_MAX).map(|(_, at)| at).collect();
+    all.into_iter().zip(0..).filter(|(_, at)| kept.contains(at)).map(|(record, _)| record).collect()
 }
 
 /// Ongoing and resolved incidents.
 #[derive(Default)]
-pub struct History {
-    open: BTreeMap<Key, Open>,
+pub struct IncidentHistory {
+    open: BTreeMap<Key, OpenIncident>,
     /// Most recently resolved first.
-    over: Vec<Past>,
+    resolved: Vec<IncidentRecord>,
 }
 
-impl History {
+impl IncidentHistory {
     /// Records a diagnosis. Returns the newly confirmed and the newly resolved incidents.
-    pub fn look(&mut self, at_ms: u64, found: &Diagnosis) -> (Vec<Past>, Vec<Past>) {
-        let mut begun = Vec::new();
+    pub fn observe(&mut self, at_ms: u64, diagnosis: &Diagnosis) -> (Vec<IncidentRecord>, Vec<IncidentRecord>) {
+        let mut started = Vec::new();
         let mut before = std::mem::take(&mut self.open);
-        for incident in &found.incidents {
-            let Entry::Vacant(place) = self.open.entry(key(incident)) else { continue };
-            let was = before.remove(place.key());
+        for incident in &diagnosis.incidents {
+            let Entry::Vacant(slot) = self.open.entry(key(incident)) else { continue };
+            let was = before.remove(slot.key());
             let (from_ms, seen) =
-                was.map_or((at_ms, 1), |was| (was.past.from_ms, was.seen.saturating_add(1)));
-            let past = Past { incident: incident.clone(), from_ms, until_ms: None };
-            if seen == LOOKS {
-                begun.push(past.clone());
+                was.map_or((at_ms, 1), |was| (was.record.from_ms, was.seen.saturating_add(1)));
+            let record = IncidentRecord { incident: incident.clone(), from_ms, until_ms: None };
+            if seen == CONFIRMATIONS {
+                started.push(record.clone());
             }
-            place.insert(Open { past, seen });
+            slot.insert(OpenIncident { record, seen });
         }
-        let counted = before.into_values().filter(|open| open.seen >= LOOKS);
-        let ended: Vec<Past> =
-            counted.map(|open| Past { until_ms: Some(at_ms), ..open.past }).collect();
+        let counted = before.into_values().filter(|open| open.seen >= CONFIRMATIONS);
+        let ended: Vec<IncidentRecord> =
+            counted.map(|open| IncidentRecord { until_ms: Some(at_ms), ..open.record }).collect();
         if !ended.is_empty() {
-            let over = ended.iter().cloned().chain(self.over.drain(..)).collect();
-            self.over = remembered(over, |past| past.incident.cause.as_str());
+            let resolved = ended.iter().cloned().chain(self.resolved.drain(..)).collect();
+            self.resolved = trim_history(resolved, |record| record.incident.cause.as_str());
         }
-        (begun, ended)
+        (started, ended)
     }
 
     /// Returns all confirmed incidents, newest first.
-    pub fn all(&self) -> Vec<Past> {
-        let open = self.open.values().filter(|open| open.seen >= LOOKS);
-        let mut all: Vec<Past> =
-            open.map(|open| open.past.clone()).chain(self.over.iter().cloned()).collect();
-        all.sort_by_key(|past| std::cmp::Reverse(past.from_ms));
+    pub fn all(&self) -> Vec<IncidentRecord> {
+        let open = self.open.values().filter(|open| open.seen >= CONFIRMATIONS);
+        let mut all: Vec<IncidentRecord> =
+            open.map(|open| open.record.clone()).chain(self.resolved.iter().cloned()).collect();
+        all.sort_by_key(|record| std::cmp::Reverse(record.from_ms));
         all
     }
 
     /// Returns the time an ongoing incident was first observed.
     pub fn since(&self, incident: &Incident) -> Option<u64> {
-        self.open.get(&key(incident)).map(|open| open.past.from_ms)
+        self.open.get(&key(incident)).map(|open| open.record.from_ms)
     }
 }
 
@@ -101,7 +101,7 @@ impl History {
 mod tests {
     use super::*;
     use crate::cause::Cause;
-    use crate::judge::{Certainty, judge};
+    use crate::diagnosis::{Certainty, analyze};
 
     fn found(nodes: &[&str]) -> Diagnosis {
         let incident = |node: &&str| Incident {
@@ -116,17 +116,17 @@ mod tests {
             change: None,
         };
         let incidents = nodes.iter().map(incident).collect();
-        Diagnosis { incidents, ..judge(Vec::new(), &[]) }
+        Diagnosis { incidents, ..analyze(Vec::new(), &[]) }
     }
 
     #[test]
     fn what_lasts_is_an_incident_with_its_times() {
-        let mut history = History::default();
+        let mut history = IncidentHistory::default();
         let mut look = |at, nodes: &[&str]| {
-            let (begun, ended) = history.look(at, &found(nodes));
+            let (started, ended) = history.observe(at, &found(nodes));
             let names =
-                |all: Vec<Past>| all.into_iter().map(|p| p.incident.node).collect::<Vec<_>>();
-            (names(begun), names(ended))
+                |all: Vec<IncidentRecord>| all.into_iter().map(|p| p.incident.node).collect::<Vec<_>>();
+            (names(started), names(ended))
         };
         let nothing = (Vec::new(), Vec::new());
         assert_eq!(look(1, &["n1", "n2"]), nothing);
@@ -140,9 +140,9 @@ mod tests {
 
     #[test]
     fn two_verdicts_of_one_look_count_once() {
-        let mut history = History::default();
-        let begun = [1, 2, 3].map(|at| history.look(at, &found(&["web", "web"])).0.len());
-        assert_eq!(begun, [0, 0, 1]);
+        let mut history = IncidentHistory::default();
+        let started = [1, 2, 3].map(|at| history.observe(at, &found(&["web", "web"])).0.len());
+        assert_eq!(started, [0, 0, 1]);
     }
 
     #[test]
@@ -150,12 +150,12 @@ mod tests {
         let names: Vec<String> = (0..500).map(|i| format!("s{i}")).collect();
         let mut services = found(&names.iter().map(String::as_str).collect::<Vec<_>>());
         services.incidents.iter_mut().for_each(|one| one.cause = Cause::ServiceDown);
-        let mut history = History::default();
-        (0..3).for_each(|at| drop(history.look(at, &found(&["n1"]))));
-        (3..6).for_each(|at| drop(history.look(at, &services)));
+        let mut history = IncidentHistory::default();
+        (0..3).for_each(|at| drop(history.observe(at, &found(&["n1"]))));
+        (3..6).for_each(|at| drop(history.observe(at, &services)));
         assert_eq!(history.all().len(), 501, "what goes on is never forgotten");
-        history.look(6, &found(&[]));
+        history.observe(6, &found(&[]));
         let all = history.all();
-        assert_eq!((all.len(), &all[KEPT - 1].incident.node[..]), (KEPT, "n1"));
+        assert_eq!((all.len(), &all[RESOLVED_MAX - 1].incident.node[..]), (RESOLVED_MAX, "n1"));
     }
 }

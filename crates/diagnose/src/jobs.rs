@@ -1,30 +1,30 @@
 //! Detects problems that keep jobs from running.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, Warning};
-use crate::signals::{Failing, Jobs, Node, Service};
+use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::signals::{FailingInstance, JobSignals, Node, ServiceSummary};
 
 /// The grace period for the scheduler to reach a pending task, s.
-const PATIENCE_S: u64 = 15;
+const GRACE_S: u64 = 15;
 /// The pending time that triggers a warning, s.
-const LONG_S: u64 = 3_600;
+const LONG_PENDING_S: u64 = 3_600;
 
 /// Returns the leader's job signals, since followers may lag.
-fn jobs(nodes: &[Node]) -> Option<&Jobs> {
+fn leader_jobs(nodes: &[Node]) -> Option<&JobSignals> {
     let leads = |node: &&Node| {
-        let told = node.signals.as_ref();
-        told.is_some_and(|signals| !signals.leader.is_empty() && signals.leader == node.id)
+        let reports = node.signals.as_ref();
+        reports.is_some_and(|signals| !signals.leader.is_empty() && signals.leader == node.id)
     };
     nodes.iter().find(leads)?.signals.as_ref().map(|signals| &signals.jobs)
 }
 
-fn tasks(count: u64) -> String {
+fn tasks_waiting(count: u64) -> String {
     if count == 1 { "1 task waits".into() } else { format!("{count} tasks wait") }
 }
 
 /// Reports tasks that are pending because there are no workers or no scheduler.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let Some(jobs) = jobs(nodes).filter(|jobs| jobs.waiting > 0 && jobs.waits_s >= PATIENCE_S)
+    let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.waiting > 0 && jobs.waits_s >= GRACE_S)
     else {
         return Vec::new();
     };
@@ -43,7 +43,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         return vec![incident(
             Cause::NoWorkers,
             "Jobs wait, and no node takes any",
-            tasks(jobs.waiting),
+            tasks_waiting(jobs.waiting),
             "start `synod worker` on the machines that are to run them, or nodes with `--jobs`",
         )];
     }
@@ -51,7 +51,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         return vec![incident(
             Cause::NoScheduler,
             "Jobs wait, and no node places them",
-            format!("{}, and nobody holds the lock synod/job/office", tasks(jobs.waiting)),
+            format!("{}, and nobody holds the lock synod/job/office", tasks_waiting(jobs.waiting)),
             "look into the logs of the nodes that take jobs: each of them would place jobs if it could",
         )];
     }
@@ -60,8 +60,8 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 
 /// Reports service problems that the registry does not show: services that never start, and
 /// instances that pass health checks but fail requests.
-pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Incident> {
-    let Some(jobs) = jobs(nodes) else { return Vec::new() };
+pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -> Vec<Incident> {
+    let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };
     let known = |name: &str| registered.iter().find(|service| service.name == name);
     let reasons = jobs.crashing.iter().chain(&jobs.hopeless);
     let down = jobs.down.iter().filter(|name| known(name).is_none()).map(|name| Incident {
@@ -78,9 +78,9 @@ pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Inciden
         since_ms: None,
         change: None,
     });
-    let passes = |one: &&Failing| known(&one.service).is_some_and(|service| service.healthy > 0);
+    let passes = |one: &&FailingInstance| known(&one.service).is_some_and(|service| service.healthy > 0);
     let failing = jobs.failing.iter().filter(passes).map(|one| {
-        let Failing { service, instance, requests, failed } = one;
+        let FailingInstance { service, instance, requests, failed } = one;
         Incident {
             cause: Cause::InstanceFailsRequests,
             node: service.clone(),
@@ -102,20 +102,20 @@ pub(crate) fn of_services(nodes: &[Node], registered: &[Service]) -> Vec<Inciden
 
 /// Warns about unschedulable, long-pending and crashing jobs.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let Some(jobs) = jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.placed) else {
+    let Some(jobs) = leader_jobs(nodes).filter(|jobs| jobs.nodes > 0 && jobs.placed) else {
         return Vec::new();
     };
     let are_more = jobs.hopeless.len() > 1 && jobs.hopeless_tasks > jobs.hopeless.len() as u64;
     let all = are_more.then(|| Warning {
-        what: format!("{} for what no node has", tasks(jobs.hopeless_tasks)),
+        what: format!("{} for what no node has", tasks_waiting(jobs.hopeless_tasks)),
         remedy: "`synod job list` shows all their jobs".into(),
     });
     let hopeless = jobs.hopeless.iter().map(|(job, lack)| Warning {
         what: format!("No node could ever run job {job}: {lack}"),
         remedy: format!("ask for less, or start a node that has it: `synod explain job {job}`"),
     });
-    let long = (jobs.waits_s >= LONG_S && jobs.hopeless.is_empty()).then(|| Warning {
-        what: format!("{} for room, the first for {} h", tasks(jobs.waiting), jobs.waits_s / 3_600),
+    let long = (jobs.waits_s >= LONG_PENDING_S && jobs.hopeless.is_empty()).then(|| Warning {
+        what: format!("{} for room, the first for {} h", tasks_waiting(jobs.waiting), jobs.waits_s / 3_600),
         remedy: "`synod job list` shows which, and `synod explain job NAME` why".into(),
     });
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
@@ -133,23 +133,23 @@ mod tests {
 
     #[test]
     fn a_service_that_cannot_start_or_fails_its_requests_is_named_once() {
-        let failing = Failing { service: "web".into(), ..Failing::default() };
-        let jobs = Jobs {
+        let failing = FailingInstance { service: "web".into(), ..FailingInstance::default() };
+        let jobs = JobSignals {
             hopeless: vec![("db".into(), "no node has role=master".into())],
             down: vec!["db".into()],
             failing: vec![failing],
-            ..Jobs::default()
+            ..JobSignals::default()
         };
         let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
         let nodes = [Node { id: "a".into(), signals: Some(signals), ..Node::default() }];
         let service =
-            |name: &str, healthy| Service { name: name.into(), healthy, ..Service::default() };
-        let found = of_services(&nodes, &[service("web", 2)]);
+            |name: &str, healthy| ServiceSummary { name: name.into(), healthy, ..ServiceSummary::default() };
+        let found = service_incidents(&nodes, &[service("web", 2)]);
         let causes: Vec<_> = found.iter().map(|one| (one.cause, &*one.node)).collect();
         assert_eq!(causes, [(Cause::ServiceDown, "db"), (Cause::InstanceFailsRequests, "web")]);
         assert_eq!(found[0].evidence, ["no node has role=master"]);
         // The registry knows that these are down.
-        assert_eq!(of_services(&nodes, &[service("web", 0), service("db", 0)]), []);
+        assert_eq!(service_incidents(&nodes, &[service("web", 0), service("db", 0)]), []);
     }
 
     #[test]
@@ -158,26 +158,26 @@ mod tests {
             let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
             vec![Node { id: "a".into(), signals: Some(signals), ..Node::default() }]
         };
-        let causes = |jobs: &Jobs| -> Vec<Cause> {
+        let causes = |jobs: &JobSignals| -> Vec<Cause> {
             incidents(&node(jobs.clone())).iter().map(|incident| incident.cause).collect()
         };
-        let mut jobs = Jobs { waiting: 2, waits_s: 60, ..Jobs::default() };
+        let mut jobs = JobSignals { waiting: 2, waits_s: 60, ..JobSignals::default() };
         assert_eq!(causes(&jobs), [Cause::NoWorkers]);
         jobs.nodes = 3;
         assert_eq!(causes(&jobs), [Cause::NoScheduler]);
         jobs.placed = true;
         assert!(causes(&jobs).is_empty() && warnings(&node(jobs.clone())).is_empty());
         jobs.hopeless = vec![("train".into(), "9 GPUs needed".into())];
-        let told = warnings(&node(jobs.clone()));
-        assert!(told[0].what.contains("ever run job train: 9 GPUs needed"), "{told:?}");
+        let reports = warnings(&node(jobs.clone()));
+        assert!(reports[0].what.contains("ever run job train: 9 GPUs needed"), "{reports:?}");
         (jobs.hopeless, jobs.waits_s) = (Vec::new(), 7_200);
         assert!(warnings(&node(jobs))[0].what.contains("2 tasks wait for room, the first for 2 h"));
         let crashing = vec![("web".into(), "web/0 at n1: failed with exit code 7".into())];
-        let told = warnings(&node(Jobs { nodes: 3, placed: true, crashing, ..Jobs::default() }));
+        let reports = warnings(&node(JobSignals { nodes: 3, placed: true, crashing, ..JobSignals::default() }));
         assert!(
-            told.len() == 1 && told[0].what.contains("Service web has an instance"),
-            "{told:?}"
+            reports.len() == 1 && reports[0].what.contains("Service web has an instance"),
+            "{reports:?}"
         );
-        assert!(causes(&Jobs { waiting: 1, waits_s: 1, ..Jobs::default() }).is_empty());
+        assert!(causes(&JobSignals { waiting: 1, waits_s: 1, ..JobSignals::default() }).is_empty());
     }
 }

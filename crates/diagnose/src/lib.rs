@@ -8,23 +8,23 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
-mod blame;
+mod correlation;
 mod cause;
 mod cells;
-mod changes;
-mod checks;
-mod forgot;
-mod heal;
+mod timeline;
+mod health_checks;
+mod lost_state;
+mod remediation;
 mod history;
 mod jobs;
-mod judge;
+mod diagnosis;
 mod links;
 mod load;
 mod machine;
-mod mistakes;
+mod client_errors;
 mod proxies;
 mod restarts;
-mod runs_out;
+mod exhaustion;
 mod sealing;
 mod services;
 mod signals;
@@ -32,15 +32,15 @@ mod snapshots;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
-pub use changes::{Changed, Kind, Timeline};
-pub use checks::{Checked, Checks, Turn};
-pub use heal::successor;
-pub use history::{History, Past, remembered};
-pub use judge::{ASKED_TO, Certainty, Diagnosis, Incident, Warning, judge};
+pub use timeline::{ChangeEvent, ChangeKind, Timeline};
+pub use health_checks::{CheckResult, CheckHistory, HealthTransition};
+pub use remediation::pick_successor;
+pub use history::{IncidentHistory, IncidentRecord, trim_history};
+pub use diagnosis::{GRACEFUL_STOP, Certainty, Diagnosis, Incident, Warning, analyze};
 pub use proxies::EXPOSED_PROXIES;
-pub use runs_out::NO_INODES;
+pub use exhaustion::NO_INODES;
 pub use sealing::SealingProblem;
 pub use signals::{
-    Asks, Cell, Change, End, Failing, Jobs, Mistakes, Node, Peer, Record, Release, Series, Service,
-    Signals, SnapshotTransfer, Waits, ZooKeeper,
+    ClientPattern, CellSignals, LeaderChange, NodeExit, FailingInstance, JobSignals, ClientErrors, Node, PeerView, ClusterRecord, ReleaseSummary, SeriesUsage, ServiceSummary,
+    Signals, SnapshotTransfer, LockWait, ZooKeeperSignals,
 };

@@ -2,65 +2,65 @@
 //! peers.
 
 use crate::cause::Cause;
-use crate::judge::{ASKED_TO, Certainty, Incident, told};
-use crate::runs_out::{self, NO_INODES};
-use crate::signals::{End, Node, Peer, Signals};
+use crate::diagnosis::{GRACEFUL_STOP, Certainty, Incident, reporting};
+use crate::exhaustion::{self, NO_INODES};
+use crate::signals::{NodeExit, Node, PeerView, Signals};
 use crate::{addresses, machine, restarts};
 
 /// A connection breaks when its data goes unacknowledged for two seconds. If it stays open through
 /// a longer silence, the peer process is stalled.
-const STANDS_MS: u64 = 3_000;
-/// Replaces `STANDS_MS` for a connection without retransmissions.
-const STANDS_UNLOST_MS: u64 = 1_000;
+const STALL_MS: u64 = 3_000;
+/// Replaces `STALL_MS` for a connection without retransmissions.
+const STALL_LOSSLESS_MS: u64 = 1_000;
 /// A stopping node transfers leadership at most this long before it exits, ms.
-const HANDED_MS: u64 = 3_000;
-/// A link is slow if its round trip is at least `SLOW_MS` and `SLOW_TIMES` that of the other links.
+const HANDOVER_MS: u64 = 3_000;
+/// A link is slow if its round trip is at least `SLOW_MS` and `SLOW_FACTOR` that of the other links.
 const SLOW_MS: f64 = 50.0;
-const SLOW_TIMES: f64 = 5.0;
-const BUSY_TIMES: f64 = 3.0;
+const SLOW_FACTOR: f64 = 5.0;
+const BUSY_FACTOR: f64 = 3.0;
 /// The loss rate at which a link is lossy, and the minimum number of lost packets.
-const LOST: f64 = 0.02;
-const LOST_MIN: f64 = 3.0;
+const LOSS_RATE: f64 = 0.02;
+const LOST_PACKETS_MIN: f64 = 3.0;
 
-pub(crate) fn heard<'a>(signals: &'a Signals, node: &Node) -> Option<&'a Peer> {
+pub(crate) fn peer_view<'a>(signals: &'a Signals, node: &Node) -> Option<&'a PeerView> {
     signals.peers.iter().find(|peer| peer.id == node.id)
 }
 
 /// Returns whether the delay is in the peer process rather than the network.
-fn is_busy(peer: &Peer) -> bool {
-    peer.round_trip_ms >= SLOW_MS && peer.round_trip_ms >= peer.wire_ms * BUSY_TIMES
+fn is_busy(peer: &PeerView) -> bool {
+    peer.round_trip_ms >= SLOW_MS && peer.round_trip_ms >= peer.wire_ms * BUSY_FACTOR
 }
 
 /// Returns whether the peer's kernel accepts data while its process is stalled.
-fn stands(peer: &Peer) -> bool {
+fn is_stalled(peer: &PeerView) -> bool {
     let lossless = peer.sent > 0 && peer.lost == 0.0;
-    let after = if lossless { STANDS_UNLOST_MS } else { STANDS_MS };
+    let after = if lossless { STALL_LOSSLESS_MS } else { STALL_MS };
     peer.mute || peer.connected && peer.silence_ms >= after
 }
 
-fn is_silent(peer: &Peer) -> bool {
+fn is_silent(peer: &PeerView) -> bool {
     peer.suspected || !peer.connected
 }
 
 /// Returns whether a member is running without its data and waiting to rejoin.
-pub(crate) fn returns(node: &Node, nodes: &[Node]) -> bool {
+pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
     node.signals.is_none()
-        && told(nodes).any(|(_, signals)| heard(signals, node).is_some_and(|peer| peer.returns))
+        && reporting(nodes).any(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.returns))
 }
 
 /// Builds the incident for a member that reported its exit reason.
-fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
+fn exit_incident(node: &Node, end: &NodeExit, led: Option<String>) -> Incident {
     let (name, ago) = (&node.name, end.ago_ms / 1_000);
     if end.why.ends_with(NO_INODES) {
         let what = format!("{name} ended: its disk has no inodes left");
-        return runs_out::of_inodes(name, what, format!("it said {ago} s ago: {}", end.why));
+        return exhaustion::inode_incident(name, what, format!("it said {ago} s ago: {}", end.why));
     }
-    let asked = end.why == ASKED_TO;
-    let what = match asked {
-        true => format!("{name} does not run: {ASKED_TO}"),
+    let graceful = end.why == GRACEFUL_STOP;
+    let what = match graceful {
+        true => format!("{name} does not run: {GRACEFUL_STOP}"),
         false => format!("{name} ended, and says why: {}", end.why),
     };
-    let remedy = match asked {
+    let remedy = match graceful {
         true => {
             format!(
                 "start {name} again, or remove it from the cluster (`synod member remove {name}`)"
@@ -69,7 +69,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
         false => format!("mend that, and start {name} again with its data directory"),
     };
     Incident {
-        cause: if asked { Cause::NodeDown } else { Cause::NodeEnded },
+        cause: if graceful { Cause::NodeDown } else { Cause::NodeEnded },
         node: name.clone(),
         what,
         certainty: Certainty::Certain,
@@ -82,7 +82,7 @@ fn ended(node: &Node, end: &End, led: Option<String>) -> Incident {
 }
 
 /// Builds the incident for a member whose data is lost or too old to use.
-fn returning(node: &Node) -> Incident {
+fn rejoin_incident(node: &Node) -> Incident {
     let name = &node.name;
     Incident {
         cause: Cause::MemberReturns,
@@ -102,30 +102,30 @@ fn returning(node: &Node) -> Incident {
 /// Diagnoses a member that does not respond to the diagnosing node.
 pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     if node.signals.is_some()
-        || restarts::is_away(node, nodes)
+        || restarts::is_restarting(node, nodes)
         || addresses::is_misplaced(node, nodes)
     {
         return None;
     }
-    if returns(node, nodes) {
-        return Some(returning(node));
+    if is_rejoining(node, nodes) {
+        return Some(rejoin_incident(node));
     }
-    let led = told(nodes).find_map(|(_, signals)| led_before(node, signals));
+    let led = reporting(nodes).find_map(|(_, signals)| leader_evidence(node, signals));
     if let Some(end) = &node.ended {
-        return Some(ended(node, end, led));
+        return Some(exit_incident(node, end, led));
     }
-    let heard: Vec<(&Node, &Peer)> =
-        told(nodes).filter_map(|(other, signals)| Some((other, heard(signals, node)?))).collect();
+    let views: Vec<(&Node, &PeerView)> =
+        reporting(nodes).filter_map(|(other, signals)| Some((other, peer_view(signals, node)?))).collect();
     let mut evidence = vec![match node.url.is_empty() {
         true => "it has never said at which address clients reach it".into(),
         false => format!("it does not answer at {}", node.url),
     }];
-    for (other, peer) in heard.iter().filter(|(_, peer)| is_silent(peer)) {
+    for (other, peer) in views.iter().filter(|(_, peer)| is_silent(peer)) {
         let seconds = peer.silence_ms as f64 / 1e3;
         evidence.push(format!("{} has not heard it for {seconds:.1} s", other.name));
     }
     evidence.extend(led.clone());
-    let all = |is: fn(&Peer) -> bool| !heard.is_empty() && heard.iter().all(|(_, peer)| is(peer));
+    let all = |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
     let (cause, certainty, what, remedy) = if all(|peer| peer.refused && !peer.connected) {
         evidence.push("its machine answers that nobody listens there".into());
         let remedy = format!(
@@ -139,7 +139,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         let remedy =
             format!("look in {}'s log for what it waits for, and leave it running", node.name);
         (Cause::NodeStartsSlowly, Certainty::Likely, "has been starting for over a minute", remedy)
-    } else if all(is_silent) && heard.iter().any(|(_, peer)| stands(peer)) {
+    } else if all(is_silent) && views.iter().any(|(_, peer)| is_stalled(peer)) {
         evidence.push("its machine takes what is sent to it, the process does not".into());
         let remedy = format!(
             "resume the process on {} (kill -CONT), or end it and start it again",
@@ -149,10 +149,10 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     } else if all(is_silent) {
         let remedy = format!("check {}'s machine and its network, then start the node", node.name);
         (Cause::NodeDown, Certainty::Likely, "does not run, or is cut off", remedy)
-    } else if machine::any_late(nodes) {
+    } else if machine::any_starved(nodes) {
         // Some peer hears it, and CPU starvation explains the late response.
         return None;
-    } else if let Some((_, peer)) = heard.iter().find(|(_, peer)| is_busy(peer)) {
+    } else if let Some((_, peer)) = views.iter().find(|(_, peer)| is_busy(peer)) {
         let (process, wire) = (peer.round_trip_ms, peer.wire_ms);
         evidence.push(format!(
             "its process answers heartbeats after {process:.0} ms, its machine after {wire:.0} ms"
@@ -167,7 +167,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
             "answers late: it gets too little of a processor",
             remedy,
         )
-    } else if heard.iter().any(|(_, peer)| is_silent(peer)) {
+    } else if views.iter().any(|(_, peer)| is_silent(peer)) {
         let remedy = format!("check the links between {} and the others", node.name);
         (Cause::NodeCutOff, Certainty::Possible, "is cut off from some of the others", remedy)
     } else {
@@ -191,8 +191,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
 }
 
 /// Returns a line of evidence if the node was the leader when last heard.
-fn led_before(node: &Node, signals: &Signals) -> Option<String> {
-    let silence_ms = heard(signals, node).map_or(0, |peer| peer.silence_ms);
+fn leader_evidence(node: &Node, signals: &Signals) -> Option<String> {
+    let silence_ms = peer_view(signals, node).map_or(0, |peer| peer.silence_ms);
     let silence_ms = silence_ms.max(node.ended.as_ref().map_or(0, |end| end.ago_ms));
     let mut past = signals.leaders.iter().rev().filter(|change| !change.to.is_empty());
     let present = past.next()?;
@@ -200,22 +200,22 @@ fn led_before(node: &Node, signals: &Signals) -> Option<String> {
         return Some("it was the leader, and none was found since".into());
     }
     let before = past.next()?;
-    (before.to == node.id && present.ago_ms <= silence_ms + HANDED_MS)
+    (before.to == node.id && present.ago_ms <= silence_ms + HANDOVER_MS)
         .then(|| format!("it was the leader until {:.1} s ago", present.ago_ms as f64 / 1e3))
 }
 
 /// Returns whether a link delivers small messages but drops large ones.
-fn is_narrow(nodes: &[Node], a: &Node, b: &Node) -> bool {
+fn is_mtu_black_hole(nodes: &[Node], a: &Node, b: &Node) -> bool {
     let loses = |at: &Node, of: &Node| {
         let tells = at.signals.as_ref().zip(of.signals.as_ref());
-        tells.is_some_and(|(signals, _)| heard(signals, of).is_some_and(|peer| peer.large_lost))
+        tells.is_some_and(|(signals, _)| peer_view(signals, of).is_some_and(|peer| peer.large_lost))
     };
     // A starved process responds intermittently, whatever the message size.
-    (loses(a, b) || loses(b, a)) && !machine::any_late(nodes)
+    (loses(a, b) || loses(b, a)) && !machine::any_starved(nodes)
 }
 
 /// Reports MTU black holes. Heartbeats are small, so such a link looks healthy.
-pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
+pub(crate) fn mtu_black_holes(nodes: &[Node]) -> Vec<Incident> {
     let pairs =
         nodes.iter().enumerate().flat_map(|(i, a)| nodes[i + 1..].iter().map(move |b| (a, b)));
     let one = |(a, b): (&Node, &Node)| {
@@ -237,24 +237,24 @@ pub(crate) fn narrow(nodes: &[Node]) -> Vec<Incident> {
             change: None,
         }
     };
-    pairs.filter(|(a, b)| is_narrow(nodes, a, b)).map(one).collect()
+    pairs.filter(|(a, b)| is_mtu_black_hole(nodes, a, b)).map(one).collect()
 }
 
 /// Reports pairs of responsive members that cannot reach each other.
-pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
-    let all: Vec<(&Node, &Signals)> = told(nodes).collect();
+pub(crate) fn partitions(nodes: &[Node]) -> Vec<Incident> {
+    let all: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     let mut found = Vec::new();
-    for (i, (a, a_tells)) in all.iter().enumerate() {
-        for (b, b_tells) in &all[i + 1..] {
-            let (of_b, of_a) = (heard(a_tells, b), heard(b_tells, a));
-            let silent = |peer: Option<&Peer>| peer.is_some_and(is_silent);
-            let is_explained = is_narrow(nodes, a, b)
+    for (i, (a, a_signals)) in all.iter().enumerate() {
+        for (b, b_signals) in &all[i + 1..] {
+            let (of_b, of_a) = (peer_view(a_signals, b), peer_view(b_signals, a));
+            let silent = |peer: Option<&PeerView>| peer.is_some_and(is_silent);
+            let is_explained = is_mtu_black_hole(nodes, a, b)
                 || [a, b].iter().any(|node| addresses::is_misplaced(node, nodes))
-                || [*a_tells, *b_tells].into_iter().any(restarts::has_just_started);
+                || [*a_signals, *b_signals].into_iter().any(restarts::has_just_started);
             if !silent(of_b) && !silent(of_a) || is_explained {
                 continue;
             }
-            let words = |who: &Node, whom: &Node, peer: Option<&Peer>| match peer {
+            let describe = |who: &Node, whom: &Node, peer: Option<&PeerView>| match peer {
                 Some(peer) if is_silent(peer) => {
                     let seconds = peer.silence_ms as f64 / 1e3;
                     format!("{} has not heard {} for {seconds:.1} s", who.name, whom.name)
@@ -275,7 +275,7 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
                 what,
                 certainty: if both { Certainty::Certain } else { Certainty::Likely },
                 harm: "if one of them leads, the other falls behind, and may hold elections".into(),
-                evidence: vec![words(a, b, of_b), words(b, a, of_a)],
+                evidence: vec![describe(a, b, of_b), describe(b, a, of_a)],
                 remedy: format!(
                     "check the route and the firewalls between {} and {}, in both directions",
                     a.name, b.name
@@ -290,7 +290,7 @@ pub(crate) fn cuts(nodes: &[Node]) -> Vec<Incident> {
 
 /// Reports links that are much slower than the others.
 pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
-    let all: Vec<(&Node, &Signals)> = told(nodes).collect();
+    let all: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     // Retransmissions add latency, so a lossy link is not also reported as slow.
     let lossy = losses(nodes);
     let loses = |a: &Node, b: &Node| {
@@ -300,9 +300,9 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
         lossy.iter().any(ends)
     };
     let mut trips = Vec::new();
-    for (a, a_tells) in &all {
+    for (a, a_signals) in &all {
         for (b, _) in all.iter().filter(|(b, _)| b.id != a.id) {
-            let trip = heard(a_tells, b).map_or(0.0, |peer| peer.round_trip_ms);
+            let trip = peer_view(a_signals, b).map_or(0.0, |peer| peer.round_trip_ms);
             trips.extend((trip > 0.0).then_some((*a, *b, trip)));
         }
     }
@@ -316,8 +316,8 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             !(ends.contains(&&a.id) && ends.contains(&&b.id))
         });
         let others: Vec<f64> = others.map(|(_, _, trip)| *trip).collect();
-        let usual = others.iter().copied().fold(0.0, f64::max);
-        if others.is_empty() || usual * SLOW_TIMES > *trip || loses(a, b) || is_narrow(nodes, a, b)
+        let baseline = others.iter().copied().fold(0.0, f64::max);
+        if others.is_empty() || baseline * SLOW_FACTOR > *trip || loses(a, b) || is_mtu_black_hole(nodes, a, b)
         {
             continue;
         }
@@ -329,7 +329,7 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
             harm: "writes wait for it if one of them leads and the third is away".into(),
             evidence: vec![
                 format!("a round trip takes {trip:.0} ms"),
-                format!("on other links it takes {usual:.0} ms at most"),
+                format!("on other links it takes {baseline:.0} ms at most"),
             ],
             remedy: "check that route; if it has to be so, raise election-ms on all nodes".into(),
             since_ms: None,
@@ -341,21 +341,21 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
 
 /// Returns the lossy links with their loss rates.
 fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
-    let all: Vec<(&Node, &Signals)> = told(nodes).collect();
+    let all: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     let lost = |from: &Signals, to: &Node| {
-        let is_sure = |peer: &&Peer| !is_silent(peer) && peer.lost * peer.sent as f64 >= LOST_MIN;
-        heard(from, to).filter(is_sure).map_or(0.0, |peer| peer.lost)
+        let is_sure = |peer: &&PeerView| !is_silent(peer) && peer.lost * peer.sent as f64 >= LOST_PACKETS_MIN;
+        peer_view(from, to).filter(is_sure).map_or(0.0, |peer| peer.lost)
     };
     let mut links = Vec::new();
-    for (i, (a, a_tells)) in all.iter().enumerate() {
-        for (b, b_tells) in &all[i + 1..] {
+    for (i, (a, a_signals)) in all.iter().enumerate() {
+        for (b, b_signals) in &all[i + 1..] {
             // The kernel also retransmits when a CPU-starved process delays acknowledgements.
-            if machine::is_late(a_tells) || machine::is_late(b_tells) {
+            if machine::is_starved(a_signals) || machine::is_starved(b_signals) {
                 continue;
             }
             // A retransmission means that the segment or its acknowledgement was lost.
-            let part = lost(a_tells, b).max(lost(b_tells, a));
-            links.extend((part >= LOST && !is_narrow(nodes, a, b)).then_some((*a, *b, part)));
+            let part = lost(a_signals, b).max(lost(b_signals, a));
+            links.extend((part >= LOSS_RATE && !is_mtu_black_hole(nodes, a, b)).then_some((*a, *b, part)));
         }
     }
     links
@@ -363,15 +363,15 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
 
 /// Reports lossy links, or the node's network if all of one node's links are lossy.
 pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
-    let (links, answering) = (losses(nodes), told(nodes).count());
+    let (links, responding) = (losses(nodes), reporting(nodes).count());
     let count =
         |node: &Node| links.iter().filter(|(a, b, _)| a.id == node.id || b.id == node.id).count();
     let all_of = |node: &&Node| {
         let count = count(node);
-        count > 1 && count + 1 == answering && count == links.len()
+        count > 1 && count + 1 == responding && count == links.len()
     };
-    let sick = told(nodes).map(|(node, _)| node).find(all_of);
-    let words = |(a, b, part): &(&Node, &Node, f64)| {
+    let unhealthy = reporting(nodes).map(|(node, _)| node).find(all_of);
+    let describe = |(a, b, part): &(&Node, &Node, f64)| {
         format!("{:.0} % of the packets between {} and {} are lost", part * 100.0, a.name, b.name)
     };
     let incident = |node: String, what: String, evidence: Vec<String>, remedy: String| Incident {
@@ -385,17 +385,17 @@ pub(crate) fn lossy(nodes: &[Node]) -> Vec<Incident> {
         since_ms: None,
         change: None,
     };
-    if let Some(node) = sick {
+    if let Some(node) = unhealthy {
         let name = &node.name;
         let what = format!("{name}'s network loses packets");
         let remedy = format!("check the cable, the port and the packet size (MTU) of {name}");
-        return vec![incident(name.clone(), what, links.iter().map(words).collect(), remedy)];
+        return vec![incident(name.clone(), what, links.iter().map(describe).collect(), remedy)];
     }
     let one = |link: &(&Node, &Node, f64)| {
         let (a, b) = (&link.0.name, &link.1.name);
         let what = format!("The link between {a} and {b} loses packets");
         let remedy = format!("check the route between {a} and {b}, and its packet size (MTU)");
-        incident(format!("{a}-{b}"), what, vec![words(link)], remedy)
+        incident(format!("{a}-{b}"), what, vec![describe(link)], remedy)
     };
     links.iter().map(one).collect()
 }

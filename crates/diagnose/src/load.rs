@@ -1,57 +1,57 @@
 //! Diagnoses client load: dominant clients, slow watchers, expired leases and write contention.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, told};
-use crate::signals::{Asks, Node, Signals, Waits};
+use crate::diagnosis::{Certainty, Incident, reporting};
+use crate::signals::{ClientPattern, Node, Signals, LockWait};
 use std::collections::BTreeMap;
 
 /// The share of all requests, or of request time, at which a client is named.
-const MOST: f64 = 0.5;
+const DOMINANT_SHARE: f64 = 0.5;
 /// Minimum requests per second, and minimum in-flight requests, that count as load.
-pub(crate) const RATE: f64 = 100.0;
-const OPEN: f64 = 1.0;
+pub(crate) const RATE_MIN: f64 = 100.0;
+const IN_FLIGHT_MIN: f64 = 1.0;
 /// The number of lease expirations within ten seconds that is abnormal.
-const LEASES: u64 = 100;
-/// Replaces `LEASES` if a client tried to renew the leases after they expired.
-const LEASES_WANTED: u64 = 20;
+const EXPIRIES_MIN: u64 = 100;
+/// Replaces `EXPIRIES_MIN` if a client tried to renew the leases after they expired.
+const LATE_EXPIRIES_MIN: u64 = 20;
 /// Transactions are contended if at least this many per second, and this fraction, fail their
 /// condition.
-const COLLIDE_RATE: f64 = 50.0;
-const COLLIDE_PART: f64 = 0.8;
+const CONFLICT_RATE: f64 = 50.0;
+const CONFLICT_RATIO: f64 = 0.8;
 /// The method name of a transaction.
 const TXN: &str = "KV/Txn";
 
 /// A client's totals over all nodes.
 #[derive(Default)]
-struct Sum<'a> {
+struct ClientTotals<'a> {
     rate: f64,
-    open: f64,
+    in_flight: f64,
     /// The request pattern with the most in flight.
-    most: Option<&'a Asks>,
+    heaviest: Option<&'a ClientPattern>,
 }
 
 /// Finds the client that dominates these nodes' load. Returns the evidence and a remedy.
-pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, String)> {
+pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, String)> {
     let all = |of: fn(&Signals) -> f64| nodes.iter().map(|(_, s)| of(s)).sum::<f64>();
     let (rate, open) = (all(|s| s.requests), all(|s| s.open));
-    let mut clients: BTreeMap<&str, Sum> = BTreeMap::new();
-    for asks in nodes.iter().flat_map(|(_, signals)| &signals.asks) {
-        let sum = clients.entry(&asks.client).or_default();
-        sum.rate += asks.rate;
-        sum.open += asks.open;
-        if sum.most.is_none_or(|most| most.open < asks.open) {
-            sum.most = Some(asks);
+    let mut clients: BTreeMap<&str, ClientTotals> = BTreeMap::new();
+    for pattern in nodes.iter().flat_map(|(_, signals)| &signals.asks) {
+        let sum = clients.entry(&pattern.client).or_default();
+        sum.rate += pattern.rate;
+        sum.in_flight += pattern.open;
+        if sum.heaviest.is_none_or(|most| most.open < pattern.open) {
+            sum.heaviest = Some(pattern);
         }
     }
     // Rate and time often point to different clients: many short requests, or a few long ones.
-    let part = |of: f64, all: f64, least: f64| if all >= least { of / all } else { 0.0 };
+    let part = |of: f64, all: f64, min: f64| if all >= min { of / all } else { 0.0 };
     let parts = clients.into_iter().map(|(client, sum)| {
-        let parts = (part(sum.rate, rate, RATE), part(sum.open, open, OPEN));
+        let parts = (part(sum.rate, rate, RATE_MIN), part(sum.in_flight, open, IN_FLIGHT_MIN));
         (client, sum, parts)
     });
     let (client, sum, (of_rate, of_open)) =
         parts.max_by(|(.., a), (.., b)| a.0.max(a.1).total_cmp(&b.0.max(b.1)))?;
-    if of_rate.max(of_open) < MOST {
+    if of_rate.max(of_open) < DOMINANT_SHARE {
         return None;
     }
     let percent = |part: f64| part * 100.0;
@@ -61,7 +61,7 @@ pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, Strin
         sum.rate,
         percent(of_open)
     )];
-    if let Some(Asks { call, keys, .. }) = sum.most {
+    if let Some(ClientPattern { call, keys, .. }) = sum.heaviest {
         let below = if keys.is_empty() { String::new() } else { format!(" for {keys}") };
         evidence.push(format!("most of that is {call}{below}"));
     }
@@ -72,8 +72,8 @@ pub(crate) fn culprit(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String>, Strin
 }
 
 /// Reports clients that do not read their watch streams.
-pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
-    let all = told(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
+pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
+    let all = reporting(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
     let one = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
         cause: Cause::ClientDoesNotRead,
         node: node.name.clone(),
@@ -89,21 +89,21 @@ pub(crate) fn deaf(nodes: &[Node]) -> Vec<Incident> {
 }
 
 /// Sums request rates over all nodes, by client and key prefix.
-fn rates<'a>(all: impl Iterator<Item = &'a Asks>) -> BTreeMap<(&'a str, &'a str), f64> {
+fn rates<'a>(all: impl Iterator<Item = &'a ClientPattern>) -> BTreeMap<(&'a str, &'a str), f64> {
     let mut sums = BTreeMap::new();
-    all.for_each(|asks| *sums.entry((&*asks.client, &*asks.keys)).or_default() += asks.rate);
+    all.for_each(|pattern| *sums.entry((&*pattern.client, &*pattern.keys)).or_default() += pattern.rate);
     sums
 }
 
 /// Reports mass lease expiry, which deletes the attached keys.
-pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
-    let ended = told(nodes).map(|(_, signals)| signals.leases_ended).max()?;
-    let vain = told(nodes).flat_map(|(_, signals)| &signals.vain);
-    let late = rates(vain.filter(|asks| asks.call.ends_with("KeepAlive")));
+pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
+    let ended = reporting(nodes).map(|(_, signals)| signals.leases_ended).max()?;
+    let futile = reporting(nodes).flat_map(|(_, signals)| &signals.vain);
+    let late = rates(futile.filter(|pattern| pattern.call.ends_with("KeepAlive")));
     let late = late.into_iter().max_by(|a, b| a.1.total_cmp(&b.1));
     let harm = "their keys are gone: locks, elections, registrations".into();
     let (certainty, since_ms) = (Certainty::Certain, None);
-    match late.filter(|_| ended >= LEASES_WANTED) {
+    match late.filter(|_| ended >= LATE_EXPIRIES_MIN) {
         Some(((client, _), rate)) => Some(Incident {
             cause: Cause::LeasesRenewedLate,
             node: client.into(),
@@ -123,7 +123,7 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
             since_ms,
             change: None,
         }),
-        None => (ended >= LEASES).then(|| Incident {
+        None => (ended >= EXPIRIES_MIN).then(|| Incident {
             cause: Cause::LeasesEnded,
             node: String::new(),
             what: format!("{ended} leases ended within seconds"),
@@ -141,9 +141,9 @@ pub(crate) fn leases(nodes: &[Node]) -> Option<Incident> {
 
 /// Reports compare-and-swaps that mostly fail. Each costs a consensus round and a sync, yet changes
 /// nothing.
-pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
-    let of = |list: fn(&Signals) -> &[Asks]| {
-        rates(told(nodes).flat_map(|(_, signals)| list(signals)).filter(|asks| asks.call == TXN))
+pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
+    let of = |list: fn(&Signals) -> &[ClientPattern]| {
+        rates(reporting(nodes).flat_map(|(_, signals)| list(signals)).filter(|pattern| pattern.call == TXN))
     };
     let (lost, all) = (of(|signals| &signals.vain), of(|signals| &signals.asks));
     let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
@@ -151,7 +151,7 @@ pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
         let sums = by_keys.entry(kind.1).or_default();
         *sums = (sums.0 + lost.get(kind).map_or(0.0, |lost| lost.min(*rate)), sums.1 + rate);
     }
-    by_keys.retain(|_, (lost, all)| *lost >= COLLIDE_RATE && *lost >= *all * COLLIDE_PART);
+    by_keys.retain(|_, (lost, all)| *lost >= CONFLICT_RATE && *lost >= *all * CONFLICT_RATIO);
     let (keys, (rate, of_all)) = by_keys.into_iter().max_by(|a, b| a.1.0.total_cmp(&b.1.0))?;
     let losers = lost.into_iter().filter(|(kind, _)| kind.1 == keys);
     let ((client, _), _) = losers.max_by(|a, b| a.1.total_cmp(&b.1))?;
@@ -176,8 +176,8 @@ pub(crate) fn collisions(nodes: &[Node]) -> Option<Incident> {
 
 /// Reports lock holders that wait for each other in a cycle.
 pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
-    let waits = told(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
-    let why = waits.iter().map(|Waits { who, lock, whom }| match lock {
+    let waits = reporting(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
+    let why = waits.iter().map(|LockWait { who, lock, whom }| match lock {
         Some(lock) => format!("{who} waits for the lock {lock}, which {whom} holds"),
         None => format!("{who} waits until {whom} is over"),
     });
@@ -203,14 +203,14 @@ mod tests {
         Node { id: name.clone(), name, signals: Some(signals), ..Node::default() }
     }
 
-    fn asks(client: &str, call: &str, rate: f64, open: f64) -> Asks {
+    fn asks(client: &str, call: &str, rate: f64, open: f64) -> ClientPattern {
         let keys = "/jobs/".into();
-        Asks { client: client.into(), call: call.into(), keys, rate, open }
+        ClientPattern { client: client.into(), call: call.into(), keys, rate, open }
     }
 
     fn found(signals: Signals) -> Option<String> {
         let nodes = [node(signals)];
-        culprit(&told(&nodes).collect::<Vec<_>>()).map(|(evidence, _)| evidence.join("; "))
+        dominant_client(&reporting(&nodes).collect::<Vec<_>>()).map(|(evidence, _)| evidence.join("; "))
     }
 
     #[test]
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_deadlock_is_told_link_by_link() {
-        let waits = |who: &str, lock: Option<&str>, whom: &str| Waits {
+        let waits = |who: &str, lock: Option<&str>, whom: &str| LockWait {
             who: who.into(),
             lock: lock.map(str::to_owned),
             whom: whom.into(),
@@ -258,11 +258,11 @@ mod tests {
     #[test]
     fn who_renews_what_has_ended_is_named() {
         let with = |leases_ended| {
-            let vain = vec![
+            let futile = vec![
                 asks("10.0.0.7", "KV/Txn", 90.0, 0.0),
                 asks("ann@10.0.0.8", "Lease/LeaseKeepAlive", 3.0, 0.0),
             ];
-            leases(&[node(Signals { leases_ended, vain, ..Signals::default() })])
+            expired_leases(&[node(Signals { leases_ended, vain: futile, ..Signals::default() })])
                 .map(|i| (i.cause, i.node))
         };
         assert_eq!(with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
@@ -278,7 +278,7 @@ mod tests {
                 vain: vec![asks(client, "KV/Txn", lost, 0.0)],
                 ..Signals::default()
             };
-            collisions(&[node(at("10.0.0.7")), node(at("10.0.0.8"))]).map(|i| i.evidence[0].clone())
+            txn_conflicts(&[node(at("10.0.0.7")), node(at("10.0.0.8"))]).map(|i| i.evidence[0].clone())
         };
         assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 a second do (98 %)"));
         assert_eq!((with(200.0, 500.0), with(10.0, 10.0)), (None, None));
@@ -287,11 +287,11 @@ mod tests {
     #[test]
     fn leases_and_streams() {
         let mut signals = Signals { leases_ended: 99, ..Signals::default() };
-        assert_eq!(leases(&[node(signals.clone())]), None);
+        assert_eq!(expired_leases(&[node(signals.clone())]), None);
         signals.leases_ended = 4_100;
         signals.deaf = vec![("10.0.0.8".into(), 2)];
         let nodes = [node(signals)];
-        assert!(leases(&nodes).is_some_and(|i| i.what == "4100 leases ended within seconds"));
-        assert_eq!(deaf(&nodes)[0].what, "10.0.0.8 does not read what n1 sends it");
+        assert!(expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases ended within seconds"));
+        assert_eq!(slow_watchers(&nodes)[0].what, "10.0.0.8 does not read what n1 sends it");
     }
 }

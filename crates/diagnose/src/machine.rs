@@ -1,13 +1,13 @@
 //! Detects problems with a node's machine: CPU, memory, file descriptors and clocks.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, Warning, told};
+use crate::diagnosis::{Certainty, Incident, Warning, reporting};
 use crate::load;
 use crate::signals::{Node, Signals};
 
 /// The fraction of time by which the core's ticks are late when the process is CPU-starved. It is
 /// 0.02 with one compiler per CPU, and 0.5 with eight programs per CPU.
-const LATE: f64 = 0.3;
+const STARVED_RATIO: f64 = 0.3;
 /// A node that uses less of one CPU than this is not the source of its machine's load.
 const OWN_LOAD: f64 = 0.25;
 /// A cluster is idle below these rates: log writes per three seconds, and requests per second.
@@ -20,33 +20,33 @@ const MEMORY_WAIT: f64 = 0.2;
 /// stalls.
 const MEMORY_SCARCE: f64 = 0.25;
 /// The available fraction below which memory is short.
-const MEMORY_LEFT: f64 = 0.03;
+const MEMORY_FREE_MIN: f64 = 0.03;
 /// The fraction of the file descriptor limit that triggers an incident.
-const FILES_MANY: f64 = 0.9;
+const FD_USAGE_MAX: f64 = 0.9;
 /// A stall this long means that the process or its machine was paused.
-const STOOD_MS: u64 = 2_000;
+const STALL_MS: u64 = 2_000;
 /// The clock skew that triggers an incident.
-const CLOCK_MS: i64 = 2_000;
+const CLOCK_SKEW_MS: i64 = 2_000;
 
 /// Returns all machine incidents.
-pub(crate) fn all(nodes: &[Node]) -> Vec<Incident> {
+pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let mut found = cpu(nodes);
-    found.extend(told(nodes).filter_map(memory));
-    found.extend(told(nodes).filter_map(stood));
-    found.extend(told(nodes).filter_map(files));
-    found.extend(clocks(nodes));
+    found.extend(reporting(nodes).filter_map(memory));
+    found.extend(reporting(nodes).filter_map(stall));
+    found.extend(reporting(nodes).filter_map(open_files));
+    found.extend(clock_skew(nodes));
     found.extend(clocks_back(nodes));
     found
 }
 
 /// Returns whether any node is CPU-starved.
-pub(crate) fn any_late(nodes: &[Node]) -> bool {
-    told(nodes).any(|(_, signals)| is_late(signals))
+pub(crate) fn any_starved(nodes: &[Node]) -> bool {
+    reporting(nodes).any(|(_, signals)| is_starved(signals))
 }
 
 /// Returns whether a node is CPU-starved.
-pub(crate) fn is_late(signals: &Signals) -> bool {
-    signals.late >= LATE
+pub(crate) fn is_starved(signals: &Signals) -> bool {
+    signals.late >= STARVED_RATIO
 }
 
 fn incident(cause: Cause, node: &str, what: String, harm: &str) -> Incident {
@@ -64,9 +64,9 @@ fn incident(cause: Cause, node: &str, what: String, harm: &str) -> Incident {
 }
 
 /// Reports descriptor exhaustion, which stops a node from accepting clients and writing its state.
-fn files((node, signals): (&Node, &Signals)) -> Option<Incident> {
+fn open_files((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let (open, allowed) = signals.files?;
-    if allowed == 0 || (open as f64) < allowed as f64 * FILES_MANY {
+    if allowed == 0 || (open as f64) < allowed as f64 * FD_USAGE_MAX {
         return None;
     }
     let name = &node.name;
@@ -87,15 +87,15 @@ fn percent(part: f64) -> String {
 }
 
 /// Returns whether the process is known to use little CPU.
-fn uses_little(signals: &Signals) -> bool {
+fn uses_little_cpu(signals: &Signals) -> bool {
     signals.cpu_used.is_some_and(|used| used < OWN_LOAD)
 }
 
 /// Returns whether the cluster is nearly idle, so that a busy machine has no impact yet.
 pub(crate) fn is_idle(nodes: &[Node]) -> bool {
     let writes = |s: &Signals| s.writes * IDLE_WRITES_IN_MS / s.writes_in_ms.max(IDLE_WRITES_IN_MS);
-    told(nodes)
-        .all(|(_, s)| uses_little(s) && writes(s) < IDLE_WRITES && s.requests < IDLE_REQUESTS)
+    reporting(nodes)
+        .all(|(_, s)| uses_little_cpu(s) && writes(s) < IDLE_WRITES && s.requests < IDLE_REQUESTS)
 }
 
 /// Reports CPU starvation per node, or one overload incident if most nodes are starved.
@@ -103,28 +103,28 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
     if is_idle(nodes) {
         return Vec::new();
     }
-    let late: Vec<(&Node, &Signals)> = told(nodes).filter(|(_, s)| is_late(s)).collect();
+    let starved: Vec<(&Node, &Signals)> = reporting(nodes).filter(|(_, s)| is_starved(s)).collect();
     let evidence = |(node, signals): &(&Node, &Signals)| {
-        let (late, waits) = (percent(signals.late), percent(signals.cpu_wait));
+        let (starved, waits) = (percent(signals.late), percent(signals.cpu_wait));
         format!(
-            "{} runs late {late} of the time; tasks there wait for a processor {waits}",
+            "{} runs late {starved} of the time; tasks there wait for a processor {waits}",
             node.name
         )
     };
-    if late.len() > 1 && late.len() * 2 > told(nodes).count() {
-        let by_others = late.iter().all(|(_, signals)| uses_little(signals));
+    if starved.len() > 1 && starved.len() * 2 > reporting(nodes).count() {
+        let by_others = starved.iter().all(|(_, signals)| uses_little_cpu(signals));
         let what = match by_others {
             true => "Other programs take the nodes' processors",
             false => "There is more to do than the nodes' processors can",
         };
         let harm = "all requests take long, and elections may be held";
-        let (who, remedy) = load::culprit(&told(nodes).collect::<Vec<_>>()).filter(|_| !by_others).unwrap_or_else(|| {
+        let (who, remedy) = load::dominant_client(&reporting(nodes).collect::<Vec<_>>()).filter(|_| !by_others).unwrap_or_else(|| {
             let remedy = "see `synod top` for what is asked, and what else runs on these machines; or give \
                           them more processors";
             (Vec::new(), remedy.into())
         });
         return vec![Incident {
-            evidence: late.iter().map(evidence).chain(who).collect(),
+            evidence: starved.iter().map(evidence).chain(who).collect(),
             remedy,
             ..incident(Cause::Overload, "", what.into(), harm)
         }];
@@ -134,7 +134,7 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
         let what = format!("{name} waits for a processor");
         let harm = format!("requests by way of {name} take long; if it leads, all writes do");
         // On an idle node, any client would account for all of the request time.
-        let who = load::culprit(&[*all]).filter(|_| all.1.requests >= load::RATE);
+        let who = load::dominant_client(&[*all]).filter(|_| all.1.requests >= load::RATE_MIN);
         let who = who.map_or(Vec::new(), |(who, _)| who);
         Incident {
             evidence: [vec![evidence(all)], who].concat(),
@@ -144,13 +144,13 @@ fn cpu(nodes: &[Node]) -> Vec<Incident> {
             ..incident(Cause::ShortOfCpu, name, what, &harm)
         }
     };
-    late.iter().map(one).collect()
+    starved.iter().map(one).collect()
 }
 
 fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let part = signals.memory.map_or(1.0, |(free, all)| free as f64 / all.max(1) as f64);
     let swaps = signals.memory_wait >= MEMORY_WAIT && part < MEMORY_SCARCE;
-    if !swaps && part >= MEMORY_LEFT {
+    if !swaps && part >= MEMORY_FREE_MIN {
         return None;
     }
     let name = &node.name;
@@ -170,10 +170,10 @@ fn memory((node, signals): (&Node, &Signals)) -> Option<Incident> {
     })
 }
 
-fn stood((node, signals): (&Node, &Signals)) -> Option<Incident> {
+fn stall((node, signals): (&Node, &Signals)) -> Option<Incident> {
     let name = &node.name;
     // CPU starvation also causes occasional stalls.
-    (signals.stood_ms >= STOOD_MS && !is_late(signals)).then(|| Incident {
+    (signals.stood_ms >= STALL_MS && !is_starved(signals)).then(|| Incident {
         evidence: vec![format!("its whole process did nothing for {:.1} s", signals.stood_ms as f64 / 1e3)],
         remedy: format!(
             "look who pauses {name} or its machine: a debugger, a snapshot of the virtual machine, its move to \
@@ -189,16 +189,16 @@ fn stood((node, signals): (&Node, &Signals)) -> Option<Incident> {
 }
 
 /// Reports clock skew. Wall clocks matter for people and monitoring; leases do not depend on them.
-fn clocks(nodes: &[Node]) -> Vec<Incident> {
-    let mut ahead: Vec<i64> = told(nodes).map(|(node, _)| node.ahead_ms).collect();
+fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
+    let mut ahead: Vec<i64> = reporting(nodes).map(|(node, _)| node.ahead_ms).collect();
     ahead.sort_unstable();
-    let Some(&middle) = ahead.get(ahead.len().saturating_sub(1) / 2) else { return Vec::new() };
+    let Some(&median) = ahead.get(ahead.len().saturating_sub(1) / 2) else { return Vec::new() };
     let one = |(node, _): (&Node, &Signals)| {
-        let off = node.ahead_ms - middle;
+        let off = node.ahead_ms - median;
         let (name, seconds) = (&node.name, off.abs() as f64 / 1e3);
-        let way = if off > 0 { "ahead of" } else { "behind" };
-        (off.abs() >= CLOCK_MS).then(|| Incident {
-            evidence: vec![format!("it is {seconds:.1} s {way} the others'")],
+        let direction = if off > 0 { "ahead of" } else { "behind" };
+        (off.abs() >= CLOCK_SKEW_MS).then(|| Incident {
+            evidence: vec![format!("it is {seconds:.1} s {direction} the others'")],
             remedy: format!("check the time service (NTP) on {name}"),
             ..incident(
                 Cause::ClockDiffers,
@@ -208,24 +208,24 @@ fn clocks(nodes: &[Node]) -> Vec<Incident> {
             )
         })
     };
-    told(nodes).filter_map(one).collect()
+    reporting(nodes).filter_map(one).collect()
 }
 
 /// Returns the nodes whose clocks went backwards, and by how many seconds.
-fn behind_themselves(nodes: &[Node]) -> Vec<(&str, u64)> {
-    let back = told(nodes).filter(|(_, signals)| signals.clock_back_ms >= CLOCK_MS.unsigned_abs());
+fn clocks_set_back(nodes: &[Node]) -> Vec<(&str, u64)> {
+    let back = reporting(nodes).filter(|(_, signals)| signals.clock_back_ms >= CLOCK_SKEW_MS.unsigned_abs());
     back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
 }
 
 /// Reports most clocks going backwards together, which shows no skew.
 fn clocks_back(nodes: &[Node]) -> Option<Incident> {
-    let back = behind_themselves(nodes);
+    let back = clocks_set_back(nodes);
     let longest = back.iter().map(|(_, seconds)| *seconds).max()?;
-    let words = |(name, seconds): &(&str, u64)| {
+    let describe = |(name, seconds): &(&str, u64)| {
         format!("{name}'s is {seconds} s behind the latest time that it has shown")
     };
-    (back.len() * 2 > told(nodes).count()).then(|| Incident {
-        evidence: back.iter().map(words).collect(),
+    (back.len() * 2 > reporting(nodes).count()).then(|| Incident {
+        evidence: back.iter().map(describe).collect(),
         remedy: format!(
             "check the time service (NTP) that they share. If the new time is right, wait {longest} s: \
              samples are taken again then"
@@ -240,24 +240,24 @@ fn clocks_back(nodes: &[Node]) -> Option<Incident> {
 }
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let late = told(nodes).filter(|(_, signals)| is_late(signals) && is_idle(nodes));
-    let late = late.map(|(node, _)| Warning {
+    let starved = reporting(nodes).filter(|(_, signals)| is_starved(signals) && is_idle(nodes));
+    let starved = starved.map(|(node, _)| Warning {
         what: format!("{} waits for a processor, though it has little to do", node.name),
         remedy: "see what else runs on its machine before more clients come".into(),
     });
     // A single clock that went backwards was probably corrected.
-    let back = behind_themselves(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
+    let back = clocks_set_back(nodes).into_iter().filter(|_| clocks_back(nodes).is_none());
     let back = back.map(|(name, seconds)| Warning {
         what: format!("{name}'s clock went back: it refuses new samples for {seconds} s more"),
         remedy: "wait if its time is right now; the other nodes keep the series meanwhile".into(),
     });
-    late.chain(back).collect()
+    starved.chain(back).collect()
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::judge::judge;
-    use crate::judge::tests::cluster;
+    use crate::diagnosis::analyze;
+    use crate::diagnosis::tests::cluster;
 
     #[test]
     fn writes_of_a_node_that_hardly_runs_are_of_a_longer_time() {
@@ -267,7 +267,7 @@ mod tests {
                 (own.late, own.cpu_used) = (0.9, Some(0.04));
                 (own.writes, own.writes_in_ms) = (15, writes_in_ms);
             }
-            judge(nodes, &[]).incidents.len()
+            analyze(nodes, &[]).incidents.len()
         };
         assert_eq!([with(3_000), with(12_000)], [1, 0]);
     }
@@ -280,7 +280,7 @@ mod tests {
                 (own.late, own.writes, own.cpu_used) = (0.6, writes, Some(cpu_used));
                 own.peers.iter_mut().for_each(|peer| (peer.sent, peer.lost) = (100, 0.05));
             }
-            judge(nodes, &[])
+            analyze(nodes, &[])
         };
         let idle = with(0, 0.05);
         assert_eq!((idle.incidents.len(), idle.warnings.len()), (0, 3));

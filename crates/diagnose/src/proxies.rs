@@ -1,6 +1,6 @@
 //! Warns about proxies that expose every service to other machines.
 
-use crate::judge::{Warning, told};
+use crate::diagnosis::{Warning, reporting};
 use crate::signals::Node;
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ pub const EXPOSED_PROXIES: &str = "synod/job/exposed-proxy/";
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let addresses: BTreeSet<&String> =
-        told(nodes).flat_map(|(_, signals)| &signals.exposed_proxies).collect();
+        reporting(nodes).flat_map(|(_, signals)| &signals.exposed_proxies).collect();
     let warning = |address: &String| {
         Warning {
         what: format!("Whoever reaches the proxy at {address} reaches every service, also those without a route"),

@@ -1,6 +1,6 @@
 //! Warns about unsealed secrets, and about nodes that cannot decrypt sealed ones.
 
-use crate::judge::{Warning, told};
+use crate::diagnosis::{Warning, reporting};
 use crate::signals::Node;
 use serde::{Deserialize, Serialize};
 
@@ -19,7 +19,7 @@ pub enum SealingProblem {
 /// Returns one warning for each problem, however many nodes have it.
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let with = |problem: SealingProblem| {
-        let affected = told(nodes).filter(|(_, signals)| signals.sealing == Some(problem));
+        let affected = reporting(nodes).filter(|(_, signals)| signals.sealing == Some(problem));
         let names: Vec<&str> = affected.map(|(node, _)| node.name.as_str()).collect();
         (!names.is_empty()).then(|| names.join(", "))
     };

@@ -4,25 +4,25 @@
 //! incident, never as its own.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, Warning};
-use crate::signals::{Release, Service};
+use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::signals::{ReleaseSummary, ServiceSummary};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum instances or services named in an incident.
 const NAMED_MAX: usize = 5;
 
-impl Service {
+impl ServiceSummary {
     /// Returns whether the service has instances, but none that is steadily healthy.
     fn is_down(&self) -> bool {
-        self.instances > 0 && self.steady() == 0
+        self.instances > 0 && self.stable_count() == 0
     }
 
-    fn fails(&self) -> bool {
-        self.steady() < self.instances
+    fn is_failing(&self) -> bool {
+        self.stable_count() < self.instances
     }
 
     /// Counts the instances that are healthy and not flapping.
-    fn steady(&self) -> u32 {
+    fn stable_count(&self) -> u32 {
         self.healthy.saturating_sub(self.flapping_healthy)
     }
 }
@@ -31,7 +31,7 @@ impl Service {
 type Edges<'a> = BTreeMap<&'a str, Vec<&'a str>>;
 
 /// Returns the services transitively reachable from `from`.
-fn reached<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
+fn reachable<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
     let (mut found, mut next) = (BTreeSet::new(), vec![from]);
     while let Some(name) = next.pop() {
         next.extend(edges.get(name).into_iter().flatten().filter(|name| found.insert(**name)));
@@ -41,51 +41,51 @@ fn reached<'a>(edges: &Edges<'a>, from: &'a str) -> BTreeSet<&'a str> {
 
 /// The service dependency graph.
 #[derive(Default)]
-struct Needs<'a> {
-    named: BTreeMap<&'a str, &'a Service>,
-    needed_by: Edges<'a>,
+struct DependencyGraph<'a> {
+    by_name: BTreeMap<&'a str, &'a ServiceSummary>,
+    dependents: Edges<'a>,
     /// Services that depend on one that is down or missing. In a dependency cycle, each member is a
     /// root cause.
-    suffer: BTreeSet<&'a str>,
+    affected: BTreeSet<&'a str>,
 }
 
-impl<'a> Needs<'a> {
-    fn among(all: &'a [Service]) -> Needs<'a> {
-        let (mut own, mut needs) = (Needs::default(), Edges::new());
+impl<'a> DependencyGraph<'a> {
+    fn new(all: &'a [ServiceSummary]) -> DependencyGraph<'a> {
+        let (mut own, mut needs) = (DependencyGraph::default(), Edges::new());
         for service in all {
-            own.named.insert(&service.name, service);
+            own.by_name.insert(&service.name, service);
             for need in &service.needs {
                 needs.entry(&service.name).or_default().push(need);
-                own.needed_by.entry(need).or_default().push(&service.name);
+                own.dependents.entry(need).or_default().push(&service.name);
             }
         }
-        for &name in own.needed_by.keys() {
-            if own.named.get(name).is_none_or(|service| service.is_down()) {
-                own.suffer.extend(reached(&own.needed_by, name).difference(&reached(&needs, name)));
+        for &name in own.dependents.keys() {
+            if own.by_name.get(name).is_none_or(|service| service.is_down()) {
+                own.affected.extend(reachable(&own.dependents, name).difference(&reachable(&needs, name)));
             }
         }
         own
     }
 
     /// Returns the failing services that depend on `of`, directly or indirectly.
-    fn victims(&self, of: &'a str) -> Vec<&'a str> {
-        let fails = |name: &&str| *name != of && self.named[name].fails();
-        reached(&self.needed_by, of).into_iter().filter(fails).collect()
+    fn failing_dependents(&self, of: &'a str) -> Vec<&'a str> {
+        let fails = |name: &&str| *name != of && self.by_name[name].is_failing();
+        reachable(&self.dependents, of).into_iter().filter(fails).collect()
     }
 
     /// Returns whether a service fails for a reason other than its dependencies.
-    fn is_cause(&self, service: &Service) -> bool {
-        service.fails() && !self.suffer.contains(&service.name[..])
+    fn is_root_cause(&self, service: &ServiceSummary) -> bool {
+        service.is_failing() && !self.affected.contains(&service.name[..])
     }
 
     /// Returns the dependencies that have no instances, each with its failing dependents.
-    fn gone(&self) -> impl Iterator<Item = (&'a str, Vec<&'a str>)> {
-        let gone = self.needed_by.keys().filter(|name| !self.named.contains_key(*name));
-        gone.map(|name| (*name, self.victims(name))).filter(|(_, by)| !by.is_empty())
+    fn missing(&self) -> impl Iterator<Item = (&'a str, Vec<&'a str>)> {
+        let gone = self.dependents.keys().filter(|name| !self.by_name.contains_key(*name));
+        gone.map(|name| (*name, self.failing_dependents(name))).filter(|(_, by)| !by.is_empty())
     }
 }
 
-fn list(names: &[&str]) -> String {
+fn join_names(names: &[&str]) -> String {
     match names {
         [] => String::new(),
         [one] => (*one).to_owned(),
@@ -96,29 +96,29 @@ fn list(names: &[&str]) -> String {
     }
 }
 
-fn harm_with(victims: &[&str]) -> String {
-    match victims {
+fn impact(dependents: &[&str]) -> String {
+    match dependents {
         [] => "requests for it are refused".into(),
         [one] => format!("requests for it are refused, and {one}, which needs it, fails too"),
-        more => format!("requests for it are refused, and {}, which need it, fail too", list(more)),
+        more => format!("requests for it are refused, and {}, which need it, fail too", join_names(more)),
     }
 }
 
 /// Returns the service incidents, those with the most failing dependents first.
-pub(crate) fn incidents(all: &[Service]) -> Vec<Incident> {
-    let needs = Needs::among(all);
+pub(crate) fn incidents(all: &[ServiceSummary]) -> Vec<Incident> {
+    let needs = DependencyGraph::new(all);
     let mut found: Vec<_> =
-        needs.gone().map(|(name, by)| (by.len(), gone_one(name, &by))).collect();
-    for service in all.iter().filter(|service| needs.is_cause(service)) {
-        let victims = needs.victims(&service.name);
+        needs.missing().map(|(name, by)| (by.len(), missing_incident(name, &by))).collect();
+    for service in all.iter().filter(|service| needs.is_root_cause(service)) {
+        let dependents = needs.failing_dependents(&service.name);
         let incident = match service.is_down() {
-            true if !service.flapping.is_empty() => Some(flaps(service)),
-            true => Some(down(service, &victims)),
+            true if !service.flapping.is_empty() => Some(flap_incident(service)),
+            true => Some(down_incident(service, &dependents)),
             false => bad_release(service),
         };
-        found.extend(incident.map(|incident| (victims.len(), incident)));
+        found.extend(incident.map(|incident| (dependents.len(), incident)));
     }
-    found.sort_by_key(|(victims, _)| std::cmp::Reverse(*victims));
+    found.sort_by_key(|(dependents, _)| std::cmp::Reverse(*dependents));
     found.into_iter().map(|(_, incident)| incident).collect()
 }
 
@@ -136,55 +136,55 @@ fn incident(cause: Cause, service: &str, what: String, harm: String) -> Incident
     }
 }
 
-fn gone_one(name: &str, by: &[&str]) -> Incident {
+fn missing_incident(name: &str, by: &[&str]) -> Incident {
     let what = format!("The service {name} has no instance");
     Incident {
         certainty: Certainty::Likely,
-        evidence: vec![format!("{} need{} it", list(by), if by.len() == 1 { "s" } else { "" })],
+        evidence: vec![format!("{} need{} it", join_names(by), if by.len() == 1 { "s" } else { "" })],
         remedy: format!("start {name} again, with its agent `synod service register {name}`"),
-        ..incident(Cause::ServiceDown, name, what, harm_with(by))
+        ..incident(Cause::ServiceDown, name, what, impact(by))
     }
 }
 
-fn down(service: &Service, victims: &[&str]) -> Incident {
+fn down_incident(service: &ServiceSummary, dependents: &[&str]) -> Incident {
     let name = &service.name;
     let what = format!("The service {name} has no healthy instance");
     let mut evidence = vec![format!("none of {} is healthy", service.instances)];
     if !service.why.is_empty() {
         evidence.push(format!("one says: {}", service.why));
     }
-    Incident { evidence, ..incident(Cause::ServiceDown, name, what, harm_with(victims)) }
+    Incident { evidence, ..incident(Cause::ServiceDown, name, what, impact(dependents)) }
 }
 
-const STEADY_IT: &str =
+const FLAP_REMEDY: &str =
     "run the check by hand to see why it fails; if it is only slow, give it more time";
 
 /// Builds the incident for a flapping service without a steady instance.
-fn flaps(service: &Service) -> Incident {
+fn flap_incident(service: &ServiceSummary) -> Incident {
     let name = &service.name;
-    let words = |(instance, times): &(String, u32)| {
+    let describe = |(instance, times): &(String, u32)| {
         format!("the check of {instance} has failed {times} times of late, and passed in between")
     };
-    let says = (!service.why.is_empty()).then(|| format!("one says: {}", service.why));
+    let message = (!service.why.is_empty()).then(|| format!("one says: {}", service.why));
     let what = format!("The check of the service {name} passes and fails in turn");
     Incident {
-        evidence: service.flapping.iter().take(NAMED_MAX).map(words).chain(says).collect(),
-        remedy: STEADY_IT.into(),
+        evidence: service.flapping.iter().take(NAMED_MAX).map(describe).chain(message).collect(),
+        remedy: FLAP_REMEDY.into(),
         ..incident(Cause::CheckFlaps, name, what, "requests for it are refused now and then".into())
     }
 }
 
 /// Reports a version whose instances all fail while all others are healthy.
-fn bad_release(service: &Service) -> Option<Incident> {
-    let is_bad = |release: &&Release| release.healthy == 0;
-    let (bad, good): (Vec<&Release>, Vec<&Release>) = service.releases.iter().partition(is_bad);
+fn bad_release(service: &ServiceSummary) -> Option<Incident> {
+    let is_bad = |release: &&ReleaseSummary| release.healthy == 0;
+    let (bad, good): (Vec<&ReleaseSummary>, Vec<&ReleaseSummary>) = service.releases.iter().partition(is_bad);
     if bad.is_empty() || good.is_empty() || good.iter().any(|r| r.healthy < r.instances) {
         return None;
     }
-    let versions = |all: &[&Release]| list(&all.iter().map(|r| &r.version[..]).collect::<Vec<_>>());
+    let versions = |all: &[&ReleaseSummary]| join_names(&all.iter().map(|r| &r.version[..]).collect::<Vec<_>>());
     let failing: u32 = bad.iter().map(|release| release.instances).sum();
     let (name, left) = (&service.name, service.instances - failing);
-    let counted = |release: &&Release| {
+    let counted = |release: &&ReleaseSummary| {
         format!("{} of {} with {} are healthy", release.healthy, release.instances, release.version)
     };
     let mut evidence: Vec<String> = bad.iter().chain(&good).map(counted).collect();
@@ -204,14 +204,14 @@ fn bad_release(service: &Service) -> Option<Incident> {
 }
 
 /// Warns about flapping checks, partial failures and missing dependencies.
-pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
-    let (needs, mut found) = (Needs::among(all), Vec::new());
+pub(crate) fn warnings(all: &[ServiceSummary]) -> Vec<Warning> {
+    let (needs, mut found) = (DependencyGraph::new(all), Vec::new());
     for service in all {
         let name = &service.name;
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
             let what = format!("The check of {instance} of {name} passes and fails in turn");
-            found.push(Warning { what, remedy: STEADY_IT.into() });
-        } else if needs.is_cause(service) && !service.is_down() && bad_release(service).is_none() {
+            found.push(Warning { what, remedy: FLAP_REMEDY.into() });
+        } else if needs.is_root_cause(service) && !service.is_down() && bad_release(service).is_none() {
             let failing = service.instances - service.healthy;
             let why = match service.why.is_empty() {
                 true => String::new(),
@@ -223,7 +223,7 @@ pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
                 remedy: format!("`synod service list {name}` shows which"),
             });
         }
-        let is_gone = |need: &&String| !service.fails() && !needs.named.contains_key(&need[..]);
+        let is_gone = |need: &&String| !service.is_failing() && !needs.by_name.contains_key(&need[..]);
         for need in service.needs.iter().filter(is_gone) {
             found.push(Warning {
                 what: format!("{name} needs the service {need}, which has no instance"),
@@ -238,12 +238,12 @@ pub(crate) fn warnings(all: &[Service]) -> Vec<Warning> {
 mod tests {
     use super::*;
 
-    fn service(name: &str, instances: u32, healthy: u32, needs: &[&str]) -> Service {
+    fn service(name: &str, instances: u32, healthy: u32, needs: &[&str]) -> ServiceSummary {
         let needs = needs.iter().map(|need| (*need).to_owned()).collect();
-        Service { name: name.into(), instances, healthy, needs, ..Service::default() }
+        ServiceSummary { name: name.into(), instances, healthy, needs, ..ServiceSummary::default() }
     }
 
-    fn causes(all: &[Service]) -> Vec<(Cause, String)> {
+    fn causes(all: &[ServiceSummary]) -> Vec<(Cause, String)> {
         incidents(all).into_iter().map(|i| (i.cause, i.node)).collect()
     }
 
@@ -280,9 +280,9 @@ mod tests {
     fn what_harms_nobody_yet_is_a_warning() {
         let all = [service("db", 3, 2, &[]), service("web", 1, 1, &["cache"])];
         assert_eq!(causes(&all), []);
-        let told: Vec<_> = warnings(&all).into_iter().map(|warning| warning.what).collect();
+        let reports: Vec<_> = warnings(&all).into_iter().map(|warning| warning.what).collect();
         assert_eq!(
-            told,
+            reports,
             ["1 of 3 instances of db fails", "web needs the service cache, which has no instance"]
         );
     }
@@ -290,37 +290,37 @@ mod tests {
     #[test]
     fn a_check_that_flaps_has_one_verdict_whether_it_passes_or_not() {
         for healthy in [0, 1] {
-            let with = |steady| Service {
+            let with = |steady| ServiceSummary {
                 flapping: vec![("w1".into(), 3)],
                 flapping_healthy: healthy,
                 ..service("web", 1 + steady, healthy + steady, &[])
             };
             assert_eq!(causes(&[with(0)]), [(Cause::CheckFlaps, "web".into())]);
             assert_eq!(causes(&[with(1)]), []);
-            let told = warnings(&[with(1)]);
-            assert!(told.len() == 1 && told[0].what.starts_with("The check of w1"), "{told:?}");
+            let reports = warnings(&[with(1)]);
+            assert!(reports.len() == 1 && reports[0].what.starts_with("The check of w1"), "{reports:?}");
         }
     }
 
     #[test]
     fn a_release_that_fails_alone_is_named() {
-        let release = |version: &str, instances, healthy| Release {
+        let release = |version: &str, instances, healthy| ReleaseSummary {
             version: version.into(),
             instances,
             healthy,
         };
-        let with = |releases: Vec<Release>| {
-            let sum = |of: fn(&Release) -> u32| -> u32 { releases.iter().map(of).sum() };
+        let with = |releases: Vec<ReleaseSummary>| {
+            let sum = |of: fn(&ReleaseSummary) -> u32| -> u32 { releases.iter().map(of).sum() };
             let (instances, healthy) = (sum(|r| r.instances), sum(|r| r.healthy));
-            let one = Service { releases, ..service("web", instances, healthy, &[]) };
+            let one = ServiceSummary { releases, ..service("web", instances, healthy, &[]) };
             let found = incidents(&[one]).pop().map(|i| (i.what, i.certainty));
             found.unwrap_or_else(|| (String::new(), Certainty::Certain))
         };
-        let told = "web fails with version 1.8, and not with 1.7";
+        let reports = "web fails with version 1.8, and not with 1.7";
         let bad = || release("1.8", 2, 0);
-        assert_eq!(with(vec![release("1.7", 1, 1), bad()]), (told.into(), Certainty::Likely));
+        assert_eq!(with(vec![release("1.7", 1, 1), bad()]), (reports.into(), Certainty::Likely));
         let one = release("1.8", 1, 0);
-        assert_eq!(with(vec![release("1.7", 2, 2), one]), (told.into(), Certainty::Possible));
+        assert_eq!(with(vec![release("1.7", 2, 2), one]), (reports.into(), Certainty::Possible));
         // Where others fail as well, it is not the release.
         assert_eq!(with(vec![release("1.7", 2, 1), bad()]).0, "");
     }

@@ -67,7 +67,7 @@ pub struct Signals {
     /// Active cluster alarms: `NOSPACE`, `CORRUPT`.
     pub alarms: Vec<String>,
     /// Its replicas of cells other than the first.
-    pub cells: Vec<Cell>,
+    pub cells: Vec<CellSignals>,
     /// Object replicas it should hold but could not repair yet.
     pub lost_copies: u64,
     /// Addresses that allow unauthenticated reads and writes without an explicit opt-in.
@@ -91,29 +91,29 @@ pub struct Signals {
     /// See `requests`.
     pub open: f64,
     /// The heaviest request patterns.
-    pub asks: Vec<Asks>,
+    pub asks: Vec<ClientPattern>,
     /// The heaviest futile request patterns: renewals of expired leases, and writes whose condition
     /// fails.
-    pub vain: Vec<Asks>,
+    pub vain: Vec<ClientPattern>,
     /// Clients that do not read their watch streams, each with its stream count.
     pub deaf: Vec<(String, u64)>,
     /// Its clients' mistakes.
-    pub mistakes: Mistakes,
+    pub mistakes: ClientErrors,
     /// Its time series statistics, if it is close to the series limit.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub series: Option<Series>,
+    pub series: Option<SeriesUsage>,
     /// The number of expired leases.
     pub leases_ended: u64,
     /// Its view of the other members.
-    pub peers: Vec<Peer>,
+    pub peers: Vec<PeerView>,
     /// Observed leader changes, oldest first.
-    pub leaders: Vec<Change>,
+    pub leaders: Vec<LeaderChange>,
     /// The cluster's job status, if it is the leader.
-    pub jobs: Jobs,
+    pub jobs: JobSignals,
     /// A cycle of waiting sessions, if it is the leader.
-    pub deadlock: Vec<Waits>,
+    pub deadlock: Vec<LockWait>,
     /// The status of its ZooKeeper API.
-    pub zookeeper: ZooKeeper,
+    pub zookeeper: ZooKeeperSignals,
     /// Non-loopback addresses at which proxies serve every service by name, if it is the leader.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub exposed_proxies: Vec<String>,
@@ -137,16 +137,16 @@ pub struct SnapshotTransfer {
 /// The most frequent mistakes of a node's clients.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Mistakes {
+pub struct ClientErrors {
     /// Requests with invalid credentials.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub credentials: Vec<Asks>,
+    pub credentials: Vec<ClientPattern>,
     /// Watches from a compacted revision.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub compacted: Vec<Asks>,
+    pub compacted: Vec<ClientPattern>,
     /// Multi-megabyte reads without a limit.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub large_reads: Vec<Asks>,
+    pub large_reads: Vec<ClientPattern>,
     /// The address with the most connections, its connection count, and the per-address limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<(String, u64, u64)>,
@@ -155,7 +155,7 @@ pub struct Mistakes {
 /// Statistics on a node's in-memory time series.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Series {
+pub struct SeriesUsage {
     /// The number of series.
     pub count: u64,
     /// The series limit.
@@ -169,7 +169,7 @@ pub struct Series {
 /// An instance that returns errors to the load balancers.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Failing {
+pub struct FailingInstance {
     /// Its service.
     pub service: String,
     /// Its name.
@@ -184,7 +184,7 @@ pub struct Failing {
 /// address.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct ZooKeeper {
+pub struct ZooKeeperSignals {
     /// Whether the API is listening.
     pub listens: bool,
     /// Connected sessions.
@@ -204,7 +204,7 @@ pub struct ZooKeeper {
 /// An edge in the wait-for graph of sessions.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Waits {
+pub struct LockWait {
     /// The owner name of the waiting session.
     pub who: String,
     /// The awaited lock; `None` if it waits for the other session to end.
@@ -216,7 +216,7 @@ pub struct Waits {
 /// A node's replica of a cell other than the first.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Cell {
+pub struct CellSignals {
     /// The cell's name.
     pub name: String,
     /// The cell's alarms, as in [`Signals::alarms`].
@@ -228,7 +228,7 @@ pub struct Cell {
 /// The status of the cluster's jobs.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Jobs {
+pub struct JobSignals {
     /// Nodes that accept jobs.
     pub nodes: u64,
     /// Whether a scheduler is active.
@@ -248,13 +248,13 @@ pub struct Jobs {
     pub down: Vec<String>,
     /// Instances of any service that answer most requests with errors.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub failing: Vec<Failing>,
+    pub failing: Vec<FailingInstance>,
 }
 
 /// A request pattern: one client, method and key prefix.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Asks {
+pub struct ClientPattern {
     /// The client's address, prefixed with the user name if known.
     pub client: String,
     /// The method.
@@ -270,7 +270,7 @@ pub struct Asks {
 /// One member's view of a peer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Peer {
+pub struct PeerView {
     /// Its id.
     pub id: String,
     /// Whether the connection is up.
@@ -302,7 +302,7 @@ pub struct Peer {
 /// A change of leader.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Change {
+pub struct LeaderChange {
     /// The new leader's ID; empty if no leader was known.
     pub to: String,
     /// The time since the change, ms.
@@ -328,7 +328,7 @@ pub struct Node {
     pub by: String,
     /// Its exit reason, if it exited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ended: Option<End>,
+    pub ended: Option<NodeExit>,
     /// The ID of a different member that answered at its address.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub instead: String,
@@ -339,7 +339,7 @@ pub struct Node {
 
 /// A node's self-reported exit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct End {
+pub struct NodeExit {
     /// The exit reason.
     pub why: String,
     /// The time since the exit, ms.
@@ -348,7 +348,7 @@ pub struct End {
 
 /// A registered user service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Service {
+pub struct ServiceSummary {
     /// Its name.
     pub name: String,
     /// The number of instances.
@@ -362,7 +362,7 @@ pub struct Service {
     pub needs: Vec<String>,
     /// The versions that its instances declare.
     #[serde(default)]
-    pub releases: Vec<Release>,
+    pub releases: Vec<ReleaseSummary>,
     /// Instances with flapping checks, each with its recent failure count.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub flapping: Vec<(String, u32)>,
@@ -373,7 +373,7 @@ pub struct Service {
 
 /// The instances of one version of a service.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct Release {
+pub struct ReleaseSummary {
     /// Its version.
     pub version: String,
     /// The number of instances.
@@ -385,7 +385,7 @@ pub struct Release {
 /// A snapshot of the cluster recorded by one node.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Record {
+pub struct ClusterRecord {
     /// Unix time, ms.
     pub at_ms: u64,
     /// The recording node's name.
@@ -393,7 +393,7 @@ pub struct Record {
     /// All members, including the recording node, with their responses.
     pub nodes: Vec<Node>,
     /// The registered services.
-    pub services: Vec<Service>,
+    pub services: Vec<ServiceSummary>,
     /// Decisions since the previous record: Unix time in ms, and a description.
     pub events: Vec<(u64, String)>,
     /// The process's exit reason; empty if it kept running.

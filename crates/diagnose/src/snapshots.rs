@@ -1,6 +1,6 @@
 //! Reports snapshot transfers in progress.
 
-use crate::judge::{Warning, told};
+use crate::diagnosis::{Warning, reporting};
 use crate::signals::Node;
 
 const MIB: f64 = (1 << 20) as f64;
@@ -9,7 +9,7 @@ const REMEDY: &str = "nothing, as long as the amount grows; keep the sender runn
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let mut all = Vec::new();
-    for (sender, signals) in told(nodes) {
+    for (sender, signals) in reporting(nodes) {
         for transfer in &signals.snapshots {
             let receiver = nodes.iter().find(|node| node.id == transfer.to);
             let what = format!(

@@ -1,23 +1,23 @@
 //! Detects problems of ZooKeeper clients.
 
 use crate::cause::Cause;
-use crate::judge::{Certainty, Incident, Warning, told};
+use crate::diagnosis::{Certainty, Incident, Warning, reporting};
 use crate::signals::Node;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of session expirations, at most a minute apart, that counts as a recurring problem.
-const EXPIRED: u64 = 3;
+const EXPIRIES_MIN: u64 = 3;
 
 /// Counts reconnections to expired sessions by client, over all nodes.
 fn expired(nodes: &[Node]) -> BTreeMap<&str, u64> {
     let mut all = BTreeMap::new();
-    for (client, count) in told(nodes).flat_map(|(_, signals)| &signals.zookeeper.expired) {
+    for (client, count) in reporting(nodes).flat_map(|(_, signals)| &signals.zookeeper.expired) {
         *all.entry(&client[..]).or_default() += count;
     }
     all
 }
 
-fn about_sessions(client: &str) -> String {
+fn session_remedy(client: &str) -> String {
     format!(
         "look whether the program at {client} pauses, to collect garbage say, or loses its network; or give it a \
          longer session time-out, up to 40 s"
@@ -25,7 +25,7 @@ fn about_sessions(client: &str) -> String {
 }
 
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let refusing = told(nodes).filter(|(_, signals)| !signals.zookeeper.no_session.is_empty());
+    let refusing = reporting(nodes).filter(|(_, signals)| !signals.zookeeper.no_session.is_empty());
     let refused = refusing.map(|(node, signals)| Incident {
         cause: Cause::ZookeeperRefuses,
         node: node.name.clone(),
@@ -37,7 +37,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         since_ms: None,
         change: None,
     });
-    let losing = expired(nodes).into_iter().filter(|(_, count)| *count >= EXPIRED);
+    let losing = expired(nodes).into_iter().filter(|(_, count)| *count >= EXPIRIES_MIN);
     let lost = losing.map(|(client, count)| Incident {
         cause: Cause::ZookeeperSessionsLost,
         node: client.into(),
@@ -45,7 +45,7 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
         certainty: Certainty::Certain,
         harm: "its ephemeral nodes go each time, and its locks and offices with them".into(),
         evidence: vec![format!("{count} times it came back when its session was over")],
-        remedy: about_sessions(client),
+        remedy: session_remedy(client),
         since_ms: None,
         change: None,
     });
@@ -53,11 +53,11 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 }
 
 pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
-    let all = || told(nodes).map(|(_, signals)| &signals.zookeeper);
-    let once = expired(nodes).into_iter().filter(|(_, count)| *count < EXPIRED);
+    let all = || reporting(nodes).map(|(_, signals)| &signals.zookeeper);
+    let once = expired(nodes).into_iter().filter(|(_, count)| *count < EXPIRIES_MIN);
     let once = once.map(|(client, _)| Warning {
         what: format!("{client} has lost a ZooKeeper session"),
-        remedy: about_sessions(client),
+        remedy: session_remedy(client),
     });
     let not_built: BTreeSet<_> = all().flat_map(|of| &of.not_built).collect();
     let not_built = not_built.into_iter().map(|(client, what)| Warning {
@@ -78,9 +78,9 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::signals::{Signals, ZooKeeper};
+    use crate::signals::{Signals, ZooKeeperSignals};
 
-    fn node(name: &str, zookeeper: ZooKeeper) -> Node {
+    fn node(name: &str, zookeeper: ZooKeeperSignals) -> Node {
         let signals = Some(Signals { zookeeper, ..Signals::default() });
         Node { id: name.into(), name: name.into(), signals, ..Node::default() }
     }
@@ -90,7 +90,7 @@ mod tests {
         let at = |name| {
             let expired = vec![("10.0.0.7".into(), 2)];
             let not_built = vec![("10.0.0.8".into(), "sasl".into())];
-            node(name, ZooKeeper { expired, not_built, ..ZooKeeper::default() })
+            node(name, ZooKeeperSignals { expired, not_built, ..ZooKeeperSignals::default() })
         };
         let (one, both) = ([at("n1")], [at("n1"), at("n2")]);
         assert_eq!((incidents(&one).len(), warnings(&one).len()), (0, 2));

@@ -1,7 +1,7 @@
 //! One budget for everything that a node writes to its disk.
 //!
 //! A node stops when it cannot write its journal, so all other writers leave a [`reserve`] free. They
-//! call [`claim`] before they write. When space is short, the entries of all registered [`Cache`]s are
+//! call [`claim`] before they write. When space is short, the entries of all registered [`EvictableCache`]s are
 //! evicted, oldest first; if that is not enough, the write is refused.
 //!
 //! Free space is read from the file system, so the budget also counts what other processes write.
@@ -23,7 +23,7 @@ const RESERVE_MIN: u64 = 96 << 20;
 /// Bytes that this process has claimed and not yet written.
 static CLAIMED: AtomicU64 = AtomicU64::new(0);
 /// The caches of this process. The lock is held during an eviction, so that only one runs at a time.
-static CACHES: Mutex<Vec<Weak<dyn Cache>>> = Mutex::new(Vec::new());
+static CACHES: Mutex<Vec<Weak<dyn EvictableCache>>> = Mutex::new(Vec::new());
 
 /// Returns the bytes that only the journal and the state may use on a disk of this size: a tenth of it,
 /// between 96 MiB and 1 GiB, but never more than two fifths.
@@ -33,7 +33,7 @@ pub fn reserve(total: u64) -> u64 {
 
 /// The kind of a write, which decides how much space it leaves free.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Class {
+pub enum WriteClass {
     /// Job output and the recorder. They leave the reserve.
     Logs,
     /// Objects and unpacked images. They leave a quarter more, so that uploads do not silence jobs.
@@ -42,36 +42,36 @@ pub enum Class {
 
 /// The size of a file system, and its free bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Space {
+pub struct DiskSpace {
     /// Size in bytes.
     pub total: u64,
     /// Bytes that an unprivileged process can still write.
     pub free: u64,
 }
 
-impl Space {
+impl DiskSpace {
     /// Measures the file system that holds `dir`.
-    pub fn of(dir: &Path) -> io::Result<Space> {
+    pub fn measure(dir: &Path) -> io::Result<DiskSpace> {
         let disk = rustix::fs::statvfs(dir)?;
         let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);
-        Ok(Space { total: bytes(disk.f_blocks), free: bytes(disk.f_bavail) })
+        Ok(DiskSpace { total: bytes(disk.f_blocks), free: bytes(disk.f_bavail) })
     }
 
-    fn floor(self, class: Class) -> u64 {
+    fn floor(self, class: WriteClass) -> u64 {
         match class {
-            Class::Logs => reserve(self.total),
-            Class::Bulk => reserve(self.total) / 4 * 5,
+            WriteClass::Logs => reserve(self.total),
+            WriteClass::Bulk => reserve(self.total) / 4 * 5,
         }
     }
 
     /// Returns the bytes that writes of this class may still use without an eviction.
-    pub fn available(self, class: Class) -> u64 {
+    pub fn available(self, class: WriteClass) -> u64 {
         self.free.saturating_sub(self.floor(class))
     }
 
     /// Returns how many more bytes must be free for this write. Some network file systems report no size;
     /// they have no budget.
-    fn shortfall(self, class: Class, bytes: u64) -> u64 {
+    fn shortfall(self, class: WriteClass, bytes: u64) -> u64 {
         let needed = self.floor(class).saturating_add(bytes.max(1));
         if self.total == 0 { 0 } else { needed.saturating_sub(self.free) }
     }
@@ -79,27 +79,27 @@ impl Space {
 
 /// A file or directory that can be evicted.
 #[derive(Clone, Debug)]
-pub struct Entry {
+pub struct CacheEntry {
     /// Its path.
     pub path: PathBuf,
     /// The time of its last use.
-    pub used: SystemTime,
+    pub last_used: SystemTime,
     /// Its size, if it is the only copy of its data. `None` if it can be fetched again.
     pub unique_bytes: Option<u64>,
 }
 
 /// Data that may be deleted to make room.
-pub trait Cache: Send + Sync {
+pub trait EvictableCache: Send + Sync {
     /// The directory that holds the entries.
     fn dir(&self) -> &Path;
     /// Lists the entries that can be evicted now.
-    fn entries(&self) -> Vec<Entry>;
+    fn entries(&self) -> Vec<CacheEntry>;
     /// Deletes an entry, unless it has come into use. Returns whether it did. Must not call [`claim`].
     fn evict(&self, entry: &Path) -> io::Result<bool>;
 }
 
 /// Offers a cache for eviction until it is dropped.
-pub fn register<C: Cache + 'static>(cache: &Arc<C>) {
+pub fn register<C: EvictableCache + 'static>(cache: &Arc<C>) {
     let mut caches = CACHES.lock().unwrap_or_else(PoisonError::into_inner);
     caches.retain(|known| known.strong_count() > 0);
     caches.push(Arc::<C>::downgrade(cache));
@@ -107,9 +107,9 @@ pub fn register<C: Cache + 'static>(cache: &Arc<C>) {
 
 /// Space that is set aside for a write. Drop it when the bytes are written.
 #[derive(Debug)]
-pub struct Claim(u64);
+pub struct SpaceClaim(u64);
 
-impl Drop for Claim {
+impl Drop for SpaceClaim {
     fn drop(&mut self) {
         CLAIMED.fetch_sub(self.0, Relaxed);
     }
@@ -118,10 +118,10 @@ impl Drop for Claim {
 /// Sets space aside for a write below `dir`, and evicts cached data if necessary. May block.
 ///
 /// Fails with [`io::ErrorKind::StorageFull`] if the write would take from the reserve.
-pub fn claim(dir: &Path, class: Class, bytes: u64) -> io::Result<Claim> {
+pub fn claim(dir: &Path, class: WriteClass, bytes: u64) -> io::Result<SpaceClaim> {
     // Concurrent writers must not all count on the same free bytes.
     let wanted = CLAIMED.fetch_add(bytes, Relaxed).saturating_add(bytes);
-    let claim = Claim(bytes);
+    let claim = SpaceClaim(bytes);
     let space = make_room(dir, class, |_| wanted)?;
     if space.shortfall(class, wanted) == 0 {
         return Ok(claim);
@@ -136,13 +136,13 @@ pub fn claim(dir: &Path, class: Class, bytes: u64) -> io::Result<Claim> {
 
 /// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. May block.
 pub fn keep_headroom(dir: &Path) -> io::Result<()> {
-    make_room(dir, Class::Logs, |space| reserve(space.total) / 8).map(drop)
+    make_room(dir, WriteClass::Logs, |space| reserve(space.total) / 8).map(drop)
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.
-fn make_room(dir: &Path, class: Class, wanted: impl Fn(Space) -> u64) -> io::Result<Space> {
-    let shortfall = |space: Space| space.shortfall(class, wanted(space));
-    let space = Space::of(dir)?;
+fn make_room(dir: &Path, class: WriteClass, wanted: impl Fn(DiskSpace) -> u64) -> io::Result<DiskSpace> {
+    let shortfall = |space: DiskSpace| space.shortfall(class, wanted(space));
+    let space = DiskSpace::measure(dir)?;
     if shortfall(space) == 0 {
         return Ok(space);
     }
@@ -150,8 +150,8 @@ fn make_room(dir: &Path, class: Class, wanted: impl Fn(Space) -> u64) -> io::Res
     let registered = CACHES.lock().unwrap_or_else(PoisonError::into_inner);
     let mut caches: Vec<_> = registered.iter().filter_map(Weak::upgrade).collect();
     caches.retain(|cache| device(cache.dir()) == device(dir));
-    let count = evict_oldest(&caches, class, || Space::of(dir).map_or(0, shortfall));
-    let space = Space::of(dir)?;
+    let count = evict_oldest(&caches, class, || DiskSpace::measure(dir).map_or(0, shortfall));
+    let space = DiskSpace::measure(dir)?;
     if count > 0 {
         tracing::info!(
             count,
@@ -164,21 +164,21 @@ fn make_room(dir: &Path, class: Class, wanted: impl Fn(Space) -> u64) -> io::Res
 }
 
 /// Returns the number of entries that were evicted.
-fn evict_oldest(caches: &[Arc<dyn Cache>], class: Class, shortfall: impl Fn() -> u64) -> usize {
+fn evict_oldest(caches: &[Arc<dyn EvictableCache>], class: WriteClass, shortfall: impl Fn() -> u64) -> usize {
     let mut entries = Vec::new();
     for cache in caches {
         entries.extend(cache.entries().into_iter().map(|entry| (entry, cache)));
     }
-    entries.sort_by(|(a, _), (b, _)| (a.used, &a.path).cmp(&(b.used, &b.path)));
+    entries.sort_by(|(a, _), (b, _)| (a.last_used, &a.path).cmp(&(b.last_used, &b.path)));
     let mut unique: u64 = entries.iter().filter_map(|(entry, _)| entry.unique_bytes).sum();
     let mut count = 0;
-    for (Entry { path, unique_bytes, .. }, cache) in entries {
+    for (CacheEntry { path, unique_bytes, .. }, cache) in entries {
         let missing = shortfall();
         if missing == 0 {
             break;
         }
         // Output is not given up for an upload that would be refused anyway.
-        if class == Class::Bulk && unique_bytes.is_some() && unique < missing {
+        if class == WriteClass::Bulk && unique_bytes.is_some() && unique < missing {
             continue;
         }
         unique -= unique_bytes.unwrap_or(0);
@@ -206,16 +206,16 @@ mod tests {
 
     #[test]
     fn bulk_writes_stop_before_logs_do() {
-        let space = |free| Space { total: 250 * MIB, free: free * MIB };
+        let space = |free| DiskSpace { total: 250 * MIB, free: free * MIB };
         let fits =
-            |free| [Class::Bulk, Class::Logs].map(|class| space(free).shortfall(class, MIB) == 0);
+            |free| [WriteClass::Bulk, WriteClass::Logs].map(|class| space(free).shortfall(class, MIB) == 0);
         assert_eq!([fits(121), fits(120), fits(96)], [[true, true], [false, true], [false, false]]);
-        assert_eq!(Space { total: 0, free: 0 }.shortfall(Class::Bulk, MIB), 0);
+        assert_eq!(DiskSpace { total: 0, free: 0 }.shortfall(WriteClass::Bulk, MIB), 0);
     }
 
     #[test]
     fn a_write_that_cannot_fit_is_refused() {
-        let refused = claim(Path::new("."), Class::Bulk, 1 << 60).expect_err("no disk is so large");
+        let refused = claim(Path::new("."), WriteClass::Bulk, 1 << 60).expect_err("no disk is so large");
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         assert_eq!(CLAIMED.load(Relaxed), 0);
     }
@@ -223,15 +223,15 @@ mod tests {
     /// Entries are named by their time of use; the one named `2` is in use.
     struct Fake(&'static [u64], Arc<Mutex<Vec<PathBuf>>>);
 
-    impl Cache for Fake {
+    impl EvictableCache for Fake {
         fn dir(&self) -> &Path {
             Path::new(".")
         }
 
-        fn entries(&self) -> Vec<Entry> {
-            let entry = |used: &u64| Entry {
+        fn entries(&self) -> Vec<CacheEntry> {
+            let entry = |used: &u64| CacheEntry {
                 path: used.to_string().into(),
-                used: SystemTime::UNIX_EPOCH + Duration::from_secs(*used),
+                last_used: SystemTime::UNIX_EPOCH + Duration::from_secs(*used),
                 unique_bytes: Some(1),
             };
             self.0.iter().map(entry).collect()
@@ -247,11 +247,11 @@ mod tests {
     #[test]
     fn the_oldest_entries_of_all_caches_go_first_and_no_more_than_needed() {
         let evicted = Arc::new(Mutex::new(Vec::new()));
-        let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn Cache>;
+        let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn EvictableCache>;
         let caches = [cache(&[6, 1, 4]), cache(&[5, 3, 2])];
-        assert_eq!(evict_oldest(&caches, Class::Bulk, || 7), 0, "all of them are not enough");
+        assert_eq!(evict_oldest(&caches, WriteClass::Bulk, || 7), 0, "all of them are not enough");
         let shortfall = || 3 - evicted.lock().expect("no panic").len() as u64;
-        assert_eq!(evict_oldest(&caches, Class::Bulk, shortfall), 3);
+        assert_eq!(evict_oldest(&caches, WriteClass::Bulk, shortfall), 3);
         assert_eq!(*evicted.lock().expect("no panic"), ["1", "3", "4"].map(PathBuf::from));
     }
 }

@@ -1,59 +1,59 @@
 //! Permissions required by etcd's RPCs and HTTP endpoints. Anything not listed requires `root`.
 
 use crate::gateway;
-use synod_http::{Request, about_node, is_grpc};
+use synod_http::{Request, node_permission, is_grpc};
 pub(crate) use synod_services::access::{
-    Action, Asker, Method, Need, Who, asked_by, asker, at_once, authorize, from, on_behalf,
-    permit_txn, spawn, who,
+    AuthAction, CallerContext, AuditMethod, RequiredAccess, Principal, run_as_caller, current_caller, run_as_caller_sync, authorize, from, run_as,
+    permit_txn, spawn, current_principal,
 };
 
 /// Returns the permission that a request's path requires.
-pub fn needs(request: &Request) -> Need {
+pub fn required_permission(request: &Request) -> RequiredAccess {
     match request.uri().path() {
-        path if is_grpc(request.headers()) => need_of_method(path),
-        path if gateway::is_mine(path) => gateway::need(path),
-        "/version" | "/health" | "/livez" | "/readyz" => Need::Nothing,
-        "/metrics" => Need::SEE_NODE,
-        path if path.starts_with("/livez/") || path.starts_with("/readyz/") => Need::Nothing,
-        path if path.starts_with("/synod/") => about_node(request),
-        _ => Need::Root,
+        path if is_grpc(request.headers()) => method_permission(path),
+        path if gateway::is_gateway_path(path) => gateway::path_permission(path),
+        "/version" | "/health" | "/livez" | "/readyz" => RequiredAccess::Public,
+        "/metrics" => RequiredAccess::READ_NODE,
+        path if path.starts_with("/livez/") || path.starts_with("/readyz/") => RequiredAccess::Public,
+        path if path.starts_with("/synod/") => node_permission(request),
+        _ => RequiredAccess::Root,
     }
 }
 
 /// Returns the permission that a gRPC method requires.
-pub(crate) fn need_of_method(path: &str) -> Need {
+pub(crate) fn method_permission(path: &str) -> RequiredAccess {
     let Some((service, method)) = path.trim_start_matches('/').split_once('/') else {
-        return Need::Root;
+        return RequiredAccess::Root;
     };
     match (service, method) {
-        ("grpc.health.v1.Health", _) => Need::Nothing,
+        ("grpc.health.v1.Health", _) => RequiredAccess::Public,
         ("grpc.reflection.v1.ServerReflection" | "grpc.reflection.v1alpha.ServerReflection", _) => {
-            Need::Nothing
+            RequiredAccess::Public
         }
-        ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => Need::Nothing,
-        ("etcdserverpb.Auth", "UserGet" | "RoleGet") => Need::User,
-        ("etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn") => Need::User,
-        ("etcdserverpb.Watch", "Watch") => Need::User,
-        ("etcdserverpb.Lease", _) => Need::User,
-        ("etcdserverpb.Cluster", "MemberList") => Need::User,
-        ("etcdserverpb.Maintenance", "Status" | "Alarm") => Need::User,
-        ("v3lockpb.Lock", _) | ("v3electionpb.Election", _) => Need::User,
-        _ => crate::coord::need_of_method(service, method),
+        ("etcdserverpb.Auth", "Authenticate" | "AuthStatus") => RequiredAccess::Public,
+        ("etcdserverpb.Auth", "UserGet" | "RoleGet") => RequiredAccess::User,
+        ("etcdserverpb.KV", "Range" | "RangeStream" | "Put" | "DeleteRange" | "Txn") => RequiredAccess::User,
+        ("etcdserverpb.Watch", "Watch") => RequiredAccess::User,
+        ("etcdserverpb.Lease", _) => RequiredAccess::User,
+        ("etcdserverpb.Cluster", "MemberList") => RequiredAccess::User,
+        ("etcdserverpb.Maintenance", "Status" | "Alarm") => RequiredAccess::User,
+        ("v3lockpb.Lock", _) | ("v3electionpb.Election", _) => RequiredAccess::User,
+        _ => crate::synod_v1::method_permission(service, method),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::gateway::POOL;
+    use crate::gateway::DESCRIPTOR_POOL;
 
     #[test]
     fn every_method_needs_something_but_a_few() {
-        let open: Vec<String> = POOL
+        let open: Vec<String> = DESCRIPTOR_POOL
             .services()
             .flat_map(|s| s.methods().collect::<Vec<_>>())
             .map(|m| format!("/{}/{}", m.parent_service().full_name(), m.name()))
-            .filter(|path| need_of_method(path) == Need::Nothing)
+            .filter(|path| method_permission(path) == RequiredAccess::Public)
             .collect();
         let wanted = [
             "/etcdserverpb.Auth/AuthStatus",
@@ -64,6 +64,6 @@ mod tests {
         let mut open = open;
         open.sort();
         assert_eq!(open, wanted);
-        assert_eq!(need_of_method("/etcdserverpb.KV/Unheard"), Need::Root);
+        assert_eq!(method_permission("/etcdserverpb.KV/Unheard"), RequiredAccess::Root);
     }
 }

@@ -1,14 +1,14 @@
 //! etcd's Auth service: users, roles and tokens.
 
-use crate::access::{Action, Who, authorize, from};
-use crate::etcd::Etcd;
+use crate::access::{AuthAction, Principal, authorize, from};
+use crate::handler::EtcdApi;
 use crate::{convert, error};
 use bytes::Bytes;
 use synod_coord::{RECORDS_HEADER, is_record};
 use synod_etcd_proto::authpb::{Permission, permission};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::auth_server::Auth;
-use synod_mvcc::{Grant, KeyRange, ROOT, UsersChange};
+use synod_mvcc::{RangeGrant, KeyRange, ROOT, AuthChange};
 use synod_services::audit;
 use synod_services::login::WRONG_PASSWORD;
 use synod_services::users;
@@ -16,22 +16,22 @@ use tonic::{Request, Response, Status};
 
 const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
 
-impl Etcd {
-    async fn change_users(&self, change: UsersChange) -> Result<pb::ResponseHeader, Status> {
-        let at = users::change(self.keyspace(), change).await.map_err(error::of)?;
+impl EtcdApi {
+    async fn change_users(&self, change: AuthChange) -> Result<pb::ResponseHeader, Status> {
+        let at = users::change(self.keyspace(), change).await.map_err(error::to_status)?;
         Ok(convert::header(at))
     }
 
-    async fn hash_of(&self, password: String) -> Result<String, Status> {
-        self.login().hash_of(password).await.map_err(error::of)
+    async fn hash_password(&self, password: String) -> Result<String, Status> {
+        self.login().hash_password(password).await.map_err(error::to_status)
     }
 }
 
-fn checked_name(name: &str, empty: fn() -> Status) -> Result<String, Status> {
+fn require_name(name: &str, empty: fn() -> Status) -> Result<String, Status> {
     if name.is_empty() { Err(empty()) } else { Ok(name.to_owned()) }
 }
 
-fn permission_of(grant: &Grant) -> Permission {
+fn to_permission(grant: &RangeGrant) -> Permission {
     let kind = match (grant.read, grant.write) {
         (true, true) => permission::Type::Readwrite,
         (false, _) => permission::Type::Write,
@@ -46,7 +46,7 @@ fn permission_of(grant: &Grant) -> Permission {
 macro_rules! changes {
     ($($name:ident: $request:ident => $response:ident, |$r:ident| $change:expr;)*) => {
         #[tonic::async_trait]
-        impl Auth for Etcd {
+        impl Auth for EtcdApi {
             $(async fn $name(
                 &self,
                 request: Request<pb::$request>,
@@ -60,7 +60,7 @@ macro_rules! changes {
                 &self,
                 _: Request<pb::AuthEnableRequest>,
             ) -> Result<Response<pb::AuthEnableResponse>, Status> {
-                let at = users::enable(self.keyspace()).await.map_err(error::of)?;
+                let at = users::enable(self.keyspace()).await.map_err(error::to_status)?;
                 let header = Some(convert::header(at));
                 Ok(Response::new(pb::AuthEnableResponse { header }))
             }
@@ -80,12 +80,12 @@ macro_rules! changes {
                 request: Request<pb::AuthenticateRequest>,
             ) -> Result<Response<pb::AuthenticateResponse>, Status> {
                 let r = request.into_inner();
-                let token = self.login().token_for(&r.name, r.password).await.map_err(|why| {
-                    if why == WRONG_PASSWORD {
-                        let who = Who::User(r.name.into());
+                let token = self.login().token_for(&r.name, r.password).await.map_err(|err| {
+                    if err == WRONG_PASSWORD {
+                        let who = Principal::User(r.name.into());
                         audit::refused(&who, from(), AUTHENTICATE, b"", "Unauthenticated");
                     }
-                    error::of(why)
+                    error::to_status(err)
                 })?;
                 let header = Some(self.header_now());
                 Ok(Response::new(pb::AuthenticateResponse { header, token }))
@@ -96,9 +96,9 @@ macro_rules! changes {
                 request: Request<pb::AuthUserAddRequest>,
             ) -> Result<Response<pb::AuthUserAddResponse>, Status> {
                 let r = request.into_inner();
-                let name = checked_name(&r.name, error::user_empty)?;
-                let hash = self.hash_of(r.password).await?;
-                let header = Some(self.change_users(UsersChange::AddUser(name, hash)).await?);
+                let name = require_name(&r.name, error::user_empty)?;
+                let hash = self.hash_password(r.password).await?;
+                let header = Some(self.change_users(AuthChange::AddUser(name, hash)).await?);
                 Ok(Response::new(pb::AuthUserAddResponse { header }))
             }
 
@@ -107,8 +107,8 @@ macro_rules! changes {
                 request: Request<pb::AuthUserChangePasswordRequest>,
             ) -> Result<Response<pb::AuthUserChangePasswordResponse>, Status> {
                 let r = request.into_inner();
-                let hash = self.hash_of(r.password).await?;
-                let header = Some(self.change_users(UsersChange::SetPassword(r.name, hash)).await?);
+                let hash = self.hash_password(r.password).await?;
+                let header = Some(self.change_users(AuthChange::SetPassword(r.name, hash)).await?);
                 Ok(Response::new(pb::AuthUserChangePasswordResponse { header }))
             }
 
@@ -118,7 +118,7 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
                 let name = request.into_inner().name;
                 let users = self.handle().published().users().clone();
-                authorize(&users, Action::OwnedBy(&name)).map_err(error::of)?;
+                authorize(&users, AuthAction::OwnedBy(&name)).map_err(error::to_status)?;
                 let user = users.users.get(&name).ok_or_else(error::no_user)?;
                 let (header, roles) = (Some(self.header_now()), user.roles.iter().cloned().collect());
                 Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
@@ -138,14 +138,14 @@ macro_rules! changes {
             ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
                 let role = request.into_inner().role;
                 let users = self.handle().published().users().clone();
-                authorize(&users, Action::ReadRole(&role)).map_err(error::of)?;
-                let all = Grant {
+                authorize(&users, AuthAction::ReadRole(&role)).map_err(error::to_status)?;
+                let all = RangeGrant {
                     range: KeyRange { key: Bytes::new(), end: Bytes::from_static(&[0]) },
                     read: true,
                     write: true,
                 };
                 let perm = match users.roles.get(&role) {
-                    _ if role == ROOT => vec![permission_of(&all)],
+                    _ if role == ROOT => vec![to_permission(&all)],
                     Some(grants) => grants.iter().map(permission_of).collect(),
                     None => return Err(error::no_role()),
                 };
@@ -166,15 +166,15 @@ macro_rules! changes {
 }
 
 changes! {
-    auth_disable: AuthDisableRequest => AuthDisableResponse, |_r| UsersChange::Disable;
-    user_delete: AuthUserDeleteRequest => AuthUserDeleteResponse, |r| UsersChange::DeleteUser(r.name);
+    auth_disable: AuthDisableRequest => AuthDisableResponse, |_r| AuthChange::Disable;
+    user_delete: AuthUserDeleteRequest => AuthUserDeleteResponse, |r| AuthChange::DeleteUser(r.name);
     user_grant_role: AuthUserGrantRoleRequest => AuthUserGrantRoleResponse,
-        |r| UsersChange::GrantRole(r.user, r.role);
+        |r| AuthChange::GrantRole(r.user, r.role);
     user_revoke_role: AuthUserRevokeRoleRequest => AuthUserRevokeRoleResponse,
-        |r| UsersChange::RevokeRole(r.name, r.role);
+        |r| AuthChange::RevokeRole(r.name, r.role);
     role_add: AuthRoleAddRequest => AuthRoleAddResponse,
-        |r| UsersChange::AddRole(checked_name(&r.name, error::role_empty)?);
-    role_delete: AuthRoleDeleteRequest => AuthRoleDeleteResponse, |r| UsersChange::DeleteRole(r.role);
+        |r| AuthChange::AddRole(require_name(&r.name, error::role_empty)?);
+    role_delete: AuthRoleDeleteRequest => AuthRoleDeleteResponse, |r| AuthChange::DeleteRole(r.role);
     role_grant_permission: AuthRoleGrantPermissionRequest => AuthRoleGrantPermissionResponse, |r| {
         let perm = r.perm.ok_or_else(error::permission_not_given)?;
         let kind = permission::Type::try_from(perm.perm_type);
@@ -184,12 +184,12 @@ changes! {
         if is_empty || perm.key.is_empty() {
             return Err(error::invalid_auth_management());
         }
-        UsersChange::Allow(r.name, Grant {
+        AuthChange::GrantPermission(r.name, RangeGrant {
             range: KeyRange { key: perm.key, end: perm.range_end },
             read: kind != permission::Type::Write,
             write: kind != permission::Type::Read,
         })
     };
     role_revoke_permission: AuthRoleRevokePermissionRequest => AuthRoleRevokePermissionResponse,
-        |r| UsersChange::Forbid(r.role, KeyRange { key: r.key, end: r.range_end });
+        |r| AuthChange::RevokePermission(r.role, KeyRange { key: r.key, end: r.range_end });
 }

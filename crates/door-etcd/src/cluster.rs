@@ -1,14 +1,14 @@
 //! etcd's Cluster service: membership.
 
 use crate::error;
-use crate::etcd::Etcd;
+use crate::handler::EtcdApi;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::cluster_server::Cluster;
 use synod_mvcc::MemberInfo;
 use synod_services::members;
 use tonic::{Request, Response, Status};
 
-impl Etcd {
+impl EtcdApi {
     fn member_list(&self) -> Vec<pb::Member> {
         let published = self.handle().published();
         let learners = &self.handle().status().consensus.membership.learners;
@@ -24,17 +24,17 @@ impl Etcd {
 }
 
 #[tonic::async_trait]
-impl Cluster for Etcd {
+impl Cluster for EtcdApi {
     async fn member_add(
         &self,
         request: Request<pb::MemberAddRequest>,
     ) -> Result<Response<pb::MemberAddResponse>, Status> {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let added = members::add(self.keyspace(), peer_ur_ls.clone(), is_learner).await;
-        let id = added.map_err(error::of)?.0;
+        let id = added.map_err(error::to_status)?.0;
         let member = pb::Member { id, peer_ur_ls, is_learner, ..Default::default() };
         Ok(Response::new(pb::MemberAddResponse {
-            header: Some(self.header_now()),
+            header: Some(self.current_header()),
             member: Some(member),
             members: self.member_list(),
         }))
@@ -44,8 +44,8 @@ impl Cluster for Etcd {
         &self,
         request: Request<pb::MemberRemoveRequest>,
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
-        members::remove(self.keyspace(), request.into_inner().id).await.map_err(error::of)?;
-        let (header, members) = (Some(self.header_now()), self.member_list());
+        members::remove(self.keyspace(), request.into_inner().id).await.map_err(error::to_status)?;
+        let (header, members) = (Some(self.current_header()), self.member_list());
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -54,8 +54,8 @@ impl Cluster for Etcd {
         request: Request<pb::MemberUpdateRequest>,
     ) -> Result<Response<pb::MemberUpdateResponse>, Status> {
         let r = request.into_inner();
-        members::update(self.keyspace(), r.id, r.peer_ur_ls).await.map_err(error::of)?;
-        let (header, members) = (Some(self.header_now()), self.member_list());
+        members::update(self.keyspace(), r.id, r.peer_ur_ls).await.map_err(error::to_status)?;
+        let (header, members) = (Some(self.current_header()), self.member_list());
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -64,7 +64,7 @@ impl Cluster for Etcd {
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         self.read_barrier(!request.into_inner().linearizable).await?;
-        let (header, members) = (Some(self.header_now()), Etcd::member_list(self));
+        let (header, members) = (Some(self.current_header()), EtcdApi::member_list(self));
         Ok(Response::new(pb::MemberListResponse { header, members }))
     }
 
@@ -72,19 +72,19 @@ impl Cluster for Etcd {
         &self,
         request: Request<pb::MemberPromoteRequest>,
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
-        members::promote(self.keyspace(), request.into_inner().id).await.map_err(error::of)?;
-        let (header, members) = (Some(self.header_now()), self.member_list());
+        members::promote(self.keyspace(), request.into_inner().id).await.map_err(error::to_status)?;
+        let (header, members) = (Some(self.current_header()), self.member_list());
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }
 
 /// The Cluster service on a cell's own ports. Membership follows that of the first cell.
-pub(crate) struct MembersOf {
-    pub cell: Etcd,
-    pub first: Etcd,
+pub(crate) struct CellClusterService {
+    pub cell: EtcdApi,
+    pub first: EtcdApi,
 }
 
-impl MembersOf {
+impl CellClusterService {
     /// Lists the members with their client URLs for this cell.
     fn list(&self) -> Vec<pb::Member> {
         let mut all = self.cell.member_list();
@@ -94,7 +94,7 @@ impl MembersOf {
             for member in &mut all {
                 let first = published.members().values().find(|first| first.name == member.name);
                 let urls = first.into_iter().flat_map(|first| &first.client_urls);
-                member.client_ur_ls = urls.filter_map(|url| higher(url, offset)).collect();
+                member.client_ur_ls = urls.filter_map(|url| offset_port(url, offset)).collect();
             }
         }
         all
@@ -102,13 +102,13 @@ impl MembersOf {
 }
 
 /// Adds `offset` to a URL's port.
-fn higher(url: &str, offset: u16) -> Option<String> {
+fn offset_port(url: &str, offset: u16) -> Option<String> {
     let (host, port) = url.trim_end_matches('/').rsplit_once(':')?;
     Some(format!("{host}:{}", port.parse::<u16>().ok()?.checked_add(offset)?))
 }
 
 #[tonic::async_trait]
-impl Cluster for MembersOf {
+impl Cluster for CellClusterService {
     async fn member_add(
         &self,
         request: Request<pb::MemberAddRequest>,
@@ -134,8 +134,8 @@ impl Cluster for MembersOf {
         &self,
         request: Request<pb::MemberListRequest>,
     ) -> Result<Response<pb::MemberListResponse>, Status> {
-        let answer = Cluster::member_list(&self.cell, request).await?;
-        Ok(answer.map(|answer| pb::MemberListResponse { members: self.list(), ..answer }))
+        let response = Cluster::member_list(&self.cell, request).await?;
+        Ok(response.map(|response| pb::MemberListResponse { members: self.list(), ..response }))
     }
 
     async fn member_promote(
@@ -148,11 +148,11 @@ impl Cluster for MembersOf {
 
 #[cfg(test)]
 mod tests {
-    use super::higher;
+    use super::offset_port;
 
     #[test]
     fn addresses_of_a_cell() {
-        assert_eq!(higher("http://[::1]:2379", 3_100).as_deref(), Some("http://[::1]:5479"));
-        assert_eq!((higher("http://a:65000", 1_000), higher("http://a", 1)), (None, None));
+        assert_eq!(offset_port("http://[::1]:2379", 3_100).as_deref(), Some("http://[::1]:5479"));
+        assert_eq!((offset_port("http://a:65000", 1_000), offset_port("http://a", 1)), (None, None));
     }
 }

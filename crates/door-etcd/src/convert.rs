@@ -7,11 +7,11 @@ use synod_mvcc::{
     Compare, CompareResult, CompareTarget, DeleteRequest, Event, KeyRange, KeyValue, Op, OpResult,
     PutRequest, RangeRequest, RangeResult, SortOrder, SortTarget, TxnRequest, TxnResult, check_txn,
 };
-use synod_services::Stamp;
+use synod_services::ResponseMeta;
 use tonic::Status;
 
-pub(crate) fn header(at: Stamp) -> pb::ResponseHeader {
-    let Stamp { cluster: cluster_id, member: member_id, revision, term: raft_term } = at;
+pub(crate) fn header(at: ResponseMeta) -> pb::ResponseHeader {
+    let ResponseMeta { cluster: cluster_id, member: member_id, revision, term: raft_term } = at;
     pb::ResponseHeader { cluster_id, member_id, revision, raft_term }
 }
 
@@ -73,7 +73,7 @@ fn txn(r: pb::TxnRequest) -> Result<TxnRequest, Status> {
 /// Converts and validates a transaction. `ops_max` limits the length of each list.
 pub fn txn_request(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, Status> {
     let request = txn(r)?;
-    check_txn(&request, ops_max).map_err(error::of)?;
+    check_txn(&request, ops_max).map_err(error::to_status)?;
     Ok(request)
 }
 
@@ -175,24 +175,24 @@ pub(crate) fn range_response(
 pub(crate) fn txn_response(r: TxnResult, header: &pb::ResponseHeader) -> pb::TxnResponse {
     // Inner headers carry the revision only, as etcd's do: the one before the
     // transaction until its first write.
-    let mut revision = header.revision - i64::from(wrote(&r));
-    pb::TxnResponse { header: Some(*header), ..inner_txn(r, &mut revision, header.revision) }
+    let mut revision = header.revision - i64::from(has_writes(&r));
+    pb::TxnResponse { header: Some(*header), ..nested_txn_response(r, &mut revision, header.revision) }
 }
 
 /// Returns whether a transaction wrote anything.
-fn wrote(r: &TxnResult) -> bool {
+fn has_writes(r: &TxnResult) -> bool {
     r.responses.iter().any(|op| match op {
         OpResult::Range(_) => false,
         OpResult::Put(_) => true,
         OpResult::Delete(deleted, _) => *deleted > 0,
-        OpResult::Txn(t) => wrote(t),
+        OpResult::Txn(t) => has_writes(t),
     })
 }
 
 /// Converts one list of responses, advancing `revision` to `after` at the first write.
-fn inner_txn(r: TxnResult, revision: &mut i64, after: i64) -> pb::TxnResponse {
+fn nested_txn_response(r: TxnResult, revision: &mut i64, after: i64) -> pb::TxnResponse {
     use pb::response_op::Response;
-    let mut answer = |op| {
+    let mut convert_op = |op| {
         if matches!(op, OpResult::Put(_)) || matches!(op, OpResult::Delete(n, _) if n > 0) {
             *revision = after;
         }
@@ -209,13 +209,13 @@ fn inner_txn(r: TxnResult, revision: &mut i64, after: i64) -> pb::TxnResponse {
                     prev_kvs: prev.into_iter().map(key_value).collect(),
                 })
             }
-            OpResult::Txn(t) => Response::ResponseTxn(inner_txn(t, revision, after)),
+            OpResult::Txn(t) => Response::ResponseTxn(nested_txn_response(t, revision, after)),
         };
         pb::ResponseOp { response: Some(response) }
     };
     pb::TxnResponse {
         header: Some(pb::ResponseHeader::default()),
         succeeded: r.succeeded,
-        responses: r.responses.into_iter().map(&mut answer).collect(),
+        responses: r.responses.into_iter().map(&mut convert_op).collect(),
     }
 }

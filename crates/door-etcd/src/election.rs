@@ -1,13 +1,13 @@
 //! etcd's elections.
 
-use crate::coord::{Answers, answers};
-use crate::etcd::Etcd;
+use crate::synod_v1::{ResponseStream, response_stream};
+use crate::handler::EtcdApi;
 use crate::{convert, error};
 use synod_etcd_proto::v3electionpb as v3;
 use synod_etcd_proto::v3electionpb::election_server::Election;
 use synod_mvcc::KeyValue;
-use synod_services::Stamp;
-use synod_services::plain::{self, LeaderKey};
+use synod_services::ResponseMeta;
+use synod_services::etcd_concurrency::{self, LeaderKey};
 use tonic::{Request, Response, Status};
 
 fn leader_key(r: Option<v3::LeaderKey>) -> Result<LeaderKey, Status> {
@@ -15,22 +15,22 @@ fn leader_key(r: Option<v3::LeaderKey>) -> Result<LeaderKey, Status> {
     Ok(LeaderKey { key: r.key, revision: r.rev, lease: r.lease })
 }
 
-fn leader_response((kv, at): (KeyValue, Stamp)) -> v3::LeaderResponse {
+fn leader_response((kv, at): (KeyValue, ResponseMeta)) -> v3::LeaderResponse {
     let (header, kv) = (Some(convert::header(at)), Some(convert::key_value(kv)));
     v3::LeaderResponse { header, kv }
 }
 
 #[tonic::async_trait]
-impl Election for Etcd {
+impl Election for EtcdApi {
     async fn campaign(
         &self,
         request: Request<v3::CampaignRequest>,
     ) -> Result<Response<v3::CampaignResponse>, Status> {
         let r = request.into_inner();
-        let leads = plain::campaign(self.keyspace(), &r.name, r.lease, r.value).await;
-        let LeaderKey { key, revision: rev, lease } = leads.map_err(error::of)?;
+        let elected = etcd_concurrency::campaign(self.keyspace(), &r.name, r.lease, r.value).await;
+        let LeaderKey { key, revision: rev, lease } = elected.map_err(error::to_status)?;
         let leader = Some(v3::LeaderKey { name: r.name, key, rev, lease });
-        Ok(Response::new(v3::CampaignResponse { header: Some(self.header_now()), leader }))
+        Ok(Response::new(v3::CampaignResponse { header: Some(self.current_header()), leader }))
     }
 
     async fn proclaim(
@@ -38,8 +38,8 @@ impl Election for Etcd {
         request: Request<v3::ProclaimRequest>,
     ) -> Result<Response<v3::ProclaimResponse>, Status> {
         let r = request.into_inner();
-        let done = plain::proclaim(self.keyspace(), &leader_key(r.leader)?, r.value).await;
-        let header = Some(convert::header(done.map_err(error::of)?));
+        let done = etcd_concurrency::proclaim(self.keyspace(), &leader_key(r.leader)?, r.value).await;
+        let header = Some(convert::header(done.map_err(error::to_status)?));
         Ok(Response::new(v3::ProclaimResponse { header }))
     }
 
@@ -47,18 +47,18 @@ impl Election for Etcd {
         &self,
         request: Request<v3::LeaderRequest>,
     ) -> Result<Response<v3::LeaderResponse>, Status> {
-        let found = plain::leader(self.keyspace(), &request.into_inner().name).await;
-        Ok(Response::new(leader_response(found.map_err(error::of)?)))
+        let found = etcd_concurrency::leader(self.keyspace(), &request.into_inner().name).await;
+        Ok(Response::new(leader_response(found.map_err(error::to_status)?)))
     }
 
-    type ObserveStream = Answers<v3::LeaderResponse>;
+    type ObserveStream = ResponseStream<v3::LeaderResponse>;
 
     async fn observe(
         &self,
         request: Request<v3::LeaderRequest>,
     ) -> Result<Response<Self::ObserveStream>, Status> {
-        let leaders = plain::observe(self.keyspace(), request.into_inner().name);
-        Ok(Response::new(answers(leaders, leader_response)))
+        let leaders = etcd_concurrency::observe(self.keyspace(), request.into_inner().name);
+        Ok(Response::new(response_stream(leaders, leader_response)))
     }
 
     async fn resign(
@@ -66,7 +66,7 @@ impl Election for Etcd {
         request: Request<v3::ResignRequest>,
     ) -> Result<Response<v3::ResignResponse>, Status> {
         let leader = leader_key(request.into_inner().leader)?;
-        let at = plain::resign(self.keyspace(), &leader).await.map_err(error::of)?;
+        let at = etcd_concurrency::resign(self.keyspace(), &leader).await.map_err(error::to_status)?;
         Ok(Response::new(v3::ResignResponse { header: Some(convert::header(at)) }))
     }
 }

@@ -2,60 +2,60 @@
 
 use synod_consensus::Refusal;
 use synod_host::RequestError;
-use synod_mvcc::{Error as StateError, TxnProblem, UsersError};
-use synod_services::{Error, Kind};
-use synod_txn::OVER_CELLS_HEADER;
+use synod_mvcc::{Error as StateError, InvalidTxn, AuthError};
+use synod_services::{Error, ErrorCode};
+use synod_txn::CROSS_CELL_HEADER;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Status};
 
 /// Maps an error kind to its gRPC code.
-pub(crate) fn code(kind: Kind) -> Code {
+pub(crate) fn grpc_code(kind: ErrorCode) -> Code {
     match kind {
-        Kind::InvalidArgument => Code::InvalidArgument,
-        Kind::OutOfRange => Code::OutOfRange,
-        Kind::NotFound => Code::NotFound,
-        Kind::AlreadyExists => Code::AlreadyExists,
-        Kind::PermissionDenied => Code::PermissionDenied,
-        Kind::FailedPrecondition => Code::FailedPrecondition,
-        Kind::Unauthenticated => Code::Unauthenticated,
-        Kind::Aborted => Code::Aborted,
-        Kind::ResourceExhausted => Code::ResourceExhausted,
-        Kind::Unavailable => Code::Unavailable,
-        Kind::DeadlineExceeded => Code::DeadlineExceeded,
-        Kind::DataLoss => Code::DataLoss,
-        Kind::Unknown => Code::Unknown,
-        Kind::Internal => Code::Internal,
+        ErrorCode::InvalidArgument => Code::InvalidArgument,
+        ErrorCode::OutOfRange => Code::OutOfRange,
+        ErrorCode::NotFound => Code::NotFound,
+        ErrorCode::AlreadyExists => Code::AlreadyExists,
+        ErrorCode::PermissionDenied => Code::PermissionDenied,
+        ErrorCode::FailedPrecondition => Code::FailedPrecondition,
+        ErrorCode::Unauthenticated => Code::Unauthenticated,
+        ErrorCode::Aborted => Code::Aborted,
+        ErrorCode::ResourceExhausted => Code::ResourceExhausted,
+        ErrorCode::Unavailable => Code::Unavailable,
+        ErrorCode::DeadlineExceeded => Code::DeadlineExceeded,
+        ErrorCode::DataLoss => Code::DataLoss,
+        ErrorCode::Unknown => Code::Unknown,
+        ErrorCode::Internal => Code::Internal,
     }
 }
 
 /// Converts an error to a gRPC status.
-pub(crate) fn of(why: impl Into<Error>) -> Status {
-    let why = why.into();
-    let (code, words) = (code(why.kind()), why.to_string());
-    match why {
-        Error::SeveralCells(_) => {
-            let mut marked = MetadataMap::new();
-            marked.insert(OVER_CELLS_HEADER, MetadataValue::from_static("several"));
-            Status::with_metadata(code, words, marked)
+pub(crate) fn to_status(err: impl Into<Error>) -> Status {
+    let err = err.into();
+    let (code, message) = (grpc_code(err.kind()), err.to_string());
+    match err {
+        Error::SpansCells(_) => {
+            let mut metadata = MetadataMap::new();
+            metadata.insert(CROSS_CELL_HEADER, MetadataValue::from_static("several"));
+            Status::with_metadata(code, message, metadata)
         }
-        _ => Status::new(code, words),
+        _ => Status::new(code, message),
     }
 }
 
 /// Defines errors that this crate detects itself but reports as the services layer does.
 macro_rules! errors_of_services {
-    ($($name:ident: $why:expr;)*) => { $(pub(crate) fn $name() -> Status { of($why) })* };
+    ($($name:ident: $why:expr;)*) => { $(pub(crate) fn $name() -> Status { to_status($why) })* };
 }
 
 errors_of_services! {
-    key_not_provided: TxnProblem::EmptyKey;
-    bad_sort: TxnProblem::InvalidSortOption;
+    key_not_provided: InvalidTxn::EmptyKey;
+    bad_sort: InvalidTxn::InvalidSortOption;
     key_not_found: StateError::KeyNotFound;
-    given_away: StateError::GivenAway;
-    no_user: StateError::Users(UsersError::NoUser);
-    no_role: StateError::Users(UsersError::NoRole);
+    given_away: StateError::WrongCell;
+    no_user: StateError::Users(AuthError::UserNotFound);
+    no_role: StateError::Users(AuthError::RoleNotFound);
     request_too_large: Error::TooLarge;
-    user_empty: Error::Nobody;
+    user_empty: Error::Anonymous;
     no_leader: Refusal::NoLeader;
     not_leader: Refusal::NotLeader;
     stopped: RequestError::Stopped;

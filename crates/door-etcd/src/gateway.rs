@@ -5,12 +5,12 @@
 //! strings, bytes in base64, and default values omitted. A stream has one `{"result": ...}` per
 //! line.
 
-use crate::access::{Need, need_of_method};
-use crate::coord::{FENCE_HEADER, check_fence, fence_of};
+use crate::access::{RequiredAccess, method_permission};
+use crate::synod_v1::{FENCE_HEADER, reject_unchecked_fence, sequencer_from};
 use crate::error;
-use crate::grpc::{StreamBody, split_messages, wants_leader};
-use crate::metrics::{Counted, Started};
-use crate::server::Site;
+use crate::grpc::{StreamBody, split_messages, requires_leader};
+use crate::metrics::{MeteredBody, CallTimer};
+use crate::server::EtcdRouter;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -23,12 +23,12 @@ use std::borrow::Cow;
 use std::sync::LazyLock;
 use synod_etcd_proto::DESCRIPTORS;
 use synod_etcd_proto::etcdserverpb::RangeRequest;
-use synod_http::{Body, Subject, Unread, respond, whole};
+use synod_http::{Body, RequestTarget, BodyError, respond, read_body};
 use tonic::{Code, Status};
 use tower_service::Service;
 
 /// Maps HTTP paths to gRPC methods. `/v3beta/` and `/v3alpha/` are aliases for older clients.
-const PATHS: &[(&str, &str)] = &[
+const ETCD_PATHS: &[(&str, &str)] = &[
     ("/v3/kv/range", "/etcdserverpb.KV/Range"),
     ("/v3/kv/put", "/etcdserverpb.KV/Put"),
     ("/v3/kv/deleterange", "/etcdserverpb.KV/DeleteRange"),
@@ -83,7 +83,7 @@ const PATHS: &[(&str, &str)] = &[
 ];
 
 /// Maps the HTTP paths of Synod's own API to gRPC methods.
-const OWN_PATHS: &[(&str, &str)] = &[
+const SYNOD_PATHS: &[(&str, &str)] = &[
     ("/synod/v1/session/open", "/synod.v1.Session/Open"),
     ("/synod/v1/session/keepalive", "/synod.v1.Session/KeepAlive"),
     ("/synod/v1/session/close", "/synod.v1.Session/Close"),
@@ -123,75 +123,75 @@ const OWN_PATHS: &[(&str, &str)] = &[
 
 /// Returns all paths that accept JSON.
 pub fn json_paths() -> impl Iterator<Item = &'static str> {
-    PATHS.iter().chain(OWN_PATHS).map(|(path, _)| *path)
+    ETCD_PATHS.iter().chain(SYNOD_PATHS).map(|(path, _)| *path)
 }
 
 const JSON: &str = "application/json";
 const ETCD_PREFIXES: [&str; 3] = ["/v3/", "/v3beta/", "/v3alpha/"];
 
 /// Descriptors of all the API's messages and services.
-pub(crate) static POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
+pub(crate) static DESCRIPTOR_POOL: LazyLock<DescriptorPool> = LazyLock::new(|| {
     // Compiled into this binary, so a decoding failure would fail every test.
     DescriptorPool::decode(DESCRIPTORS).expect("the descriptors of this build")
 });
 
-fn method_of(path: &str) -> Option<(&'static str, MethodDescriptor)> {
+fn resolve_method(path: &str) -> Option<(&'static str, MethodDescriptor)> {
     let grpc = match ETCD_PREFIXES.iter().find_map(|p| path.strip_prefix(p)) {
-        Some(rest) => PATHS.iter().find(|(p, _)| p.strip_prefix("/v3/") == Some(rest))?.1,
-        None => OWN_PATHS.iter().find(|(p, _)| *p == path)?.1,
+        Some(rest) => ETCD_PATHS.iter().find(|(p, _)| p.strip_prefix("/v3/") == Some(rest))?.1,
+        None => SYNOD_PATHS.iter().find(|(p, _)| *p == path)?.1,
     };
     let (service, method) = grpc.trim_start_matches('/').split_once('/')?;
-    let service = POOL.get_service_by_name(service)?;
+    let service = DESCRIPTOR_POOL.get_service_by_name(service)?;
     let method = service.methods().find(|m| m.name() == method)?;
     Some((grpc, method))
 }
 
 /// Returns the permission that a gateway path requires, which is that of its gRPC method.
-pub(crate) fn need(path: &str) -> Need {
-    method_of(path).map_or(Need::Root, |(grpc, _)| need_of_method(grpc))
+pub(crate) fn path_permission(path: &str) -> RequiredAccess {
+    resolve_method(path).map_or(RequiredAccess::Root, |(grpc, _)| method_permission(grpc))
 }
 
 /// Returns whether `path` belongs to the gateway.
-pub(crate) fn is_mine(path: &str) -> bool {
+pub(crate) fn is_gateway_path(path: &str) -> bool {
     path.starts_with("/synod/v1/") || ETCD_PREFIXES.iter().any(|p| path.starts_with(p))
 }
 
 /// Handles a JSON request.
-pub(crate) async fn answer(site: &mut Site, request: synod_http::Request) -> Response<Body> {
+pub(crate) async fn handle(router: &mut EtcdRouter, request: synod_http::Request) -> Response<Body> {
     let path = request.uri().path().to_owned();
-    let Some((grpc, method)) = method_of(&path) else {
-        return failure(
+    let Some((grpc, method)) = resolve_method(&path) else {
+        return error_response(
             &Status::new(Code::Unimplemented, "Not Found"),
             Some(StatusCode::NOT_FOUND),
         );
     };
     if request.method() != Method::POST {
         let why = Status::new(Code::Unimplemented, "Method Not Allowed");
-        return failure(&why, Some(StatusCode::METHOD_NOT_ALLOWED));
+        return error_response(&why, Some(StatusCode::METHOD_NOT_ALLOWED));
     }
     // JSON is larger than the equivalent protobuf.
-    let most = site.door.config().request_bytes_max * 2 + (512 << 10);
+    let max_bytes = router.api.config().request_bytes_max * 2 + (512 << 10);
     let (mut head, body) = request.into_parts();
-    take_metadata(&mut head.headers);
-    let fence = check_fence(&head.headers, grpc).and_then(|()| fence_of(&head.headers));
+    copy_metadata(&mut head.headers);
+    let fence = reject_unchecked_fence(&head.headers, grpc).and_then(|()| sequencer_from(&head.headers));
     if let Err(status) = fence {
-        return failure(&status, None);
+        return error_response(&status, None);
     }
     let encoding = head.headers.get("content-encoding").filter(|how| *how != "identity");
     if let Some(encoding) = encoding {
         let encoding = String::from_utf8_lossy(encoding.as_bytes());
         let why = format!("a body encoded as {encoding:?} is not read here: send it as it is");
-        return failure(&Status::invalid_argument(why), Some(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        return error_response(&Status::invalid_argument(why), Some(StatusCode::UNSUPPORTED_MEDIA_TYPE));
     }
-    match call(site, grpc, &method, &head.headers, body, most).await {
+    match call_grpc(router, grpc, &method, &head.headers, body, max_bytes).await {
         Ok(response) => response,
-        Err(status) => failure(&status, None),
+        Err(status) => error_response(&status, None),
     }
 }
 
 /// Copies grpc-gateway's `Grpc-Metadata-NAME` headers, including a sequencer, to `NAME`. Duplicates
 /// are rejected later.
-fn take_metadata(headers: &mut HeaderMap) {
+fn copy_metadata(headers: &mut HeaderMap) {
     let passed: Vec<(HeaderName, HeaderValue)> = headers
         .iter()
         .filter_map(|(name, value)| {
@@ -204,26 +204,26 @@ fn take_metadata(headers: &mut HeaderMap) {
     }
 }
 
-async fn call(
-    site: &mut Site,
+async fn call_grpc(
+    router: &mut EtcdRouter,
     grpc: &str,
     method: &MethodDescriptor,
     headers: &HeaderMap,
     body: Incoming,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Response<Body>, Status> {
-    site.check_learner(grpc)?;
-    let wants_leader = wants_leader(headers);
-    if wants_leader && site.door.lacks_leader_for(grpc) {
+    router.check_learner(grpc)?;
+    let wants_leader = requires_leader(headers);
+    if wants_leader && router.api.lacks_leader_for(grpc) {
         return Err(crate::error::no_leader());
     }
-    let json = whole(body, most).await.map_err(|why| match why {
-        Unread::TooLarge(_) => crate::error::request_too_large(),
-        Unread::Silent => Status::deadline_exceeded(why.to_string()),
-        Unread::Broken(_) => Status::cancelled(why.to_string()),
+    let json = read_body(body, max_bytes).await.map_err(|why| match why {
+        BodyError::TooLarge(_) => crate::error::request_too_large(),
+        BodyError::TimedOut => Status::deadline_exceeded(why.to_string()),
+        BodyError::Broken(_) => Status::cancelled(why.to_string()),
     })?;
-    let (messages, asked) = parse(method, &json)?;
-    let limit = site.door.message_bytes_max();
+    let (messages, subject) = parse_request(method, &json)?;
+    let limit = router.api.message_bytes_max();
     if messages.len() > limit {
         return Err(Status::resource_exhausted(format!(
             "grpc: received message larger than max ({} vs. {limit})",
@@ -231,12 +231,12 @@ async fn call(
         )));
     }
     let streams_in = method.is_client_streaming();
-    let started = site.door.call_metrics().start(grpc).traced(headers).asking(asked);
+    let started = router.api.call_metrics().start(grpc).with_trace(headers).with_subject(subject);
     if grpc == "/etcdserverpb.KV/Range" {
-        return range(site, method, messages, started).await;
+        return handle_range(router, method, messages, started).await;
     }
-    let answer = if grpc == "/etcdserverpb.Watch/Watch" {
-        site.watch_messages(messages, wants_leader)?.map(tonic::body::Body::new)
+    let reply = if grpc == "/etcdserverpb.Watch/Watch" {
+        router.watch_messages(messages, wants_leader)?.map(tonic::body::Body::new)
     } else {
         let body = Full::new(Bytes::from(messages));
         let mut request = Request::post(grpc)
@@ -249,17 +249,17 @@ async fn call(
                 request.headers_mut().insert(name, value.clone());
             }
         }
-        match site.routes.call(request).await {
-            Ok(answer) => answer,
+        match router.routes.call(request).await {
+            Ok(reply) => reply,
             Err(never) => match never {},
         }
     };
-    if let Some(status) = Status::from_header_map(answer.headers()).filter(|s| s.code() != Code::Ok)
+    if let Some(status) = Status::from_header_map(reply.headers()).filter(|s| s.code() != Code::Ok)
     {
-        started.handled(status.code());
+        started.finish(status.code());
         return Err(status);
     }
-    let body = Counted::new(answer.into_body(), started).until_left(grpc, site.door.connections());
+    let body = MeteredBody::new(reply.into_body(), started).until_drained(grpc, router.api.connections());
     if method.is_server_streaming() || streams_in {
         return Ok(stream_json(method.clone(), body));
     }
@@ -273,39 +273,39 @@ async fn call(
     let message = take_message(&mut bytes);
     let message = message.ok_or_else(|| Status::internal("the service answered nothing"))?;
     let (method, size) = (method.clone(), (1, message.len()));
-    let text = site.door.keyspace().make_of(size, move || to_json(&method, message)).await;
-    Ok(respond(StatusCode::OK, JSON, text.map_err(error::of)??))
+    let text = router.api.keyspace().run_sized(size, move || to_json(&method, message)).await;
+    Ok(respond(StatusCode::OK, JSON, text.map_err(error::to_status)??))
 }
 
 /// Handles a Range request. A large result is serialized on the thread that read it.
-async fn range(
-    site: &Site,
+async fn handle_range(
+    router: &EtcdRouter,
     method: &MethodDescriptor,
     messages: BytesMut,
-    started: Started,
+    started: CallTimer,
 ) -> Result<Response<Body>, Status> {
     let mut requests = split_messages::<RangeRequest>(messages)?;
     let request = requests.pop().unwrap_or_default();
     let method = method.clone();
-    let text = site.door.range_as(request, move |response| {
+    let text = router.api.range_with(request, move |response| {
         to_json(&method, Bytes::from(prost::Message::encode_to_vec(&response)))
     });
     let text = text.await.and_then(|text| text);
-    started.handled(text.as_ref().err().map_or(Code::Ok, Status::code));
+    started.finish(text.as_ref().err().map_or(Code::Ok, Status::code));
     text.map(|text| respond(StatusCode::OK, JSON, text))
 }
 
 /// Converts a JSON request to gRPC-framed messages. Returns `None` for an unknown path or invalid
 /// input.
-pub fn framed_of_json(path: &str, json: &[u8]) -> Option<BytesMut> {
-    let (_, method) = method_of(path)?;
-    parse(&method, json).ok().map(|(framed, _)| framed)
+pub fn json_to_frames(path: &str, json: &[u8]) -> Option<BytesMut> {
+    let (_, method) = resolve_method(path)?;
+    parse_request(&method, json).ok().map(|(framed, _)| framed)
 }
 
 /// Converts one JSON object (several for a streaming method) to framed messages. Also returns the
 /// subject of the last one.
-fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), Status> {
-    let (mut out, mut asked) = (BytesMut::new(), Subject::default());
+fn parse_request(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, RequestTarget), Status> {
+    let (mut out, mut subject) = (BytesMut::new(), RequestTarget::default());
     let bad = |e: serde_json::Error| {
         Status::invalid_argument(match e.is_eof() {
             true => "the JSON ends too early".into(),
@@ -328,10 +328,10 @@ fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), 
         }
         let message = DynamicMessage::deserialize(method.input(), &value);
         let message = message.map_err(|_| {
-            let why = misfit(&method.input(), &value, "");
+            let why = describe_mismatch(&method.input(), &value, "");
             Status::invalid_argument(why.unwrap_or_else(|| "the fields do not fit together".into()))
         })?;
-        asked = asked_of(&message);
+        subject = subject_of(&message);
         put_frame(&mut out, &message);
         count += 1;
     }
@@ -341,11 +341,11 @@ fn parse(method: &MethodDescriptor, json: &[u8]) -> Result<(BytesMut, Subject), 
     if count > 1 && !method.is_client_streaming() {
         return Err(Status::invalid_argument("one JSON object is expected"));
     }
-    Ok((out, asked))
+    Ok((out, subject))
 }
 
 /// Names the invalid field and its expected type, without echoing its value.
-fn misfit(message: &MessageDescriptor, value: &serde_json::Value, path: &str) -> Option<String> {
+fn describe_mismatch(message: &MessageDescriptor, value: &serde_json::Value, path: &str) -> Option<String> {
     let serde_json::Value::Object(fields) = value else {
         return Some(format!("{path}: an object is expected, in braces"));
     };
@@ -353,14 +353,14 @@ fn misfit(message: &MessageDescriptor, value: &serde_json::Value, path: &str) ->
         let alone = [(name.clone(), value.clone())].into_iter().collect();
         DynamicMessage::deserialize(message.clone(), serde_json::Value::Object(alone)).err()?;
         let dot = if path.is_empty() { "" } else { "." };
-        let place = format!("{path}{dot}{name}");
+        let field_path = format!("{path}{dot}{name}");
         let field =
             message.get_field_by_name(name).or_else(|| message.get_field_by_json_name(name));
-        let Some(field) = field else { return Some(format!("{place} is not known here")) };
+        let Some(field) = field else { return Some(format!("{field_path} is not known here")) };
         let expected = match field.kind() {
             Kind::Message(inner) if !field.is_map() => {
                 let all = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
-                return all.iter().find_map(|value| misfit(&inner, value, &place));
+                return all.iter().find_map(|value| describe_mismatch(&inner, value, &field_path));
             }
             Kind::Bytes => "a text in base64 is expected: \"Zm9v\" stands for foo".into(),
             Kind::String => "a text is expected".into(),
@@ -372,7 +372,7 @@ fn misfit(message: &MessageDescriptor, value: &serde_json::Value, path: &str) ->
             }
             _ => "a whole number is expected".to_owned(),
         };
-        Some(format!("{place}: {expected}"))
+        Some(format!("{field_path}: {expected}"))
     })
 }
 
@@ -399,7 +399,7 @@ fn drop_unknown(message: &MessageDescriptor, value: &mut serde_json::Value) {
 }
 
 /// Extracts a message's key, name or path, and its revision.
-fn asked_of(message: &DynamicMessage) -> Subject {
+fn subject_of(message: &DynamicMessage) -> RequestTarget {
     let field = |name| message.get_field_by_name(name).map(Cow::into_owned);
     let text = |value| match value {
         Value::Bytes(bytes) => Some(bytes),
@@ -407,10 +407,10 @@ fn asked_of(message: &DynamicMessage) -> Subject {
         _ => None,
     };
     let key = ["key", "name", "path"].into_iter().filter_map(field).find_map(text);
-    let compared = || field("compare")?.as_list()?.first()?.as_message().map(asked_of);
+    let compared = || field("compare")?.as_list()?.first()?.as_message().map(subject_of);
     let key = key.or_else(|| compared().map(|c| c.key)).unwrap_or_default();
     let revision = field("revision").and_then(|r| r.as_i64()).unwrap_or_default();
-    Subject { key, revision }
+    RequestTarget { key, revision }
 }
 
 fn put_frame(out: &mut BytesMut, message: &DynamicMessage) {
@@ -432,7 +432,7 @@ fn to_json(method: &MethodDescriptor, message: Bytes) -> Result<String, Status> 
 }
 
 /// Converts a message stream to newline-delimited JSON.
-fn stream_json(method: MethodDescriptor, mut body: Counted<tonic::body::Body>) -> Response<Body> {
+fn stream_json(method: MethodDescriptor, mut body: MeteredBody<tonic::body::Body>) -> Response<Body> {
     let (tx, rx) = tokio::sync::mpsc::channel::<Result<Bytes, Status>>(4);
     crate::access::spawn(async move {
         let mut buffer = BytesMut::new();
@@ -473,7 +473,7 @@ fn error_json(status: &Status) -> String {
     serde_json::json!({ "error": text, "message": text, "code": code }).to_string()
 }
 
-pub(crate) fn failure(status: &Status, code: Option<StatusCode>) -> Response<Body> {
+pub(crate) fn error_response(status: &Status, code: Option<StatusCode>) -> Response<Body> {
     let code = code.unwrap_or(match status.code() {
         Code::InvalidArgument | Code::FailedPrecondition | Code::OutOfRange => {
             StatusCode::BAD_REQUEST

@@ -12,16 +12,16 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use synod_http::{Arrival, Body, Unread};
+use synod_http::{BodyProgress, Body, BodyError};
 use tonic::{Code, Status};
 
 /// Returns whether the request is uncompressed, which this module requires.
-pub(crate) fn is_plain<B>(request: &Request<B>) -> bool {
+pub(crate) fn is_uncompressed<B>(request: &Request<B>) -> bool {
     request.headers().get("grpc-encoding").is_none_or(|e| e == "identity")
 }
 
 /// Returns whether the client wants an error instead of waiting for a leader.
-pub(crate) fn wants_leader(headers: &HeaderMap) -> bool {
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|v| v == "true")
 }
 
@@ -44,10 +44,10 @@ pub(crate) async fn read_message<I: Message + Default>(
     I::decode(bytes.slice(5..)).map_err(|e| Status::internal(format!("malformed protobuf: {e}")))
 }
 
-fn unread(why: Unread) -> Status {
-    match why {
-        Unread::Silent => Status::deadline_exceeded(why.to_string()),
-        why => Status::cancelled(why.to_string()),
+fn body_error(err: BodyError) -> Status {
+    match err {
+        BodyError::TimedOut => Status::deadline_exceeded(err.to_string()),
+        err => Status::cancelled(err.to_string()),
     }
 }
 
@@ -55,8 +55,8 @@ fn unread(why: Unread) -> Status {
 async fn read_body(mut body: Incoming, bytes_max: usize) -> Result<Bytes, Status> {
     let mut first: Option<Bytes> = None;
     let mut all = BytesMut::new();
-    let mut arrival = Arrival::default();
-    while let Some(frame) = arrival.next(&mut body).await.map_err(unread)? {
+    let mut arrival = BodyProgress::default();
+    while let Some(frame) = arrival.next(&mut body).await.map_err(body_error)? {
         let Ok(data) = frame.into_data() else { continue };
         let so_far = all.len() + first.as_ref().map_or(0, Bytes::len);
         if so_far + data.len() > bytes_max {
@@ -85,7 +85,7 @@ async fn next_frame(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::E
 }
 
 /// Encodes a message with gRPC's five-byte prefix.
-pub(crate) fn frame<O: Message>(message: O) -> Bytes {
+pub(crate) fn encode_frame<O: Message>(message: O) -> Bytes {
     let length = message.encoded_len();
     let mut bytes = BytesMut::with_capacity(length + 5);
     bytes.put_u8(0);
@@ -95,15 +95,15 @@ pub(crate) fn frame<O: Message>(message: O) -> Bytes {
     synod_host::memory::count_until_sent(bytes.freeze())
 }
 
-/// Builds a successful response from one [`frame`].
-pub(crate) fn ok(message: Bytes) -> Response<Body> {
+/// Builds a successful response from one [`encode_frame`].
+pub(crate) fn ok_response(message: Bytes) -> Response<Body> {
     let mut trailers = HeaderMap::with_capacity(1);
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
-    response(Body::Whole(Some(message), Some(trailers)), None)
+    response(Body::Full(Some(message), Some(trailers)), None)
 }
 
 /// Builds a trailers-only response.
-pub(crate) fn refused(status: &Status) -> Response<Body> {
+pub(crate) fn error_response(status: &Status) -> Response<Body> {
     let mut headers = HeaderMap::new();
     if status.add_header(&mut headers).is_err() {
         headers.insert("grpc-status", HeaderValue::from_static("13"));
@@ -254,21 +254,21 @@ impl http_body::Body for StreamBody {
 
 /// A response stream whose messages are produced as the body is polled. It needs no task and no
 /// buffer.
-pub(crate) struct AnswersBody(Option<Answers>);
+pub(crate) struct PolledBody(Option<PolledResponses>);
 
 /// A future for the next encoded response and the rest of the stream; `None` ends the stream.
-pub(crate) struct Answers(Pin<Box<dyn Future<Output = Option<NextAnswer>> + Send>>);
+pub(crate) struct PolledResponses(Pin<Box<dyn Future<Output = Option<NextResponse>> + Send>>);
 
-type NextAnswer = (Result<Bytes, Status>, Answers);
+type NextResponse = (Result<Bytes, Status>, PolledResponses);
 
-impl Answers {
+impl PolledResponses {
     /// Wraps a future that yields the first response and the rest of the stream.
-    pub fn from(next: impl Future<Output = Option<NextAnswer>> + Send + 'static) -> Answers {
-        Answers(Box::pin(next))
+    pub fn new(next: impl Future<Output = Option<NextResponse>> + Send + 'static) -> PolledResponses {
+        PolledResponses(Box::pin(next))
     }
 }
 
-impl http_body::Body for AnswersBody {
+impl http_body::Body for PolledBody {
     type Data = Bytes;
     type Error = Infallible;
 
@@ -301,15 +301,15 @@ impl http_body::Body for AnswersBody {
     }
 }
 
-impl AnswersBody {
+impl PolledBody {
     /// Wraps a response stream as a body.
-    pub fn new(answers: Answers) -> AnswersBody {
-        AnswersBody(Some(answers))
+    pub fn new(responses: PolledResponses) -> PolledBody {
+        PolledBody(Some(responses))
     }
 }
 
 /// Builds a response that streams the channel's messages.
-pub(crate) fn streaming(
+pub(crate) fn streaming_response(
     messages: tokio::sync::mpsc::Receiver<Result<Bytes, Status>>,
 ) -> Response<StreamBody> {
     let mut response =

@@ -1,8 +1,8 @@
 //! The standard gRPC health check. As in etcd, a member reports serving even without a leader:
 //! supervisors restart unhealthy members, which would not restore a quorum.
 
-use crate::etcd::Etcd;
-use crate::gateway::POOL;
+use crate::handler::EtcdApi;
+use crate::gateway::DESCRIPTOR_POOL;
 use std::pin::Pin;
 use synod_etcd_proto::healthpb::health_check_response::ServingStatus;
 use synod_etcd_proto::healthpb::health_server::Health;
@@ -11,17 +11,17 @@ use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status};
 
 /// Returns whether `service` is a known service, or empty for the whole server.
-fn is_known(service: &str) -> bool {
-    service.is_empty() || POOL.get_service_by_name(service).is_some()
+fn is_known_service(service: &str) -> bool {
+    service.is_empty() || DESCRIPTOR_POOL.get_service_by_name(service).is_some()
 }
 
 #[tonic::async_trait]
-impl Health for Etcd {
+impl Health for EtcdApi {
     async fn check(
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        if !is_known(&request.into_inner().service) {
+        if !is_known_service(&request.into_inner().service) {
             return Err(Status::not_found("unknown service"));
         }
         Ok(Response::new(HealthCheckResponse { status: ServingStatus::Serving.into() }))
@@ -33,7 +33,7 @@ impl Health for Etcd {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let status = match is_known(&request.into_inner().service) {
+        let status = match is_known_service(&request.into_inner().service) {
             true => ServingStatus::Serving,
             false => ServingStatus::ServiceUnknown,
         };

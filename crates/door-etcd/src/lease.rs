@@ -1,12 +1,12 @@
 //! etcd's Lease service.
 
-use crate::etcd::Etcd;
+use crate::handler::EtcdApi;
 use crate::{convert, error};
 use futures_util::{Stream, StreamExt};
 use std::pin::Pin;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::lease_server::Lease;
-use synod_services::lease::{self, Granted};
+use synod_services::lease::{self, GrantedLease};
 use tonic::{Request, Response, Status, Streaming};
 
 /// Minimum TTL in seconds that etcd grants with its default timings.
@@ -14,17 +14,17 @@ const ETCD_TTL_MIN: i64 = 2;
 
 /// Maximum in-flight renewals per stream. Clients with many leases pipeline them, and one commit
 /// covers them all.
-pub(crate) const RENEWALS_OPEN: usize = 1_024;
+pub(crate) const MAX_PENDING_RENEWALS: usize = 1_024;
 
 #[tonic::async_trait]
-impl Lease for Etcd {
+impl Lease for EtcdApi {
     async fn lease_grant(
         &self,
         request: Request<pb::LeaseGrantRequest>,
     ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
         let pb::LeaseGrantRequest { id, ttl } = request.into_inner();
         let granted = lease::grant(self.keyspace(), id, ttl.max(ETCD_TTL_MIN)).await;
-        let Granted { id, ttl_s: ttl, at } = granted.map_err(error::of)?;
+        let GrantedLease { id, ttl_s: ttl, at } = granted.map_err(error::to_status)?;
         let (header, error) = (Some(convert::header(at)), String::new());
         Ok(Response::new(pb::LeaseGrantResponse { header, id, ttl, error }))
     }
@@ -34,7 +34,7 @@ impl Lease for Etcd {
         request: Request<pb::LeaseRevokeRequest>,
     ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
         let id = request.into_inner().id;
-        let at = lease::revoke(self.keyspace(), id).await.map_err(error::of)?;
+        let at = lease::revoke(self.keyspace(), id).await.map_err(error::to_status)?;
         Ok(Response::new(pb::LeaseRevokeResponse { header: Some(convert::header(at)) }))
     }
 
@@ -45,28 +45,28 @@ impl Lease for Etcd {
         &self,
         request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let wants_leader =
+        let requires_leader =
             request.metadata().get("hasleader").is_some_and(|v| v.as_bytes() == b"true");
-        let door = self.clone();
-        let answers = request.into_inner().map(move |message| {
-            let door = door.clone();
+        let api = self.clone();
+        let responses = request.into_inner().map(move |message| {
+            let api = api.clone();
             async move {
                 let id = message?.id;
-                if wants_leader && door.has_lost_leader() {
+                if requires_leader && api.has_lost_leader() {
                     return Err(error::no_leader());
                 }
                 // Take the header before renewing, so that it never claims a later revision than
                 // was seen.
-                let header = Some(door.header_now());
-                let ttl = lease::renew(door.keyspace(), id).await.map_err(error::of)?;
+                let header = Some(api.current_header());
+                let ttl = lease::renew(api.keyspace(), id).await.map_err(error::to_status)?;
                 if ttl <= 0 {
-                    door.note_vain("Lease/LeaseKeepAlive", b"");
+                    api.record_futile_call("Lease/LeaseKeepAlive", b"");
                 }
                 Ok(pb::LeaseKeepAliveResponse { header, id, ttl })
             }
         });
-        let answers = answers.buffered(RENEWALS_OPEN);
-        Ok(Response::new(Box::pin(answers)))
+        let responses = responses.buffered(MAX_PENDING_RENEWALS);
+        Ok(Response::new(Box::pin(responses)))
     }
 
     async fn lease_time_to_live(
@@ -74,13 +74,13 @@ impl Lease for Etcd {
         request: Request<pb::LeaseTimeToLiveRequest>,
     ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
         let r = request.into_inner();
-        let found = lease::look(self.keyspace(), r.id, r.keys).await;
-        let (found, at) = found.map_err(error::of)?;
-        let found = found.unwrap_or(lease::Lease { left_s: -1, ..Default::default() });
+        let found = lease::time_to_live(self.keyspace(), r.id, r.keys).await;
+        let (found, at) = found.map_err(error::to_status)?;
+        let found = found.unwrap_or(lease::Lease { remaining_s: -1, ..Default::default() });
         Ok(Response::new(pb::LeaseTimeToLiveResponse {
             header: Some(convert::header(at)),
             id: r.id,
-            ttl: found.left_s,
+            ttl: found.remaining_s,
             granted_ttl: found.ttl_s,
             keys: found.keys,
         }))
@@ -90,7 +90,7 @@ impl Lease for Etcd {
         &self,
         _: Request<pb::LeaseLeasesRequest>,
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
-        let (ids, at) = lease::list(self.keyspace()).await.map_err(error::of)?;
+        let (ids, at) = lease::list(self.keyspace()).await.map_err(error::to_status)?;
         let leases = ids.into_iter().map(|id| pb::LeaseStatus { id }).collect();
         let header = Some(convert::header(at));
         Ok(Response::new(pb::LeaseLeasesResponse { header, leases }))

@@ -1,5 +1,5 @@
 //! One member's etcd v3 gRPC API, JSON gateway, health and metrics pages, and Synod's own gRPC API
-//! ([`coord`]).
+//! ([`synod_v1`]).
 //!
 //! **Why a crate**: this is the only server-side crate that knows gRPC.
 //!
@@ -18,21 +18,21 @@
 
 mod access;
 mod auth;
-mod backup;
-mod bolt;
+mod snapshot_export;
+mod bbolt;
 mod cells;
 mod cluster;
 mod convert;
-mod coord;
+mod synod_v1;
 mod election;
 mod error;
-mod etcd;
+mod handler;
 mod exposition;
-mod families;
+mod metric_families;
 mod gateway;
 mod grpc;
 mod health;
-mod hot;
+mod fast_path;
 mod kv;
 mod lease;
 mod lock;
@@ -45,10 +45,10 @@ mod services;
 mod txn;
 mod watch;
 
-pub use access::needs;
+pub use access::required_permission;
 pub use convert::txn_request;
-pub use etcd::{AskRooms, ETCD_VERSION, Etcd, EtcdConfig};
-pub use families::METRICS;
-pub use gateway::{framed_of_json, json_paths};
+pub use handler::{DiskSpaceProbe, ETCD_VERSION, EtcdApi, EtcdConfig};
+pub use metric_families::METRICS;
+pub use gateway::{json_to_frames, json_paths};
 pub use grpc::split_messages;
-pub use server::{api, api_of_cell};
+pub use server::{service, cell_service};

@@ -1,7 +1,7 @@
 //! etcd's Maintenance service: status, alarms, hashes, snapshots and leadership transfer.
 
-use crate::etcd::{ETCD_VERSION, Etcd};
-use crate::{backup, error};
+use crate::handler::{ETCD_VERSION, EtcdApi};
+use crate::{snapshot_export, error};
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 use synod_base::NodeId;
@@ -18,14 +18,14 @@ use tonic::{Request, Response, Status};
 
 /// Maximum concurrent snapshots per member. Each occupies a thread.
 const SNAPSHOTS_MAX: usize = 8;
-static SNAPSHOTS: Semaphore = Semaphore::const_new(SNAPSHOTS_MAX);
+static SNAPSHOT_PERMITS: Semaphore = Semaphore::const_new(SNAPSHOTS_MAX);
 /// Snapshot chunks buffered for the connection.
-const PIECES_WAITING: usize = 64;
+const MAX_QUEUED_CHUNKS: usize = 64;
 /// Timeout for a client to accept a chunk.
-const PIECE_WITHIN: Duration = Duration::from_secs(30);
-const SEND_AGAIN: Duration = Duration::from_millis(5);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
+const SEND_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-impl Etcd {
+impl EtcdApi {
     /// Returns the database size on disk, but at least `in_use`: recent writes are only in memory,
     /// and tables on disk are compressed.
     pub(crate) fn db_size(&self, in_use: u64) -> u64 {
@@ -33,10 +33,10 @@ impl Etcd {
     }
 
     /// Returns the active alarms in etcd's format.
-    pub(crate) fn alarm_words(&self) -> Vec<String> {
+    pub(crate) fn alarm_messages(&self) -> Vec<String> {
         let published = self.handle().published();
-        let words = published.alarms().iter();
-        words.map(|(m, kind)| format!("memberID:{} alarm:{} ", m.0, alarm_word(*kind))).collect()
+        let alarms = published.alarms().iter();
+        alarms.map(|(m, kind)| format!("memberID:{} alarm:{} ", m.0, alarm_name(*kind))).collect()
     }
 
     fn alarms(&self, wanted: pb::AlarmType) -> Vec<pb::AlarmMember> {
@@ -50,7 +50,7 @@ impl Etcd {
 }
 
 /// Returns etcd's name for an alarm.
-pub(crate) fn alarm_word(kind: AlarmKind) -> &'static str {
+pub(crate) fn alarm_name(kind: AlarmKind) -> &'static str {
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
@@ -65,18 +65,18 @@ fn alarm_type(kind: AlarmKind) -> pb::AlarmType {
 }
 
 /// Sends a chunk. Returns `None` if the client has disconnected or timed out.
-fn sent(
+fn send_chunk(
     tx: &mpsc::Sender<Result<pb::SnapshotResponse, Status>>,
-    piece: pb::SnapshotResponse,
+    chunk: pb::SnapshotResponse,
 ) -> Option<()> {
-    let (begun, mut piece) = (Instant::now(), Ok(piece));
+    let (started, mut chunk) = (Instant::now(), Ok(chunk));
     loop {
-        match tx.try_send(piece) {
+        match tx.try_send(chunk) {
             Ok(()) => return Some(()),
-            Err(TrySendError::Full(back)) if begun.elapsed() < PIECE_WITHIN => piece = back,
+            Err(TrySendError::Full(back)) if started.elapsed() < CHUNK_TIMEOUT => chunk = back,
             Err(_) => return None,
         }
-        std::thread::sleep(SEND_AGAIN);
+        std::thread::sleep(SEND_RETRY_DELAY);
     }
 }
 
@@ -92,7 +92,7 @@ fn check_version(version: &str) -> Result<(), Status> {
 }
 
 #[tonic::async_trait]
-impl Maintenance for Etcd {
+impl Maintenance for EtcdApi {
     async fn alarm(
         &self,
         request: Request<pb::AlarmRequest>,
@@ -102,7 +102,7 @@ impl Maintenance for Etcd {
         let kind = pb::AlarmType::try_from(r.alarm).unwrap_or(pb::AlarmType::None);
         let action = AlarmAction::try_from(r.action).unwrap_or(AlarmAction::Get);
         if action == AlarmAction::Get {
-            let header = Some(self.header_now());
+            let header = Some(self.current_header());
             return Ok(Response::new(pb::AlarmResponse { header, alarms: self.alarms(kind) }));
         }
         let raise = action == AlarmAction::Activate;
@@ -110,13 +110,13 @@ impl Maintenance for Etcd {
             pb::AlarmType::Nospace => (NodeId(r.member_id), AlarmKind::NoSpace),
             pb::AlarmType::Corrupt => (NodeId(r.member_id), AlarmKind::Corrupt),
             pb::AlarmType::None => {
-                let header = Some(self.header_now());
+                let header = Some(self.current_header());
                 return Ok(Response::new(pb::AlarmResponse { header, alarms: Vec::new() }));
             }
         };
         // Report an alarm as cleared only if it was raised.
         let was_raised = self.handle().published().alarms().contains(&(member, kind));
-        let (_, header) = self.run(Command::Alarm { raise, member, kind }).await?;
+        let (_, header) = self.propose(Command::Alarm { raise, member, kind }).await?;
         let alarm = pb::AlarmMember { member_id: member.0, alarm: alarm_type(kind).into() };
         let alarms = if raise || was_raised { vec![alarm] } else { Vec::new() };
         Ok(Response::new(pb::AlarmResponse { header: Some(header), alarms }))
@@ -130,12 +130,12 @@ impl Maintenance for Etcd {
         let (status, published) = (handle.status(), handle.published());
         // JSON omits a 0, and scripts divide by this value.
         let in_use = published.logical_size().max(1);
-        let mut errors = self.alarm_words();
+        let mut errors = self.alarm_messages();
         if handle.leader().is_none() {
             errors.push("etcdserver: no leader".into());
         }
         Ok(Response::new(pb::StatusResponse {
-            header: Some(self.header_now()),
+            header: Some(self.current_header()),
             version: ETCD_VERSION.into(),
             db_size: self.db_size(in_use) as i64,
             leader: handle.leader().map_or(0, |l| l.0),
@@ -166,7 +166,7 @@ impl Maintenance for Etcd {
         let published = self.handle().published();
         let header = self.header(published.revision(), self.handle().term());
         let hash = tokio::task::spawn_blocking(move || published.hash()).await;
-        let hash = hash.map_err(|_| error::stopped())?.map_err(error::of)?;
+        let hash = hash.map_err(|_| error::stopped())?.map_err(error::to_status)?;
         Ok(Response::new(pb::HashResponse { header: Some(header), hash }))
     }
 
@@ -180,8 +180,8 @@ impl Maintenance for Etcd {
         let hash_revision = if revision <= 0 { published.revision() } else { revision };
         // etcd reports -1 for "never compacted".
         let compact_revision = Some(published.compacted()).filter(|at| *at > 0).unwrap_or(-1);
-        let hash = self.keyspace().beside(move || backup::hash(&published, hash_revision)).await;
-        let hash = hash.and_then(|hash| hash).map_err(error::of)?;
+        let hash = self.keyspace().run_blocking(move || snapshot_export::hash_kv(&published, hash_revision)).await;
+        let hash = hash.and_then(|hash| hash).map_err(error::to_status)?;
         let header = Some(header);
         Ok(Response::new(pb::HashKvResponse { header, hash, compact_revision, hash_revision }))
     }
@@ -192,32 +192,32 @@ impl Maintenance for Etcd {
         &self,
         request: Request<pb::SnapshotRequest>,
     ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let place = SNAPSHOTS.try_acquire().map_err(|_| {
+        let permit = SNAPSHOT_PERMITS.try_acquire().map_err(|_| {
             Status::resource_exhausted(format!(
                 "synod: {SNAPSHOTS_MAX} snapshots are being saved from this member: try again, or another"
             ))
         })?;
-        audit::snapshot();
+        audit::log_snapshot();
         // Synod's own commands use tonic. All other clients expect etcd's format.
         let agent = request.metadata().get("user-agent").and_then(|agent| agent.to_str().ok());
         let as_etcd = agent.is_some_and(|agent| !agent.starts_with("tonic/"));
-        let (cell, (tx, rx)) = (self.keyspace().clone(), mpsc::channel(PIECES_WAITING));
+        let (cell, (tx, rx)) = (self.keyspace().clone(), mpsc::channel(MAX_QUEUED_CHUNKS));
         tokio::task::spawn_blocking(move || {
-            let give = |blob, left| {
+            let emit = |blob, left| {
                 let version = ETCD_VERSION.into();
-                let piece =
+                let chunk =
                     pb::SnapshotResponse { header: None, remaining_bytes: left, blob, version };
                 // Fails if the client has disconnected or stalled.
-                sent(&tx, piece).ok_or_else(|| RequestError::Stopped.into())
+                send_chunk(&tx, chunk).ok_or_else(|| RequestError::Stopped.into())
             };
             let done = match as_etcd {
-                true => backup::export(&cell.handle().published(), give),
-                false => snapshot::export(&cell, give),
+                true => snapshot_export::export(&cell.handle().published(), emit),
+                false => snapshot::export(&cell, emit),
             };
             if let Err(why) = done {
-                let _ = tx.try_send(Err(error::of(why)));
+                let _ = tx.try_send(Err(error::to_status(why)));
             }
-            drop(place);
+            drop(permit);
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(rx))))
     }
@@ -227,14 +227,14 @@ impl Maintenance for Etcd {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let target = NodeId(request.into_inner().target_id);
-        if !self.handle().leads() {
+        if !self.handle().is_leader() {
             return Err(error::not_leader());
         }
         if !self.handle().status().consensus.membership.voters.contains(&target) {
             return Err(error::bad_transferee());
         }
         if target != self.handle().id() {
-            self.handle().transfer(Some(target)).await.map_err(error::of)?;
+            self.handle().transfer(Some(target)).await.map_err(error::to_status)?;
         }
         Ok(Response::new(pb::MoveLeaderResponse::default()))
     }

@@ -2,12 +2,12 @@
 
 use crate::access::permit_txn;
 use crate::error;
-use crate::etcd::Etcd;
+use crate::handler::EtcdApi;
 use std::sync::Arc;
 use synod_host::HostView;
 use synod_host::memory::{Exhausted, Reservation};
-use synod_mvcc::{Published, RangeRequest, RangeResult, TxnRequest};
-use synod_services::Stamp;
+use synod_mvcc::{PublishedState, RangeRequest, RangeResult, TxnRequest};
+use synod_services::ResponseMeta;
 use synod_services::access::permit_range;
 use tonic::Status;
 
@@ -25,29 +25,29 @@ fn refused(why: Exhausted) -> Status {
     }
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Authorizes and reads a range, and applies `make`. Stops when the budget is exhausted.
     pub(crate) async fn read_in_budget<T: Send + 'static>(
         &self,
-        published: Arc<Published<HostView>>,
+        published: Arc<PublishedState<HostView>>,
         request: RangeRequest,
-        make: impl FnOnce(RangeResult, Stamp) -> T + Send + 'static,
+        make: impl FnOnce(RangeResult, ResponseMeta) -> T + Send + 'static,
     ) -> Result<T, Status> {
-        permit_range(&self.users(), &request).map_err(error::of)?;
-        let at = self.keyspace().stamp(published.revision(), self.handle().term());
-        let few = published.range_of_few(&request, INLINE_PAIRS_MAX, INLINE_BYTES_MAX);
-        if let Some(found) = few.map_err(error::of)? {
-            return Ok(make(found.map_err(error::of)?, at));
+        permit_range(&self.users(), &request).map_err(error::to_status)?;
+        let at = self.keyspace().response_meta(published.revision(), self.handle().term());
+        let few = published.range_if_cheap(&request, INLINE_PAIRS_MAX, INLINE_BYTES_MAX);
+        if let Some(found) = few.map_err(error::to_status)? {
+            return Ok(make(found.map_err(error::to_status)?, at));
         }
         let read = move || -> Result<T, Status> {
             let mut memory = Reservation::default();
             let mut fits = |bytes: usize| memory.grow_to(bytes.saturating_mul(COPIES)).is_ok();
-            match published.range_within(&request, &mut fits).map_err(error::of)? {
-                Some(found) => Ok(make(found.map_err(error::of)?, at)),
+            match published.range_within(&request, &mut fits).map_err(error::to_status)? {
+                Some(found) => Ok(make(found.map_err(error::to_status)?, at)),
                 None => Err(refused(memory.refuse(usize::MAX))),
             }
         };
-        self.keyspace().beside(read).await.map_err(error::of)?
+        self.keyspace().run_blocking(read).await.map_err(error::to_status)?
     }
 
     /// Reserves memory for the spans of keys that a transaction returns. A logged transaction
@@ -60,13 +60,13 @@ impl Etcd {
         // Authorize first, because a rejection leaks information about the data's size.
         let users = self.users();
         if users.enabled {
-            permit_txn(&users, txn).map_err(error::of)?;
+            permit_txn(&users, txn).map_err(error::to_status)?;
         }
         let (published, max) = (self.handle().published(), memory.available() / COPIES);
         let estimate = move || published.bytes_of(&spans, max);
         // Boxed to keep the futures of other transactions small.
-        let bytes = Box::pin(self.keyspace().beside(estimate)).await.map_err(error::of)?;
-        let bytes = bytes.map_err(error::of)?;
+        let bytes = Box::pin(self.keyspace().run_blocking(estimate)).await.map_err(error::to_status)?;
+        let bytes = bytes.map_err(error::to_status)?;
         let total = bytes.saturating_mul(COPIES);
         if bytes > max {
             return Err(refused(memory.refuse(total)));

@@ -1,9 +1,9 @@
 //! Call metrics by method and status code, for all request paths. Every started call is counted as
 //! handled exactly once.
 
-use crate::access::{Asker, asker, at_once, from, who};
-use crate::gateway::POOL;
-use crate::hot::HOT_PATHS;
+use crate::access::{CallerContext, current_caller, run_as_caller_sync, from, current_principal};
+use crate::gateway::DESCRIPTOR_POOL;
+use crate::fast_path::FAST_PATHS;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue};
 use http_body::{Body, Frame};
@@ -12,14 +12,14 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
-use synod_http::{Counts, Kind, Slow, Subject, TRACE_HEADER, Until};
+use synod_http::{ServerStats, LoadKey, SlowLog, RequestTarget, TRACE_HEADER, EventFuture};
 use synod_metrics::{Counter, Histogram};
 use tonic::{Code, Status};
 
-const CODES: usize = 17;
+const CODE_COUNT: usize = 17;
 const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 /// Names of gRPC's codes, as etcd's server labels them.
-pub(crate) const CODE_NAMES: [&str; CODES] = [
+pub(crate) const CODE_NAMES: [&str; CODE_COUNT] = [
     "OK",
     "Canceled",
     "Unknown",
@@ -40,7 +40,7 @@ pub(crate) const CODE_NAMES: [&str; CODES] = [
 ];
 
 /// Calls that block by design and are never reported as slow.
-const WAITING: [&str; 5] = [
+const BLOCKING_CALLS: [&str; 5] = [
     "/v3lockpb.Lock/Lock",
     "/v3electionpb.Election/Campaign",
     "/synod.v1.Lock/Acquire",
@@ -49,19 +49,19 @@ const WAITING: [&str; 5] = [
 ];
 
 /// Metrics of one method.
-pub(crate) struct CallStat {
+pub(crate) struct MethodStats {
     /// `/SERVICE/METHOD`
     pub path: String,
     pub started: Counter,
-    pub handled: [Counter; CODES],
+    pub handled: [Counter; CODE_COUNT],
     pub seconds: Histogram,
     /// Slow-call detector; `None` for streams and blocking calls.
-    slow: Option<Arc<Slow>>,
+    slow: Option<Arc<SlowLog>>,
 }
 
-impl CallStat {
-    pub fn new(path: &str, slow: Option<Arc<Slow>>) -> CallStat {
-        CallStat {
+impl MethodStats {
+    pub fn new(path: &str, slow: Option<Arc<SlowLog>>) -> MethodStats {
+        MethodStats {
             path: path.to_owned(),
             started: Counter::default(),
             handled: Default::default(),
@@ -72,30 +72,30 @@ impl CallStat {
 }
 
 /// A gRPC method and its metrics.
-pub(crate) struct Method {
+pub(crate) struct MethodMetrics {
     /// Method, service and type labels, as in etcd.
     pub labels: String,
-    pub stat: Arc<CallStat>,
+    pub stat: Arc<MethodStats>,
 }
 
 /// Metrics of all defined methods. Unknown methods, which clients can invent, are not counted.
 pub(crate) struct CallMetrics {
-    hot: [Arc<CallStat>; HOT_PATHS.len()],
+    fast: [Arc<MethodStats>; FAST_PATHS.len()],
     /// Keyed by path.
-    pub all: BTreeMap<String, Method>,
+    pub by_path: BTreeMap<String, MethodMetrics>,
     /// Slow-call log.
-    pub slow: Arc<Slow>,
+    pub slow: Arc<SlowLog>,
     /// Client connection and byte counts.
-    pub connections: Arc<Counts>,
+    pub connections: Arc<ServerStats>,
 }
 
 impl CallMetrics {
     /// Creates empty metrics. `slow_ms` is the slow-call threshold; 0 disables it.
     pub fn new(slow_ms: u64) -> CallMetrics {
-        let connections = Arc::<Counts>::default();
-        let slow = Arc::new(Slow::from_ms(slow_ms, connections.demand().clone()));
-        let mut all = BTreeMap::new();
-        for method in POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
+        let connections = Arc::<ServerStats>::default();
+        let slow = Arc::new(SlowLog::from_ms(slow_ms, connections.load().clone()));
+        let mut by_path = BTreeMap::new();
+        for method in DESCRIPTOR_POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>()) {
             let (service, name) = (method.parent_service().full_name(), method.name());
             let kind = match (method.is_client_streaming(), method.is_server_streaming()) {
                 (true, true) => "bidi_stream",
@@ -106,133 +106,133 @@ impl CallMetrics {
             let labels =
                 format!("grpc_method=\"{name}\",grpc_service=\"{service}\",grpc_type=\"{kind}\"");
             let path = format!("/{service}/{name}");
-            let judged = kind == "unary" && !WAITING.contains(&&*path);
-            let stat = Arc::new(CallStat::new(&path, judged.then(|| slow.clone())));
-            all.insert(path, Method { labels, stat });
+            let can_be_slow = kind == "unary" && !BLOCKING_CALLS.contains(&&*path);
+            let stat = Arc::new(MethodStats::new(&path, can_be_slow.then(|| slow.clone())));
+            by_path.insert(path, MethodMetrics { labels, stat });
         }
-        debug_assert!(WAITING.iter().all(|path| all.contains_key(*path)));
-        let none = |path| Arc::new(CallStat::new(path, None));
-        let hot = HOT_PATHS.map(|p| all.get(p).map_or_else(|| none(p), |m| m.stat.clone()));
-        CallMetrics { hot, all, slow, connections }
+        debug_assert!(BLOCKING_CALLS.iter().all(|path| by_path.contains_key(*path)));
+        let none = |path| Arc::new(MethodStats::new(path, None));
+        let fast = FAST_PATHS.map(|p| by_path.get(p).map_or_else(|| none(p), |m| m.stat.clone()));
+        CallMetrics { fast, by_path, slow, connections }
     }
 }
 
 /// A call in progress. Dropping it unfinished counts as a cancellation by the client.
-pub(crate) struct Started {
-    stat: Option<Arc<CallStat>>,
+pub(crate) struct CallTimer {
+    stat: Option<Arc<MethodStats>>,
     at: Instant,
     /// Details for the slow-call log. Boxed because streams hold this for long.
-    about: Option<Box<About>>,
+    details: Option<Box<CallDetails>>,
 }
 
 #[derive(Default)]
-struct About {
+struct CallDetails {
     trace: Option<HeaderValue>,
-    asked: Subject,
+    subject: RequestTarget,
 }
 
 impl CallMetrics {
-    /// Starts a call to one of [`HOT_PATHS`].
-    pub fn start_hot(&self, number: usize) -> Started {
-        Started::new(self.hot[number].clone())
+    /// Starts a call to one of [`FAST_PATHS`].
+    pub fn start_fast(&self, number: usize) -> CallTimer {
+        CallTimer::new(self.fast[number].clone())
     }
 
     /// Starts a call to any method.
-    pub fn start(&self, path: &str) -> Started {
-        match self.all.get(path) {
-            Some(method) => Started::new(method.stat.clone()),
-            None => Started { stat: None, at: Instant::now(), about: None },
+    pub fn start(&self, path: &str) -> CallTimer {
+        match self.by_path.get(path) {
+            Some(method) => CallTimer::new(method.stat.clone()),
+            None => CallTimer { stat: None, at: Instant::now(), details: None },
         }
     }
 }
 
-impl Started {
-    fn new(stat: Arc<CallStat>) -> Started {
+impl CallTimer {
+    fn new(stat: Arc<MethodStats>) -> CallTimer {
         stat.started.inc();
-        Started { stat: Some(stat), at: Instant::now(), about: None }
+        CallTimer { stat: Some(stat), at: Instant::now(), details: None }
     }
 
     /// Attaches the trace header, if present.
-    pub fn traced(mut self, headers: &HeaderMap) -> Started {
+    pub fn with_trace(mut self, headers: &HeaderMap) -> CallTimer {
         if let Some(trace) = headers.get(TRACE_HEADER) {
-            self.about.get_or_insert_default().trace = Some(trace.clone());
+            self.details.get_or_insert_default().trace = Some(trace.clone());
         }
         self
     }
 
     /// Attaches the request's subject.
-    pub fn asking(mut self, asked: Subject) -> Started {
-        self.about.get_or_insert_default().asked = asked;
+    pub fn with_subject(mut self, subject: RequestTarget) -> CallTimer {
+        self.details.get_or_insert_default().subject = subject;
         self
     }
 
     /// Ends the call with `code`.
-    pub fn handled(mut self, code: Code) {
+    pub fn finish(mut self, code: Code) {
         self.end(code, None);
     }
 
     /// Ends the call with `code` and the request's subject.
-    pub fn handled_asked(mut self, code: Code, asked: &Subject) {
-        self.end(code, Some(asked));
+    pub fn finish_with_subject(mut self, code: Code, subject: &RequestTarget) {
+        self.end(code, Some(subject));
     }
 
-    fn end(&mut self, code: Code, asked: Option<&Subject>) {
+    fn end(&mut self, code: Code, subject: Option<&RequestTarget>) {
         let Some(stat) = self.stat.take() else { return };
-        let name = CODE_NAMES[code as usize % CODES];
-        stat.handled[code as usize % CODES].inc();
+        let name = CODE_NAMES[code as usize % CODE_COUNT];
+        stat.handled[code as usize % CODE_COUNT].inc();
         let us = self.at.elapsed().as_micros() as u64;
         stat.seconds.observe_us(us);
         let Some(slow) = &stat.slow else { return };
-        slow.demand.note(us, || {
-            let asked = asked.or(self.about.as_ref().map(|about| &about.asked));
-            let key = asked.map(|asked| &asked.key[..]).unwrap_or_default();
+        slow.load.record(us, || {
+            let subject = subject.or(self.details.as_ref().map(|details| &details.subject));
+            let key = subject.map(|subject| &subject.key[..]).unwrap_or_default();
             let call = stat.path.rsplit_once('.').map_or(&*stat.path, |(_, call)| call);
-            Some(Kind::new(from()?, who().user().cloned(), call, key))
+            Some(LoadKey::new(from()?, current_principal().user().cloned(), call, key))
         });
         if slow.is_slow(us) {
-            let about = self.about.take().unwrap_or_default();
-            let asked = asked.unwrap_or(&about.asked);
-            slow.tell(&stat.seconds, (&stat.path, name), us, about.trace.as_ref(), asked);
+            let details = self.details.take().unwrap_or_default();
+            let subject = subject.unwrap_or(&details.subject);
+            slow.record(&stat.seconds, (&stat.path, name), us, details.trace.as_ref(), subject);
         }
     }
 }
 
-impl Drop for Started {
+impl Drop for CallTimer {
     fn drop(&mut self) {
         self.end(Code::Cancelled, None);
     }
 }
 
 /// A response body that records its call's final status.
-pub(crate) struct Counted<B> {
+pub(crate) struct MeteredBody<B> {
     body: B,
-    started: Option<Started>,
+    timer: Option<CallTimer>,
     /// The caller on whose behalf the body is polled.
-    asker: Asker,
+    caller: CallerContext,
     /// Signal that ends an otherwise endless stream.
-    until: Option<Until>,
+    drain: Option<EventFuture>,
 }
 
-impl<B> Counted<B> {
-    pub fn new(body: B, started: Started) -> Counted<B> {
-        Counted { body, started: Some(started), asker: asker(), until: None }
+impl<B> MeteredBody<B> {
+    pub fn new(body: B, started: CallTimer) -> MeteredBody<B> {
+        MeteredBody { body, timer: Some(started), caller: current_caller(), drain: None }
     }
 
     /// Ends the stream once clients must move to another member and no data is pending. Snapshots
     /// run to completion.
-    pub fn until_left(mut self, path: &str, connections: &Counts) -> Counted<B> {
-        self.until = (path != SNAPSHOT).then(|| connections.left());
+    pub fn until_drained(mut self, path: &str, connections: &ServerStats) -> MeteredBody<B> {
+        self.drain = (path != SNAPSHOT).then(|| connections.on_drain());
         self
     }
 
     fn end(&mut self, code: Code) {
-        if let Some(started) = self.started.take() {
-            at_once(&self.asker, || started.handled(code));
+        if let Some(started) = self.timer.take() {
+            run_as_caller_sync(&self.caller, || started.finish(code));
         }
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
+impl<B: Body<Data = Bytes> + Unpin> Body for MeteredBody<B> {
     type Data = Bytes;
     type Error = B::Error;
 
@@ -240,13 +240,13 @@ impl<B: Body<Data = Bytes> + Unpin> Body for Counted<B> {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let asker = self.asker.clone();
-        if self.started.is_none() {
+        let asker = self.caller.clone();
+        if self.timer.is_none() {
             return Poll::Ready(None);
         }
-        let polled = at_once(&asker, || Pin::new(&mut self.body).poll_frame(cx));
+        let polled = run_as_caller_sync(&asker, || Pin::new(&mut self.body).poll_frame(cx));
         if polled.is_pending()
-            && self.until.as_mut().is_some_and(|u| u.as_mut().poll(cx).is_ready())
+            && self.drain.as_mut().is_some_and(|u| u.as_mut().poll(cx).is_ready())
         {
             let (stopped, mut trailers) = (crate::error::stopped(), HeaderMap::new());
             let _ = stopped.add_header(&mut trailers);

@@ -1,33 +1,33 @@
 //! HTTP status pages, health probes and metrics.
 
-use crate::access::{Who, on_behalf};
-use crate::etcd::{ETCD_VERSION, Etcd};
+use crate::access::{Principal, run_as};
+use crate::handler::{ETCD_VERSION, EtcdApi};
 use http::{HeaderMap, StatusCode, header};
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::time::SystemTime;
 use synod_cell::CellEvent;
 use synod_consensus::Event;
-use synod_http::{Request, Sources, only_reads};
+use synod_http::{Request, MetricSources, is_read_only};
 use synod_metrics::Format;
 use synod_mvcc::{AlarmKind, KeyRange, RangeRequest};
 
 /// A response: status, content type and body.
-pub(crate) type Page = (StatusCode, &'static str, String);
+pub(crate) type HttpPage = (StatusCode, &'static str, String);
 
 const TEXT: &str = "text/plain; charset=utf-8";
 const JSON: &str = "application/json";
 /// Text format of Prometheus, version 0.0.4.
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 const OPENMETRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 const LIVE_CHECKS: [&str; 1] = ["serializable_read"];
 const READY_CHECKS: [&str; 4] =
     ["data_corruption", "serializable_read", "linearizable_read", "non_learner"];
 
-impl Etcd {
+impl EtcdApi {
     /// Serves the request if its path is one of these pages.
-    pub(crate) async fn page(&self, request: &Request, sources: &Sources) -> Option<Page> {
+    pub(crate) async fn serve_page(&self, request: &Request, sources: &MetricSources) -> Option<HttpPage> {
         let (path, query) = (request.uri().path(), request.uri().query().unwrap_or(""));
         let known = matches!(
             path,
@@ -44,39 +44,39 @@ impl Etcd {
         if !known {
             return None;
         }
-        if !only_reads(request.method()) {
+        if !is_read_only(request.method()) {
             return Some((StatusCode::METHOD_NOT_ALLOWED, TEXT, "use GET\n".into()));
         }
         Some(match path {
-            "/version" => (StatusCode::OK, JSON, versions()),
-            "/metrics" => self.metrics(format_wanted(request.headers()), sources),
-            "/health" => self.health(query).await,
-            "/synod/cell" => (StatusCode::OK, JSON, format!("{}\n", self.cell())),
-            "/synod/events" => self.events(values(query, "id").into_iter().next()),
-            "/synod/leadership" => (StatusCode::OK, TEXT, listed(self.decisions(about_leadership))),
-            _ => self.checks(path, query).await,
+            "/version" => (StatusCode::OK, JSON, version_json()),
+            "/metrics" => self.metrics_page(negotiate_format(request.headers()), sources),
+            "/health" => self.health_page(query).await,
+            "/synod/cell" => (StatusCode::OK, JSON, format!("{}\n", self.cell_status())),
+            "/synod/events" => self.events_page(query_values(query, "id").into_iter().next()),
+            "/synod/leadership" => (StatusCode::OK, TEXT, format_events(self.cell_events(is_leadership_event))),
+            _ => self.checks_page(path, query).await,
         })
     }
 
     /// Renders the metrics of this member, its APIs and `sources`.
-    fn metrics(&self, format: Format, sources: &Sources) -> Page {
-        let mut page = synod_metrics::Page::new(format);
-        crate::exposition::show(&mut page, self);
+    fn metrics_page(&self, format: Format, sources: &MetricSources) -> HttpPage {
+        let mut page = synod_metrics::MetricsPage::new(format);
+        crate::exposition::write_metrics(&mut page, self);
         let sources = sources.read().unwrap_or_else(PoisonError::into_inner);
         sources.iter().for_each(|show| show(&mut page));
-        let kind = if format == Format::Text { METRICS } else { OPENMETRICS };
+        let kind = if format == Format::Text { PROMETHEUS_TEXT } else { OPENMETRICS };
         (StatusCode::OK, kind, page.into_text())
     }
 
     /// Returns the cell's consensus protocol and this member's view of its peers.
-    fn cell(&self) -> serde_json::Value {
+    fn cell_status(&self) -> serde_json::Value {
         let published = self.handle().published();
         let connected = self.handle().connected();
-        let peers = self.handle().hearings().into_iter().map(|(id, h)| {
+        let peers = self.handle().suspicions().into_iter().map(|(id, h)| {
             let name = published.members().get(&id).map_or("", |m| &*m.name);
             serde_json::json!({
                 "id": format!("{:x}", id.0), "name": name, "connected": connected.contains(&id),
-                "suspected": h.suspected, "silence_ms": h.silence_ms, "usual_ms": h.usual_ms,
+                "suspected": h.suspected, "silence_ms": h.silence_ms, "usual_ms": h.mean_interval_ms,
                 "phi": (h.phi * 10.0).round() / 10.0,
             })
         });
@@ -85,7 +85,7 @@ impl Etcd {
     }
 
     /// Returns the matching cell events that this member saw, with timestamps.
-    fn decisions(&self, wanted: fn(&CellEvent) -> bool) -> Vec<(SystemTime, String)> {
+    fn cell_events(&self, wanted: fn(&CellEvent) -> bool) -> Vec<(SystemTime, String)> {
         let events = self.handle().events();
         let wanted = events.iter().filter(|e| wanted(&e.event));
         wanted.map(|e| (e.at, e.event.to_string())).collect()
@@ -93,9 +93,9 @@ impl Etcd {
 
     /// Lists cell events and slow requests. Given a slow request's ID, lists only that request and
     /// the events during it.
-    fn events(&self, id: Option<&str>) -> Page {
+    fn events_page(&self, id: Option<&str>) -> HttpPage {
         let mut slow = self.call_metrics().slow.recent();
-        let mut events = self.decisions(|_| true);
+        let mut events = self.cell_events(|_| true);
         if let Some(id) = id {
             slow.retain(|r| r.id.id == id);
             if slow.is_empty() {
@@ -106,12 +106,12 @@ impl Etcd {
             events.retain(|(at, _)| within(*at));
         }
         events.extend(slow.iter().map(|r| (r.at, r.to_string())));
-        (StatusCode::OK, TEXT, listed(events))
+        (StatusCode::OK, TEXT, format_events(events))
     }
 
-    async fn health(&self, query: &str) -> Page {
-        let serializable = values(query, "serializable").contains("true");
-        let exclude = values(query, "exclude");
+    async fn health_page(&self, query: &str) -> HttpPage {
+        let serializable = query_values(query, "serializable").contains("true");
+        let exclude = query_values(query, "exclude");
         let published = self.handle().published();
         let alarm = published.alarms().iter().map(|(_, kind)| match kind {
             AlarmKind::NoSpace => "NOSPACE",
@@ -139,10 +139,10 @@ impl Etcd {
         let range = KeyRange { key, end: bytes::Bytes::new() };
         // Health checks need no permission on the key.
         let read = self.read(RangeRequest { range, ..RangeRequest::default() });
-        on_behalf(Who::Member, read).await.map(drop)
+        run_as(Principal::Member, read).await.map(drop)
     }
 
-    async fn check(&self, name: &str) -> Result<(), String> {
+    async fn run_check(&self, name: &str) -> Result<(), String> {
         let published = self.handle().published();
         match name {
             "serializable_read" => self.probe(true).await.map_err(|e| e.message().to_owned()),
@@ -155,11 +155,11 @@ impl Etcd {
         }
     }
 
-    async fn checks(&self, path: &str, query: &str) -> Page {
+    async fn checks_page(&self, path: &str, query: &str) -> HttpPage {
         let live = path.starts_with("/livez");
         let all: &[&str] = if live { &LIVE_CHECKS } else { &READY_CHECKS };
         let one = path.splitn(3, '/').nth(2);
-        let exclude = values(query, "exclude");
+        let exclude = query_values(query, "exclude");
         let mut lines = String::new();
         let (mut failed, mut ran) = (false, false);
         for name in all {
@@ -167,7 +167,7 @@ impl Etcd {
                 continue;
             }
             ran = true;
-            match self.check(name).await {
+            match self.run_check(name).await {
                 Ok(()) => lines += &format!("[+]{name} ok\n"),
                 Err(why) => {
                     failed = true;
@@ -189,7 +189,7 @@ impl Etcd {
 }
 
 /// Formats events newest first, with their age.
-fn listed(mut events: Vec<(SystemTime, String)>) -> String {
+fn format_events(mut events: Vec<(SystemTime, String)>) -> String {
     events.sort_by_key(|(at, _)| *at);
     let line = |(at, text): &(SystemTime, String)| {
         let age = at.elapsed().unwrap_or_default().as_secs_f64();
@@ -199,7 +199,7 @@ fn listed(mut events: Vec<(SystemTime, String)>) -> String {
 }
 
 /// Negotiates the metrics format from the `Accept` header.
-pub(crate) fn format_wanted(headers: &HeaderMap) -> Format {
+pub(crate) fn negotiate_format(headers: &HeaderMap) -> Format {
     let accept = headers.get_all(header::ACCEPT).iter().filter_map(|v| v.to_str().ok());
     let (mut open, mut text) = (0.0_f32, 0.0_f32);
     for kind in accept.flat_map(|value| value.split(',')) {
@@ -219,7 +219,7 @@ pub(crate) fn format_wanted(headers: &HeaderMap) -> Format {
     if open > 0.0 && open >= text { Format::OpenMetrics } else { Format::Text }
 }
 
-fn about_leadership(event: &CellEvent) -> bool {
+fn is_leadership_event(event: &CellEvent) -> bool {
     let CellEvent::Consensus(event) = event else { return false };
     matches!(
         event,
@@ -233,14 +233,14 @@ fn about_leadership(event: &CellEvent) -> bool {
     )
 }
 
-fn versions() -> String {
+fn version_json() -> String {
     format!(
         "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{ETCD_VERSION}\",\"storage\":\"{ETCD_VERSION}\"}}"
     )
 }
 
 /// Returns the values of a query parameter.
-fn values<'a>(query: &'a str, name: &str) -> BTreeSet<&'a str> {
+fn query_values<'a>(query: &'a str, name: &str) -> BTreeSet<&'a str> {
     query
         .split('&')
         .filter_map(|p| p.split_once('='))
@@ -254,7 +254,7 @@ fn escape(text: &str) -> String {
 }
 
 /// Returns the 404 page.
-pub(crate) fn not_found(path: &str) -> Page {
+pub(crate) fn not_found(path: &str) -> HttpPage {
     let text = format!(
         "404 page not found: {path}\nThere are /v3/... and /synod/v1/... (JSON), /version, /health, /livez, /readyz \
          and /metrics; gRPC is on the same port.\n"
@@ -271,9 +271,9 @@ mod tests {
         let wanted = |accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().expect("a header"));
-            format_wanted(&headers)
+            negotiate_format(&headers)
         };
-        assert_eq!(format_wanted(&HeaderMap::new()), Format::Text);
+        assert_eq!(negotiate_format(&HeaderMap::new()), Format::Text);
         for (accept, format) in [
             ("*/*", Format::Text),
             ("text/html,application/xhtml+xml,*/*;q=0.8", Format::Text),

@@ -1,8 +1,8 @@
 //! tonic services for all calls outside the fast path.
 
-use crate::cluster::MembersOf;
-use crate::coord::shown_by;
-use crate::etcd::Etcd;
+use crate::cluster::CellClusterService;
+use crate::synod_v1::credentials_from;
+use crate::handler::EtcdApi;
 use crate::{convert, error};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use synod_etcd_proto::synod::v1::transaction_server::TransactionServer;
 use synod_etcd_proto::v3electionpb::election_server::ElectionServer;
 use synod_etcd_proto::v3lockpb::lock_server::LockServer;
 use synod_host::HostView;
-use synod_mvcc::{Published, RangeRequest, Right};
+use synod_mvcc::{PublishedState, RangeRequest, KeyPermission};
 use tokio_stream::Stream;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
@@ -33,31 +33,31 @@ use tonic::{Request, Response, Status};
 
 /// Builds the tonic router. `door` handles this cell, and `first` handles cluster-wide services.
 /// `describes` adds reflection, which takes longer to build than all the rest.
-pub(crate) fn routes(door: &Etcd, first: &Etcd, describes: bool) -> Routes {
-    let most = door.message_bytes_max();
-    let (d, f) = (|| door.clone(), || first.clone());
-    let routes = Routes::new(KvServer::new(d()).max_decoding_message_size(most))
-        .add_service(LeaseServer::new(d()).max_decoding_message_size(most))
+pub(crate) fn routes(api: &EtcdApi, first: &EtcdApi, with_reflection: bool) -> Routes {
+    let max_bytes = api.message_bytes_max();
+    let (d, f) = (|| api.clone(), || first.clone());
+    let routes = Routes::new(KvServer::new(d()).max_decoding_message_size(max_bytes))
+        .add_service(LeaseServer::new(d()).max_decoding_message_size(max_bytes))
         .add_service(
-            ClusterServer::new(MembersOf { cell: d(), first: f() }).max_decoding_message_size(most),
+            ClusterServer::new(CellClusterService { cell: d(), first: f() }).max_decoding_message_size(max_bytes),
         )
-        .add_service(MaintenanceServer::new(d()).max_decoding_message_size(most))
-        .add_service(AuthServer::new(f()).max_decoding_message_size(most))
-        .add_service(LockServer::new(d()).max_decoding_message_size(most))
-        .add_service(ElectionServer::new(d()).max_decoding_message_size(most))
-        .add_service(SessionServer::new(f()).max_decoding_message_size(most))
-        .add_service(SynodLockServer::new(f()).max_decoding_message_size(most))
-        .add_service(FileServer::new(f()).max_decoding_message_size(most))
-        .add_service(SynodElectionServer::new(f()).max_decoding_message_size(most))
-        .add_service(ServiceServer::new(f()).max_decoding_message_size(most))
-        .add_service(ResourceServer::new(f()).max_decoding_message_size(most))
-        .add_service(CellsServer::new(f()).max_decoding_message_size(most))
-        .add_service(TransactionServer::new(f()).max_decoding_message_size(most))
+        .add_service(MaintenanceServer::new(d()).max_decoding_message_size(max_bytes))
+        .add_service(AuthServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(LockServer::new(d()).max_decoding_message_size(max_bytes))
+        .add_service(ElectionServer::new(d()).max_decoding_message_size(max_bytes))
+        .add_service(SessionServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(SynodLockServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(FileServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(SynodElectionServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(ServiceServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(ResourceServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(CellsServer::new(f()).max_decoding_message_size(max_bytes))
+        .add_service(TransactionServer::new(f()).max_decoding_message_size(max_bytes))
         .add_service(HealthServer::new(d()));
-    if describes { describe(routes).prepare() } else { routes.prepare() }
+    if with_reflection { add_reflection(routes).prepare() } else { routes.prepare() }
 }
 
-fn describe(routes: Routes) -> Routes {
+fn add_reflection(routes: Routes) -> Routes {
     let reflection = || {
         let all = tonic_reflection::server::Builder::configure();
         all.register_encoded_file_descriptor_set(DESCRIPTORS)
@@ -70,17 +70,17 @@ fn describe(routes: Routes) -> Routes {
 }
 
 /// Pairs read per chunk of a streamed range.
-const STREAM_PAIRS: i64 = 500;
+const CHUNK_PAIRS: i64 = 500;
 /// Target chunk size in bytes.
-const STREAM_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 
 #[tonic::async_trait]
-impl Kv for Etcd {
+impl Kv for EtcdApi {
     async fn range(
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<pb::RangeResponse>, Status> {
-        Etcd::range(self, request.into_inner()).await.map(Response::new)
+        EtcdApi::range(self, request.into_inner()).await.map(Response::new)
     }
 
     type RangeStreamStream =
@@ -101,27 +101,27 @@ impl Kv for Etcd {
         let ascends = r.sort_order() != pb::range_request::SortOrder::Descend;
         if filtered || r.sort_target != 0 || !ascends {
             // Sorting and filtering need the whole range first.
-            let pieces = Etcd::range_as(self, r, split).await?;
-            let pieces = pieces
+            let chunks = EtcdApi::range_with(self, r, split_response).await?;
+            let chunks = chunks
                 .into_iter()
-                .map(|piece| Ok(pb::RangeStreamResponse { range_response: Some(piece) }));
-            return Ok(Response::new(Box::pin(tokio_stream::iter(pieces))));
+                .map(|chunk| Ok(pb::RangeStreamResponse { range_response: Some(chunk) }));
+            return Ok(Response::new(Box::pin(tokio_stream::iter(chunks))));
         }
         let serializable = r.serializable;
         let request = convert::range(r)?;
-        let door = self.of_range(&request.range)?.unwrap_or_else(|| self.clone());
-        door.read_barrier(serializable).await?;
+        let api = self.route_range(&request.range)?.unwrap_or_else(|| self.clone());
+        api.read_barrier(serializable).await?;
         let published = match serializable {
-            true => door.handle().published(),
+            true => api.handle().published(),
             false => {
-                let (cell, range) = (door.keyspace(), &request.range);
-                cell.until_readable(|p| p.bars_reading(range)).await.map_err(error::of)?
+                let (cell, range) = (api.keyspace(), &request.range);
+                cell.wait_until_readable(|p| p.blocks_read(range)).await.map_err(error::to_status)?
             }
         };
-        door.permit(&request.range, Right::Read)?;
+        api.check_permission(&request.range, KeyPermission::Read)?;
         let (tx, rx) = tokio::sync::mpsc::channel(2);
         crate::access::spawn(async move {
-            if let Err(why) = stream_range(&door, &published, request, &tx).await {
+            if let Err(why) = stream_range(&api, &published, request, &tx).await {
                 let _ = tx.send(Err(why)).await;
             }
         });
@@ -132,53 +132,53 @@ impl Kv for Etcd {
         &self,
         request: Request<pb::PutRequest>,
     ) -> Result<Response<pb::PutResponse>, Status> {
-        let shown = shown_by(request.metadata().as_ref())?;
-        Etcd::put(self, request.into_inner(), shown).await.map(Response::new)
+        let credentials = credentials_from(request.metadata().as_ref())?;
+        EtcdApi::put(self, request.into_inner(), credentials).await.map(Response::new)
     }
 
     async fn delete_range(
         &self,
         request: Request<pb::DeleteRangeRequest>,
     ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
-        let shown = shown_by(request.metadata().as_ref())?;
-        Etcd::delete_range(self, request.into_inner(), shown).await.map(Response::new)
+        let credentials = credentials_from(request.metadata().as_ref())?;
+        EtcdApi::delete_range(self, request.into_inner(), credentials).await.map(Response::new)
     }
 
     async fn txn(
         &self,
         request: Request<pb::TxnRequest>,
     ) -> Result<Response<pb::TxnResponse>, Status> {
-        let shown = shown_by(request.metadata().as_ref())?;
-        Etcd::txn(self, request.into_inner(), shown).await.map(Response::new)
+        let credentials = credentials_from(request.metadata().as_ref())?;
+        EtcdApi::txn(self, request.into_inner(), credentials).await.map(Response::new)
     }
 
     async fn compact(
         &self,
         request: Request<pb::CompactionRequest>,
     ) -> Result<Response<pb::CompactionResponse>, Status> {
-        Etcd::compact(self, request.into_inner()).await.map(Response::new)
+        EtcdApi::compact(self, request.into_inner()).await.map(Response::new)
     }
 }
 
-type Pieces = tokio::sync::mpsc::Sender<Result<pb::RangeStreamResponse, Status>>;
+type ChunkSender = tokio::sync::mpsc::Sender<Result<pb::RangeStreamResponse, Status>>;
 
 /// Streams a range in chunks from one pinned view. A slow client pauses the reads and holds no
 /// thread.
 async fn stream_range(
-    door: &Etcd,
-    published: &Arc<Published<HostView>>,
+    api: &EtcdApi,
+    published: &Arc<PublishedState<HostView>>,
     request: RangeRequest,
-    tx: &Pieces,
+    tx: &ChunkSender,
 ) -> Result<(), Status> {
-    let header = door.header(published.revision(), door.handle().term());
+    let header = api.header(published.revision(), api.handle().term());
     let wanted = if request.limit > 0 { request.limit } else { i64::MAX };
-    let mut piece = request.clone();
+    let mut chunk = request.clone();
     let (mut sent, mut total) = (0, None);
     loop {
-        piece.limit = STREAM_PAIRS.min(wanted - sent).max(1);
-        let (view, asked) = (published.clone(), piece.clone());
-        let read = door.keyspace().beside(move || view.range(&asked)).await;
-        let result = read.map_err(error::of)?.map_err(error::of)?.map_err(error::of)?;
+        chunk.limit = CHUNK_PAIRS.min(wanted - sent).max(1);
+        let (view, query) = (published.clone(), chunk.clone());
+        let read = api.keyspace().run_blocking(move || view.range(&query)).await;
+        let result = read.map_err(error::to_status)?.map_err(error::to_status)?.map_err(error::to_status)?;
         let total = *total.get_or_insert(result.count);
         sent += result.kvs.len() as i64;
         let last = request.count_only || !result.more || sent >= wanted;
@@ -186,7 +186,7 @@ async fn stream_range(
             // Continue just after the last key.
             let mut next = kv.key.to_vec();
             next.push(0);
-            piece.range.key = next.into();
+            chunk.range.key = next.into();
         }
         let kvs = result.kvs.into_iter().map(convert::key_value).collect();
         let mut response = pb::RangeResponse { kvs, ..Default::default() };
@@ -195,9 +195,9 @@ async fn stream_range(
             response.count = total;
             response.more = sent < total && !request.count_only;
         }
-        for response in split(response) {
-            let piece = pb::RangeStreamResponse { range_response: Some(response) };
-            if tx.send(Ok(piece)).await.is_err() {
+        for response in split_response(response) {
+            let chunk = pb::RangeStreamResponse { range_response: Some(response) };
+            if tx.send(Ok(chunk)).await.is_err() {
                 return Ok(());
             }
         }
@@ -207,22 +207,22 @@ async fn stream_range(
     }
 }
 
-/// Splits a response into chunks of about [`STREAM_BYTES`].
-fn split(mut response: pb::RangeResponse) -> Vec<pb::RangeResponse> {
-    let mut pieces = Vec::new();
+/// Splits a response into chunks of about [`CHUNK_BYTES`].
+fn split_response(mut response: pb::RangeResponse) -> Vec<pb::RangeResponse> {
+    let mut chunks = Vec::new();
     let mut kvs = Vec::new();
     let mut bytes = 0;
     for kv in std::mem::take(&mut response.kvs) {
         let size = kv.key.len() + kv.value.len();
-        if bytes > 0 && bytes + size > STREAM_BYTES {
+        if bytes > 0 && bytes + size > CHUNK_BYTES {
             let kvs = std::mem::take(&mut kvs);
-            pieces.push(pb::RangeResponse { kvs, ..Default::default() });
+            chunks.push(pb::RangeResponse { kvs, ..Default::default() });
             bytes = 0;
         }
         bytes += size;
         kvs.push(kv);
     }
     response.kvs = kvs;
-    pieces.push(response);
-    pieces
+    chunks.push(response);
+    chunks
 }

@@ -1,7 +1,7 @@
 //! Transactions across cells.
 
-use crate::coord::shown_by;
-use crate::etcd::Etcd;
+use crate::synod_v1::credentials_from;
+use crate::handler::EtcdApi;
 use crate::{convert, error};
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::transaction_server::Transaction;
@@ -11,7 +11,7 @@ use synod_txn::split;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]
-impl Transaction for Etcd {
+impl Transaction for EtcdApi {
     async fn run(
         &self,
         request: Request<v1::TransactionRequest>,
@@ -25,23 +25,23 @@ impl Transaction for Etcd {
             .map_err(|why| Status::invalid_argument(format!("synod: {why}; nothing was done")))?;
         let names = plan.parts.keys().map(|cell| published.cells().name(*cell).to_owned());
         let cells = names.collect();
-        let shown = shown_by(headers.as_ref())?;
+        let credentials = credentials_from(headers.as_ref())?;
         if plan.parts.len() < 2 {
-            let done = self.txn(pb, shown).await?;
+            let done = self.txn(pb, credentials).await?;
             let (succeeded, responses) = (done.succeeded, done.responses);
             return Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }));
         }
-        if shown.fence.is_some() {
+        if credentials.fence.is_some() {
             return Err(Status::unimplemented(
                 "synod: a sequencer is not checked over several cells; nothing was done",
             ));
         }
-        for cell in self.handle().of_all_cells() {
+        for cell in self.handle().all_cells() {
             if let Some(part) = plan.parts.get(&cell.cell()) {
                 self.check_read_budget(&cell, part).await?;
             }
         }
-        let done = transactions::run(self.keyspace(), &txn, plan).await.map_err(error::of)?;
+        let done = transactions::run(self.keyspace(), &txn, plan).await.map_err(error::to_status)?;
         let succeeded = done.succeeded;
         let responses = convert::txn_response(done, &Default::default()).responses;
         Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }))
@@ -53,8 +53,8 @@ impl Transaction for Etcd {
     ) -> Result<Response<v1::TransactionListResponse>, Status> {
         let directory = self.handle().published().cells().clone();
         let mut transactions = Vec::new();
-        for handle in self.handle().of_all_cells() {
-            for part in handle.published().parts().prepared().values() {
+        for handle in self.handle().all_cells() {
+            for part in handle.published().prepared_txns().prepared().values() {
                 let keys =
                     part.txn.success.iter().chain(&part.txn.failure).filter_map(|op| match op {
                         Op::Put(put) => Some(put.key.clone()),
@@ -64,7 +64,7 @@ impl Transaction for Etcd {
                 transactions.push(v1::PendingTransaction {
                     id: format!("{:032x}", part.id.0),
                     cell: directory.name(handle.cell()).to_owned(),
-                    home: directory.name(part.home).to_owned(),
+                    home: directory.name(part.coordinator).to_owned(),
                     keys: keys.collect(),
                 });
             }

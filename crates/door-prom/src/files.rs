@@ -5,5 +5,5 @@ use std::path::Path;
 
 /// Reads a text file, detecting its encoding.
 pub(crate) fn read(path: impl AsRef<Path>) -> io::Result<String> {
-    synod_base::text_of(&std::fs::read(path)?).map_err(io::Error::other)
+    synod_base::decode_text(&std::fs::read(path)?).map_err(io::Error::other)
 }

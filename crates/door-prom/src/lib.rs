@@ -10,7 +10,7 @@
 //! node can always answer from its own data.
 //!
 //! **Invariants**
-//! - An accepted sample is durable within [`Settings::sync_every`]. If the log is unwritable, the
+//! - An accepted sample is durable within [`Settings::sync_interval`]. If the log is unwritable, the
 //!   error is logged, the write is retried, and monitoring continues in memory. Likewise, the head
 //!   keeps samples until they are in a block.
 //! - Ingestion stops before it fills the disk shared with the keyspace ([`Settings::reserve`]).
@@ -20,51 +20,30 @@
 //!
 //! **Not supported**: native histograms in text-format federation and in the Pushgateway API.
 
-mod api;
-mod budget;
-mod client;
-pub mod config;
-mod discovery;
-mod encoding;
-mod exemplars;
-mod exposition;
-mod fan;
-mod federate;
-mod files;
-mod form;
-mod json;
-mod keep;
-mod lines;
-mod memory;
-mod oauth;
-mod own;
-mod protobuf;
-mod proxy;
-mod push;
-mod read;
-mod refused;
-pub mod relabel;
-mod room;
-mod routes;
-mod rules;
+mod storage;
 mod scrape;
-mod scraper;
-mod send;
-mod status;
-mod store;
-mod targets;
-mod targets_api;
-mod tree;
+mod transport;
+mod api;
+pub mod config;
+mod compression;
+mod files;
+mod memory;
+mod metrics;
+mod ingest;
+pub mod relabel;
+mod rules;
+mod remote_write;
+mod monitor;
 
-pub use client::Client;
-pub use discovery::Registry;
-pub use exposition::{BadLine, Line, Meaning, parse};
-pub use fan::Peer;
-pub use own::METRICS;
-pub use push::gateway::read_pushed;
-pub use room::Disk;
+pub use transport::client::Client;
+pub use scrape::discovery::Registry;
+pub use scrape::exposition::{ExpositionError, SampleLine, MetricMetadata, parse};
+pub use api::fanout::Peer;
+pub use metrics::METRICS;
+pub use ingest::gateway::validate_push;
+pub use storage::disk_guard::DiskUsageFn;
 pub use rules::RuleSettings;
-pub use scrape::Surroundings;
-pub use send::{ReceiverStatus, packed_write};
-pub use store::{Monitor, Settings, StartError};
-pub use targets::{Health, INTERVAL, NODE, Target, TargetStatus};
+pub use scrape::manager::ClusterContext;
+pub use remote_write::{ReceiverStatus, encode_write_request};
+pub use monitor::{Monitor, Settings, StartError};
+pub use scrape::targets::{Health, INTERVAL, NODE, Target, TargetStatus};

@@ -2,8 +2,8 @@
 
 use http::StatusCode;
 use synod_host::memory::{Exhausted, Reservation};
-use synod_promql::{Answer, Labels, Series};
-use synod_tsdb::Fault;
+use synod_promql::{QueryValue, Labels, Series};
+use synod_tsdb::BlockError;
 
 /// A sample takes 16 bytes, and is copied once while series are merged or computed.
 pub(crate) const SAMPLE_BYTES: usize = 32;
@@ -48,10 +48,10 @@ pub(crate) fn encoded_bytes(all: &[Series]) -> usize {
 }
 
 /// Returns the memory of a query's response. Scalars and strings have limits of their own.
-pub(crate) fn answer_bytes(answer: &Answer) -> usize {
+pub(crate) fn answer_bytes(answer: &QueryValue) -> usize {
     match answer {
-        Answer::Vector(all) | Answer::Matrix(all) => encoded_bytes(all),
-        Answer::Scalar(_) | Answer::Text(_) => 0,
+        QueryValue::Vector(all) | QueryValue::Matrix(all) => encoded_bytes(all),
+        QueryValue::Scalar(_) | QueryValue::Text(_) => 0,
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn select_in_budget(
         let granted = memory.grow_at_most(wanted.saturating_mul(SAMPLE_BYTES)) / SAMPLE_BYTES;
         let found = select(granted);
         memory.shrink_to(before);
-        let too_many = found.as_ref().is_err_and(|why| *why == Fault::TooMany.to_string());
+        let too_many = found.as_ref().is_err_and(|why| *why == BlockError::TooManySamples.to_string());
         if !too_many || granted >= samples_max {
             return found;
         }
@@ -90,7 +90,7 @@ mod tests {
             let (mut memory, limits) = (Reservation::default(), RefCell::new(Vec::new()));
             let found = select_in_budget(&mut memory, 600_000, |limit| {
                 limits.borrow_mut().push(limit);
-                if stored > limit { Err(Fault::TooMany.to_string()) } else { Ok(Vec::new()) }
+                if stored > limit { Err(BlockError::TooManySamples.to_string()) } else { Ok(Vec::new()) }
             });
             assert_eq!((memory.bytes(), memory.refusal()), (0, None));
             (found.is_ok(), limits.into_inner())

@@ -34,7 +34,7 @@ pub enum Action {
 
 impl Action {
     /// Parses an action name, ignoring case.
-    pub fn named(name: &str) -> Option<Action> {
+    pub fn parse(name: &str) -> Option<Action> {
         Some(match &*name.to_ascii_lowercase() {
             "replace" => Action::Replace,
             "lowercase" => Action::Lowercase,
@@ -86,7 +86,7 @@ impl Pattern {
         Ok(Pattern { text: text.to_owned(), regex })
     }
 
-    fn takes(&self, text: &str) -> bool {
+    fn is_match(&self, text: &str) -> bool {
         self.regex.is_match(text)
     }
 }
@@ -165,7 +165,7 @@ impl Rule {
         if matches!(self.action, Action::KeepEqual | Action::DropEqual) && !plain {
             return Err(format!("action {name} takes source_labels and target_label only"));
         }
-        let nothing_else = plain_but_pattern(self, &default);
+        let nothing_else = sets_only_pattern(self, &default);
         if matches!(self.action, Action::LabelDrop | Action::LabelKeep) && !nothing_else {
             return Err(format!("action {name} takes regex only"));
         }
@@ -187,8 +187,8 @@ impl Rule {
         let source = self.source_of(&labels);
         let kept = |keep: bool, labels| keep.then_some(labels);
         match self.action {
-            Action::Keep => kept(self.pattern.takes(&source), labels),
-            Action::Drop => kept(!self.pattern.takes(&source), labels),
+            Action::Keep => kept(self.pattern.is_match(&source), labels),
+            Action::Drop => kept(!self.pattern.is_match(&source), labels),
             Action::KeepEqual => kept(labels.get(&self.target) == source, labels),
             Action::DropEqual => kept(labels.get(&self.target) != source, labels),
             Action::Replace => Some(self.replace(labels, &source)),
@@ -200,27 +200,27 @@ impl Rule {
             Action::LabelMap => {
                 let mut mapped = labels.clone();
                 for (name, value) in labels.iter() {
-                    if self.pattern.takes(name) {
+                    if self.pattern.is_match(name) {
                         let to = self.pattern.regex.replace(name, &*self.replacement);
                         mapped = mapped.with(&to, value);
                     }
                 }
                 Some(mapped)
             }
-            Action::LabelDrop => Some(self.of_names(&labels, false)),
-            Action::LabelKeep => Some(self.of_names(&labels, true)),
+            Action::LabelDrop => Some(self.filter_names(&labels, false)),
+            Action::LabelKeep => Some(self.filter_names(&labels, true)),
         }
     }
 
-    fn of_names(&self, labels: &Labels, keep: bool) -> Labels {
-        Labels::new(labels.iter().filter(|(name, _)| self.pattern.takes(name) == keep))
+    fn filter_names(&self, labels: &Labels, keep: bool) -> Labels {
+        Labels::new(labels.iter().filter(|(name, _)| self.pattern.is_match(name) == keep))
     }
 
     fn replace(&self, labels: Labels, source: &str) -> Labels {
-        let Some(taken) = self.pattern.regex.captures(source) else { return labels };
+        let Some(captures) = self.pattern.regex.captures(source) else { return labels };
         let (mut target, mut value) = (String::new(), String::new());
-        taken.expand(&self.target, &mut target);
-        taken.expand(&self.replacement, &mut value);
+        captures.expand(&self.target, &mut target);
+        captures.expand(&self.replacement, &mut value);
         if !is_label_name(&target) {
             return labels;
         }
@@ -228,7 +228,7 @@ impl Rule {
     }
 }
 
-fn plain_but_pattern(rule: &Rule, default: &Rule) -> bool {
+fn sets_only_pattern(rule: &Rule, default: &Rule) -> bool {
     rule.source.is_empty()
         && rule.target.is_empty()
         && rule.modulus == 0

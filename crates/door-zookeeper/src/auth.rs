@@ -10,23 +10,23 @@ use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use std::net::IpAddr;
 use synod_mvcc::{Acl, AclEntry, AuthId, is_network, perms};
 
-fn id(scheme: &'static str, id: String) -> AuthId {
-    AuthId { scheme: Bytes::from_static(scheme.as_bytes()), id: id.into() }
+fn auth_id(scheme: &'static str, auth_id: String) -> AuthId {
+    AuthId { scheme: Bytes::from_static(scheme.as_bytes()), id: auth_id.into() }
 }
 
 /// Returns the `ip` identity of an address.
-pub fn from(address: IpAddr) -> AuthId {
-    id("ip", address.to_canonical().to_string())
+pub fn ip_identity(address: IpAddr) -> AuthId {
+    auth_id("ip", address.to_canonical().to_string())
 }
 
 /// Returns the identity for these credentials, or `None` for an unknown scheme.
-pub fn shown(scheme: &[u8], proof: &[u8]) -> Option<AuthId> {
+pub fn authenticate(scheme: &[u8], credentials: &[u8]) -> Option<AuthId> {
     match scheme {
         // Any name and password are accepted, but only the same pair yields the same identity.
         b"digest" => {
-            let name = proof.split(|b| *b == b':').next().unwrap_or_default();
-            let hash = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, proof));
-            Some(id("digest", format!("{}:{hash}", String::from_utf8_lossy(name))))
+            let name = credentials.split(|b| *b == b':').next().unwrap_or_default();
+            let hash = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, credentials));
+            Some(auth_id("digest", format!("{}:{hash}", String::from_utf8_lossy(name))))
         }
         _ => None,
     }
@@ -47,7 +47,7 @@ fn is_valid(to: &AuthId) -> bool {
 
 /// The approximate encoded size of an ACL.
 pub fn acl_bytes(acl: &Acl) -> usize {
-    acl.0.iter().map(|entry| entry.to.scheme.len() + entry.to.id.len() + 8).sum()
+    acl.0.iter().map(|entry| entry.grantee.scheme.len() + entry.grantee.id.len() + 8).sum()
 }
 
 /// Fails if an ACL is too large to be stored.
@@ -57,42 +57,42 @@ pub fn check_size(acl: &Acl) -> Result<(), Limit> {
 }
 
 /// Expands `auth` entries with the client's identities. Returns `None` if the ACL is invalid.
-pub fn meant(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
+pub fn expand_acl(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
     let mut acl = Vec::<AclEntry>::new();
-    for (i, AclEntry { perms, to }) in written.0.iter().enumerate() {
+    for (i, AclEntry { perms, grantee }) in written.0.iter().enumerate() {
         if written.0[..i].contains(&written.0[i]) {
             continue;
         }
-        let of = |to: &AuthId| AclEntry { perms: *perms, to: to.clone() };
-        if to.scheme == "auth" {
+        let entry_for = |grantee: &AuthId| AclEntry { perms: *perms, grantee: grantee.clone() };
+        if grantee.scheme == "auth" {
             let before = acl.len();
-            acl.extend(ids.iter().filter(|id| id.scheme == "digest").map(of));
+            acl.extend(ids.iter().filter(|id| id.scheme == "digest").map(entry_for));
             if acl.len() == before {
                 return None;
             }
-        } else if is_valid(to) {
-            acl.push(of(to));
+        } else if is_valid(grantee) {
+            acl.push(entry_for(grantee));
         } else {
             return None;
         }
     }
     match &acl[..] {
         [] => None,
-        [AclEntry { perms: perms::ALL, to }] if *to == AuthId::ANYONE => Some(Acl::default()),
+        [AclEntry { perms: perms::ALL, grantee }] if *grantee == AuthId::ANYONE => Some(Acl::default()),
         _ => Some(Acl(acl)),
     }
 }
 
 /// Masks password digests, for clients without the admin permission.
-pub fn veiled(entries: Vec<AclEntry>) -> Vec<AclEntry> {
-    let veil = |mut entry: AclEntry| {
-        if entry.to.scheme == "digest" {
-            let name = entry.to.id.split(|b| *b == b':').next().unwrap_or_default();
-            entry.to.id = [name, b":x"].concat().into();
+pub fn mask_digests(entries: Vec<AclEntry>) -> Vec<AclEntry> {
+    let mask = |mut entry: AclEntry| {
+        if entry.grantee.scheme == "digest" {
+            let name = entry.grantee.id.split(|b| *b == b':').next().unwrap_or_default();
+            entry.grantee.id = [name, b":x"].concat().into();
         }
         entry
     };
-    entries.into_iter().map(veil).collect()
+    entries.into_iter().map(mask).collect()
 }
 
 #[cfg(test)]
@@ -102,35 +102,35 @@ mod tests {
     fn acl(entries: &[(i32, &'static str, &'static str)]) -> Acl {
         let entry = |(perms, scheme, name): &(i32, &'static str, &'static str)| AclEntry {
             perms: *perms,
-            to: id(scheme, (*name).to_owned()),
+            grantee: auth_id(scheme, (*name).to_owned()),
         };
         Acl(entries.iter().map(entry).collect())
     }
 
     #[test]
     fn a_digest_is_zookeepers() {
-        let super_test = shown(b"digest", b"super:test").expect("a known scheme");
+        let super_test = authenticate(b"digest", b"super:test").expect("a known scheme");
         assert_eq!(super_test.id, "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
-        assert_eq!(shown(b"sasl", b"x"), None);
+        assert_eq!(authenticate(b"sasl", b"x"), None);
     }
 
     #[test]
     fn acls_are_checked_and_mean_the_clients_own_ids() {
-        let ann = shown(b"digest", b"ann:secret").expect("a known scheme");
-        let ids = [from([127, 0, 0, 1].into()), ann.clone()];
+        let ann = authenticate(b"digest", b"ann:secret").expect("a known scheme");
+        let ids = [ip_identity([127, 0, 0, 1].into()), ann.clone()];
         let open = [(31, "world", "anyone")];
-        assert_eq!(meant(&acl(&open), &ids), Some(Acl::default()));
-        let own = Acl(vec![AclEntry { perms: 31, to: ann }]);
-        assert_eq!(meant(&acl(&[(31, "auth", "")]), &ids), Some(own));
+        assert_eq!(expand_acl(&acl(&open), &ids), Some(Acl::default()));
+        let own = Acl(vec![AclEntry { perms: 31, grantee: ann }]);
+        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids), Some(own));
         let twice = acl(&[(1, "ip", "10.0.0.0/8"), (1, "ip", "10.0.0.0/8"), (2, "digest", "a:b")]);
-        assert_eq!(meant(&twice, &ids).map(|acl| acl.0.len()), Some(2));
-        assert_eq!(meant(&acl(&[(31, "auth", "")]), &ids[..1]), None);
+        assert_eq!(expand_acl(&twice, &ids).map(|acl| acl.0.len()), Some(2));
+        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids[..1]), None);
         for (scheme, name) in
             [("world", "all"), ("digest", "a"), ("digest", "a:"), ("ip", "x"), ("x509", "CN=a")]
         {
-            assert_eq!(meant(&acl(&[open[0], (1, scheme, name)]), &ids), None, "{scheme}:{name}");
+            assert_eq!(expand_acl(&acl(&[open[0], (1, scheme, name)]), &ids), None, "{scheme}:{name}");
         }
-        assert_eq!(meant(&Acl::default(), &ids), None);
-        assert_eq!(veiled(twice.0)[2].to.id, "a:x");
+        assert_eq!(expand_acl(&Acl::default(), &ids), None);
+        assert_eq!(mask_digests(twice.0)[2].grantee.id, "a:x");
     }
 }

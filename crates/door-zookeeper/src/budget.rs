@@ -2,7 +2,7 @@
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use synod_net::Rate;
+use synod_net::LogLimiter;
 use synod_services::access;
 
 /// One limit, with its name for the log.
@@ -31,11 +31,11 @@ pub const WATCHED_BYTES: Limit = Limit { name: "bytes of watched paths", max: 32
 pub const WATCH_MEMORY: Limit = Limit { name: "memory for a node's watches", max: 256 << 20 };
 /// A connection within both of these is exempt from [`WATCH_MEMORY`], so that a greedy client cannot
 /// take the watches of modest ones away.
-pub const MODEST_WATCHES: usize = 1_000;
-pub const MODEST_WATCHED_BYTES: usize = 256 << 10;
+pub const EXEMPT_WATCHES: usize = 1_000;
+pub const EXEMPT_WATCHED_BYTES: usize = 256 << 10;
 pub const EVENT_BYTES: Limit = Limit { name: "bytes of unsent events", max: 32 << 20 };
 
-static LOG_RATE: Mutex<Rate> = Mutex::new(Rate::new());
+static LOG_RATE: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
 
 impl Limit {
     /// Fails with this limit if the amount is above it.
@@ -45,13 +45,13 @@ impl Limit {
 
     /// Logs that a client has exceeded this limit: ZooKeeper's error codes cannot say which it was.
     pub fn report(self) {
-        let left_out = LOG_RATE.lock().unwrap_or_else(PoisonError::into_inner).tell();
-        let Some(left_out) = left_out else { return };
+        let suppressed = LOG_RATE.lock().unwrap_or_else(PoisonError::into_inner).admit();
+        let Some(suppressed) = suppressed else { return };
         tracing::warn!(
             address = access::from().map(tracing::field::display),
             reason = self.name,
             limit = self.max,
-            left_out = Some(left_out).filter(|count| *count > 0),
+            left_out = Some(suppressed).filter(|count| *count > 0),
             "a ZooKeeper client exceeds a limit"
         );
     }

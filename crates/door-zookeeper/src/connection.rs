@@ -1,18 +1,18 @@
 //! One client connection: its session, its requests in order, and its watch events. Reads are in
 //! [`crate::reads`].
 
-use crate::answer;
-use crate::ask::{self, Ask, Hello, Request, Shape, code, never};
+use crate::response;
+use crate::request::{self, Operation, ConnectRequest, Request, ResultShape, code, failing_op};
 use crate::auth;
 use crate::budget::{AUTH_BYTES, AUTH_IDS, EXPANDED_BYTES, Limit};
-use crate::follow::Told;
-use crate::jute::Put;
+use crate::dispatcher::Notification;
+use crate::jute::JuteWrite;
 use crate::metrics;
-use crate::rights::Target;
-use crate::server::Inner;
-use crate::troubles::Trouble;
-use crate::watches::Client;
-use crate::words;
+use crate::permissions::AuditTarget;
+use crate::server::ServerState;
+use crate::problems::ClientProblem;
+use crate::watches::ConnectionId;
+use crate::four_letter;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::future::pending;
@@ -22,8 +22,8 @@ use std::time::Duration;
 use synod_mvcc::{Acl, AuthId, NewZnode, ZnodeError, ZnodeOp};
 use synod_net::Stream;
 use synod_services::access::ResourcePolicy;
-use synod_services::znode::{self, Session, Tree};
-use synod_services::{Error, Kind, access};
+use synod_services::znode::{self, Session, TreeView};
+use synod_services::{Error, ErrorCode, access};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::sync::mpsc::UnboundedReceiver;
@@ -31,63 +31,63 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// Limits on the operations and bytes of pipelined writes batched into one proposal.
-const TOGETHER_MAX: usize = 1_000;
-const TOGETHER_BYTES: usize = 1 << 20;
+const MAX_BATCH_OPS: usize = 1_000;
+const MAX_BATCH_BYTES: usize = 1 << 20;
 /// Minimum read buffer size.
-const AT_ONCE: usize = 16 << 10;
+const READ_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum output buffer capacity retained between responses.
-const KEPT_MAX: usize = 64 << 10;
+const MAX_RETAINED_BYTES: usize = 64 << 10;
 /// Maximum parsed requests queued per connection.
-const WAITING_MAX: usize = 1_000;
+const MAX_QUEUED_REQUESTS: usize = 1_000;
 
-pub fn broken(why: &'static str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why)
+pub fn protocol_error(err: &'static str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, err)
 }
 
 /// A connection's socket and buffers.
-pub struct Wire {
+pub struct Transport {
     stream: Stream,
-    came: BytesMut,
-    pub goes: BytesMut,
+    input: BytesMut,
+    pub output: BytesMut,
     /// Held from before a large response is built until it is sent.
     pub large_response: Option<OwnedSemaphorePermit>,
     message_bytes: usize,
-    patience: Duration,
+    io_timeout: Duration,
 }
 
-impl Wire {
+impl Transport {
     /// Reads more input. Cancel-safe.
     async fn fill(&mut self) -> io::Result<()> {
-        self.came.reserve(AT_ONCE);
-        match self.stream.read_buf(&mut self.came).await? {
+        self.input.reserve(READ_BUFFER_BYTES);
+        match self.stream.read_buf(&mut self.input).await? {
             0 => Err(io::ErrorKind::UnexpectedEof.into()),
             _ => Ok(()),
         }
     }
 
     /// Returns the next complete message, if buffered.
-    fn message(&mut self) -> io::Result<Option<Bytes>> {
-        let Some(head) = self.came.first_chunk::<4>() else { return Ok(None) };
+    fn next_message(&mut self) -> io::Result<Option<Bytes>> {
+        let Some(head) = self.input.first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_be_bytes(*head) as usize;
         if length > self.message_bytes {
-            return Err(broken("a message is longer than jute.maxbuffer"));
+            return Err(protocol_error("a message is longer than jute.maxbuffer"));
         }
-        if self.came.len() < 4 + length {
-            self.came.reserve(4 + length - self.came.len());
+        if self.input.len() < 4 + length {
+            self.input.reserve(4 + length - self.input.len());
             return Ok(None);
         }
-        self.came.advance(4);
-        Ok(Some(self.came.split_to(length).freeze()))
+        self.input.advance(4);
+        Ok(Some(self.input.split_to(length).freeze()))
     }
 
     async fn flush(&mut self) -> io::Result<()> {
-        if !self.goes.is_empty() {
-            timeout(self.patience, self.stream.write_all(&self.goes)).await??;
-            self.goes.clear();
-            if self.goes.capacity() > KEPT_MAX {
-                self.goes = BytesMut::new();
+        if !self.output.is_empty() {
+            timeout(self.io_timeout, self.stream.write_all(&self.output)).await??;
+            self.output.clear();
+            if self.output.capacity() > MAX_RETAINED_BYTES {
+                self.output = BytesMut::new();
             }
-            timeout(self.patience, self.stream.flush()).await??;
+            timeout(self.io_timeout, self.stream.flush()).await??;
         }
         self.large_response = None;
         Ok(())
@@ -95,49 +95,49 @@ impl Wire {
 }
 
 /// Serves a connection on behalf of the current task's caller.
-pub async fn serve(server: &Arc<Inner>, stream: Stream) -> io::Result<()> {
-    let (message_bytes, patience) = (server.limits.message_bytes, server.limits.patience);
-    let (came, goes) = (BytesMut::new(), BytesMut::new());
-    let mut wire = Wire { stream, came, goes, large_response: None, message_bytes, patience };
-    let Some(hello) = timeout(patience, begin(server, &mut wire)).await?? else { return Ok(()) };
-    let hello = ask::hello(hello).map_err(|_| broken("the first message is malformed"))?;
-    let ids = ids(server);
-    let Some(session) = session(server, &mut wire, &hello, &ids).await? else { return Ok(()) };
-    let (client, hears) = server.follow.enter(session);
-    let (beat, waiting) = (Beat::new(session), VecDeque::new());
-    let (held, operation) = (None, "connect");
+pub async fn serve(server: &Arc<ServerState>, stream: Stream) -> io::Result<()> {
+    let (message_bytes, io_timeout) = (server.limits.message_bytes, server.limits.io_timeout);
+    let (input, output) = (BytesMut::new(), BytesMut::new());
+    let mut wire = Transport { stream, input, output, large_response: None, message_bytes, io_timeout };
+    let Some(connect) = timeout(io_timeout, read_first_message(server, &mut wire)).await?? else { return Ok(()) };
+    let connect = request::parse_connect(connect).map_err(|_| protocol_error("the first message is malformed"))?;
+    let ids = initial_ids(server);
+    let Some(session) = establish_session(server, &mut wire, &connect, &ids).await? else { return Ok(()) };
+    let (client, events) = server.dispatcher.register(session);
+    let (heartbeat, queued) = (Heartbeat::new(session), VecDeque::new());
+    let (deferred, operation) = (None, "connect");
     let mut connection =
-        Connection { server, wire, session, ids, client, operation, hears, held, beat, waiting };
-    let served = match znode::is_own(&server.cell, &session) {
+        Connection { server, wire, session, ids, client, operation, events, deferred, heartbeat, queued };
+    let served = match znode::owns_session(&server.cell, &session) {
         Ok(true) => connection.run().await,
         // Another connection took over the session before this one was registered.
         _ => Ok(()),
     };
-    server.follow.leave(client);
+    server.dispatcher.unregister(client);
     served
 }
 
 /// Reads the first message. Returns `None` after answering a four-letter command.
-async fn begin(server: &Inner, wire: &mut Wire) -> io::Result<Option<Bytes>> {
+async fn read_first_message(server: &ServerState, wire: &mut Transport) -> io::Result<Option<Bytes>> {
     loop {
-        if let Some(head) = wire.came.first_chunk::<4>()
-            && words::is_word(*head)
+        if let Some(head) = wire.input.first_chunk::<4>()
+            && four_letter::is_command(*head)
         {
-            wire.goes.put_slice(words::answer(server, *head).as_bytes());
+            wire.output.put_slice(four_letter::respond(server, *head).as_bytes());
             wire.flush().await?;
             wire.stream.shutdown().await?;
             return Ok(None);
         }
-        if let Some(hello) = wire.message()? {
-            return Ok(Some(hello));
+        if let Some(connect) = wire.next_message()? {
+            return Ok(Some(connect));
         }
         wire.fill().await?;
     }
 }
 
 /// Returns the caller's initial identities, before any `addauth`.
-fn ids(server: &Inner) -> Vec<AuthId> {
-    let mut ids: Vec<AuthId> = access::from().map(auth::from).into_iter().collect();
+fn initial_ids(server: &ServerState) -> Vec<AuthId> {
+    let mut ids: Vec<AuthId> = access::from().map(auth::ip_identity).into_iter().collect();
     if access::is_root(&server.cell.users()) {
         ids.push(AuthId::SUPER);
     }
@@ -146,88 +146,88 @@ fn ids(server: &Inner) -> Vec<AuthId> {
 
 /// Opens or resumes a session and sends the connect response. Returns `None` if the client gets no
 /// session here.
-async fn session(
-    server: &Inner,
-    wire: &mut Wire,
-    hello: &Hello,
+async fn establish_session(
+    server: &ServerState,
+    wire: &mut Transport,
+    connect: &ConnectRequest,
     ids: &[AuthId],
 ) -> io::Result<Option<Session>> {
     let cell = &server.cell;
-    if hello.seen > Tree::now(cell).revision() {
-        cell.barrier().await.map_err(failed)?;
-        let revision = Tree::now(cell).revision();
-        if hello.seen > revision {
+    if connect.last_zxid > TreeView::current(cell).revision() {
+        cell.barrier().await.map_err(to_io_error)?;
+        let revision = TreeView::current(cell).revision();
+        if connect.last_zxid > revision {
             // Like ZooKeeper, close without a response so that the client tries another server.
             tracing::warn!(revision, "a ZooKeeper client has seen a later revision than there is");
             return Ok(None);
         }
     }
-    let (least, most) = server.limits.timeout_ms;
-    let found = if hello.session == 0 {
-        let wanted = hello.timeout_ms.max(0) as u32;
-        let opened = znode::open(cell, wanted.clamp(least, most), ids).await;
+    let (min_ms, max_ms) = server.limits.timeout_ms;
+    let found = if connect.session == 0 {
+        let wanted = connect.timeout_ms.max(0) as u32;
+        let opened = znode::open(cell, wanted.clamp(min_ms, max_ms), ids).await;
         match &opened {
-            Ok(_) => server.troubles.session(),
-            Err(why) => {
+            Ok(_) => server.problems.clear_session_failure(),
+            Err(err) => {
                 server.metrics.no_session.inc();
-                server.troubles.no_session(why);
+                server.problems.record_session_failure(err);
             }
         }
-        Some(opened.map_err(failed)?)
+        Some(opened.map_err(to_io_error)?)
     } else {
-        let password = hello.password[..].try_into().unwrap_or_default();
-        let resumed = znode::resume(cell, hello.session, &password, ids).await.map_err(failed)?;
+        let password = connect.password[..].try_into().unwrap_or_default();
+        let resumed = znode::resume(cell, connect.session, &password, ids).await.map_err(to_io_error)?;
         if resumed.is_none() {
             server.metrics.expired.inc();
-            server.troubles.meet(Trouble::Expired);
+            server.problems.record_for_caller(ClientProblem::Expired);
         }
         resumed.map(|session| (session, password))
     };
     let welcome = found.map(|(session, password)| (session.id, session.timeout_ms, password));
-    answer::welcome(&mut wire.goes, welcome, hello.says_read_only);
+    response::write_connect(&mut wire.output, welcome, connect.has_read_only);
     wire.flush().await?;
     Ok(found.map(|(session, _)| session))
 }
 
-pub fn failed(why: Error) -> io::Error {
-    io::Error::other(why.to_string())
+pub fn to_io_error(err: Error) -> io::Error {
+    io::Error::other(err.to_string())
 }
 
 /// Renews the session while the client is active.
-struct Beat {
-    every: Duration,
+struct Heartbeat {
+    interval: Duration,
     /// Time without a response from the cell after which the client must reconnect elsewhere.
-    patience: Duration,
-    begun: Instant,
+    timeout: Duration,
+    last_renewal: Instant,
     running: Option<JoinHandle<Result<bool, Error>>>,
     /// Start of the earliest unacknowledged renewal.
-    unheard: Option<Instant>,
+    unacked_since: Option<Instant>,
 }
 
-impl Beat {
-    fn new(session: Session) -> Beat {
+impl Heartbeat {
+    fn new(session: Session) -> Heartbeat {
         let timeout = Duration::from_millis(session.timeout_ms.into());
-        let every = Duration::from_millis(session.renew_every_ms());
-        let (begun, patience) = (Instant::now(), timeout / 3);
-        Beat { every, patience, begun, running: None, unheard: None }
+        let interval = Duration::from_millis(session.renew_interval_ms());
+        let (last_renewal, patience) = (Instant::now(), timeout / 3);
+        Heartbeat { interval, timeout: patience, last_renewal, running: None, unacked_since: None }
     }
 
     /// Records client activity and starts a renewal if one is due.
-    fn heard(&mut self, server: &Arc<Inner>, session: Session) {
-        if self.running.is_some() || self.begun.elapsed() < self.every {
+    fn on_activity(&mut self, server: &Arc<ServerState>, session: Session) {
+        if self.running.is_some() || self.last_renewal.elapsed() < self.interval {
             return;
         }
-        self.begun = Instant::now();
-        self.unheard.get_or_insert(self.begun);
+        self.last_renewal = Instant::now();
+        self.unacked_since.get_or_insert(self.last_renewal);
         let server = server.clone();
         let renewal = async move { znode::keep_alive(&server.cell, &session).await };
         self.running = Some(access::spawn(renewal));
     }
 
     /// Waits until the session can no longer be relied on.
-    async fn lost(&mut self) {
+    async fn wait_until_lost(&mut self) {
         loop {
-            let until = self.unheard.map(|since| since + self.patience);
+            let until = self.unacked_since.map(|since| since + self.timeout);
             let late = async {
                 match until {
                     Some(until) => sleep_until(until).await,
@@ -241,7 +241,7 @@ impl Beat {
             };
             self.running = None;
             match renewed {
-                Ok(Ok(true)) => self.unheard = None,
+                Ok(Ok(true)) => self.unacked_since = None,
                 Ok(Ok(false)) => return,
                 // The client's next activity triggers a retry.
                 Ok(Err(_)) | Err(_) => {}
@@ -251,35 +251,35 @@ impl Beat {
 }
 
 pub struct Connection<'d> {
-    pub server: &'d Arc<Inner>,
-    pub wire: Wire,
+    pub server: &'d Arc<ServerState>,
+    pub wire: Transport,
     pub session: Session,
     /// The client's identities.
     pub ids: Vec<AuthId>,
-    pub client: Client,
+    pub client: ConnectionId,
     /// Name of the current read, for the audit log.
     pub operation: &'static str,
-    hears: UnboundedReceiver<Told>,
+    events: UnboundedReceiver<Notification>,
     /// An event held back because it is newer than the last response.
-    held: Option<Told>,
-    beat: Beat,
-    waiting: VecDeque<Request>,
+    deferred: Option<Notification>,
+    heartbeat: Heartbeat,
+    queued: VecDeque<Request>,
 }
 
 /// The data needed to respond to a write request.
-struct Asked {
+struct PendingWrite {
     xid: i32,
     /// Each operation's response type and whether it is a check.
-    shapes: Vec<(Shape, bool)>,
-    targets: Vec<Target>,
+    shapes: Vec<(ResultShape, bool)>,
+    targets: Vec<AuditTarget>,
     multi: bool,
 }
 
 /// Whether to keep the connection open.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Then {
-    Go,
-    End,
+enum NextStep {
+    Continue,
+    Close,
 }
 
 impl Connection<'_> {
@@ -287,76 +287,76 @@ impl Connection<'_> {
         let mut changes = self.server.cell.changes();
         loop {
             self.check_user()?;
-            self.take_messages()?;
-            while !self.waiting.is_empty() {
+            self.parse_requests()?;
+            while !self.queued.is_empty() {
                 self.send_backlog().await?;
                 self.check_user()?;
-                let then = self.answer_next().await?;
+                let then = self.handle_next().await?;
                 self.wire.flush().await?;
-                if then == Then::End {
+                if then == NextStep::Close {
                     return Ok(());
                 }
-                self.take_messages()?;
+                self.parse_requests()?;
             }
-            self.hear_some(i64::MAX, KEPT_MAX)?;
+            self.write_events_bounded(i64::MAX, MAX_RETAINED_BYTES)?;
             self.wire.flush().await?;
-            let told = tokio::select! {
+            let notification = tokio::select! {
                 came = self.wire.fill() => {
                     came?;
-                    self.beat.heard(self.server, self.session);
+                    self.heartbeat.on_activity(self.server, self.session);
                     continue;
                 }
-                told = self.hears.recv() => told,
-                () = self.beat.lost() => return Ok(()),
-                () = self.server.counts.left() => return Ok(()),
+                notification = self.events.recv() => notification,
+                () = self.heartbeat.wait_until_lost() => return Ok(()),
+                () = self.server.counts.on_drain() => return Ok(()),
                 Ok(()) = changes.changed() => continue,
             };
-            let Some(told) = told else { return Ok(()) };
-            self.held = Some(told);
+            let Some(notification) = notification else { return Ok(()) };
+            self.deferred = Some(notification);
         }
     }
 
-    fn take_messages(&mut self) -> io::Result<()> {
-        while self.waiting.len() < WAITING_MAX
-            && let Some(message) = self.wire.message()?
+    fn parse_requests(&mut self) -> io::Result<()> {
+        while self.queued.len() < MAX_QUEUED_REQUESTS
+            && let Some(message) = self.wire.next_message()?
         {
-            let request = ask::read(message).map_err(|_| broken("a request is malformed"))?;
-            self.server.metrics.asked(&request.ask);
-            self.waiting.push_back(request);
+            let request = request::parse(message).map_err(|_| protocol_error("a request is malformed"))?;
+            self.server.metrics.record_request(&request.operation);
+            self.queued.push_back(request);
         }
         Ok(())
     }
 
     /// Writes an event if the client may read its node. Fails if the session is over.
-    fn tell(&mut self, told: Told) -> io::Result<()> {
-        match told {
-            Told::News(news, revision, acl, _room) => {
+    fn write_notification(&mut self, notification: Notification) -> io::Result<()> {
+        match notification {
+            Notification::Event(watch_event, revision, acl, _room) => {
                 self.check_user()?;
-                if self.may_read(&news.path, &acl) {
-                    answer::event(&mut self.wire.goes, &news, revision);
+                if self.may_read(&watch_event.path, &acl) {
+                    response::write_event(&mut self.wire.output, &watch_event, revision);
                 }
                 Ok(())
             }
-            Told::Over => Err(broken("the session is over, or another connection's")),
+            Notification::Close => Err(protocol_error("the session is over, or another connection's")),
         }
     }
 
     /// Writes the events up to revision `until`. Newer ones follow the next response, because a
     /// client registers a watch only when it receives the response.
-    pub fn hear(&mut self, until: i64) -> io::Result<()> {
-        self.hear_some(until, usize::MAX).map(drop)
+    pub fn write_events(&mut self, until: i64) -> io::Result<()> {
+        self.write_events_bounded(until, usize::MAX).map(drop)
     }
 
-    /// Like [`Self::hear`], but stops when so many bytes wait to be sent. Returns whether it stopped
+    /// Like [`Self::write_events`], but stops when so many bytes wait to be sent. Returns whether it stopped
     /// for that reason.
-    fn hear_some(&mut self, until: i64, bytes_max: usize) -> io::Result<bool> {
-        while let Some(told) = self.held.take().or_else(|| self.hears.try_recv().ok()) {
-            if matches!(told, Told::News(_, revision, ..) if revision > until) {
-                self.held = Some(told);
+    fn write_events_bounded(&mut self, until: i64, bytes_max: usize) -> io::Result<bool> {
+        while let Some(notification) = self.deferred.take().or_else(|| self.events.try_recv().ok()) {
+            if matches!(notification, Notification::Event(_, revision, ..) if revision > until) {
+                self.deferred = Some(notification);
                 break;
             }
-            self.tell(told)?;
-            if self.wire.goes.len() >= bytes_max {
+            self.write_notification(notification)?;
+            if self.wire.output.len() >= bytes_max {
                 return Ok(true);
             }
         }
@@ -365,8 +365,8 @@ impl Connection<'_> {
 
     /// Sends queued events in pieces, so that they are not all copied in front of the next response.
     async fn send_backlog(&mut self) -> io::Result<()> {
-        let until = self.server.follow.told();
-        while self.hear_some(until, KEPT_MAX)? {
+        let until = self.server.dispatcher.dispatched_revision();
+        while self.write_events_bounded(until, MAX_RETAINED_BYTES)? {
             self.wire.flush().await?;
         }
         Ok(())
@@ -374,8 +374,8 @@ impl Connection<'_> {
 
     /// Writes all events up to `revision`, which must precede a response at that revision.
     pub async fn catch_up(&mut self, revision: i64) -> io::Result<()> {
-        self.server.follow.until(revision).await;
-        self.hear(revision)
+        self.server.dispatcher.wait_for(revision).await;
+        self.write_events(revision)
     }
 
     /// Writes a response at the latest dispatched revision, after all events up to it.
@@ -385,97 +385,97 @@ impl Connection<'_> {
         error: i32,
         body: impl FnOnce(&mut BytesMut),
     ) -> io::Result<()> {
-        let revision = self.server.follow.told();
-        self.hear(revision)?;
-        answer::reply(&mut self.wire.goes, (xid, revision, error), body);
+        let revision = self.server.dispatcher.dispatched_revision();
+        self.write_events(revision)?;
+        response::write_reply(&mut self.wire.output, (xid, revision, error), body);
         Ok(())
     }
 
     /// Writes a response without a body.
-    pub fn bare(&mut self, xid: i32, error: i32) -> io::Result<()> {
+    pub fn reply_empty(&mut self, xid: i32, error: i32) -> io::Result<()> {
         self.reply(xid, error, |_| {})
     }
 
     /// Refuses a request that exceeds a limit. The connection stays open.
-    pub fn refuse(&mut self, xid: i32, limit: Limit) -> io::Result<()> {
+    pub fn reject_over_limit(&mut self, xid: i32, limit: Limit) -> io::Result<()> {
         limit.report();
-        self.bare(xid, code::BAD_ARGUMENTS)
+        self.reply_empty(xid, code::BAD_ARGUMENTS)
     }
 
-    async fn answer_next(&mut self) -> io::Result<Then> {
-        if matches!(self.waiting.front(), Some(Request { ask: Ask::Write { .. }, .. })) {
-            return self.answer_writes().await;
+    async fn handle_next(&mut self) -> io::Result<NextStep> {
+        if matches!(self.queued.front(), Some(Request { operation: Operation::Write { .. }, .. })) {
+            return self.handle_writes().await;
         }
-        let Some(Request { xid, ask }) = self.waiting.pop_front() else { return Ok(Then::Go) };
-        self.operation = metrics::name(&ask);
-        match ask {
-            Ask::Ping => self.bare(xid, 0)?,
-            Ask::Close => return self.close(xid).await,
-            Ask::Sync { path } => {
-                self.server.cell.barrier().await.map_err(failed)?;
-                let revision = Tree::now(&self.server.cell).revision();
+        let Some(Request { xid, operation }) = self.queued.pop_front() else { return Ok(NextStep::Continue) };
+        self.operation = metrics::operation_name(&operation);
+        match operation {
+            Operation::Ping => self.reply_empty(xid, 0)?,
+            Operation::Close => return self.close(xid).await,
+            Operation::Sync { path } => {
+                self.server.cell.barrier().await.map_err(to_io_error)?;
+                let revision = TreeView::current(&self.server.cell).revision();
                 self.catch_up(revision).await?;
-                answer::reply(&mut self.wire.goes, (xid, revision, 0), |out| {
+                response::write_reply(&mut self.wire.output, (xid, revision, 0), |out| {
                     out.string(&path);
                 });
             }
-            Ask::Refused(what) => {
-                self.server.refuse(what);
+            Operation::Unsupported(what) => {
+                self.server.record_unsupported(what);
                 // After any other error, a client would continue as if it were authenticated.
                 let error = if what == "sasl" { code::AUTH_FAILED } else { code::UNIMPLEMENTED };
-                self.bare(xid, error)?;
+                self.reply_empty(xid, error)?;
             }
-            Ask::Wrong(error) => self.bare(xid, error)?,
-            Ask::TooLarge(limit) => self.refuse(xid, limit)?,
-            Ask::Auth { scheme, proof } => return self.authenticate(xid, &scheme, &proof).await,
-            read => self.answer_read(xid, read).await?,
+            Operation::Invalid(error) => self.reply_empty(xid, error)?,
+            Operation::TooLarge(limit) => self.reject_over_limit(xid, limit)?,
+            Operation::Auth { scheme, credentials } => return self.authenticate(xid, &scheme, &credentials).await,
+            read => self.handle_read(xid, read).await?,
         }
-        Ok(Then::Go)
+        Ok(NextStep::Continue)
     }
 
-    async fn close(&mut self, xid: i32) -> io::Result<Then> {
-        let revision = znode::close(&self.server.cell, &self.session).await.map_err(failed)?;
-        answer::reply(&mut self.wire.goes, (xid, revision, 0), |_| {});
-        Ok(Then::End)
+    async fn close(&mut self, xid: i32) -> io::Result<NextStep> {
+        let revision = znode::close(&self.server.cell, &self.session).await.map_err(to_io_error)?;
+        response::write_reply(&mut self.wire.output, (xid, revision, 0), |_| {});
+        Ok(NextStep::Close)
     }
 
     /// Adds an identity to the connection, and to the replicated session that authorizes its
     /// writes.
-    async fn authenticate(&mut self, xid: i32, scheme: &[u8], proof: &[u8]) -> io::Result<Then> {
-        let shown = auth::shown(scheme, proof);
+    async fn authenticate(&mut self, xid: i32, scheme: &[u8], credentials: &[u8]) -> io::Result<NextStep> {
+        let identity = auth::authenticate(scheme, credentials);
         let others =
-            self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != shown.as_ref());
-        let count = others.count() + usize::from(shown.is_some());
-        if let Err(limit) = AUTH_BYTES.check(proof.len()).and(AUTH_IDS.check(count)) {
+            self.ids.iter().filter(|id| id.scheme == "digest" && Some(*id) != identity.as_ref());
+        let count = others.count() + usize::from(identity.is_some());
+        if let Err(limit) = AUTH_BYTES.check(credentials.len()).and(AUTH_IDS.check(count)) {
             limit.report();
-            self.bare(xid, code::AUTH_FAILED)?;
-            return Ok(Then::End);
+            self.reply_empty(xid, code::AUTH_FAILED)?;
+            return Ok(NextStep::Close);
         }
-        match shown {
+        match identity {
             Some(id) if self.ids.contains(&id) => {}
             Some(id) => {
                 self.ids.push(id);
-                if !znode::identify(&self.server.cell, &self.session, &self.ids)
+                if !znode::set_auth_ids(&self.server.cell, &self.session, &self.ids)
                     .await
-                    .map_err(failed)?
+                    .map_err(to_io_error)?
                 {
-                    return Ok(Then::End);
+                    return Ok(NextStep::Close);
                 }
             }
             // The `ip` identity was added on connect.
             None if scheme == b"ip" => {}
             None => {
-                self.server.refuse("addauth with another scheme than digest");
-                self.bare(xid, code::AUTH_FAILED)?;
-                return Ok(Then::End);
+                self.server.record_unsupported("addauth with another scheme than digest");
+                self.reply_empty(xid, code::AUTH_FAILED)?;
+                return Ok(NextStep::Close);
             }
         }
-        self.bare(xid, 0)?;
-        Ok(Then::Go)
+        self.reply_empty(xid, 0)?;
+        Ok(NextStep::Continue)
     }
 
     /// Expands an operation's ACL. An invalid ACL turns it into an operation that always fails.
-    fn meant(&self, (mut op, shape): (ZnodeOp, Shape)) -> (ZnodeOp, Shape) {
+    fn expand_op(&self, (mut op, shape): (ZnodeOp, ResultShape)) -> (ZnodeOp, ResultShape) {
         let (ZnodeOp::Create(NewZnode { path, acl, .. }) | ZnodeOp::SetAcl { path, acl, .. }) =
             &mut op
         else {
@@ -484,22 +484,22 @@ impl Connection<'_> {
         let fits = |acl: &Acl| auth::check_size(acl).map_err(Limit::report).is_ok();
         // Check the size before expanding, which takes quadratic time, and after, because `auth`
         // entries multiply.
-        let meant = if fits(acl) { auth::meant(acl, &self.ids) } else { None };
-        match meant.filter(fits) {
-            Some(meant) => {
-                *acl = meant;
+        let expanded = if fits(acl) { auth::expand_acl(acl, &self.ids) } else { None };
+        match expanded.filter(fits) {
+            Some(expanded) => {
+                *acl = expanded;
                 (op, shape)
             }
-            None => (never(path.clone()), Shape::Never(code::INVALID_ACL)),
+            None => (failing_op(path.clone()), ResultShape::Invalid(code::INVALID_ACL)),
         }
     }
 
     /// Expands the ACLs of a request, unless that makes it too large.
-    fn expand(&self, ops: Vec<(ZnodeOp, Shape)>) -> Result<Vec<(ZnodeOp, Shape)>, Limit> {
+    fn expand(&self, ops: Vec<(ZnodeOp, ResultShape)>) -> Result<Vec<(ZnodeOp, ResultShape)>, Limit> {
         let (mut expanded, mut bytes) = (Vec::with_capacity(ops.len()), 0);
         for op in ops {
-            let (op, shape) = self.meant(op);
-            bytes += size(&op);
+            let (op, shape) = self.expand_op(op);
+            bytes += op_size(&op);
             EXPANDED_BYTES.check(bytes)?;
             expanded.push((op, shape));
         }
@@ -507,57 +507,57 @@ impl Connection<'_> {
     }
 
     /// Proposes the writes at the front of the queue as one batch.
-    async fn answer_writes(&mut self) -> io::Result<Then> {
-        let (mut asked, mut requests) = (Vec::new(), Vec::new());
+    async fn handle_writes(&mut self) -> io::Result<NextStep> {
+        let (mut pending_writes, mut requests) = (Vec::new(), Vec::new());
         let (mut count, mut bytes) = (0, 0);
-        while let Some(Request { ask: Ask::Write { ops, .. }, .. }) = self.waiting.front() {
+        while let Some(Request { operation: Operation::Write { ops, .. }, .. }) = self.queued.front() {
             count += ops.len();
-            let next = ops.iter().map(|(op, _)| size(op)).sum::<usize>();
-            if !requests.is_empty() && (count > TOGETHER_MAX || bytes + next > TOGETHER_BYTES) {
+            let next = ops.iter().map(|(op, _)| op_size(op)).sum::<usize>();
+            if !requests.is_empty() && (count > MAX_BATCH_OPS || bytes + next > MAX_BATCH_BYTES) {
                 break;
             }
-            let Some(Request { xid, ask: Ask::Write { ops, multi } }) = self.waiting.pop_front()
+            let Some(Request { xid, operation: Operation::Write { ops, multi } }) = self.queued.pop_front()
             else {
                 break;
             };
             let ops = match self.expand(ops) {
                 Ok(ops) => ops,
                 Err(limit) if requests.is_empty() => {
-                    return self.refuse(xid, limit).map(|()| Then::Go);
+                    return self.reject_over_limit(xid, limit).map(|()| NextStep::Continue);
                 }
                 Err(limit) => {
                     // The requests before it are answered first.
-                    self.waiting.push_front(Request { xid, ask: Ask::TooLarge(limit) });
+                    self.queued.push_front(Request { xid, operation: Operation::TooLarge(limit) });
                     break;
                 }
             };
-            bytes += ops.iter().map(|(op, _)| size(op)).sum::<usize>();
-            let targets = ops.iter().map(|(op, _)| Target::of(op)).collect();
+            bytes += ops.iter().map(|(op, _)| op_size(op)).sum::<usize>();
+            let targets = ops.iter().map(|(op, _)| AuditTarget::from_op(op)).collect();
             let checks = |op: &ZnodeOp| matches!(op, ZnodeOp::Check { .. });
             let (shapes, ops) =
                 ops.into_iter().map(|(op, shape)| ((shape, checks(&op)), op)).unzip();
-            asked.push(Asked { xid, shapes, targets, multi });
+            pending_writes.push(PendingWrite { xid, shapes, targets, multi });
             requests.push(ops);
         }
-        let apart = if requests.len() > 1 { requests.clone() } else { Vec::new() };
+        let unbatched = if requests.len() > 1 { requests.clone() } else { Vec::new() };
         match self.write(requests).await? {
-            Ok(answers) => self.written(&asked, &answers).await?,
+            Ok(answers) => self.reply_writes(&pending_writes, &answers).await?,
             // Retry individually, so that one rejected request does not fail the others.
-            Err(_) if !apart.is_empty() => {
-                for (one, request) in asked.iter().zip(apart) {
+            Err(_) if !unbatched.is_empty() => {
+                for (one, request) in pending_writes.iter().zip(unbatched) {
                     match self.write(vec![request]).await? {
-                        Ok(answers) => self.written(std::slice::from_ref(one), &answers).await?,
-                        Err(error) => self.not_written(one, error)?,
+                        Ok(answers) => self.reply_writes(std::slice::from_ref(one), &answers).await?,
+                        Err(error) => self.reply_write_error(one, error)?,
                     }
                 }
             }
             Err(error) => {
-                for one in &asked {
-                    self.not_written(one, error)?;
+                for one in &pending_writes {
+                    self.reply_write_error(one, error)?;
                 }
             }
         }
-        Ok(Then::Go)
+        Ok(NextStep::Continue)
     }
 
     /// Proposes writes. The inner error goes to the client. The outer one closes the connection,
@@ -565,53 +565,53 @@ impl Connection<'_> {
     async fn write(
         &self,
         requests: Vec<Vec<ZnodeOp>>,
-    ) -> io::Result<Result<Vec<synod_mvcc::ZnodeAnswer>, i32>> {
+    ) -> io::Result<Result<Vec<synod_mvcc::ZnodeResponse>, i32>> {
         match znode::write(&self.server.cell, &self.session, requests).await {
             Ok(answers) => Ok(Ok(answers)),
-            Err(why) => match why.kind() {
-                Kind::PermissionDenied | Kind::Unauthenticated => Ok(Err(code::NO_AUTH)),
-                Kind::ResourceExhausted => Ok(Err(code::SYSTEM)),
+            Err(err) => match err.kind() {
+                ErrorCode::PermissionDenied | ErrorCode::Unauthenticated => Ok(Err(code::NO_AUTH)),
+                ErrorCode::ResourceExhausted => Ok(Err(code::SYSTEM)),
                 // Larger than the server's request limit.
-                Kind::InvalidArgument => Ok(Err(code::BAD_ARGUMENTS)),
-                _ => Err(failed(why)),
+                ErrorCode::InvalidArgument => Ok(Err(code::BAD_ARGUMENTS)),
+                _ => Err(to_io_error(err)),
             },
         }
     }
 
     /// Answers a request that was refused as a whole.
-    fn not_written(&mut self, asked: &Asked, error: i32) -> io::Result<()> {
+    fn reply_write_error(&mut self, pending_writes: &PendingWrite, error: i32) -> io::Result<()> {
         if error == code::NO_AUTH {
-            self.audit_write(&asked.targets, ResourcePolicy::Abstains);
+            self.audit_write(&pending_writes.targets, ResourcePolicy::Abstains);
         }
-        self.bare(asked.xid, error)
+        self.reply_empty(pending_writes.xid, error)
     }
 
-    async fn written(
+    async fn reply_writes(
         &mut self,
-        asked: &[Asked],
-        answers: &[synod_mvcc::ZnodeAnswer],
+        pending_writes: &[PendingWrite],
+        answers: &[synod_mvcc::ZnodeResponse],
     ) -> io::Result<()> {
-        for (Asked { xid, shapes, targets, multi }, answer) in asked.iter().zip(answers) {
-            if let Err((culprit, ZnodeError::NoAuth)) = &answer.done
-                && let Some(target) = targets.get(*culprit)
+        for (PendingWrite { xid, shapes, targets, multi }, answer) in pending_writes.iter().zip(answers) {
+            if let Err((failed_index, ZnodeError::NoAuth)) = &answer.result
+                && let Some(target) = targets.get(*failed_index)
             {
                 self.audit_write(std::slice::from_ref(target), ResourcePolicy::Denies);
             }
             self.catch_up(answer.revision).await?;
-            answer::written(&mut self.wire.goes, *xid, answer, shapes, *multi);
+            response::write_results(&mut self.wire.output, *xid, answer, shapes, *multi);
         }
         Ok(())
     }
 }
 
 /// Returns an operation's approximate encoded size.
-fn size(op: &ZnodeOp) -> usize {
+fn op_size(op: &ZnodeOp) -> usize {
     let of_data = |data: &Option<Bytes>| data.as_ref().map_or(0, Bytes::len);
     let (path, more) = match op {
         ZnodeOp::Create(new) => (&new.path, of_data(&new.data) + auth::acl_bytes(&new.acl)),
         ZnodeOp::Set { path, data, .. } => (path, of_data(data)),
         ZnodeOp::SetAcl { path, acl, .. } => (path, auth::acl_bytes(acl)),
-        ZnodeOp::Delete { path, .. } | ZnodeOp::Check { path, .. } | ZnodeOp::Clear { path } => {
+        ZnodeOp::Delete { path, .. } | ZnodeOp::Check { path, .. } | ZnodeOp::DeleteContainer { path } => {
             (path, 0)
         }
     };

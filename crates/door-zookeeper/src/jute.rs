@@ -12,9 +12,9 @@ pub struct Malformed;
 type Result<T> = std::result::Result<T, Malformed>;
 
 /// A decoder for one message.
-pub struct Reader(pub Bytes);
+pub struct JuteReader(pub Bytes);
 
-impl Reader {
+impl JuteReader {
     /// Reads a one-byte boolean.
     pub fn bool(&mut self) -> Result<bool> {
         Ok(self.0.try_get_u8().map_err(|_| Malformed)? != 0)
@@ -49,7 +49,7 @@ impl Reader {
     }
 
     /// Reads a count followed by that many items.
-    pub fn list<T>(&mut self, mut one: impl FnMut(&mut Reader) -> Result<T>) -> Result<Vec<T>> {
+    pub fn list<T>(&mut self, mut one: impl FnMut(&mut JuteReader) -> Result<T>) -> Result<Vec<T>> {
         let n = self.int()?.max(0);
         // Do not preallocate: each item consumes input, so a bogus count fails when the input runs
         // out.
@@ -62,14 +62,14 @@ impl Reader {
 }
 
 /// Jute encoding for output buffers.
-pub trait Put {
+pub trait JuteWrite {
     /// Writes length-prefixed bytes.
     fn string(&mut self, text: &[u8]);
     /// Writes length-prefixed bytes, or null.
     fn buffer(&mut self, data: Option<&[u8]>);
 }
 
-impl Put for BytesMut {
+impl JuteWrite for BytesMut {
     fn string(&mut self, text: &[u8]) {
         self.put_i32(text.len() as i32);
         self.put_slice(text);

@@ -1,8 +1,8 @@
 //! ZooKeeper's protocol on top of one member, so that ZooKeeper clients work unchanged.
 //!
-//! **How a request runs**: a connection parses requests in order ([`ask`]), proposes writes in
+//! **How a request runs**: a connection parses requests in order ([`request`]), proposes writes in
 //! batches ([`synod_services::znode`]), reads from this member's published state, and responds in
-//! the same order ([`answer`]). ACLs match the client's identities ([`auth`]). One dispatcher
+//! the same order ([`response`]). ACLs match the client's identities ([`auth`]). One dispatcher
 //! delivers watch events to all connections ([`watches`]).
 //!
 //! **Invariants**
@@ -13,27 +13,27 @@
 //!
 //! **Must not know**: consensus, journal, store.
 
-mod answer;
-mod ask;
+mod response;
+mod request;
 mod auth;
 mod budget;
 mod connection;
-mod follow;
+mod dispatcher;
 pub mod jute;
-mod lists;
+mod child_cache;
 mod metrics;
 mod reads;
-mod rights;
+mod permissions;
 mod server;
-mod troubles;
+mod problems;
 mod watches;
-mod words;
+mod four_letter;
 
 pub use metrics::METRICS;
 pub use server::{Limits, Server};
-pub use troubles::{Trouble, Troubles};
+pub use problems::{ClientProblem, ProblemLog};
 
 /// Returns whether `message` parses as a client request.
 pub fn is_request(message: bytes::Bytes) -> bool {
-    ask::read(message).is_ok()
+    request::parse(message).is_ok()
 }

@@ -1,9 +1,9 @@
 //! Metrics of the ZooKeeper API.
 
-use crate::ask::Ask;
+use crate::request::Operation;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
-use synod_metrics::{Counter, Family, Page, counter, gauge};
+use synod_metrics::{Counter, Family, MetricsPage, counter, gauge};
 
 /// The metric families of the ZooKeeper API.
 pub const METRICS: &[Family] = &[
@@ -36,47 +36,47 @@ pub struct Metrics {
 }
 
 /// Returns an operation's name in ZooKeeper's documentation.
-pub fn name(ask: &Ask) -> &'static str {
-    match ask {
-        Ask::Ping => "ping",
-        Ask::Close => "closeSession",
-        Ask::Exists { .. } => "exists",
-        Ask::Data { .. } => "getData",
-        Ask::Acl { .. } => "getACL",
-        Ask::Children { .. } => "getChildren",
-        Ask::Sync { .. } => "sync",
-        Ask::SetWatches(_) => "setWatches",
-        Ask::AddWatch { .. } => "addWatch",
-        Ask::Watches { ends: false, .. } => "checkWatches",
-        Ask::Watches { .. } => "removeWatches",
-        Ask::Ephemerals { .. } => "getEphemerals",
-        Ask::CountBelow { .. } => "getAllChildrenNumber",
-        Ask::Reads(_) => "multiRead",
-        Ask::WhoAmI => "whoAmI",
-        Ask::Auth { .. } => "addauth",
-        Ask::Write { multi: true, .. } => "multi",
-        Ask::Write { .. } => "write",
-        Ask::Refused(_) | Ask::Wrong(_) | Ask::TooLarge(_) => "refused",
+pub fn operation_name(operation: &Operation) -> &'static str {
+    match operation {
+        Operation::Ping => "ping",
+        Operation::Close => "closeSession",
+        Operation::Exists { .. } => "exists",
+        Operation::GetData { .. } => "getData",
+        Operation::GetAcl { .. } => "getACL",
+        Operation::GetChildren { .. } => "getChildren",
+        Operation::Sync { .. } => "sync",
+        Operation::SetWatches(_) => "setWatches",
+        Operation::AddWatch { .. } => "addWatch",
+        Operation::CheckWatches { remove: false, .. } => "checkWatches",
+        Operation::CheckWatches { .. } => "removeWatches",
+        Operation::Ephemerals { .. } => "getEphemerals",
+        Operation::CountDescendants { .. } => "getAllChildrenNumber",
+        Operation::MultiRead(_) => "multiRead",
+        Operation::WhoAmI => "whoAmI",
+        Operation::Auth { .. } => "addauth",
+        Operation::Write { multi: true, .. } => "multi",
+        Operation::Write { .. } => "write",
+        Operation::Unsupported(_) | Operation::Invalid(_) | Operation::TooLarge(_) => "refused",
     }
 }
 
 impl Metrics {
-    pub fn asked(&self, ask: &Ask) {
+    pub fn record_request(&self, operation: &Operation) {
         let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
-        *requests.entry(name(ask)).or_default() += 1;
+        *requests.entry(operation_name(operation)).or_default() += 1;
     }
 
     /// Writes all metrics, given the current session and watch counts.
-    pub fn show(&self, (sessions, watches): (usize, usize), page: &mut Page) {
+    pub fn write_to(&self, (sessions, watches): (usize, usize), page: &mut MetricsPage) {
         page.describe(METRICS);
-        page.number("synod_zookeeper_sessions", sessions);
-        page.number("synod_zookeeper_watches", watches);
-        page.number("synod_zookeeper_events_total", self.events.get());
+        page.scalar("synod_zookeeper_sessions", sessions);
+        page.scalar("synod_zookeeper_watches", watches);
+        page.scalar("synod_zookeeper_events_total", self.events.get());
         let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let requests = requests.into_iter().map(|(name, n)| (format!("operation=\"{name}\""), n));
-        page.rows("synod_zookeeper_requests_total", requests);
-        page.number("synod_zookeeper_refused_total", self.refused.get());
-        page.number("synod_zookeeper_expired_total", self.expired.get());
-        page.number("synod_zookeeper_no_session_total", self.no_session.get());
+        page.samples("synod_zookeeper_requests_total", requests);
+        page.scalar("synod_zookeeper_refused_total", self.refused.get());
+        page.scalar("synod_zookeeper_expired_total", self.expired.get());
+        page.scalar("synod_zookeeper_no_session_total", self.no_session.get());
     }
 }

@@ -1,22 +1,22 @@
 //! Handles reads and watch requests.
 
-use crate::answer;
-use crate::ask::{Ask, GET_CHILDREN, GET_DATA, Watched, code, is_path};
+use crate::response;
+use crate::request::{Operation, GET_CHILDREN, GET_DATA, RestoredWatches, code, is_valid_path};
 use crate::budget::{
     CHILDREN, LARGE_RESPONSE_WAIT, LARGE_RESPONSES, Limit, RESPONSE_BYTES, RESTORED_WATCHES,
     SMALL_RESPONSE_BYTES,
 };
-use crate::connection::{Connection, broken, failed};
-use crate::jute::Put;
-use crate::watches::{Change, Mode, News, Of};
-use crate::{auth, server::Inner};
+use crate::connection::{Connection, protocol_error, to_io_error};
+use crate::jute::JuteWrite;
+use crate::watches::{EventType, WatchMode, WatchEvent, WatchAspect};
+use crate::{auth, server::ServerState};
 use bytes::{BufMut, Bytes, BytesMut};
 use std::collections::BTreeSet;
 use std::io;
 use synod_mvcc::{ZnodeStat, perms};
-use synod_services::Kind;
+use synod_services::ErrorCode;
 use synod_services::access::ResourcePolicy;
-use synod_services::znode::{Node, Tree};
+use synod_services::znode::{Node, TreeView};
 use tokio::task::coop::consume_budget;
 use tokio::time::timeout;
 
@@ -29,52 +29,52 @@ fn list_bytes<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> usize {
 }
 
 impl Connection<'_> {
-    pub async fn answer_read(&mut self, xid: i32, ask: Ask) -> io::Result<()> {
-        match ask {
-            Ask::SetWatches(watched) => self.set_watches(xid, watched).await,
-            Ask::AddWatch { path, mode } => {
-                let revision = self.watch_on([(path, mode)])?;
-                self.hear(revision)?;
+    pub async fn handle_read(&mut self, xid: i32, operation: Operation) -> io::Result<()> {
+        match operation {
+            Operation::SetWatches(restored) => self.set_watches(xid, restored).await,
+            Operation::AddWatch { path, mode } => {
+                let revision = self.watch_persistent([(path, mode)])?;
+                self.write_events(revision)?;
                 let head = (xid, revision, 0);
-                answer::reply(&mut self.wire.goes, head, |out| out.put_i32(0));
+                response::write_reply(&mut self.wire.output, head, |out| out.put_i32(0));
                 Ok(())
             }
-            Ask::Watches { path, ways, ends } => {
-                let is_watched = self.server.follow.watched(self.client, &path, ways, ends);
-                self.bare(xid, if is_watched { 0 } else { code::NO_WATCHER })
+            Operation::CheckWatches { path, watch_types, remove } => {
+                let is_watched = self.server.dispatcher.check_watches(self.client, &path, watch_types, remove);
+                self.reply_empty(xid, if is_watched { 0 } else { code::NO_WATCHER })
             }
-            Ask::WhoAmI => {
+            Operation::WhoAmI => {
                 let ids = self.ids.clone();
-                self.reply(xid, 0, |out| answer::known(out, &ids))
+                self.reply(xid, 0, |out| response::write_identities(out, &ids))
             }
-            Ask::Ephemerals { prefix } => {
-                let tree = Tree::now(&self.server.cell);
-                let mut paths = tree.ephemerals(&self.session).map_err(failed)?;
+            Operation::Ephemerals { prefix } => {
+                let tree = TreeView::current(&self.server.cell);
+                let mut paths = tree.ephemerals(&self.session).map_err(to_io_error)?;
                 paths.retain(|path| path.starts_with(&prefix));
                 if !self.reserve(list_bytes(&paths)).await? {
-                    return self.refuse(xid, RESPONSE_BYTES);
+                    return self.reject_over_limit(xid, RESPONSE_BYTES);
                 }
                 self.catch_up(tree.revision()).await?;
                 let head = (xid, tree.revision(), 0);
-                answer::reply(&mut self.wire.goes, head, |out| answer::names(out, paths.iter()));
+                response::write_reply(&mut self.wire.output, head, |out| response::write_names(out, paths.iter()));
                 Ok(())
             }
-            Ask::Reads(reads) => self.answer_reads(xid, reads).await,
-            of_one_node => self.answer_about(xid, of_one_node).await,
+            Operation::MultiRead(reads) => self.handle_multi_read(xid, reads).await,
+            of_one_node => self.handle_node_read(xid, of_one_node).await,
         }
     }
 
     /// Looks up a node. Returns an error code if the client has none of `perms`.
-    async fn look(
+    async fn lookup(
         &self,
-        tree: &Tree,
+        tree: &TreeView,
         path: &Bytes,
         perms: i32,
     ) -> io::Result<Result<Option<Node>, i32>> {
         // Yield cooperatively: reads rarely block, so a request with many would starve other
         // clients.
         consume_budget().await;
-        if !is_path(path, false) {
+        if !is_valid_path(path, false) {
             return Ok(Ok(None));
         }
         if !self.authorize_read(path, ResourcePolicy::Abstains) {
@@ -82,7 +82,7 @@ impl Connection<'_> {
         }
         match tree.node(path).await {
             // The right was withdrawn after the check above.
-            Err(e) if matches!(e.kind(), Kind::PermissionDenied | Kind::Unauthenticated) => {
+            Err(e) if matches!(e.kind(), ErrorCode::PermissionDenied | ErrorCode::Unauthenticated) => {
                 Ok(Err(code::NO_AUTH))
             }
             Ok(Some(node))
@@ -92,12 +92,12 @@ impl Connection<'_> {
             {
                 Ok(Err(code::NO_AUTH))
             }
-            found => found.map(Ok).map_err(failed),
+            found => found.map(Ok).map_err(to_io_error),
         }
     }
 
     /// Returns the bytes left for the current response after `used`.
-    fn room(&self, used: usize) -> usize {
+    fn remaining_bytes(&self, used: usize) -> usize {
         let is_large = self.wire.large_response.is_some();
         let max = if is_large { RESPONSE_BYTES.max } else { SMALL_RESPONSE_BYTES };
         max.saturating_sub(used + FIXED_BYTES)
@@ -105,7 +105,7 @@ impl Connection<'_> {
 
     /// Acquires a large-response permit; returns `false` if one is already held. If none is
     /// available, closes the connection, the only error that all clients retry.
-    async fn enlarge(&mut self) -> io::Result<bool> {
+    async fn acquire_large_permit(&mut self) -> io::Result<bool> {
         if self.wire.large_response.is_some() {
             return Ok(false);
         }
@@ -119,8 +119,8 @@ impl Connection<'_> {
 
     /// Returns whether the present response may have this size.
     async fn reserve(&mut self, bytes: usize) -> io::Result<bool> {
-        while bytes > self.room(0) {
-            if !self.enlarge().await? {
+        while bytes > self.remaining_bytes(0) {
+            if !self.acquire_large_permit().await? {
                 return Ok(false);
             }
         }
@@ -128,9 +128,9 @@ impl Connection<'_> {
     }
 
     /// Appends the names of a node's children to a response, unless that exceeds a limit.
-    async fn children(
+    async fn append_children(
         &mut self,
-        tree: &Tree,
+        tree: &TreeView,
         path: &[u8],
         node: &Node,
         out: &mut BytesMut,
@@ -139,13 +139,13 @@ impl Connection<'_> {
             return Ok(Err(limit));
         }
         let (server, pzxid) = (self.server, node.stat.pzxid);
-        server.follow.until(tree.revision()).await;
+        server.dispatcher.wait_for(tree.revision()).await;
         loop {
-            let room = self.room(out.len());
-            let cached = server.follow.listed(path, pzxid, |names| {
+            let room = self.remaining_bytes(out.len());
+            let cached = server.dispatcher.with_cached_children(path, pzxid, |names| {
                 let fits = list_bytes(names) <= room;
                 if fits {
-                    answer::names(out, names.iter());
+                    response::write_names(out, names.iter());
                 }
                 fits
             });
@@ -153,191 +153,191 @@ impl Connection<'_> {
                 return Ok(Ok(()));
             }
             if cached.is_none() {
-                let names = tree.children(path, usize::MAX, room).await.map_err(failed)?;
+                let names = tree.children(path, usize::MAX, room).await.map_err(to_io_error)?;
                 if list_bytes(&names) <= room {
-                    server.follow.list(server.cell.handle(), path, pzxid, tree.revision(), &names);
-                    answer::names(out, names.iter());
+                    server.dispatcher.cache_children(server.cell.handle(), path, pzxid, tree.revision(), &names);
+                    response::write_names(out, names.iter());
                     return Ok(Ok(()));
                 }
             }
-            if !self.enlarge().await? {
+            if !self.acquire_large_permit().await? {
                 return Ok(Err(RESPONSE_BYTES));
             }
         }
     }
 
-    async fn answer_about(&mut self, xid: i32, ask: Ask) -> io::Result<()> {
-        let (path, of, needed) = match &ask {
-            Ask::Exists { path, watch } | Ask::Data { path, watch } => {
-                (path, watch.then_some(Of::Node), perms::READ)
+    async fn handle_node_read(&mut self, xid: i32, operation: Operation) -> io::Result<()> {
+        let (path, aspect, needed) = match &operation {
+            Operation::Exists { path, watch } | Operation::GetData { path, watch } => {
+                (path, watch.then_some(WatchAspect::Node), perms::READ)
             }
-            Ask::Children { path, watch, .. } => (path, watch.then_some(Of::Children), perms::READ),
-            Ask::Acl { path } => (path, None, perms::READ | perms::ADMIN),
-            Ask::CountBelow { path } => (path, None, perms::READ),
-            _ => return Err(broken("this is no read")),
+            Operation::GetChildren { path, watch, .. } => (path, watch.then_some(WatchAspect::Children), perms::READ),
+            Operation::GetAcl { path } => (path, None, perms::READ | perms::ADMIN),
+            Operation::CountDescendants { path } => (path, None, perms::READ),
+            _ => return Err(protocol_error("this is no read")),
         };
         let (tree, found) = loop {
-            let tree = Tree::now(&self.server.cell);
-            let found = match self.look(&tree, path, needed).await? {
+            let tree = TreeView::current(&self.server.cell);
+            let found = match self.lookup(&tree, path, needed).await? {
                 Ok(found) => found,
-                Err(error) => return self.bare(xid, error),
+                Err(error) => return self.reply_empty(xid, error),
             };
             // Only `exists` sets a watch on a missing node.
-            let of = of.filter(|_| found.is_some() || matches!(ask, Ask::Exists { .. }));
-            let nodes: BTreeSet<_> = of.into_iter().map(|of| (of, path.clone())).collect();
-            if nodes.is_empty() || self.watch(nodes, tree.revision())?.is_empty() {
+            let aspect = aspect.filter(|_| found.is_some() || matches!(operation, Operation::Exists { .. }));
+            let nodes: BTreeSet<_> = aspect.into_iter().map(|aspect| (aspect, path.clone())).collect();
+            if nodes.is_empty() || self.watch_once(nodes, tree.revision())?.is_empty() {
                 break (tree, found);
             }
         };
-        let (mut names, mut below) = (BytesMut::new(), 0);
-        match (&ask, &found) {
-            (Ask::Children { .. }, Some(node)) => {
-                if let Err(limit) = self.children(&tree, path, node, &mut names).await? {
-                    return self.refuse(xid, limit);
+        let (mut names, mut descendants) = (BytesMut::new(), 0);
+        match (&operation, &found) {
+            (Operation::GetChildren { .. }, Some(node)) => {
+                if let Err(limit) = self.append_children(&tree, path, node, &mut names).await? {
+                    return self.reject_over_limit(xid, limit);
                 }
             }
-            (Ask::CountBelow { .. }, Some(_)) if !self.authorize_read_below(path) => {
-                return self.bare(xid, code::NO_AUTH);
+            (Operation::CountDescendants { .. }, Some(_)) if !self.authorize_read_below(path) => {
+                return self.reply_empty(xid, code::NO_AUTH);
             }
-            (Ask::CountBelow { .. }, Some(_)) => {
-                below = tree.count_below(path).await.map_err(failed)?
+            (Operation::CountDescendants { .. }, Some(_)) => {
+                descendants = tree.count_descendants(path).await.map_err(to_io_error)?
             }
             _ => {}
         }
         self.catch_up(tree.revision()).await?;
         let Some(node) = found else {
-            answer::reply(&mut self.wire.goes, (xid, tree.revision(), code::NO_NODE), |_| {});
+            response::write_reply(&mut self.wire.output, (xid, tree.revision(), code::NO_NODE), |_| {});
             return Ok(());
         };
-        answer::reply(&mut self.wire.goes, (xid, tree.revision(), 0), |out| match ask {
-            Ask::Data { .. } => {
+        response::write_reply(&mut self.wire.output, (xid, tree.revision(), 0), |out| match operation {
+            Operation::GetData { .. } => {
                 out.buffer(node.data().as_deref());
-                answer::stat(out, &node.stat);
+                response::write_stat(out, &node.stat);
             }
-            Ask::Acl { .. } => {
+            Operation::GetAcl { .. } => {
                 let entries = node.acl.entries();
                 let is_admin = node.acl.allows(&self.ids, perms::ADMIN);
-                answer::acl(out, &if is_admin { entries } else { auth::veiled(entries) });
-                answer::stat(out, &node.stat);
+                response::write_acl(out, &if is_admin { entries } else { auth::mask_digests(entries) });
+                response::write_stat(out, &node.stat);
             }
-            Ask::Children { stat, .. } => {
+            Operation::GetChildren { stat, .. } => {
                 out.put_slice(&names);
                 if stat {
-                    answer::stat(out, &node.stat);
+                    response::write_stat(out, &node.stat);
                 }
             }
-            Ask::CountBelow { .. } => out.put_i32(below as i32),
-            _ => answer::stat(out, &node.stat),
+            Operation::CountDescendants { .. } => out.put_i32(descendants as i32),
+            _ => response::write_stat(out, &node.stat),
         });
         Ok(())
     }
 
     /// Handles `multiRead`: all reads use one snapshot, and each has its own error.
-    async fn answer_reads(&mut self, xid: i32, reads: Vec<(Bytes, Of)>) -> io::Result<()> {
-        let (tree, mut all) = (Tree::now(&self.server.cell), BytesMut::new());
-        for (path, of) in reads {
-            match (self.look(&tree, &path, perms::READ).await?, of) {
-                (Ok(Some(node)), Of::Node) => {
+    async fn handle_multi_read(&mut self, xid: i32, reads: Vec<(Bytes, WatchAspect)>) -> io::Result<()> {
+        let (tree, mut all) = (TreeView::current(&self.server.cell), BytesMut::new());
+        for (path, aspect) in reads {
+            match (self.lookup(&tree, &path, perms::READ).await?, aspect) {
+                (Ok(Some(node)), WatchAspect::Node) => {
                     if !self.reserve(all.len() + node.stat.data_length as usize).await? {
-                        return self.refuse(xid, RESPONSE_BYTES);
+                        return self.reject_over_limit(xid, RESPONSE_BYTES);
                     }
-                    answer::part(&mut all, GET_DATA);
+                    response::write_multi_header(&mut all, GET_DATA);
                     all.buffer(node.data().as_deref());
-                    answer::stat(&mut all, &node.stat);
+                    response::write_stat(&mut all, &node.stat);
                 }
-                (Ok(Some(node)), Of::Children) => {
-                    answer::part(&mut all, GET_CHILDREN);
-                    if let Err(limit) = self.children(&tree, &path, &node, &mut all).await? {
-                        return self.refuse(xid, limit);
+                (Ok(Some(node)), WatchAspect::Children) => {
+                    response::write_multi_header(&mut all, GET_CHILDREN);
+                    if let Err(limit) = self.append_children(&tree, &path, &node, &mut all).await? {
+                        return self.reject_over_limit(xid, limit);
                     }
                 }
-                (Ok(None), _) => answer::failed_part(&mut all, code::NO_NODE),
-                (Err(error), _) => answer::failed_part(&mut all, error),
+                (Ok(None), _) => response::write_multi_error(&mut all, code::NO_NODE),
+                (Err(error), _) => response::write_multi_error(&mut all, error),
             }
         }
-        answer::last_part(&mut all);
+        response::write_multi_end(&mut all);
         self.catch_up(tree.revision()).await?;
         let head = (xid, tree.revision(), 0);
-        answer::reply(&mut self.wire.goes, head, |out| out.put_slice(&all));
+        response::write_reply(&mut self.wire.output, head, |out| out.put_slice(&all));
         Ok(())
     }
 
     /// Sets watches as of revision `seen`, and returns the nodes that must be read again.
-    fn watch(&self, nodes: BTreeSet<(Of, Bytes)>, seen: i64) -> io::Result<BTreeSet<(Of, Bytes)>> {
-        let Inner { cell, follow, .. } = &**self.server;
-        follow.watch(cell.handle(), self.client, nodes, seen).map_err(Limit::disconnect)
+    fn watch_once(&self, nodes: BTreeSet<(WatchAspect, Bytes)>, seen_zxid: i64) -> io::Result<BTreeSet<(WatchAspect, Bytes)>> {
+        let ServerState { cell, dispatcher, .. } = &**self.server;
+        dispatcher.watch_once(cell.handle(), self.client, nodes, seen_zxid).map_err(Limit::disconnect)
     }
 
-    fn watch_on(&self, nodes: impl IntoIterator<Item = (Bytes, Mode)>) -> io::Result<i64> {
-        self.server.follow.watch_on(self.client, nodes).map_err(Limit::disconnect)
+    fn watch_persistent(&self, nodes: impl IntoIterator<Item = (Bytes, WatchMode)>) -> io::Result<i64> {
+        self.server.dispatcher.watch_persistent(self.client, nodes).map_err(Limit::disconnect)
     }
 
     /// Handles `setWatches`: fires the events that the client missed and restores the other
     /// watches.
-    async fn set_watches(&mut self, xid: i32, watched: Watched) -> io::Result<()> {
+    async fn set_watches(&mut self, xid: i32, restored: RestoredWatches) -> io::Result<()> {
         let lists =
-            [&watched.data, &watched.missing, &watched.children, &watched.always, &watched.below];
+            [&restored.data, &restored.exists, &restored.children, &restored.persistent, &restored.recursive];
         // Clients ignore an error in the response, and would wait for events that never come.
         RESTORED_WATCHES.check(lists.into_iter().map(Vec::len).sum()).map_err(Limit::disconnect)?;
         // Persistent watches do not replay missed events.
         let on = |paths: Vec<Bytes>, mode| paths.into_iter().map(move |path| (path, mode));
-        self.watch_on(on(watched.always, Mode::Always).chain(on(watched.below, Mode::Below)))?;
-        let of = |paths: Vec<Bytes>, was| paths.into_iter().map(move |path| (path, was));
-        let mut left: Vec<(Bytes, Was)> = of(watched.data, Was::There)
-            .chain(of(watched.missing, Was::Missing))
-            .chain(of(watched.children, Was::Parent))
+        self.watch_persistent(on(restored.persistent, WatchMode::Persistent).chain(on(restored.recursive, WatchMode::Recursive)))?;
+        let tagged = |paths: Vec<Bytes>, kind| paths.into_iter().map(move |path| (path, kind));
+        let mut left: Vec<(Bytes, RestoredKind)> = tagged(restored.data, RestoredKind::Data)
+            .chain(tagged(restored.exists, RestoredKind::Exists))
+            .chain(tagged(restored.children, RestoredKind::Children))
             .collect();
         // A large znode is read once, however often it is named.
         let mut named = BTreeSet::new();
         left.retain(|watch| named.insert(watch.clone()));
-        let (mut revision, mut missed) = (0, Vec::<News>::new());
+        let (mut revision, mut missed) = (0, Vec::<WatchEvent>::new());
         while !left.is_empty() || revision == 0 {
-            let tree = Tree::now(&self.server.cell);
+            let tree = TreeView::current(&self.server.cell);
             revision = tree.revision();
             let mut nodes = BTreeSet::new();
-            for (path, was) in &left {
-                let Ok(node) = self.look(&tree, path, 0).await? else { continue };
+            for (path, kind) in &left {
+                let Ok(node) = self.lookup(&tree, path, 0).await? else { continue };
                 let may_read = node.as_ref().is_none_or(|node| self.may_read(path, &node.acl));
-                match was.changed(node.map(|node| node.stat).as_ref(), watched.seen) {
-                    Some(change) if may_read => missed.push(News { change, path: path.clone() }),
+                match kind.change_since(node.map(|node| node.stat).as_ref(), restored.last_zxid) {
+                    Some(change) if may_read => missed.push(WatchEvent { change, path: path.clone() }),
                     // A client without read permission gets no event.
                     Some(_) => {}
-                    None => drop(nodes.insert((was.of(), path.clone()))),
+                    None => drop(nodes.insert((kind.aspect(), path.clone()))),
                 }
             }
-            let late = self.watch(nodes, revision)?;
-            left.retain(|(path, was)| late.contains(&(was.of(), path.clone())));
+            let late = self.watch_once(nodes, revision)?;
+            left.retain(|(path, kind)| late.contains(&(kind.aspect(), path.clone())));
         }
         self.catch_up(revision).await?;
-        missed.iter().for_each(|news| answer::event(&mut self.wire.goes, news, -1));
-        answer::reply(&mut self.wire.goes, (xid, revision, 0), |_| {});
+        missed.iter().for_each(|watch_event| response::write_event(&mut self.wire.output, watch_event, -1));
+        response::write_reply(&mut self.wire.output, (xid, revision, 0), |_| {});
         Ok(())
     }
 }
 
 /// The type of a restored watch: data, existence or children.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Was {
-    There,
-    Missing,
-    Parent,
+enum RestoredKind {
+    Data,
+    Exists,
+    Children,
 }
 
-impl Was {
-    fn of(self) -> Of {
+impl RestoredKind {
+    fn aspect(self) -> WatchAspect {
         match self {
-            Was::There | Was::Missing => Of::Node,
-            Was::Parent => Of::Children,
+            RestoredKind::Data | RestoredKind::Exists => WatchAspect::Node,
+            RestoredKind::Children => WatchAspect::Children,
         }
     }
 
     /// Returns the change since revision `seen`, if any.
-    fn changed(self, now: Option<&ZnodeStat>, seen: i64) -> Option<Change> {
+    fn change_since(self, now: Option<&ZnodeStat>, seen_zxid: i64) -> Option<EventType> {
         match (self, now) {
-            (Was::Missing, now) => now.map(|_| Change::Created),
-            (_, None) => Some(Change::Deleted),
-            (Was::There, Some(stat)) => (stat.mzxid > seen).then_some(Change::Data),
-            (Was::Parent, Some(stat)) => (stat.pzxid > seen).then_some(Change::Children),
+            (RestoredKind::Exists, now) => now.map(|_| EventType::Created),
+            (_, None) => Some(EventType::Deleted),
+            (RestoredKind::Data, Some(stat)) => (stat.mzxid > seen_zxid).then_some(EventType::Data),
+            (RestoredKind::Children, Some(stat)) => (stat.pzxid > seen_zxid).then_some(EventType::Children),
         }
     }
 }
@@ -349,17 +349,17 @@ mod tests {
     #[test]
     fn what_was_missed_is_known_by_revisions() {
         let stat = ZnodeStat { mzxid: 5, pzxid: 9, ..ZnodeStat::default() };
-        for (was, now, seen, change) in [
-            (Was::There, Some(&stat), 5, None),
-            (Was::There, Some(&stat), 4, Some(Change::Data)),
-            (Was::There, None, 9, Some(Change::Deleted)),
-            (Was::Missing, None, 1, None),
-            (Was::Missing, Some(&stat), 9, Some(Change::Created)),
-            (Was::Parent, Some(&stat), 8, Some(Change::Children)),
-            (Was::Parent, Some(&stat), 9, None),
-            (Was::Parent, None, 9, Some(Change::Deleted)),
+        for (kind, now, seen_zxid, change) in [
+            (RestoredKind::Data, Some(&stat), 5, None),
+            (RestoredKind::Data, Some(&stat), 4, Some(EventType::Data)),
+            (RestoredKind::Data, None, 9, Some(EventType::Deleted)),
+            (RestoredKind::Exists, None, 1, None),
+            (RestoredKind::Exists, Some(&stat), 9, Some(EventType::Created)),
+            (RestoredKind::Children, Some(&stat), 8, Some(EventType::Children)),
+            (RestoredKind::Children, Some(&stat), 9, None),
+            (RestoredKind::Children, None, 9, Some(EventType::Deleted)),
         ] {
-            assert_eq!(was.changed(now, seen), change, "{was:?} {now:?} {seen}");
+            assert_eq!(kind.change_since(now, seen_zxid), change, "{kind:?} {now:?} {seen_zxid}");
         }
     }
 }

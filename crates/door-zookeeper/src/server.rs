@@ -2,27 +2,27 @@
 
 use crate::budget::LARGE_RESPONSES;
 use crate::connection;
-use crate::follow::Follow;
+use crate::dispatcher::Dispatcher;
 use crate::metrics::Metrics;
-use crate::rights;
-use crate::troubles::{Trouble, Troubles};
+use crate::permissions;
+use crate::problems::{ClientProblem, ProblemLog};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_http::{Counts, Listen};
-use synod_metrics::Page;
+use synod_http::{ServerStats, ListenConfig};
+use synod_metrics::MetricsPage;
 use synod_net::Tls;
 use synod_services::Keyspace;
-use synod_services::access::{Asker, Certificate, Who, asked_by, at_once};
+use synod_services::access::{CallerContext, ClientCertificate, Principal, run_as_caller, run_as_caller_sync};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 /// Delay after a failed accept.
-const PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// TCP keepalive time, to detect clients that vanish silently.
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
 
 /// Per-client limits.
 #[derive(Clone, Copy, Debug)]
@@ -34,7 +34,7 @@ pub struct Limits {
     /// Maximum watches per connection.
     pub watches: usize,
     /// Timeout for the connect request and for socket writes.
-    pub patience: Duration,
+    pub io_timeout: Duration,
 }
 
 impl Default for Limits {
@@ -43,34 +43,34 @@ impl Default for Limits {
             message_bytes: 1 << 20,
             timeout_ms: (4_000, 40_000),
             watches: 200_000,
-            patience: Duration::from_secs(30),
+            io_timeout: Duration::from_secs(30),
         }
     }
 }
 
 /// State shared by all connections.
-pub struct Inner {
+pub struct ServerState {
     pub cell: Keyspace,
-    pub follow: Follow,
+    pub dispatcher: Dispatcher,
     pub metrics: Metrics,
-    pub troubles: Troubles,
+    pub problems: ProblemLog,
     pub limits: Limits,
-    pub counts: Arc<Counts>,
+    pub counts: Arc<ServerStats>,
     /// One permit for each large response that may be built or wait for its client.
     pub large_responses: Arc<Semaphore>,
 }
 
-impl Inner {
+impl ServerState {
     /// Records that the current client requested an unimplemented feature.
-    pub fn refuse(&self, what: &'static str) {
+    pub fn record_unsupported(&self, what: &'static str) {
         self.metrics.refused.inc();
-        self.troubles.meet(Trouble::NotBuilt(what));
+        self.problems.record_for_caller(ClientProblem::Unsupported(what));
     }
 }
 
 /// A node's ZooKeeper server. Dropping it stops the listeners.
 pub struct Server {
-    inner: Arc<Inner>,
+    inner: Arc<ServerState>,
     _tasks: JoinSet<()>,
 }
 
@@ -79,15 +79,15 @@ impl Server {
     /// drained with them.
     pub async fn open(
         cell: Keyspace,
-        listening: &[Listen],
-        counts: Arc<Counts>,
+        listening: &[ListenConfig],
+        counts: Arc<ServerStats>,
         limits: Limits,
     ) -> io::Result<Server> {
-        let follow = Follow::new(cell.handle().feed().newest(), limits.watches);
-        let (metrics, troubles) = Default::default();
+        let dispatcher = Dispatcher::new(cell.handle().feed().newest(), limits.watches);
+        let (metrics, problems) = Default::default();
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES.max));
         let inner =
-            Arc::new(Inner { cell, follow, metrics, troubles, limits, counts, large_responses });
+            Arc::new(ServerState { cell, dispatcher, metrics, problems, limits, counts, large_responses });
         let mut tasks = JoinSet::new();
         for listen in listening {
             let listener = TcpListener::bind(listen.address).await.map_err(|e| {
@@ -98,83 +98,83 @@ impl Server {
         }
         let follower = inner.clone();
         tasks.spawn(async move {
-            let count = |told| follower.metrics.events.add(told);
-            follower.follow.run(follower.cell.handle(), count).await;
+            let count = |events| follower.metrics.events.add(events);
+            follower.dispatcher.run(follower.cell.handle(), count).await;
         });
         Ok(Server { inner, _tasks: tasks })
     }
 
     /// Returns the numbers of connected sessions and their watches.
     pub fn counts(&self) -> (usize, usize) {
-        self.inner.follow.counts()
+        self.inner.dispatcher.counts()
     }
 
     /// Returns recent client problems.
-    pub fn troubles(&self) -> &Troubles {
-        &self.inner.troubles
+    pub fn problems(&self) -> &ProblemLog {
+        &self.inner.problems
     }
 
     /// Writes the server's metrics.
-    pub fn show(&self, page: &mut Page) {
-        self.inner.metrics.show(self.counts(), page);
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        self.inner.metrics.write_to(self.counts(), page);
     }
 }
 
-async fn accept(server: Arc<Inner>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+async fn accept(server: Arc<ServerState>, listener: TcpListener, tls: Option<Arc<Tls>>) {
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
-            () = server.counts.left() => return,
+            () = server.counts.on_drain() => return,
         };
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(e) => {
                 tracing::warn!(error = %e, "accepting a client failed");
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         // `counts` records a connection over the limit, which is then closed.
-        let Some(place) = server.counts.enter(address.ip()) else { continue };
+        let Some(slot) = server.counts.admit(address.ip()) else { continue };
         let (server, tls) = (server.clone(), tls.clone());
         tokio::spawn(async move {
             if let Err(e) = serve(&server, stream, address, tls).await {
                 tracing::debug!(%address, error = %e, "a ZooKeeper client's connection ended");
             }
-            drop(place);
+            drop(slot);
         });
     }
 }
 
 async fn serve(
-    server: &Arc<Inner>,
+    server: &Arc<ServerState>,
     stream: TcpStream,
     address: SocketAddr,
     tls: Option<Arc<Tls>>,
 ) -> io::Result<()> {
     stream.set_nodelay(true)?;
-    let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_EVERY);
+    let keepalive = socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE);
     socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
-    let (stream, shown) = match &tls {
+    let (stream, peer_cert) = match &tls {
         None => (synod_net::Stream::Plain(stream), synod_net::PeerCertificate::default()),
         Some(tls) => tls.accept(stream).await?,
     };
-    let who = shown.serial().map_or(Who::Nobody, |serial| {
-        Certificate::new(shown.name.clone(), &serial, shown.issued_ms).holder(&server.cell.users())
+    let who = peer_cert.serial().map_or(Principal::Anonymous, |serial| {
+        ClientCertificate::new(peer_cert.name.clone(), &serial, peer_cert.issued_ms).principal(&server.cell.users())
     });
-    let asker = Asker::new(who, Some(address.ip()));
-    if !at_once(&asker, || rights::admit(&server.cell.users())) {
-        server.troubles.note(address.ip(), Trouble::Unknown);
+    let caller = CallerContext::new(who, Some(address.ip()));
+    if !run_as_caller_sync(&caller, || permissions::admit(&server.cell.users())) {
+        server.problems.record(address.ip(), ClientProblem::Unauthenticated);
         return Ok(());
     }
     let revoked = async {
         match &tls {
-            Some(tls) => tls.revoked(&shown).await,
+            Some(tls) => tls.revoked(&peer_cert).await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
-        served = asked_by(asker, connection::serve(server, stream)) => served,
+        served = run_as_caller(caller, connection::serve(server, stream)) => served,
         () = revoked => {
             tracing::info!(%address, "a client's certificate was revoked: its connection ends");
             Ok(())

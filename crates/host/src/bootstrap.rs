@@ -4,24 +4,24 @@
 //! In the latter case it has also lost its promises, so it rejoins as a learner under a new ID and
 //! replaces its old ID once in sync (`docs/decisions/0004-lost-disk.md`).
 
-use crate::backlog::Backlog;
-use crate::callers::Callers;
-use crate::cells::{self, Seats};
-use crate::check::Checker;
-use crate::core_loop::{CoreLoop, MAIN_CELL, STATUS_EVERY, Slowed, TICK, ToCore, give_out};
-use crate::disk::FileDisk;
-use crate::feed::Feed;
-use crate::handle::{Handle, Shared};
-use crate::identity::{Identity, first_members, has_journal, member_id, read_identity};
-use crate::journal::{self, SpareMaker};
+use crate::storage::journal_backlog::JournalBacklog;
+use crate::peer::inbound::InboundPeers;
+use crate::cells::{self, CellRegistry};
+use crate::hash_check::HashChecker;
+use crate::core_loop::{CoreLoop, MAIN_CELL, STATUS_INTERVAL_TICKS, ThrottleTracker, TICK, CoreMessage, deliver_responses};
+use crate::storage::disk::FileDisk;
+use crate::revision_feed::RevisionFeed;
+use crate::handle::{MemberHandle, Shared};
+use crate::storage::identity::{MemberIdentity, initial_members, has_journal, member_id, read_identity};
+use crate::storage::journal_writer::{self, SegmentPreallocator};
 use crate::mailbox::Mailbox;
-use crate::metrics::Metrics;
-use crate::rebuild;
-use crate::recall::{self, Lives};
-use crate::rest::Rest;
-use crate::restore::is_half_restored;
-use crate::transport::{Links, ask};
-use crate::wire::{Answer, Opening, PeerInfo};
+use crate::metrics::MemberMetrics;
+use crate::storage::rebuild;
+use crate::peer::pledge_check::{self, VerifiedIncarnations};
+use crate::peer::quiescence::Quiescence;
+use crate::storage::restore::is_half_restored;
+use crate::peer::transport::{PeerLinks, query_peer};
+use crate::wire::{HandshakeResponse, Handshake, PeerInfo};
 use std::collections::{HashMap, VecDeque};
 use std::fmt;
 use std::fs::File;
@@ -31,12 +31,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::{NodeId, Tick};
-use synod_cell::{Cell, CellLimits, Work};
+use synod_cell::{Replica, CellLimits, WriteRequest};
 use synod_consensus::{LiveRecords, Membership, Protocol, Recovered, SnapshotMeta};
-use synod_mvcc::{Command, FIRST_CELL, MemberInfo, State, StateLimits, Store};
+use synod_mvcc::{Command, FIRST_CELL, MemberInfo, StateMachine, StateLimits, Store};
 use synod_net::Tls;
 use synod_store::{DiskOptions, DiskStore};
-use synod_wal::{Journal, Options, SegmentIndex};
+use synod_wal::{Journal, JournalOptions, SegmentIndex};
 use tokio::sync::{mpsc, oneshot, watch};
 
 /// Whether the member creates a cluster or joins one.
@@ -50,7 +50,7 @@ pub enum ClusterState {
 
 /// The configuration of a member.
 #[derive(Clone, Debug)]
-pub struct Config {
+pub struct MemberConfig {
     /// The member's name.
     pub name: String,
     /// The data directory, created if missing.
@@ -82,7 +82,7 @@ pub struct Config {
     pub feed_bytes: usize,
     /// The interval between consistency checks in milliseconds. With 0, checks run only after
     /// elections.
-    pub check_ms: u64,
+    pub hash_check_interval_ms: u64,
     /// The TLS configuration for peer connections, or `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
     /// Whether to set corrupt data aside and rebuild from the peers.
@@ -105,27 +105,27 @@ pub(crate) fn fail<E: fmt::Display>(what: impl fmt::Display) -> impl FnOnce(E) -
     move |e| StartError(format!("{what}: {e}"))
 }
 
-const ASK_TIMEOUT: Duration = Duration::from_millis(1_000);
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_millis(1_000);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Starts a node: its member of the first cell, then those of the other cells. Returns when the
 /// first can serve requests. Requests must come from the calling runtime, because responses are
 /// delivered there.
-pub async fn start(config: Config) -> Result<Handle, StartError> {
-    let first = launch(config.clone(), FIRST_CELL, Arc::new(Seats::new(&config.data_dir))).await?;
-    tokio::spawn(cells::follow(first.clone(), config.clone()));
-    cells::until_back(&first, &config).await;
+pub async fn start(config: MemberConfig) -> Result<MemberHandle, StartError> {
+    let first = launch(config.clone(), FIRST_CELL, Arc::new(CellRegistry::new(&config.data_dir))).await?;
+    tokio::spawn(cells::supervise_cells(first.clone(), config.clone()));
+    cells::wait_for_previous_cells(&first, &config).await;
     Ok(first)
 }
 
 /// Starts a member of one cell on dedicated threads.
 pub(crate) async fn launch(
-    config: Config,
+    config: MemberConfig,
     cell: u32,
-    seats: Arc<Seats>,
-) -> Result<Handle, StartError> {
+    registry: Arc<CellRegistry>,
+) -> Result<MemberHandle, StartError> {
     let (tx, rx) = oneshot::channel();
-    let doors = tokio::runtime::Handle::current();
+    let api_runtime = tokio::runtime::Handle::current();
     std::thread::Builder::new()
         .name("core".into())
         .spawn(move || {
@@ -137,7 +137,7 @@ pub(crate) async fn launch(
             match runtime {
                 Ok(runtime) => {
                     let local = tokio::task::LocalSet::new();
-                    local.block_on(&runtime, run(config, cell, seats, doors, tx));
+                    local.block_on(&runtime, run(config, cell, registry, api_runtime, tx));
                 }
                 Err(e) => drop(tx.send(Err(StartError(format!("cannot start a runtime: {e}"))))),
             }
@@ -147,19 +147,19 @@ pub(crate) async fn launch(
 }
 
 async fn run(
-    config: Config,
+    config: MemberConfig,
     cell: u32,
-    seats: Arc<Seats>,
-    doors: tokio::runtime::Handle,
-    ready: oneshot::Sender<Result<Handle, StartError>>,
+    registry: Arc<CellRegistry>,
+    api_runtime: tokio::runtime::Handle,
+    ready: oneshot::Sender<Result<MemberHandle, StartError>>,
 ) {
-    match prepare(config, cell, seats).await {
+    match prepare(config, cell, registry).await {
         Ok((core, _lock)) => {
             let handle = core.handle.clone();
-            let (answers, turns) = mpsc::unbounded_channel();
-            doors.spawn(give_out(turns));
+            let (responses, batches) = mpsc::unbounded_channel();
+            api_runtime.spawn(deliver_responses(batches));
             drop(ready.send(Ok(handle.clone())));
-            let end = core.run(answers).await;
+            let end = core.run(responses).await;
             if let Err(why) = &end {
                 tracing::error!(error = why, "the node stops");
             }
@@ -184,18 +184,18 @@ fn lock_dir(dir: &Path) -> Result<DirLock, StartError> {
 }
 
 async fn prepare(
-    config: Config,
+    config: MemberConfig,
     cell: u32,
-    seats: Arc<Seats>,
+    registry: Arc<CellRegistry>,
 ) -> Result<(CoreLoop, DirLock), StartError> {
     let dir = config.data_dir.clone();
     let lock = lock_dir(&dir)?;
-    let mut forgot = rebuild::begin(&config)?;
-    let rebuilding = forgot.is_some();
-    crate::peer_server::listen(&config, &seats).await?;
+    let mut rebuild_reason = rebuild::begin(&config)?;
+    let rebuilding = rebuild_reason.is_some();
+    crate::peer::server::listen(&config, &registry).await?;
     let mut identity = match read_identity(&dir)? {
         Some(identity) => {
-            agree_on_protocol(&config, &identity.protocol, &dir.display().to_string())?;
+            check_protocol(&config, &identity.protocol, &dir.display().to_string())?;
             identity
         }
         None => {
@@ -221,26 +221,26 @@ async fn prepare(
         rebuild::end(&dir)?;
     }
     let mut data = open(&config, &mut identity)?;
-    if let Some(what) = recall::forgotten(&config, &identity, &data.0).await {
+    if let Some(what) = pledge_check::find_lost_promises(&config, &identity, &data.0).await {
         tracing::warn!(error = what, "this member has forgotten what it promised");
         drop(data);
-        recall::give_up(&dir, &what)?;
-        forgot = rebuild::begin(&config)?;
+        pledge_check::mark_for_rebuild(&dir, &what)?;
+        rebuild_reason = rebuild::begin(&config)?;
         identity = find_identity(&config, cell, true).await?;
         identity.write(&dir)?;
         rebuild::end(&dir)?;
         data = open(&config, &mut identity)?;
     }
-    let founds = !identity.voters.is_empty();
-    let forgot = forgot.unwrap_or_default();
-    let core = assemble(&config, &identity, data, cell, seats.clone(), forgot)?;
-    seats.enter(core.handle.clone());
-    tokio::task::spawn_local(publish_self(core.handle.clone(), config, founds));
+    let is_founder = !identity.voters.is_empty();
+    let rebuild_reason = rebuild_reason.unwrap_or_default();
+    let core = assemble(&config, &identity, data, cell, registry.clone(), rebuild_reason)?;
+    registry.register(core.handle.clone());
+    tokio::task::spawn_local(publish_self(core.handle.clone(), config, is_founder));
     Ok((core, lock))
 }
 
 /// Checks that the configured protocol matches the one that the cell was created with.
-fn agree_on_protocol(config: &Config, made: &str, whose: &str) -> Result<(), StartError> {
+fn check_protocol(config: &MemberConfig, made: &str, whose: &str) -> Result<(), StartError> {
     match config.protocol {
         Some(wanted) if wanted.to_string() != made => Err(StartError(format!(
             "the cell of {whose} was made with protocol {made} and cannot run {wanted}: leave \
@@ -252,9 +252,9 @@ fn agree_on_protocol(config: &Config, made: &str, whose: &str) -> Result<(), Sta
 
 /// Determines the identity of a member without data. `lost` means that it is known to have been a
 /// member before.
-async fn find_identity(config: &Config, cell: u32, lost: bool) -> Result<Identity, StartError> {
-    let members = first_members(&config.initial_cluster, &config.token);
-    let fresh = Identity::first(
+async fn find_identity(config: &MemberConfig, cell: u32, lost: bool) -> Result<MemberIdentity, StartError> {
+    let members = initial_members(&config.initial_cluster, &config.token);
+    let fresh = MemberIdentity::for_initial_member(
         &config.name,
         &members,
         &config.token,
@@ -267,23 +267,23 @@ async fn find_identity(config: &Config, cell: u32, lost: bool) -> Result<Identit
         .flat_map(|(_, (_, urls))| urls.clone())
         .collect();
     let quorum = members.len() / 2 + 1;
-    let mut said = Instant::now();
+    let mut last_logged = Instant::now();
     loop {
-        let opening = Opening::Info { cell };
-        let (answers, silent) = ask_all(&others, &opening, config.tls.as_deref()).await;
-        for (url, answer) in &answers {
-            if let Answer::Info { cluster, members, protocol, .. } = answer {
-                agree_on_protocol(config, protocol, url)?;
-                let known = Known { url, cluster: *cluster, members, protocol };
-                return settle(config, fresh, known, lost).await;
+        let handshake = Handshake::Info { cell };
+        let (responses, silent) = query_peers(&others, &handshake, config.tls.as_deref()).await;
+        for (url, response) in &responses {
+            if let HandshakeResponse::Info { cluster, members, protocol, .. } = response {
+                check_protocol(config, protocol, url)?;
+                let existing = ExistingCluster { url, cluster: *cluster, members, protocol };
+                return identity_in_cluster(config, fresh, existing, lost).await;
             }
         }
-        if !lost && config.cluster_state == ClusterState::New && answers.len() + 1 >= quorum {
+        if !lost && config.cluster_state == ClusterState::New && responses.len() + 1 >= quorum {
             return Ok(fresh);
         }
-        if said.elapsed() > Duration::from_secs(5) {
-            said = Instant::now();
-            let (count, url) = (answers.len(), others.join(", "));
+        if last_logged.elapsed() > Duration::from_secs(5) {
+            last_logged = Instant::now();
+            let (count, url) = (responses.len(), others.join(", "));
             match lost {
                 false => {
                     tracing::warn!(count, url, error = silent, "waiting until enough peers answer");
@@ -296,32 +296,32 @@ async fn find_identity(config: &Config, cell: u32, lost: bool) -> Result<Identit
                 ),
             }
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// An existing cluster, as reported by one of its members.
-struct Known<'a> {
+struct ExistingCluster<'a> {
     url: &'a str,
     cluster: u64,
     members: &'a [PeerInfo],
     protocol: &'a str,
 }
 
-async fn settle(
-    config: &Config,
-    mut fresh: Identity,
-    known: Known<'_>,
+async fn identity_in_cluster(
+    config: &MemberConfig,
+    mut fresh: MemberIdentity,
+    existing: ExistingCluster<'_>,
     lost: bool,
-) -> Result<Identity, StartError> {
-    if config.cluster_state == ClusterState::New && known.cluster != fresh.cluster {
+) -> Result<MemberIdentity, StartError> {
+    if config.cluster_state == ClusterState::New && existing.cluster != fresh.cluster {
         return Err(StartError(format!(
             "{} belongs to cluster {:x}, not to {:x} which this initial cluster makes: check the \
              initial cluster and its token, or join with --initial-cluster-state existing",
-            known.url, known.cluster, fresh.cluster
+            existing.url, existing.cluster, fresh.cluster
         )));
     }
-    fresh.protocol = known.protocol.to_owned();
+    fresh.protocol = existing.protocol.to_owned();
     let mut urls = config.peer_urls.clone();
     urls.sort();
     let same = |m: &&PeerInfo| {
@@ -329,33 +329,33 @@ async fn settle(
         theirs.sort();
         theirs == urls
     };
-    let mut mine: Vec<&PeerInfo> = known.members.iter().filter(same).collect();
+    let mut mine: Vec<&PeerInfo> = existing.members.iter().filter(same).collect();
     mine.sort_by_key(|m| m.learner);
     let Some(me) = mine.first() else {
         return Err(StartError(format!(
             "the cluster of {} has no member with peer URLs {}: add it first (`member add`)",
-            known.url,
+            existing.url,
             urls.join(",")
         )));
     };
     let started = lost || !me.client_urls.is_empty();
-    if !started && known.cluster == fresh.cluster && me.id == fresh.id {
+    if !started && existing.cluster == fresh.cluster && me.id == fresh.id {
         return Ok(fresh);
     }
-    fresh.cluster = known.cluster;
+    fresh.cluster = existing.cluster;
     fresh.voters = Vec::new();
-    fresh.seeds = known.members.to_vec();
+    fresh.seeds = existing.members.to_vec();
     fresh.id = me.id;
     if started {
-        fresh.id = rejoin(config, &known).await?;
+        fresh.id = rejoin(config, &existing).await?;
     }
     Ok(fresh)
 }
 
 /// Asks the cluster to readmit this member under a new ID after it lost its data.
-async fn rejoin(config: &Config, known: &Known<'_>) -> Result<u64, StartError> {
-    let life = getrandom::u64().map_err(fail("no entropy"))?;
-    let id = member_id(&config.peer_urls, &config.token, life);
+async fn rejoin(config: &MemberConfig, existing: &ExistingCluster<'_>) -> Result<u64, StartError> {
+    let incarnation = getrandom::u64().map_err(fail("no entropy"))?;
+    let id = member_id(&config.peer_urls, &config.token, incarnation);
     let member = NodeId(id);
     tracing::warn!(%member, "this member was in the cluster and has lost its data: it rejoins");
     let member = PeerInfo {
@@ -365,13 +365,13 @@ async fn rejoin(config: &Config, known: &Known<'_>) -> Result<u64, StartError> {
         client_urls: Vec::new(),
         learner: true,
     };
-    let mut said = Instant::now();
+    let mut last_logged = Instant::now();
     loop {
-        for peer in known.members.iter().filter(|m| m.peer_urls != config.peer_urls) {
+        for peer in existing.members.iter().filter(|m| m.peer_urls != config.peer_urls) {
             for url in &peer.peer_urls {
-                let opening = Opening::Rejoin { cluster: known.cluster, member: member.clone() };
-                match ask(url, &opening, Duration::from_secs(8), config.tls.as_deref()).await {
-                    Ok(Answer::Welcome { .. }) => return Ok(id),
+                let handshake = Handshake::Rejoin { cluster: existing.cluster, member: member.clone() };
+                match query_peer(url, &handshake, Duration::from_secs(8), config.tls.as_deref()).await {
+                    Ok(HandshakeResponse::Welcome { .. }) => return Ok(id),
                     Ok(other) => {
                         tracing::info!(url, error = ?other, "a peer does not let us rejoin yet")
                     }
@@ -379,74 +379,74 @@ async fn rejoin(config: &Config, known: &Known<'_>) -> Result<u64, StartError> {
                 }
             }
         }
-        if said.elapsed() > Duration::from_secs(10) {
-            said = Instant::now();
+        if last_logged.elapsed() > Duration::from_secs(10) {
+            last_logged = Instant::now();
             tracing::warn!(
                 "still asking to rejoin; the cluster needs a quorum for that: if it has lost that for \
                  good, restore a snapshot"
             );
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Sends a request to each URL. Returns the responses and the last error.
-async fn ask_all(
+async fn query_peers(
     urls: &[String],
-    opening: &Opening,
+    handshake: &Handshake,
     tls: Option<&Tls>,
-) -> (Vec<(String, Answer)>, String) {
-    let (mut answers, mut silent) = (Vec::new(), String::new());
+) -> (Vec<(String, HandshakeResponse)>, String) {
+    let (mut responses, mut silent) = (Vec::new(), String::new());
     for url in urls {
-        match ask(url, opening, ASK_TIMEOUT, tls).await {
-            Ok(answer) => answers.push((url.clone(), answer)),
+        match query_peer(url, handshake, PEER_REQUEST_TIMEOUT, tls).await {
+            Ok(response) => responses.push((url.clone(), response)),
             Err(e) => silent = format!("{url}: {e}"),
         }
     }
-    (answers, silent)
+    (responses, silent)
 }
 
 /// A member's cell and journal.
-type Data = (Cell<DiskStore>, Journal<FileDisk>, SegmentIndex);
+type MemberData = (Replica<DiskStore>, Journal<FileDisk>, SegmentIndex);
 
 /// Opens journal and state.
-fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
+fn open(config: &MemberConfig, identity: &mut MemberIdentity) -> Result<MemberData, StartError> {
     let id = NodeId(identity.id);
-    if let Some(what) = identity.missing(&config.data_dir) {
+    if let Some(what) = identity.missing_data(&config.data_dir) {
         return Err(StartError(format!(
             "{what}; this node may have voted and acknowledged with it, and will do neither. If the \
              cluster has a quorum without it, start it with --rebuild to fetch everything from its \
              peers, else restore from a snapshot"
         )));
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let store = DiskStore::open(
         config.data_dir.join("state"),
         DiskOptions { cache_bytes: config.cache_bytes, ..DiskOptions::default() },
     )
     .map_err(fail("cannot open the state"))?;
     let limits = StateLimits { lease_ttl_min: config.lease_ttl_min };
-    let mut state = State::open(store, limits).map_err(fail("cannot read the state"))?;
+    let mut state = StateMachine::open(store, limits).map_err(fail("cannot read the state"))?;
     let mut snapshot = SnapshotMeta::default();
     if !identity.voters.is_empty() {
         let voters = identity.voters.iter().map(|id| NodeId(*id));
         let membership = Membership::of_voters(voters);
         snapshot = SnapshotMeta { index: 1, term: 1, membership, ..SnapshotMeta::default() };
         if state.applied() == 0 {
-            found(config, &mut state)?;
+            write_initial_state(config, &mut state)?;
         }
     }
     let disk = FileDisk::open(&config.data_dir.join("journal"))
         .map_err(fail("cannot open the journal's directory"))?;
-    let options = Options { segment_bytes: config.segment_bytes, ..Options::default() };
+    let options = JournalOptions { segment_bytes: config.segment_bytes, ..JournalOptions::default() };
     let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
     let opened = Journal::open_each(disk, identity.id, options, |segment, record| {
         let span = if record.cell == MAIN_CELL { live.push(segment, record.bytes) } else { None };
-        segments.note(segment, span);
+        segments.register(segment, span);
     });
     let (journal, recovery) = opened.map_err(|e| StartError(e.to_string()))?;
     segments.release_before(live.first_segment());
-    if let Some((file, offset)) = &recovery.cut {
+    if let Some((file, offset)) = &recovery.truncated_at {
         tracing::warn!(file, offset, "a torn write of the journal was cut");
     }
     if !identity.journal {
@@ -460,20 +460,20 @@ fn open(config: &Config, identity: &mut Identity) -> Result<Data, StartError> {
         index = state.applied(),
         revision = state.revision(),
         count = records.len(),
-        seconds = begun.elapsed().as_secs_f64(),
+        seconds = started.elapsed().as_secs_f64(),
         "opened the data with so many records of the journal"
     );
     let recovered = Recovered { snapshot, records, applied: 0 };
     let seed = getrandom::u64().map_err(fail("no entropy"))?;
     let protocol = identity.protocol.parse().map_err(StartError)?;
-    let cell = Cell::new(protocol, id, config.cell.clone(), state, recovered, seed, Tick(0))
+    let cell = Replica::new(protocol, id, config.cell.clone(), state, recovered, seed, Tick(0))
         .map_err(fail("cannot recover"))?;
     Ok((cell, journal, segments))
 }
 
 /// Writes the state that all initial members start from, at index 1.
-fn found(config: &Config, state: &mut State<DiskStore>) -> Result<(), StartError> {
-    let members = first_members(&config.initial_cluster, &config.token).into_iter().map(
+fn write_initial_state(config: &MemberConfig, state: &mut StateMachine<DiskStore>) -> Result<(), StartError> {
+    let members = initial_members(&config.initial_cluster, &config.token).into_iter().map(
         |(id, (name, peer_urls))| MemberInfo {
             id: NodeId(id),
             name,
@@ -488,32 +488,32 @@ fn found(config: &Config, state: &mut State<DiskStore>) -> Result<(), StartError
 }
 
 fn assemble(
-    config: &Config,
-    identity: &Identity,
-    (cell, journal, index): Data,
+    config: &MemberConfig,
+    identity: &MemberIdentity,
+    (cell, journal, index): MemberData,
     number: u32,
-    seats: Arc<Seats>,
-    forgot: String,
+    registry: Arc<CellRegistry>,
+    rebuild_reason: String,
 ) -> Result<CoreLoop, StartError> {
     let id = NodeId(identity.id);
-    let mailbox = Arc::new(Mailbox::<ToCore>::new());
-    let metrics = Arc::new(Metrics::default());
+    let mailbox = Arc::new(Mailbox::<CoreMessage>::new());
+    let metrics = Arc::new(MemberMetrics::default());
     let shared = Shared {
         mailbox: mailbox.clone(),
         reader: cell.reader(),
-        feed: Feed::new(cell.published().revision(), config.feed_bytes),
+        feed: RevisionFeed::new(cell.published().revision(), config.feed_bytes),
         metrics: metrics.clone(),
         cell: number,
-        seats,
+        registry,
         tls: config.tls.clone(),
         id,
         cluster: identity.cluster,
         protocol: identity.protocol.parse().map_err(StartError)?,
         started: SystemTime::now(),
-        data: config.data_dir.clone(),
+        data_dir: config.data_dir.clone(),
         leader: AtomicU64::new(0),
         term: AtomicU64::new(0),
-        leads: AtomicBool::new(false),
+        is_leader: AtomicBool::new(false),
         learner: AtomicBool::new(identity.voters.is_empty()),
         reads_alone: AtomicBool::new(false),
         ports_open: AtomicBool::new(false),
@@ -524,54 +524,54 @@ fn assemble(
         store_disk: AtomicU64::new(0),
         connected: Mutex::default(),
         silent: Mutex::default(),
-        hearings: Mutex::default(),
-        returning: Mutex::default(),
-        lives: Lives::default(),
-        forgot,
+        suspicions: Mutex::default(),
+        rejoining: Mutex::default(),
+        incarnations: VerifiedIncarnations::default(),
+        rebuild_reason,
     };
     let (dir, segment_bytes) = (config.data_dir.join("journal"), config.segment_bytes);
-    let spares = SpareMaker::new(dir.clone(), segment_bytes);
-    let backlog = Backlog { index, dir, node: id, segment_bytes };
+    let spares = SegmentPreallocator::new(dir.clone(), segment_bytes);
+    let backlog = JournalBacklog { index, dir, node: id, segment_bytes };
     let (jobs, _thread) =
-        journal::start(journal, spares, backlog, cell.last_index(), mailbox, metrics.clone())
+        journal_writer::start(journal, spares, backlog, cell.last_index(), mailbox, metrics.clone())
             .map_err(fail("cannot start the journal's thread"))?;
     let seeds = identity.seeds.iter().map(|p| (NodeId(p.id), p.peer_urls.clone())).collect();
     // A random prefix keeps tickets in the log unique across restarts.
-    let life = getrandom::u32().map_err(fail("no entropy"))?;
-    let began = (u64::from(life).max(1), cell.pledge().into());
+    let incarnation = getrandom::u32().map_err(fail("no entropy"))?;
+    let began = (u64::from(incarnation).max(1), cell.pledge().into());
     Ok(CoreLoop {
         cell,
-        handle: Handle(Arc::new(shared)),
-        links: Links::new(
+        handle: MemberHandle(Arc::new(shared)),
+        links: PeerLinks::new(
             identity.cluster,
             id,
             metrics,
-            TICK * STATUS_EVERY as u32,
+            TICK * STATUS_INTERVAL_TICKS as u32,
             config.tls.clone(),
             began,
         ),
         journal: jobs,
-        checker: Checker::new(id, config.check_ms),
+        checker: HashChecker::new(id, config.hash_check_interval_ms),
         seeds,
-        callers: Callers::default(),
+        inbound: InboundPeers::default(),
         start: Instant::now(),
-        next_ticket: u64::from(life >> 1) << 32,
+        next_ticket: u64::from(incarnation >> 1) << 32,
         waiting: HashMap::new(),
-        answered: Vec::new(),
+        responses: Vec::new(),
         members_changed: true,
         was_member: !identity.voters.is_empty(),
         ticks: 0,
-        slowed: Slowed::default(),
-        working: false,
+        throttle: ThrottleTracker::default(),
+        is_applying: false,
         end: None,
-        rest: Rest::default(),
+        quiescence: Quiescence::default(),
     })
 }
 
 /// Publishes this member's name and addresses, retrying until the cluster has them. Only an initial
 /// member adds itself. A joiner is already registered, even if its local state does not show that
 /// yet.
-async fn publish_self(handle: Handle, config: Config, founds: bool) {
+async fn publish_self(handle: MemberHandle, config: MemberConfig, is_founder: bool) {
     let me = MemberInfo {
         id: handle.id(),
         name: config.name,
@@ -592,10 +592,10 @@ async fn publish_self(handle: Handle, config: Config, founds: bool) {
                 peer_urls: known.peer_urls.clone(),
                 ..me.clone()
             }),
-            None if founds && handle.leader().is_some() => Command::MemberSet(me.clone()),
+            None if is_founder && handle.leader().is_some() => Command::MemberSet(me.clone()),
             None => continue,
         };
-        if let Err(e) = handle.propose(Work::Command(command.encode())).await {
+        if let Err(e) = handle.propose(WriteRequest::Command(command.encode())).await {
             tracing::debug!(error = ?e, "publishing this member's addresses failed");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }

@@ -4,106 +4,106 @@
 //!
 //! **Invariant**: a fatal error in any cell stops the node.
 
-use crate::bootstrap::{ClusterState, Config, launch};
-use crate::core_loop::{REMOVED, ToCore};
-use crate::disk::sync_dir;
-use crate::handle::{Handle, RequestError};
-use crate::identity::member_id;
-use crate::transport::ask;
-use crate::wire::{Answer, Opening};
+use crate::bootstrap::{ClusterState, MemberConfig, launch};
+use crate::core_loop::{REMOVED_MESSAGE, CoreMessage};
+use crate::storage::disk::sync_dir;
+use crate::handle::{MemberHandle, RequestError};
+use crate::storage::identity::member_id;
+use crate::peer::transport::query_peer;
+use crate::wire::{HandshakeResponse, Handshake};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::Duration;
 use synod_base::NodeId;
-use synod_cell::Work;
+use synod_cell::WriteRequest;
 use synod_consensus::{Change, Membership};
-use synod_mvcc::{CellInfo, Command, FIRST_CELL, MemberInfo, UsersChange};
+use synod_mvcc::{CellInfo, Command, FIRST_CELL, MemberInfo, AuthChange};
 use tokio::task::{JoinHandle, JoinSet};
 
 /// The marker file in the directory of a cell that this node was removed from.
-const LEFT: &str = "left";
+const LEFT_MARKER: &str = "left";
 /// The polling interval for the cell directory.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of polls between membership reconciliations with the first cell.
-const ALIGN_EVERY: u64 = 10;
+const RECONCILE_POLLS: u64 = 10;
 /// The number of polls between queries to members whose feature level is unknown.
-const GET_TO_KNOW_EVERY: u64 = 100;
-const START_AGAIN: Duration = Duration::from_secs(1);
-const BACK_WITHIN: Duration = Duration::from_secs(20);
-const ASK_TIMEOUT: Duration = Duration::from_secs(2);
+const FEATURE_QUERY_POLLS: u64 = 100;
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const CELL_START_TIMEOUT: Duration = Duration::from_secs(20);
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a user change waits for an unresponsive cell. Shorter than etcdctl's timeout.
-const TOLD_WITHIN: Duration = Duration::from_secs(4);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(4);
 /// This version's feature level. A member stops if it encounters an unknown command.
-pub(crate) const KNOWS: u32 = KNOWS_SEALING;
+pub(crate) const FEATURE_LEVEL: u32 = LEVEL_SEALING;
 /// The feature level that adds commands for multiple cells.
-const KNOWS_CELLS: u32 = 3;
+const LEVEL_CELLS: u32 = 3;
 /// The feature level that adds ZooKeeper znodes, including containers.
-const KNOWS_ZNODES: u32 = 5;
+const LEVEL_ZNODES: u32 = 5;
 /// The feature level that adds sealed secrets.
-const KNOWS_SEALING: u32 = 6;
+const LEVEL_SEALING: u32 = 6;
 
 /// The members running in this process, by cell number.
-pub(crate) struct Seats {
-    all: RwLock<BTreeMap<u32, Handle>>,
-    data: PathBuf,
-    /// The feature levels that other members reported (see [`KNOWS`]). Levels never decrease.
+pub(crate) struct CellRegistry {
+    all: RwLock<BTreeMap<u32, MemberHandle>>,
+    data_dir: PathBuf,
+    /// The feature levels that other members reported (see [`FEATURE_LEVEL`]). Levels never decrease.
     levels: Mutex<BTreeMap<NodeId, u32>>,
 }
 
-impl Seats {
-    pub fn new(data: &Path) -> Seats {
-        Seats { all: RwLock::default(), data: data.to_owned(), levels: Mutex::default() }
+impl CellRegistry {
+    pub fn new(data: &Path) -> CellRegistry {
+        CellRegistry { all: RwLock::default(), data_dir: data.to_owned(), levels: Mutex::default() }
     }
 
     /// Returns whether this node was a member of the cell, even if its data is not open yet. It
     /// must then not appear new to its peers, or they could treat the whole cell as new.
-    pub fn was_in(&self, cell: u32) -> bool {
-        let dir = if cell == FIRST_CELL { self.data.clone() } else { dir_of(&self.data, cell) };
+    pub fn was_member(&self, cell: u32) -> bool {
+        let dir = if cell == FIRST_CELL { self.data_dir.clone() } else { cell_dir(&self.data_dir, cell) };
         dir.join("member.json").exists()
     }
 
-    pub fn get(&self, cell: u32) -> Option<Handle> {
+    pub fn get(&self, cell: u32) -> Option<MemberHandle> {
         self.all.read().unwrap_or_else(|e| e.into_inner()).get(&cell).cloned()
     }
 
-    pub fn all(&self) -> Vec<Handle> {
+    pub fn all(&self) -> Vec<MemberHandle> {
         self.all.read().unwrap_or_else(|e| e.into_inner()).values().cloned().collect()
     }
 
     /// Returns the member of that cluster, or else the first cell's member, which reports its
     /// identity to the caller.
-    pub fn of_cluster(&self, cluster: u64) -> Option<Handle> {
+    pub fn by_cluster_id(&self, cluster: u64) -> Option<MemberHandle> {
         let all = self.all();
         all.iter().find(|h| h.cluster_id() == cluster).or(all.first()).cloned()
     }
 
-    pub fn enter(&self, handle: Handle) {
+    pub fn register(&self, handle: MemberHandle) {
         self.all.write().unwrap_or_else(|e| e.into_inner()).insert(handle.cell(), handle);
     }
 
-    fn leave(&self, cell: u32) -> Option<Handle> {
+    fn unregister(&self, cell: u32) -> Option<MemberHandle> {
         self.all.write().unwrap_or_else(|e| e.into_inner()).remove(&cell)
     }
 }
 
 /// Runs a member for each cell in the cell directory until the first cell stops.
-pub(crate) async fn follow(first: Handle, config: Config) {
-    let seats = first.0.seats.clone();
+pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
+    let registry = first.0.registry.clone();
     let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
     let mut quotas = BTreeMap::new();
-    let mut looks = 0;
+    let mut polls = 0;
     while first.0.stopped.borrow().is_none() {
         let cells = first.published().cells().clone();
         for cell in cells.iter() {
             running.entry(cell.number).or_insert_with(|| {
-                tokio::spawn(take_part(first.clone(), config.clone(), cell.clone()))
+                tokio::spawn(run_member(first.clone(), config.clone(), cell.clone()))
             });
-            if let Some(handle) = seats.get(cell.number)
+            if let Some(handle) = registry.get(cell.number)
                 && quotas.insert(cell.number, cell.quota_bytes) != Some(cell.quota_bytes)
             {
-                handle.0.mailbox.push(ToCore::Quota(cell.quota_bytes));
+                handle.0.mailbox.push(CoreMessage::Quota(cell.quota_bytes));
             }
         }
         let gone: Vec<u32> =
@@ -112,53 +112,53 @@ pub(crate) async fn follow(first: Handle, config: Config) {
             let task = running.remove(&number);
             // A member that is still starting is not aborted, because its threads already run. It
             // detects the removal itself.
-            if let Some(handle) = seats.leave(number) {
+            if let Some(handle) = registry.unregister(number) {
                 if let Some(task) = task {
                     task.abort();
                 }
                 handle.stop();
                 let _ = handle.stopped().await;
-                remove(&config.data_dir, number);
+                remove_cell_data(&config.data_dir, number);
             }
         }
-        looks += 1;
-        if looks == 1 {
-            remove_old(&config.data_dir, |number| {
-                cells.get(number).is_none() && cells.was_given(number)
+        polls += 1;
+        if polls == 1 {
+            remove_stale_cell_data(&config.data_dir, |number| {
+                cells.get(number).is_none() && cells.was_assigned(number)
             });
         }
-        if looks % ALIGN_EVERY == 0 {
-            align_all(&first).await;
+        if polls % RECONCILE_POLLS == 0 {
+            reconcile_all(&first).await;
         }
-        if looks % GET_TO_KNOW_EVERY == 0 {
+        if polls % FEATURE_QUERY_POLLS == 0 {
             let first = first.clone();
-            tokio::spawn(async move { first.behind().await });
+            tokio::spawn(async move { first.outdated_for_cells().await });
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    for handle in seats.all() {
+    for handle in registry.all() {
         handle.stop();
     }
 }
 
 /// Waits until this node's previous cells are running, so that it does not report ready without
-/// them. Gives up after [`BACK_WITHIN`], because a cell may need its peers first.
-pub(crate) async fn until_back(first: &Handle, config: &Config) {
-    let was = |number: u32| dir_of(&config.data_dir, number).join("member.json").exists();
+/// them. Gives up after [`CELL_START_TIMEOUT`], because a cell may need its peers first.
+pub(crate) async fn wait_for_previous_cells(first: &MemberHandle, config: &MemberConfig) {
+    let was = |number: u32| cell_dir(&config.data_dir, number).join("member.json").exists();
     // Cells removed while this node was down stay listed until it catches up.
     let missing = || {
         let cells = first.published().cells().clone();
-        cells.iter().any(|cell| was(cell.number) && first.of_cell(cell.number).is_none())
+        cells.iter().any(|cell| was(cell.number) && first.for_cell(cell.number).is_none())
     };
     let all = async {
         while missing() {
-            tokio::time::sleep(LOOK_EVERY / 10).await;
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
         }
     };
-    let _ = tokio::time::timeout(BACK_WITHIN, all).await;
+    let _ = tokio::time::timeout(CELL_START_TIMEOUT, all).await;
 }
 
-fn dir_of(data: &Path, number: u32) -> std::path::PathBuf {
+fn cell_dir(data: &Path, number: u32) -> std::path::PathBuf {
     data.join("cells").join(number.to_string())
 }
 
@@ -171,14 +171,14 @@ fn make_dir(dir: &Path) -> std::io::Result<()> {
 
 /// Records that this node was once a member of the cell, so that it never bootstraps the cell
 /// again.
-fn note_left(dir: &Path) -> std::io::Result<()> {
+fn mark_left(dir: &Path) -> std::io::Result<()> {
     make_dir(dir)?;
-    std::fs::File::create(dir.join(LEFT))?.sync_all()?;
+    std::fs::File::create(dir.join(LEFT_MARKER))?.sync_all()?;
     sync_dir(dir)
 }
 
-fn remove(data: &Path, number: u32) {
-    let dir = dir_of(data, number);
+fn remove_cell_data(data: &Path, number: u32) {
+    let dir = cell_dir(data, number);
     match std::fs::remove_dir_all(&dir) {
         Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
             tracing::warn!(file = %dir.display(), error = %e, "a removed cell's data stay");
@@ -188,21 +188,21 @@ fn remove(data: &Path, number: u32) {
 }
 
 /// Deletes the data of cells that were removed while this node was down.
-fn remove_old(data: &Path, is_gone: impl Fn(u32) -> bool) {
+fn remove_stale_cell_data(data: &Path, is_gone: impl Fn(u32) -> bool) {
     let Ok(entries) = std::fs::read_dir(data.join("cells")) else { return };
     let numbers = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok());
-    numbers.filter(|number| is_gone(*number)).for_each(|number| remove(data, number));
+    numbers.filter(|number| is_gone(*number)).for_each(|number| remove_cell_data(data, number));
 }
 
 /// Derives another cell's configuration from the first cell's. Only an initial member that still
 /// has its disk bootstraps the cell. All others join through the current members.
-fn config_of(first: &Handle, config: &Config, cell: &CellInfo) -> Config {
-    let left = dir_of(&config.data_dir, cell.number).join(LEFT).exists();
-    let founds = !left && cell.members.iter().any(|member| member.id == first.id());
+fn cell_config(first: &MemberHandle, config: &MemberConfig, cell: &CellInfo) -> MemberConfig {
+    let left = cell_dir(&config.data_dir, cell.number).join(LEFT_MARKER).exists();
+    let is_founder = !left && cell.members.iter().any(|member| member.id == first.id());
     let pairs = |name: &str, urls: &[String]| -> Vec<(String, String)> {
         urls.iter().map(|url| (name.to_owned(), url.clone())).collect()
     };
-    let initial = match founds {
+    let initial = match is_founder {
         true => cell.members.iter().flat_map(|m| pairs(&m.name, &m.peer_urls)).collect(),
         false => {
             let members = first.published().members().clone();
@@ -214,109 +214,109 @@ fn config_of(first: &Handle, config: &Config, cell: &CellInfo) -> Config {
     };
     let mut limits = config.cell.clone();
     limits.quota_bytes = cell.quota_bytes;
-    Config {
-        data_dir: dir_of(&config.data_dir, cell.number),
+    MemberConfig {
+        data_dir: cell_dir(&config.data_dir, cell.number),
         listen_peers: Vec::new(),
         initial_cluster: initial,
-        cluster_state: if founds { ClusterState::New } else { ClusterState::Existing },
-        token: token_of(first.cluster_id(), cell.number),
+        cluster_state: if is_founder { ClusterState::New } else { ClusterState::Existing },
+        token: cell_token(first.cluster_id(), cell.number),
         protocol: cell.protocol.parse().ok(),
         cell: limits,
         ..config.clone()
     }
 }
 
-pub(crate) fn token_of(cluster: u64, number: u32) -> String {
+pub(crate) fn cell_token(cluster: u64, number: u32) -> String {
     format!("{cluster:x}-cell-{number}")
 }
 
 /// Runs one member until its cell is removed.
-async fn take_part(first: Handle, node: Config, mut cell: CellInfo) {
-    let (number, mut said) = (cell.number, String::new());
+async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo) {
+    let (number, mut last_error) = (cell.number, String::new());
     loop {
         match first.published().cells().get(number) {
             Some(now) => cell.clone_from(now),
-            None => return remove(&node.data_dir, number),
+            None => return remove_cell_data(&node.data_dir, number),
         }
         // Rebuild the configuration on each attempt, because the members may have changed.
-        let config = config_of(&first, &node, &cell);
+        let config = cell_config(&first, &node, &cell);
         if let Err(e) = make_dir(&config.data_dir) {
             let why = format!("cell {}: cannot make {}: {e}", cell.name, config.data_dir.display());
-            return first.0.mailbox.push(ToCore::Fatal(why));
+            return first.0.mailbox.push(CoreMessage::Fatal(why));
         }
-        match launch(config, number, first.0.seats.clone()).await {
+        match launch(config, number, first.0.registry.clone()).await {
             Ok(handle) if first.published().cells().get(number).is_none() => {
-                first.0.seats.leave(number);
+                first.0.registry.unregister(number);
                 handle.stop();
                 let _ = handle.stopped().await;
-                return remove(&node.data_dir, number);
+                return remove_cell_data(&node.data_dir, number);
             }
             Ok(handle) => {
                 tracing::info!(cell = number, "takes part in a cell");
                 match handle.stopped().await {
                     // For example, its addresses changed. It rejoins as a new member.
-                    Err(why) if why == REMOVED && first.0.stopped.borrow().is_none() => {
-                        first.0.seats.leave(number);
-                        remove(&node.data_dir, number);
-                        if let Err(e) = note_left(&dir_of(&node.data_dir, number)) {
+                    Err(why) if why == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() => {
+                        first.0.registry.unregister(number);
+                        remove_cell_data(&node.data_dir, number);
+                        if let Err(e) = mark_left(&cell_dir(&node.data_dir, number)) {
                             let why =
                                 format!("cell {}: cannot note that it was left: {e}", cell.name);
-                            return first.0.mailbox.push(ToCore::Fatal(why));
+                            return first.0.mailbox.push(CoreMessage::Fatal(why));
                         }
                     }
                     Err(why) => {
                         let why = format!("cell {}: {why}", cell.name);
-                        return first.0.mailbox.push(ToCore::Fatal(why));
+                        return first.0.mailbox.push(CoreMessage::Fatal(why));
                     }
                     Ok(()) => return,
                 }
             }
             Err(e) => {
                 let why = e.to_string();
-                if why != said {
+                if why != last_error {
                     tracing::warn!(cell = number, error = why, "cannot take part in a cell yet");
-                    said = why;
+                    last_error = why;
                 }
             }
         }
-        tokio::time::sleep(START_AGAIN).await;
+        tokio::time::sleep(RESTART_DELAY).await;
     }
 }
 
 /// Propagates the users' revision to a cell, so that it rejects requests authorized under older
 /// permissions.
-async fn tell_of_users(first: &Handle, handle: &Handle) -> Result<(), RequestError> {
+async fn sync_auth_revision(first: &MemberHandle, handle: &MemberHandle) -> Result<(), RequestError> {
     let users = first.published().users().clone();
-    if users.were_changed() && handle.published().users().revision < users.revision {
-        let follow = Command::Users(UsersChange::Follow(users.revision)).encode();
-        handle.propose(Work::Command(follow)).await?;
+    if users.was_modified() && handle.published().users().revision < users.revision {
+        let follow = Command::Users(AuthChange::SyncRevision(users.revision)).encode();
+        handle.propose(WriteRequest::Command(follow)).await?;
     }
     Ok(())
 }
 
 /// Reconciles the membership of each cell that this node leads with that of the first cell.
-async fn align_all(first: &Handle) {
-    for handle in first.0.seats.all() {
-        if handle.cell() == FIRST_CELL || !handle.leads() {
+async fn reconcile_all(first: &MemberHandle) {
+    for handle in first.0.registry.all() {
+        if handle.cell() == FIRST_CELL || !handle.is_leader() {
             continue;
         }
         // The node that changed the users notifies the cells, but it may have crashed first.
-        if let Err(e) = tell_of_users(first, &handle).await {
+        if let Err(e) = sync_auth_revision(first, &handle).await {
             tracing::debug!(cell = handle.cell(), error = ?e, "it has not heard of all users yet");
         }
         let members = first.published().members().clone();
         let theirs = first.status().consensus.membership.clone();
         let own = handle.published().members().clone();
         let membership = handle.status().consensus.membership.clone();
-        let token = token_of(first.cluster_id(), handle.cell());
-        let change = align(&members, &theirs, &own, &membership, |urls| {
-            let life = getrandom::u64().unwrap_or_default();
-            NodeId(member_id(urls, &token, life))
+        let token = cell_token(first.cluster_id(), handle.cell());
+        let change = next_membership_change(&members, &theirs, &own, &membership, |urls| {
+            let incarnation = getrandom::u64().unwrap_or_default();
+            NodeId(member_id(urls, &token, incarnation))
         });
         let Some((change, commands)) = change else { continue };
         let commands = commands.iter().map(Command::encode).collect();
         // This is refused while a learner is behind. The next poll retries.
-        if let Err(e) = handle.propose(Work::Change(change, commands)).await {
+        if let Err(e) = handle.propose(WriteRequest::Change(change, commands)).await {
             tracing::debug!(cell = handle.cell(), error = ?e, "its members stay as they are");
         }
     }
@@ -326,7 +326,7 @@ type Members = BTreeMap<NodeId, MemberInfo>;
 
 /// Returns the next change that moves a cell's membership towards the first cell's. Members are
 /// matched by address, so a machine that reuses a name is a different member.
-fn align(
+fn next_membership_change(
     first: &Members,
     first_membership: &Membership,
     own: &Members,
@@ -369,115 +369,115 @@ fn align(
     Some((change, vec![Command::MemberRemove(gone.id)]))
 }
 
-impl Handle {
+impl MemberHandle {
     /// Returns the cell's number.
     pub fn cell(&self) -> u32 {
         self.0.cell
     }
 
     /// Returns this node's member of another cell, if it is running.
-    pub fn of_cell(&self, number: u32) -> Option<Handle> {
-        self.0.seats.get(number)
+    pub fn for_cell(&self, number: u32) -> Option<MemberHandle> {
+        self.0.registry.get(number)
     }
 
     /// Returns this node's members of all cells, starting with the first cell.
-    pub fn of_all_cells(&self) -> Vec<Handle> {
-        self.0.seats.all()
+    pub fn all_cells(&self) -> Vec<MemberHandle> {
+        self.0.registry.all()
     }
 
     /// Waits until a cell rejects requests authorized under older permissions. Returns `false` on
     /// timeout.
-    pub async fn tell_cell_of_users(&self, cell: &CellInfo) -> bool {
-        let telling = async {
+    pub async fn propagate_auth_revision(&self, cell: &CellInfo) -> bool {
+        let propagation = async {
             while self.published().cells().get(cell.number).is_some() {
                 // If there is no local member yet, the cell is still starting.
-                if let Some(handle) = self.of_cell(cell.number)
-                    && tell_of_users(self, &handle).await.is_ok()
+                if let Some(handle) = self.for_cell(cell.number)
+                    && sync_auth_revision(self, &handle).await.is_ok()
                 {
                     return;
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        tokio::time::timeout(TOLD_WITHIN, telling).await.is_ok()
+        tokio::time::timeout(PROPAGATION_TIMEOUT, propagation).await.is_ok()
     }
 
     /// Waits until the other reachable voters have started a cell, because a client may contact any
     /// of them next.
-    pub async fn until_begun(&self, cell: u32) {
+    pub async fn wait_for_cell_start(&self, cell: u32) {
         let mut waiting = JoinSet::new();
         let membership = self.status().consensus.membership.clone();
         let others = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
         for member in self.published().members().values().filter(others) {
             let (urls, tls) = (member.peer_urls.clone(), self.0.tls.clone());
             waiting.spawn(async move {
-                let opening = Opening::Info { cell };
+                let handshake = Handshake::Info { cell };
                 for url in &urls {
                     // A peer that is opening the cell's data closes the connection. A peer that is
                     // down does not accept it.
-                    let begins = |asked: &std::io::Result<Answer>| match asked {
-                        Ok(answer) => matches!(answer, Answer::Fresh),
+                    let begins = |result: &std::io::Result<HandshakeResponse>| match result {
+                        Ok(response) => matches!(response, HandshakeResponse::Fresh),
                         Err(e) => matches!(e.kind(), UnexpectedEof | ConnectionReset),
                     };
-                    while begins(&ask(url, &opening, ASK_TIMEOUT, tls.as_deref()).await) {
-                        tokio::time::sleep(LOOK_EVERY / 10).await;
+                    while begins(&query_peer(url, &handshake, PEER_REQUEST_TIMEOUT, tls.as_deref()).await) {
+                        tokio::time::sleep(POLL_INTERVAL / 10).await;
                     }
                 }
             });
         }
         let all = async { while waiting.join_next().await.is_some() {} };
-        let _ = tokio::time::timeout(TOLD_WITHIN, all).await;
+        let _ = tokio::time::timeout(PROPAGATION_TIMEOUT, all).await;
     }
 
     /// Returns the members that may not support users and multiple cells, and would stop at the
     /// first such command. Positive responses are cached.
-    pub async fn behind(&self) -> Vec<Behind> {
-        self.below(KNOWS_CELLS).await
+    pub async fn outdated_for_cells(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_CELLS).await
     }
 
     /// Returns the members that may not support ZooKeeper znodes.
-    pub async fn behind_on_znodes(&self) -> Vec<Behind> {
-        self.below(KNOWS_ZNODES).await
+    pub async fn outdated_for_znodes(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_ZNODES).await
     }
 
     /// Returns the members that may not support sealed secrets.
-    pub async fn behind_on_sealing(&self) -> Vec<Behind> {
-        self.below(KNOWS_SEALING).await
+    pub async fn outdated_for_sealing(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_SEALING).await
     }
 
-    async fn below(&self, needed: u32) -> Vec<Behind> {
+    async fn members_below_level(&self, needed: u32) -> Vec<OutdatedMember> {
         let mut all = Vec::new();
         for member in self.published().members().values().filter(|m| m.id != self.id()) {
-            let levels = || self.0.seats.levels.lock().unwrap_or_else(PoisonError::into_inner);
+            let levels = || self.0.registry.levels.lock().unwrap_or_else(PoisonError::into_inner);
             if levels().get(&member.id).is_some_and(|level| *level >= needed) {
                 continue;
             }
-            let mut behind = Behind {
+            let mut outdated = OutdatedMember {
                 // A member that was added but never started has no name.
                 member: [&member.name, &member.peer_urls.join(",")]
                     .into_iter()
                     .find(|name| !name.is_empty())
                     .cloned()
                     .unwrap_or_default(),
-                why: "it has no address".into(),
+                reason: "it has no address".into(),
                 is_old: false,
             };
-            let mut knows = false;
+            let mut is_supported = false;
             for url in &member.peer_urls {
                 let tls = self.0.tls.as_deref();
-                match ask(url, &Opening::Info { cell: 0 }, ASK_TIMEOUT, tls).await {
-                    Ok(Answer::Info { knows: level, .. }) => {
-                        knows = level >= needed;
+                match query_peer(url, &Handshake::Info { cell: 0 }, PEER_REQUEST_TIMEOUT, tls).await {
+                    Ok(HandshakeResponse::Info { knows: level, .. }) => {
+                        is_supported = level >= needed;
                         levels().insert(member.id, level);
-                        behind.why = "its version is too old for that: upgrade it first".into();
-                        behind.is_old = true;
+                        outdated.reason = "its version is too old for that: upgrade it first".into();
+                        outdated.is_old = true;
                     }
-                    Ok(_) => behind.why = "it has not joined yet".into(),
-                    Err(e) => behind.why = e.to_string(),
+                    Ok(_) => outdated.reason = "it has not joined yet".into(),
+                    Err(e) => outdated.reason = e.to_string(),
                 }
             }
-            if !knows {
-                all.push(behind);
+            if !is_supported {
+                all.push(outdated);
             }
         }
         all
@@ -486,18 +486,18 @@ impl Handle {
 
 /// A member that is not known to support a feature.
 #[derive(Clone, Debug)]
-pub struct Behind {
+pub struct OutdatedMember {
     /// The member's name.
     pub member: String,
     /// Its response, or the reason why it did not respond.
-    pub why: String,
+    pub reason: String,
     /// Whether it is confirmed to run an older version. Otherwise its version is unknown.
     pub is_old: bool,
 }
 
-impl std::fmt::Display for Behind {
+impl std::fmt::Display for OutdatedMember {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "member {}: {}", self.member, self.why)
+        write!(f, "member {}: {}", self.member, self.reason)
     }
 }
 
@@ -520,7 +520,7 @@ mod tests {
         let mut membership = Membership::of_voters([11, 12, 14].map(NodeId));
         let new = |_: &[String]| NodeId(13);
         let next =
-            |own: &Members, membership: &Membership| align(&first, &voters, own, membership, new);
+            |own: &Members, membership: &Membership| next_membership_change(&first, &voters, own, membership, new);
         let (added, _) = next(&own, &membership).expect("c is missing");
         assert_eq!(added.add_learners, [NodeId(13)].into());
         own.extend([member(13, "c")]);

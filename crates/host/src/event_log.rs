@@ -7,7 +7,7 @@ use synod_consensus::Event;
 
 /// The structured fields of an event.
 #[derive(Default)]
-struct About<'a> {
+struct EventFields<'a> {
     peer: Option<NodeId>,
     leader: Option<NodeId>,
     member: Option<NodeId>,
@@ -23,24 +23,24 @@ struct About<'a> {
 
 /// Logs an event.
 pub(crate) fn log(event: &CellEvent) {
-    let about = match event {
-        CellEvent::Consensus(event) => of_protocol(event),
-        event => of_cell(event),
+    let fields = match event {
+        CellEvent::Consensus(event) => consensus_fields(event),
+        event => cell_fields(event),
     };
     tracing::info!(
         target: "synod::event",
         event = name(event),
-        peer = about.peer.map(tracing::field::display),
-        leader = about.leader.map(tracing::field::display),
-        member = about.member.map(tracing::field::display),
-        term = about.term,
-        index = about.index,
-        revision = about.revision,
-        count = about.count,
-        silence_ms = about.silence_ms,
-        stalled_ms = about.stalled_ms,
-        took_ms = about.took_ms,
-        error = about.error,
+        peer = fields.peer.map(tracing::field::display),
+        leader = fields.leader.map(tracing::field::display),
+        member = fields.member.map(tracing::field::display),
+        term = fields.term,
+        index = fields.index,
+        revision = fields.revision,
+        count = fields.count,
+        silence_ms = fields.silence_ms,
+        stalled_ms = fields.stalled_ms,
+        took_ms = fields.took_ms,
+        error = fields.error,
         "{event}"
     );
 }
@@ -61,93 +61,93 @@ fn name(event: &CellEvent) -> String {
     name
 }
 
-fn of_protocol(event: &Event) -> About<'_> {
-    let mut about = About::default();
+fn consensus_fields(event: &Event) -> EventFields<'_> {
+    let mut fields = EventFields::default();
     match event {
         Event::Campaigned { term, .. }
         | Event::CampaignLost { term, .. }
-        | Event::StoodDown { term, .. } => about.term = Some(*term),
+        | Event::StoodDown { term, .. } => fields.term = Some(*term),
         Event::BecameLeader { term, index } => {
-            (about.term, about.index) = (Some(*term), Some(*index));
+            (fields.term, fields.index) = (Some(*term), Some(*index));
         }
         Event::VoteGranted { to, term } | Event::VoteRefused { to, term, .. } => {
-            (about.peer, about.term) = (Some(*to), Some(*term));
+            (fields.peer, fields.term) = (Some(*to), Some(*term));
         }
         Event::FollowsLeader { leader, term } | Event::EpochEntered { leader, epoch: term } => {
-            (about.leader, about.term) = (Some(*leader), Some(*term));
+            (fields.leader, fields.term) = (Some(*leader), Some(*term));
         }
         Event::LeaderLost { leader, silent_ms } => {
-            (about.leader, about.silence_ms) = (Some(*leader), Some(*silent_ms));
+            (fields.leader, fields.silence_ms) = (Some(*leader), Some(*silent_ms));
         }
         Event::Starved { gap_ms: ms, .. } | Event::DiskStalled { age_ms: ms, .. } => {
-            about.stalled_ms = Some(*ms);
+            fields.stalled_ms = Some(*ms);
         }
         Event::TransferStarted { to, .. }
         | Event::TransferDone { to }
-        | Event::SnapshotNeeded { to, .. } => about.peer = Some(*to),
+        | Event::SnapshotNeeded { to, .. } => fields.peer = Some(*to),
         Event::TransferAborted { to, behind } => {
-            (about.peer, about.count) = (Some(*to), Some(*behind));
+            (fields.peer, fields.count) = (Some(*to), Some(*behind));
         }
         Event::SnapshotAdopted { index, .. }
         | Event::SnapshotStale { index, .. }
         | Event::MembersChanged { index, .. }
-        | Event::HistoryTaken { upto: index } => about.index = Some(*index),
+        | Event::HistoryTaken { upto: index } => fields.index = Some(*index),
         Event::LogTruncated { from, leader, .. } => {
-            (about.index, about.leader) = (Some(*from), Some(*leader));
+            (fields.index, fields.leader) = (Some(*from), Some(*leader));
         }
         Event::HistoryBehind { newest, last, term } => {
-            about.term = Some(*term);
-            (about.peer, about.index) = (Some(*newest), Some(*last));
+            fields.term = Some(*term);
+            (fields.peer, fields.index) = (Some(*newest), Some(*last));
         }
         Event::Synchronised { to: peer, after: index, .. }
         | Event::Borrowed { from: peer, upto: index } => {
-            (about.peer, about.index) = (Some(*peer), Some(*index));
+            (fields.peer, fields.index) = (Some(*peer), Some(*index));
         }
-        Event::ReadsRefused { count, .. } => about.count = Some(*count as u64),
+        Event::ReadsRefused { count, .. } => fields.count = Some(*count as u64),
         Event::Recovered { term, from, .. } => {
-            (about.term, about.index) = (Some(*term), Some(*from));
+            (fields.term, fields.index) = (Some(*term), Some(*from));
         }
         Event::BadMessage { from, what } => {
-            about.peer = Some(*from);
-            about.error = Some(what);
+            fields.peer = Some(*from);
+            fields.error = Some(what);
         }
         Event::DiskRecovered | Event::Overloaded { .. } => {}
     }
-    about
+    fields
 }
 
-fn of_cell(event: &CellEvent) -> About<'_> {
-    let mut about = About::default();
+fn cell_fields(event: &CellEvent) -> EventFields<'_> {
+    let mut fields = EventFields::default();
     match event {
         CellEvent::SnapshotStarted { to, index } => {
-            (about.peer, about.index) = (Some(*to), Some(*index));
+            (fields.peer, fields.index) = (Some(*to), Some(*index));
         }
         CellEvent::SnapshotEnded { to, installed } => {
-            (about.peer, about.index) = (Some(*to), *installed);
+            (fields.peer, fields.index) = (Some(*to), *installed);
         }
         CellEvent::SnapshotInstalled { from, index, revision } => {
-            about.revision = Some(*revision);
-            (about.peer, about.index) = (Some(*from), Some(*index));
+            fields.revision = Some(*revision);
+            (fields.peer, fields.index) = (Some(*from), Some(*index));
         }
         CellEvent::SnapshotRefused { from, why } => {
-            about.peer = Some(*from);
-            about.error = Some(why);
+            fields.peer = Some(*from);
+            fields.error = Some(why);
         }
-        CellEvent::LeasesExpired { count } => about.count = Some(*count as u64),
+        CellEvent::LeasesExpired { count } => fields.count = Some(*count as u64),
         CellEvent::AlarmProposed { member, .. } | CellEvent::AutoPromoted { member, .. } => {
-            about.member = Some(*member);
+            fields.member = Some(*member);
         }
         CellEvent::PeerSuspected { peer, silence_ms, .. }
         | CellEvent::PeerHeard { peer, silence_ms } => {
-            (about.peer, about.silence_ms) = (Some(*peer), Some(*silence_ms));
+            (fields.peer, fields.silence_ms) = (Some(*peer), Some(*silence_ms));
         }
-        CellEvent::Slowed { ended_ms, .. } => about.stalled_ms = *ended_ms,
+        CellEvent::Slowed { ended_ms, .. } => fields.stalled_ms = *ended_ms,
         CellEvent::AppliedApart { index, took_ms } => {
-            (about.index, about.took_ms) = (Some(*index), Some(*took_ms));
+            (fields.index, fields.took_ms) = (Some(*index), Some(*took_ms));
         }
         CellEvent::Consensus(_) | CellEvent::RequestTimedOut { .. } => {}
     }
-    about
+    fields
 }
 
 #[cfg(test)]

@@ -1,30 +1,30 @@
 //! The handle through which API servers access a member.
 
-use crate::cells::Seats;
-use crate::core_loop::ToCore;
-use crate::feed::Feed;
+use crate::cells::CellRegistry;
+use crate::core_loop::CoreMessage;
+use crate::revision_feed::RevisionFeed;
 use crate::mailbox::Mailbox;
-use crate::metrics::Metrics;
-use crate::recall::Lives;
-use crate::transport::Silence;
+use crate::metrics::MemberMetrics;
+use crate::peer::pledge_check::VerifiedIncarnations;
+use crate::peer::transport::DialFailure;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
-use synod_cell::{CellEvent, CellStatus, Failure, Reply, Work};
+use synod_cell::{CellEvent, CellStatus, RequestFailure, CellReply, WriteRequest};
 use synod_consensus::{Protocol, Refusal};
-use synod_coord::Hearing;
-use synod_mvcc::{Outcome, Published, Reader, Store};
+use synod_coord::Suspicion;
+use synod_mvcc::{Outcome, PublishedState, StateReader, Store};
 use synod_net::Tls;
 use tokio::sync::{oneshot, watch};
 
 /// A rejoining member contacts each peer at least this often.
-const ASKS_AGAIN: Duration = Duration::from_secs(60);
+const REJOIN_TTL: Duration = Duration::from_secs(60);
 
 /// A pinned view of the store that the host uses.
-pub type HostView = <synod_store::DiskStore as Store>::View;
+pub type HostView = <synod_store::DiskStore as Store>::StoreView;
 
 /// An event with the wall time at which this node saw it.
 #[derive(Clone, Debug)]
@@ -39,33 +39,33 @@ pub struct LoggedEvent {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum RequestError {
     /// The cell reported a failure.
-    Failed(Failure),
+    Failed(RequestFailure),
     /// This node is stopping; the request may or may not take effect.
     Stopped,
 }
 
 /// The number of recent events kept in memory.
-const EVENTS_KEPT: usize = 2_000;
+const RECENT_EVENTS_MAX: usize = 2_000;
 /// The approximate size of a request, excluding its command.
-const ASK_BYTES: usize = 256;
+const REQUEST_OVERHEAD_BYTES: usize = 256;
 const SLOW_READ: std::time::Duration = std::time::Duration::from_secs(1);
 
 pub(crate) struct Shared {
-    pub mailbox: Arc<Mailbox<ToCore>>,
-    pub reader: Reader<HostView>,
-    pub feed: Feed,
-    pub metrics: Arc<Metrics>,
+    pub mailbox: Arc<Mailbox<CoreMessage>>,
+    pub reader: StateReader<HostView>,
+    pub feed: RevisionFeed,
+    pub metrics: Arc<MemberMetrics>,
     pub cell: u32,
-    pub seats: Arc<Seats>,
+    pub registry: Arc<CellRegistry>,
     pub tls: Option<Arc<Tls>>,
     pub id: NodeId,
     pub cluster: u64,
     pub protocol: Protocol,
     pub started: SystemTime,
-    pub data: PathBuf,
+    pub data_dir: PathBuf,
     pub leader: AtomicU64,
     pub term: AtomicU64,
-    pub leads: AtomicBool,
+    pub is_leader: AtomicBool,
     pub learner: AtomicBool,
     /// Whether linearizable reads can be served locally (see [`synod_consensus::Status`]).
     pub reads_alone: AtomicBool,
@@ -78,37 +78,37 @@ pub(crate) struct Shared {
     pub stopped: watch::Sender<Option<Result<(), String>>>,
     pub store_disk: AtomicU64,
     pub connected: Mutex<BTreeSet<NodeId>>,
-    pub silent: Mutex<BTreeMap<NodeId, Silence>>,
-    pub hearings: Mutex<BTreeMap<NodeId, Hearing>>,
-    pub lives: Lives,
+    pub silent: Mutex<BTreeMap<NodeId, DialFailure>>,
+    pub suspicions: Mutex<BTreeMap<NodeId, Suspicion>>,
+    pub incarnations: VerifiedIncarnations,
     /// Members that lost their data and asked to rejoin, with the time of their last request.
-    pub returning: Mutex<BTreeMap<NodeId, Instant>>,
+    pub rejoining: Mutex<BTreeMap<NodeId, Instant>>,
     /// A description of the lost promises that made this member rejoin under a new ID, or empty.
-    pub forgot: String,
+    pub rebuild_reason: String,
 }
 
 /// A handle to a member. Cheap to clone and usable from any thread.
 #[derive(Clone)]
-pub struct Handle(pub(crate) Arc<Shared>);
+pub struct MemberHandle(pub(crate) Arc<Shared>);
 
-pub(crate) enum Ask {
-    Propose(Work),
+pub(crate) enum CoreRequest {
+    Propose(WriteRequest),
     Read,
     Transfer(Option<NodeId>),
 }
 
-impl Handle {
-    async fn ask(&self, ask: Ask) -> Result<Reply, RequestError> {
-        let bytes = match &ask {
-            Ask::Propose(Work::Command(command)) => command.len() + ASK_BYTES,
-            _ => ASK_BYTES,
+impl MemberHandle {
+    async fn request(&self, request: CoreRequest) -> Result<CellReply, RequestError> {
+        let bytes = match &request {
+            CoreRequest::Propose(WriteRequest::Command(command)) => command.len() + REQUEST_OVERHEAD_BYTES,
+            _ => REQUEST_OVERHEAD_BYTES,
         };
-        if !self.0.mailbox.has_room(bytes) {
+        if !self.0.mailbox.try_reserve(bytes) {
             self.0.metrics.proposals_failed.inc();
-            return Err(RequestError::Failed(Failure::Refused(Refusal::Overloaded)));
+            return Err(RequestError::Failed(RequestFailure::Rejected(Refusal::Overloaded)));
         }
         let (tx, rx) = oneshot::channel();
-        self.0.mailbox.push_with_others(ToCore::Ask(ask, tx)).await;
+        self.0.mailbox.push_batched(CoreMessage::Request(request, tx)).await;
         match rx.await {
             Ok(result) => result.map_err(RequestError::Failed),
             Err(_) => Err(RequestError::Stopped),
@@ -117,10 +117,10 @@ impl Handle {
 
     /// Proposes `work` and waits until it is applied locally. Returns the outcome, the resulting
     /// revision and the ballot.
-    pub async fn propose(&self, work: Work) -> Result<(Outcome, i64, u64), RequestError> {
-        match self.ask(Ask::Propose(work)).await? {
-            Reply::Applied { outcome, revision, term } => Ok((outcome, revision, term)),
-            Reply::ReadNow | Reply::Done => Err(RequestError::Failed(Failure::Unknown)),
+    pub async fn propose(&self, work: WriteRequest) -> Result<(Outcome, i64, u64), RequestError> {
+        match self.request(CoreRequest::Propose(work)).await? {
+            CellReply::Applied { outcome, revision, term } => Ok((outcome, revision, term)),
+            CellReply::ReadReady | CellReply::Done => Err(RequestError::Failed(RequestFailure::Unknown)),
         }
     }
 
@@ -129,20 +129,20 @@ impl Handle {
         if self.0.reads_alone.load(Ordering::Acquire) {
             return Ok(());
         }
-        let begun = std::time::Instant::now();
-        let answer = self.ask(Ask::Read).await.map(drop);
-        if begun.elapsed() > SLOW_READ {
+        let started = std::time::Instant::now();
+        let result = self.request(CoreRequest::Read).await.map(drop);
+        if started.elapsed() > SLOW_READ {
             self.0.metrics.slow_reads.inc();
         }
-        if answer.is_err() {
+        if result.is_err() {
             self.0.metrics.reads_failed.inc();
         }
-        answer
+        result
     }
 
     /// Transfers leadership. Fails unless this member is the leader.
     pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), RequestError> {
-        self.ask(Ask::Transfer(to)).await.map(drop)
+        self.request(CoreRequest::Transfer(to)).await.map(drop)
     }
 
     /// Returns the TLS configuration for peer connections, if any.
@@ -151,7 +151,7 @@ impl Handle {
     }
 
     /// Returns the latest locally published state.
-    pub fn published(&self) -> Arc<Published<HostView>> {
+    pub fn published(&self) -> Arc<PublishedState<HostView>> {
         self.0.reader.published()
     }
 
@@ -181,8 +181,8 @@ impl Handle {
     }
 
     /// Returns whether this member is the leader.
-    pub fn leads(&self) -> bool {
-        self.0.leads.load(Ordering::Acquire)
+    pub fn is_leader(&self) -> bool {
+        self.0.is_leader.load(Ordering::Acquire)
     }
 
     /// Returns the status, which is at most a few ticks old.
@@ -208,12 +208,12 @@ impl Handle {
     }
 
     /// Returns the feed of recent revisions for watches.
-    pub fn feed(&self) -> &Feed {
+    pub fn feed(&self) -> &RevisionFeed {
         &self.0.feed
     }
 
     /// Returns the host's metrics.
-    pub fn metrics(&self) -> &Metrics {
+    pub fn metrics(&self) -> &MemberMetrics {
         &self.0.metrics
     }
 
@@ -232,7 +232,7 @@ impl Handle {
 
     /// Returns the data directory.
     pub fn data_dir(&self) -> &Path {
-        &self.0.data
+        &self.0.data_dir
     }
 
     /// Returns the store's size on disk in bytes, as last sampled.
@@ -247,32 +247,32 @@ impl Handle {
 
     /// Returns the peers whose machine is reachable but whose process does not respond, as last
     /// sampled.
-    pub fn silent(&self) -> BTreeMap<NodeId, Silence> {
+    pub fn silent_peers(&self) -> BTreeMap<NodeId, DialFailure> {
         self.0.silent.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     /// Returns the failure detector's view of each peer, as last sampled.
-    pub fn hearings(&self) -> BTreeMap<NodeId, Hearing> {
-        self.0.hearings.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    pub fn suspicions(&self) -> BTreeMap<NodeId, Suspicion> {
+        self.0.suspicions.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     /// Returns whether `member` has lost its data and is asking to rejoin.
-    pub fn returns(&self, member: NodeId) -> bool {
-        let all = self.0.returning.lock().unwrap_or_else(|e| e.into_inner());
-        all.get(&member).is_some_and(|asked| asked.elapsed() < ASKS_AGAIN)
+    pub fn is_rejoining(&self, member: NodeId) -> bool {
+        let all = self.0.rejoining.lock().unwrap_or_else(|e| e.into_inner());
+        all.get(&member).is_some_and(|requested_at| requested_at.elapsed() < REJOIN_TTL)
     }
 
     /// Records a rejoin request for members that lost their data.
-    pub(crate) fn note_returning(&self, members: &[NodeId]) {
-        let mut all = self.0.returning.lock().unwrap_or_else(|e| e.into_inner());
-        all.retain(|_, asked| asked.elapsed() < ASKS_AGAIN);
+    pub(crate) fn record_rejoining(&self, members: &[NodeId]) {
+        let mut all = self.0.rejoining.lock().unwrap_or_else(|e| e.into_inner());
+        all.retain(|_, requested_at| requested_at.elapsed() < REJOIN_TTL);
         all.extend(members.iter().map(|id| (*id, Instant::now())));
     }
 
     /// Describes the lost promises that made this member rejoin under a new ID at startup. Empty if
     /// there were none.
-    pub fn forgot(&self) -> &str {
-        &self.0.forgot
+    pub fn rebuild_reason(&self) -> &str {
+        &self.0.rebuild_reason
     }
 
     /// Returns the time at which this member started.
@@ -280,9 +280,9 @@ impl Handle {
         self.0.started
     }
 
-    /// Asks the member to stop. Wait with [`Handle::stopped`].
+    /// Asks the member to stop. Wait with [`MemberHandle::stopped`].
     pub fn stop(&self) {
-        self.0.mailbox.push(ToCore::Stop);
+        self.0.mailbox.push(CoreMessage::Stop);
     }
 
     /// Waits until the member has stopped. Returns the error if a failure stopped it.
@@ -295,7 +295,7 @@ impl Handle {
     pub(crate) fn log(&self, event: CellEvent) {
         crate::event_log::log(&event);
         let mut events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
-        if events.len() == EVENTS_KEPT {
+        if events.len() == RECENT_EVENTS_MAX {
             events.pop_front();
         }
         events.push_back(LoggedEvent { at: SystemTime::now(), event });

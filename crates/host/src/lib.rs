@@ -5,7 +5,7 @@
 //!
 //! **Threads** (per cell): `core` (consensus, applying and peer sockets, on a current-thread
 //! runtime), `journal` (blocks in fdatasync), and the store's threads. API servers run on a runtime
-//! that the binary chooses, and reach the core through a [`Handle`].
+//! that the binary chooses, and reach the core through a [`MemberHandle`].
 //!
 //! **Invariants**
 //! - Data directories are locked; two processes never share one.
@@ -14,42 +14,31 @@
 //!
 //! **Must not know**: protobuf, HTTP, the client APIs.
 
-mod backlog;
+mod peer;
+mod storage;
 mod bootstrap;
-mod callers;
 mod cells;
-mod check;
+mod hash_check;
 mod core_loop;
-mod detour;
-mod disk;
 mod event_log;
-mod feed;
+mod revision_feed;
 mod handle;
-mod identity;
-mod journal;
 pub mod machine;
 mod mailbox;
 pub mod memory;
 pub mod metrics;
-mod page;
+mod metrics_export;
 mod panics;
-mod peer_server;
-mod rebuild;
-mod recall;
-mod rest;
-mod restore;
-mod segments;
-mod transport;
 pub mod wire;
 
-pub use bootstrap::{ClusterState, Config, StartError, start};
-pub use cells::Behind;
-pub use disk::{FileDisk, sync_dir, write_atomically};
-pub use feed::Feed;
-pub use handle::{Handle, HostView, LoggedEvent, RequestError};
-pub use identity::Identity;
-pub use page::METRICS;
+pub use bootstrap::{ClusterState, MemberConfig, StartError, start};
+pub use cells::OutdatedMember;
+pub use storage::disk::{FileDisk, sync_dir, write_atomically};
+pub use revision_feed::RevisionFeed;
+pub use handle::{MemberHandle, HostView, LoggedEvent, RequestError};
+pub use storage::identity::MemberIdentity;
+pub use metrics_export::METRICS;
 pub use panics::{contain_panics, panics_are_contained};
-pub use restore::RestoreTarget;
-pub use segments::{Segments, segments};
-pub use transport::Silence;
+pub use storage::restore::RestoreTarget;
+pub use peer::tcp_stats::{TcpStats, tcp_stats};
+pub use peer::transport::DialFailure;

@@ -15,7 +15,7 @@ pub struct Pressure {
 
 /// A sample of the machine's resource usage.
 #[derive(Clone, Default, Debug)]
-pub struct Machine {
+pub struct MachineStats {
     /// Stall times by resource.
     pub pressures: Vec<Pressure>,
     /// Total and available memory in bytes.
@@ -29,20 +29,20 @@ pub struct Machine {
 }
 
 /// Samples the machine. Reads a few small files, which takes tens of microseconds.
-pub fn read(data: &Path) -> Machine {
+pub fn read(data: &Path) -> MachineStats {
     let mut pressures = Vec::new();
     for resource in ["cpu", "memory", "io"] {
         let text = std::fs::read_to_string(format!("/proc/pressure/{resource}"));
         for line in text.unwrap_or_default().lines() {
-            pressures.extend(pressure(resource, line));
+            pressures.extend(parse_pressure(resource, line));
         }
     }
     let memory = std::fs::read_to_string("/proc/meminfo").ok();
     let load = std::fs::read_to_string("/proc/loadavg").ok();
-    Machine {
+    MachineStats {
         pressures,
         memory: memory.and_then(|text| {
-            Some((kilobytes(&text, "MemTotal:")?, kilobytes(&text, "MemAvailable:")?))
+            Some((meminfo_bytes(&text, "MemTotal:")?, meminfo_bytes(&text, "MemAvailable:")?))
         }),
         load: load.and_then(|text| text.split_whitespace().next()?.parse().ok()),
         disk: disk(data),
@@ -66,10 +66,10 @@ pub fn inodes(data: &Path) -> Option<(u64, u64)> {
 /// Returns this process's number of open file descriptors and its limit. Since Linux 6.2, the
 /// directory's size gives the count. Listing 10,000 descriptors once a second would cost 1% of a
 /// core.
-pub fn files() -> Option<(u64, u64)> {
-    let folder = Path::new("/proc/self/fd");
-    let open = match folder.metadata().ok()?.len() {
-        0 => folder.read_dir().ok()?.count() as u64,
+pub fn file_descriptors() -> Option<(u64, u64)> {
+    let dir = Path::new("/proc/self/fd");
+    let open = match dir.metadata().ok()?.len() {
+        0 => dir.read_dir().ok()?.count() as u64,
         count => count,
     };
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
@@ -79,14 +79,14 @@ pub fn files() -> Option<(u64, u64)> {
 
 /// Parses a line such as `some avg10=0.00 avg60=0.00 avg300=0.00 total=1234`, whose total is in
 /// microseconds.
-fn pressure(resource: &'static str, line: &str) -> Option<Pressure> {
+fn parse_pressure(resource: &'static str, line: &str) -> Option<Pressure> {
     let (kind, rest) = line.split_once(' ')?;
     let kind = ["some", "full"].into_iter().find(|k| *k == kind)?;
     let total: u64 = rest.rsplit_once("total=")?.1.trim().parse().ok()?;
     Some(Pressure { resource, kind, seconds: total as f64 / 1e6 })
 }
 
-fn kilobytes(text: &str, name: &str) -> Option<u64> {
+fn meminfo_bytes(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|l| l.strip_prefix(name))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1_024)
 }
@@ -99,12 +99,12 @@ mod tests {
     fn what_the_kernel_writes_is_read() {
         let line = "full avg10=1.00 avg60=0.50 avg300=0.10 total=2500000";
         assert_eq!(
-            pressure("io", line),
+            parse_pressure("io", line),
             Some(Pressure { resource: "io", kind: "full", seconds: 2.5 })
         );
-        assert_eq!(pressure("io", "none total=1"), None);
+        assert_eq!(parse_pressure("io", "none total=1"), None);
         assert_eq!(
-            kilobytes("MemFree: 1 kB\nMemTotal:       16 kB\n", "MemTotal:"),
+            meminfo_bytes("MemFree: 1 kB\nMemTotal:       16 kB\n", "MemTotal:"),
             Some(16 << 10)
         );
         let machine = read(Path::new("."));

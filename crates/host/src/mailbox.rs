@@ -6,19 +6,19 @@ use tokio::sync::Notify;
 
 /// Maximum bytes of queued client requests. Further requests are refused while the core thread is
 /// stalled.
-const ASKED_BYTES_MAX: usize = 64 << 20;
+const REQUEST_BYTES_MAX: usize = 64 << 20;
 
 /// A queue with many writers and one reader that takes everything at once.
 pub(crate) struct Mailbox<T> {
     items: Mutex<Vec<T>>,
     woken: AtomicBool,
     /// Whether a task has pushed an item and will wake the reader.
-    gathered: AtomicBool,
+    wake_pending: AtomicBool,
     notify: Notify,
     /// The number of drains.
-    takes: AtomicU64,
+    drains: AtomicU64,
     /// Bytes of client requests since the last drain.
-    asked: AtomicUsize,
+    request_bytes: AtomicUsize,
 }
 
 impl<T> Mailbox<T> {
@@ -26,25 +26,25 @@ impl<T> Mailbox<T> {
         Mailbox {
             items: Mutex::new(Vec::new()),
             woken: AtomicBool::new(false),
-            gathered: AtomicBool::new(false),
+            wake_pending: AtomicBool::new(false),
             notify: Notify::new(),
-            takes: AtomicU64::new(0),
-            asked: AtomicUsize::new(0),
+            drains: AtomicU64::new(0),
+            request_bytes: AtomicUsize::new(0),
         }
     }
 
     /// Reserves space for a client request of `bytes` bytes, and returns whether it fits.
-    pub fn has_room(&self, bytes: usize) -> bool {
-        let fits = self.asked.fetch_add(bytes, Ordering::Relaxed) + bytes <= ASKED_BYTES_MAX;
+    pub fn try_reserve(&self, bytes: usize) -> bool {
+        let fits = self.request_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes <= REQUEST_BYTES_MAX;
         if !fits {
-            self.asked.fetch_sub(bytes, Ordering::Relaxed);
+            self.request_bytes.fetch_sub(bytes, Ordering::Relaxed);
         }
         fits
     }
 
     /// Returns a counter that changes on each drain.
-    pub fn takes(&self) -> u64 {
-        self.takes.load(Ordering::Acquire)
+    pub fn drains(&self) -> u64 {
+        self.drains.load(Ordering::Acquire)
     }
 
     pub fn push(&self, item: T) {
@@ -54,17 +54,17 @@ impl<T> Mailbox<T> {
 
     /// Pushes an item, and yields so that other runnable tasks can push theirs before the reader
     /// wakes. Otherwise the reader would run a turn for each.
-    pub async fn push_with_others(&self, item: T) {
+    pub async fn push_batched(&self, item: T) {
         /// Wakes the reader even if the task is cancelled.
-        struct Wakes<'a>(&'a Notify);
-        impl Drop for Wakes<'_> {
+        struct WakeOnDrop<'a>(&'a Notify);
+        impl Drop for WakeOnDrop<'_> {
             fn drop(&mut self) {
                 self.0.notify_one();
             }
         }
         self.items.lock().unwrap_or_else(|e| e.into_inner()).push(item);
-        if !self.gathered.swap(true, Ordering::AcqRel) {
-            let _wakes = Wakes(&self.notify);
+        if !self.wake_pending.swap(true, Ordering::AcqRel) {
+            let _wakes = WakeOnDrop(&self.notify);
             tokio::task::yield_now().await;
         }
     }
@@ -81,12 +81,12 @@ impl<T> Mailbox<T> {
     }
 
     /// Moves all items into `into`, which must be empty.
-    pub fn take(&self, into: &mut Vec<T>) {
+    pub fn drain_into(&self, into: &mut Vec<T>) {
         self.woken.store(false, Ordering::Release);
-        self.gathered.store(false, Ordering::Release);
+        self.wake_pending.store(false, Ordering::Release);
         std::mem::swap(&mut *self.items.lock().unwrap_or_else(|e| e.into_inner()), into);
-        self.asked.store(0, Ordering::Relaxed);
-        self.takes.fetch_add(1, Ordering::Release);
+        self.request_bytes.store(0, Ordering::Relaxed);
+        self.drains.fetch_add(1, Ordering::Release);
     }
 
     /// Waits until items may be available.
@@ -102,10 +102,10 @@ mod tests {
     #[test]
     fn requests_are_refused_while_nobody_takes_them() {
         let mailbox = Mailbox::<u8>::new();
-        assert!(mailbox.has_room(ASKED_BYTES_MAX - 1) && mailbox.has_room(1));
-        assert!(!mailbox.has_room(1));
-        let before = mailbox.takes();
-        mailbox.take(&mut Vec::new());
-        assert!(mailbox.has_room(1) && mailbox.takes() > before);
+        assert!(mailbox.try_reserve(REQUEST_BYTES_MAX - 1) && mailbox.try_reserve(1));
+        assert!(!mailbox.try_reserve(1));
+        let before = mailbox.drains();
+        mailbox.drain_into(&mut Vec::new());
+        assert!(mailbox.try_reserve(1) && mailbox.drains() > before);
     }
 }

@@ -47,7 +47,7 @@ pub struct PeerMetrics {
     /// The number of times that the failure detector suspected the peer.
     pub suspicions: Counter,
     /// The local and remote address of the outbound connection, while it is open.
-    pub ends: Mutex<Option<(SocketAddr, SocketAddr)>>,
+    pub endpoints: Mutex<Option<(SocketAddr, SocketAddr)>>,
 }
 
 impl Default for PeerMetrics {
@@ -57,16 +57,16 @@ impl Default for PeerMetrics {
             received_bytes: Counter::default(),
             send_failures: Counter::default(),
             // The same buckets as etcd.
-            round_trip: Histogram::doubling(100, 14),
+            round_trip: Histogram::exponential(100, 14),
             suspicions: Counter::default(),
-            ends: Mutex::default(),
+            endpoints: Mutex::default(),
         }
     }
 }
 
 /// The host's metrics.
 #[derive(Debug)]
-pub struct Metrics {
+pub struct MemberMetrics {
     /// Duration of a journal write, including its sync.
     pub journal_sync: Histogram,
     /// The pending journal write. A stalled disk completes no writes, so the histogram does not
@@ -101,24 +101,24 @@ pub struct Metrics {
     /// Full buffers of the store that wait to be written.
     pub store_buffers: Gauge,
     /// Total time that commits were throttled for flushing and merging, in microseconds.
-    pub store_slowed_us: Counter,
+    pub store_throttled_us: Counter,
     /// Linearizable reads that waited longer than a second for their barrier.
     pub slow_reads: Counter,
 }
 
-impl Metrics {
+impl MemberMetrics {
     /// Returns the metrics of the peers that this member dials.
     pub fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Arc<PeerMetrics>>> {
         self.peers.lock().unwrap_or_else(|e| e.into_inner())
     }
 }
 
-impl Default for Metrics {
-    fn default() -> Metrics {
-        Metrics {
-            journal_sync: Histogram::doubling(1_000, 14),
+impl Default for MemberMetrics {
+    fn default() -> MemberMetrics {
+        MemberMetrics {
+            journal_sync: Histogram::exponential(1_000, 14),
             journal_writing: InFlight::default(),
-            apply: Histogram::doubling(1_000, 14),
+            apply: Histogram::exponential(1_000, 14),
             journal_bytes: Counter::default(),
             leader_changes: Counter::default(),
             proposals_failed: Counter::default(),
@@ -132,7 +132,7 @@ impl Default for Metrics {
             slow_apply: Counter::default(),
             store_runs: Gauge::default(),
             store_buffers: Gauge::default(),
-            store_slowed_us: Counter::default(),
+            store_throttled_us: Counter::default(),
             slow_reads: Counter::default(),
         }
     }

@@ -4,19 +4,19 @@
 //!
 //! Frame: length of the payload (u32), CRC-32C of cell and payload (u32), cell (u32), payload.
 
-use crate::recall::Told;
+use crate::peer::pledge_check::WirePledge;
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
 use std::io;
-use synod_base::crc32c_append;
+use synod_base::crc32c_concat;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 pub(crate) const MAGIC: &[u8; 8] = b"SYNODP1\n";
-pub(crate) const FRAME_HEAD: usize = 12;
+pub(crate) const FRAME_HEADER_BYTES: usize = 12;
 /// Largest frame accepted from a peer.
-pub(crate) const FRAME_MAX: usize = 64 << 20;
+pub(crate) const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Maximum size of a handshake request or response.
-const OPENING_MAX: usize = 1 << 20;
+const HANDSHAKE_BYTES_MAX: usize = 1 << 20;
 
 /// A member's description, as exchanged between peers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +32,7 @@ pub(crate) struct PeerInfo {
 /// The handshake request, which states the connection's purpose.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub(crate) enum Opening {
+pub(crate) enum Handshake {
     /// Opens a message stream. `urls` are the caller's, in case the receiver does not know them.
     Stream {
         cluster: u64,
@@ -44,7 +44,7 @@ pub(crate) enum Opening {
         #[serde(default)]
         life: u64,
         #[serde(default)]
-        held: Told,
+        held: WirePledge,
     },
     /// Requests the pledge that the receiver has observed for `member`.
     Recall { cluster: u64, member: u64 },
@@ -60,7 +60,7 @@ pub(crate) enum Opening {
 /// The handshake response.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum HandshakeResponse {
     /// Accepts a stream or a rejoin.
     Welcome {
         /// Whether the responder supports relayed messages (`detour.rs`).
@@ -74,7 +74,7 @@ pub(crate) enum Answer {
     /// Refuses a caller that has lost promises. Sent only to callers that reported their pledge.
     Forgotten { what: String },
     /// The observed pledge, in response to `Recall`.
-    Recalled { known: Told },
+    Recalled { known: WirePledge },
     /// This process has not created or joined its cluster yet.
     Fresh,
     /// The cluster as this member knows it.
@@ -83,7 +83,7 @@ pub(crate) enum Answer {
         id: u64,
         protocol: String,
         members: Vec<PeerInfo>,
-        /// See `KNOWS` in `cells.rs`.
+        /// See `FEATURE_LEVEL` in `cells.rs`.
         #[serde(default)]
         knows: u32,
     },
@@ -103,7 +103,7 @@ pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
     from: &mut R,
 ) -> io::Result<T> {
     let len = from.read_u32_le().await? as usize;
-    if len > OPENING_MAX {
+    if len > HANDSHAKE_BYTES_MAX {
         return Err(io::Error::other(format!("an opening of {len} bytes is too long")));
     }
     let mut bytes = vec![0; len];
@@ -112,11 +112,11 @@ pub(crate) async fn read_json<R: AsyncRead + Unpin, T: for<'a> Deserialize<'a>>(
 }
 
 /// Decodes and re-encodes a handshake request or response, for fuzzing.
-pub async fn read_and_write(mut from: &[u8], is_answer: bool) -> io::Result<Vec<u8>> {
+pub async fn read_and_write(mut from: &[u8], is_response: bool) -> io::Result<Vec<u8>> {
     let mut out = Vec::new();
-    match is_answer {
-        false => write_json(&mut out, &read_json::<_, Opening>(&mut from).await?).await?,
-        true => write_json(&mut out, &read_json::<_, Answer>(&mut from).await?).await?,
+    match is_response {
+        false => write_json(&mut out, &read_json::<_, Handshake>(&mut from).await?).await?,
+        true => write_json(&mut out, &read_json::<_, HandshakeResponse>(&mut from).await?).await?,
     }
     Ok(out)
 }
@@ -124,30 +124,30 @@ pub async fn read_and_write(mut from: &[u8], is_answer: bool) -> io::Result<Vec<
 /// Appends one frame whose payload `fill` writes.
 pub fn put_frame(out: &mut Vec<u8>, cell: u32, fill: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    out.extend_from_slice(&[0; FRAME_HEAD]);
+    out.extend_from_slice(&[0; FRAME_HEADER_BYTES]);
     out[start + 8..start + 12].copy_from_slice(&cell.to_le_bytes());
     fill(out);
-    let len = (out.len() - start - FRAME_HEAD) as u32;
-    let crc = crc32c_append(&[&out[start + 8..]]);
+    let len = (out.len() - start - FRAME_HEADER_BYTES) as u32;
+    let crc = crc32c_concat(&[&out[start + 8..]]);
     out[start..start + 4].copy_from_slice(&len.to_le_bytes());
     out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
 }
 
 /// Removes one complete frame from the front of `buffer` and returns (cell, payload).
 pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
-    if buffer.len() < FRAME_HEAD {
+    if buffer.len() < FRAME_HEADER_BYTES {
         return Ok(None);
     }
     let len = u32::from_le_bytes([buffer[0], buffer[1], buffer[2], buffer[3]]) as usize;
-    if len > FRAME_MAX {
+    if len > FRAME_BYTES_MAX {
         return Err(io::Error::other(format!("a frame of {len} bytes is too long")));
     }
-    if buffer.len() < FRAME_HEAD + len {
-        buffer.reserve(FRAME_HEAD + len - buffer.len());
+    if buffer.len() < FRAME_HEADER_BYTES + len {
+        buffer.reserve(FRAME_HEADER_BYTES + len - buffer.len());
         return Ok(None);
     }
     let crc = u32::from_le_bytes([buffer[4], buffer[5], buffer[6], buffer[7]]);
-    if crc32c_append(&[&buffer[8..FRAME_HEAD + len]]) != crc {
+    if crc32c_concat(&[&buffer[8..FRAME_HEADER_BYTES + len]]) != crc {
         return Err(io::Error::other("a frame's checksum does not hold"));
     }
     buffer.advance(8);
@@ -155,7 +155,7 @@ pub fn take_frame(buffer: &mut BytesMut) -> io::Result<Option<(u32, Bytes)>> {
     Ok(Some((cell, buffer.split_to(len).freeze())))
 }
 
-/// Returns the `host:port` of a peer URL.
+/// Returns the `host::port` of a peer URL.
 pub(crate) fn address(url: &str) -> &str {
     let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
     rest.trim_end_matches('/')

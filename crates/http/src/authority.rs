@@ -1,4 +1,4 @@
-//! Repairs invalid HTTP/2 `:authority` values. Some gRPC clients send their target string, such as
+//! Repairs invalid HTTP/2 `authority` values. Some gRPC clients send their target string, such as
 //! `http://10.0.0.1:2379` (etcdctl 3.4) or `ipv4:10.0.0.1:2379,10.0.0.2:2379` (Python). etcd
 //! accepts these, but the HTTP/2 library resets the stream, so the value is rewritten before the
 //! library reads it.
@@ -15,14 +15,14 @@ const FRAME_MAX: usize = 16 << 10;
 const HEADERS: u8 = 1;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
-/// The index of `:authority` in HPACK's static table.
+/// The index of `authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
 
 /// A buffer for a client's HTTP/2 frames up to its first request.
 #[derive(Default)]
-pub(crate) struct Beginning(Vec<u8>);
+pub(crate) struct AuthorityFilter(Vec<u8>);
 
-impl Beginning {
+impl AuthorityFilter {
     /// Appends complete frames to `out`. Returns `true` once the first request has passed, after
     /// which no filtering is needed.
     pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
@@ -40,8 +40,8 @@ impl Beginning {
             let (frame, behind) = rest.split_at(FRAME_HEAD + length);
             rest = behind;
             if kind == HEADERS {
-                match mended(frame) {
-                    Some(mended) => out.extend_from_slice(&mended),
+                match repair_frame(frame) {
+                    Some(repaired) => out.extend_from_slice(&repaired),
                     None => out.extend_from_slice(frame),
                 }
                 break true;
@@ -57,54 +57,54 @@ impl Beginning {
     }
 
     /// Returns the buffered incomplete frame.
-    pub fn rest(self) -> Vec<u8> {
+    pub fn into_buffered(self) -> Vec<u8> {
         self.0
     }
 }
 
 /// Returns the frame with a repaired authority, or `None` if the authority is valid or cannot be
 /// parsed.
-fn mended(frame: &[u8]) -> Option<Vec<u8>> {
+fn repair_frame(frame: &[u8]) -> Option<Vec<u8>> {
     let flags = frame[4];
     let mut at = FRAME_HEAD;
     at += usize::from(flags & PADDED != 0);
     at += if flags & PRIORITY != 0 { 5 } else { 0 };
-    let (from, to) = authority(frame, at)?;
-    let (length, text) = number(frame, from, 7)?;
+    let (from, to) = find_authority(frame, at)?;
+    let (length, text) = decode_integer(frame, from, 7)?;
     let text = frame.get(text..text + length)?;
-    let name = if frame[from] & 0x80 == 0 { text.to_vec() } else { plain(text)? };
+    let name = if frame[from] & 0x80 == 0 { text.to_vec() } else { decode_huffman(text)? };
     if Authority::try_from(&name[..]).is_ok() {
         return None;
     }
-    let name = valid(&name);
+    let name = sanitize(&name);
     let mut value = Vec::new();
-    put_number(&mut value, name.len());
+    encode_length(&mut value, name.len());
     let whole = [&frame[FRAME_HEAD..from], &value, &name, &frame[to..]].concat();
     let length = u32::try_from(whole.len()).ok()?.to_be_bytes();
     Some([&length[1..], &frame[3..FRAME_HEAD], &whole].concat())
 }
 
-/// Returns the byte range of the `:authority` value in a header block.
-fn authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
+/// Returns the byte range of the `authority` value in a header block.
+fn find_authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
     let string = |at: usize| {
-        let (length, text) = number(block, at, 7)?;
+        let (length, text) = decode_integer(block, at, 7)?;
         Some(text + length)
     };
     while at < block.len() {
         let bits = match block[at] {
             // Skip an indexed field or a table size update.
             0x80.. => {
-                at = number(block, at, 7)?.1;
+                at = decode_integer(block, at, 7)?.1;
                 continue;
             }
             0x20..=0x3f => {
-                at = number(block, at, 5)?.1;
+                at = decode_integer(block, at, 5)?.1;
                 continue;
             }
             0x40..=0x7f => 6,
             _ => 4,
         };
-        let (name, mut value) = number(block, at, bits)?;
+        let (name, mut value) = decode_integer(block, at, bits)?;
         if name == 0 {
             value = string(value)?;
         }
@@ -117,11 +117,11 @@ fn authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
 }
 
 /// Decodes an HPACK integer with a `bits`-bit prefix, and returns it with its end offset.
-fn number(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
-    let most = (1_usize << bits) - 1;
-    let mut number = usize::from(*block.get(at)?) & most;
+fn decode_integer(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
+    let max = (1_usize << bits) - 1;
+    let mut number = usize::from(*block.get(at)?) & max;
     at += 1;
-    if number < most {
+    if number < max {
         return Some((number, at));
     }
     for shift in [0, 7, 14] {
@@ -136,7 +136,7 @@ fn number(block: &[u8], mut at: usize, bits: u32) -> Option<(usize, usize)> {
 }
 
 /// Encodes the length of a string literal without Huffman coding.
-fn put_number(out: &mut Vec<u8>, number: usize) {
+fn encode_length(out: &mut Vec<u8>, number: usize) {
     if number < 0x7f {
         return out.push(number as u8);
     }
@@ -151,7 +151,7 @@ fn put_number(out: &mut Vec<u8>, number: usize) {
 
 /// The part of HPACK's Huffman table that addresses use: the code length in bits, the first code,
 /// and the characters in code order.
-const CODE: [(u32, u32, &[u8]); 5] = [
+const HUFFMAN_TABLE: [(u32, u32, &[u8]); 5] = [
     (5, 0, b"012aceiost"),
     (6, 0x14, b" %-./3456789=A_bdfghlmnpru"),
     (7, 0x5c, b":BCDEFGHIJKLMNOPQRSTUVWYjkqvwxyz"),
@@ -160,15 +160,15 @@ const CODE: [(u32, u32, &[u8]); 5] = [
 ];
 
 /// Decodes a Huffman-coded string, or returns `None` if it has other characters.
-fn plain(packed: &[u8]) -> Option<Vec<u8>> {
+fn decode_huffman(encoded: &[u8]) -> Option<Vec<u8>> {
     let (mut out, mut code, mut length) = (Vec::new(), 0, 0);
-    for bit in packed.iter().flat_map(|byte| (0..8).rev().map(move |n| u32::from(byte >> n & 1))) {
+    for bit in encoded.iter().flat_map(|byte| (0..8).rev().map(move |n| u32::from(byte >> n & 1))) {
         code = code << 1 | bit;
         length += 1;
         if length > 13 {
             return None;
         }
-        let group = CODE.iter().find(|(bits, ..)| *bits == length);
+        let group = HUFFMAN_TABLE.iter().find(|(bits, ..)| *bits == length);
         let found = group.and_then(|(_, first, all)| all.get(code.checked_sub(*first)? as usize));
         if let Some(character) = found {
             out.push(*character);
@@ -180,7 +180,7 @@ fn plain(packed: &[u8]) -> Option<Vec<u8>> {
 }
 
 /// Returns a valid authority of the same length, preserving the port.
-fn valid(name: &[u8]) -> Vec<u8> {
+fn sanitize(name: &[u8]) -> Vec<u8> {
     let port = name.iter().rposition(|b| *b == b':');
     let port = port.filter(|at| name[at + 1..].iter().all(u8::is_ascii_digit));
     let plain = |(at, b): (usize, &u8)| match b {
@@ -200,7 +200,7 @@ mod tests {
         [&head[..], payload].concat()
     }
 
-    /// `:method: POST`, `:authority` and `:scheme: http`.
+    /// `:method: POST`, `authority` and `:scheme: http`.
     fn request(authority: &[u8]) -> Vec<u8> {
         frame(HEADERS, &[&[0x83, 0x41][..], authority, &[0x86]].concat())
     }
@@ -210,14 +210,14 @@ mod tests {
     }
 
     fn passed(sent: &[u8], piece: usize) -> Vec<u8> {
-        let (mut beginning, mut out, mut ended) = (Beginning::default(), Vec::new(), false);
+        let (mut beginning, mut out, mut ended) = (AuthorityFilter::default(), Vec::new(), false);
         for bytes in sent.chunks(piece) {
             match ended {
                 true => out.extend_from_slice(bytes),
                 false => ended = beginning.feed(bytes, &mut out),
             }
         }
-        [out, beginning.rest()].concat()
+        [out, beginning.into_buffered()].concat()
     }
 
     #[test]
@@ -242,11 +242,11 @@ mod tests {
     fn a_packed_name_is_read() {
         // RFC 7541, appendix C.4.1.
         let example = [0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
-        assert_eq!(plain(&example).as_deref(), Some(&b"www.example.com"[..]));
+        assert_eq!(decode_huffman(&example).as_deref(), Some(&b"www.example.com"[..]));
         // As etcdctl 3.4 sends http://127.0.0.1:2379.
         let bits = |text: &str| {
             let code = |c: &u8| {
-                let found = CODE.iter().find_map(|(bits, first, all)| {
+                let found = HUFFMAN_TABLE.iter().find_map(|(bits, first, all)| {
                     Some((*bits, first + all.iter().position(|b| b == c)? as u32))
                 });
                 let (bits, code) = found.expect("it has a code");
@@ -257,9 +257,9 @@ mod tests {
         let mut all = bits("http://127.0.0.1:2379");
         all.extend(std::iter::repeat_n('1', (8 - all.len() % 8) % 8));
         let byte = |at: usize| u8::from_str_radix(&all[at..at + 8], 2).expect("bits");
-        let packed: Vec<u8> = (0..all.len()).step_by(8).map(byte).collect();
-        let packed = [&[0x80 | packed.len() as u8][..], &packed].concat();
-        assert_eq!(passed(&request(&packed), 5), request(&text("http---127.0.0.1:2379")));
+        let encoded: Vec<u8> = (0..all.len()).step_by(8).map(byte).collect();
+        let encoded = [&[0x80 | encoded.len() as u8][..], &encoded].concat();
+        assert_eq!(passed(&request(&encoded), 5), request(&text("http---127.0.0.1:2379")));
     }
 
     #[test]

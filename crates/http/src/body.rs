@@ -14,14 +14,14 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::listen::PIECE_WITHIN;
+use crate::listen::BODY_IDLE_TIMEOUT;
 
 /// The minimum average rate of a request body, in bytes per second. A trickling client would hold
 /// memory indefinitely.
-const LEAST_RATE: u64 = 1_000;
+const MIN_BYTES_PER_SECOND: u64 = 1_000;
 /// The limits for draining a rejected request's body.
-const PASSED_OVER_MAX: usize = 64 << 20;
-const PASSED_OVER_FOR: Duration = Duration::from_secs(5);
+const DRAIN_BYTES_MAX: usize = 64 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The error type of a body stream.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -29,7 +29,7 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 /// A response body.
 pub enum Body {
     /// One chunk and optional trailers. This covers most responses without boxing.
-    Whole(Option<Bytes>, Option<HeaderMap>),
+    Full(Option<Bytes>, Option<HeaderMap>),
     /// A streamed body.
     Stream(UnsyncBoxBody<Bytes, BoxError>),
 }
@@ -37,7 +37,7 @@ pub enum Body {
 impl Body {
     /// Returns an empty body.
     pub fn empty() -> Body {
-        Body::Whole(None, None)
+        Body::Full(None, None)
     }
 
     /// Wraps another body as a stream.
@@ -51,16 +51,16 @@ impl Body {
 }
 
 /// Builds a response with the content type `kind`.
-pub fn respond(status: StatusCode, kind: &'static str, body: impl Into<Body>) -> Response<Body> {
+pub fn respond(status: StatusCode, content_type: &'static str, body: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(body.into());
     *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     response
 }
 
 impl<T: Into<Bytes>> From<T> for Body {
     fn from(data: T) -> Body {
-        Body::Whole(Some(data.into()).filter(|data| !data.is_empty()), None)
+        Body::Full(Some(data.into()).filter(|data| !data.is_empty()), None)
     }
 }
 
@@ -74,7 +74,7 @@ impl http_body::Body for Body {
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match self.get_mut() {
             Body::Stream(body) => Pin::new(body).poll_frame(cx),
-            Body::Whole(data, trailers) => Poll::Ready(match data.take() {
+            Body::Full(data, trailers) => Poll::Ready(match data.take() {
                 Some(data) => Some(Ok(Frame::data(data))),
                 None => trailers.take().map(|trailers| Ok(Frame::trailers(trailers))),
             }),
@@ -84,112 +84,112 @@ impl http_body::Body for Body {
     fn is_end_stream(&self) -> bool {
         match self {
             Body::Stream(body) => body.is_end_stream(),
-            Body::Whole(data, trailers) => data.is_none() && trailers.is_none(),
+            Body::Full(data, trailers) => data.is_none() && trailers.is_none(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Body::Stream(body) => body.size_hint(),
-            Body::Whole(data, None) => {
+            Body::Full(data, None) => {
                 SizeHint::with_exact(data.as_ref().map_or(0, Bytes::len) as u64)
             }
-            Body::Whole(..) => SizeHint::default(),
+            Body::Full(..) => SizeHint::default(),
         }
     }
 }
 
 /// An error from reading a request body.
 #[derive(Debug)]
-pub enum Unread {
+pub enum BodyError {
     /// The body exceeds this many bytes.
     TooLarge(usize),
-    /// The body stalled for [`PIECE_WITHIN`], or fell below the minimum rate.
-    Silent,
+    /// The body stalled for [`BODY_IDLE_TIMEOUT`], or fell below the minimum rate.
+    TimedOut,
     /// The connection closed, or the data was not valid HTTP.
     Broken(hyper::Error),
 }
 
-impl fmt::Display for Unread {
+impl fmt::Display for BodyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unread::TooLarge(most) => {
-                write!(f, "the request has more than the {most} bytes that are allowed here")
+            BodyError::TooLarge(max_bytes) => {
+                write!(f, "the request has more than the {max_bytes} bytes that are allowed here")
             }
-            Unread::Silent => {
-                let seconds = PIECE_WITHIN.as_secs();
+            BodyError::TimedOut => {
+                let seconds = BODY_IDLE_TIMEOUT.as_secs();
                 write!(f, "too little of the request, or nothing more, came for {seconds} s")
             }
-            Unread::Broken(e) => write!(f, "reading the request: {e}"),
+            BodyError::Broken(e) => write!(f, "reading the request: {e}"),
         }
     }
 }
 
-impl From<Unread> for Response<Body> {
-    fn from(why: Unread) -> Response<Body> {
+impl From<BodyError> for Response<Body> {
+    fn from(why: BodyError) -> Response<Body> {
         let mut response = Response::new(Body::from(format!("{why}\n")));
         *response.status_mut() = match why {
-            Unread::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
-            Unread::Silent => StatusCode::REQUEST_TIMEOUT,
-            Unread::Broken(_) => StatusCode::BAD_REQUEST,
+            BodyError::TooLarge(_) => StatusCode::PAYLOAD_TOO_LARGE,
+            BodyError::TimedOut => StatusCode::REQUEST_TIMEOUT,
+            BodyError::Broken(_) => StatusCode::BAD_REQUEST,
         };
         response
     }
 }
 
 /// A tracker of a body's progress that times out stalled or slow clients.
-pub struct Arrival {
-    begun: Instant,
+pub struct BodyProgress {
+    started: Instant,
     bytes: u64,
 }
 
-impl Default for Arrival {
-    fn default() -> Arrival {
-        Arrival { begun: Instant::now(), bytes: 0 }
+impl Default for BodyProgress {
+    fn default() -> BodyProgress {
+        BodyProgress { started: Instant::now(), bytes: 0 }
     }
 }
 
-impl Arrival {
+impl BodyProgress {
     /// Returns the timeout for the next frame.
-    fn left(&self) -> Duration {
-        let until = PIECE_WITHIN + Duration::from_secs(self.bytes / LEAST_RATE);
-        until.saturating_sub(self.begun.elapsed()).min(PIECE_WITHIN)
+    fn next_timeout(&self) -> Duration {
+        let until = BODY_IDLE_TIMEOUT + Duration::from_secs(self.bytes / MIN_BYTES_PER_SECOND);
+        until.saturating_sub(self.started.elapsed()).min(BODY_IDLE_TIMEOUT)
     }
 
     /// Returns the body's next frame, subject to the timeout.
-    pub async fn next<B>(&mut self, body: &mut B) -> Result<Option<Frame<Bytes>>, Unread>
+    pub async fn next<B>(&mut self, body: &mut B) -> Result<Option<Frame<Bytes>>, BodyError>
     where
         B: http_body::Body<Data = Bytes, Error = hyper::Error> + Unpin,
     {
         // The frame is usually ready, so create the timer lazily.
-        let mut late: Option<Pin<Box<Sleep>>> = None;
+        let mut timer: Option<Pin<Box<Sleep>>> = None;
         let frame = poll_fn(|cx| match Pin::new(&mut *body).poll_frame(cx) {
             Poll::Ready(frame) => Poll::Ready(Ok(frame)),
             Poll::Pending => {
-                let late = late.get_or_insert_with(|| Box::pin(sleep(self.left())));
-                late.as_mut().poll(cx).map(|()| Err(Unread::Silent))
+                let timer = timer.get_or_insert_with(|| Box::pin(sleep(self.next_timeout())));
+                timer.as_mut().poll(cx).map(|()| Err(BodyError::TimedOut))
             }
         });
-        let frame = frame.await?.transpose().map_err(Unread::Broken)?;
+        let frame = frame.await?.transpose().map_err(BodyError::Broken)?;
         self.bytes += frame.as_ref().and_then(Frame::data_ref).map_or(0, |data| data.len() as u64);
         Ok(frame)
     }
 }
 
 /// Reads a whole request body, subject to a limit of `most` bytes and to timeouts.
-pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
-    if body.size_hint().lower() > most as u64 {
-        pass_over(body).await;
-        return Err(Unread::TooLarge(most));
+pub async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes, BodyError> {
+    if body.size_hint().lower() > max_bytes as u64 {
+        drain_body(body).await;
+        return Err(BodyError::TooLarge(max_bytes));
     }
     let (mut first, mut all) = (Bytes::new(), BytesMut::new());
-    let mut arrival = Arrival::default();
-    while let Some(frame) = arrival.next(&mut body).await? {
+    let mut progress = BodyProgress::default();
+    while let Some(frame) = progress.next(&mut body).await? {
         let Ok(data) = frame.into_data() else { continue };
-        if first.len() + all.len() + data.len() > most {
+        if first.len() + all.len() + data.len() > max_bytes {
             drop((first, all));
-            pass_over(body).await;
-            return Err(Unread::TooLarge(most));
+            drain_body(body).await;
+            return Err(BodyError::TooLarge(max_bytes));
         }
         // Avoid copying a body that arrives in one chunk.
         if first.is_empty() && all.is_empty() {
@@ -203,8 +203,8 @@ pub async fn whole(mut body: Incoming, most: usize) -> Result<Bytes, Unread> {
 }
 
 /// Drains a body within limits, since most clients read the response only after sending everything.
-pub async fn pass_over(mut body: Incoming) {
-    let mut left = PASSED_OVER_MAX;
+pub async fn drain_body(mut body: Incoming) {
+    let mut left = DRAIN_BYTES_MAX;
     let reading = async {
         while let Some(Ok(frame)) = body.frame().await {
             left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len));
@@ -213,5 +213,5 @@ pub async fn pass_over(mut body: Incoming) {
             }
         }
     };
-    let _ = tokio::time::timeout(PASSED_OVER_FOR, reading).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, reading).await;
 }

@@ -8,7 +8,7 @@ use http::header::{
 const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// Returns the `Access-Control-Allow-Origin` value, or `None` if the origin is not allowed.
-pub(crate) fn allowed(origins: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
+pub(crate) fn allowed_origin(origins: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
     if origins.iter().any(|origin| origin == "*") {
         return Some(HeaderValue::from_static("*"));
     }
@@ -19,7 +19,7 @@ pub(crate) fn allowed(origins: &[String], headers: &HeaderMap) -> Option<HeaderV
 /// Returns whether a browser sent this request from a foreign origin that is not allowed. The page
 /// could not read the response, but the request would still take effect (CSRF). Follows
 /// `CrossOriginProtection` in Go's net/http.
-pub(crate) fn is_foreign(origins: &[String], headers: &HeaderMap) -> bool {
+pub(crate) fn is_cross_origin(origins: &[String], headers: &HeaderMap) -> bool {
     let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
     let foreign = match text(&SEC_FETCH_SITE) {
         Some("same-origin" | "none") => false,
@@ -31,11 +31,11 @@ pub(crate) fn is_foreign(origins: &[String], headers: &HeaderMap) -> bool {
             host.is_none() || host != text(&HOST)
         }),
     };
-    foreign && allowed(origins, headers).is_none()
+    foreign && allowed_origin(origins, headers).is_none()
 }
 
 /// Sets the CORS response headers.
-pub(crate) fn tell(headers: &mut HeaderMap, origin: HeaderValue) {
+pub(crate) fn set_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     let methods = HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE");
     headers.insert(ACCESS_CONTROL_ALLOW_METHODS, methods);
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -53,7 +53,7 @@ mod tests {
             let headers = headers.iter().map(|(name, value)| {
                 (HeaderName::from_static(name), HeaderValue::from_static(value))
             });
-            is_foreign(&["http://a.example".to_owned()], &headers.collect())
+            is_cross_origin(&["http://a.example".to_owned()], &headers.collect())
         };
         let host = ("host", "node:2379");
         assert!(!is_foreign(&[host]), "a program");
@@ -74,10 +74,10 @@ mod tests {
             HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))])
         };
         let one = ["http://a.example".to_owned()];
-        assert_eq!(allowed(&["*".to_owned()], &HeaderMap::new()).expect("all"), "*");
-        assert_eq!(allowed(&one, &of("http://a.example")).expect("it"), "http://a.example");
-        assert_eq!(allowed(&one, &of("http://b.example")), None);
-        assert_eq!(allowed(&one, &HeaderMap::new()), None);
-        assert_eq!(allowed(&[], &of("http://a.example")), None);
+        assert_eq!(allowed_origin(&["*".to_owned()], &HeaderMap::new()).expect("all"), "*");
+        assert_eq!(allowed_origin(&one, &of("http://a.example")).expect("it"), "http://a.example");
+        assert_eq!(allowed_origin(&one, &of("http://b.example")), None);
+        assert_eq!(allowed_origin(&one, &HeaderMap::new()), None);
+        assert_eq!(allowed_origin(&[], &of("http://a.example")), None);
     }
 }

@@ -1,9 +1,9 @@
 //! The shared HTTP server: all APIs of a node use its listeners, limits and metrics.
 //!
 //! **Adding an API**: write a function from a [`Request`] and its [`Caller`] to a response, and
-//! register it with its path prefix and required permission ([`Front::route`]). Both bodies are
-//! streams; [`whole`] collects a small one, up to the API's limit. Register metrics with
-//! [`Front::show`].
+//! register it with its path prefix and required permission ([`Router::route`]). Both bodies are
+//! streams; [`read_body`] collects a small one, up to the API's limit. Register metrics with
+//! [`Router::register_metrics`].
 //!
 //! **Invariants**
 //! - A connection that is idle, stalls mid-request or stops reading is closed after a defined
@@ -14,25 +14,25 @@
 //! **Must not know**: the meaning of requests, and where state is stored.
 
 mod authority;
-mod begin;
+mod preface;
 mod body;
 mod cors;
-mod counts;
-mod demand;
-mod front;
+mod stats;
+mod load;
+mod router;
 mod listen;
-mod packed;
-mod page;
+mod gzip;
+mod metrics;
 mod slow;
 
-pub use body::{Arrival, Body, BoxError, Unread, pass_over, respond, whole};
-pub use counts::{BadCredentials, Calls, Counts, Mistake, TAKEN_WITHIN, Until};
-pub use demand::{Asked, Deaf, Demand, Kind};
-pub use front::{
-    Admission, Answer, Api, Caller, Front, Guard, Open, Refusal, Request, Serves, Sources,
-    about_node, is_grpc, only_reads,
+pub use body::{BodyProgress, Body, BoxError, BodyError, drain_body, respond, read_body};
+pub use stats::{BadCredentials, RequestTotals, ServerStats, ClientError, WRITE_TIMEOUT, EventFuture};
+pub use load::{ClientLoad, StallGuard, LoadTracker, LoadKey};
+pub use router::{
+    Admission, ResponseFuture, Api, Caller, Router, Guard, AllowAll, Rejection, Request, ServedPaths, MetricSources,
+    node_permission, is_grpc, is_read_only,
 };
-pub use listen::{HEAD_WITHIN, Inside, Limits, Listen, PIECE_WITHIN, Serving, reserve_descriptors};
-pub use page::METRICS;
-pub use slow::{RequestId, Slow, SlowRequest, Subject, TRACE_HEADER};
-pub use synod_coord::{Need, Who};
+pub use listen::{HEADER_TIMEOUT, InProcess, ConnectionLimits, ListenConfig, BODY_IDLE_TIMEOUT, ServerHandle, reserve_descriptors};
+pub use metrics::METRICS;
+pub use slow::{RequestId, SlowLog, SlowRequest, RequestTarget, TRACE_HEADER};
+pub use synod_coord::{RequiredAccess, Principal};

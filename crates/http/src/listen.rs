@@ -1,8 +1,8 @@
 //! Listeners: connection limits, timeouts, and HTTP/1 and HTTP/2 on one port.
 
-use crate::begin::{Begun, begin};
-use crate::counts::{Counts, Metered, Open};
-use crate::front::{Caller, Front, Serves};
+use crate::preface::{SniffedStream, sniff_protocol};
+use crate::stats::{ServerStats, Metered, ConnectionGuard};
+use crate::router::{Caller, Router, ServedPaths};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -14,58 +14,58 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coord::{Certificate, Who};
-use synod_net::{HANDSHAKE, PeerCertificate, Stream, Tls};
+use synod_coord::{ClientCertificate, Principal};
+use synod_net::{HANDSHAKE_BYTE, PeerCertificate, Stream, Tls};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
 
 /// The timeout for request headers, which is also the idle timeout between requests. It exceeds the
 /// one-minute interval of monitoring.
-pub const HEAD_WITHIN: Duration = Duration::from_secs(75);
+pub const HEADER_TIMEOUT: Duration = Duration::from_secs(75);
 /// The timeout for a stalled request body.
-pub const PIECE_WITHIN: Duration = Duration::from_secs(30);
-const KEEPALIVE_EVERY: Duration = Duration::from_secs(30);
-const KEEPALIVE_WITHIN: Duration = Duration::from_secs(20);
+pub const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 /// File descriptors reserved for the node's log, state, peers and time series.
-const RESERVED: u64 = 512;
+const RESERVED_DESCRIPTORS: u64 = 512;
 /// The grace period for clients to get their responses and disconnect at shutdown.
-const LEFT_WITHIN: Duration = Duration::from_secs(3);
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
 /// The grace period for a new connection to send its request at shutdown.
-const BEGUN_WITHIN: Duration = Duration::from_millis(100);
+const FIRST_REQUEST_GRACE: Duration = Duration::from_millis(100);
 /// The poll interval while draining connections.
-const LOOK_AGAIN: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The minimum interval between log messages about rejected connections.
-const TELL_AGAIN: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Connection limits.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ConnectionLimits {
     /// The maximum number of concurrent connections.
     pub connections: usize,
     /// The maximum per client address, so that one client cannot starve the others.
-    pub connections_of_one: usize,
+    pub connections_per_address: usize,
     /// The maximum number of concurrent streams per HTTP/2 connection.
     pub streams: u32,
 }
 
 /// Returns the connection limit that leaves the node enough of its `allowed` file descriptors.
 pub fn reserve_descriptors(allowed: u64) -> usize {
-    let most = allowed.saturating_sub(RESERVED).max(allowed / 4);
-    usize::try_from(most).unwrap_or(usize::MAX)
+    let max = allowed.saturating_sub(RESERVED_DESCRIPTORS).max(allowed / 4);
+    usize::try_from(max).unwrap_or(usize::MAX)
 }
 
 /// The start of the HTTP/2 preface.
 const HTTP2: [u8; 4] = *b"PRI ";
 /// The buffer size of an in-process connection.
-const INSIDE_BYTES: usize = 256 << 10;
+const IN_PROCESS_BUFFER_BYTES: usize = 256 << 10;
 
 /// The address reported for in-process and Unix socket clients.
-const HERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const LOCAL_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// A listener's configuration.
 #[derive(Clone, Debug)]
-pub struct Listen {
+pub struct ListenConfig {
     /// The bind address. Port 0 picks a free port.
     pub address: SocketAddr,
     /// The TLS configuration, or `None` for plaintext.
@@ -73,20 +73,20 @@ pub struct Listen {
     /// The name of the setting with this address, for error messages.
     pub setting: &'static str,
     /// The paths to serve.
-    pub serves: Serves,
+    pub serves: ServedPaths,
 }
 
-impl From<SocketAddr> for Listen {
-    fn from(address: SocketAddr) -> Listen {
-        Listen { address, tls: None, setting: "", serves: Serves::All }
+impl From<SocketAddr> for ListenConfig {
+    fn from(address: SocketAddr) -> ListenConfig {
+        ListenConfig { address, tls: None, setting: "", serves: ServedPaths::All }
     }
 }
 
 /// A running server. Closing it stops its listeners.
-pub struct Serving {
+pub struct ServerHandle {
     tasks: Vec<JoinHandle<()>>,
-    counts: Arc<Counts>,
-    front: Arc<Front>,
+    stats: Arc<ServerStats>,
+    router: Arc<Router>,
     /// The bound addresses, with port 0 replaced by the actual port.
     pub addresses: Vec<SocketAddr>,
 }
@@ -94,12 +94,12 @@ pub struct Serving {
 /// In-process access to all APIs. By default, callers act as the cluster member itself, and need
 /// neither a port nor a certificate.
 #[derive(Clone)]
-pub struct Inside(Arc<Front>);
+pub struct InProcess(Arc<Router>);
 
-impl Inside {
+impl InProcess {
     /// Opens a connection that accepts HTTP/2 or HTTP/1.1, and returns the client's end.
     pub fn connect(&self) -> DuplexStream {
-        self.open(Caller { address: HERE, certificate: None, encrypted: false, who: Who::Member })
+        self.open(Caller { address: LOCAL_ADDRESS, certificate: None, encrypted: false, identity: Principal::Member })
     }
 
     /// Opens a connection with the permissions of a caller that the guard has already admitted.
@@ -108,11 +108,11 @@ impl Inside {
     }
 
     fn open(&self, caller: Caller) -> DuplexStream {
-        let (own, other) = tokio::io::duplex(INSIDE_BYTES);
-        let front = self.0.clone();
+        let (own, other) = tokio::io::duplex(IN_PROCESS_BUFFER_BYTES);
+        let router = self.0.clone();
         let service = service_fn(move |request| {
-            let (front, caller) = (front.clone(), caller.clone());
-            async move { Ok::<_, Infallible>(front.answer(Serves::All, request, caller).await) }
+            let (router, caller) = (router.clone(), caller.clone());
+            async move { Ok::<_, Infallible>(router.dispatch(ServedPaths::All, request, caller).await) }
         });
         tokio::spawn(async move {
             let (mut reads, writes) = tokio::io::split(other);
@@ -138,31 +138,31 @@ impl Inside {
     }
 }
 
-impl Serving {
+impl ServerHandle {
     /// Returns a handle for in-process connections.
-    pub fn inside(&self) -> Inside {
-        Inside(self.front.clone())
+    pub fn in_process(&self) -> InProcess {
+        InProcess(self.router.clone())
     }
 
     /// Also serves all APIs on a Unix socket. Replaces a stale socket file.
-    pub fn serve_file(&mut self, path: &Path, streams: u32) -> io::Result<()> {
+    pub fn serve_unix(&mut self, path: &Path, streams: u32) -> io::Result<()> {
         let is_socket = path.symlink_metadata().is_ok_and(|file| file.file_type().is_socket());
         if is_socket && std::os::unix::net::UnixStream::connect(path).is_err() {
             std::fs::remove_file(path)?;
         }
-        let (socket, front) = (UnixListener::bind(path)?, self.front.clone());
+        let (socket, router) = (UnixListener::bind(path)?, self.router.clone());
         let listener =
-            Listener { front, tls: None, is_also_plain: false, streams, serves: Serves::All };
-        self.spawn(accept(Socket::File(socket), listener));
+            Listener { router, tls: None, is_also_plain: false, streams, serves: ServedPaths::All };
+        self.spawn(accept(Socket::Unix(socket), listener));
         Ok(())
     }
 
     fn spawn(&mut self, accepting: impl Future<Output = ()> + Send + 'static) {
-        let left = self.counts.left();
+        let draining = self.stats.on_drain();
         self.tasks.push(tokio::spawn(async move {
             tokio::select! {
                 () = accepting => {}
-                () = left => {}
+                () = draining => {}
             }
         }));
     }
@@ -176,15 +176,15 @@ impl Serving {
 
     /// Shuts down gracefully: stops accepting connections, finishes requests in flight, and tells
     /// clients to reconnect elsewhere. Applies to all routers that share these counters.
-    pub async fn leave(&self) {
-        self.counts.leave();
+    pub async fn shut_down(&self) {
+        self.stats.start_drain();
         let all = async {
-            while self.counts.open() > 0 {
-                tokio::time::sleep(LOOK_AGAIN).await;
+            while self.stats.open() > 0 {
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
-        if tokio::time::timeout(LEFT_WITHIN, all).await.is_err() {
-            let count = self.counts.open();
+        if tokio::time::timeout(SHUTDOWN_GRACE, all).await.is_err() {
+            let count = self.stats.open();
             tracing::info!(
                 count,
                 "connections are cut: clients still wait for something, or do not go"
@@ -194,16 +194,16 @@ impl Serving {
     }
 }
 
-impl Front {
+impl Router {
     /// Serves all APIs on these addresses, on the current runtime.
-    pub async fn serve(self, addresses: &[Listen], limits: Limits) -> io::Result<Serving> {
-        self.counts.allow(limits.connections, limits.connections_of_one);
-        let front = Arc::new(self);
-        let (counts, own) = (front.counts.clone(), front.clone());
-        let mut serving = Serving { tasks: Vec::new(), counts, front: own, addresses: Vec::new() };
-        for listen @ Listen { address, tls, setting, serves } in addresses {
+    pub async fn serve(self, addresses: &[ListenConfig], limits: ConnectionLimits) -> io::Result<ServerHandle> {
+        self.stats.set_limits(limits.connections, limits.connections_per_address);
+        let router = Arc::new(self);
+        let (stats, own) = (router.stats.clone(), router.clone());
+        let mut serving = ServerHandle { tasks: Vec::new(), stats, router: own, addresses: Vec::new() };
+        for listen @ ListenConfig { address, tls, setting, serves } in addresses {
             // An address listed both with and without TLS gets one listener that accepts both.
-            let is_twin = |other: &Listen| {
+            let is_twin = |other: &ListenConfig| {
                 let is_same = (other.address, other.serves) == (listen.address, listen.serves);
                 is_same && address.port() != 0 && other.tls.is_some() != tls.is_some()
             };
@@ -226,11 +226,11 @@ impl Front {
             })?;
             serving.addresses.push(listener.local_addr()?);
             if let Some(tls) = tls {
-                front.counts.shows(tls);
+                router.stats.set_tls(tls);
             }
-            let (front, tls, streams) = (front.clone(), tls.clone(), limits.streams);
-            let settings = Listener { front, tls, is_also_plain, streams, serves: *serves };
-            serving.spawn(accept(Socket::Port(listener), settings));
+            let (router, tls, streams) = (router.clone(), tls.clone(), limits.streams);
+            let settings = Listener { router, tls, is_also_plain, streams, serves: *serves };
+            serving.spawn(accept(Socket::Tcp(listener), settings));
         }
         Ok(serving)
     }
@@ -239,35 +239,35 @@ impl Front {
 /// The settings that a listener's connections share.
 #[derive(Clone)]
 struct Listener {
-    front: Arc<Front>,
+    router: Arc<Router>,
     tls: Option<Arc<Tls>>,
     is_also_plain: bool,
     streams: u32,
-    serves: Serves,
+    serves: ServedPaths,
 }
 
 /// A listening socket.
 enum Socket {
-    Port(TcpListener),
-    File(UnixListener),
+    Tcp(TcpListener),
+    Unix(UnixListener),
 }
 
 impl Socket {
     async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         let (stream, address) = match self {
-            Socket::Port(socket) => socket.accept().await?,
-            Socket::File(socket) => return Ok((Stream::Local(socket.accept().await?.0), HERE)),
+            Socket::Tcp(socket) => socket.accept().await?,
+            Socket::Unix(socket) => return Ok((Stream::Local(socket.accept().await?.0), LOCAL_ADDRESS)),
         };
         let _ = stream.set_nodelay(true);
         // TCP keepalive detects dead peers for every protocol.
-        let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_EVERY);
+        let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL);
         let _ = socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive);
         Ok((Stream::Plain(stream), address))
     }
 }
 
 async fn accept(socket: Socket, listener: Listener) {
-    let mut told: Option<tokio::time::Instant> = None;
+    let mut last_logged: Option<tokio::time::Instant> = None;
     loop {
         let (stream, address) = match socket.accept().await {
             Ok(accepted) => accepted,
@@ -277,11 +277,11 @@ async fn accept(socket: Socket, listener: Listener) {
                 continue;
             }
         };
-        let counts = &listener.front.counts;
-        let Some(open) = counts.enter(address.ip()) else {
-            if told.is_none_or(|told| told.elapsed() > TELL_AGAIN) {
-                told = Some(tokio::time::Instant::now());
-                let (count, from) = (counts.open(), address.ip());
+        let stats = &listener.router.stats;
+        let Some(open) = stats.admit(address.ip()) else {
+            if last_logged.is_none_or(|last_logged| last_logged.elapsed() > LOG_INTERVAL) {
+                last_logged = Some(tokio::time::Instant::now());
+                let (count, from) = (stats.open(), address.ip());
                 tracing::warn!(
                     count,
                     address = %from,
@@ -291,41 +291,41 @@ async fn accept(socket: Socket, listener: Listener) {
             }
             continue;
         };
-        tokio::spawn(connection(stream, address, open, listener.clone()));
+        tokio::spawn(serve_connection(stream, address, open, listener.clone()));
     }
 }
 
 /// Waits for the client's first bytes. Returns the connection, whether it is HTTP/2, and the client
 /// certificate.
-async fn begun(
+async fn establish(
     stream: Stream,
     address: SocketAddr,
-    open: Open,
+    guard: ConnectionGuard,
     listener: &mut Listener,
-) -> Option<(Begun<Metered<Stream>>, bool, PeerCertificate)> {
-    let (stream, shown) = match stream {
-        Stream::Plain(stream) => secured(stream, address, listener).await?,
+) -> Option<(SniffedStream<Metered<Stream>>, bool, PeerCertificate)> {
+    let (stream, peer) = match stream {
+        Stream::Plain(stream) => accept_tls(stream, address, listener).await?,
         local => (local, PeerCertificate::default()),
     };
-    let metered = Metered { stream, open, stuck: None };
-    match tokio::time::timeout(HEAD_WITHIN, begin(metered)).await {
-        Ok(Ok(Some((metered, http2)))) => Some((metered, http2, shown)),
+    let metered = Metered { stream, guard, write_timer: None };
+    match tokio::time::timeout(HEADER_TIMEOUT, sniff_protocol(metered)).await {
+        Ok(Ok(Some((metered, http2)))) => Some((metered, http2, peer)),
         _ => None,
     }
 }
 
 /// Performs the TLS handshake if the listener has TLS. On a dual listener, clears `listener.tls`
 /// for a plaintext client.
-async fn secured(
+async fn accept_tls(
     stream: TcpStream,
     address: SocketAddr,
     listener: &mut Listener,
 ) -> Option<(Stream, PeerCertificate)> {
     let mut first = [0];
-    let Ok(Ok(1..)) = tokio::time::timeout(HEAD_WITHIN, stream.peek(&mut first)).await else {
+    let Ok(Ok(1..)) = tokio::time::timeout(HEADER_TIMEOUT, stream.peek(&mut first)).await else {
         return None;
     };
-    listener.tls.take_if(|_| listener.is_also_plain && first != [HANDSHAKE]);
+    listener.tls.take_if(|_| listener.is_also_plain && first != [HANDSHAKE_BYTE]);
     let Some(tls) = &listener.tls else {
         return Some((Stream::Plain(stream), PeerCertificate::default()));
     };
@@ -334,25 +334,25 @@ async fn secured(
     tls.accept(stream).await.inspect_err(failed).ok()
 }
 
-async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listener: Listener) {
-    let counts = listener.front.counts.clone();
+async fn serve_connection(stream: Stream, address: SocketAddr, open: ConnectionGuard, mut listener: Listener) {
+    let stats = listener.router.stats.clone();
     let too_late = async {
-        counts.left().await;
-        tokio::time::sleep(BEGUN_WITHIN).await;
+        stats.on_drain().await;
+        tokio::time::sleep(FIRST_REQUEST_GRACE).await;
     };
     let begun = tokio::select! {
-        begun = begun(stream, address, open, &mut listener) => begun,
+        begun = establish(stream, address, open, &mut listener) => begun,
         () = too_late => None,
     };
-    let Some((metered, http2, shown)) = begun else { return };
-    let Listener { front, streams, tls, serves, .. } = listener;
-    let certificate = shown
+    let Some((metered, http2, peer)) = begun else { return };
+    let Listener { router, streams, tls, serves, .. } = listener;
+    let certificate = peer
         .serial()
-        .map(|serial| Arc::new(Certificate::new(shown.name.clone(), &serial, shown.issued_ms)));
-    let caller = Caller { address, certificate, encrypted: tls.is_some(), who: Who::Nobody };
+        .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
+    let caller = Caller { address, certificate, encrypted: tls.is_some(), identity: Principal::Anonymous };
     let service = service_fn(move |request| {
-        let (front, caller) = (front.clone(), caller.clone());
-        async move { Ok::<_, Infallible>(front.answer(serves, request, caller).await) }
+        let (router, caller) = (router.clone(), caller.clone());
+        async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }
     });
     let metered = TokioIo::new(metered);
     let serving = async {
@@ -361,8 +361,8 @@ async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listene
             // gRPC needs no `Date` header, and the router adds one to other responses.
             http.auto_date_header(false)
                 .timer(TokioTimer::new())
-                .keep_alive_interval(KEEPALIVE_EVERY)
-                .keep_alive_timeout(KEEPALIVE_WITHIN)
+                .keep_alive_interval(KEEPALIVE_INTERVAL)
+                .keep_alive_timeout(KEEPALIVE_TIMEOUT)
                 .max_concurrent_streams(streams)
                 .initial_stream_window_size(1 << 20)
                 .initial_connection_window_size(16 << 20);
@@ -370,23 +370,23 @@ async fn connection(stream: Stream, address: SocketAddr, open: Open, mut listene
             tokio::select! {
                 biased;
                 served = connection.as_mut() => return served,
-                () = counts.left() => connection.as_mut().graceful_shutdown(),
+                () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
             }
             return connection.await;
         }
         let mut http = http1::Builder::new();
-        http.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN);
+        http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
         let mut connection = pin!(http.serve_connection(metered, service));
         tokio::select! {
             biased;
             served = connection.as_mut() => return served,
-            () = counts.left() => connection.as_mut().graceful_shutdown(),
+            () = stats.on_drain() => connection.as_mut().graceful_shutdown(),
         }
         connection.await
     };
     let revoked = async {
         match &tls {
-            Some(tls) => tls.revoked(&shown).await,
+            Some(tls) => tls.revoked(&peer).await,
             None => std::future::pending().await,
         }
     };

@@ -1,25 +1,25 @@
 //! Slow request tracking. Each slow request produces a log line, a recent event and a histogram
 //! exemplar, all with the same ID. A fast request costs one comparison.
 
-use crate::demand::Demand;
+use crate::load::LoadTracker;
 use bytes::Bytes;
 use http::HeaderValue;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use synod_metrics::{Counter, Exemplar, Histogram};
-use synod_net::Rate;
+use synod_net::LogLimiter;
 
 /// The W3C Trace Context header that carries the caller's trace ID.
 pub const TRACE_HEADER: &str = "traceparent";
 /// The number of recent slow requests kept.
-const KEPT: usize = 500;
+const RECENT_MAX: usize = 500;
 /// The maximum number of key bytes shown.
 const KEY_BYTES: usize = 128;
 
 /// The target of a request, as far as it is known.
 #[derive(Clone, Default, Debug)]
-pub struct Subject {
+pub struct RequestTarget {
     /// The request's first key, name or path.
     pub key: Bytes,
     /// The revision to read at, or 0 for the latest.
@@ -65,55 +65,55 @@ impl std::fmt::Display for SlowRequest {
 }
 
 /// The slow request threshold and the recent slow requests.
-pub struct Slow {
+pub struct SlowLog {
     /// The threshold in microseconds.
-    bound_us: u64,
+    threshold_us: u64,
     /// The total number of slow requests.
     pub total: Counter,
-    kept: Mutex<Kept>,
+    state: Mutex<SlowState>,
     /// The per-client load of all tracked requests, slow or not.
-    pub demand: Arc<Demand>,
+    pub load: Arc<LoadTracker>,
 }
 
-struct Kept {
+struct SlowState {
     recent: VecDeque<SlowRequest>,
-    rate: Rate,
+    rate: LogLimiter,
 }
 
-impl Slow {
+impl SlowLog {
     /// Creates a tracker with a threshold of `ms` milliseconds. 0 disables it.
-    pub fn from_ms(ms: u64, demand: Arc<Demand>) -> Slow {
-        let bound_us = if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) };
-        let kept = Kept { recent: VecDeque::new(), rate: Rate::new() };
-        Slow { bound_us, total: Counter::default(), kept: Mutex::new(kept), demand }
+    pub fn from_ms(ms: u64, load: Arc<LoadTracker>) -> SlowLog {
+        let threshold_us = if ms == 0 { u64::MAX } else { ms.saturating_mul(1_000) };
+        let state = SlowState { recent: VecDeque::new(), rate: LogLimiter::new() };
+        SlowLog { threshold_us, total: Counter::default(), state: Mutex::new(state), load }
     }
 
     /// Returns whether a duration of `us` microseconds counts as slow.
     pub fn is_slow(&self, us: u64) -> bool {
-        us >= self.bound_us
+        us >= self.threshold_us
     }
 
-    fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().unwrap_or_else(|e| e.into_inner())
+    fn state(&self) -> MutexGuard<'_, SlowState> {
+        self.state.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Returns the recent slow requests, oldest first.
     pub fn recent(&self) -> Vec<SlowRequest> {
-        self.kept().recent.iter().cloned().collect()
+        self.state().recent.iter().cloned().collect()
     }
 
     /// Records a slow request, and adds an exemplar to its latency histogram `seconds`.
-    pub fn tell(
+    pub fn record(
         &self,
         seconds: &Histogram,
         (method, code): (&str, &'static str),
         us: u64,
         trace: Option<&HeaderValue>,
-        about: &Subject,
+        about: &RequestTarget,
     ) {
         self.total.inc();
-        let mut kept = self.kept();
-        let Some(left_out) = kept.rate.tell() else { return };
+        let mut state = self.state();
+        let Some(left_out) = state.rate.admit() else { return };
         let key = &about.key[..about.key.len().min(KEY_BYTES)];
         let request = SlowRequest {
             at: SystemTime::now(),
@@ -124,11 +124,11 @@ impl Slow {
             key: key.escape_ascii().to_string(),
             revision: about.revision,
         };
-        if kept.recent.len() == KEPT {
-            kept.recent.pop_front();
+        if state.recent.len() == RECENT_MAX {
+            state.recent.pop_front();
         }
-        kept.recent.push_back(request.clone());
-        drop(kept);
+        state.recent.push_back(request.clone());
+        drop(state);
         let SlowRequest { at, id, key, revision, .. } = request;
         let of = |label: &str| (id.label == label).then_some(&*id.id);
         tracing::warn!(
@@ -143,7 +143,7 @@ impl Slow {
             left_out = Some(left_out).filter(|count| *count > 0),
             "slow request"
         );
-        seconds.exemplify(Exemplar { label: id.label, id: id.id, us, at });
+        seconds.set_exemplar(Exemplar { label: id.label, id: id.id, us, at });
     }
 }
 
@@ -207,15 +207,15 @@ mod tests {
 
     #[test]
     fn a_flood_is_counted_and_not_told() {
-        let slow = Slow::from_ms(1, Arc::default());
+        let slow = SlowLog::from_ms(1, Arc::default());
         assert!(
             slow.is_slow(1_000)
                 && !slow.is_slow(999)
-                && !Slow::from_ms(0, Arc::default()).is_slow(u64::MAX - 1)
+                && !SlowLog::from_ms(0, Arc::default()).is_slow(u64::MAX - 1)
         );
         let seconds = Histogram::default();
         for _ in 0..50 {
-            slow.tell(&seconds, ("/a.B/C", "OK"), 5_000, None, &Subject::default());
+            slow.record(&seconds, ("/a.B/C", "OK"), 5_000, None, &RequestTarget::default());
         }
         assert_eq!(slow.total.get(), 50);
         // A second may begin in between.
@@ -224,13 +224,13 @@ mod tests {
 
     #[test]
     fn it_is_told_with_what_was_asked() {
-        let slow = Slow::from_ms(1, Arc::default());
+        let slow = SlowLog::from_ms(1, Arc::default());
         let (seconds, range) = (Histogram::default(), "/etcdserverpb.KV/Range");
         let trace =
             HeaderValue::from_static("00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-00");
-        let about = Subject { key: Bytes::from_static(b"a\xff"), revision: 7 };
-        slow.tell(&seconds, (range, "OutOfRange"), 1_500_000, Some(&trace), &about);
-        slow.tell(&seconds, (range, "OK"), 2_000_000, None, &Subject::default());
+        let target = RequestTarget { key: Bytes::from_static(b"a\xff"), revision: 7 };
+        slow.record(&seconds, (range, "OutOfRange"), 1_500_000, Some(&trace), &target);
+        slow.record(&seconds, (range, "OK"), 2_000_000, None, &RequestTarget::default());
         let told: Vec<String> = slow.recent().iter().map(ToString::to_string).collect();
         let first = "slow request: /etcdserverpb.KV/Range took 1.500 s (OutOfRange), key \"a\\xff\", \
                      revision 7, trace_id=4bf92f3577b34da6a3ce929d0e0e4736";

@@ -1,6 +1,6 @@
 //! The job scheduler and the node agents. Placement decisions come from `crates/schedule`.
 //!
-//! All state lives in keys under [`keys::ROOT`]: node offers, jobs, task records, and grants, which
+//! All state lives in keys under [`model::keys::ROOT`]: node offers, jobs, task records, and grants, which
 //! assign a task to a node. The leading scheduler issues grants, and each node's agent runs the
 //! tasks granted to it.
 //!
@@ -17,64 +17,30 @@
 //!
 //! **Must not know**: consensus, the keyspace.
 
-mod agent;
-mod answers;
-mod calls;
-mod contain;
-mod decide;
-mod detail;
-mod drain;
-mod event;
-mod fate;
-#[cfg(test)]
-mod faults;
-pub mod groups;
-mod job;
-pub mod keeper;
-mod keeping;
-mod keys;
-#[cfg(test)]
-mod keyspace;
-mod latency;
-mod left;
-mod machine;
-mod machine_settings;
-mod main_process;
-mod measure;
-mod near;
-mod node;
-pub mod output;
-mod records;
-mod report;
-mod restart;
-mod rollout;
-#[cfg(test)]
-mod rollouts;
 mod scheduler;
-mod serve;
-mod size;
-pub mod units;
-mod view;
-mod work;
+pub mod model;
+pub mod agent;
+mod client;
+mod node;
 
-pub use answers::Answers;
-pub use calls::{Forecast, Jobs, Refused};
-pub use detail::{Detail, Ended, TaskDetail};
-pub use drain::Drain;
-pub use event::{Event, SizedBy};
-pub use job::{Job, Like, More, Port, TASKS_MAX, TOGETHER_MAX};
-pub use latency::Latency;
-pub use machine_settings::MachineSettings;
-pub use measure::Measure;
-pub use near::{Near, S3_URL};
-pub use node::{NodeSettings, Stop, run_node};
-pub use records::{
-    Attempt, End, Grant, JobRecord, Leave, Licences, MoreHeld, Offer, TaskRecord, TaskState,
+pub use model::canary::RequestCounts;
+pub use client::{DryRun, JobClient, JobError};
+pub use model::detail::{JobDetail, FinishedRun, TaskDetail};
+pub use model::drain::Drain;
+pub use model::event::{JobEvent, ScalingSignal};
+pub use model::spec::{Job, JobConstraint, ExtraResources, Port, TASKS_MAX, GANG_MAX};
+pub use model::autoscale_latency::Latency;
+pub use agent::machine_settings::MachineSettings;
+pub use scheduler::custom_metrics::CustomMetric;
+pub use model::locality::{DataLocality, S3_URL_VARIABLE};
+pub use node::{NodeSettings, AgentStop, run_node};
+pub use model::records::{
+    Attempt, RunEnd, Grant, JobRecord, StopReason, LicencePool, ExtraAllocation, NodeOffer, TaskRecord, TaskState,
 };
-pub use report::{JobReport, Load, NodeReport, QueueReport, Report, ServiceLoad};
-pub use restart::Again;
-pub use rollout::{Failed, Rollout, Version};
-pub use size::{BalancerLoad, REQUESTS, Scaling};
-pub use synod_containers::Resolved;
-pub use synod_schedule::{Gpu, GpuNeed, GpuPart, NAME_MAX, QueueShare, Strategy, Wishes};
-pub use view::{Known, View, now_ms};
+pub use model::report::{JobReport, JobTotals, NodeReport, QueueReport, ClusterReport, ServiceStatus};
+pub use model::backoff::RestartBackoff;
+pub use model::rollout::{RolloutFailure, Rollout, ServiceVersion};
+pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+pub use synod_containers::PinnedImage;
+pub use synod_schedule::{Gpu, GpuRequest, GpuAllocation, NAME_MAX, QueueShare, Strategy, Preferences};
+pub use model::snapshot::{Stored, JobSnapshot, now_ms};

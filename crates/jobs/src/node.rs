@@ -1,30 +1,30 @@
 //! Runs a node's agent, and its scheduler while the node is the leader.
 
-use crate::agent::Agent;
-use crate::contain::Containers;
-use crate::groups::{Groups, Level};
-use crate::keeper::Word;
-use crate::work::{Shared, Stays};
-use crate::{MachineSettings, Offer, left, machine, scheduler, serve};
+use crate::agent::reconciler::Agent;
+use crate::agent::container::ContainerSupport;
+use crate::agent::cgroups::{ParentCgroup, Enforcement};
+use crate::agent::shim::ShimCommand;
+use crate::agent::task_runner::{AgentContext, Handover};
+use crate::{MachineSettings, NodeOffer, agent::adopt, agent::fingerprint, scheduler::leader, agent::registration};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client, Error, Session, SessionOptions};
-use synod_schedule::IMAGES;
+use synod_schedule::IMAGES_ATTRIBUTE;
 use tokio::task::JoinSet;
 
 /// The TTL of a node's session, and thus of its grants. Batch tasks are killed before it expires
 /// and then rescheduled; services keep running.
-const TTL: Duration = Duration::from_secs(6);
+const SESSION_TTL: Duration = Duration::from_secs(6);
 /// The time grants wait for the next agent after a graceful stop.
-const AWAY: Duration = Duration::from_secs(15);
+const HANDOVER_TTL: Duration = Duration::from_secs(15);
 /// Delay before retrying to open a session.
-const AFTER_FAILURE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Consecutive failures before a warning is logged.
-const FAILURES_TOLD: u64 = 6;
+const FAILURES_BEFORE_WARNING: u64 = 6;
 /// Timeout for releasing or handing over grants at shutdown.
-const CLOSE_WITHIN: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a node's agent and scheduler.
 #[derive(Clone, Debug)]
@@ -38,59 +38,59 @@ pub struct NodeSettings {
     /// The node's advertised HTTP address.
     pub address: String,
     /// The directory for task output.
-    pub folder: PathBuf,
-    /// The arguments that run this binary as a keeper ([`crate::keeper::keep`]).
-    pub keeper: Vec<String>,
+    pub dir: PathBuf,
+    /// The arguments that run this binary as a keeper ([`crate::agent::shim::keep`]).
+    pub shim_args: Vec<String>,
     /// Maximum time tasks run without an agent, waiting to be adopted.
-    pub alone: Duration,
+    pub adoption_timeout: Duration,
     /// Overrides for the detected resources.
-    pub said: MachineSettings,
+    pub overrides: MachineSettings,
 }
 
 /// The reason a node's agent stops.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Stop {
+pub enum AgentStop {
     /// Shutdown: all tasks stop.
-    Ends,
+    Shutdown,
     /// Restart: services that need no session keep running, and all other tasks stop.
-    Restarts,
+    Restart,
     /// Reload: this process execs another binary, and all tasks keep running.
-    GoesOn,
+    Reload,
 }
 
 /// Runs the agent, and the scheduler while leader, until `stop` resolves. Adopts the tasks of a
 /// previous agent, so two agents must never share a directory.
 pub async fn run_node(
     settings: NodeSettings,
-    stop: impl Future<Output = Stop>,
+    stop: impl Future<Output = AgentStop>,
 ) -> Result<(), Error> {
     let client = Client::connect_as(&settings.endpoints, &settings.access).await?;
-    let mut tasks = left::find(&settings.folder);
+    let mut tasks = adopt::find(&settings.dir);
     let mut runs: BTreeSet<String> = tasks.keys().cloned().collect();
-    let groups = Arc::new(Groups::prepare(&settings.folder));
-    groups.end_left(&runs);
-    tell_limits(groups.level());
+    let groups = Arc::new(ParentCgroup::prepare(&settings.dir));
+    groups.kill_leftovers(&runs);
+    log_enforcement(groups.level());
     tokio::pin!(stop);
     let mut machine = None;
     let stopped = loop {
-        let begun = async {
+        let opened = async {
             let found = match machine.take() {
                 Some(found) => found,
-                None => look_around(&settings, &groups, &runs).await,
+                None => detect_machine(&settings, &groups, &runs).await,
             };
-            (found, begin(&client, &settings.name, &runs).await)
+            (found, open_with_retry(&client, &settings.name, &runs).await)
         };
         let ((offer, containers), (session, granted)) = tokio::select! {
-            begun = begun => begun,
+            opened = opened => opened,
             stop = &mut stop => break stop,
         };
         (machine, runs) = (Some((offer.clone(), containers.clone())), BTreeSet::new());
         let session = Arc::new(session);
-        let shared = Arc::new(Shared {
+        let shared = Arc::new(AgentContext {
             settings: settings.clone(),
             client: client.clone(),
             session: session.clone(),
-            groups: groups.clone(),
+            cgroups: groups.clone(),
             offer: Mutex::new(offer),
             containers,
             closing: OnceLock::new(),
@@ -98,17 +98,17 @@ pub async fn run_node(
         let mut agent =
             Agent::new(shared, std::mem::take(&mut tasks), |run| granted.contains_key(run));
         for earlier in granted.into_values().collect::<BTreeSet<_>>() {
-            tokio::spawn(close_earlier(client.clone(), earlier));
+            tokio::spawn(close_old_session(client.clone(), earlier));
         }
         let stopped = tokio::select! {
             () = agent.run() => None,
-            () = scheduler::run(&client, &session, &settings) => None,
+            () = leader::run(&client, &session, &settings) => None,
             stop = &mut stop => Some(stop),
         };
-        let stay = agent.end(stopped.unwrap_or(Stop::Ends)).await;
+        let handovers = agent.shut_down(stopped.unwrap_or(AgentStop::Shutdown)).await;
         if let Some(session) = Arc::into_inner(session) {
-            let left = leave(&client, &settings.name, session, stay);
-            if !matches!(tokio::time::timeout(CLOSE_WITHIN, left).await, Ok(Ok(()))) {
+            let released = release_session(&client, &settings.name, session, handovers);
+            if !matches!(tokio::time::timeout(CLOSE_TIMEOUT, released).await, Ok(Ok(()))) {
                 tracing::debug!("the session for jobs ends by itself");
             }
         }
@@ -118,53 +118,53 @@ pub async fn run_node(
         tracing::warn!(node = settings.name, "the session for jobs is over, and a new one begins");
     };
     // Stop the tasks that were found but never adopted.
-    for (_, keeper) in tasks.values_mut().filter(|_| stopped == Stop::Ends) {
-        keeper.tell(&Word::Leave).await;
+    for (_, shim) in tasks.values_mut().filter(|_| stopped == AgentStop::Shutdown) {
+        shim.send(&ShimCommand::Leave).await;
     }
     Ok(())
 }
 
 /// Detects the machine's resources and container runtime.
-async fn look_around(
+async fn detect_machine(
     settings: &NodeSettings,
-    groups: &Groups,
+    groups: &ParentCgroup,
     runs: &BTreeSet<String>,
-) -> (Offer, Option<Containers>) {
-    let NodeSettings { name, address, folder, said, .. } = settings;
-    let offer = machine::offer(name, address, groups, folder, said);
-    let (mut offer, containers) = tokio::join!(offer, Containers::find(folder, groups, runs));
+) -> (NodeOffer, Option<ContainerSupport>) {
+    let NodeSettings { name, address, dir, overrides, .. } = settings;
+    let offer = fingerprint::build_offer(name, address, groups, dir, overrides);
+    let (mut offer, containers) = tokio::join!(offer, ContainerSupport::detect(dir, groups, runs));
     match &containers {
-        Ok(_) => offer.attributes.extend([(IMAGES.0.into(), IMAGES.1.into())]),
+        Ok(_) => offer.attributes.extend([(IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into())]),
         Err(why) => tracing::info!(error = why, "no container images run here"),
     }
     (offer, containers.ok())
 }
 
-/// Retries until the node has a session that holds the grants of `runs` ([`left::take_over`]).
-async fn begin(
+/// Retries until the node has a session that holds the grants of `runs` ([`adopt::take_over`]).
+async fn open_with_retry(
     client: &Client,
     node: &str,
     runs: &BTreeSet<String>,
 ) -> (Session, BTreeMap<String, i64>) {
     let mut failures = 0_u64;
     loop {
-        let e = match open(client, node, runs, TTL).await {
+        let e = match open_session(client, node, runs, SESSION_TTL).await {
             Ok(opened) => return opened,
             Err(e) => e,
         };
         failures += 1;
-        match failures == FAILURES_TOLD {
+        match failures == FAILURES_BEFORE_WARNING {
             true => tracing::warn!(error = %e, "no session for jobs yet: this node takes none"),
             false => tracing::debug!(error = %e, "no session for jobs yet"),
         }
-        tokio::time::sleep(AFTER_FAILURE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-fn tell_limits(level: Level) {
+fn log_enforcement(level: Enforcement) {
     let limits = level.name();
     match level {
-        Level::Processes => {
+        Enforcement::Unlimited => {
             tracing::warn!(
                 limits,
                 "tasks of jobs are not held to the memory and cores they ask for"
@@ -175,7 +175,7 @@ fn tell_limits(level: Level) {
 }
 
 /// Opens a session and takes over the grants of `runs`.
-async fn open(
+async fn open_session(
     client: &Client,
     node: &str,
     runs: &BTreeSet<String>,
@@ -186,28 +186,28 @@ async fn open(
     let options =
         SessionOptions { ttl, grace, ..SessionOptions::named(&format!("jobs at {node}")) };
     let session = client.open_session(options).await?;
-    let granted = left::take_over(client, node, runs, session.id()).await?;
+    let granted = adopt::take_over(client, node, runs, session.id()).await?;
     Ok((session, granted))
 }
 
 /// Closes a killed agent's session, which may hold the leader lock and grants of tasks that never
 /// started.
-async fn close_earlier(client: Client, session: i64) -> Result<(), Error> {
-    serve::resume(&client, session, SessionOptions::default()).await?.close().await
+async fn close_old_session(client: Client, session: i64) -> Result<(), Error> {
+    registration::resume_session(&client, session, SessionOptions::default()).await?.close().await
 }
 
 /// Releases the node's offer, leadership and grants. The grants of tasks in `stay` move to an
 /// unrenewed session, where they wait for the next agent.
-async fn leave(client: &Client, node: &str, own: Session, stay: Vec<Stays>) -> Result<(), Error> {
-    if !stay.is_empty() {
-        let runs = stay.iter().map(|stays| stays.run.clone()).collect();
-        open(client, node, &runs, AWAY).await?;
+async fn release_session(client: &Client, node: &str, own: Session, handovers: Vec<Handover>) -> Result<(), Error> {
+    if !handovers.is_empty() {
+        let runs = handovers.iter().map(|handover| handover.run.clone()).collect();
+        open_session(client, node, &runs, HANDOVER_TTL).await?;
     }
     // Renew each registration once more to give it a full TTL.
     let mut renewals = JoinSet::new();
-    for id in stay.iter().filter_map(|stays| Some(stays.registered.as_ref()?.id())) {
+    for id in handovers.iter().filter_map(|handover| Some(handover.registered.as_ref()?.id())) {
         let client = client.clone();
-        renewals.spawn(async move { serve::resume(&client, id, SessionOptions::default()).await });
+        renewals.spawn(async move { registration::resume_session(&client, id, SessionOptions::default()).await });
     }
     tokio::join!(own.close(), renewals.join_all()).0
 }

@@ -8,8 +8,8 @@
 //! **Must not know**: why a program is allowed to run, or until when.
 
 mod group_guard;
-pub mod processes;
+pub mod process_tree;
 mod program;
 
 pub use group_guard::GroupGuard;
-pub use program::{END_WITHIN, NOT_RUNNABLE, NOT_THERE, Program, Reach, exit_code_of};
+pub use program::{GRACE_PERIOD, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, Program, Tracking, exit_code_of};

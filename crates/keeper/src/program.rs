@@ -1,6 +1,6 @@
 //! The lifecycle of one program and its descendants.
 
-use crate::processes::{self, Process};
+use crate::process_tree::{self, Process};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, getpid, kill_process, waitid};
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -11,22 +11,22 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// Grace period between a termination request and `SIGKILL`.
-pub const END_WITHIN: Duration = Duration::from_secs(5);
+pub const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// Polling interval for descendants to exit.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The shell's exit code for a program that is not found.
-pub const NOT_THERE: i32 = 127;
+pub const EXIT_NOT_FOUND: i32 = 127;
 /// The shell's exit code for a program that is not executable.
-pub const NOT_RUNNABLE: i32 = 126;
+pub const EXIT_NOT_EXECUTABLE: i32 = 126;
 
 /// Returns the exit code for a program that failed to start.
 pub fn exit_code_of(e: &io::Error) -> i32 {
-    if e.kind() == io::ErrorKind::NotFound { NOT_THERE } else { NOT_RUNNABLE }
+    if e.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE }
 }
 
 /// The strategy for tracking a program's descendants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Reach {
+pub enum Tracking {
     /// The program has its own process group. Descendants that leave it are found by ancestry.
     Group,
     /// Like `Group`, but this process runs no other program, so all adopted orphans are included.
@@ -45,10 +45,10 @@ pub struct Program {
     /// The program's stderr, if piped.
     pub stderr: Option<ChildStderr>,
     pid: Pid,
-    reach: Reach,
+    tracking: Tracking,
     /// Descendants of this process that predate the program, inherited from a shell that called
     /// `exec`.
-    others: Vec<Process>,
+    inherited: Vec<Process>,
     state: Mutex<State>,
 }
 
@@ -57,30 +57,30 @@ struct State {
     /// The exit status, once reaped.
     status: Option<ExitStatus>,
     /// The signal that requested termination.
-    asked: Option<Signal>,
+    stop_signal: Option<Signal>,
     /// Descendants that were in other groups at that time.
-    elsewhere: Vec<Process>,
+    other_groups: Vec<Process>,
     /// The end of the grace period.
     kill_at: Option<Instant>,
 }
 
 impl Program {
     /// Starts the program.
-    pub fn start(command: &mut Command, reach: Reach) -> io::Result<Program> {
-        if reach != Reach::Group {
+    pub fn start(command: &mut Command, tracking: Tracking) -> io::Result<Program> {
+        if tracking != Tracking::Group {
             rustix::process::set_child_subreaper(Some(getpid()))?;
         }
-        let mut others = Vec::new();
-        if reach == Reach::Terminal {
-            others = processes::below(getpid());
+        let mut inherited = Vec::new();
+        if tracking == Tracking::Terminal {
+            inherited = process_tree::descendants(getpid());
         } else {
             command.process_group(0);
         }
-        let mut child = processes::spawn(command)?;
+        let mut child = process_tree::spawn(command)?;
         let (stdin, stdout, stderr) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take());
         let (pid, state) = (Pid::from_child(&child), Mutex::default());
-        Ok(Program { stdin, stdout, stderr, pid, reach, others, state })
+        Ok(Program { stdin, stdout, stderr, pid, tracking, inherited, state })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -105,67 +105,67 @@ impl Program {
     }
 
     /// Resumes the program and its descendants if they are stopped.
-    pub fn wake(&self) {
+    pub fn resume(&self) {
         if let Some(_unreaped) = self.unreaped() {
-            processes::wake_all(self.pid);
+            process_tree::resume_tree(self.pid);
         }
     }
 
-    /// Sends a termination signal to the program and its group. [`Program::rest_ends`] signals
+    /// Sends a termination signal to the program and its group. [`Program::wait_for_descendants`] signals
     /// other groups later, so a program that forwards signals can do so first.
-    pub fn ask(&self, signal: Signal) {
+    pub fn request_stop(&self, signal: Signal) {
         let Some(mut state) = self.unreaped() else { return };
-        state.asked = Some(signal);
-        let mut new = processes::ask(self.pid, signal);
-        new.retain(|process| !state.elsewhere.iter().any(|known| known.is(process)));
-        state.elsewhere.append(&mut new);
+        state.stop_signal = Some(signal);
+        let mut new = process_tree::signal_tree(self.pid, signal);
+        new.retain(|process| !state.other_groups.iter().any(|known| known.is_same(process)));
+        state.other_groups.append(&mut new);
     }
 
     /// Like `ask`, but only once, since many programs treat a second signal as a forced exit. After
-    /// [`END_WITHIN`], the next call to [`Program::ended`] kills the program.
-    pub fn leave(&self, signal: Signal) {
+    /// [`GRACE_PERIOD`], the next call to [`Program::exited`] kills the program.
+    pub fn terminate(&self, signal: Signal) {
         if self.state().kill_at.is_none() {
-            self.state().kill_at = Some(Instant::now() + END_WITHIN);
-            self.ask(signal);
+            self.state().kill_at = Some(Instant::now() + GRACE_PERIOD);
+            self.request_stop(signal);
         }
     }
 
     /// Kills the program and its descendants.
     pub fn kill(&self) {
         if let Some(_unreaped) = self.unreaped() {
-            processes::end_all(self.pid);
+            process_tree::kill_tree(self.pid);
         }
-        self.end_rest();
+        self.kill_remaining();
     }
 
     /// Kills the descendants but leaves the main process running.
     pub fn kill_descendants(&self) {
         if let Some(_unreaped) = self.unreaped() {
-            processes::end_descendants(self.pid, self.reach == Reach::All);
+            process_tree::kill_descendants(self.pid, self.tracking == Tracking::All);
         }
     }
 
     /// Kills any processes that the program left behind.
-    pub fn end_rest(&self) {
+    pub fn kill_remaining(&self) {
         let state = self.state();
-        if self.reach != Reach::Group {
-            let any_group = self.reach == Reach::All || state.asked.is_some();
-            processes::end_own(&self.not_its_own(), any_group);
+        if self.tracking != Tracking::Group {
+            let any_group = self.tracking == Tracking::All || state.stop_signal.is_some();
+            process_tree::kill_own(&self.unrelated(), any_group);
         }
-        processes::end_rest(self.pid, &state.elsewhere);
+        process_tree::kill_remaining(self.pid, &state.other_groups);
     }
 
     /// Returns this process's descendants that do not belong to the program.
-    fn not_its_own(&self) -> Vec<Process> {
-        let started = processes::started().into_iter().filter(|pid| *pid != self.pid);
-        started.filter_map(Process::of).chain(self.others.iter().copied()).collect()
+    fn unrelated(&self) -> Vec<Process> {
+        let started = process_tree::started().into_iter().filter(|pid| *pid != self.pid);
+        started.filter_map(Process::from_pid).chain(self.inherited.iter().copied()).collect()
     }
 
     /// Reaps the main process if it has exited.
     fn reap(&self) -> io::Result<Option<ExitStatus>> {
         let mut state = self.state();
         if state.status.is_none() {
-            state.status = processes::reap(self.pid)?;
+            state.status = process_tree::reap(self.pid)?;
         }
         Ok(state.status)
     }
@@ -176,12 +176,12 @@ impl Program {
             if let Some(status) = self.reap()? {
                 return Ok(status);
             }
-            until_ended(self.pid);
+            wait_without_reaping(self.pid);
         }
     }
 
     /// Waits asynchronously until the main process exits.
-    pub async fn ended(&self) -> io::Result<ExitStatus> {
+    pub async fn exited(&self) -> io::Result<ExitStatus> {
         let mut children = signal(SignalKind::child())?;
         let mut kill_at = self.state().kill_at;
         loop {
@@ -200,28 +200,28 @@ impl Program {
     }
 
     /// After a requested termination, signals the descendants in other groups and waits up to
-    /// [`END_WITHIN`] for them. `typed` is a signal that the terminal sent only to the program's
+    /// [`GRACE_PERIOD`] for them. `typed` is a signal that the terminal sent only to the program's
     /// group.
-    pub async fn rest_ends(&self, typed: Option<Signal>) {
+    pub async fn wait_for_descendants(&self, terminal_signal: Option<Signal>) {
         let (signal, mut rest) = {
             let mut state = self.state();
-            state.asked = state.asked.or(typed);
-            let Some(signal) = state.asked else { return };
-            if self.reach == Reach::Terminal {
-                state.elsewhere = processes::own_elsewhere(&self.not_its_own());
+            state.stop_signal = state.stop_signal.or(terminal_signal);
+            let Some(signal) = state.stop_signal else { return };
+            if self.tracking == Tracking::Terminal {
+                state.other_groups = process_tree::own_in_other_groups(&self.unrelated());
             }
-            (signal, processes::ask_orphans(&state.elsewhere, signal))
+            (signal, process_tree::signal_orphans(&state.other_groups, signal))
         };
-        let late = Instant::now() + END_WITHIN;
-        while !rest.is_empty() && Instant::now() < late {
-            sleep(LOOK_EVERY).await;
-            rest = processes::ask_orphans(&rest, signal);
+        let deadline = Instant::now() + GRACE_PERIOD;
+        while !rest.is_empty() && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+            rest = process_tree::signal_orphans(&rest, signal);
         }
     }
 }
 
 /// Blocks until a child exits or a signal arrives. Does not reap, so the PID stays reserved.
-fn until_ended(pid: Pid) {
+fn wait_without_reaping(pid: Pid) {
     let _ = waitid(WaitId::Pid(pid), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
 }
 
@@ -231,8 +231,8 @@ impl Drop for Program {
         self.kill();
         // Reap on another thread, because a process blocked on disk I/O may not exit at once.
         let _ = std::thread::Builder::new().spawn(move || {
-            while let Ok(None) = processes::reap(pid) {
-                until_ended(pid);
+            while let Ok(None) = process_tree::reap(pid) {
+                wait_without_reaping(pid);
             }
         });
     }

@@ -2,29 +2,29 @@
 
 /// Splits at spaces. Text in single or double quotes is one argument, and a quote inside a word
 /// also splits it. Empty arguments are dropped.
-pub fn words(line: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    let mut open = None;
+pub fn split_command(line: &str) -> Vec<String> {
+    let mut args = vec![String::new()];
+    let mut open_quote = None;
     for c in line.chars() {
-        let cuts = match (open, c) {
+        let ends_arg = match (open_quote, c) {
             (None, '\'' | '"') => {
-                open = Some(c);
+                open_quote = Some(c);
                 true
             }
             (Some(quote), _) if quote == c => {
-                open = None;
+                open_quote = None;
                 true
             }
             (None, ' ') => true,
             _ => false,
         };
-        match words.last_mut() {
-            Some(word) if !cuts => word.push(c),
-            _ => words.push(String::new()),
+        match args.last_mut() {
+            Some(arg) if !ends_arg => arg.push(c),
+            _ => args.push(String::new()),
         }
     }
-    words.retain(|word| !word.is_empty());
-    words
+    args.retain(|arg| !arg.is_empty());
+    args
 }
 
 #[cfg(test)]
@@ -42,7 +42,7 @@ mod tests {
             ("a\tb $HOME \\n", &["a\tb", "$HOME", "\\n"]),
         ];
         for (line, wanted) in cases {
-            assert_eq!(super::words(line), wanted, "{line}");
+            assert_eq!(super::split_command(line), wanted, "{line}");
         }
     }
 }

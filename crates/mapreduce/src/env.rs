@@ -1,38 +1,38 @@
 //! A task's environment variables, under the names that Hadoop scripts expect.
 
-use crate::{Attempt, Kind, Piece, Plan};
+use crate::{Attempt, Phase, FileRange, Plan};
 use memchr::memmem;
 use std::collections::BTreeMap;
 
 /// Prefixes (variable and Hadoop property forms) and suffixes of the names that tell a mapper its
 /// input file and range.
-const OF_FILE: [&str; 2] = ["map_input_", "map.input."];
-const OF_FILE_ENDS: [&str; 3] = ["file", "start", "length"];
+const INPUT_VAR_PREFIXES: [&str; 2] = ["map_input_", "map.input."];
+const INPUT_VAR_SUFFIXES: [&str; 3] = ["file", "start", "length"];
 
 /// Returns whether a script or command refers to the input file variables.
-pub fn asks_for_file(text: &[u8]) -> bool {
-    OF_FILE.iter().any(|begin| {
+pub fn uses_input_file_vars(text: &[u8]) -> bool {
+    INPUT_VAR_PREFIXES.iter().any(|begin| {
         let mut found = memmem::find_iter(text, begin);
         found.any(|at| {
             let rest = &text[at + begin.len()..];
-            OF_FILE_ENDS.iter().any(|end| rest.starts_with(end.as_bytes()))
+            INPUT_VAR_SUFFIXES.iter().any(|end| rest.starts_with(end.as_bytes()))
         })
     })
 }
 
 /// Builds an attempt's environment, except for `PATH` and node-local directories. `piece` is the
 /// program's input, if that comes from a single file.
-pub fn environment(
+pub fn task_environment(
     plan: &Plan,
     attempt: &Attempt,
-    piece: Option<&Piece>,
+    piece: Option<&FileRange>,
 ) -> BTreeMap<String, String> {
     let job = &plan.job;
     let (task, number) = (attempt.task, attempt.task.number);
-    let is_map = task.kind == Kind::Map;
+    let is_map = task.kind == Phase::Map;
     let letter = if is_map { 'm' } else { 'r' };
     let id = plan.id.strip_prefix("job_").unwrap_or(&plan.id);
-    let of_task = format!("{id}_{letter}_{number:06}");
+    let task_suffix = format!("{id}_{letter}_{number:06}");
     let mut all = plan.locale.clone();
     // Set each value under its current and its legacy name.
     let mut set = |names: [&str; 2], value: String| {
@@ -44,9 +44,9 @@ pub fn environment(
     set(["mapreduce_job_name", "mapred_job_name"], job.name.clone());
     set(["mapreduce_job_maps", "mapred_map_tasks"], plan.maps().to_string());
     set(["mapreduce_job_reduces", "mapred_reduce_tasks"], job.reduces.to_string());
-    set(["mapreduce_task_id", "mapred_tip_id"], format!("task_{of_task}"));
-    let of_attempt = format!("attempt_{of_task}_{}", attempt.number);
-    set(["mapreduce_task_attempt_id", "mapred_task_id"], of_attempt);
+    set(["mapreduce_task_id", "mapred_tip_id"], format!("task_{task_suffix}"));
+    let attempt_id = format!("attempt_{task_suffix}_{}", attempt.number);
+    set(["mapreduce_task_attempt_id", "mapred_task_id"], attempt_id);
     set(["mapreduce_task_partition", "mapred_task_partition"], number.to_string());
     set(["mapreduce_task_ismap", "mapred_task_is_map"], is_map.to_string());
     if let Some(piece) = piece {
@@ -71,8 +71,8 @@ mod tests {
             "jobconf_from_env(\"map.input.file\")",
             "map_input_records map_input_start",
         ];
-        assert!(ask.iter().all(|text| asks_for_file(text.as_bytes())));
+        assert!(ask.iter().all(|text| uses_input_file_vars(text.as_bytes())));
         let others = ["", "map_input", "map_input_records", "$mapreduce_task_partition"];
-        assert!(!others.iter().any(|text| asks_for_file(text.as_bytes())));
+        assert!(!others.iter().any(|text| uses_input_file_vars(text.as_bytes())));
     }
 }

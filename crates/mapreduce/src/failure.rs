@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The input line on which a program failed.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Record {
+pub struct BadRecord {
     /// The start of the line.
     pub text: String,
     /// The 1-based line number in the program's input.
@@ -14,7 +14,7 @@ pub struct Record {
 
 /// The details of a program's failure.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Broken {
+pub struct ProgramFailure {
     /// `mapper`, `combiner` or `reducer`.
     pub role: String,
     /// The command line.
@@ -27,15 +27,15 @@ pub struct Broken {
     pub fed: u64,
     /// The line on which it failed, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub record: Option<Record>,
+    pub record: Option<BadRecord>,
 }
 
 /// The cause of a failed attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(tag = "why", rename_all = "snake_case")]
-pub enum Cause {
+pub enum FailureCause {
     /// One of the job's programs failed.
-    Program(Box<Broken>),
+    Program(Box<ProgramFailure>),
     /// A map's output is missing or corrupt.
     Lost {
         /// The map's number.
@@ -57,21 +57,21 @@ pub enum Cause {
 
 /// A failed attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Failure {
+pub struct TaskFailure {
     /// The task.
     pub task: TaskId,
     /// The attempt's number.
     pub attempt: u32,
     /// The cause.
-    pub cause: Cause,
+    pub cause: FailureCause,
 }
 
-impl Failure {
+impl TaskFailure {
     /// Returns the number of the input line on which the mapper or reducer failed, if known.
     pub fn bad_line(&self) -> Option<u64> {
         match &self.cause {
-            Cause::Program(broken) if broken.role != "combiner" => {
-                broken.record.as_ref().map(|record| record.line)
+            FailureCause::Program(program_failure) if program_failure.role != "combiner" => {
+                program_failure.record.as_ref().map(|record| record.line)
             }
             _ => None,
         }
@@ -79,9 +79,9 @@ impl Failure {
 
     /// Returns whether both attempts failed the same way on the same line, so a retry would fail
     /// too.
-    pub(crate) fn repeats(&self, before: &Failure) -> bool {
+    pub(crate) fn repeats(&self, before: &TaskFailure) -> bool {
         match (&self.cause, &before.cause) {
-            (Cause::Program(now), Cause::Program(before)) => {
+            (FailureCause::Program(now), FailureCause::Program(before)) => {
                 now.record.is_some() && now.record == before.record && now.end == before.end
             }
             _ => false,

@@ -1,6 +1,6 @@
 //! The job spec, and the plan that every backend executes.
 
-use crate::{Keys, Split};
+use crate::{KeyFormat, InputSplit};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ pub struct Job {
     /// The number of reducers; 0 makes a map-only job.
     pub reduces: u32,
     /// The key format of the mapper's output.
-    pub keys: Keys,
+    pub keys: KeyFormat,
     /// Environment variables for the programs.
     pub env: BTreeMap<String, String>,
     /// Maximum attempts per task before the job fails.
@@ -64,7 +64,7 @@ impl Default for Job {
             combiner: Vec::new(),
             reducer: Vec::new(),
             reduces: 1,
-            keys: Keys::default(),
+            keys: KeyFormat::default(),
             env: BTreeMap::new(),
             attempts: 4,
             quiet_s: 600,
@@ -81,41 +81,41 @@ impl Default for Job {
 
 /// An invalid setting, with a user-facing message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Bad(pub String);
+pub struct InvalidJob(pub String);
 
 impl Job {
     /// Validates the job.
-    pub fn check(&self) -> Result<(), Bad> {
-        let bad = |why: String| Err(Bad(why));
+    pub fn validate(&self) -> Result<(), InvalidJob> {
+        let invalid = |message: String| Err(InvalidJob(message));
         let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
         if self.name.is_empty() || self.name.len() > NAME_MAX || !self.name.chars().all(plain) {
-            return bad(format!(
+            return invalid(format!(
                 "name {:?}: use 1 to {NAME_MAX} letters, digits, '.', '_' and '-'",
                 self.name
             ));
         }
         if self.reduces > REDUCES_MAX {
-            return bad(format!("reduces = {}: at most {REDUCES_MAX}", self.reduces));
+            return invalid(format!("reduces = {}: at most {REDUCES_MAX}", self.reduces));
         }
         if self.reduces == 0 && !(self.reducer.is_empty() && self.combiner.is_empty()) {
-            return bad("reduces = 0: then there is no reducer and no combiner".into());
+            return invalid("reduces = 0: then there is no reducer and no combiner".into());
         }
         if self.keys.fields == 0 || [b'\r', b'\n'].contains(&self.keys.separator) {
-            return bad("a key has one field at least, and no separator ends a line".into());
+            return invalid("a key has one field at least, and no separator ends a line".into());
         }
         if self.attempts == 0 || self.attempts > ATTEMPTS_MAX {
-            return bad(format!("attempts = {}: 1 to {ATTEMPTS_MAX}", self.attempts));
+            return invalid(format!("attempts = {}: 1 to {ATTEMPTS_MAX}", self.attempts));
         }
         if self.memory < MEMORY_MIN {
-            return bad(format!("memory: a task needs {} MiB at least", MEMORY_MIN >> 20));
+            return invalid(format!("memory: a task needs {} MiB at least", MEMORY_MIN >> 20));
         }
         let programs = [&self.mapper, &self.combiner, &self.reducer];
-        let words = programs.into_iter().flatten().chain(self.env.keys()).chain(self.env.values());
-        if words.into_iter().any(|word| word.contains('\0')) {
-            return bad("no program can be given a zero byte".into());
+        let args = programs.into_iter().flatten().chain(self.env.keys()).chain(self.env.values());
+        if args.into_iter().any(|word| word.contains('\0')) {
+            return invalid("no program can be given a zero byte".into());
         }
         if let Some(name) = self.env.keys().find(|name| name.is_empty() || name.contains('=')) {
-            return bad(format!("env: {name:?} is no name of a variable"));
+            return invalid(format!("env: {name:?} is no name of a variable"));
         }
         Ok(())
     }
@@ -131,7 +131,7 @@ pub struct Plan {
     /// The job spec.
     pub job: Job,
     /// The input splits, one per map task.
-    pub splits: Vec<Split>,
+    pub splits: Vec<InputSplit>,
     /// Whether mappers restart for each file, because the job says so or they use the input file
     /// variables.
     pub per_file: bool,
@@ -161,9 +161,9 @@ mod tests {
     #[test]
     fn what_cannot_run_is_refused_by_name() {
         let good = Job { name: "count".into(), ..Job::default() };
-        assert_eq!(good.check(), Ok(()));
+        assert_eq!(good.validate(), Ok(()));
         type Spoil = fn(&mut Job);
-        let bad: [(&str, Spoil); 9] = [
+        let invalid: [(&str, Spoil); 9] = [
             ("one field", |job| job.keys.fields = 0),
             ("name", |job| job.name = "a b".into()),
             ("reduces = 10001", |job| job.reduces = 10_001),
@@ -174,11 +174,11 @@ mod tests {
             ("variable", |job| drop(job.env.insert("A=B".into(), String::new()))),
             ("name \"\"", |job| job.name.clear()),
         ];
-        for (wanted, spoil) in bad {
+        for (wanted, spoil) in invalid {
             let mut job = good.clone();
             spoil(&mut job);
-            let Bad(why) = job.check().expect_err(wanted);
-            assert!(why.contains(wanted), "{why}");
+            let InvalidJob(message) = job.validate().expect_err(wanted);
+            assert!(message.contains(wanted), "{message}");
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Key extraction, partitioning and sort order.
 
-use crate::field::{Field, encode, read_fields};
+use crate::key_field::{KeyField, encode, parse_fields};
 use memchr::memchr;
 use serde::{Deserialize, Serialize};
 
 /// The key format of a mapper's output, with the rules for partitioning and sorting.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(default)]
-pub struct Keys {
+pub struct KeyFormat {
     /// The field separator of a line.
     pub separator: u8,
     /// The number of leading fields that form the key.
@@ -15,16 +15,16 @@ pub struct Keys {
     /// The field separator within a key, used by `partition` and `order`.
     pub inner: u8,
     /// The fields that select the reducer; the whole key if empty.
-    pub partition: Vec<Field>,
+    pub partition: Vec<KeyField>,
     /// Whether to hash the whole key as a Java string (UTF-16) rather than as bytes.
     pub as_text: bool,
     /// The sort fields; the key's raw bytes if empty.
-    pub order: Vec<Field>,
+    pub order: Vec<KeyField>,
 }
 
-impl Default for Keys {
-    fn default() -> Keys {
-        Keys {
+impl Default for KeyFormat {
+    fn default() -> KeyFormat {
+        KeyFormat {
             separator: b'\t',
             fields: 1,
             inner: b'\t',
@@ -36,31 +36,31 @@ impl Default for Keys {
 }
 
 /// Computes Java's hash code over signed bytes.
-fn hash(begin: i32, bytes: &[u8]) -> i32 {
+fn java_hash(begin: i32, bytes: &[u8]) -> i32 {
     let add = |hash: i32, byte: &u8| hash.wrapping_mul(31).wrapping_add(i32::from(*byte as i8));
     bytes.iter().fold(begin, add)
 }
 
-impl Keys {
+impl KeyFormat {
     /// Sets the sort order from `sort` options, such as `-k1,1 -k2,2nr`.
     pub fn sort_by(&mut self, options: &str) -> Result<(), String> {
-        self.order = read_fields(options)?;
+        self.order = parse_fields(options)?;
         Ok(())
     }
 
     /// Sets the partitioning fields from `sort` options.
     pub fn partition_by(&mut self, options: &str) -> Result<(), String> {
-        self.partition = read_fields(options)?;
+        self.partition = parse_fields(options)?;
         Ok(())
     }
 
     /// Returns whether lines already have the form key, tab, value.
-    pub fn are_plain(&self) -> bool {
+    pub fn is_default_format(&self) -> bool {
         self.separator == b'\t' && self.fields == 1
     }
 
     /// Splits a line into key and value. A line with too few fields is all key.
-    pub fn cut<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+    pub fn split_line<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         let mut at = 0;
         for field in 1..=self.fields {
             let Some(end) = memchr(self.separator, &line[at..]) else { return (line, &[]) };
@@ -74,15 +74,15 @@ impl Keys {
 
     /// Splits a line of combiner output. The combiner's input always has a tab after the key,
     /// whatever the separator.
-    pub fn cut_combined<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
+    pub fn split_combined<'a>(&self, line: &'a [u8]) -> (&'a [u8], &'a [u8]) {
         match memchr(b'\t', line).filter(|_| self.separator != b'\t') {
             Some(end) => (&line[..end], &line[end + 1..]),
-            None => self.cut(line),
+            None => self.split_line(line),
         }
     }
 
     /// Returns the partition (reducer number) of a key.
-    pub fn part(&self, key: &[u8], reduces: u32) -> u32 {
+    pub fn partition_of(&self, key: &[u8], reduces: u32) -> u32 {
         if reduces < 2 {
             return 0;
         }
@@ -90,18 +90,18 @@ impl Keys {
             [] if self.as_text => String::from_utf8_lossy(key)
                 .encode_utf16()
                 .fold(0, |hash: i32, unit| hash.wrapping_mul(31).wrapping_add(unit.into())),
-            [] => hash(1, key),
+            [] => java_hash(1, key),
             fields => fields.iter().fold(0, |sum, field| {
-                field.of(key, self.inner).map_or(sum, |bytes| hash(sum, bytes))
+                field.extract(key, self.inner).map_or(sum, |bytes| java_hash(sum, bytes))
             }),
         };
         (hash & i32::MAX) as u32 % reduces
     }
 
     /// Appends the key's encoded sort fields. Appends nothing if keys sort by their raw bytes.
-    pub fn rank(&self, key: &[u8], out: &mut Vec<u8>) {
+    pub fn append_sort_key(&self, key: &[u8], out: &mut Vec<u8>) {
         for field in &self.order {
-            encode(field, field.of(key, self.inner), out);
+            encode(field, field.extract(key, self.inner), out);
         }
     }
 }
@@ -112,9 +112,9 @@ mod tests {
 
     #[test]
     fn a_key_has_as_many_fields_as_are_wanted() {
-        let mut keys = Keys::default();
-        let cut = |keys: &Keys, line: &'static str| {
-            let (key, value) = keys.cut(line.as_bytes());
+        let mut keys = KeyFormat::default();
+        let cut = |keys: &KeyFormat, line: &'static str| {
+            let (key, value) = keys.split_line(line.as_bytes());
             [key, value].map(|b| String::from_utf8_lossy(b).into_owned())
         };
         assert_eq!(cut(&keys, "a\tb\tc"), ["a", "b\tc"]);
@@ -123,34 +123,34 @@ mod tests {
         (keys.separator, keys.fields) = (b'.', 2);
         assert_eq!(cut(&keys, "11.12.1.2"), ["11.12", "1.2"]);
         assert_eq!(cut(&keys, "11.12"), ["11.12", ""]);
-        assert_eq!(keys.cut_combined(b"11.12\t1.2"), keys.cut_combined(b"11.12.1.2"));
+        assert_eq!(keys.split_combined(b"11.12\t1.2"), keys.split_combined(b"11.12.1.2"));
     }
 
     /// By hand: 31 + 97 = 128; 31 * 128 + 98 = 4066; a byte of 0xc3 is -61.
     #[test]
     fn reducers_as_java_computes_them() {
-        let mut keys = Keys::default();
-        assert_eq!(keys.part(b"", 7), 1);
-        assert_eq!(keys.part(b"a", 1_000), 128);
-        assert_eq!(keys.part(b"ab", 10_000), 4_066);
-        assert_eq!(keys.part(b"\xc3", 1 << 30), ((31 - 61) & i32::MAX) as u32 % (1 << 30));
-        assert_eq!(keys.part(b"anything", 1), 0);
+        let mut keys = KeyFormat::default();
+        assert_eq!(keys.partition_of(b"", 7), 1);
+        assert_eq!(keys.partition_of(b"a", 1_000), 128);
+        assert_eq!(keys.partition_of(b"ab", 10_000), 4_066);
+        assert_eq!(keys.partition_of(b"\xc3", 1 << 30), ((31 - 61) & i32::MAX) as u32 % (1 << 30));
+        assert_eq!(keys.partition_of(b"anything", 1), 0);
         keys.as_text = true;
-        assert_eq!(keys.part("aé".as_bytes(), 10_000), 31 * 97 + 0xe9);
+        assert_eq!(keys.partition_of("aé".as_bytes(), 10_000), 31 * 97 + 0xe9);
         // By fields it begins with 0.
         keys.partition_by("-k2,2").expect("fields");
-        assert_eq!(keys.part(b"x\ta\ty", 1_000), 97);
-        assert_eq!(keys.part(b"x", 1_000), 0);
+        assert_eq!(keys.partition_of(b"x\ta\ty", 1_000), 97);
+        assert_eq!(keys.partition_of(b"x", 1_000), 0);
     }
 
     #[test]
     fn keys_in_the_order_of_sort() {
         let order = |options: &str, keys: &[&str]| {
-            let mut by = Keys::default();
+            let mut by = KeyFormat::default();
             by.sort_by(options).expect("fields");
             let rank = |key: &&str| {
                 let mut rank = Vec::new();
-                by.rank(key.as_bytes(), &mut rank);
+                by.append_sort_key(key.as_bytes(), &mut rank);
                 rank
             };
             assert!(keys.is_sorted_by_key(rank), "{options}: {keys:?}");

@@ -3,11 +3,11 @@
 use memchr::{memchr, memchr_iter, memchr2, memrchr};
 
 /// The UTF-8 byte order mark (BOM), which is not part of the first line.
-const MARK: &[u8] = b"\xef\xbb\xbf";
+const UTF8_BOM: &[u8] = b"\xef\xbb\xbf";
 
 /// Appends `bytes` with line endings normalized to LF. `after_cr` means the previous chunk ended
 /// with a CR, so a leading LF is skipped.
-fn with_lf(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) {
+fn normalize_newlines(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) {
     if bytes.is_empty() {
         return;
     }
@@ -29,27 +29,27 @@ fn with_lf(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) {
 
 /// Splits a chunked stream into lines.
 #[derive(Default)]
-pub struct Lines {
-    held: Vec<u8>,
+pub struct LineSplitter {
+    buffer: Vec<u8>,
     /// Bytes of `held` already returned.
-    given: usize,
+    consumed: usize,
     /// Bytes of `held` already scanned for a line ending.
-    seen: usize,
+    scanned: usize,
     after_cr: bool,
 }
 
-impl Lines {
+impl LineSplitter {
     /// Buffers the next chunk.
     pub fn push(&mut self, bytes: &[u8]) {
-        self.held.drain(..self.given);
-        self.seen -= self.given;
-        self.given = 0;
-        with_lf(&mut self.after_cr, bytes, &mut self.held);
+        self.buffer.drain(..self.consumed);
+        self.scanned -= self.consumed;
+        self.consumed = 0;
+        normalize_newlines(&mut self.after_cr, bytes, &mut self.buffer);
     }
 
     /// Calls `to` for each line that ends in this chunk, without the terminator. Most lines are not
     /// copied.
-    pub fn each<E>(
+    pub fn for_each_line<E>(
         &mut self,
         mut bytes: &[u8],
         to: &mut dyn FnMut(&[u8]) -> Result<(), E>,
@@ -61,7 +61,7 @@ impl Lines {
             }
             return Ok(());
         }
-        if self.open() > 0 {
+        if self.partial_len() > 0 {
             let end = memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1);
             let (first, rest) = bytes.split_at(end);
             self.push(first);
@@ -81,32 +81,32 @@ impl Lines {
 
     /// Returns the next complete line, without its terminator.
     pub fn next_line(&mut self) -> Option<&[u8]> {
-        let Some(at) = memchr(b'\n', &self.held[self.seen..]) else {
-            self.seen = self.held.len();
+        let Some(at) = memchr(b'\n', &self.buffer[self.scanned..]) else {
+            self.scanned = self.buffer.len();
             return None;
         };
-        let (from, to) = (self.given, self.seen + at);
-        self.given = to + 1;
-        self.seen = self.given;
-        Some(&self.held[from..to])
+        let (from, to) = (self.consumed, self.scanned + at);
+        self.consumed = to + 1;
+        self.scanned = self.consumed;
+        Some(&self.buffer[from..to])
     }
 
     /// Returns the length of the incomplete line.
-    pub fn open(&self) -> usize {
-        self.held.len() - self.given
+    pub fn partial_len(&self) -> usize {
+        self.buffer.len() - self.consumed
     }
 
     /// Returns the unterminated last line at the end of the stream, if any.
     pub fn last_line(&mut self) -> Option<&[u8]> {
-        let from = std::mem::replace(&mut self.given, self.held.len());
-        self.seen = self.given;
-        (from < self.held.len()).then(|| &self.held[from..])
+        let from = std::mem::replace(&mut self.consumed, self.buffer.len());
+        self.scanned = self.consumed;
+        (from < self.buffer.len()).then(|| &self.buffer[from..])
     }
 }
 
 /// A split reader's state.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Place {
+enum ReaderState {
     /// In a line that started before the split.
     Before,
     /// At the end of that line.
@@ -120,140 +120,140 @@ enum Place {
 }
 
 /// Extracts from a file the lines that start in a split.
-pub struct Cut {
-    at: u64,
+pub struct SplitReader {
+    offset: u64,
     end: u64,
-    place: Place,
+    state: ReaderState,
     after_cr: bool,
     /// Whether the current line is unterminated.
-    open: bool,
+    in_line: bool,
     /// Whether the file starts with a BOM.
-    marked: bool,
+    has_bom: bool,
 }
 
-impl Cut {
+impl SplitReader {
     /// Creates a reader for the lines that start in `start..end`.
-    pub fn new(start: u64, end: u64) -> Cut {
+    pub fn new(start: u64, end: u64) -> SplitReader {
         // Read the preceding byte to learn whether a line starts at `start`.
-        let place = if start == 0 { Place::Within } else { Place::Before };
-        Cut { at: start.saturating_sub(1), end, place, after_cr: false, open: false, marked: false }
+        let state = if start == 0 { ReaderState::Within } else { ReaderState::Before };
+        SplitReader { offset: start.saturating_sub(1), end, state, after_cr: false, in_line: false, has_bom: false }
     }
 
     /// Returns the file offset of the next byte to supply.
-    pub fn at(&self) -> u64 {
-        self.at
+    pub fn offset(&self) -> u64 {
+        self.offset
     }
 
     /// Consumes the next chunk and appends the split's lines to `out`. Returns `false` when the
     /// split is complete. A file's first chunk must hold at least three bytes, unless the file is
     /// shorter.
-    pub fn take(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> bool {
-        if self.at == 0 && self.place == Place::Within && bytes.starts_with(MARK) {
-            (bytes, self.marked) = (self.skip(bytes, MARK.len()), true);
-            if self.at >= self.end {
-                self.place = Place::Last;
+    pub fn feed(&mut self, mut bytes: &[u8], out: &mut Vec<u8>) -> bool {
+        if self.offset == 0 && self.state == ReaderState::Within && bytes.starts_with(UTF8_BOM) {
+            (bytes, self.has_bom) = (self.skip(bytes, UTF8_BOM.len()), true);
+            if self.offset >= self.end {
+                self.state = ReaderState::Last;
             }
         }
-        while !bytes.is_empty() && self.place != Place::Done {
+        while !bytes.is_empty() && self.state != ReaderState::Done {
             bytes = self.step(bytes, out);
         }
-        self.place != Place::Done
+        self.state != ReaderState::Done
     }
 
     /// Works like `take`, but prefixes each line with its file offset and a tab.
-    pub fn take_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
+    pub fn feed_with_offsets(&mut self, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         for line in bytes.split_inclusive(|byte| matches!(byte, b'\r' | b'\n')) {
-            let (begins, from) = ((!self.open).then_some(self.at), out.len());
-            self.take(line, out);
+            let (begins, from) = ((!self.in_line).then_some(self.offset), out.len());
+            self.feed(line, out);
             // The first line's offset is 0, even after a BOM.
-            let first = |at: u64| if self.marked && at <= MARK.len() as u64 { 0 } else { at };
+            let first = |at: u64| if self.has_bom && at <= UTF8_BOM.len() as u64 { 0 } else { at };
             if let Some(at) = begins.filter(|_| out.len() > from) {
                 out.splice(from..from, format!("{}\t", first(at)).into_bytes());
             }
         }
-        self.place != Place::Done
+        self.state != ReaderState::Done
     }
 
     fn skip<'a>(&mut self, bytes: &'a [u8], count: usize) -> &'a [u8] {
-        self.at += count as u64;
+        self.offset += count as u64;
         &bytes[count..]
     }
 
     /// Advances to the next state or the end of `bytes`.
     fn step<'a>(&mut self, bytes: &'a [u8], out: &mut Vec<u8>) -> &'a [u8] {
-        match self.place {
-            Place::Before => match memchr2(b'\r', b'\n', bytes) {
+        match self.state {
+            ReaderState::Before => match memchr2(b'\r', b'\n', bytes) {
                 Some(end) => {
                     self.after_cr = bytes[end] == b'\r';
-                    self.place = Place::Between;
+                    self.state = ReaderState::Between;
                     self.skip(bytes, end + 1)
                 }
                 None => self.skip(bytes, bytes.len()),
             },
-            Place::Between => {
+            ReaderState::Between => {
                 let second = std::mem::take(&mut self.after_cr) && bytes[0] == b'\n';
                 let bytes = self.skip(bytes, usize::from(second));
-                self.place = if self.at < self.end { Place::Within } else { Place::Done };
+                self.state = if self.offset < self.end { ReaderState::Within } else { ReaderState::Done };
                 bytes
             }
-            Place::Within => {
-                let left = usize::try_from(self.end - self.at).unwrap_or(usize::MAX);
+            ReaderState::Within => {
+                let left = usize::try_from(self.end - self.offset).unwrap_or(usize::MAX);
                 let (own, _) = bytes.split_at(left.min(bytes.len()));
-                with_lf(&mut self.after_cr, own, out);
+                normalize_newlines(&mut self.after_cr, own, out);
                 if let Some(last) = own.last() {
-                    self.open = !matches!(last, b'\r' | b'\n');
+                    self.in_line = !matches!(last, b'\r' | b'\n');
                 }
                 let bytes = self.skip(bytes, own.len());
-                if self.at == self.end {
-                    self.place = if self.open { Place::Last } else { Place::Done };
+                if self.offset == self.end {
+                    self.state = if self.in_line { ReaderState::Last } else { ReaderState::Done };
                 }
                 bytes
             }
-            Place::Last => {
+            ReaderState::Last => {
                 let end = memchr2(b'\r', b'\n', bytes);
                 out.extend_from_slice(&bytes[..end.unwrap_or(bytes.len())]);
-                self.open = end.is_none();
+                self.in_line = end.is_none();
                 if end.is_some() {
                     out.push(b'\n');
-                    self.place = Place::Done;
+                    self.state = ReaderState::Done;
                 }
                 self.skip(bytes, end.map_or(bytes.len(), |end| end + 1))
             }
-            Place::Done => &[],
+            ReaderState::Done => &[],
         }
     }
 
     /// Terminates the last line at the end of the file.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        if std::mem::take(&mut self.open) {
+        if std::mem::take(&mut self.in_line) {
             out.push(b'\n');
         }
-        self.place = Place::Done;
+        self.state = ReaderState::Done;
     }
 }
 
 /// Converts lines to key-value pairs: replaces the first separator with a tab, or appends a tab if
 /// there is none.
-pub struct Pairs {
+pub struct KeyValueConverter {
     separator: u8,
-    lines: Lines,
+    lines: LineSplitter,
     pairs: Vec<u8>,
 }
 
-impl Pairs {
+impl KeyValueConverter {
     /// Creates a converter for keys that end at `separator`.
-    pub fn new(separator: u8) -> Pairs {
-        Pairs { separator, lines: Lines::default(), pairs: Vec::new() }
+    pub fn new(separator: u8) -> KeyValueConverter {
+        KeyValueConverter { separator, lines: LineSplitter::default(), pairs: Vec::new() }
     }
 
     /// Consumes a chunk and passes the completed lines to `to`.
-    pub fn take<E>(
+    pub fn feed<E>(
         &mut self,
         bytes: &[u8],
         to: &mut dyn FnMut(&[u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         self.pairs.clear();
-        self.lines.each(bytes, &mut |line| {
+        self.lines.for_each_line(bytes, &mut |line| {
             let end = memchr(self.separator, line).unwrap_or(line.len());
             self.pairs.extend_from_slice(&line[..end]);
             self.pairs.push(b'\t');
@@ -267,38 +267,38 @@ impl Pairs {
 
 /// Formats output lines as Hadoop does: LF endings, and a trailing tab on any line without a tab.
 #[derive(Default)]
-pub struct Tabs {
+pub struct OutputFormatter {
     after_cr: bool,
     /// For an unterminated line, whether it contains a tab.
-    open: Option<bool>,
-    held: Vec<u8>,
+    partial_has_tab: Option<bool>,
+    buffer: Vec<u8>,
 }
 
-impl Tabs {
+impl OutputFormatter {
     /// Formats a chunk and appends it to `out`.
-    pub fn take(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
-        let mut held = std::mem::take(&mut self.held);
-        held.clear();
-        with_lf(&mut self.after_cr, bytes, &mut held);
-        let whole = memrchr(b'\n', &held).map_or(0, |last| last + 1);
-        let (mut lines, rest) = held.split_at(whole);
+    pub fn feed(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
+        let mut buffer = std::mem::take(&mut self.buffer);
+        buffer.clear();
+        normalize_newlines(&mut self.after_cr, bytes, &mut buffer);
+        let whole = memrchr(b'\n', &buffer).map_or(0, |last| last + 1);
+        let (mut lines, rest) = buffer.split_at(whole);
         while let Some(end) = memchr(b'\n', lines) {
             let (line, others) = lines.split_at(end);
-            let tab = self.open.take() == Some(true) || memchr(b'\t', line).is_some();
+            let tab = self.partial_has_tab.take() == Some(true) || memchr(b'\t', line).is_some();
             out.extend_from_slice(line);
             out.extend_from_slice(if tab { b"\n" } else { b"\t\n" });
             lines = &others[1..];
         }
         if !rest.is_empty() {
             out.extend_from_slice(rest);
-            self.open = Some(self.open == Some(true) || memchr(b'\t', rest).is_some());
+            self.partial_has_tab = Some(self.partial_has_tab == Some(true) || memchr(b'\t', rest).is_some());
         }
-        self.held = held;
+        self.buffer = buffer;
     }
 
     /// Terminates the last line at the end of the stream.
     pub fn finish(&mut self, out: &mut Vec<u8>) {
-        if let Some(tab) = self.open.take() {
+        if let Some(tab) = self.partial_has_tab.take() {
             out.extend_from_slice(if tab { b"\n" } else { b"\t\n" });
         }
     }
@@ -312,7 +312,7 @@ mod tests {
 
     /// The contract in a few slow lines.
     fn naive(text: &[u8]) -> Vec<Vec<u8>> {
-        let text = text.strip_prefix(MARK).unwrap_or(text);
+        let text = text.strip_prefix(UTF8_BOM).unwrap_or(text);
         let (mut lines, mut line, mut at) = (Vec::new(), Vec::new(), 0);
         while at < text.len() {
             match text[at] {
@@ -351,12 +351,12 @@ mod tests {
             let whole = text.len() as u64;
             let starts = (0..whole.max(1)).step_by(size as usize);
             for start in starts {
-                let mut cut = Cut::new(start, (start + size).min(whole));
-                let from = cut.at() as usize;
+                let mut cut = SplitReader::new(start, (start + size).min(whole));
+                let from = cut.offset() as usize;
                 let mut more = true;
                 for bytes in text[from..].chunks(piece) {
-                    prop_assert!(more || cut.place == Place::Done);
-                    more = cut.take(bytes, &mut all);
+                    prop_assert!(more || cut.state == ReaderState::Done);
+                    more = cut.feed(bytes, &mut all);
                     if !more {
                         break;
                     }
@@ -370,9 +370,9 @@ mod tests {
         fn offsets_are_where_lines_begin(text in texts(), size in 1..9u64, piece in 3..7usize) {
             let (mut all, whole) = (Vec::new(), text.len() as u64);
             for start in (0..whole).step_by(size as usize) {
-                let mut cut = Cut::new(start, (start + size).min(whole));
-                for bytes in text[cut.at() as usize..].chunks(piece) {
-                    cut.take_with_offsets(bytes, &mut all);
+                let mut cut = SplitReader::new(start, (start + size).min(whole));
+                for bytes in text[cut.offset() as usize..].chunks(piece) {
+                    cut.feed_with_offsets(bytes, &mut all);
                 }
                 cut.finish(&mut all);
             }
@@ -389,20 +389,20 @@ mod tests {
         fn lines_and_tabs_do_not_depend_on_pieces(text in texts(), piece in 1..7usize) {
             // A mark within a stream is what a program has printed.
             let wanted = naive(&[&b"x\n"[..], &text].concat())[1..].to_vec();
-            let (mut lines, mut got) = (Lines::default(), Vec::new());
-            let (mut tabs, mut out) = (Tabs::default(), Vec::new());
-            let (mut each, mut once) = (Lines::default(), Vec::new());
+            let (mut lines, mut got) = (LineSplitter::default(), Vec::new());
+            let (mut tabs, mut out) = (OutputFormatter::default(), Vec::new());
+            let (mut each, mut once) = (LineSplitter::default(), Vec::new());
             for bytes in text.chunks(piece) {
                 let mut take = |line: &[u8]| {
                     once.push(line.to_vec());
                     Ok::<_, ()>(())
                 };
-                each.each(bytes, &mut take).expect("it takes all");
+                each.for_each_line(bytes, &mut take).expect("it takes all");
                 lines.push(bytes);
                 while let Some(line) = lines.next_line() {
                     got.push(line.to_vec());
                 }
-                tabs.take(bytes, &mut out);
+                tabs.feed(bytes, &mut out);
             }
             got.extend(lines.last_line().map(<[u8]>::to_vec));
             once.extend(each.last_line().map(<[u8]>::to_vec));

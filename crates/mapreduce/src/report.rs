@@ -1,6 +1,6 @@
 //! Task reports: statistics and outputs.
 
-use crate::{Kind, TaskId};
+use crate::{Phase, TaskId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub type Counters = BTreeMap<String, BTreeMap<String, i64>>;
 /// A task's statistics and outputs.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
-pub struct Report {
+pub struct TaskReport {
     /// Bytes read.
     pub read: u64,
     /// Lines written.
@@ -20,17 +20,17 @@ pub struct Report {
     /// The counters its programs reported.
     pub counters: Counters,
     /// Its outputs.
-    #[serde(skip_serializing_if = "Left::is_nothing")]
-    pub left: Left,
+    #[serde(skip_serializing_if = "TaskOutputs::is_nothing")]
+    pub left: TaskOutputs,
     /// Its timings.
-    #[serde(skip_serializing_if = "Times::is_nothing")]
-    pub times: Times,
+    #[serde(skip_serializing_if = "TaskTimings::is_nothing")]
+    pub times: TaskTimings,
 }
 
 /// An attempt's timings, and possible causes of slowness.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
-pub struct Times {
+pub struct TaskTimings {
     /// The total duration, ms.
     pub all_ms: u64,
     /// Time spent waiting for input, ms.
@@ -44,12 +44,12 @@ pub struct Times {
     pub runs: u32,
     /// A reducer's most frequent key, if one stands out.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub hot: Option<Hot>,
+    pub hot: Option<HotKey>,
 }
 
 /// A hot key and its approximate volume.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
-pub struct Hot {
+pub struct HotKey {
     /// The start of the key.
     pub key: String,
     /// Bytes in the lines with this key.
@@ -59,17 +59,17 @@ pub struct Hot {
 /// An attempt's outputs. They count only if the job commits this attempt.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
 #[serde(default)]
-pub struct Left {
+pub struct TaskOutputs {
     /// The name under which the outputs are stored.
     pub name: String,
     /// Pending uploads to the output bucket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub uploads: Vec<Upload>,
+    pub uploads: Vec<OutputUpload>,
 }
 
 /// A multipart upload that is completed when the job succeeds.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Upload {
+pub struct OutputUpload {
     /// The object's name within the output.
     pub name: String,
     /// The upload ID.
@@ -78,21 +78,21 @@ pub struct Upload {
     pub tags: Vec<String>,
 }
 
-impl Times {
+impl TaskTimings {
     fn is_nothing(&self) -> bool {
-        *self == Times::default()
+        *self == TaskTimings::default()
     }
 }
 
-impl Left {
+impl TaskOutputs {
     fn is_nothing(&self) -> bool {
         self.name.is_empty() && self.uploads.is_empty()
     }
 }
 
-impl Report {
+impl TaskReport {
     /// Adds another report's statistics and counters, but not its outputs or timings.
-    pub fn add(&mut self, other: &Report) {
+    pub fn add(&mut self, other: &TaskReport) {
         self.read += other.read;
         self.lines += other.lines;
         self.written += other.written;
@@ -108,25 +108,25 @@ impl Report {
 
 /// Totals over a job's tasks.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug, Default)]
-pub struct Totals {
+pub struct JobTotals {
     /// Completed map tasks.
     pub maps: u32,
     /// Completed reduce tasks.
     pub reduces: u32,
     /// The sum of the map reports.
-    pub map: Report,
+    pub map: TaskReport,
     /// The sum of the reduce reports.
-    pub reduce: Report,
+    pub reduce: TaskReport,
     /// Failed attempts.
     pub failed: u32,
 }
 
-impl Totals {
+impl JobTotals {
     /// Adds a completed task's report.
-    pub fn add(&mut self, task: TaskId, report: &Report) {
+    pub fn add(&mut self, task: TaskId, report: &TaskReport) {
         let (count, sum) = match task.kind {
-            Kind::Map => (&mut self.maps, &mut self.map),
-            Kind::Reduce => (&mut self.reduces, &mut self.reduce),
+            Phase::Map => (&mut self.maps, &mut self.map),
+            Phase::Reduce => (&mut self.reduces, &mut self.reduce),
         };
         *count += 1;
         sum.add(report);

@@ -8,14 +8,14 @@ pub const MAPS_MAX: usize = 10_000;
 pub const FILES_MAX: usize = 100_000;
 /// The target parallelism for small inputs. It is a constant so that all backends create the same
 /// tasks.
-const CORES: u64 = 8;
-/// Replaces `CORES` when the mapper restarts for each file, which costs more than starting extra
+const TARGET_SPLITS: u64 = 8;
+/// Replaces `TARGET_SPLITS` when the mapper restarts for each file, which costs more than starting extra
 /// tasks.
-const CORES_PER_FILE: u64 = 64;
+const TARGET_SPLITS_PER_FILE: u64 = 64;
 
 /// A file's compression format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Packing {
+pub enum Compression {
     /// `.gz`
     Gzip,
     /// `.bz2`
@@ -26,15 +26,15 @@ pub enum Packing {
     Unknown,
 }
 
-impl Packing {
+impl Compression {
     /// Detects the format from the file extension. Returns `None` if the file is uncompressed.
-    pub fn of(path: &str) -> Option<Packing> {
+    pub fn from_path(path: &str) -> Option<Compression> {
         let name = path.rsplit('/').next().unwrap_or(path);
         match name.rsplit_once('.')?.1 {
-            "gz" => Some(Packing::Gzip),
-            "bz2" => Some(Packing::Bzip2),
-            "zst" => Some(Packing::Zstd),
-            "xz" | "lz4" | "snappy" | "deflate" | "lzo" | "lzma" | "br" => Some(Packing::Unknown),
+            "gz" => Some(Compression::Gzip),
+            "bz2" => Some(Compression::Bzip2),
+            "zst" => Some(Compression::Zstd),
+            "xz" | "lz4" | "snappy" | "deflate" | "lzo" | "lzma" | "br" => Some(Compression::Unknown),
             _ => None,
         }
     }
@@ -42,38 +42,38 @@ impl Packing {
 
 /// An input file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Source {
+pub struct InputFile {
     /// The path or URL.
     pub path: String,
     /// The size.
     pub bytes: u64,
     /// An object's ETag, which detects overwrites.
-    pub tag: Option<String>,
+    pub etag: Option<String>,
 }
 
-impl Source {
+impl InputFile {
     /// Returns whether the file is splittable.
-    fn splits(&self) -> bool {
-        Packing::of(&self.path).is_none()
+    fn is_splittable(&self) -> bool {
+        Compression::from_path(&self.path).is_none()
     }
 
     /// Cuts the file into pieces of `size` bytes; the last may be 10% larger. An empty file yields
     /// one piece too, since a mapper may print without input.
-    fn pieces(&self, size: u64) -> impl Iterator<Item = Piece> {
-        let most = if self.splits() { size.saturating_add(size / 10) } else { u64::MAX };
+    fn ranges(&self, size: u64) -> impl Iterator<Item = FileRange> {
+        let most = if self.is_splittable() { size.saturating_add(size / 10) } else { u64::MAX };
         let mut next = Some(0);
         std::iter::from_fn(move || {
             let start = next.take()?;
             let end = if self.bytes - start > most { start + size } else { self.bytes };
             next = Some(end).filter(|end| *end < self.bytes);
-            Some(Piece { path: self.path.clone(), start, end, tag: self.tag.clone() })
+            Some(FileRange { path: self.path.clone(), start, end, tag: self.etag.clone() })
         })
     }
 }
 
 /// A byte range of a file. It owns the lines that start in it.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
-pub struct Piece {
+pub struct FileRange {
     /// The file.
     pub path: String,
     /// The first byte.
@@ -85,7 +85,7 @@ pub struct Piece {
     pub tag: Option<String>,
 }
 
-impl Piece {
+impl FileRange {
     fn bytes(&self) -> u64 {
         self.end - self.start
     }
@@ -95,46 +95,46 @@ impl Piece {
 /// two pieces.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
 #[serde(transparent)]
-pub struct Split(pub Vec<Piece>);
+pub struct InputSplit(pub Vec<FileRange>);
 
-impl Split {
+impl InputSplit {
     /// Returns the total size.
     pub fn bytes(&self) -> u64 {
-        self.0.iter().map(Piece::bytes).fold(0, u64::saturating_add)
+        self.0.iter().map(FileRange::bytes).fold(0, u64::saturating_add)
     }
 
     /// Returns the only piece, if there is exactly one.
-    pub fn only(&self) -> Option<&Piece> {
+    pub fn single_range(&self) -> Option<&FileRange> {
         if let [piece] = &self.0[..] { Some(piece) } else { None }
     }
 }
 
 /// Limits for packing small files into one split.
-struct Share {
+struct PackLimits {
     /// Maximum bytes.
     size: u64,
     /// A fixed weight per file, equal to the average file size, so that neither many empty files
     /// nor a few large ones make a task a straggler.
-    each: u64,
+    file_weight: u64,
     /// Maximum total weight.
-    most: u64,
+    max_weight: u64,
 }
 
-impl Share {
+impl PackLimits {
     /// Computes the limits for splits of `size` bytes.
-    fn of(sources: &[Source], all: u64, size: u64, cores: u64) -> Share {
-        let each = (all / (sources.len() as u64).max(1)).max(1);
-        let weight = each.saturating_mul(sources.len() as u64).saturating_add(all);
-        Share { size, each, most: weight.div_ceil(cores) }
+    fn new(sources: &[InputFile], all: u64, size: u64, cores: u64) -> PackLimits {
+        let file_weight = (all / (sources.len() as u64).max(1)).max(1);
+        let weight = file_weight.saturating_mul(sources.len() as u64).saturating_add(all);
+        PackLimits { size, file_weight, max_weight: weight.div_ceil(cores) }
     }
 
     /// Packs consecutive pieces into splits. Returns `None` if that exceeds [`MAPS_MAX`].
-    fn pack(&self, pieces: impl Iterator<Item = Piece>) -> Option<Vec<Split>> {
-        let (mut splits, mut bytes, mut weight) = (Vec::<Split>::new(), 0u64, 0u64);
+    fn pack(&self, pieces: impl Iterator<Item = FileRange>) -> Option<Vec<InputSplit>> {
+        let (mut splits, mut bytes, mut weight) = (Vec::<InputSplit>::new(), 0u64, 0u64);
         for piece in pieces {
             bytes = bytes.saturating_add(piece.bytes());
-            weight = weight.saturating_add(piece.bytes()).saturating_add(self.each);
-            let fits = bytes <= self.size && weight <= self.most;
+            weight = weight.saturating_add(piece.bytes()).saturating_add(self.file_weight);
+            let fits = bytes <= self.size && weight <= self.max_weight;
             if let Some(last) = splits.last_mut().filter(|_| fits) {
                 last.0.push(piece);
                 continue;
@@ -142,8 +142,8 @@ impl Share {
             if splits.len() == MAPS_MAX {
                 return None;
             }
-            (bytes, weight) = (piece.bytes(), piece.bytes().saturating_add(self.each));
-            splits.push(Split(vec![piece]));
+            (bytes, weight) = (piece.bytes(), piece.bytes().saturating_add(self.file_weight));
+            splits.push(InputSplit(vec![piece]));
         }
         Some(splits)
     }
@@ -152,7 +152,7 @@ impl Share {
 /// Cuts large files and packs small ones into splits of `size` bytes (0 for the default). The size
 /// grows as needed to stay within [`MAPS_MAX`]. `per_file` means that the mapper restarts for each
 /// file.
-pub fn splits(sources: &[Source], size: u64, per_file: bool) -> Result<Vec<Split>, String> {
+pub fn plan_splits(sources: &[InputFile], size: u64, per_file: bool) -> Result<Vec<InputSplit>, String> {
     if sources.len() > FILES_MAX {
         return Err(format!(
             "the input has {} files; a job reads at most {FILES_MAX}: put them together, for \
@@ -161,21 +161,21 @@ pub fn splits(sources: &[Source], size: u64, per_file: bool) -> Result<Vec<Split
         ));
     }
     let all = sources.iter().fold(0, |sum: u64, source| sum.saturating_add(source.bytes));
-    let mut share = match size {
+    let mut limits = match size {
         0 => {
-            let cores = if per_file { CORES_PER_FILE } else { CORES };
-            Share::of(sources, all, (all / CORES).clamp(4 << 20, 32 << 20), cores)
+            let cores = if per_file { TARGET_SPLITS_PER_FILE } else { TARGET_SPLITS };
+            PackLimits::new(sources, all, (all / TARGET_SPLITS).clamp(4 << 20, 32 << 20), cores)
         }
         // Honor an explicit size, even if it limits parallelism.
-        size => Share { size, each: 0, most: u64::MAX },
+        size => PackLimits { size, file_weight: 0, max_weight: u64::MAX },
     };
     loop {
-        let pieces = sources.iter().flat_map(|source| source.pieces(share.size));
-        if let Some(splits) = share.pack(pieces) {
+        let pieces = sources.iter().flat_map(|source| source.ranges(limits.size));
+        if let Some(splits) = limits.pack(pieces) {
             return Ok(splits);
         }
-        share.size = share.size.saturating_mul(2);
-        share.most = share.most.saturating_mul(2);
+        limits.size = limits.size.saturating_mul(2);
+        limits.max_weight = limits.max_weight.saturating_mul(2);
     }
 }
 
@@ -183,13 +183,13 @@ pub fn splits(sources: &[Source], size: u64, per_file: bool) -> Result<Vec<Split
 mod tests {
     use super::*;
 
-    fn source(bytes: u64, splits: bool) -> Source {
-        Source { path: if splits { "a.b/f" } else { "a/f.gz" }.into(), bytes, tag: None }
+    fn source(bytes: u64, splits: bool) -> InputFile {
+        InputFile { path: if splits { "a.b/f" } else { "a/f.gz" }.into(), bytes, etag: None }
     }
 
     /// Where the pieces of each split begin and end.
-    fn bounds(sources: &[Source], size: u64) -> Vec<Vec<(u64, u64)>> {
-        let cut = splits(sources, size, false).expect("few");
+    fn bounds(sources: &[InputFile], size: u64) -> Vec<Vec<(u64, u64)>> {
+        let cut = plan_splits(sources, size, false).expect("few");
         cut.iter().map(|split| split.0.iter().map(|s| (s.start, s.end)).collect()).collect()
     }
 
@@ -198,8 +198,8 @@ mod tests {
         let sources = [source(109, true), source(250, true), source(250, false), source(0, true)];
         let all = [(0, 109), (0, 100), (100, 200), (200, 250), (0, 250), (0, 0)];
         assert_eq!(bounds(&sources, 100), all.map(|piece| vec![piece]));
-        let usual = |bytes| splits(&[source(bytes, true)], 0, false).expect("few").len();
-        assert_eq!([1 << 20, 12 << 20, 64 << 20, 1 << 30].map(usual), [1, 3, 8, 32]);
+        let median = |bytes| plan_splits(&[source(bytes, true)], 0, false).expect("few").len();
+        assert_eq!([1 << 20, 12 << 20, 64 << 20, 1 << 30].map(median), [1, 3, 8, 32]);
     }
 
     #[test]
@@ -215,7 +215,7 @@ mod tests {
         assert_eq!(bounds(&sources, 100), wanted);
         // Without a size, some cores have work, and however empty the files are, none has it all.
         let shared_by = |count, bytes, per_file| {
-            let splits = splits(&vec![source(bytes, true); count], 0, per_file).expect("few");
+            let splits = plan_splits(&vec![source(bytes, true); count], 0, per_file).expect("few");
             let files = splits.iter().map(|split| split.0.len());
             (splits.len(), files.max().unwrap_or(0))
         };
@@ -229,11 +229,11 @@ mod tests {
     #[test]
     fn there_are_never_too_many() {
         let large =
-            splits(&[source(u64::MAX, true), source(5, true)], 1, false).expect("larger ones");
+            plan_splits(&[source(u64::MAX, true), source(5, true)], 1, false).expect("larger ones");
         assert!(large.len() <= MAPS_MAX && large.len() > MAPS_MAX / 3, "{}", large.len());
         let many = vec![source(1 << 30, true); MAPS_MAX + 1];
-        assert!(splits(&many, 0, false).expect("larger ones").len() <= MAPS_MAX);
+        assert!(plan_splits(&many, 0, false).expect("larger ones").len() <= MAPS_MAX);
         let many = vec![source(1, true); FILES_MAX + 1];
-        assert!(splits(&many, 0, false).expect_err("too many").contains("100001 files"));
+        assert!(plan_splits(&many, 0, false).expect_err("too many").contains("100001 files"));
     }
 }

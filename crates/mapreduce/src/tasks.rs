@@ -1,8 +1,8 @@
 //! The job's state machine: task order, retries and the final verdict.
 
-mod copies;
+mod speculation;
 
-use crate::{Cause, Failure, Plan, Report, Split, Totals};
+use crate::{FailureCause, TaskFailure, Plan, TaskReport, InputSplit, JobTotals};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,7 +11,7 @@ use std::str::FromStr;
 /// A task's phase.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 #[serde(rename_all = "snake_case")]
-pub enum Kind {
+pub enum Phase {
     /// Reads a split.
     Map,
     /// Reads one partition of every map's output.
@@ -23,14 +23,14 @@ pub enum Kind {
 #[serde(try_from = "String", into = "String")]
 pub struct TaskId {
     /// The phase.
-    pub kind: Kind,
+    pub kind: Phase,
     /// The 0-based number within the phase.
     pub number: u32,
 }
 
 impl fmt::Display for TaskId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let letter = if self.kind == Kind::Map { 'm' } else { 'r' };
+        let letter = if self.kind == Phase::Map { 'm' } else { 'r' };
         write!(f, "{letter}-{:05}", self.number)
     }
 }
@@ -53,8 +53,8 @@ impl FromStr for TaskId {
     fn from_str(text: &str) -> Result<TaskId, String> {
         let (kind, number) = text.split_once('-').unwrap_or((text, ""));
         let kind = match kind {
-            "m" => Some(Kind::Map),
-            "r" => Some(Kind::Reduce),
+            "m" => Some(Phase::Map),
+            "r" => Some(Phase::Reduce),
             _ => None,
         };
         let task = kind.zip(number.parse().ok()).map(|(kind, number)| TaskId { kind, number });
@@ -80,21 +80,21 @@ pub struct Attempt {
 
 /// A job's status.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
+pub enum JobStatus {
     /// Still running.
-    Goes,
+    Running,
     /// All tasks are done.
     Done,
     /// The job failed with this error.
-    Failed(Box<Failure>),
+    Failed(Box<TaskFailure>),
 }
 
 /// A task's attempt history.
 #[derive(Default)]
-struct Tried {
+struct AttemptHistory {
     /// The number of attempts started.
-    begun: u32,
-    failures: Vec<Failure>,
+    started: u32,
+    failures: Vec<TaskFailure>,
     /// The number of times its output was lost.
     lost: u32,
     /// The lines to skip.
@@ -106,7 +106,7 @@ struct Tried {
 
 /// A running attempt's progress.
 #[derive(Default)]
-struct Runs {
+struct AttemptProgress {
     /// The time it was first seen running.
     since_ms: Option<u64>,
     /// Bytes read.
@@ -114,77 +114,77 @@ struct Runs {
 }
 
 /// The state of a job's tasks.
-pub struct Tasks {
+pub struct TaskTracker {
     maps: u32,
     reduces: u32,
     attempts: u32,
-    waiting: BTreeSet<TaskId>,
+    pending: BTreeSet<TaskId>,
     /// Keyed by task and attempt number.
-    running: BTreeMap<(TaskId, u32), Runs>,
-    done: BTreeMap<TaskId, Report>,
+    running: BTreeMap<(TaskId, u32), AttemptProgress>,
+    done: BTreeMap<TaskId, TaskReport>,
     /// The number of maps in `done`.
-    mapped: u32,
-    tried: BTreeMap<TaskId, Tried>,
-    failed: Option<Box<Failure>>,
+    maps_done: u32,
+    history: BTreeMap<TaskId, AttemptHistory>,
+    failed: Option<Box<TaskFailure>>,
     /// Each map's input size in bytes, if known.
     sizes: Vec<u64>,
     /// The remaining budget of skipped lines.
-    skips: u32,
+    skips_left: u32,
 }
 
-impl Tasks {
+impl TaskTracker {
     /// Creates the tasks of a plan.
-    pub fn of(plan: &Plan) -> Tasks {
+    pub fn from_plan(plan: &Plan) -> TaskTracker {
         let (job, maps) = (&plan.job, plan.maps());
-        Tasks {
-            sizes: plan.splits.iter().map(Split::bytes).collect(),
-            skips: job.skip_bad,
-            ..Tasks::new(maps, job.reduces, job.attempts)
+        TaskTracker {
+            sizes: plan.splits.iter().map(InputSplit::bytes).collect(),
+            skips_left: job.skip_bad,
+            ..TaskTracker::new(maps, job.reduces, job.attempts)
         }
     }
 
     /// Creates a job whose tasks are all pending.
-    pub fn new(maps: u32, reduces: u32, attempts: u32) -> Tasks {
+    pub fn new(maps: u32, reduces: u32, attempts: u32) -> TaskTracker {
         let all = |kind, count| (0..count).map(move |number| TaskId { kind, number });
-        Tasks {
+        TaskTracker {
             maps,
             reduces,
             attempts,
-            waiting: all(Kind::Map, maps).chain(all(Kind::Reduce, reduces)).collect(),
+            pending: all(Phase::Map, maps).chain(all(Phase::Reduce, reduces)).collect(),
             running: BTreeMap::new(),
             done: BTreeMap::new(),
-            mapped: 0,
-            tried: BTreeMap::new(),
+            maps_done: 0,
+            history: BTreeMap::new(),
             failed: None,
             sizes: Vec::new(),
-            skips: 0,
+            skips_left: 0,
         }
     }
 
     /// Starts the next runnable attempt, if any. Reducers wait for all maps, including reruns.
-    pub fn begin(&mut self) -> Option<Attempt> {
-        let task = *self.waiting.first()?;
-        if self.failed.is_some() || (task.kind == Kind::Reduce && self.mapped < self.maps) {
+    pub fn start_next(&mut self) -> Option<Attempt> {
+        let task = *self.pending.first()?;
+        if self.failed.is_some() || (task.kind == Phase::Reduce && self.maps_done < self.maps) {
             return None;
         }
-        self.waiting.remove(&task);
-        Some(self.attempt(task))
+        self.pending.remove(&task);
+        Some(self.start_attempt(task))
     }
 
-    fn attempt(&mut self, task: TaskId) -> Attempt {
-        let tried = self.tried.entry(task).or_default();
-        let number = tried.begun;
-        tried.begun += 1;
-        let careful = tried.failures.last().and_then(|last| match last.cause {
-            Cause::Program(ref broken) => Some(broken.fed),
+    fn start_attempt(&mut self, task: TaskId) -> Attempt {
+        let history = self.history.entry(task).or_default();
+        let number = history.started;
+        history.started += 1;
+        let careful = history.failures.last().and_then(|last| match last.cause {
+            FailureCause::Program(ref program_failure) => Some(program_failure.fed),
             _ => None,
         });
-        self.running.insert((task, number), Runs::default());
-        Attempt { task, number, careful, skip: tried.skip.clone() }
+        self.running.insert((task, number), AttemptProgress::default());
+        Attempt { task, number, careful, skip: history.skip.clone() }
     }
 
     /// Records an attempt's outcome.
-    pub fn ended(&mut self, attempt: &Attempt, outcome: Result<Report, Failure>) {
+    pub fn record_outcome(&mut self, attempt: &Attempt, outcome: Result<TaskReport, TaskFailure>) {
         let task = attempt.task;
         let ran = self.running.remove(&(task, attempt.number)).is_some();
         if !ran || self.done.contains_key(&task) {
@@ -192,60 +192,60 @@ impl Tasks {
         }
         match outcome {
             Ok(report) => {
-                self.mapped += u32::from(task.kind == Kind::Map);
-                self.waiting.remove(&task);
+                self.maps_done += u32::from(task.kind == Phase::Map);
+                self.pending.remove(&task);
                 self.done.insert(task, report);
             }
-            Err(failure) => self.has_not(task, failure),
+            Err(failure) => self.record_failure(task, failure),
         }
     }
 
-    fn has_not(&mut self, task: TaskId, failure: Failure) {
-        let is_lost = |failure: &Failure| matches!(failure.cause, Cause::Lost { .. });
-        let mut over = matches!(failure.cause, Cause::Final { .. });
+    fn record_failure(&mut self, task: TaskId, failure: TaskFailure) {
+        let is_lost = |failure: &TaskFailure| matches!(failure.cause, FailureCause::Lost { .. });
+        let mut is_fatal = matches!(failure.cause, FailureCause::Final { .. });
         // Rerun a map whose output was lost. The reducer waits for it and is not charged an
         // attempt.
-        if let Cause::Lost { map, .. } = failure.cause {
-            let map = TaskId { kind: Kind::Map, number: map };
+        if let FailureCause::Lost { map, .. } = failure.cause {
+            let map = TaskId { kind: Phase::Map, number: map };
             if self.done.remove(&map).is_some() {
-                self.mapped -= 1;
-                self.waiting.insert(map);
-                let tried = self.tried.entry(map).or_default();
-                tried.lost += 1;
-                over |= tried.lost >= self.attempts;
+                self.maps_done -= 1;
+                self.pending.insert(map);
+                let history = self.history.entry(map).or_default();
+                history.lost += 1;
+                is_fatal |= history.lost >= self.attempts;
             }
         }
-        let tried = self.tried.entry(task).or_default();
-        over |= tried.failures.last().is_some_and(|before| failure.repeats(before));
-        tried.failures.push(failure.clone());
-        if let Some(line) = failure.bad_line().filter(|_| self.skips > 0) {
-            self.skips -= 1;
-            tried.skip.push(line);
-            tried.skip.sort_unstable();
-            (tried.forgiven, over) = (tried.failures.len(), false);
+        let history = self.history.entry(task).or_default();
+        is_fatal |= history.failures.last().is_some_and(|before| failure.repeats(before));
+        history.failures.push(failure.clone());
+        if let Some(line) = failure.bad_line().filter(|_| self.skips_left > 0) {
+            self.skips_left -= 1;
+            history.skip.push(line);
+            history.skip.sort_unstable();
+            (history.forgiven, is_fatal) = (history.failures.len(), false);
         }
-        let own = &tried.failures[tried.forgiven..];
+        let own = &history.failures[history.forgiven..];
         let own = own.iter().filter(|failure| !is_lost(failure)).count();
-        if over || own >= self.attempts as usize {
+        if is_fatal || own >= self.attempts as usize {
             self.failed.get_or_insert(Box::new(failure));
-        } else if self.of_task(task).next().is_none() {
-            self.waiting.insert(task);
+        } else if self.running_attempts(task).next().is_none() {
+            self.pending.insert(task);
         }
     }
 
     /// Returns a task's running attempts.
-    fn of_task(&self, task: TaskId) -> impl Iterator<Item = (&(TaskId, u32), &Runs)> {
+    fn running_attempts(&self, task: TaskId) -> impl Iterator<Item = (&(TaskId, u32), &AttemptProgress)> {
         self.running.range((task, 0)..=(task, u32::MAX))
     }
 
     /// Returns the job's status. A failure is reported only once no attempt is running.
-    pub fn verdict(&self) -> Verdict {
+    pub fn status(&self) -> JobStatus {
         match &self.failed {
-            Some(failure) if self.running.is_empty() => Verdict::Failed(failure.clone()),
+            Some(failure) if self.running.is_empty() => JobStatus::Failed(failure.clone()),
             None if self.done.len() as u64 == u64::from(self.maps) + u64::from(self.reduces) => {
-                Verdict::Done
+                JobStatus::Done
             }
-            _ => Verdict::Goes,
+            _ => JobStatus::Running,
         }
     }
 
@@ -260,20 +260,20 @@ impl Tasks {
     }
 
     /// Returns the reports of the completed tasks.
-    pub fn reports(&self) -> &BTreeMap<TaskId, Report> {
+    pub fn reports(&self) -> &BTreeMap<TaskId, TaskReport> {
         &self.done
     }
 
     /// Returns the names of the completed maps' outputs, in task order.
-    pub fn sorted(&self) -> Vec<String> {
-        let maps = self.done.iter().filter(|(task, _)| task.kind == Kind::Map);
+    pub fn map_outputs(&self) -> Vec<String> {
+        let maps = self.done.iter().filter(|(task, _)| task.kind == Phase::Map);
         maps.map(|(_, report)| report.left.name.clone()).collect()
     }
 
     /// Returns the totals so far.
-    pub fn totals(&self) -> Totals {
-        let failed = self.tried.values().map(|tried| tried.failures.len()).sum::<usize>() as u32;
-        let mut totals = Totals { failed, ..Totals::default() };
+    pub fn totals(&self) -> JobTotals {
+        let failed = self.history.values().map(|history| history.failures.len()).sum::<usize>() as u32;
+        let mut totals = JobTotals { failed, ..JobTotals::default() };
         self.done.iter().for_each(|(task, report)| totals.add(*task, report));
         totals
     }
@@ -282,56 +282,56 @@ impl Tasks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Broken, Record};
+    use crate::{ProgramFailure, BadRecord};
 
-    fn failure(task: TaskId, cause: Cause) -> Result<Report, Failure> {
-        Err(Failure { task, attempt: 0, cause })
+    fn failure(task: TaskId, cause: FailureCause) -> Result<TaskReport, TaskFailure> {
+        Err(TaskFailure { task, attempt: 0, cause })
     }
 
-    fn other(task: TaskId) -> Result<Report, Failure> {
-        failure(task, Cause::Other { error: "x".into() })
+    fn other(task: TaskId) -> Result<TaskReport, TaskFailure> {
+        failure(task, FailureCause::Other { error: "x".into() })
     }
 
-    fn program(task: TaskId, line: Option<u64>) -> Result<Report, Failure> {
-        let record = line.map(|line| Record { text: "r".into(), line });
+    fn program(task: TaskId, line: Option<u64>) -> Result<TaskReport, TaskFailure> {
+        let record = line.map(|line| BadRecord { text: "r".into(), line });
         let (role, end) = ("mapper".into(), "exit code 1".into());
         let (command, stderr) = (Vec::new(), Vec::new());
-        let broken = Broken { role, command, end, stderr, fed: 99, record };
-        failure(task, Cause::Program(Box::new(broken)))
+        let program_failure = ProgramFailure { role, command, end, stderr, fed: 99, record };
+        failure(task, FailureCause::Program(Box::new(program_failure)))
     }
 
-    fn begun(tasks: &mut Tasks) -> Vec<String> {
+    fn begun(tasks: &mut TaskTracker) -> Vec<String> {
         let name = |a: Attempt| {
             format!("{}.{}{}", a.task, a.number, if a.careful.is_some() { "!" } else { "" })
         };
-        std::iter::from_fn(|| tasks.begin()).map(name).collect()
+        std::iter::from_fn(|| tasks.start_next()).map(name).collect()
     }
 
     /// The latest attempt of a task has ended.
-    fn ended(tasks: &mut Tasks, task: TaskId, outcome: Result<Report, Failure>) {
-        let number = tasks.tried[&task].begun - 1;
+    fn record_outcome(tasks: &mut TaskTracker, task: TaskId, outcome: Result<TaskReport, TaskFailure>) {
+        let number = tasks.history[&task].started - 1;
         let attempt = Attempt { task, number, careful: None, skip: Vec::new() };
-        tasks.ended(&attempt, outcome);
+        tasks.record_outcome(&attempt, outcome);
     }
 
     #[test]
     fn reducers_wait_for_maps_and_what_fails_runs_again() {
-        let mut tasks = Tasks::new(2, 1, 3);
+        let mut tasks = TaskTracker::new(2, 1, 3);
         let [m0, m1, r0] = ["m-0", "m-1", "r-0"].map(|t| t.parse::<TaskId>().expect("a task"));
         assert_eq!(begun(&mut tasks), ["m-00000.0", "m-00001.0"]);
-        ended(&mut tasks, m0, Ok(Report { lines: 3, ..Report::default() }));
-        ended(&mut tasks, m1, program(m1, None));
+        record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
+        record_outcome(&mut tasks, m1, program(m1, None));
         assert_eq!(begun(&mut tasks), ["m-00001.1!"]);
-        ended(&mut tasks, m1, Ok(Report { lines: 4, ..Report::default() }));
+        record_outcome(&mut tasks, m1, Ok(TaskReport { lines: 4, ..TaskReport::default() }));
         assert_eq!(begun(&mut tasks), ["r-00000.0"]);
         // One of its inputs is gone: that map comes first.
-        ended(&mut tasks, r0, failure(r0, Cause::Lost { map: 0, error: "gone".into() }));
+        record_outcome(&mut tasks, r0, failure(r0, FailureCause::Lost { map: 0, error: "gone".into() }));
         assert_eq!(begun(&mut tasks), ["m-00000.1"]);
-        ended(&mut tasks, m0, Ok(Report { lines: 3, ..Report::default() }));
+        record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
         assert_eq!(begun(&mut tasks), ["r-00000.1"]);
-        assert_eq!(tasks.verdict(), Verdict::Goes);
-        ended(&mut tasks, r0, Ok(Report::default()));
-        assert_eq!(tasks.verdict(), Verdict::Done);
+        assert_eq!(tasks.status(), JobStatus::Running);
+        record_outcome(&mut tasks, r0, Ok(TaskReport::default()));
+        assert_eq!(tasks.status(), JobStatus::Done);
         let totals = tasks.totals();
         assert_eq!((totals.maps, totals.reduces, totals.failed, totals.map.lines), (2, 1, 2, 7));
     }
@@ -339,14 +339,14 @@ mod tests {
     #[test]
     fn a_job_fails_after_its_attempts_or_when_a_line_fails_twice() {
         let m0 = "m-0".parse::<TaskId>().expect("a task");
-        let run = |outcomes: &[Result<Report, Failure>]| {
-            let mut tasks = Tasks::new(1, 0, 4);
+        let run = |outcomes: &[Result<TaskReport, TaskFailure>]| {
+            let mut tasks = TaskTracker::new(1, 0, 4);
             for (number, outcome) in outcomes.iter().enumerate() {
                 assert_eq!(begun(&mut tasks).len(), 1, "attempt {number}");
-                ended(&mut tasks, m0, outcome.clone());
+                record_outcome(&mut tasks, m0, outcome.clone());
             }
             assert!(begun(&mut tasks).is_empty());
-            matches!(tasks.verdict(), Verdict::Failed(_))
+            matches!(tasks.status(), JobStatus::Failed(_))
         };
         assert!(run(&[other(m0), other(m0), other(m0), other(m0)]));
         assert!(run(&[program(m0, None), program(m0, Some(7)), program(m0, Some(7))]));
@@ -356,44 +356,44 @@ mod tests {
             program(m0, Some(7)),
             program(m0, Some(8))
         ]));
-        assert!(run(&[failure(m0, Cause::Final { error: "no such program".into() })]));
+        assert!(run(&[failure(m0, FailureCause::Final { error: "no such program".into() })]));
     }
 
     /// Each of a reducer's inputs may be lost once, however many there are; one not for ever.
     #[test]
     fn lost_inputs_are_made_anew() {
-        let mut tasks = Tasks::new(9, 1, 3);
+        let mut tasks = TaskTracker::new(9, 1, 3);
         let r0 = "r-0".parse::<TaskId>().expect("a task");
-        let lost = |map| failure(r0, Cause::Lost { map, error: "gone".into() });
-        let finish = |tasks: &mut Tasks| {
-            while let Some(attempt) = tasks.begin().filter(|a| a.task.kind == Kind::Map) {
-                tasks.ended(&attempt, Ok(Report::default()));
+        let lost = |map| failure(r0, FailureCause::Lost { map, error: "gone".into() });
+        let finish = |tasks: &mut TaskTracker| {
+            while let Some(attempt) = tasks.start_next().filter(|a| a.task.kind == Phase::Map) {
+                tasks.record_outcome(&attempt, Ok(TaskReport::default()));
             }
         };
         finish(&mut tasks);
         for map in (0..9).chain([4]) {
-            ended(&mut tasks, r0, lost(map));
+            record_outcome(&mut tasks, r0, lost(map));
             finish(&mut tasks);
-            assert_eq!(tasks.verdict(), Verdict::Goes, "{map}");
+            assert_eq!(tasks.status(), JobStatus::Running, "{map}");
         }
-        ended(&mut tasks, r0, lost(4));
-        assert!(matches!(tasks.verdict(), Verdict::Failed(_)));
+        record_outcome(&mut tasks, r0, lost(4));
+        assert!(matches!(tasks.status(), JobStatus::Failed(_)));
     }
 
     /// Two lines are left out, and the third is one too many.
     #[test]
     fn lines_at_which_programs_fail_are_left_out() {
         let m0 = "m-0".parse::<TaskId>().expect("a task");
-        let mut tasks = Tasks { skips: 2, ..Tasks::new(1, 0, 2) };
+        let mut tasks = TaskTracker { skips_left: 2, ..TaskTracker::new(1, 0, 2) };
         for (fails_at, skip) in
             [(None, &[][..]), (Some(7), &[]), (None, &[7]), (Some(3), &[7]), (None, &[3, 7])]
         {
-            assert_eq!(tasks.begin().expect("an attempt").skip, skip);
-            ended(&mut tasks, m0, program(m0, fails_at));
+            assert_eq!(tasks.start_next().expect("an attempt").skip, skip);
+            record_outcome(&mut tasks, m0, program(m0, fails_at));
         }
-        assert_eq!(tasks.begin().expect("an attempt").skip, [3, 7]);
-        ended(&mut tasks, m0, program(m0, Some(9)));
-        assert!(matches!(tasks.verdict(), Verdict::Failed(_)));
+        assert_eq!(tasks.start_next().expect("an attempt").skip, [3, 7]);
+        record_outcome(&mut tasks, m0, program(m0, Some(9)));
+        assert!(matches!(tasks.status(), JobStatus::Failed(_)));
     }
 
     #[test]

@@ -9,10 +9,10 @@ use std::num::Wrapping;
 use std::ops::{Add, BitAnd, BitOr, BitXor, Not, Sub};
 
 /// The MD5 block size in bytes.
-pub const BLOCK: usize = 64;
+pub const BLOCK_BYTES: usize = 64;
 /// The number of digests computed in parallel.
 pub const LANES: usize = 8;
-const BEGIN: [Wrapping<u32>; 4] =
+const INITIAL_STATE: [Wrapping<u32>; 4] =
     [Wrapping(0x6745_2301), Wrapping(0xefcd_ab89), Wrapping(0x98ba_dcfe), Wrapping(0x1032_5476)];
 
 /// A 32-bit word, or a vector with one word per lane.
@@ -116,52 +116,52 @@ fn compress<W: Word>(sum: &mut [W; 4], m: [W; 16], constants: &[[u32; 16]; 4]) {
 
 /// An incremental MD5 hasher.
 #[derive(Clone, Copy)]
-pub struct Sum {
+pub struct Md5State {
     state: [Wrapping<u32>; 4],
     /// A buffer that starts with the bytes of the incomplete block.
-    rest: [u8; BLOCK],
+    buffer: [u8; BLOCK_BYTES],
     bytes: u64,
 }
 
-impl Default for Sum {
-    fn default() -> Sum {
-        Sum { state: BEGIN, rest: [0; BLOCK], bytes: 0 }
+impl Default for Md5State {
+    fn default() -> Md5State {
+        Md5State { state: INITIAL_STATE, buffer: [0; BLOCK_BYTES], bytes: 0 }
     }
 }
 
-impl Sum {
+impl Md5State {
     /// Returns the number of buffered bytes that do not yet fill a block.
-    pub fn odd(&self) -> usize {
-        (self.bytes % BLOCK as u64) as usize
+    pub fn buffered_len(&self) -> usize {
+        (self.bytes % BLOCK_BYTES as u64) as usize
     }
 
     /// Hashes more data.
-    pub fn add(&mut self, mut data: &[u8]) {
-        let odd = self.odd();
+    pub fn update(&mut self, mut data: &[u8]) {
+        let buffered = self.buffered_len();
         self.bytes += data.len() as u64;
-        if odd > 0 {
-            let (some, more) = data.split_at(data.len().min(BLOCK - odd));
-            self.rest[odd..odd + some.len()].copy_from_slice(some);
-            if odd + some.len() < BLOCK {
+        if buffered > 0 {
+            let (some, more) = data.split_at(data.len().min(BLOCK_BYTES - buffered));
+            self.buffer[buffered..buffered + some.len()].copy_from_slice(some);
+            if buffered + some.len() < BLOCK_BYTES {
                 return;
             }
-            add(&mut self.state, &[self.rest]);
+            add(&mut self.state, &[self.buffer]);
             data = more;
         }
         let (blocks, rest) = data.as_chunks();
         add(&mut self.state, blocks);
-        self.rest[..rest.len()].copy_from_slice(rest);
+        self.buffer[..rest.len()].copy_from_slice(rest);
     }
 
     /// Returns the digest.
     pub fn finish(mut self) -> [u8; 16] {
         let bits = (self.bytes * 8).to_le_bytes();
         // Pad with a one bit, then zeros until eight bytes remain for the length.
-        let mut end = [0; BLOCK];
+        let mut end = [0; BLOCK_BYTES];
         end[0] = 0x80;
-        let zeros = (2 * BLOCK - 9 - self.odd()) % BLOCK;
-        self.add(&end[..=zeros]);
-        self.add(&bits);
+        let zeros = (2 * BLOCK_BYTES - 9 - self.buffered_len()) % BLOCK_BYTES;
+        self.update(&end[..=zeros]);
+        self.update(&bits);
         let mut sum = [0; 16];
         sum.as_chunks_mut()
             .0
@@ -174,12 +174,12 @@ impl Sum {
 
 /// Returns the MD5 digest of `data`.
 pub fn md5(data: &[u8]) -> [u8; 16] {
-    let mut sum = Sum::default();
-    sum.add(data);
+    let mut sum = Md5State::default();
+    sum.update(data);
     sum.finish()
 }
 
-fn add(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK]]) {
+fn add(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK_BYTES]]) {
     let constants = black_box(&CONSTANTS);
     for block in blocks {
         let (words, _) = block.as_chunks();
@@ -192,22 +192,22 @@ fn add(state: &mut [Wrapping<u32>; 4], blocks: &[[u8; BLOCK]]) {
 }
 
 /// Hashes the same number of whole blocks into each of eight hashers. None may have buffered bytes.
-pub fn add_many(level: Level, sums: &mut [Sum; LANES], blocks: [&[[u8; BLOCK]]; LANES]) {
-    dispatch!(level, simd => lanes(simd, sums, blocks));
+pub fn update_lanes(level: Level, sums: &mut [Md5State; LANES], blocks: [&[[u8; BLOCK_BYTES]]; LANES]) {
+    dispatch!(level, simd => compress_lanes(simd, sums, blocks));
 }
 
 /// Loads eight words from byte offset `from` of each lane's block, and transposes them.
 #[inline(always)]
-fn columns<S: Simd>(simd: S, blocks: [&[u8; BLOCK]; LANES], from: usize) -> [u32x8<S>; LANES] {
+fn load_transposed<S: Simd>(simd: S, blocks: [&[u8; BLOCK_BYTES]; LANES], from: usize) -> [u32x8<S>; LANES] {
     let mut rows = [u32x8::splat(simd, 0); LANES];
     for (row, block) in rows.iter_mut().zip(blocks) {
         *row = u32x8::from_bytes(u8x32::from_slice(simd, &block[from..from + 32]));
     }
     // Three perfect shuffles transpose an 8×8 matrix.
     for _ in 0..3 {
-        let cards = rows;
+        let previous = rows;
         for at in 0..4 {
-            let (one, other) = (cards[at], cards[at + 4]);
+            let (one, other) = (previous[at], previous[at + 4]);
             (rows[2 * at], rows[2 * at + 1]) = (one.zip_low(other), one.zip_high(other));
         }
     }
@@ -215,7 +215,7 @@ fn columns<S: Simd>(simd: S, blocks: [&[u8; BLOCK]; LANES], from: usize) -> [u32
 }
 
 #[inline(always)]
-fn lanes<S: Simd>(simd: S, sums: &mut [Sum; LANES], blocks: [&[[u8; BLOCK]]; LANES]) {
+fn compress_lanes<S: Simd>(simd: S, sums: &mut [Md5State; LANES], blocks: [&[[u8; BLOCK_BYTES]]; LANES]) {
     let mut all = [u32x8::splat(simd, 0); 4];
     for (part, lanes) in all.iter_mut().enumerate() {
         *lanes = u32x8::simd_from(simd, sums.map(|sum| sum.state[part].0));
@@ -225,7 +225,7 @@ fn lanes<S: Simd>(simd: S, sums: &mut [Sum; LANES], blocks: [&[[u8; BLOCK]]; LAN
     let blocks = blocks.map(|some| &some[..count]);
     for at in 0..count {
         let block = blocks.map(|some| &some[at]);
-        let (low, high) = (columns(simd, block, 0), columns(simd, block, 32));
+        let (low, high) = (load_transposed(simd, block, 0), load_transposed(simd, block, 32));
         compress(
             &mut all,
             std::array::from_fn(|w| if w < 8 { low[w] } else { high[w - 8] }),
@@ -236,7 +236,7 @@ fn lanes<S: Simd>(simd: S, sums: &mut [Sum; LANES], blocks: [&[[u8; BLOCK]]; LAN
         let lanes: [u32; LANES] = lanes.into();
         sums.iter_mut().zip(lanes).for_each(|(sum, lane)| sum.state[part] = Wrapping(lane));
     }
-    sums.iter_mut().for_each(|sum| sum.bytes += (count * BLOCK) as u64);
+    sums.iter_mut().for_each(|sum| sum.bytes += (count * BLOCK_BYTES) as u64);
 }
 
 #[cfg(test)]
@@ -248,9 +248,9 @@ mod tests {
         let data: Vec<u8> = (0..40_000_u32).map(|at| (at * at / 7) as u8).collect();
         for length in (0..200).chain([4_095, 4_096, 40_000]) {
             let (begin, end) = data[..length].split_at(length / 3);
-            let mut sum = Sum::default();
-            sum.add(begin);
-            sum.add(end);
+            let mut sum = Md5State::default();
+            sum.update(begin);
+            sum.update(end);
             assert_eq!(sum.finish(), ::md5::compute(&data[..length]).0, "{length} bytes");
         }
     }
@@ -260,8 +260,8 @@ mod tests {
         let data: Vec<u8> = (0..8 * 6_400_u32).map(|at| (at * at / 5) as u8).collect();
         let lanes: [&[u8]; LANES] = std::array::from_fn(|lane| &data[lane * 6_400..][..6_400]);
         for level in [Level::new(), Level::baseline()] {
-            let mut sums = [Sum::default(); LANES];
-            add_many(level, &mut sums, lanes.map(|lane| lane.as_chunks().0));
+            let mut sums = [Md5State::default(); LANES];
+            update_lanes(level, &mut sums, lanes.map(|lane| lane.as_chunks().0));
             for (sum, lane) in sums.into_iter().zip(lanes) {
                 assert_eq!(sum.finish(), ::md5::compute(lane).0);
             }

@@ -5,9 +5,9 @@
 //!
 //! **Must not know**: which subsystem records which metric.
 
-mod page;
+mod exposition;
 
-pub use page::{Family, Format, Page, Source, counter, gauge, histogram};
+pub use exposition::{Family, Format, MetricsPage, Collector, counter, gauge, histogram};
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};
@@ -50,9 +50,9 @@ impl Gauge {
     }
 
     /// Increments the gauge until the returned guard is dropped.
-    pub fn hold(&self) -> Held<'_> {
+    pub fn track(&self) -> GaugeGuard<'_> {
         self.add(1);
-        Held(self)
+        GaugeGuard(self)
     }
 
     /// Returns the value.
@@ -61,10 +61,10 @@ impl Gauge {
     }
 }
 
-/// See [`Gauge::hold`].
-pub struct Held<'a>(&'a Gauge);
+/// See [`Gauge::track`].
+pub struct GaugeGuard<'a>(&'a Gauge);
 
-impl Drop for Held<'_> {
+impl Drop for GaugeGuard<'_> {
     fn drop(&mut self) {
         self.0.add(-1);
     }
@@ -121,7 +121,7 @@ impl Histogram {
 
     /// Creates `count` exponential buckets that double from `first_us`, like etcd's disk
     /// histograms.
-    pub fn doubling(first_us: u64, count: u32) -> Histogram {
+    pub fn exponential(first_us: u64, count: u32) -> Histogram {
         Histogram::with_bounds(&(0..count).map(|i| first_us << i).collect::<Vec<_>>())
     }
 
@@ -132,15 +132,15 @@ impl Histogram {
     }
 
     /// Replaces the exemplar of the bucket that the value falls into.
-    pub fn exemplify(&self, exemplar: Exemplar) {
+    pub fn set_exemplar(&self, exemplar: Exemplar) {
         if let Some(slot) = self.exemplars.get(self.bucket_of(exemplar.us)) {
             *slot.lock().unwrap_or_else(|e| e.into_inner()) = Some(exemplar);
         }
     }
 
     /// Returns the exemplar of the bucket at this index.
-    pub(crate) fn exemplar(&self, number: usize) -> Option<Exemplar> {
-        self.exemplars.get(number)?.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    pub(crate) fn exemplar(&self, index: usize) -> Option<Exemplar> {
+        self.exemplars.get(index)?.lock().unwrap_or_else(|e| e.into_inner()).clone()
     }
 
     fn bucket_of(&self, us: u64) -> usize {
@@ -149,7 +149,7 @@ impl Histogram {
 
     /// Returns each bucket's upper bound in seconds and cumulative count, then the total count and
     /// the sum in seconds.
-    pub fn read(&self) -> (Vec<(f64, u64)>, u64, f64) {
+    pub fn snapshot(&self) -> (Vec<(f64, u64)>, u64, f64) {
         let mut rows = Vec::new();
         let mut total = 0;
         for (bound, bucket) in self.bounds_us.iter().zip(&self.buckets) {

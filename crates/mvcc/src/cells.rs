@@ -6,13 +6,13 @@
 //!   cell's data.
 //! - The first cell has no keys under a prefix when it delegates it, and accepts none afterwards.
 
-use crate::parts::{Part, PartStep};
-use crate::records;
+use crate::twophase::prepared::{TxnPart, TwoPhaseStep};
+use crate::storage::records;
 use crate::types::{Command, KeyRange, Op, TxnRequest};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 
 /// The number of a cluster's initial cell.
 pub const FIRST_CELL: u32 = 1;
@@ -21,9 +21,9 @@ pub const CELLS_MAX: usize = 31;
 /// Maximum length of a cell name, in bytes.
 pub const CELL_NAME_MAX: usize = 64;
 /// Maximum length of a prefix, in bytes.
-const PREFIX_MAX: usize = 1_024;
+const PREFIX_BYTES_MAX: usize = 1_024;
 /// The prefix of Synod's internal keys in the first cell.
-const RESERVED: &[u8] = b"synod/";
+const RESERVED_PREFIX: &[u8] = b"synod/";
 
 /// The directory entry of a cell other than the first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -43,12 +43,12 @@ pub struct CellInfo {
     pub port_offset: u16,
     /// The initial members, by their IDs in the first cell. A node that has since lost its disk has
     /// a new ID and must not bootstrap the cell again.
-    pub members: Vec<FirstMember>,
+    pub members: Vec<InitialMember>,
 }
 
 /// An initial member of a cell.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct FirstMember {
+pub struct InitialMember {
     /// The member's ID in the first cell.
     pub id: NodeId,
     /// The member's name.
@@ -60,12 +60,12 @@ pub struct FirstMember {
 impl CellInfo {
     /// Returns the key range that the cell owns.
     pub fn range(&self) -> KeyRange {
-        KeyRange { key: self.prefix.clone(), end: end_of(&self.prefix) }
+        KeyRange { key: self.prefix.clone(), end: prefix_end(&self.prefix) }
     }
 }
 
 /// Returns the exclusive range end for a prefix, or `\0` if it is unbounded.
-fn end_of(prefix: &[u8]) -> Bytes {
+fn prefix_end(prefix: &[u8]) -> Bytes {
     match prefix.iter().rposition(|b| *b != 0xff) {
         Some(last) => {
             let mut end = prefix[..=last].to_vec();
@@ -110,95 +110,95 @@ pub enum CellsError {
     /// The maximum number of cells is reached.
     TooMany,
     /// There is no cell of this name.
-    NoCell,
+    NotFound,
 }
 
 /// The cell directory, which maps key prefixes to cells.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Cells {
+pub struct CellDirectory {
     /// The last number assigned, or 0 if none.
-    last: u32,
-    all: BTreeMap<u32, CellInfo>,
+    last_number: u32,
+    by_number: BTreeMap<u32, CellInfo>,
     /// Whether this cell is being removed and rejects writes.
     closed: bool,
 }
 
 /// The location of a key range.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Lies {
+pub enum RangeLocation {
     /// Entirely within this cell.
-    In(u32),
+    Within(u32),
     /// Spread across these cells.
-    Over(Vec<u32>),
+    Spans(Vec<u32>),
 }
 
-impl Cells {
+impl CellDirectory {
     /// Returns whether only the first cell exists.
     pub fn is_empty(&self) -> bool {
-        self.all.is_empty()
+        self.by_number.is_empty()
     }
 
     /// Iterates over all cells but the first, ordered by number.
     pub fn iter(&self) -> impl Iterator<Item = &CellInfo> {
-        self.all.values()
+        self.by_number.values()
     }
 
     /// Looks up a cell by number. Returns `None` for the first cell.
     pub fn get(&self, number: u32) -> Option<&CellInfo> {
-        self.all.get(&number)
+        self.by_number.get(&number)
     }
 
     /// Returns whether this number was ever assigned, even to a cell that has been removed.
-    pub fn was_given(&self, number: u32) -> bool {
-        number > FIRST_CELL && number <= self.last
+    pub fn was_assigned(&self, number: u32) -> bool {
+        number > FIRST_CELL && number <= self.last_number
     }
 
     /// Returns a cell's name.
     pub fn name(&self, number: u32) -> &str {
-        self.all.get(&number).map_or("main", |cell| &cell.name)
+        self.by_number.get(&number).map_or("main", |cell| &cell.name)
     }
 
     /// Returns the cells that hold the keys of a range.
-    pub fn lies(&self, range: &KeyRange) -> Lies {
-        let mut over = Vec::new();
-        for cell in self.all.values() {
+    pub fn locate(&self, range: &KeyRange) -> RangeLocation {
+        let mut overlapping = Vec::new();
+        for cell in self.by_number.values() {
             let own = cell.range();
-            if within(&own, range) {
-                return Lies::In(cell.number);
+            if contains_range(&own, range) {
+                return RangeLocation::Within(cell.number);
             }
             if own.overlaps(range) {
-                over.push(cell.number);
+                overlapping.push(cell.number);
             }
         }
-        if over.is_empty() {
-            return Lies::In(FIRST_CELL);
+        if overlapping.is_empty() {
+            return RangeLocation::Within(FIRST_CELL);
         }
-        over.insert(0, FIRST_CELL);
-        Lies::Over(over)
+        overlapping.insert(0, FIRST_CELL);
+        RangeLocation::Spans(overlapping)
     }
 
     /// Returns whether a read-only transaction touches keys delegated to another cell.
-    pub(crate) fn gave_away_some(&self, txn: &TxnRequest) -> bool {
-        let away = |range: &KeyRange| self.all.values().any(|cell| cell.range().overlaps(range));
-        !self.all.is_empty() && any_range(txn, &away)
+    pub(crate) fn txn_touches_delegated(&self, txn: &TxnRequest) -> bool {
+        let is_delegated = |range: &KeyRange| self.by_number.values().any(|cell| cell.range().overlaps(range));
+        !self.by_number.is_empty() && any_range(txn, &is_delegated)
     }
 
     /// Returns whether a command touches delegated keys, or any key of a closed cell.
-    pub(crate) fn gave_away(&self, command: &Command) -> bool {
-        if self.all.is_empty() && !self.closed {
+    pub(crate) fn touches_delegated(&self, command: &Command) -> bool {
+        if self.by_number.is_empty() && !self.closed {
             return false;
         }
-        let away = |range: &KeyRange| {
-            self.closed || self.all.values().any(|cell| cell.range().overlaps(range))
+        let is_delegated = |range: &KeyRange| {
+            self.closed || self.by_number.values().any(|cell| cell.range().overlaps(range))
         };
         match command {
-            Command::Put(put) => away(&KeyRange { key: put.key.clone(), end: Bytes::new() }),
-            Command::Delete(delete) => away(&delete.range),
+            Command::Put(put) => is_delegated(&KeyRange { key: put.key.clone(), end: Bytes::new() }),
+            Command::Delete(delete) => is_delegated(&delete.range),
             Command::Txn(txn)
-            | Command::Part(
-                PartStep::Prepare(Part { txn, .. })
-                | PartStep::Decide { part: Part { txn, .. }, .. },
-            ) => any_range(txn, &away),
+            | Command::TwoPhase(
+                TwoPhaseStep::Prepare(TxnPart { txn, .. })
+                | TwoPhaseStep::Decide { part: TxnPart { txn, .. }, .. },
+            ) => any_range(txn, &is_delegated),
             _ => false,
         }
     }
@@ -215,26 +215,26 @@ impl Cells {
                 Ok(Ok(()))
             }
             CellsChange::Remove(name) => {
-                let found = self.all.values().find(|cell| cell.name == *name).map(|c| c.number);
-                Ok(found.map(|number| drop(self.all.remove(&number))).ok_or(CellsError::NoCell))
+                let found = self.by_number.values().find(|cell| cell.name == *name).map(|c| c.number);
+                Ok(found.map(|number| drop(self.by_number.remove(&number))).ok_or(CellsError::NotFound))
             }
             CellsChange::Set { name, quota_bytes, port_offset } => {
-                let Some(cell) = self.all.values_mut().find(|cell| cell.name == *name) else {
-                    return Ok(Err(CellsError::NoCell));
+                let Some(cell) = self.by_number.values_mut().find(|cell| cell.name == *name) else {
+                    return Ok(Err(CellsError::NotFound));
                 };
                 (cell.quota_bytes, cell.port_offset) = (*quota_bytes, *port_offset);
                 Ok(Ok(()))
             }
             CellsChange::Add(new) => {
-                if let Err(refused) = self.check(new) {
-                    return Ok(Err(refused));
+                if let Err(error) = self.check(new) {
+                    return Ok(Err(error));
                 }
                 if in_use(&new.range())? {
                     return Ok(Err(CellsError::PrefixInUse));
                 }
-                self.last = self.last.max(FIRST_CELL) + 1;
-                let number = self.last;
-                self.all.insert(number, CellInfo { number, ..new.clone() });
+                self.last_number = self.last_number.max(FIRST_CELL) + 1;
+                let number = self.last_number;
+                self.by_number.insert(number, CellInfo { number, ..new.clone() });
                 Ok(Ok(()))
             }
         }
@@ -248,13 +248,13 @@ impl Cells {
         if taken || !fits || !new.name.bytes().all(is_plain) {
             Err(CellsError::BadName)
         } else if new.prefix.is_empty()
-            || new.prefix.len() > PREFIX_MAX
-            || nests(&new.prefix, RESERVED)
+            || new.prefix.len() > PREFIX_BYTES_MAX
+            || nests(&new.prefix, RESERVED_PREFIX)
         {
             Err(CellsError::BadPrefix)
         } else if self.iter().any(|cell| nests(&cell.prefix, &new.prefix)) {
             Err(CellsError::PrefixTaken)
-        } else if self.all.len() >= CELLS_MAX {
+        } else if self.by_number.len() >= CELLS_MAX {
             Err(CellsError::TooMany)
         } else {
             Ok(())
@@ -263,23 +263,23 @@ impl Cells {
 
     pub(crate) fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        put_varint(&mut out, u64::from(self.last));
+        put_varint(&mut out, u64::from(self.last_number));
         out.push(u8::from(self.closed));
-        put_varint(&mut out, self.all.len() as u64);
-        self.all.values().for_each(|cell| put_cell(&mut out, cell));
+        put_varint(&mut out, self.by_number.len() as u64);
+        self.by_number.values().for_each(|cell| put_cell(&mut out, cell));
         out.into()
     }
 
-    pub(crate) fn decode(record: Bytes) -> Result<Cells, Malformed> {
+    pub(crate) fn decode(record: Bytes) -> Result<CellDirectory, DecodeError> {
         let mut r = Reader::new(record);
-        let mut cells = Cells {
-            last: r.varint("last cell")? as u32,
+        let mut cells = CellDirectory {
+            last_number: r.varint("last cell")? as u32,
             closed: r.u8("whether the cell is closed")? != 0,
-            all: BTreeMap::new(),
+            by_number: BTreeMap::new(),
         };
         for _ in 0..r.count("number of cells")? {
-            let cell = cell(&mut r)?;
-            cells.all.insert(cell.number, cell);
+            let cell = read_cell(&mut r)?;
+            cells.by_number.insert(cell.number, cell);
         }
         r.end("end of the cells")?;
         Ok(cells)
@@ -287,7 +287,7 @@ impl Cells {
 }
 
 /// Returns whether `outer` contains all of `inner`.
-fn within(outer: &KeyRange, inner: &KeyRange) -> bool {
+fn contains_range(outer: &KeyRange, inner: &KeyRange) -> bool {
     if !records::contains(outer, &inner.key) {
         return false;
     }
@@ -314,13 +314,13 @@ impl KeyRange {
 }
 
 /// Returns whether `holds` is true for any range that a transaction may touch.
-fn any_range(txn: &TxnRequest, holds: &impl Fn(&KeyRange) -> bool) -> bool {
-    txn.compare.iter().any(|compare| holds(&compare.range))
+fn any_range(txn: &TxnRequest, predicate: &impl Fn(&KeyRange) -> bool) -> bool {
+    txn.compare.iter().any(|compare| predicate(&compare.range))
         || txn.success.iter().chain(&txn.failure).any(|op| match op {
-            Op::Range(req) => holds(&req.range),
-            Op::Put(req) => holds(&KeyRange { key: req.key.clone(), end: Bytes::new() }),
-            Op::Delete(req) => holds(&req.range),
-            Op::Txn(nested) => any_range(nested, holds),
+            Op::Range(req) => predicate(&req.range),
+            Op::Put(req) => predicate(&KeyRange { key: req.key.clone(), end: Bytes::new() }),
+            Op::Delete(req) => predicate(&req.range),
+            Op::Txn(nested) => any_range(nested, predicate),
         })
 }
 
@@ -340,7 +340,7 @@ fn put_cell(out: &mut Vec<u8>, cell: &CellInfo) {
     }
 }
 
-fn cell(r: &mut Reader) -> Result<CellInfo, Malformed> {
+fn read_cell(r: &mut Reader) -> Result<CellInfo, DecodeError> {
     let mut cell = CellInfo {
         number: r.varint("cell's number")? as u32,
         name: r.string("cell's name")?,
@@ -354,7 +354,7 @@ fn cell(r: &mut Reader) -> Result<CellInfo, Malformed> {
         let (id, name) = (NodeId(r.varint("member's number")?), r.string("member's name")?);
         let count = r.count("number of addresses")?;
         let peer_urls = (0..count).map(|_| r.string("address")).collect::<Result<_, _>>()?;
-        cell.members.push(FirstMember { id, name, peer_urls });
+        cell.members.push(InitialMember { id, name, peer_urls });
     }
     Ok(cell)
 }
@@ -384,9 +384,9 @@ pub(crate) fn put_change(out: &mut Vec<u8>, change: &CellsChange) {
 }
 
 /// Reads what [`put_change`] wrote.
-pub(crate) fn change(r: &mut Reader) -> Result<CellsChange, Malformed> {
+pub(crate) fn change(r: &mut Reader) -> Result<CellsChange, DecodeError> {
     match r.u8("kind of change")? {
-        1 => Ok(CellsChange::Add(cell(r)?)),
+        1 => Ok(CellsChange::Add(read_cell(r)?)),
         2 => Ok(CellsChange::Remove(r.string("cell's name")?)),
         3 => Ok(CellsChange::Close(r.u8("whether the cell is closed")? != 0)),
         4 => Ok(CellsChange::Set {
@@ -394,7 +394,7 @@ pub(crate) fn change(r: &mut Reader) -> Result<CellsChange, Malformed> {
             quota_bytes: r.varint("cell's quota")?,
             port_offset: r.varint("cell's ports")? as u16,
         }),
-        _ => Err(Malformed { what: "kind of change", at: 2 }),
+        _ => Err(DecodeError { what: "kind of change", at: 2 }),
     }
 }
 
@@ -403,7 +403,7 @@ mod tests {
     use super::*;
     use std::convert::Infallible;
 
-    fn add(cells: &mut Cells, name: &str, prefix: &'static str) -> Result<(), CellsError> {
+    fn add(cells: &mut CellDirectory, name: &str, prefix: &'static str) -> Result<(), CellsError> {
         let new = CellInfo { name: name.into(), prefix: prefix.into(), ..CellInfo::default() };
         let done = cells.change::<Infallible>(&CellsChange::Add(new), |_| Ok(prefix == "used/"));
         done.unwrap_or_else(|never| match never {})
@@ -415,7 +415,7 @@ mod tests {
 
     #[test]
     fn a_key_is_in_one_cell() {
-        let mut cells = Cells::default();
+        let mut cells = CellDirectory::default();
         add(&mut cells, "orders", "/orders/").expect("new");
         add(&mut cells, "stock", "/stock/").expect("new");
         for (key, end, number) in [
@@ -426,19 +426,19 @@ mod tests {
             ("/orders0", "/stock/", 1),
             ("a", "\0", 1),
         ] {
-            assert_eq!(cells.lies(&range(key, end)), Lies::In(number), "{key} to {end}");
+            assert_eq!(cells.locate(&range(key, end)), RangeLocation::Within(number), "{key} to {end}");
         }
-        assert_eq!(cells.lies(&range("/orders/", "\0")), Lies::Over(vec![1, 2, 3]));
-        assert_eq!(cells.lies(&range("/a", "/orders/b")), Lies::Over(vec![1, 2]));
+        assert_eq!(cells.locate(&range("/orders/", "\0")), RangeLocation::Spans(vec![1, 2, 3]));
+        assert_eq!(cells.locate(&range("/a", "/orders/b")), RangeLocation::Spans(vec![1, 2]));
         let put = |key: &'static str| {
             Command::Put(crate::types::PutRequest { key: key.into(), ..Default::default() })
         };
-        assert!(cells.gave_away(&put("/orders/7")) && !cells.gave_away(&put("/order")));
+        assert!(cells.touches_delegated(&put("/orders/7")) && !cells.touches_delegated(&put("/order")));
     }
 
     #[test]
     fn names_and_prefixes_are_checked_and_numbers_not_given_again() {
-        let mut cells = Cells::default();
+        let mut cells = CellDirectory::default();
         add(&mut cells, "orders", "/orders/").expect("new");
         for (name, prefix, why) in [
             ("orders", "/x/", CellsError::BadName),
@@ -456,15 +456,15 @@ mod tests {
         let remove = CellsChange::Remove("orders".into());
         let mut gone = || cells.change::<Infallible>(&remove, |_| Ok(false));
         assert_eq!(gone(), Ok(Ok(())));
-        assert_eq!(gone(), Ok(Err(CellsError::NoCell)));
+        assert_eq!(gone(), Ok(Err(CellsError::NotFound)));
         add(&mut cells, "orders", "/orders/").expect("new again");
         assert_eq!(cells.iter().map(|c| c.number).collect::<Vec<_>>(), [3]);
-        assert_eq!(Cells::decode(cells.encode()), Ok(cells));
+        assert_eq!(CellDirectory::decode(cells.encode()), Ok(cells));
     }
 
     #[test]
     fn a_prefix_of_the_highest_bytes_has_no_end() {
-        assert_eq!(&end_of(b"a\xff")[..], b"b");
-        assert_eq!(&end_of(b"\xff\xff")[..], b"\0");
+        assert_eq!(&prefix_end(b"a\xff")[..], b"b");
+        assert_eq!(&prefix_end(b"\xff\xff")[..], b"\0");
     }
 }

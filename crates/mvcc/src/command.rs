@@ -9,22 +9,22 @@
 
 use crate::cells;
 use crate::meta;
-use crate::parts::{self, PartStep};
+use crate::twophase::prepared::{self, TwoPhaseStep};
 use crate::types::*;
-use crate::users;
-use crate::znode;
+use crate::auth;
+use crate::znode::layout;
 use bytes::Bytes;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 
 /// Version of the format.
 const VERSION: u8 = 1;
 
 /// The kind of [`Command::Checked`], and the size of its header: version, kind and revision.
 const CHECKED: u8 = 15;
-const CHECKED_HEAD: usize = 10;
+const CHECKED_HEADER_BYTES: usize = 10;
 
-/// The range of kinds used by [`PartStep`].
+/// The range of kinds used by [`TwoPhaseStep`].
 const PART: u8 = 17;
 const PART_LAST: u8 = 21;
 
@@ -81,19 +81,19 @@ impl Command {
             }
             Command::Users(change) => {
                 out.push(14);
-                users::put_change(out, change);
+                auth::put_change(out, change);
             }
             Command::Cells(change) => {
                 out.push(16);
                 cells::put_change(out, change);
             }
-            Command::Part(step) => {
+            Command::TwoPhase(step) => {
                 out.push(PART + step.kind());
-                parts::put_step(out, step);
+                prepared::put_step(out, step);
             }
             Command::Znodes(writes) => {
                 out.push(ZNODES);
-                znode::put_writes(out, writes);
+                layout::put_writes(out, writes);
             }
             Command::Checked { revision, command } => {
                 out.push(CHECKED);
@@ -106,7 +106,7 @@ impl Command {
     fn size_hint(&self) -> usize {
         match self {
             Command::Put(req) => 32 + req.key.len() + req.value.len(),
-            Command::Checked { command, .. } => CHECKED_HEAD + command.size_hint(),
+            Command::Checked { command, .. } => CHECKED_HEADER_BYTES + command.size_hint(),
             Command::LeaseRenew { ids, .. } | Command::LeaseExpire { ids, .. } => {
                 16 + 10 * ids.len()
             }
@@ -115,60 +115,60 @@ impl Command {
     }
 
     /// Decodes a command.
-    pub fn decode(bytes: Bytes) -> Result<Command, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Command, DecodeError> {
         Command::decode_one(bytes, false)
     }
 
     /// `checked` is set inside a [`Command::Checked`], which must not nest.
-    fn decode_one(bytes: Bytes, checked: bool) -> Result<Command, Malformed> {
+    fn decode_one(bytes: Bytes, checked: bool) -> Result<Command, DecodeError> {
         let total = bytes.len();
         let mut r = Reader::new(bytes);
         if r.u8("command version")? != VERSION {
-            return Err(Malformed { what: "command version", at: 0 });
+            return Err(DecodeError { what: "command version", at: 0 });
         }
         let command = match r.u8("command kind")? {
-            1 => Command::Put(put(&mut r)?),
-            2 => Command::Delete(delete(&mut r)?),
-            3 => Command::Txn(txn(&mut r, 0, total)?),
-            4 => Command::Compact { revision: signed(&mut r, "revision")? },
+            1 => Command::Put(read_put(&mut r)?),
+            2 => Command::Delete(read_delete(&mut r)?),
+            3 => Command::Txn(read_nested_txn(&mut r, 0, total)?),
+            4 => Command::Compact { revision: read_signed(&mut r, "revision")? },
             5 => Command::LeaseGrant {
-                id: signed(&mut r, "lease id")?,
-                ttl: signed(&mut r, "lease ttl")?,
+                id: read_signed(&mut r, "lease id")?,
+                ttl: read_signed(&mut r, "lease ttl")?,
                 clock: r.varint("lease clock")?,
             },
-            6 => Command::LeaseRevoke { id: signed(&mut r, "lease id")? },
+            6 => Command::LeaseRevoke { id: read_signed(&mut r, "lease id")? },
             7 => {
-                let (ids, clock) = ids(&mut r)?;
+                let (ids, clock) = read_lease_ids(&mut r)?;
                 Command::LeaseRenew { ids, clock }
             }
             8 => {
-                let (ids, clock) = ids(&mut r)?;
+                let (ids, clock) = read_lease_ids(&mut r)?;
                 Command::LeaseExpire { ids, clock }
             }
             9 => Command::LeaseClock { clock: r.varint("lease clock")? },
             10 => Command::Alarm {
-                raise: one_of(&mut r, total, "alarm action", |n| match n {
+                raise: read_enum(&mut r, total, "alarm action", |n| match n {
                     0 => Some(false),
                     1 => Some(true),
                     _ => None,
                 })?,
                 member: NodeId(r.varint("alarm's member")?),
-                kind: one_of(&mut r, total, "alarm kind", meta::alarm_kind)?,
+                kind: read_enum(&mut r, total, "alarm kind", meta::alarm_kind)?,
             },
-            11 => Command::MemberSet(meta::member(&mut r)?),
+            11 => Command::MemberSet(meta::read_member(&mut r)?),
             12 => Command::MemberRemove(NodeId(r.varint("member id")?)),
-            13 => Command::MemberUpdate(meta::member(&mut r)?),
-            14 => Command::Users(users::change(&mut r)?),
+            13 => Command::MemberUpdate(meta::read_member(&mut r)?),
+            14 => Command::Users(auth::change(&mut r)?),
             16 => Command::Cells(cells::change(&mut r)?),
-            kind @ PART..=PART_LAST => Command::Part(PartStep::take(kind - PART, &mut r, total)?),
-            ZNODES => Command::Znodes(znode::writes(&mut r, total)?),
+            kind @ PART..=PART_LAST => Command::TwoPhase(TwoPhaseStep::read_from(kind - PART, &mut r, total)?),
+            ZNODES => Command::Znodes(layout::read_writes(&mut r, total)?),
             CHECKED if !checked => {
                 let revision = r.u64("revision of users")?;
                 let command = Box::new(Command::decode_one(r.rest(), true)?);
                 return Ok(Command::Checked { revision, command });
             }
             _ => {
-                return Err(Malformed { what: "command kind", at: 1 });
+                return Err(DecodeError { what: "command kind", at: 1 });
             }
         };
         r.end("end of the command")?;
@@ -178,7 +178,7 @@ impl Command {
     /// Returns whether an encoded command carries a lease clock for the proposer to stamp.
     pub fn has_clock(encoded: &[u8]) -> bool {
         let kind = match encoded.get(1) {
-            Some(&CHECKED) => encoded.get(CHECKED_HEAD + 1),
+            Some(&CHECKED) => encoded.get(CHECKED_HEADER_BYTES + 1),
             kind => kind,
         };
         matches!(kind, Some(5 | 7 | 8 | 9 | 18 | 19 | 21))
@@ -191,10 +191,10 @@ impl Command {
             | Command::LeaseRenew { clock, .. }
             | Command::LeaseExpire { clock, .. }
             | Command::LeaseClock { clock }
-            | Command::Part(
-                PartStep::Decide { clock, .. }
-                | PartStep::Settle { clock, .. }
-                | PartStep::Forget { clock, .. },
+            | Command::TwoPhase(
+                TwoPhaseStep::Decide { clock, .. }
+                | TwoPhaseStep::Resolve { clock, .. }
+                | TwoPhaseStep::Forget { clock, .. },
             ) => Some(*clock),
             Command::Checked { command, .. } => command.clock(),
             _ => None,
@@ -208,10 +208,10 @@ impl Command {
             | Command::LeaseRenew { clock, .. }
             | Command::LeaseExpire { clock, .. }
             | Command::LeaseClock { clock }
-            | Command::Part(
-                PartStep::Decide { clock, .. }
-                | PartStep::Settle { clock, .. }
-                | PartStep::Forget { clock, .. },
+            | Command::TwoPhase(
+                TwoPhaseStep::Decide { clock, .. }
+                | TwoPhaseStep::Resolve { clock, .. }
+                | TwoPhaseStep::Forget { clock, .. },
             ) => {
                 *clock = now;
             }
@@ -235,25 +235,25 @@ fn put_ids(out: &mut Vec<u8>, kind: u8, ids: &[i64], clock: u64) {
     }
 }
 
-fn ids(r: &mut Reader) -> Result<(Vec<i64>, u64), Malformed> {
+fn read_lease_ids(r: &mut Reader) -> Result<(Vec<i64>, u64), DecodeError> {
     let clock = r.varint("lease clock")?;
     let n = r.count("number of leases")?;
-    let ids = (0..n).map(|_| signed(r, "lease id")).collect::<Result<_, _>>()?;
+    let ids = (0..n).map(|_| read_signed(r, "lease id")).collect::<Result<_, _>>()?;
     Ok((ids, clock))
 }
 
-fn signed(r: &mut Reader, what: &'static str) -> Result<i64, Malformed> {
+fn read_signed(r: &mut Reader, what: &'static str) -> Result<i64, DecodeError> {
     Ok(r.varint(what)? as i64)
 }
 
-fn one_of<T>(
+fn read_enum<T>(
     r: &mut Reader,
     total: usize,
     what: &'static str,
     choose: impl Fn(u8) -> Option<T>,
-) -> Result<T, Malformed> {
+) -> Result<T, DecodeError> {
     let at = total - r.remaining();
-    choose(r.u8(what)?).ok_or(Malformed { what, at })
+    choose(r.u8(what)?).ok_or(DecodeError { what, at })
 }
 
 fn put_range_bounds(out: &mut Vec<u8>, range: &KeyRange) {
@@ -261,7 +261,7 @@ fn put_range_bounds(out: &mut Vec<u8>, range: &KeyRange) {
     put_bytes(out, &range.end);
 }
 
-fn range_bounds(r: &mut Reader) -> Result<KeyRange, Malformed> {
+fn read_range_bounds(r: &mut Reader) -> Result<KeyRange, DecodeError> {
     Ok(KeyRange { key: r.bytes("key")?, end: r.bytes("range end")? })
 }
 
@@ -274,10 +274,10 @@ fn put_put(out: &mut Vec<u8>, req: &PutRequest) {
     put_bytes(out, &req.value);
 }
 
-fn put(r: &mut Reader) -> Result<PutRequest, Malformed> {
+fn read_put(r: &mut Reader) -> Result<PutRequest, DecodeError> {
     let flags = r.u8("put flags")?;
     Ok(PutRequest {
-        lease: signed(r, "lease id")?,
+        lease: read_signed(r, "lease id")?,
         key: r.bytes("key")?,
         value: r.bytes("value")?,
         prev_kv: flags & 1 != 0,
@@ -291,9 +291,9 @@ fn put_delete(out: &mut Vec<u8>, req: &DeleteRequest) {
     put_range_bounds(out, &req.range);
 }
 
-fn delete(r: &mut Reader) -> Result<DeleteRequest, Malformed> {
+fn read_delete(r: &mut Reader) -> Result<DeleteRequest, DecodeError> {
     let prev_kv = r.u8("delete flags")? & 1 != 0;
-    Ok(DeleteRequest { prev_kv, range: range_bounds(r)? })
+    Ok(DeleteRequest { prev_kv, range: read_range_bounds(r)? })
 }
 
 const TARGETS: [SortTarget; 5] =
@@ -317,20 +317,20 @@ fn put_range(out: &mut Vec<u8>, req: &RangeRequest) {
     }
 }
 
-fn range(r: &mut Reader, total: usize) -> Result<RangeRequest, Malformed> {
+fn read_range(r: &mut Reader, total: usize) -> Result<RangeRequest, DecodeError> {
     let flags = r.u8("range flags")?;
     Ok(RangeRequest {
         keys_only: flags & 1 != 0,
         count_only: flags & 2 != 0,
-        order: one_of(r, total, "sort order", |n| ORDERS.get(usize::from(n)).copied())?,
-        target: one_of(r, total, "sort target", |n| TARGETS.get(usize::from(n)).copied())?,
-        range: range_bounds(r)?,
-        limit: signed(r, "limit")?,
-        revision: signed(r, "revision")?,
-        min_mod_revision: signed(r, "revision filter")?,
-        max_mod_revision: signed(r, "revision filter")?,
-        min_create_revision: signed(r, "revision filter")?,
-        max_create_revision: signed(r, "revision filter")?,
+        order: read_enum(r, total, "sort order", |n| ORDERS.get(usize::from(n)).copied())?,
+        target: read_enum(r, total, "sort target", |n| TARGETS.get(usize::from(n)).copied())?,
+        range: read_range_bounds(r)?,
+        limit: read_signed(r, "limit")?,
+        revision: read_signed(r, "revision")?,
+        min_mod_revision: read_signed(r, "revision filter")?,
+        max_mod_revision: read_signed(r, "revision filter")?,
+        min_create_revision: read_signed(r, "revision filter")?,
+        max_create_revision: read_signed(r, "revision filter")?,
     })
 }
 
@@ -352,25 +352,25 @@ fn put_compare(out: &mut Vec<u8>, compare: &Compare) {
     }
 }
 
-fn compare(r: &mut Reader, total: usize) -> Result<Compare, Malformed> {
-    let result = one_of(r, total, "comparison", |n| RESULTS.get(usize::from(n)).copied())?;
-    let range = range_bounds(r)?;
+fn read_compare(r: &mut Reader, total: usize) -> Result<Compare, DecodeError> {
+    let result = read_enum(r, total, "comparison", |n| RESULTS.get(usize::from(n)).copied())?;
+    let range = read_range_bounds(r)?;
     let at = total - r.remaining();
     let target = match r.u8("compare target")? {
-        0 => CompareTarget::Version(signed(r, "version")?),
-        1 => CompareTarget::Create(signed(r, "revision")?),
-        2 => CompareTarget::Mod(signed(r, "revision")?),
-        3 => CompareTarget::Lease(signed(r, "lease id")?),
+        0 => CompareTarget::Version(read_signed(r, "version")?),
+        1 => CompareTarget::Create(read_signed(r, "revision")?),
+        2 => CompareTarget::Mod(read_signed(r, "revision")?),
+        3 => CompareTarget::Lease(read_signed(r, "lease id")?),
         4 => CompareTarget::Value(r.bytes("value")?),
         _ => {
-            return Err(Malformed { what: "compare target", at });
+            return Err(DecodeError { what: "compare target", at });
         }
     };
     Ok(Compare { range, target, result })
 }
 
-pub(crate) fn txn_request(r: &mut Reader, total: usize) -> Result<TxnRequest, Malformed> {
-    txn(r, 0, total)
+pub(crate) fn read_txn_request(r: &mut Reader, total: usize) -> Result<TxnRequest, DecodeError> {
+    read_nested_txn(r, 0, total)
 }
 
 /// Appends a transaction.
@@ -404,9 +404,9 @@ pub(crate) fn put_txn(out: &mut Vec<u8>, txn: &TxnRequest) {
     }
 }
 
-fn txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequest, Malformed> {
+fn read_nested_txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequest, DecodeError> {
     if depth > TXN_DEPTH_MAX {
-        return Err(Malformed {
+        return Err(DecodeError {
             what: "transaction nested at most 64 deep",
             at: total - r.remaining(),
         });
@@ -414,18 +414,18 @@ fn txn(r: &mut Reader, depth: usize, total: usize) -> Result<TxnRequest, Malform
     let mut request = TxnRequest::default();
     // Grow as items are read, so that an untrusted count cannot force an allocation.
     for _ in 0..r.count("number of comparisons")? {
-        request.compare.push(compare(r, total)?);
+        request.compare.push(read_compare(r, total)?);
     }
     for ops in [&mut request.success, &mut request.failure] {
         for _ in 0..r.count("number of operations")? {
             let at = total - r.remaining();
             ops.push(match r.u8("operation kind")? {
-                0 => Op::Range(range(r, total)?),
-                1 => Op::Put(put(r)?),
-                2 => Op::Delete(delete(r)?),
-                3 => Op::Txn(txn(r, depth + 1, total)?),
+                0 => Op::Range(read_range(r, total)?),
+                1 => Op::Put(read_put(r)?),
+                2 => Op::Delete(read_delete(r)?),
+                3 => Op::Txn(read_nested_txn(r, depth + 1, total)?),
                 _ => {
-                    return Err(Malformed { what: "operation kind", at });
+                    return Err(DecodeError { what: "operation kind", at });
                 }
             });
         }

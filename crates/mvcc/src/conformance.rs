@@ -1,14 +1,14 @@
 //! A conformance suite for [`Store`] implementations.
 //!
-//! A store's tests pass a [`Bench`] to [`run`], which panics on any violation.
+//! A store's tests pass a [`StoreFixture`] to [`run`], which panics on any violation.
 
-use crate::store::{Batch, Read, Space, Store};
+use crate::storage::interface::{StoreBatch, StoreRead, Space, Store};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::Rng;
 
 /// The test fixture for a store.
-pub trait Bench {
+pub trait StoreFixture {
     /// The store.
     type Store: Store;
 
@@ -22,13 +22,13 @@ pub trait Bench {
 type Model = BTreeMap<(Space, Bytes), Bytes>;
 
 /// Runs all checks.
-pub fn run(bench: &mut impl Bench) {
-    reads_what_was_committed(bench);
-    is_asked_for_long_keys(bench);
-    keeps_views(bench);
-    survives_crashes(bench);
-    syncs_beside_commits(bench);
-    stages(bench);
+pub fn run(fixture: &mut impl StoreFixture) {
+    reads_what_was_committed(fixture);
+    handles_oversized_keys(fixture);
+    keeps_views(fixture);
+    survives_crashes(fixture);
+    syncs_concurrently_with_commits(fixture);
+    stages_snapshots(fixture);
 }
 
 fn key(n: u64) -> Bytes {
@@ -36,14 +36,14 @@ fn key(n: u64) -> Bytes {
 }
 
 /// Returns a batch of random changes and applies it to the model.
-fn change(rng: &mut Rng, model: &mut Model) -> Batch {
+fn random_batch(rng: &mut Rng, model: &mut Model) -> StoreBatch {
     let mut ops = BTreeMap::new();
     for _ in 0..rng.between(1, 20) {
         let space = Space::ALL[rng.below(6) as usize];
         let value = (!rng.one_in(3)).then(|| Bytes::from(vec![rng.next_u64() as u8; 40]));
         ops.insert((space, key(rng.below(200))), value);
     }
-    let mut batch = Batch::default();
+    let mut batch = StoreBatch::default();
     for ((space, key), value) in ops {
         match &value {
             Some(value) => model.insert((space, key.clone()), value.clone()),
@@ -55,10 +55,10 @@ fn change(rng: &mut Rng, model: &mut Model) -> Batch {
 }
 
 /// Checks that oversized keys are not found and still work as range bounds.
-fn is_asked_for_long_keys(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn handles_oversized_keys(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let longest = Bytes::from(vec![b'm'; 2 * crate::KEY_BYTES_MAX + 20]);
-    let mut batch = Batch::default();
+    let mut batch = StoreBatch::default();
     for key in [Bytes::from("a"), longest.clone(), Bytes::from("z")] {
         batch.ops.push((Space::Latest, key, Some(Bytes::from("v"))));
     }
@@ -82,11 +82,11 @@ fn is_asked_for_long_keys(bench: &mut impl Bench) {
         assert_eq!(view.get(Space::Latest, &longest), Ok(Some(Bytes::from("v"))));
         drop(view);
         store.sync().expect("synced");
-        store = bench.crash(store);
+        store = fixture.crash(store);
     }
 }
 
-fn content(view: &impl Read) -> Model {
+fn content(view: &impl StoreRead) -> Model {
     let mut all = Model::new();
     for space in Space::ALL {
         for item in view.scan(space, &[], None, false) {
@@ -97,22 +97,22 @@ fn content(view: &impl Read) -> Model {
     all
 }
 
-fn check_ranges(view: &impl Read, model: &Model, rng: &mut Rng) {
+fn check_ranges(view: &impl StoreRead, model: &Model, rng: &mut Rng) {
     for space in Space::ALL {
         let (from, to) = (key(rng.below(200)), rng.one_in(2).then(|| key(rng.below(200))));
         let inside = |k: &Bytes| *k >= from && to.as_ref().is_none_or(|to| k < to);
-        let wanted = model.iter().filter(|((s, k), _)| *s == space && inside(k));
-        let wanted: Vec<_> = wanted.map(|((_, k), v)| (k.clone(), v.clone())).collect();
+        let expected = model.iter().filter(|((s, k), _)| *s == space && inside(k));
+        let expected: Vec<_> = expected.map(|((_, k), v)| (k.clone(), v.clone())).collect();
         let scan = |reverse| {
             let items = view.scan(space, &from, to.as_deref(), reverse);
             items.map(|item| item.expect("a scan works")).collect::<Vec<_>>()
         };
-        assert_eq!(scan(false), wanted, "{space:?} {from:?}..{to:?}");
+        assert_eq!(scan(false), expected, "{space:?} {from:?}..{to:?}");
         let mut backwards = scan(true);
         backwards.reverse();
-        assert_eq!(backwards, wanted, "{space:?} {from:?}..{to:?} backwards");
+        assert_eq!(backwards, expected, "{space:?} {from:?}..{to:?} backwards");
         let count = view.count(space, &from, to.as_deref()).expect("a count works");
-        assert_eq!(count, wanted.len() as u64);
+        assert_eq!(count, expected.len() as u64);
         assert_eq!(
             view.get(space, &from).expect("a get works"),
             model.get(&(space, from.clone())).cloned()
@@ -120,11 +120,11 @@ fn check_ranges(view: &impl Read, model: &Model, rng: &mut Rng) {
     }
 }
 
-fn reads_what_was_committed(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn reads_what_was_committed(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let (mut model, mut rng) = (Model::new(), Rng::new(1));
     for round in 0..200 {
-        store.commit(change(&mut rng, &mut model)).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut model)).expect("a commit works");
         check_ranges(&store.view(), &model, &mut rng);
         if round % 50 == 49 {
             store.sync().expect("a sync works");
@@ -133,8 +133,8 @@ fn reads_what_was_committed(bench: &mut impl Bench) {
     assert_eq!(content(&store.view()), model);
 }
 
-fn keeps_views(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn keeps_views(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let (mut model, mut rng) = (Model::new(), Rng::new(2));
     let mut pinned = Vec::new();
     for round in 0..120 {
@@ -144,7 +144,7 @@ fn keeps_views(bench: &mut impl Bench) {
         if round % 31 == 0 && pinned.len() > 2 {
             pinned.remove(1);
         }
-        store.commit(change(&mut rng, &mut model)).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut model)).expect("a commit works");
         if round % 20 == 0 {
             store.sync().expect("a sync works");
         }
@@ -159,43 +159,43 @@ fn keeps_views(bench: &mut impl Bench) {
     assert_eq!(elsewhere.join().expect("the other thread reads"), then);
 }
 
-fn survives_crashes(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn survives_crashes(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let mut rng = Rng::new(3);
     // The valid contents after a crash: every state since the last sync.
     let mut possible = vec![Model::new()];
     for _ in 0..12 {
         for _ in 0..rng.below(30) {
             let mut model = possible.last().expect("one is possible").clone();
-            store.commit(change(&mut rng, &mut model)).expect("a commit works");
+            store.commit(random_batch(&mut rng, &mut model)).expect("a commit works");
             possible.push(model);
             if rng.one_in(12) {
                 store.sync().expect("a sync works");
                 possible.drain(..possible.len() - 1);
             }
         }
-        store = bench.crash(store);
+        store = fixture.crash(store);
         let found = content(&store.view());
         assert!(possible.contains(&found), "after a crash the content is none that was committed");
         possible = vec![found];
     }
 }
 
-fn syncs_beside_commits(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn syncs_concurrently_with_commits(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let (mut model, mut rng) = (Model::new(), Rng::new(4));
     for _ in 0..20 {
-        store.commit(change(&mut rng, &mut model)).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut model)).expect("a commit works");
     }
     let synced = model.clone();
     let mut possible = vec![synced];
     let sync = std::thread::spawn(store.syncer());
     for _ in 0..20 {
-        store.commit(change(&mut rng, &mut model)).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut model)).expect("a commit works");
         possible.push(model.clone());
     }
     sync.join().expect("the syncer runs").expect("a sync works");
-    let store = bench.crash(store);
+    let store = fixture.crash(store);
     assert!(possible.contains(&content(&store.view())));
 }
 
@@ -203,12 +203,12 @@ fn staged(model: &Model) -> Vec<(Space, Bytes, Bytes)> {
     model.iter().map(|((space, key), value)| (*space, key.clone(), value.clone())).collect()
 }
 
-fn stages(bench: &mut impl Bench) {
-    let mut store = bench.create();
+fn stages_snapshots(fixture: &mut impl StoreFixture) {
+    let mut store = fixture.create();
     let (mut old, mut new, mut rng) = (Model::new(), Model::new(), Rng::new(5));
     for _ in 0..30 {
-        store.commit(change(&mut rng, &mut old)).expect("a commit works");
-        change(&mut rng, &mut new);
+        store.commit(random_batch(&mut rng, &mut old)).expect("a commit works");
+        random_batch(&mut rng, &mut new);
     }
     assert!(store.stage_put(Vec::new()).is_err(), "staging was not begun");
     assert!(store.stage_swap().is_err(), "staging was not begun");
@@ -224,23 +224,23 @@ fn stages(bench: &mut impl Bench) {
     store.stage_put(staged(&new)).expect("staging takes pairs");
     assert_eq!(content(&store.view()), old);
     drop(pinned);
-    store = bench.crash(store);
+    store = fixture.crash(store);
     assert_eq!(content(&store.view()), old);
     // Completed staging. The swap discards earlier commits.
     let pinned = store.view();
     store.stage_begin().expect("staging begins");
     for piece in staged(&new).chunks(17) {
         store.stage_put(piece.to_vec()).expect("staging takes pairs");
-        store.commit(change(&mut rng, &mut Model::new())).expect("a commit works");
+        store.commit(random_batch(&mut rng, &mut Model::new())).expect("a commit works");
     }
     store.stage_swap().expect("the swap works");
     assert_eq!(content(&store.view()), new);
     assert_eq!(content(&pinned), old, "a view outlives the swap");
     drop(pinned);
-    store = bench.crash(store);
+    store = fixture.crash(store);
     assert_eq!(content(&store.view()), new, "the swap is durable");
-    store.commit(change(&mut rng, &mut new)).expect("a commit works");
+    store.commit(random_batch(&mut rng, &mut new)).expect("a commit works");
     store.sync().expect("a sync works");
-    store = bench.crash(store);
+    store = fixture.crash(store);
     assert_eq!(content(&store.view()), new);
 }

@@ -1,13 +1,13 @@
 //! Exports the retained history, write by write, for another program that keeps history.
 
-use crate::reader::Published;
-use crate::records::{self, Past};
-use crate::store::{Space, StoreError, View};
+use crate::reader::PublishedState;
+use crate::storage::records::{self, HistoryRecord};
+use crate::storage::interface::{Space, StoreError, StoreView};
 use crate::types::KeyValue;
 
 /// A write in the retained history.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Write {
+pub struct ExportedWrite {
     /// The sub-revision, which orders the writes of one revision.
     pub sub: u32,
     /// Whether the key was deleted. If so, `kv` holds only the key and revision.
@@ -16,17 +16,17 @@ pub struct Write {
     pub kv: KeyValue,
 }
 
-impl<V: View> Published<V> {
+impl<V: StoreView> PublishedState<V> {
     /// Calls `take` for every write, oldest first, including superseded versions that have not been
     /// swept.
-    pub fn each_write<E: From<StoreError>>(
+    pub fn for_each_write<E: From<StoreError>>(
         &self,
-        mut take: impl FnMut(Write) -> Result<(), E>,
+        mut visit: impl FnMut(ExportedWrite) -> Result<(), E>,
     ) -> Result<(), E> {
         for item in self.view.scan(Space::History, &[], None, false) {
             let (key, record) = item?;
-            let Past { deleted, kv, sub, .. } = Past::decode(records::place_of(&key)?, record)?;
-            take(Write { sub, deleted, kv })?;
+            let HistoryRecord { deleted, kv, sub, .. } = HistoryRecord::decode(records::parse_history_key(&key)?, record)?;
+            visit(ExportedWrite { sub, deleted, kv })?;
         }
         Ok(())
     }

@@ -2,50 +2,50 @@
 //! versions, leases and users. Earlier history counts as compacted.
 
 use crate::meta::{self, Meta};
-use crate::records::{self, LeaseTimes, Live, Past};
+use crate::storage::records::{self, LeaseTimes, LiveRecord, HistoryRecord};
 use crate::snapshot::StagedPairs;
-use crate::store::{Batch, Read, Space, StoreError};
+use crate::storage::interface::{StoreBatch, StoreRead, Space, StoreError};
 use crate::types::KeyValue;
-use crate::users::Users;
+use crate::auth::AuthStore;
 
 /// A builder of snapshot records. Pairs and leases may be added in any order, each once.
 #[derive(Default)]
-pub struct Import {
+pub struct StateImporter {
     pairs: u64,
     bytes: u64,
 }
 
-impl Import {
+impl StateImporter {
     /// Returns the records of a live pair. `sub` orders the writes of one revision.
     pub fn pair(&mut self, kv: KeyValue, sub: u32) -> StagedPairs {
         self.pairs += 1;
-        self.bytes += records::cost(&kv.key, &kv.value);
+        self.bytes += records::logical_size(&kv.key, &kv.value);
         let lease = kv.lease;
-        let past = Past { deleted: false, kv, sub, prev: None, garbage: 0 }.store();
+        let past = HistoryRecord { deleted: false, kv, sub, prev: None, garbage: 0 }.into_encoded();
         let key = past.kv.key;
         let bound = (lease != 0)
-            .then(|| (Space::LeaseKeys, records::lease_key_of(lease, &key), bytes::Bytes::new()));
+            .then(|| (Space::LeaseKeys, records::lease_attachment_key(lease, &key), bytes::Bytes::new()));
         let live = past.live.map(|live| (Space::Latest, key, live));
-        let event = (Space::History, past.place, past.event);
+        let event = (Space::History, past.history_key, past.event);
         live.into_iter().chain([event]).chain(bound).collect()
     }
 
     /// Applies a later write or deletion on top of `given`, discarding the previous pair.
-    pub fn change(
+    pub fn apply_write(
         &mut self,
-        given: &impl Read,
+        existing: &impl StoreRead,
         kv: KeyValue,
         sub: u32,
         is_deleted: bool,
-    ) -> Result<Batch, StoreError> {
-        let mut batch = Batch::default();
-        if let Some(record) = given.get(Space::Latest, &kv.key)? {
-            let old = Live::decode(kv.key.clone(), record)?;
+    ) -> Result<StoreBatch, StoreError> {
+        let mut batch = StoreBatch::default();
+        if let Some(record) = existing.get(Space::Latest, &kv.key)? {
+            let old = LiveRecord::decode(kv.key.clone(), record)?;
             self.pairs -= 1;
-            self.bytes -= records::cost(&kv.key, &old.kv.value);
-            batch.remove(Space::History, records::place_key(old.place()));
+            self.bytes -= records::logical_size(&kv.key, &old.kv.value);
+            batch.remove(Space::History, records::history_key(old.position()));
             if old.kv.lease != 0 && (is_deleted || old.kv.lease != kv.lease) {
-                batch.remove(Space::LeaseKeys, records::lease_key_of(old.kv.lease, &kv.key));
+                batch.remove(Space::LeaseKeys, records::lease_attachment_key(old.kv.lease, &kv.key));
             }
         }
         match is_deleted {
@@ -61,14 +61,14 @@ impl Import {
     }
 
     /// Returns the record of a lease granted for `ttl` seconds with `left` seconds remaining.
-    pub fn lease(&self, id: i64, ttl: i64, left: i64) -> StagedPairs {
-        let times = LeaseTimes { ttl, expiry: (left.max(0) as u64).saturating_mul(1_000) };
+    pub fn lease(&self, id: i64, ttl: i64, remaining_s: i64) -> StagedPairs {
+        let times = LeaseTimes { ttl, expiry: (remaining_s.max(0) as u64).saturating_mul(1_000) };
         vec![(Space::Leases, records::lease_key(id), times.encode())]
     }
 
     /// Returns the metadata records.
-    pub fn finish(self, revision: i64, users: &Users) -> StagedPairs {
-        let about = Meta {
+    pub fn finish(self, revision: i64, users: &AuthStore) -> StagedPairs {
+        let metadata = Meta {
             revision,
             compacted: revision,
             swept: revision,
@@ -76,7 +76,7 @@ impl Import {
             ..Meta::default()
         };
         vec![
-            (Space::Meta, meta::META.into(), about.encode()),
+            (Space::Meta, meta::META.into(), metadata.encode()),
             (Space::Meta, meta::USERS.into(), users.encode()),
         ]
     }
@@ -86,7 +86,7 @@ impl Import {
 mod tests {
     use super::*;
     use crate::{
-        Command, KeyRange, MemStore, Outcome, PutRequest, RangeRequest, State, StateLimits, Store,
+        Command, KeyRange, MemStore, Outcome, PutRequest, RangeRequest, StateMachine, StateLimits, Store,
     };
 
     #[test]
@@ -96,15 +96,15 @@ mod tests {
             KeyValue { key: key.into(), value, mod_revision, lease, ..KeyValue::default() }
         };
         let made = |writes: &[(KeyValue, bool)]| {
-            let (mut import, mut store) = (Import::default(), MemStore::default());
+            let (mut import, mut store) = (StateImporter::default(), MemStore::default());
             for (kv, is_deleted) in writes {
-                let batch = import.change(&store.view(), kv.clone(), 0, *is_deleted);
+                let batch = import.apply_write(&store.view(), kv.clone(), 0, *is_deleted);
                 store.commit(batch.expect("it is read")).expect("written");
             }
             let view = store.view();
             let all =
                 Space::ALL.map(|space| view.scan(space, b"", None, false).collect::<Vec<_>>());
-            (all, import.pairs(), import.finish(9, &Users::default()))
+            (all, import.pairs(), import.finish(9, &AuthStore::default()))
         };
         let last = [(kv("a", 6, 8), false), (kv("c", 7, 7), false)];
         let before = [(kv("a", 2, 7), false), (kv("b", 3, 7), false), (kv("c", 4, 7), false)];
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn an_imported_state_goes_on() {
-        let mut import = Import::default();
+        let mut import = StateImporter::default();
         let kv = KeyValue {
             key: "a".into(),
             value: "1".into(),
@@ -127,12 +127,12 @@ mod tests {
         for pairs in [import.pair(kv.clone(), 2), import.lease(9, 60, 5)] {
             store.stage_put(pairs).expect("put");
         }
-        store.stage_put(import.finish(12, &Users::default())).expect("put");
+        store.stage_put(import.finish(12, &AuthStore::default())).expect("put");
         store.stage_swap().expect("swapped");
-        let mut state = State::open(store, StateLimits::default()).expect("it opens");
-        assert_eq!((state.revision(), state.next_lease_due()), (12, Some(5_000)));
+        let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
+        assert_eq!((state.revision(), state.next_lease_expiry()), (12, Some(5_000)));
         let key = KeyRange { key: "a".into(), ..KeyRange::default() };
-        let get = |state: &State<MemStore>, revision| {
+        let get = |state: &StateMachine<MemStore>, revision| {
             let get = RangeRequest { range: key.clone(), revision, ..RangeRequest::default() };
             state.reader().published().range(&get).expect("it is read")
         };

@@ -3,9 +3,9 @@
 //! **Invariants**: `due` holds exactly the (expiry, ID) of every lease in `times`. Time is the
 //! lease clock, a monotonic number carried in commands.
 
-use crate::records::{self, LeaseTimes};
-use crate::state::State;
-use crate::store::{Read, Space, Store, StoreError};
+use crate::storage::records::{self, LeaseTimes};
+use crate::state::StateMachine;
+use crate::storage::interface::{StoreRead, Space, Store, StoreError};
 use crate::types::{Error, Outcome};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,17 +16,17 @@ pub const LEASE_TTL_MAX: i64 = 9_000_000_000;
 
 /// All leases, indexed by ID and by expiry.
 #[derive(Default)]
-pub(crate) struct Leases {
+pub(crate) struct LeaseTable {
     times: BTreeMap<i64, LeaseTimes>,
-    due: BTreeSet<(u64, i64)>,
+    by_expiry: BTreeSet<(u64, i64)>,
 }
 
-impl Leases {
-    pub(crate) fn load(view: &impl Read) -> Result<Leases, StoreError> {
-        let mut leases = Leases::default();
+impl LeaseTable {
+    pub(crate) fn load(view: &impl StoreRead) -> Result<LeaseTable, StoreError> {
+        let mut leases = LeaseTable::default();
         for item in view.scan(Space::Leases, &[], None, false) {
             let (key, record) = item?;
-            leases.set(records::lease_id_of(&key)?, LeaseTimes::decode(record)?);
+            leases.set(records::parse_lease_id(&key)?, LeaseTimes::decode(record)?);
         }
         Ok(leases)
     }
@@ -41,31 +41,31 @@ impl Leases {
 
     fn set(&mut self, id: i64, times: LeaseTimes) {
         if let Some(old) = self.times.insert(id, times) {
-            self.due.remove(&(old.expiry, id));
+            self.by_expiry.remove(&(old.expiry, id));
         }
-        self.due.insert((times.expiry, id));
+        self.by_expiry.insert((times.expiry, id));
     }
 
     fn remove(&mut self, id: i64) {
         if let Some(old) = self.times.remove(&id) {
-            self.due.remove(&(old.expiry, id));
+            self.by_expiry.remove(&(old.expiry, id));
         }
     }
 }
 
-impl<S: Store> State<S> {
+impl<S: Store> StateMachine<S> {
     /// Returns at most `max` leases that have expired at `clock`, earliest first.
-    pub fn due_leases(&self, clock: u64, max: usize) -> Vec<i64> {
-        let due = self.leases.due.iter().take_while(|(expiry, _)| *expiry <= clock);
+    pub fn expired_leases(&self, clock: u64, max: usize) -> Vec<i64> {
+        let due = self.leases.by_expiry.iter().take_while(|(expiry, _)| *expiry <= clock);
         due.take(max).map(|(_, id)| *id).collect()
     }
 
     /// Returns the next lease expiry, in milliseconds of the lease clock.
-    pub fn next_lease_due(&self) -> Option<u64> {
-        self.leases.due.first().map(|(expiry, _)| *expiry)
+    pub fn next_lease_expiry(&self) -> Option<u64> {
+        self.leases.by_expiry.first().map(|(expiry, _)| *expiry)
     }
 
-    pub(crate) fn move_clock(&mut self, clock: u64) {
+    pub(crate) fn advance_lease_clock(&mut self, clock: u64) {
         self.meta.lease_clock = self.meta.lease_clock.max(clock);
     }
 
@@ -87,7 +87,7 @@ impl<S: Store> State<S> {
         if self.leases.contains(id) {
             return Err(Error::LeaseExists);
         }
-        self.move_clock(clock);
+        self.advance_lease_clock(clock);
         let ttl = ttl.max(self.limits.lease_ttl_min);
         self.start_lease(id, ttl);
         self.counts.leases_granted += 1;
@@ -95,7 +95,7 @@ impl<S: Store> State<S> {
     }
 
     pub(crate) fn lease_renew(&mut self, ids: &[i64], clock: u64) -> Outcome {
-        self.move_clock(clock);
+        self.advance_lease_clock(clock);
         let renew = |id: &i64| match self.leases.times.get(id).map(|times| times.ttl) {
             Some(ttl) => {
                 self.start_lease(*id, ttl);
@@ -112,7 +112,7 @@ impl<S: Store> State<S> {
             return Ok(Err(Error::LeaseNotFound));
         }
         let keys = self.keys_of_lease(id)?;
-        if self.parts.bar_lease(id, &keys) {
+        if self.prepared_txns.pins_lease(id, &keys) {
             return Ok(Err(Error::Locked));
         }
         self.end_lease(id, &keys)?;
@@ -120,15 +120,15 @@ impl<S: Store> State<S> {
     }
 
     pub(crate) fn lease_expire(&mut self, ids: &[i64], clock: u64) -> Result<Outcome, StoreError> {
-        self.move_clock(clock);
+        self.advance_lease_clock(clock);
         for id in ids {
             let expiry = self.leases.times.get(id).map(|times| times.expiry);
             let due = expiry.is_some_and(|expiry| expiry <= clock);
             if due || (expiry.is_some() && planted("lease: a renewal does not save a lease")) {
                 let keys = self.keys_of_lease(*id)?;
                 // A lease pinned by a prepared transaction expires after that transaction finishes.
-                let needed = self.parts.bar_lease(*id, &keys);
-                if !needed || planted("txn: a lease that is needed expires") {
+                let is_pinned = self.prepared_txns.pins_lease(*id, &keys);
+                if !is_pinned || planted("txn: a lease that is needed expires") {
                     self.end_lease(*id, &keys)?;
                     self.counts.leases_expired += 1;
                 }

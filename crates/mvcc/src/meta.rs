@@ -1,14 +1,14 @@
 //! The metadata records in [`Space::Meta`].
 //!
 //! **Invariants**: `compacted <= revision`; `swept <= compacted`; `freed <= garbage <= written`
-//! (bytes, see `State::logical_size`); `lease_clock` is monotonic.
+//! (bytes, see `StateMachine::logical_size`); `lease_clock` is monotonic.
 
-use crate::store::StoreError;
+use crate::storage::interface::StoreError;
 use crate::types::{AlarmKind, MemberInfo};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 
 /// Key of [`Meta`].
 pub(crate) const META: &[u8] = b"meta";
@@ -20,12 +20,12 @@ pub(crate) const ALARMS: &[u8] = b"alarms";
 pub(crate) const USERS: &[u8] = b"users";
 /// Key of the directory of cells.
 pub(crate) const CELLS: &[u8] = b"cells";
-/// Key of [`State::boundary`](crate::State::boundary). It is local to this member and excluded from
+/// Key of [`StateMachine::boundary`](crate::State::boundary). It is local to this member and excluded from
 /// snapshots.
 pub(crate) const BOUNDARY: &[u8] = b"boundary";
 
 /// Version of the record formats in all spaces.
-const FORMAT: u64 = 2;
+const FORMAT_VERSION: u64 = 2;
 
 /// A compaction sweep in progress. The events from `cursor` through revision `target` remain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +50,7 @@ pub(crate) struct Meta {
     /// Cumulative bytes that a compaction at `revision` would free.
     pub(crate) garbage: u64,
     /// Bytes of the tombstones at `revision`, which become garbage at the next revision.
-    pub(crate) tombs: u64,
+    pub(crate) tombstone_bytes: u64,
     /// Bytes freed by compactions, whether swept or not.
     pub(crate) freed: u64,
 }
@@ -67,7 +67,7 @@ impl Default for Meta {
             lease_clock: 0,
             written: 0,
             garbage: 0,
-            tombs: 0,
+            tombstone_bytes: 0,
             freed: 0,
         }
     }
@@ -78,7 +78,7 @@ impl Meta {
         let mut out = Vec::with_capacity(64);
         let sweep = self.sweep.unwrap_or(Sweep { target: 0, cursor: (0, 0) });
         for field in [
-            FORMAT,
+            FORMAT_VERSION,
             self.applied,
             self.term,
             self.revision as u64,
@@ -90,7 +90,7 @@ impl Meta {
             self.lease_clock,
             self.written,
             self.garbage,
-            self.tombs,
+            self.tombstone_bytes,
             self.freed,
         ] {
             put_varint(&mut out, field);
@@ -101,9 +101,9 @@ impl Meta {
     pub(crate) fn decode(record: Bytes) -> Result<Meta, StoreError> {
         let mut r = Reader::new(record);
         let format = r.varint("format of the state")?;
-        if format != FORMAT {
+        if format != FORMAT_VERSION {
             return Err(StoreError::corrupt(format!(
-                "the state has format {format}, this version reads {FORMAT}"
+                "the state has format {format}, this version reads {FORMAT_VERSION}"
             )));
         }
         let mut meta = Meta {
@@ -120,7 +120,7 @@ impl Meta {
         meta.lease_clock = r.varint("lease clock")?;
         meta.written = r.varint("written bytes")?;
         meta.garbage = r.varint("garbage bytes")?;
-        meta.tombs = r.varint("deletion bytes")?;
+        meta.tombstone_bytes = r.varint("deletion bytes")?;
         meta.freed = r.varint("freed bytes")?;
         r.end("end of the meta record")?;
         if meta.revision < 1 || meta.compacted > meta.revision || meta.freed > meta.written {
@@ -131,8 +131,8 @@ impl Meta {
 
     /// Starts and returns a new revision. The previous revision's tombstones become garbage.
     pub(crate) fn begin_revision(&mut self) -> i64 {
-        self.garbage += self.tombs;
-        self.tombs = 0;
+        self.garbage += self.tombstone_bytes;
+        self.tombstone_bytes = 0;
         self.revision += 1;
         self.revision
     }
@@ -155,7 +155,7 @@ pub(crate) fn put_member(out: &mut Vec<u8>, m: &MemberInfo) {
 }
 
 /// Reads what [`put_member`] wrote.
-pub(crate) fn member(r: &mut Reader) -> Result<MemberInfo, Malformed> {
+pub(crate) fn read_member(r: &mut Reader) -> Result<MemberInfo, DecodeError> {
     let id = NodeId(r.varint("member id")?);
     let name = r.string("member name")?;
     let mut urls = [Vec::new(), Vec::new()];
@@ -178,11 +178,11 @@ pub(crate) fn encode_members(members: &BTreeMap<NodeId, MemberInfo>) -> Bytes {
 }
 
 /// The reverse of [`encode_members`].
-pub(crate) fn decode_members(record: Bytes) -> Result<BTreeMap<NodeId, MemberInfo>, Malformed> {
+pub(crate) fn decode_members(record: Bytes) -> Result<BTreeMap<NodeId, MemberInfo>, DecodeError> {
     let mut r = Reader::new(record);
     let mut members = BTreeMap::new();
     for _ in 0..r.count("number of members")? {
-        let m = member(&mut r)?;
+        let m = read_member(&mut r)?;
         members.insert(m.id, m);
     }
     r.end("end of the members")?;

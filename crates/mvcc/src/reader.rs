@@ -1,16 +1,16 @@
 //! Concurrent read access to the state as of the last commit.
 //!
-//! **Invariants**: a [`Published`] is immutable, and a [`Reader`] returns the latest one
+//! **Invariants**: a [`PublishedState`] is immutable, and a [`StateReader`] returns the latest one
 //! atomically.
 
-use crate::cells::Cells;
-use crate::parts::Parts;
-use crate::read::At;
-use crate::records::{self, LeaseTimes};
-use crate::store::{Space, StoreError, View};
-use crate::tally::Tally;
+use crate::cells::CellDirectory;
+use crate::twophase::prepared::PreparedTxns;
+use crate::kv::read::ReadContext;
+use crate::storage::records::{self, LeaseTimes};
+use crate::storage::interface::{Space, StoreError, StoreView};
+use crate::kv::key_counts::KeyCountIndex;
 use crate::types::*;
-use crate::users::Users;
+use crate::auth::AuthStore;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, RwLock};
 use synod_base::NodeId;
@@ -29,7 +29,7 @@ pub struct LeaseInfo {
 }
 
 /// The state as of one commit.
-pub struct Published<V> {
+pub struct PublishedState<V> {
     pub(crate) view: V,
     pub(crate) revision: i64,
     pub(crate) compacted: i64,
@@ -38,18 +38,18 @@ pub struct Published<V> {
     pub(crate) applied_term: u64,
     pub(crate) lease_clock: u64,
     pub(crate) logical_size: u64,
-    pub(crate) old_size: u64,
+    pub(crate) reclaimable_size: u64,
     pub(crate) members: Arc<BTreeMap<NodeId, MemberInfo>>,
     pub(crate) alarms: Arc<BTreeSet<(NodeId, AlarmKind)>>,
-    pub(crate) users: Arc<Users>,
-    pub(crate) cells: Arc<Cells>,
-    pub(crate) parts: Arc<Parts>,
+    pub(crate) users: Arc<AuthStore>,
+    pub(crate) cells: Arc<CellDirectory>,
+    pub(crate) prepared_txns: Arc<PreparedTxns>,
     pub(crate) counts: OpCounts,
     pub(crate) lease_count: usize,
-    pub(crate) tally: Option<Tally>,
+    pub(crate) key_counts: Option<KeyCountIndex>,
 }
 
-impl<V> Published<V> {
+impl<V> PublishedState<V> {
     /// Returns the counts of operations applied since the state was opened.
     pub fn counts(&self) -> OpCounts {
         self.counts
@@ -86,18 +86,18 @@ impl<V> Published<V> {
     }
 
     /// Returns the logical bytes that a compaction at the current revision would free.
-    pub fn old_size(&self) -> u64 {
-        self.old_size
+    pub fn reclaimable_size(&self) -> u64 {
+        self.reclaimable_size
     }
 
-    /// See `State::logical_size`.
+    /// See `StateMachine::logical_size`.
     pub fn logical_size(&self) -> u64 {
         self.logical_size
     }
 
     /// Returns the number of keys, once they have been counted.
-    pub fn keys(&self) -> Option<u64> {
-        self.tally.as_ref().map(Tally::len)
+    pub fn key_count(&self) -> Option<u64> {
+        self.key_counts.as_ref().map(KeyCountIndex::len)
     }
 
     /// Returns the members.
@@ -106,7 +106,7 @@ impl<V> Published<V> {
     }
 
     /// Marks an internal command, which needs no user's permission, as authorized.
-    pub fn own(&self, command: Command) -> Command {
+    pub fn authorize_internal(&self, command: Command) -> Command {
         match self.users.enabled {
             true => Command::Checked { revision: self.users.revision, command: Box::new(command) },
             false => command,
@@ -114,18 +114,18 @@ impl<V> Published<V> {
     }
 
     /// Returns the users and roles.
-    pub fn users(&self) -> &Arc<Users> {
+    pub fn users(&self) -> &Arc<AuthStore> {
         &self.users
     }
 
     /// Returns the cell directory.
-    pub fn cells(&self) -> &Arc<Cells> {
+    pub fn cells(&self) -> &Arc<CellDirectory> {
         &self.cells
     }
 
     /// Returns the prepared cross-cell transactions.
-    pub fn parts(&self) -> &Arc<Parts> {
-        &self.parts
+    pub fn prepared_txns(&self) -> &Arc<PreparedTxns> {
+        &self.prepared_txns
     }
 
     /// Returns the active alarms.
@@ -134,26 +134,26 @@ impl<V> Published<V> {
     }
 }
 
-impl<V: View> Published<V> {
-    pub(crate) fn at(&self) -> At<'_, V> {
+impl<V: StoreView> PublishedState<V> {
+    pub(crate) fn read_context(&self) -> ReadContext<'_, V> {
         let (revision, compacted) = (self.revision, self.compacted);
-        At { view: &self.view, revision, compacted, tally: self.tally.as_ref() }
+        ReadContext { view: &self.view, revision, compacted, key_counts: self.key_counts.as_ref() }
     }
 
     /// Executes a range request.
     pub fn range(&self, req: &RangeRequest) -> Result<Result<RangeResult, Error>, StoreError> {
-        self.at().range(req)
+        self.read_context().range(req)
     }
 
     /// Executes a range request only if it is cheap: one key, or at most `most` current pairs and
     /// about `most_bytes` of values.
-    pub fn range_of_few(
+    pub fn range_if_cheap(
         &self,
         req: &RangeRequest,
-        most: usize,
-        most_bytes: usize,
+        max_pairs: usize,
+        max_bytes: usize,
     ) -> Result<Option<Result<RangeResult, Error>>, StoreError> {
-        self.at().range_of_few(req, most, most_bytes)
+        self.read_context().range_if_cheap(req, max_pairs, max_bytes)
     }
 
     /// Returns up to `most` pairs from the start of a range, stopping once their values reach
@@ -161,21 +161,21 @@ impl<V: View> Published<V> {
     pub fn page(
         &self,
         range: &KeyRange,
-        most: usize,
-        most_bytes: usize,
+        max_pairs: usize,
+        max_bytes: usize,
     ) -> Result<Vec<KeyValue>, StoreError> {
         let Some((from, to)) = records::bounds(range) else {
-            return Ok(self.at().live(&range.key)?.map(|live| live.kv).into_iter().collect());
+            return Ok(self.read_context().live(&range.key)?.map(|live| live.kv).into_iter().collect());
         };
         let (mut page, mut bytes) = (Vec::new(), 0);
         if to.is_some_and(|to| to <= from) {
             return Ok(page);
         }
-        for pair in self.at().pairs(from, to, self.revision).take(most) {
+        for pair in self.read_context().pairs(from, to, self.revision).take(max_pairs) {
             let pair = pair?;
             bytes += pair.value.len();
             page.push(pair);
-            if bytes >= most_bytes {
+            if bytes >= max_bytes {
                 break;
             }
         }
@@ -190,7 +190,7 @@ impl<V: View> Published<V> {
     /// Returns the IDs of all leases.
     pub fn leases(&self) -> Result<Vec<i64>, StoreError> {
         let leases = self.view.scan(Space::Leases, &[], None, false);
-        leases.map(|item| records::lease_id_of(&item?.0)).collect()
+        leases.map(|item| records::parse_lease_id(&item?.0)).collect()
     }
 
     /// Returns a lease's granted TTL in seconds and its expiry on the lease clock.
@@ -217,23 +217,23 @@ impl<V: View> Published<V> {
     }
 }
 
-/// A handle to the latest [`Published`] state. It is cheap to clone and usable from any thread.
-pub struct Reader<V> {
-    newest: Arc<RwLock<Arc<Published<V>>>>,
+/// A handle to the latest [`PublishedState`] state. It is cheap to clone and usable from any thread.
+pub struct StateReader<V> {
+    newest: Arc<RwLock<Arc<PublishedState<V>>>>,
 }
 
-impl<V> Clone for Reader<V> {
-    fn clone(&self) -> Reader<V> {
-        Reader { newest: Arc::clone(&self.newest) }
+impl<V> Clone for StateReader<V> {
+    fn clone(&self) -> StateReader<V> {
+        StateReader { newest: Arc::clone(&self.newest) }
     }
 }
 
-impl<V> Reader<V> {
-    pub(crate) fn new(first: Published<V>) -> Reader<V> {
-        Reader { newest: Arc::new(RwLock::new(Arc::new(first))) }
+impl<V> StateReader<V> {
+    pub(crate) fn new(first: PublishedState<V>) -> StateReader<V> {
+        StateReader { newest: Arc::new(RwLock::new(Arc::new(first))) }
     }
 
-    pub(crate) fn publish(&self, next: Published<V>) {
+    pub(crate) fn publish(&self, next: PublishedState<V>) {
         // Hold the lock only for the pointer swap, and drop the old state outside it.
         let next = Arc::new(next);
         let old = {
@@ -244,7 +244,7 @@ impl<V> Reader<V> {
     }
 
     /// Returns the state as of the last commit.
-    pub fn published(&self) -> Arc<Published<V>> {
+    pub fn published(&self) -> Arc<PublishedState<V>> {
         Arc::clone(&self.newest.read().unwrap_or_else(PoisonError::into_inner))
     }
 }

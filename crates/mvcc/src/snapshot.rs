@@ -12,29 +12,29 @@
 //!   [`SnapshotReader::finish`] has succeeded.
 
 use crate::meta;
-use crate::reader::Published;
-use crate::records::after;
-use crate::store::{Space, StoreError, View};
+use crate::reader::PublishedState;
+use crate::storage::records::successor_key;
+use crate::storage::interface::{Space, StoreError, StoreView};
 use bytes::{Buf, Bytes, BytesMut};
 use std::fmt;
 use std::sync::Arc;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
-use synod_base::crc32c_append;
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
+use synod_base::crc32c_concat;
 
 const MAGIC: &[u8; 8] = b"SYNODSS1";
-const FORMAT: u64 = 2;
+const FORMAT_VERSION: u64 = 2;
 /// Length, checksum, kind.
-const FRAME_HEAD: usize = 9;
+const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum accepted payload. It far exceeds any chunk, but keeps a corrupt length from making the
 /// reader wait for gigabytes.
-const PAYLOAD_MAX: usize = 64 << 20;
-const HEAD: u8 = 1;
-const PAIRS: u8 = 2;
-const FOOT: u8 = 3;
+const PAYLOAD_BYTES_MAX: usize = 64 << 20;
+const HEADER_FRAME: u8 = 1;
+const PAIRS_FRAME: u8 = 2;
+const FOOTER_FRAME: u8 = 3;
 
 /// A snapshot's header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct SnapshotHead {
+pub struct SnapshotHeader {
     /// Index of the last applied command.
     pub applied: u64,
     /// Term of the last applied command.
@@ -50,15 +50,15 @@ pub struct SnapshotHead {
 pub struct SnapshotCursor {
     offset: u64,
     pairs: u64,
-    next: Next,
+    next: NextFrame,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-enum Next {
+enum NextFrame {
     #[default]
-    Head,
+    Header,
     Pairs(Space, Vec<u8>),
-    Foot,
+    Footer,
     End,
 }
 
@@ -70,34 +70,34 @@ impl SnapshotCursor {
 
     /// Returns whether the cursor is at the end of the stream.
     pub fn is_end(&self) -> bool {
-        self.next == Next::End
+        self.next == NextFrame::End
     }
 }
 
 /// Writes a pinned state as chunks.
 pub struct SnapshotWriter<V> {
-    state: Arc<Published<V>>,
+    state: Arc<PublishedState<V>>,
     chunk_bytes: usize,
 }
 
 fn frame(out: &mut Vec<u8>, offset: u64, kind: u8, payload: &[u8]) {
-    let checksum = crc32c_append(&[&offset.to_le_bytes(), &[kind], payload]);
+    let checksum = crc32c_concat(&[&offset.to_le_bytes(), &[kind], payload]);
     out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
     out.extend_from_slice(&checksum.to_le_bytes());
     out.push(kind);
     out.extend_from_slice(payload);
 }
 
-impl<V: View> SnapshotWriter<V> {
+impl<V: StoreView> SnapshotWriter<V> {
     /// Writes `state` in chunks of about `chunk_bytes` (64 KiB to 1 MiB; a
     /// single larger pair makes a larger chunk).
-    pub fn new(state: Arc<Published<V>>, chunk_bytes: usize) -> SnapshotWriter<V> {
+    pub fn new(state: Arc<PublishedState<V>>, chunk_bytes: usize) -> SnapshotWriter<V> {
         SnapshotWriter { state, chunk_bytes }
     }
 
     /// Returns the snapshot's header.
-    pub fn head(&self) -> SnapshotHead {
-        SnapshotHead {
+    pub fn head(&self) -> SnapshotHeader {
+        SnapshotHeader {
             applied: self.state.applied,
             term: self.state.applied_term,
             revision: self.state.revision,
@@ -113,30 +113,30 @@ impl<V: View> SnapshotWriter<V> {
         let mut out = Vec::new();
         let mut after = cursor.clone();
         match &cursor.next {
-            Next::End => return Ok(None),
-            Next::Head => {
+            NextFrame::End => return Ok(None),
+            NextFrame::Header => {
                 out.extend_from_slice(MAGIC);
                 let head = self.head();
                 let mut payload = Vec::new();
                 for number in
-                    [FORMAT, head.applied, head.term, head.revision as u64, head.compacted as u64]
+                    [FORMAT_VERSION, head.applied, head.term, head.revision as u64, head.compacted as u64]
                 {
                     put_varint(&mut payload, number);
                 }
-                frame(&mut out, MAGIC.len() as u64, HEAD, &payload);
-                after.next = Next::Pairs(Space::Meta, Vec::new());
+                frame(&mut out, MAGIC.len() as u64, HEADER_FRAME, &payload);
+                after.next = NextFrame::Pairs(Space::Meta, Vec::new());
             }
-            Next::Pairs(space, from) => {
+            NextFrame::Pairs(space, from) => {
                 let (payload, pairs, next) = self.pairs(*space, from.clone())?;
-                frame(&mut out, cursor.offset, PAIRS, &payload);
+                frame(&mut out, cursor.offset, PAIRS_FRAME, &payload);
                 after.pairs += pairs;
                 after.next = next;
             }
-            Next::Foot => {
+            NextFrame::Footer => {
                 let mut foot = Vec::new();
                 put_varint(&mut foot, cursor.pairs);
-                frame(&mut out, cursor.offset, FOOT, &foot);
-                after.next = Next::End;
+                frame(&mut out, cursor.offset, FOOTER_FRAME, &foot);
+                after.next = NextFrame::End;
             }
         }
         after.offset += out.len() as u64;
@@ -144,7 +144,7 @@ impl<V: View> SnapshotWriter<V> {
     }
 
     /// Encodes one chunk of pairs, starting at the given space and key.
-    fn pairs(&self, first: Space, mut from: Vec<u8>) -> Result<(Vec<u8>, u64, Next), StoreError> {
+    fn pairs(&self, first: Space, mut from: Vec<u8>) -> Result<(Vec<u8>, u64, NextFrame), StoreError> {
         let (mut payload, mut pairs) = (Vec::new(), 0);
         for space in Space::ALL.into_iter().filter(|space| *space >= first) {
             for item in self.state.view.scan(space, &from, None, false) {
@@ -157,12 +157,12 @@ impl<V: View> SnapshotWriter<V> {
                 put_bytes(&mut payload, &value);
                 pairs += 1;
                 if payload.len() >= self.chunk_bytes {
-                    return Ok((payload, pairs, Next::Pairs(space, after(&key))));
+                    return Ok((payload, pairs, NextFrame::Pairs(space, successor_key(&key))));
                 }
             }
             from.clear();
         }
-        Ok((payload, pairs, Next::Foot))
+        Ok((payload, pairs, NextFrame::Footer))
     }
 }
 
@@ -170,14 +170,14 @@ impl<V: View> SnapshotWriter<V> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SnapshotError {
     /// The error message.
-    pub what: String,
+    pub message: String,
     /// The stream offset of the invalid frame.
     pub offset: u64,
 }
 
 impl fmt::Display for SnapshotError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "snapshot: {} (at byte {}): fetch it again", self.what, self.offset)
+        write!(f, "snapshot: {} (at byte {}): fetch it again", self.message, self.offset)
     }
 }
 
@@ -192,7 +192,7 @@ pub struct SnapshotReader {
     buffer: BytesMut,
     /// Offset of the buffer in the stream.
     offset: u64,
-    head: Option<SnapshotHead>,
+    head: Option<SnapshotHeader>,
     pairs: u64,
     complete: bool,
 }
@@ -204,12 +204,12 @@ impl SnapshotReader {
     }
 
     /// Returns the snapshot's header, once it has been read.
-    pub fn head(&self) -> Option<SnapshotHead> {
+    pub fn head(&self) -> Option<SnapshotHeader> {
         self.head
     }
 
-    fn wrong<T>(&self, what: impl Into<String>) -> Result<T, SnapshotError> {
-        Err(SnapshotError { what: what.into(), offset: self.offset })
+    fn fail<T>(&self, message: impl Into<String>) -> Result<T, SnapshotError> {
+        Err(SnapshotError { message: message.into(), offset: self.offset })
     }
 
     /// Consumes the next piece and returns the pairs that are complete and verified.
@@ -217,24 +217,24 @@ impl SnapshotReader {
         self.buffer.extend_from_slice(piece);
         let mut pairs = Vec::new();
         if self.offset == 0 {
-            let there = self.buffer.len().min(MAGIC.len());
-            if self.buffer[..there] != MAGIC[..there] {
-                return self.wrong("this is no snapshot of Synod, or one of another version");
+            let available = self.buffer.len().min(MAGIC.len());
+            if self.buffer[..available] != MAGIC[..available] {
+                return self.fail("this is no snapshot of Synod, or one of another version");
             }
-            if there < MAGIC.len() {
+            if available < MAGIC.len() {
                 return Ok(pairs);
             }
             self.advance(MAGIC.len());
         }
         while let Some((kind, payload)) = self.frame()? {
-            let length = FRAME_HEAD + payload.len();
-            if let Err(malformed) = self.take(kind, payload, &mut pairs)? {
-                return self.wrong(malformed.to_string());
+            let length = FRAME_HEADER_BYTES + payload.len();
+            if let Err(malformed) = self.process_frame(kind, payload, &mut pairs)? {
+                return self.fail(malformed.to_string());
             }
             self.offset += length as u64;
         }
         if self.complete && !self.buffer.is_empty() {
-            return self.wrong("there is something after its end");
+            return self.fail("there is something after its end");
         }
         Ok(pairs)
     }
@@ -246,65 +246,65 @@ impl SnapshotReader {
 
     /// Removes the next complete frame from the buffer and verifies it.
     fn frame(&mut self) -> Result<Option<(u8, Bytes)>, SnapshotError> {
-        let Some(head) = self.buffer.first_chunk::<FRAME_HEAD>() else {
+        let Some(head) = self.buffer.first_chunk::<FRAME_HEADER_BYTES>() else {
             return Ok(None);
         };
         let [l0, l1, l2, l3, c0, c1, c2, c3, kind] = *head;
         let length = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
         let checksum = u32::from_le_bytes([c0, c1, c2, c3]);
-        if length > PAYLOAD_MAX {
-            return self.wrong(format!("a frame claims {length} bytes, it is damaged"));
+        if length > PAYLOAD_BYTES_MAX {
+            return self.fail(format!("a frame claims {length} bytes, it is damaged"));
         }
-        if self.buffer.len() < FRAME_HEAD + length {
+        if self.buffer.len() < FRAME_HEADER_BYTES + length {
             return Ok(None);
         }
-        let payload = &self.buffer[FRAME_HEAD..FRAME_HEAD + length];
-        if crc32c_append(&[&self.offset.to_le_bytes(), &[kind], payload]) != checksum {
-            return self.wrong("a checksum does not match, it is damaged");
+        let payload = &self.buffer[FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length];
+        if crc32c_concat(&[&self.offset.to_le_bytes(), &[kind], payload]) != checksum {
+            return self.fail("a checksum does not match, it is damaged");
         }
-        let frame = self.buffer.split_to(FRAME_HEAD + length).freeze();
-        Ok(Some((kind, frame.slice(FRAME_HEAD..))))
+        let frame = self.buffer.split_to(FRAME_HEADER_BYTES + length).freeze();
+        Ok(Some((kind, frame.slice(FRAME_HEADER_BYTES..))))
     }
 
     /// Processes a frame. The inner error reports a malformed payload.
-    fn take(
+    fn process_frame(
         &mut self,
         kind: u8,
         payload: Bytes,
         pairs: &mut StagedPairs,
-    ) -> Result<Result<(), Malformed>, SnapshotError> {
+    ) -> Result<Result<(), DecodeError>, SnapshotError> {
         if self.complete {
-            return self.wrong("there is a frame after its end");
+            return self.fail("there is a frame after its end");
         }
-        if (kind == HEAD) != self.head.is_none() {
-            return self.wrong("its frames are out of order");
+        if (kind == HEADER_FRAME) != self.head.is_none() {
+            return self.fail("its frames are out of order");
         }
         match kind {
-            HEAD => Ok(head(payload).map(|head| self.head = Some(head))),
-            PAIRS => Ok(self.take_pairs(payload, pairs)),
-            FOOT => {
+            HEADER_FRAME => Ok(head(payload).map(|head| self.head = Some(head))),
+            PAIRS_FRAME => Ok(self.decode_pairs(payload, pairs)),
+            FOOTER_FRAME => {
                 let mut r = Reader::new(payload);
                 match r.varint("total of pairs") {
                     Ok(total) if total == self.pairs && r.is_empty() => {
                         self.complete = true;
                         Ok(Ok(()))
                     }
-                    Ok(total) => self.wrong(format!(
+                    Ok(total) => self.fail(format!(
                         "it ends after {} pairs and says that there are {total}",
                         self.pairs
                     )),
                     Err(malformed) => Ok(Err(malformed)),
                 }
             }
-            other => self.wrong(format!("it has a frame of unknown kind {other}")),
+            other => self.fail(format!("it has a frame of unknown kind {other}")),
         }
     }
 
-    fn take_pairs(&mut self, payload: Bytes, pairs: &mut StagedPairs) -> Result<(), Malformed> {
+    fn decode_pairs(&mut self, payload: Bytes, pairs: &mut StagedPairs) -> Result<(), DecodeError> {
         let mut r = Reader::new(payload);
         while !r.is_empty() {
             let space = Space::from_u8(r.u8("space")?);
-            let space = space.ok_or(Malformed { what: "space", at: 0 })?;
+            let space = space.ok_or(DecodeError { what: "space", at: 0 })?;
             pairs.push((space, r.bytes("key")?, r.bytes("value")?));
             self.pairs += 1;
         }
@@ -312,20 +312,20 @@ impl SnapshotReader {
     }
 
     /// Fails unless the stream is complete. On success, the staging area may be swapped in.
-    pub fn finish(self) -> Result<SnapshotHead, SnapshotError> {
+    pub fn finish(self) -> Result<SnapshotHeader, SnapshotError> {
         match self.head {
             Some(head) if self.complete => Ok(head),
-            _ => self.wrong("it is cut off"),
+            _ => self.fail("it is cut off"),
         }
     }
 }
 
-fn head(payload: Bytes) -> Result<SnapshotHead, Malformed> {
+fn head(payload: Bytes) -> Result<SnapshotHeader, DecodeError> {
     let mut r = Reader::new(payload);
-    if r.varint("snapshot format")? != FORMAT {
-        return Err(Malformed { what: "snapshot format that this version reads", at: 0 });
+    if r.varint("snapshot format")? != FORMAT_VERSION {
+        return Err(DecodeError { what: "snapshot format that this version reads", at: 0 });
     }
-    let head = SnapshotHead {
+    let head = SnapshotHeader {
         applied: r.varint("applied index")?,
         term: r.varint("applied term")?,
         revision: r.varint("revision")? as i64,

@@ -2,25 +2,25 @@
 //! and publishes the result to readers.
 //!
 //! **Invariants**
-//! - The effect and result of [`State::apply`] depend only on the state and the command. A rejected
+//! - The effect and result of [`StateMachine::apply`] depend only on the state and the command. A rejected
 //!   command changes only the applied index.
 //! - `leases` and `due` mirror [`Space::Leases`] as seen through the buffer, and `hot` mirrors part
 //!   of [`Space::Latest`].
 //! - The state must not be used after a [`StoreError`].
 
-use crate::cells::{Cells, CellsChange};
-use crate::hot::Hot;
-use crate::lease::Leases;
+use crate::cells::{CellDirectory, CellsChange};
+use crate::kv::hot_cache::HotKeyCache;
+use crate::lease::LeaseTable;
 use crate::meta::{self, Meta};
-use crate::overlay::{Overlay, Writes};
-use crate::parts::{self, Decided, Part, PartStep, Parts};
-use crate::read::At;
-use crate::reader::{Published, Reader};
-use crate::records;
-use crate::store::{Read, Space, Store, StoreError, StoreSize};
-use crate::tally::{self, Count, Counted, Tallied, Tally};
+use crate::storage::overlay::{Overlay, WriteBuffer};
+use crate::twophase::prepared::{self, DecisionLog, TxnPart, TwoPhaseStep, PreparedTxns};
+use crate::kv::read::ReadContext;
+use crate::reader::{PublishedState, StateReader};
+use crate::storage::records;
+use crate::storage::interface::{StoreRead, Space, Store, StoreError, StoreSize};
+use crate::kv::key_counts::{self, KeyCountTask, KeyCountResult, KeyCountStatus, KeyCountIndex};
 use crate::types::*;
-use crate::users::{Users, UsersChange, UsersError};
+use crate::auth::{AuthStore, AuthChange, AuthError};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,80 +41,80 @@ impl Default for StateLimits {
 }
 
 /// A cell's deterministic state machine on top of a [`Store`].
-pub struct State<S: Store> {
+pub struct StateMachine<S: Store> {
     pub(crate) store: S,
-    pub(crate) view: S::View,
-    pub(crate) writes: Writes,
-    pub(crate) hot: Hot,
+    pub(crate) view: S::StoreView,
+    pub(crate) writes: WriteBuffer,
+    pub(crate) hot_keys: HotKeyCache,
     pub(crate) limits: StateLimits,
     pub(crate) meta: Meta,
-    pub(crate) leases: Leases,
+    pub(crate) leases: LeaseTable,
     pub(crate) members: Arc<BTreeMap<NodeId, MemberInfo>>,
     pub(crate) alarms: Arc<BTreeSet<(NodeId, AlarmKind)>>,
-    pub(crate) users: Arc<Users>,
-    pub(crate) cells: Arc<Cells>,
-    pub(crate) parts: Arc<Parts>,
-    pub(crate) decided: Decided,
+    pub(crate) users: Arc<AuthStore>,
+    pub(crate) cells: Arc<CellDirectory>,
+    pub(crate) prepared_txns: Arc<PreparedTxns>,
+    pub(crate) decisions: DecisionLog,
     pub(crate) counts: OpCounts,
     pub(crate) revisions: Vec<Revision>,
-    pub(crate) tallied: Tallied,
+    pub(crate) key_counts: KeyCountStatus,
     /// The generation of the key count, so that an abandoned count is not mistaken for a later one.
-    counts_begun: u64,
-    reader: Reader<S::View>,
+    count_generation: u64,
+    reader: StateReader<S::StoreView>,
 }
 
 /// The data loaded from the store on open.
-struct Loaded {
+struct LoadedState {
     meta: Meta,
-    leases: Leases,
+    leases: LeaseTable,
     members: Arc<BTreeMap<NodeId, MemberInfo>>,
     alarms: Arc<BTreeSet<(NodeId, AlarmKind)>>,
-    users: Arc<Users>,
-    cells: Arc<Cells>,
-    parts: Arc<Parts>,
-    decided: Decided,
+    users: Arc<AuthStore>,
+    cells: Arc<CellDirectory>,
+    parts: Arc<PreparedTxns>,
+    decided: DecisionLog,
 }
 
-fn load(view: &impl Read) -> Result<Loaded, StoreError> {
+fn load(view: &impl StoreRead) -> Result<LoadedState, StoreError> {
     let record = |key: &[u8]| view.get(Space::Meta, key);
     let meta = record(meta::META)?.map(Meta::decode).transpose()?;
     let members = record(meta::MEMBERS)?.map(meta::decode_members).transpose()?;
     let alarms = record(meta::ALARMS)?.map(meta::decode_alarms).transpose()?;
-    let users = record(meta::USERS)?.map(Users::decode).transpose()?;
-    let cells = record(meta::CELLS)?.map(Cells::decode).transpose()?;
-    let (parts, decided) = parts::load(view)?;
-    Ok(Loaded {
+    let users = record(meta::USERS)?.map(AuthStore::decode).transpose()?;
+    let cells = record(meta::CELLS)?.map(CellDirectory::decode).transpose()?;
+    let (parts, decided) = prepared::load(view)?;
+    Ok(LoadedState {
         users: Arc::new(users.unwrap_or_default()),
         cells: Arc::new(cells.unwrap_or_default()),
         parts: Arc::new(parts),
         decided,
         meta: meta.unwrap_or_default(),
-        leases: Leases::load(view)?,
+        leases: LeaseTable::load(view)?,
         members: Arc::new(members.unwrap_or_default()),
         alarms: Arc::new(alarms.unwrap_or_default()),
     })
 }
 
-impl<S: Store> State<S> {
+impl<S: Store> StateMachine<S> {
     /// Opens the state that is in `store`; an empty store is at revision 1.
     /// Reads the leases, never the keyspace.
     pub fn open(store: S, limits: StateLimits) -> Result<Self, StoreError> {
         let view = store.view();
-        let Loaded { meta, leases, members, alarms, users, cells, parts, decided } = load(&view)?;
+        let LoadedState { meta, leases, members, alarms, users, cells, parts: prepared_txns, decided: decisions } = load(&view)?;
         let counts = OpCounts::default();
-        let known = Known {
+        let shared = SharedState {
             members: &members,
             alarms: &alarms,
             users: &users,
             cells: &cells,
-            parts: &parts,
+            parts: &prepared_txns,
         };
-        let first = publication(view.clone(), &meta, known, counts, leases.len(), None);
-        Ok(State {
+        let first = build_published(view.clone(), &meta, shared, counts, leases.len(), None);
+        Ok(StateMachine {
             store,
             view,
-            writes: Writes::default(),
-            hot: Hot::default(),
+            writes: WriteBuffer::default(),
+            hot_keys: HotKeyCache::default(),
             limits,
             meta,
             leases,
@@ -122,13 +122,13 @@ impl<S: Store> State<S> {
             alarms,
             users,
             cells,
-            parts,
-            decided,
+            prepared_txns,
+            decisions,
             counts,
             revisions: Vec::new(),
-            tallied: Tallied::Not,
-            counts_begun: 0,
-            reader: Reader::new(first),
+            key_counts: KeyCountStatus::NotStarted,
+            count_generation: 0,
+            reader: StateReader::new(first),
         })
     }
 
@@ -136,21 +136,21 @@ impl<S: Store> State<S> {
     /// publishes the new content.
     pub fn reload(&mut self) -> Result<(), StoreError> {
         self.view = self.store.view();
-        let Loaded { meta, leases, members, alarms, users, cells, parts, decided } =
+        let LoadedState { meta, leases, members, alarms, users, cells, parts, decided } =
             load(&self.view)?;
         (self.meta, self.leases, self.members, self.alarms) = (meta, leases, members, alarms);
-        (self.users, self.cells, self.parts) = (users, cells, parts);
-        self.decided = decided;
-        self.writes = Writes::default();
-        self.hot.clear();
-        self.tallied = Tallied::Not;
+        (self.users, self.cells, self.prepared_txns) = (users, cells, parts);
+        self.decisions = decided;
+        self.writes = WriteBuffer::default();
+        self.hot_keys.clear();
+        self.key_counts = KeyCountStatus::NotStarted;
         self.revisions.clear();
         self.publish();
         Ok(())
     }
 
     /// Returns the store, for syncing and staging. Committing to it directly corrupts the state.
-    /// Call [`State::reload`] after a swap.
+    /// Call [`StateMachine::reload`] after a swap.
     pub fn store_mut(&mut self) -> &mut S {
         &mut self.store
     }
@@ -212,37 +212,37 @@ impl<S: Store> State<S> {
     }
 
     /// Returns a task that builds the key count index, unless one was already started. Call this
-    /// after a commit, run the task on any thread, and pass its result to [`State::counted`].
-    pub fn count_keys(&mut self) -> Option<Count> {
-        matches!(self.tallied, Tallied::Not).then(|| {
-            self.counts_begun += 1;
-            self.tallied = Tallied::Counting(self.counts_begun, Vec::new());
-            Count::of(self.view.clone(), self.counts_begun)
+    /// after a commit, run the task on any thread, and pass its result to [`StateMachine::install_key_counts`].
+    pub fn count_keys(&mut self) -> Option<KeyCountTask> {
+        matches!(self.key_counts, KeyCountStatus::NotStarted).then(|| {
+            self.count_generation += 1;
+            self.key_counts = KeyCountStatus::Counting(self.count_generation, Vec::new());
+            KeyCountTask::new(self.view.clone(), self.count_generation)
         })
     }
 
     /// Installs the key count index, so that counting a range needs no full scan.
-    pub fn counted(&mut self, counted: Counted) -> Result<(), StoreError> {
-        let missed = match &mut self.tallied {
-            Tallied::Counting(number, missed) if *number == counted.number => {
+    pub fn install_key_counts(&mut self, counted: KeyCountResult) -> Result<(), StoreError> {
+        let missed = match &mut self.key_counts {
+            KeyCountStatus::Counting(number, missed) if *number == counted.generation => {
                 std::mem::take(missed)
             }
             // The count was restarted in the meantime.
             _ => return Ok(()),
         };
-        let Ok(tally) = counted.found else {
-            self.tallied = Tallied::Failed;
+        let Ok(tally) = counted.index else {
+            self.key_counts = KeyCountStatus::Failed;
             return Ok(());
         };
-        self.tallied = Tallied::Known(tally, Vec::new());
-        missed.iter().for_each(|(key, created)| self.tallied.note(key, *created));
-        tally::settle(&mut self.tallied, &self.view)?;
+        self.key_counts = KeyCountStatus::Ready(tally, Vec::new());
+        missed.iter().for_each(|(key, created)| self.key_counts.record(key, *created));
+        key_counts::split_full_buckets(&mut self.key_counts, &self.view)?;
         self.publish();
         Ok(())
     }
 
     /// Returns a reader of the committed state, usable from any thread.
-    pub fn reader(&self) -> Reader<S::View> {
+    pub fn reader(&self) -> StateReader<S::StoreView> {
         self.reader.clone()
     }
 
@@ -253,7 +253,7 @@ impl<S: Store> State<S> {
         }
     }
 
-    /// Returns the value staged by [`State::stage_boundary`], if the state came from a snapshot.
+    /// Returns the value staged by [`StateMachine::stage_boundary`], if the state came from a snapshot.
     pub fn boundary(&self) -> Result<Option<Bytes>, StoreError> {
         self.view.get(Space::Meta, meta::BOUNDARY)
     }
@@ -267,13 +267,13 @@ impl<S: Store> State<S> {
     }
 
     /// Returns the store's view with the write buffer overlaid.
-    pub(crate) fn overlay(&self) -> Overlay<'_, S::View> {
+    pub(crate) fn overlay(&self) -> Overlay<'_, S::StoreView> {
         Overlay { base: &self.view, writes: &self.writes }
     }
 
     /// Applies the command at `index`. The outer error is a fatal store error, and the inner error
     /// rejects the command. The effect is buffered: later commands see it at once, and readers
-    /// after [`State::commit`].
+    /// after [`StateMachine::commit`].
     pub fn apply(
         &mut self,
         index: u64,
@@ -286,30 +286,30 @@ impl<S: Store> State<S> {
                 if *revision < self.users.revision
                     && !planted("users: a right is not checked again") =>
             {
-                return Ok(Err(Error::Users(UsersError::Stale)));
+                return Ok(Err(Error::Users(AuthError::Stale)));
             }
             Command::Checked { command, .. } => &**command,
-            _ if self.users.enabled && is_asked_for(command) => {
-                return Ok(Err(Error::Users(UsersError::Stale)));
+            _ if self.users.enabled && needs_authorization(command) => {
+                return Ok(Err(Error::Users(AuthError::Stale)));
             }
             command => command,
         };
-        if let Err(refused) = self.admit(command) {
-            return Ok(Err(refused));
+        if let Err(error) = self.check_alarms(command) {
+            return Ok(Err(error));
         }
-        if self.cells.gave_away(command) {
-            return Ok(Err(Error::GivenAway));
+        if self.cells.touches_delegated(command) {
+            return Ok(Err(Error::WrongCell));
         }
-        if self.parts.bar(command) {
+        if self.prepared_txns.blocks_command(command) {
             return Ok(Err(Error::Locked));
         }
         match command {
             Command::Cells(change) => self.change_cells(change),
-            Command::Part(step) => self.apply_part(step),
+            Command::TwoPhase(step) => self.apply_part(step),
             Command::Znodes(writes) => self.apply_znodes(writes),
             Command::Users(change) => Ok(self.change_users(change).map_err(Error::Users)),
             // The decoder rejects nested `Checked` commands.
-            Command::Checked { .. } => Ok(Err(Error::Users(UsersError::Stale))),
+            Command::Checked { .. } => Ok(Err(Error::Users(AuthError::Stale))),
             Command::Put(req) => self.apply_put(req),
             Command::Delete(req) => self.apply_delete(req).map(Ok),
             Command::Txn(req) => self.apply_txn(req),
@@ -319,7 +319,7 @@ impl<S: Store> State<S> {
             Command::LeaseRenew { ids, clock } => Ok(Ok(self.lease_renew(ids, *clock))),
             Command::LeaseExpire { ids, clock } => self.lease_expire(ids, *clock).map(Ok),
             Command::LeaseClock { clock } => {
-                self.move_clock(*clock);
+                self.advance_lease_clock(*clock);
                 Ok(Ok(Outcome::Done))
             }
             Command::Alarm { raise, member, kind } => {
@@ -362,30 +362,30 @@ impl<S: Store> State<S> {
         }
         self.store.commit(self.writes.drain())?;
         self.view = self.store.view();
-        tally::settle(&mut self.tallied, &self.view)?;
+        key_counts::split_full_buckets(&mut self.key_counts, &self.view)?;
         self.publish();
         Ok(std::mem::take(&mut self.revisions))
     }
 
     fn publish(&self) {
-        self.reader.publish(publication(
+        self.reader.publish(build_published(
             self.view.clone(),
             &self.meta,
-            Known {
+            SharedState {
                 members: &self.members,
                 alarms: &self.alarms,
                 users: &self.users,
                 cells: &self.cells,
-                parts: &self.parts,
+                parts: &self.prepared_txns,
             },
             self.counts,
             self.leases.len(),
-            self.tallied.known().cloned(),
+            self.key_counts.index().cloned(),
         ));
     }
 
     /// Rejects a command that an active alarm forbids.
-    fn admit(&self, command: &Command) -> Result<(), Error> {
+    fn check_alarms(&self, command: &Command) -> Result<(), Error> {
         if self.alarms.is_empty() {
             return Ok(());
         }
@@ -399,7 +399,7 @@ impl<S: Store> State<S> {
                 | Command::LeaseGrant { .. }
                 | Command::LeaseRevoke { .. }
                 | Command::LeaseExpire { .. }
-                | Command::Part(PartStep::Prepare(_) | PartStep::Decide { .. })
+                | Command::TwoPhase(TwoPhaseStep::Prepare(_) | TwoPhaseStep::Decide { .. })
                 | Command::Znodes(_)
         );
         if changes_keys && raised(AlarmKind::Corrupt) {
@@ -408,11 +408,11 @@ impl<S: Store> State<S> {
         let needs_space = match command {
             Command::Put(_) | Command::LeaseGrant { .. } => true,
             Command::Txn(txn)
-            | Command::Part(
-                PartStep::Prepare(Part { txn, .. })
-                | PartStep::Decide { part: Part { txn, .. }, .. },
-            ) => puts(txn),
-            Command::Znodes(writes) => writes.need_space(),
+            | Command::TwoPhase(
+                TwoPhaseStep::Prepare(TxnPart { txn, .. })
+                | TwoPhaseStep::Decide { part: TxnPart { txn, .. }, .. },
+            ) => has_put(txn),
+            Command::Znodes(writes) => writes.needs_space(),
             _ => false,
         };
         if needs_space && raised(AlarmKind::NoSpace) {
@@ -421,7 +421,7 @@ impl<S: Store> State<S> {
         Ok(())
     }
 
-    fn change_users(&mut self, change: &UsersChange) -> Result<Outcome, UsersError> {
+    fn change_users(&mut self, change: &AuthChange) -> Result<Outcome, AuthError> {
         Arc::make_mut(&mut self.users).change(change)?;
         self.writes.put(Space::Meta, Bytes::from_static(meta::USERS), self.users.encode());
         Ok(Outcome::Done)
@@ -432,10 +432,10 @@ impl<S: Store> State<S> {
         let in_use = |range: &KeyRange| -> Result<bool, StoreError> {
             let (from, to) = records::bounds(range).unwrap_or((&range.key, None));
             let first = self.overlay().scan(Space::Latest, from, to, false).next().transpose()?;
-            Ok(first.is_some() || self.parts.bars_writing(range))
+            Ok(first.is_some() || self.prepared_txns.blocks_write(range))
         };
-        if let Err(refused) = cells.change(change, in_use)? {
-            return Ok(Err(Error::Cells(refused)));
+        if let Err(error) = cells.change(change, in_use)? {
+            return Ok(Err(Error::Cells(error)));
         }
         self.writes.put(Space::Meta, Bytes::from_static(meta::CELLS), cells.encode());
         self.cells = Arc::new(cells);
@@ -477,28 +477,28 @@ impl<S: Store> State<S> {
     pub fn range(&self, req: &RangeRequest) -> Result<Result<RangeResult, Error>, StoreError> {
         let view = self.overlay();
         let (revision, compacted) = (self.meta.revision, self.meta.compacted);
-        At { view: &view, revision, compacted, tally: self.tallied.known() }.range(req)
+        ReadContext { view: &view, revision, compacted, key_counts: self.key_counts.index() }.range(req)
     }
 }
 
 /// The in-memory state shared with readers.
-struct Known<'a> {
+struct SharedState<'a> {
     members: &'a Arc<BTreeMap<NodeId, MemberInfo>>,
     alarms: &'a Arc<BTreeSet<(NodeId, AlarmKind)>>,
-    users: &'a Arc<Users>,
-    cells: &'a Arc<Cells>,
-    parts: &'a Arc<Parts>,
+    users: &'a Arc<AuthStore>,
+    cells: &'a Arc<CellDirectory>,
+    parts: &'a Arc<PreparedTxns>,
 }
 
-fn publication<V>(
+fn build_published<V>(
     view: V,
     meta: &Meta,
-    known: Known<'_>,
+    shared: SharedState<'_>,
     counts: OpCounts,
     lease_count: usize,
-    tally: Option<Tally>,
-) -> Published<V> {
-    Published {
+    key_counts: Option<KeyCountIndex>,
+) -> PublishedState<V> {
+    PublishedState {
         view,
         revision: meta.revision,
         compacted: meta.compacted,
@@ -507,21 +507,21 @@ fn publication<V>(
         applied_term: meta.term,
         lease_clock: meta.lease_clock,
         logical_size: meta.logical_size(),
-        old_size: meta.garbage.saturating_sub(meta.freed),
-        members: Arc::clone(known.members),
-        alarms: Arc::clone(known.alarms),
-        users: Arc::clone(known.users),
-        cells: Arc::clone(known.cells),
-        parts: Arc::clone(known.parts),
+        reclaimable_size: meta.garbage.saturating_sub(meta.freed),
+        members: Arc::clone(shared.members),
+        alarms: Arc::clone(shared.alarms),
+        users: Arc::clone(shared.users),
+        cells: Arc::clone(shared.cells),
+        prepared_txns: Arc::clone(shared.parts),
         counts,
         lease_count,
-        tally,
+        key_counts,
     }
 }
 
 /// Returns whether a command is a client request that needs authorization. All others originate
 /// from members.
-fn is_asked_for(command: &Command) -> bool {
+fn needs_authorization(command: &Command) -> bool {
     match command {
         Command::Put(_)
         | Command::Delete(_)
@@ -529,17 +529,17 @@ fn is_asked_for(command: &Command) -> bool {
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
         | Command::Znodes(_)
-        | Command::Part(PartStep::Prepare(_) | PartStep::Decide { .. }) => true,
-        Command::Users(change) => !matches!(change, UsersChange::Follow(_)),
+        | Command::TwoPhase(TwoPhaseStep::Prepare(_) | TwoPhaseStep::Decide { .. }) => true,
+        Command::Users(change) => !matches!(change, AuthChange::SyncRevision(_)),
         _ => false,
     }
 }
 
 /// Returns whether any branch of a transaction contains a put.
-fn puts(txn: &TxnRequest) -> bool {
+fn has_put(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put(_) => true,
-        Op::Txn(nested) => puts(nested),
+        Op::Txn(nested) => has_put(nested),
         Op::Range(_) | Op::Delete(_) => false,
     })
 }

@@ -1,9 +1,9 @@
 //! The keyspace's data types: pairs, requests, commands, outcomes and errors.
 
 use crate::cells::{CellsChange, CellsError};
-use crate::parts::{PartOutcome, PartStep};
-use crate::users::{UsersChange, UsersError};
-use crate::znode::{ZnodeAnswer, ZnodeWrites};
+use crate::twophase::prepared::{TwoPhaseOutcome, TwoPhaseStep};
+use crate::auth::{AuthChange, AuthError};
+use crate::znode::layout::{ZnodeResponse, ZnodeWrites};
 use bytes::Bytes;
 use synod_base::NodeId;
 
@@ -295,11 +295,11 @@ pub enum Command {
     /// Changes the cell directory, which only the first cell has.
     Cells(CellsChange),
     /// A step of a cross-cell transaction.
-    Part(PartStep),
+    TwoPhase(TwoPhaseStep),
     /// Changes the ZooKeeper tree.
     Znodes(ZnodeWrites),
     /// Changes users or roles.
-    Users(UsersChange),
+    Users(AuthChange),
     /// Applies a command unless users or roles have changed since it was authorized.
     Checked {
         /// The [`Users::revision`](crate::Users::revision) at authorization.
@@ -330,10 +330,10 @@ pub enum Outcome {
     LeaseGranted(i64),
     /// For each id of a renewal: the granted time to live, or 0 for an unknown lease.
     LeaseRenewed(Vec<(i64, i64)>),
-    /// See [`PartOutcome`].
-    Part(PartOutcome),
+    /// See [`TwoPhaseOutcome`].
+    TwoPhase(TwoPhaseOutcome),
     /// One answer for each request.
-    Znodes(Vec<ZnodeAnswer>),
+    Znodes(Vec<ZnodeResponse>),
 }
 
 /// Counts of the operations applied since the state was opened, from any source.
@@ -382,16 +382,16 @@ pub enum Error {
     NoSpace,
     /// The cell's data are known to differ between members.
     Corrupt,
-    /// See [`UsersError`].
-    Users(UsersError),
+    /// See [`AuthError`].
+    Users(AuthError),
     /// See [`CellsError`].
     Cells(CellsError),
     /// The keys belong to another cell.
-    GivenAway,
+    WrongCell,
     /// A cross-cell transaction has locked the keys. Retry later.
     Locked,
     /// [`PREPARED_MAX`](crate::PREPARED_MAX) cross-cell transactions are already prepared.
-    TooManyParts,
+    TooManyPrepared,
 }
 
 /// A change of one key.

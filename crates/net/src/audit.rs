@@ -1,11 +1,11 @@
 //! Writes the audit log's entries for refusals and for changes of access. They are here, below every
 //! API, so that all APIs share one format and one rate limit.
 
-use crate::Rate;
+use crate::LogLimiter;
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
 
-static REFUSALS: Mutex<Rate> = Mutex::new(Rate::new());
+static REFUSALS: Mutex<LogLimiter> = Mutex::new(LogLimiter::new());
 
 /// A request, as the audit log describes it.
 #[derive(Clone, Copy)]
@@ -25,7 +25,7 @@ pub struct Entry<'a> {
 impl Entry<'_> {
     /// Logs that the request failed authentication or authorization.
     pub fn refused(self, reason: Option<&str>) {
-        let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).tell();
+        let left_out = REFUSALS.lock().unwrap_or_else(PoisonError::into_inner).admit();
         let Some(left_out) = left_out else { return };
         tracing::warn!(
             target: "synod::audit",

@@ -3,36 +3,36 @@
 //!
 //! **Invariants**
 //! - A mismatched certificate and key are never loaded. The previous pair stays in use.
-//! - A handshake ends within [`HANDSHAKE_WITHIN`].
+//! - A handshake ends within [`HANDSHAKE_TIMEOUT`].
 //! - Session resumption is disabled, so every connection authenticates from scratch.
 //! - All listeners share one admission check: the CA, the revocation list and the allowed names.
 //!
 //! **Must not know**: the application protocol.
 
-mod anybody;
+mod insecure;
 pub mod audit;
-mod authority;
-mod caller;
+mod ca;
+mod client;
 mod options;
 mod peer_certificate;
 mod pem;
 mod provider;
-mod rate;
+mod log_limiter;
 mod serial;
-mod signing;
+mod jwt;
 mod stream;
-mod tls;
+mod config;
 mod verify;
 
-pub use anybody::AnyServer;
-pub use authority::{Authority, MEMBER, Pair, self_signed};
-pub use caller::CallerTls;
-pub use options::{Strength, TlsOptions};
+pub use insecure::InsecureVerifier;
+pub use ca::{ClusterCa, MEMBER_COMMON_NAME, CertPair, self_signed};
+pub use client::ClientTls;
+pub use options::{CipherPolicy, TlsOptions};
 pub use peer_certificate::PeerCertificate;
-pub use pem::fitted;
+pub use pem::certified_key;
 pub use provider::provider;
-pub use rate::Rate;
-pub use signing::Signer;
+pub use log_limiter::LogLimiter;
+pub use jwt::JwtSigner;
 pub use stream::Stream;
-pub use tls::{HANDSHAKE, HANDSHAKE_WITHIN, Tls, expires};
-pub use verify::servers;
+pub use config::{HANDSHAKE_BYTE, HANDSHAKE_TIMEOUT, Tls, expires};
+pub use verify::server_verifier;

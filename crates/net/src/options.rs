@@ -15,7 +15,7 @@ pub struct TlsOptions {
     /// The certificate's private key.
     pub key: PathBuf,
     /// The certificate and key for outgoing connections. Defaults to `cert` and `key`.
-    pub dialling: Option<(PathBuf, PathBuf)>,
+    pub outgoing: Option<(PathBuf, PathBuf)>,
     /// The trusted CAs. If empty, no certificate is trusted or requested.
     pub ca: PathBuf,
     /// The certificate revocation list, in PEM or DER, or empty for none.
@@ -27,22 +27,22 @@ pub struct TlsOptions {
     /// The ALPN protocols, in order of preference.
     pub protocols: Vec<&'static str>,
     /// The cipher suites and protocol versions.
-    pub strength: Strength,
+    pub cipher_policy: CipherPolicy,
     /// Whether to ignore the common name instead of treating it as a user name.
-    pub nameless: bool,
+    pub ignore_common_name: bool,
     /// Whether to accept clients without a certificate, which then authenticate by password.
-    pub optional: bool,
+    pub client_cert_optional: bool,
     /// Whether to skip server verification on outgoing connections.
-    pub unproven: bool,
+    pub skip_verify: bool,
     /// Whether to also accept plaintext connections.
     pub allow_plain: bool,
 }
 
 /// Cipher suites and protocol versions, named as in Go programs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Strength {
+pub struct CipherPolicy {
     /// The TLS 1.2 cipher suites (TLS 1.3 has its own). Empty selects all supported suites.
-    pub ciphers: Vec<String>,
+    pub suites: Vec<String>,
     /// The minimum version, `TLS1.2` or `TLS1.3`. Defaults to 1.2 if empty.
     pub min: String,
     /// The maximum version. Defaults to 1.3 if empty.
@@ -50,18 +50,18 @@ pub struct Strength {
 }
 
 /// The resolved settings, shared by the client and server configurations.
-pub(crate) struct Chosen {
+pub(crate) struct ResolvedCiphers {
     pub provider: Arc<CryptoProvider>,
     pub versions: Vec<&'static SupportedProtocolVersion>,
 }
 
-fn is_of_13(suite: &SupportedCipherSuite) -> bool {
+fn is_tls13(suite: &SupportedCipherSuite) -> bool {
     suite.tls13().is_some()
 }
 
-impl Strength {
+impl CipherPolicy {
     /// Resolves the settings. The error names the invalid setting and its allowed values.
-    pub(crate) fn choose(&self) -> Result<Chosen, String> {
+    pub(crate) fn resolve(&self) -> Result<ResolvedCiphers, String> {
         let level = |what: &str, text: &str, default: u8| match text {
             "" => Ok(default),
             "TLS1.2" => Ok(2),
@@ -73,7 +73,7 @@ impl Strength {
         if min > max {
             return Err("tls-min-version is greater than tls-max-version".into());
         }
-        if min == 3 && !self.ciphers.is_empty() {
+        if min == 3 && !self.suites.is_empty() {
             return Err(
                 "cipher-suites are those of TLS 1.2, which tls-min-version excludes: leave \
                         one of the two out"
@@ -82,12 +82,12 @@ impl Strength {
         }
         let all = [(2, &TLS12), (3, &TLS13)].into_iter();
         let versions = all.filter(|(level, _)| (min..=max).contains(level)).map(|(_, v)| v);
-        Ok(Chosen { provider: Arc::new(self.provider()?), versions: versions.collect() })
+        Ok(ResolvedCiphers { provider: Arc::new(self.provider()?), versions: versions.collect() })
     }
 
     fn provider(&self) -> Result<CryptoProvider, String> {
         let mut provider = provider();
-        if self.ciphers.is_empty() {
+        if self.suites.is_empty() {
             return Ok(provider);
         }
         let name = |s: &SupportedCipherSuite| format!("{:?}", s.suite()).replace("TLS13_", "TLS_");
@@ -95,16 +95,16 @@ impl Strength {
             // Go has an older name for some, without the hash.
             name(s).strip_prefix(wanted).is_some_and(|rest| ["", "_SHA256"].contains(&rest))
         };
-        for wanted in &self.ciphers {
+        for wanted in &self.suites {
             if !provider.cipher_suites.iter().any(|s| is(s, wanted)) {
-                let of_12 = provider.cipher_suites.iter().filter(|s| !is_of_13(s));
+                let of_12 = provider.cipher_suites.iter().filter(|s| !is_tls13(s));
                 let known: Vec<_> = of_12.map(name).collect();
                 let known = known.join(", ");
                 return Err(format!("cipher-suites: {wanted:?} is not one of {known}"));
             }
         }
-        let wanted = |s: &SupportedCipherSuite| self.ciphers.iter().any(|wanted| is(s, wanted));
-        provider.cipher_suites.retain(|s| is_of_13(s) || wanted(s));
+        let wanted = |s: &SupportedCipherSuite| self.suites.iter().any(|wanted| is(s, wanted));
+        provider.cipher_suites.retain(|s| is_tls13(s) || wanted(s));
         Ok(provider)
     }
 }
@@ -113,28 +113,28 @@ impl Strength {
 mod tests {
     use super::*;
 
-    fn strength(ciphers: &[&str], min: &str, max: &str) -> Strength {
-        let ciphers = ciphers.iter().map(|c| (*c).to_owned()).collect();
-        Strength { ciphers, min: min.into(), max: max.into() }
+    fn cipher_policy(suites: &[&str], min: &str, max: &str) -> CipherPolicy {
+        let suites = suites.iter().map(|c| (*c).to_owned()).collect();
+        CipherPolicy { suites, min: min.into(), max: max.into() }
     }
 
     #[test]
     fn ciphers_and_versions_have_gos_names() {
-        let chosen = |s: Strength| {
-            let chosen = s.choose()?;
-            let of_12 = chosen.provider.cipher_suites.iter().filter(|s| !is_of_13(s)).count();
+        let chosen = |s: CipherPolicy| {
+            let chosen = s.resolve()?;
+            let of_12 = chosen.provider.cipher_suites.iter().filter(|s| !is_tls13(s)).count();
             Ok::<_, String>((of_12, chosen.versions.len()))
         };
-        assert_eq!(chosen(Strength::default()), Ok((6, 2)));
+        assert_eq!(chosen(CipherPolicy::default()), Ok((6, 2)));
         let two = ["TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"];
-        assert_eq!(chosen(strength(&two, "TLS1.2", "")), Ok((2, 2)));
-        assert_eq!(chosen(strength(&two, "", "TLS1.2")), Ok((2, 1)));
-        assert_eq!(chosen(strength(&[], "TLS1.3", "")), Ok((6, 1)));
+        assert_eq!(chosen(cipher_policy(&two, "TLS1.2", "")), Ok((2, 2)));
+        assert_eq!(chosen(cipher_policy(&two, "", "TLS1.2")), Ok((2, 1)));
+        assert_eq!(chosen(cipher_policy(&[], "TLS1.3", "")), Ok((6, 1)));
         for (wrong, why) in [
-            (strength(&["TLS_RSA_WITH_RC4_128_SHA"], "", ""), "is not one of TLS_ECDHE"),
-            (strength(&two, "TLS1.3", ""), "excludes"),
-            (strength(&[], "TLS1.3", "TLS1.2"), "greater"),
-            (strength(&[], "SSL3", ""), "say TLS1.2 or TLS1.3"),
+            (cipher_policy(&["TLS_RSA_WITH_RC4_128_SHA"], "", ""), "is not one of TLS_ECDHE"),
+            (cipher_policy(&two, "TLS1.3", ""), "excludes"),
+            (cipher_policy(&[], "TLS1.3", "TLS1.2"), "greater"),
+            (cipher_policy(&[], "SSL3", ""), "say TLS1.2 or TLS1.3"),
         ] {
             let told = chosen(wrong).expect_err(why);
             assert!(told.contains(why), "{told}");

@@ -17,7 +17,7 @@ pub(crate) type Serial = Vec<u8>;
 
 /// The reason a validly signed certificate is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum NotAllowed {
+pub(crate) enum CertRejection {
     Revoked,
     Name,
 }
@@ -37,27 +37,27 @@ fn serial(raw: &[u8]) -> Serial {
     raw.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
-fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+fn parse_x509<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
     X509Certificate::from_der(certificate).ok().map(|(_, certificate)| certificate)
 }
 
 impl PeerCertificate {
     /// Parses a chain that starts with the leaf certificate.
     pub(crate) fn read(chain: &[CertificateDer<'_>]) -> PeerCertificate {
-        let own = chain.first().and_then(parsed);
-        let issued_ms = own.as_ref().map_or(0, |own| {
-            let valid_from = own.validity().not_before.timestamp().max(0) as u64 * 1_000;
-            crate::serial::issued_ms(own.raw_serial()).unwrap_or(valid_from)
+        let leaf = chain.first().and_then(parse_x509);
+        let issued_ms = leaf.as_ref().map_or(0, |leaf| {
+            let valid_from = leaf.validity().not_before.timestamp().max(0) as u64 * 1_000;
+            crate::serial::issued_ms(leaf.raw_serial()).unwrap_or(valid_from)
         });
-        let name = own
-            .and_then(|own| Some(own.subject().iter_common_name().next()?.as_str().ok()?.into()));
-        let serials = chain.iter().filter_map(parsed).map(|c| serial(c.raw_serial()));
+        let name = leaf
+            .and_then(|leaf| Some(leaf.subject().iter_common_name().next()?.as_str().ok()?.into()));
+        let serials = chain.iter().filter_map(parse_x509).map(|c| serial(c.raw_serial()));
         PeerCertificate { name, issued_ms, serials: serials.collect() }
     }
 
     /// Reads the chain in a PEM file, without verifying it.
     pub fn open(path: &Path) -> Result<PeerCertificate, String> {
-        let chain = crate::tls::certificates(&crate::pem::read(path)?);
+        let chain = crate::config::parse_certificates(&crate::pem::read(path)?);
         Ok(PeerCertificate::read(&chain.map_err(|e| format!("{}: {e}", path.display()))?))
     }
 
@@ -68,7 +68,7 @@ impl PeerCertificate {
     }
 
     /// Returns whether the peer presented no certificate.
-    pub(crate) fn is_nothing(&self) -> bool {
+    pub(crate) fn is_absent(&self) -> bool {
         self.serials.is_empty()
     }
 
@@ -82,25 +82,25 @@ impl PeerCertificate {
         chain: &[CertificateDer<'_>],
         options: &TlsOptions,
         revoked: &BTreeSet<Serial>,
-    ) -> Result<(), NotAllowed> {
+    ) -> Result<(), CertRejection> {
         if self.is_revoked(revoked) {
-            return Err(NotAllowed::Revoked);
+            return Err(CertRejection::Revoked);
         }
         let named = |name: &String| self.name.as_deref() == Some(name);
-        let own = chain.first().and_then(|own| ParsedCertificate::try_from(own).ok());
+        let leaf = chain.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
         let hosted = |host: &String| {
             let name = ServerName::try_from(host.as_str()).ok();
-            own.as_ref().zip(name).is_some_and(|(own, name)| verify_server_name(own, &name).is_ok())
+            leaf.as_ref().zip(name).is_some_and(|(leaf, name)| verify_server_name(leaf, &name).is_ok())
         };
         let by_name = options.names.is_empty() || options.names.iter().any(named);
         let by_host = options.hosts.is_empty() || options.hosts.iter().any(hosted);
-        if by_name && by_host { Ok(()) } else { Err(NotAllowed::Name) }
+        if by_name && by_host { Ok(()) } else { Err(CertRejection::Name) }
     }
 }
 
 /// Returns the serial numbers in a revocation list. As in etcd, the list applies to all CAs, even
 /// after it expires.
-pub(crate) fn revoked(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, String> {
+pub(crate) fn parse_crl(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, String> {
     let bad = |e: &dyn std::fmt::Display| format!("{} is no revocation list: {e}", path.display());
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(contents).collect();
     let mut lists = lists.map_err(|e| bad(&e))?;
@@ -117,6 +117,6 @@ pub(crate) fn revoked(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, 
 
 /// Returns the earliest expiry of these certificates, in Unix seconds.
 pub(crate) fn expiry(chain: &[CertificateDer<'_>]) -> i64 {
-    let ends = chain.iter().filter_map(parsed).map(|c| c.validity().not_after.timestamp());
+    let ends = chain.iter().filter_map(parse_x509).map(|c| c.validity().not_after.timestamp());
     ends.min().unwrap_or_default()
 }

@@ -12,14 +12,14 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 /// parser to report.
 pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
     let bytes = std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
-    Ok(match synod_base::text_of(&bytes) {
+    Ok(match synod_base::decode_text(&bytes) {
         Ok(text) => text.into_bytes(),
         Err(_) => bytes,
     })
 }
 
 /// Parses a private key. The error message is meant to follow the file name.
-pub(crate) fn secret(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
+pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
         let encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
         match encrypted {
@@ -34,11 +34,11 @@ pub(crate) fn secret(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
 
 /// Pairs a certificate chain with its key and checks that they match. rustls's own check uses
 /// webpki, which rejects X.509 version 1.
-pub fn fitted(
+pub fn certified_key(
     chain: Vec<CertificateDer<'static>>,
     secret: &PrivateKeyDer<'_>,
 ) -> Result<Arc<SingleCertAndKey>, rustls::Error> {
-    let key = crate::provider::own_key(secret)?;
+    let key = crate::provider::load_signing_key(secret)?;
     let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
     let (_, read) = X509Certificate::from_der(own).map_err(|_| CertificateError::BadEncoding)?;
     if key.public_key().is_some_and(|public| *public != *read.public_key().raw) {
@@ -48,7 +48,7 @@ pub fn fitted(
 }
 
 /// Explains why a certificate and a key cannot be used together.
-pub(crate) fn misfit(e: &rustls::Error) -> &'static str {
+pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
     match e {
         rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",
         _ => {
@@ -65,17 +65,17 @@ mod tests {
     fn a_key_that_cannot_be_used_says_why() {
         let encrypted =
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAA==\n-----END ENCRYPTED PRIVATE KEY-----\n";
-        let why = |pem: &str| secret(pem.as_bytes()).expect_err("no key");
+        let why = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
         assert!(why(encrypted).contains("has a password"), "{}", why(encrypted));
         assert!(why("hello").contains("no key in PEM"), "{}", why("hello"));
         let pair =
             |name: &str| crate::self_signed(vec![name.into()], std::time::Duration::from_secs(60));
         let (a, b) = (pair("a").expect("a pair"), pair("b").expect("a pair"));
         let own = Some((a.cert.as_bytes(), b.key.as_bytes()));
-        let why = crate::caller::config(a.cert.as_bytes(), own).expect_err("no pair");
+        let why = crate::client::config(a.cert.as_bytes(), own).expect_err("no pair");
         assert!(why.ends_with("the key belongs to another certificate"), "{why}");
     }
-    use crate::tls::certificates;
+    use crate::config::parse_certificates;
 
     #[test]
     fn a_certificate_from_an_editor_is_read() {
@@ -91,7 +91,7 @@ mod tests {
             wide.collect(),
         ] {
             std::fs::write(file.path(), saved).expect("written");
-            let found = certificates(&read(file.path()).expect("readable")).expect("a certificate");
+            let found = parse_certificates(&read(file.path()).expect("readable")).expect("a certificate");
             assert_eq!(&found[..], [cert.der().clone()]);
         }
     }

@@ -18,14 +18,14 @@ use std::fmt;
 use std::sync::{Arc, LazyLock};
 
 /// The size of a P-521 scalar, in bytes.
-pub(crate) const NUMBER: usize = 66;
+pub(crate) const P521_SCALAR_BYTES: usize = 66;
 const SCHEME: SignatureScheme = SignatureScheme::ECDSA_NISTP521_SHA512;
 
 /// All supported verification algorithms, built once and leaked.
-static KNOWN: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     let ring = default_provider().signature_verification_algorithms;
-    let all = ring.all.iter().copied().chain(METHODS);
-    let own: &'static [&'static dyn SignatureVerificationAlgorithm] = &[METHODS[2]];
+    let all = ring.all.iter().copied().chain(P521_VERIFIERS);
+    let own: &'static [&'static dyn SignatureVerificationAlgorithm] = &[P521_VERIFIERS[2]];
     let mapping = ring.mapping.iter().copied().chain([(SCHEME, own)]);
     WebPkiSupportedAlgorithms {
         all: Vec::leak(all.collect()),
@@ -36,31 +36,31 @@ static KNOWN: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
 /// Returns ring's crypto provider, extended with P-521.
 pub fn provider() -> CryptoProvider {
     CryptoProvider {
-        signature_verification_algorithms: *KNOWN,
-        key_provider: &Keys,
+        signature_verification_algorithms: *ALGORITHMS,
+        key_provider: &KeyLoader,
         ..default_provider()
     }
 }
 
 /// ECDSA verification on P-521 with a given hash.
-struct Method {
+struct P521Verifier {
     hash: &'static digest::Algorithm,
     id: AlgorithmIdentifier,
 }
 
-const METHODS: [&dyn SignatureVerificationAlgorithm; 3] = [
-    &Method { hash: &digest::SHA256, id: alg_id::ECDSA_SHA256 },
-    &Method { hash: &digest::SHA384, id: alg_id::ECDSA_SHA384 },
-    &Method { hash: &digest::SHA512, id: alg_id::ECDSA_SHA512 },
+const P521_VERIFIERS: [&dyn SignatureVerificationAlgorithm; 3] = [
+    &P521Verifier { hash: &digest::SHA256, id: alg_id::ECDSA_SHA256 },
+    &P521Verifier { hash: &digest::SHA384, id: alg_id::ECDSA_SHA384 },
+    &P521Verifier { hash: &digest::SHA512, id: alg_id::ECDSA_SHA512 },
 ];
 
-impl fmt::Debug for Method {
+impl fmt::Debug for P521Verifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "P-521 with {:?}", self.hash)
     }
 }
 
-impl SignatureVerificationAlgorithm for Method {
+impl SignatureVerificationAlgorithm for P521Verifier {
     fn verify_signature(
         &self,
         public_key: &[u8],
@@ -70,9 +70,9 @@ impl SignatureVerificationAlgorithm for Method {
         let key = VerifyingKey::from_sec1_bytes(public_key).map_err(|_| InvalidSignature)?;
         let signature = Signature::from_der(signature).map_err(|_| InvalidSignature)?;
         // Left-pad the hash to the scalar size, because the `p521` crate rejects short ones.
-        let mut hash = [0; NUMBER];
+        let mut hash = [0; P521_SCALAR_BYTES];
         let short = digest::digest(self.hash, message);
-        hash[NUMBER - short.as_ref().len()..].copy_from_slice(short.as_ref());
+        hash[P521_SCALAR_BYTES - short.as_ref().len()..].copy_from_slice(short.as_ref());
         key.verify_prehash(&hash, &signature).map_err(|_| InvalidSignature)
     }
 
@@ -86,16 +86,16 @@ impl SignatureVerificationAlgorithm for Method {
 }
 
 #[derive(Debug)]
-struct Keys;
+struct KeyLoader;
 
-impl KeyProvider for Keys {
+impl KeyProvider for KeyLoader {
     fn load_private_key(&self, key: PrivateKeyDer<'static>) -> Result<Arc<dyn SigningKey>, Error> {
-        own_key(&key)
+        load_signing_key(&key)
     }
 }
 
 /// Loads a private key of any supported type.
-pub(crate) fn own_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
+pub(crate) fn load_signing_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Error> {
     any_supported_type(key).or_else(|unknown| {
         let secret = match key {
             PrivateKeyDer::Pkcs8(key) => {
@@ -109,24 +109,24 @@ pub(crate) fn own_key(key: &PrivateKeyDer<'_>) -> Result<Arc<dyn SigningKey>, Er
         let public = public.map_err(|e| Error::General(e.to_string()))?.into_vec();
         let own =
             OwnKey::from_slice(&secret.to_bytes()).map_err(|e| Error::General(e.to_string()))?;
-        Ok(Arc::new(Own { own: own.into(), public }) as Arc<dyn SigningKey>)
+        Ok(Arc::new(P521Key { private: own.into(), public }) as Arc<dyn SigningKey>)
     })
 }
 
 /// A P-521 key pair.
 #[derive(Clone)]
-struct Own {
-    own: Arc<OwnKey>,
+struct P521Key {
+    private: Arc<OwnKey>,
     public: Vec<u8>,
 }
 
-impl fmt::Debug for Own {
+impl fmt::Debug for P521Key {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a key on P-521")
     }
 }
 
-impl SigningKey for Own {
+impl SigningKey for P521Key {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         offered.contains(&SCHEME).then(|| Box::new(self.clone()) as Box<dyn Signer>)
     }
@@ -140,10 +140,10 @@ impl SigningKey for Own {
     }
 }
 
-impl Signer for Own {
+impl Signer for P521Key {
     fn sign(&self, message: &[u8]) -> Result<Vec<u8>, Error> {
         let signature: Signature = self
-            .own
+            .private
             .try_sign(message)
             .map_err(|_| Error::General("signing with a key on P-521 failed".into()))?;
         Ok(signature.to_der().as_bytes().to_vec())

@@ -8,7 +8,7 @@ use std::fmt::Write;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Followed by eight bytes of Unix time in ms, and eight random bytes: RFC 5280 allows 20 in all.
-const MARK: &[u8] = b"SYND";
+const MAGIC: &[u8] = b"SYND";
 const RANDOM_BYTES: usize = 8;
 
 /// Returns a new serial number for a certificate that is issued at `now`.
@@ -16,12 +16,12 @@ pub(crate) fn generate(now: SystemTime) -> Result<Vec<u8>, String> {
     let ms = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64);
     let mut random = [0; RANDOM_BYTES];
     SystemRandom::new().fill(&mut random).map_err(|_| "the system has no entropy")?;
-    Ok([MARK, &ms.to_be_bytes()[..], &random[..]].concat())
+    Ok([MAGIC, &ms.to_be_bytes()[..], &random[..]].concat())
 }
 
 /// Returns the time of issue, if [`generate`] made this serial number.
 pub(crate) fn issued_ms(serial: &[u8]) -> Option<u64> {
-    let (ms, random) = serial.strip_prefix(MARK)?.split_first_chunk::<8>()?;
+    let (ms, random) = serial.strip_prefix(MAGIC)?.split_first_chunk::<8>()?;
     (random.len() == RANDOM_BYTES).then(|| u64::from_be_bytes(*ms))
 }
 

@@ -23,14 +23,14 @@ use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
 /// The trust anchors and the supported signature algorithms.
 #[derive(Debug, Clone)]
-struct Trusted {
+struct TrustAnchors {
     certificates: Arc<[CertificateDer<'static>]>,
-    known: WebPkiSupportedAlgorithms,
+    algorithms: WebPkiSupportedAlgorithms,
 }
 
 /// The purpose for which a certificate is presented.
 #[derive(Clone, Copy)]
-enum Use {
+enum Purpose {
     Client,
     Server,
 }
@@ -40,36 +40,36 @@ fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> 
 }
 
 /// Returns whether `now` is within the certificate's validity period.
-fn is_in_time(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+fn is_valid_at(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
     let (validity, now) = (certificate.validity(), now.as_secs() as i64);
     (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
 }
 
 /// Checks the extended key usage. A certificate without that extension is valid for any purpose.
-fn is_for(certificate: &X509Certificate<'_>, used: Use) -> bool {
+fn allows_purpose(certificate: &X509Certificate<'_>, purpose: Purpose) -> bool {
     let Ok(named) = certificate.extended_key_usage() else { return false };
     named.map(|named| named.value).is_none_or(|named| {
         named.any
-            || matches!(used, Use::Client) && named.client_auth
-            || matches!(used, Use::Server) && named.server_auth
+            || matches!(purpose, Purpose::Client) && named.client_auth
+            || matches!(purpose, Purpose::Server) && named.server_auth
     })
 }
 
-impl Trusted {
+impl TrustAnchors {
     fn has_signed(&self, own: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
         let method = own.signature_algorithm.algorithm.as_bytes();
         // Compare the OID, skipping its DER tag and length.
         let is_meant = |id: &[u8]| id.get(2..).is_some_and(|id| id.starts_with(method));
         let key = &authority.public_key().subject_public_key.data;
         let text = own.tbs_certificate.as_ref();
-        let mut methods = self.known.all.iter().filter(|m| is_meant(m.signature_alg_id().as_ref()));
+        let mut methods = self.algorithms.all.iter().filter(|m| is_meant(m.signature_alg_id().as_ref()));
         own.issuer().as_raw() == authority.subject().as_raw()
             && methods.any(|m| m.verify_signature(key, text, &own.signature_value.data).is_ok())
     }
 
     /// Returns whether the fallback accepts a certificate that webpki rejected.
-    fn takes(&self, own: &CertificateDer<'_>, used: Use, now: UnixTime) -> bool {
-        let Some(read_own) = read(own).filter(|own| is_in_time(own, now) && is_for(own, used))
+    fn accepts(&self, own: &CertificateDer<'_>, purpose: Purpose, now: UnixTime) -> bool {
+        let Some(read_own) = read(own).filter(|own| is_valid_at(own, now) && allows_purpose(own, purpose))
         else {
             return false;
         };
@@ -78,7 +78,7 @@ impl Trusted {
         }
         let signs = |authority: &X509Certificate<'_>| {
             let may = authority.version() == X509Version::V1 || authority.is_ca();
-            may && is_in_time(authority, now) && self.has_signed(&read_own, authority)
+            may && is_valid_at(authority, now) && self.has_signed(&read_own, authority)
         };
         read_own.version() == X509Version::V1
             && self.certificates.iter().filter_map(read).any(|authority| signs(&authority))
@@ -93,7 +93,7 @@ impl Trusted {
     ) -> Result<HandshakeSignatureValid, Error> {
         let own = read(own).ok_or(CertificateError::BadEncoding)?;
         let key = &own.public_key().subject_public_key.data;
-        let methods = self.known.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let methods = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut methods = methods.flat_map(|(_, all)| *all);
         match methods.any(|m| m.verify_signature(key, message, signed.signature()).is_ok()) {
             true => Ok(HandshakeSignatureValid::assertion()),
@@ -109,7 +109,7 @@ impl Trusted {
     ) -> Result<HandshakeSignatureValid, Error> {
         let own = read(own).ok_or(CertificateError::BadEncoding)?;
         let key = SubjectPublicKeyInfoDer::from(own.public_key().raw);
-        verify_tls13_signature_with_raw_key(message, &key, signed, &self.known)
+        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
     }
 }
 
@@ -142,12 +142,12 @@ macro_rules! signatures {
 }
 
 #[derive(Debug)]
-struct Clients {
+struct ClientVerifier {
     usual: Arc<dyn ClientCertVerifier>,
-    trusted: Trusted,
+    trusted: TrustAnchors,
 }
 
-impl ClientCertVerifier for Clients {
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
         self.usual.client_auth_mandatory()
     }
@@ -159,11 +159,11 @@ impl ClientCertVerifier for Clients {
     fn verify_client_cert(
         &self,
         own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.usual.verify_client_cert(own, others, now).or_else(|why| {
-            match self.trusted.takes(own, Use::Client, now) {
+        self.usual.verify_client_cert(own, intermediates, now).or_else(|why| {
+            match self.trusted.accepts(own, Purpose::Client, now) {
                 true => Ok(ClientCertVerified::assertion()),
                 false => Err(why),
             }
@@ -174,22 +174,22 @@ impl ClientCertVerifier for Clients {
 }
 
 #[derive(Debug)]
-struct Servers {
+struct ServerVerifier {
     usual: Arc<WebPkiServerVerifier>,
-    trusted: Trusted,
+    trusted: TrustAnchors,
 }
 
-impl ServerCertVerifier for Servers {
+impl ServerCertVerifier for ServerVerifier {
     fn verify_server_cert(
         &self,
         own: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         status: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.usual.verify_server_cert(own, others, name, status, now).or_else(|why| {
-            if !self.trusted.takes(own, Use::Server, now) {
+        self.usual.verify_server_cert(own, intermediates, name, status, now).or_else(|why| {
+            if !self.trusted.accepts(own, Purpose::Server, now) {
                 return Err(why);
             }
             verify_server_name(&ParsedCertificate::try_from(own)?, name)?;
@@ -200,37 +200,37 @@ impl ServerCertVerifier for Servers {
     signatures!();
 }
 
-fn store(certificates: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, String> {
+fn root_store(certificates: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
     for certificate in certificates {
-        roots.add(certificate.clone()).map_err(|_| crate::tls::BROKEN.to_owned())?;
+        roots.add(certificate.clone()).map_err(|_| crate::config::DAMAGED_CERTIFICATE.to_owned())?;
     }
     Ok(Arc::new(roots))
 }
 
 /// Returns a verifier for client certificates from these CAs. With `optional`, it also accepts
 /// clients without a certificate.
-pub(crate) fn clients(
+pub(crate) fn client_verifier(
     authorities: &[CertificateDer<'static>],
     optional: bool,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, String> {
-    let usual = WebPkiClientVerifier::builder_with_provider(store(authorities)?, provider.clone());
+    let usual = WebPkiClientVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
     let usual = if optional { usual.allow_unauthenticated() } else { usual };
     let usual = usual.build().map_err(|e| e.to_string())?;
-    Ok(Arc::new(Clients { usual, trusted: trusted(authorities, provider) }))
+    Ok(Arc::new(ClientVerifier { usual, trusted: trusted(authorities, provider) }))
 }
 
 /// Returns a verifier for server certificates from these CAs.
-pub fn servers(
+pub fn server_verifier(
     authorities: &[CertificateDer<'static>],
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ServerCertVerifier>, String> {
-    let usual = WebPkiServerVerifier::builder_with_provider(store(authorities)?, provider.clone());
+    let usual = WebPkiServerVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
     let usual = usual.build().map_err(|e| e.to_string())?;
-    Ok(Arc::new(Servers { usual, trusted: trusted(authorities, provider) }))
+    Ok(Arc::new(ServerVerifier { usual, trusted: trusted(authorities, provider) }))
 }
 
-fn trusted(authorities: &[CertificateDer<'static>], provider: &CryptoProvider) -> Trusted {
-    Trusted { certificates: authorities.into(), known: provider.signature_verification_algorithms }
+fn trusted(authorities: &[CertificateDer<'static>], provider: &CryptoProvider) -> TrustAnchors {
+    TrustAnchors { certificates: authorities.into(), algorithms: provider.signature_verification_algorithms }
 }

@@ -8,7 +8,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use synod_net::{Authority, CallerTls, MEMBER, Pair, PeerCertificate, Stream, Tls, TlsOptions};
+use synod_net::{ClusterCa, ClientTls, MEMBER_COMMON_NAME, CertPair, PeerCertificate, Stream, Tls, TlsOptions};
 use tempfile::TempDir;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -17,7 +17,7 @@ const DAY: Duration = Duration::from_secs(24 * 3_600);
 
 struct Files {
     dir: TempDir,
-    authority: Authority,
+    authority: ClusterCa,
 }
 
 fn write_secret(path: &Path, text: &str) {
@@ -29,10 +29,10 @@ fn write_secret(path: &Path, text: &str) {
 impl Files {
     fn new() -> Files {
         let dir = tempfile::tempdir().expect("a folder");
-        write_secret(&dir.path().join("cluster.pem"), &Authority::make().expect("an authority"));
-        let authority = Authority::open(&dir.path().join("cluster.pem")).expect("it is one");
+        write_secret(&dir.path().join("cluster.pem"), &ClusterCa::generate().expect("an authority"));
+        let authority = ClusterCa::open(&dir.path().join("cluster.pem")).expect("it is one");
         let files = Files { dir, authority };
-        files.certify("server", MEMBER, &["127.0.0.1", "n1.test"], DAY);
+        files.certify("server", MEMBER_COMMON_NAME, &["127.0.0.1", "n1.test"], DAY);
         files
     }
 
@@ -42,7 +42,7 @@ impl Files {
 
     fn certify(&self, file: &str, name: &str, hosts: &[&str], life: Duration) {
         let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
-        let Pair { cert, key } = self.authority.certify(name, hosts, life).expect("a pair");
+        let CertPair { cert, key } = self.authority.issue(name, hosts, life).expect("a pair");
         std::fs::write(self.at(&format!("{file}.pem")), cert).expect("a file");
         std::fs::write(self.at(&format!("{file}.key")), key).expect("a file");
     }
@@ -56,10 +56,10 @@ impl Files {
         }
     }
 
-    fn caller(&self, name: &str) -> CallerTls {
+    fn caller(&self, name: &str) -> ClientTls {
         let (cert, key) = (self.at(&format!("{name}.pem")), self.at(&format!("{name}.key")));
         let own = (!name.is_empty()).then_some((&*cert, &*key));
-        CallerTls::open(&self.at("cluster.pem"), own).expect("a caller")
+        ClientTls::open(&self.at("cluster.pem"), own).expect("a caller")
     }
 
     /// A list with the certificate in this file, by whomever: only its number counts.
@@ -136,7 +136,7 @@ async fn who_is_not_let_in_is_counted_by_reason() {
     for (options, caller, expected) in [
         (files.options(), files.caller("ann"), None),
         (files.options(), files.caller(""), Some("no_certificate")),
-        (TlsOptions { optional: true, ..files.options() }, files.caller(""), None),
+        (TlsOptions { client_cert_optional: true, ..files.options() }, files.caller(""), None),
         (files.options(), files.caller("late"), Some("expired")),
         (files.options(), stranger.caller("ann"), Some("ours_refused")),
         (named.clone(), files.caller("ann"), None),
@@ -218,7 +218,7 @@ async fn whoever_speaks_in_the_plain_is_served_only_if_he_may_be() {
 #[tokio::test]
 async fn a_caller_uses_a_replaced_cluster_file_at_once() {
     let (old, new) = (Files::new(), Files::new());
-    let caller = Authority::caller(&old.at("cluster.pem"), "ann").expect("a caller");
+    let caller = ClusterCa::client_tls(&old.at("cluster.pem"), "ann").expect("a caller");
     let node = Tls::open(new.options()).expect("it fits");
     std::fs::copy(new.at("cluster.pem"), old.at("next.pem")).expect("a copy");
     std::fs::rename(old.at("next.pem"), old.at("cluster.pem")).expect("renamed");
@@ -235,9 +235,9 @@ async fn nodes_move_from_one_authority_to_the_next() {
     let node = |content: &str| {
         let mut files = Files::new();
         write_secret(&files.at("cluster.pem"), content);
-        files.authority = Authority::open(&files.at("cluster.pem")).expect("it has one");
-        files.certify("server", MEMBER, &["127.0.0.1"], DAY);
-        let options = TlsOptions { names: vec![MEMBER.into()], ..files.options() };
+        files.authority = ClusterCa::open(&files.at("cluster.pem")).expect("it has one");
+        files.certify("server", MEMBER_COMMON_NAME, &["127.0.0.1"], DAY);
+        let options = TlsOptions { names: vec![MEMBER_COMMON_NAME.into()], ..files.options() };
         (Tls::open(options).expect("it fits"), files)
     };
     let rounds = [first.clone(), format!("{first}{last}"), format!("{last}{first}"), last];
@@ -256,11 +256,11 @@ fn a_cluster_file_is_for_its_nodes_alone() {
     let files = Files::new();
     let path = files.at("cluster.pem");
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("its own");
-    assert!(Authority::open(&path).expect_err("too open").contains("chmod 600"));
+    assert!(ClusterCa::open(&path).expect_err("too open").contains("chmod 600"));
     write_secret(&path, &files.authority.pem());
-    assert!(Authority::open(&path).expect_err("no key").contains("no cluster file"));
+    assert!(ClusterCa::open(&path).expect_err("no key").contains("no cluster file"));
     assert!(!files.authority.pem().contains("PRIVATE"));
-    let missing = Authority::open(&files.at("none.pem")).expect_err("there is none");
+    let missing = ClusterCa::open(&files.at("none.pem")).expect_err("there is none");
     assert!(missing.contains("synod cluster-file"), "{missing}");
 }
 
@@ -285,10 +285,10 @@ async fn certificates_are_taken_that_gos_programs_take() {
     ] {
         for version in ["TLS1.2", "TLS1.3"] {
             let mut options = listens(node, ca);
-            options.strength.max = version.into();
+            options.cipher_policy.max = version.into();
             let tls = Tls::open(options).expect("it fits");
             let (cert, key) = (at(&format!("{user}.pem")), at(&format!("{user}.key")));
-            let caller = CallerTls::open(&at(ca), Some((&cert, &key))).expect("a caller");
+            let caller = ClientTls::open(&at(ca), Some((&cert, &key))).expect("a caller");
             let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
             let (accepted, talks) = meet(&tls, dial).await;
             let name = accepted.as_ref().ok().and_then(|(_, shown)| shown.name.clone());

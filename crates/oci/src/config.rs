@@ -3,20 +3,20 @@
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// Docker's default `PATH`, for images that set none.
-const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Docker's default `DEFAULT_PATH`, for images that set none.
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// The parts of an image configuration that are needed to start a container.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
-pub struct Config {
+pub struct ImageConfig {
     /// The execution parameters.
     #[serde(default)]
-    config: Option<Start>,
+    config: Option<ExecConfig>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
-struct Start {
+struct ExecConfig {
     user: String,
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
@@ -41,22 +41,22 @@ const SIGNALS: [(&str, i32); 9] = [
 ];
 const SIGNAL_MAX: i32 = 64;
 
-impl Config {
+impl ImageConfig {
     /// Parses an image configuration.
-    pub fn read(text: &[u8]) -> Result<Config, String> {
+    pub fn parse(text: &[u8]) -> Result<ImageConfig, String> {
         serde_json::from_slice(text).map_err(|e| format!("its configuration cannot be read: {e}"))
     }
 
-    fn start(&self) -> Start {
+    fn exec_config(&self) -> ExecConfig {
         self.config.clone().unwrap_or_default()
     }
 
     /// Returns the program and its arguments. As with `docker run`, `said` replaces the image's
     /// `CMD` and follows its `ENTRYPOINT`.
-    pub fn command(&self, said: &[String]) -> Result<Vec<String>, String> {
-        let start = self.start();
+    pub fn command(&self, overrides: &[String]) -> Result<Vec<String>, String> {
+        let start = self.exec_config();
         let own = start.cmd.unwrap_or_default();
-        let rest = if said.is_empty() { own } else { said.to_vec() };
+        let rest = if overrides.is_empty() { own } else { overrides.to_vec() };
         let all: Vec<String> =
             start.entrypoint.unwrap_or_default().into_iter().chain(rest).collect();
         match all.first().is_some_and(|program| !program.is_empty()) {
@@ -66,36 +66,36 @@ impl Config {
     }
 
     /// Returns the image's environment, overridden by `said`.
-    pub fn env(&self, said: &BTreeMap<String, String>, home: &str) -> BTreeMap<String, String> {
-        let own = self.start().env.unwrap_or_default();
+    pub fn env(&self, overrides: &BTreeMap<String, String>, home: &str) -> BTreeMap<String, String> {
+        let own = self.exec_config().env.unwrap_or_default();
         let own = own.iter().filter_map(|pair| pair.split_once('='));
-        let usual = [("PATH", PATH), ("HOME", home)].into_iter();
-        let own = usual.chain(own).map(|(name, value)| (name.to_owned(), value.to_owned()));
-        own.chain(said.clone()).collect()
+        let defaults = [("PATH", DEFAULT_PATH), ("HOME", home)].into_iter();
+        let own = defaults.chain(own).map(|(name, value)| (name.to_owned(), value.to_owned()));
+        own.chain(overrides.clone()).collect()
     }
 
     /// Returns the working directory.
-    pub fn folder(&self) -> String {
-        match self.start().working_dir {
-            folder if folder.starts_with('/') => folder,
-            folder => format!("/{folder}"),
+    pub fn working_dir(&self) -> String {
+        match self.exec_config().working_dir {
+            dir if dir.starts_with('/') => dir,
+            dir => format!("/{dir}"),
         }
     }
 
-    /// Returns the user as `NAME` or `UID`, optionally with `:GROUP`. Empty means root.
+    /// Returns the user as `NAME` or `UID`, optionally with `GROUP`. Empty means root.
     pub fn user(&self) -> String {
-        self.start().user
+        self.exec_config().user
     }
 
     /// Returns the paths declared with `VOLUME`.
     pub fn volumes(&self) -> Vec<String> {
-        let volumes = self.start().volumes;
+        let volumes = self.exec_config().volumes;
         volumes.as_object().map(|paths| paths.keys().cloned().collect()).unwrap_or_default()
     }
 
     /// Returns the number of the image's stop signal, if it sets a valid one.
     pub fn stop_signal(&self) -> Option<i32> {
-        let text = self.start().stop_signal?;
+        let text = self.exec_config().stop_signal?;
         let name = text.trim().to_ascii_uppercase();
         let name = name.strip_prefix("SIG").unwrap_or(&name);
         let known = SIGNALS.iter().find(|(known, _)| *known == name).map(|(_, number)| *number);
@@ -107,8 +107,8 @@ impl Config {
 mod tests {
     use super::*;
 
-    fn config(text: &str) -> Config {
-        Config::read(format!("{{\"config\":{text}}}").as_bytes()).expect("a configuration")
+    fn config(text: &str) -> ImageConfig {
+        ImageConfig::parse(format!("{{\"config\":{text}}}").as_bytes()).expect("a configuration")
     }
 
     #[test]
@@ -120,7 +120,7 @@ mod tests {
         let plain = config(r#"{"Entrypoint":null,"Cmd":["a","b"]}"#);
         assert_eq!(plain.command(&[]), Ok(words("a b")));
         assert_eq!(plain.command(&words("sh")), Ok(words("sh")));
-        let none = Config::read(b"{}").expect("one without a start");
+        let none = ImageConfig::parse(b"{}").expect("one without a start");
         assert!(none.command(&[]).is_err_and(|why| why.contains("--command")));
         assert_eq!(none.command(&words("sh")), Ok(words("sh")));
     }
@@ -130,16 +130,16 @@ mod tests {
         let image = config(
             r#"{"Env":["PATH=/own","A=1","B=x=y"],"WorkingDir":"srv","User":"web","StopSignal":"SIGQUIT"}"#,
         );
-        let said = [("A".to_owned(), "2".to_owned())].into();
-        let env = image.env(&said, "/home/web");
+        let overrides = [("A".to_owned(), "2".to_owned())].into();
+        let env = image.env(&overrides, "/home/web");
         let get = |name: &str| env.get(name).map(String::as_str);
         assert_eq!((get("PATH"), get("A"), get("B")), (Some("/own"), Some("2"), Some("x=y")));
-        assert_eq!((get("HOME"), &*image.folder()), (Some("/home/web"), "/srv"));
+        assert_eq!((get("HOME"), &*image.working_dir()), (Some("/home/web"), "/srv"));
         assert_eq!((&*image.user(), image.stop_signal()), ("web", Some(3)));
         for (text, signal) in [("9", Some(9)), ("sigterm", Some(15)), ("0", None), ("X", None)] {
             assert_eq!(config(&format!("{{\"StopSignal\":{text:?}}}")).stop_signal(), signal);
         }
-        assert_eq!(config("{}").folder(), "/");
+        assert_eq!(config("{}").working_dir(), "/");
     }
 
     #[test]

@@ -7,12 +7,12 @@
 
 mod config;
 mod manifest;
-mod name;
+mod reference;
 mod spec;
 mod user;
 
-pub use config::Config;
-pub use manifest::{Descriptor, KINDS, MANIFEST_MAX, Manifest, Platform};
-pub use name::{Digest, Named, check_name, check_tag};
-pub use spec::Spec;
+pub use config::ImageConfig;
+pub use manifest::{Descriptor, MEDIA_TYPES, MANIFEST_MAX, Manifest, Platform};
+pub use reference::{Digest, ImageReference, validate_name, validate_tag};
+pub use spec::RuntimeSpec;
 pub use user::User;

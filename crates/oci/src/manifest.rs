@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// The maximum manifest size in bytes, as in Docker's registry.
 pub const MANIFEST_MAX: usize = 4 << 20;
 /// The media types: two for image manifests, then two for indexes.
-pub const KINDS: [&str; 4] = [
+pub const MEDIA_TYPES: [&str; 4] = [
     "application/vnd.docker.distribution.manifest.v2+json",
     "application/vnd.oci.image.manifest.v1+json",
     "application/vnd.docker.distribution.manifest.list.v2+json",
@@ -54,7 +54,7 @@ pub enum Manifest {
         layers: Vec<Descriptor>,
     },
     /// The same image for several platforms.
-    List(Vec<Descriptor>),
+    Index(Vec<Descriptor>),
 }
 
 #[derive(Deserialize)]
@@ -73,42 +73,42 @@ struct Document {
 
 impl Manifest {
     /// Parses a manifest that was sent or stored with the media type `kind`.
-    pub fn read(kind: &str, text: &[u8]) -> Result<Manifest, String> {
-        if !KINDS.contains(&kind) {
-            return Err(format!("{kind:?} is the type of no manifest that is known here"));
+    pub fn parse(media_type: &str, text: &[u8]) -> Result<Manifest, String> {
+        if !MEDIA_TYPES.contains(&media_type) {
+            return Err(format!("{media_type:?} is the type of no manifest that is known here"));
         }
         let document: Document = serde_json::from_slice(text)
             .map_err(|e| format!("the manifest cannot be read: {e}"))?;
         if document.schema_version != 2 {
             return Err(format!("the manifest has schema {}, not 2", document.schema_version));
         }
-        if let Some(own) = document.media_type.filter(|own| own != kind) {
-            return Err(format!("the manifest says that it is {own:?}, and was sent as {kind:?}"));
+        if let Some(own) = document.media_type.filter(|own| own != media_type) {
+            return Err(format!("the manifest says that it is {own:?}, and was sent as {media_type:?}"));
         }
         match (document.config, document.manifests) {
-            (Some(config), None) if KINDS[..2].contains(&kind) => {
+            (Some(config), None) if MEDIA_TYPES[..2].contains(&media_type) => {
                 Ok(Manifest::Image { config, layers: document.layers })
             }
-            (None, Some(all)) if KINDS[2..].contains(&kind) => Ok(Manifest::List(all)),
-            _ => Err(format!("the manifest has not what {kind:?} must have")),
+            (None, Some(all)) if MEDIA_TYPES[2..].contains(&media_type) => Ok(Manifest::Index(all)),
+            _ => Err(format!("the manifest has not what {media_type:?} must have")),
         }
     }
 
     /// Returns the referenced content that the registry must hold.
-    pub fn needs(&self) -> Vec<&Descriptor> {
+    pub fn required_blobs(&self) -> Vec<&Descriptor> {
         match self {
             Manifest::Image { config, layers } => {
                 let own = layers.iter().filter(|layer| layer.urls.is_empty());
                 own.chain([config]).collect()
             }
-            Manifest::List(all) => all.iter().collect(),
+            Manifest::Index(all) => all.iter().collect(),
         }
     }
 }
 
 impl Platform {
     /// Returns whether this is Linux on `arch`, which uses Rust's naming.
-    pub fn fits(&self, arch: &str) -> bool {
+    pub fn matches(&self, arch: &str) -> bool {
         let own = match arch {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     fn descriptor(byte: u8) -> String {
-        let digest = Digest::of(&[byte; 32]);
+        let digest = Digest::from_sha256(&[byte; 32]);
         format!(
             "{{\"mediaType\":\"x\",\"digest\":\"{digest}\",\"size\":5,\
              \"platform\":{{\"os\":\"linux\",\"architecture\":\"arm64\"}}}}"
@@ -139,16 +139,16 @@ mod tests {
             descriptor(1),
             descriptor(2)
         );
-        let image = Manifest::read(KINDS[1], text.as_bytes()).expect("an image");
-        assert_eq!(image.needs().len(), 2);
-        assert!(Manifest::read(KINDS[3], text.as_bytes()).is_err());
-        assert!(Manifest::read("text/plain", text.as_bytes()).is_err());
+        let image = Manifest::parse(MEDIA_TYPES[1], text.as_bytes()).expect("an image");
+        assert_eq!(image.required_blobs().len(), 2);
+        assert!(Manifest::parse(MEDIA_TYPES[3], text.as_bytes()).is_err());
+        assert!(Manifest::parse("text/plain", text.as_bytes()).is_err());
         let text = format!("{{\"schemaVersion\":2,\"manifests\":[{}]}}", descriptor(1));
-        let Ok(Manifest::List(all)) = Manifest::read(KINDS[2], text.as_bytes()) else {
+        let Ok(Manifest::Index(all)) = Manifest::parse(MEDIA_TYPES[2], text.as_bytes()) else {
             panic!("no list");
         };
         let platform = all[0].platform.clone().expect("a platform");
-        assert!(platform.fits("aarch64") && !platform.fits("x86_64"));
+        assert!(platform.matches("aarch64") && !platform.matches("x86_64"));
         for bad in [
             "{}",
             "{\"schemaVersion\":1}",
@@ -156,7 +156,7 @@ mod tests {
             &format!("{{\"schemaVersion\":2,\"mediaType\":\"x\",\"config\":{}}}", descriptor(1)),
             "{\"schemaVersion\":2,\"config\":{\"digest\":\"sha256:1\",\"size\":1}}",
         ] {
-            assert!(Manifest::read(KINDS[0], bad.as_bytes()).is_err(), "{bad}");
+            assert!(Manifest::parse(MEDIA_TYPES[0], bad.as_bytes()).is_err(), "{bad}");
         }
     }
 }

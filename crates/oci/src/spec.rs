@@ -53,7 +53,7 @@ const MOUNTS: [(&str, &str, &[&str]); 7] = [
 
 /// The parameters of a container.
 #[derive(Clone, Debug)]
-pub struct Spec {
+pub struct RuntimeSpec {
     /// The root file system directory.
     pub root: String,
     /// The program and its arguments.
@@ -61,24 +61,24 @@ pub struct Spec {
     /// The environment variables.
     pub env: BTreeMap<String, String>,
     /// The working directory.
-    pub folder: String,
+    pub working_dir: String,
     /// The user to run as.
     pub user: User,
     /// The cgroup path, relative to the runtime's cgroup.
-    pub group: String,
+    pub cgroup: String,
     /// Read-only bind mounts, as (host path, container path).
-    pub shown: Vec<(String, String)>,
+    pub bind_mounts: Vec<(String, String)>,
 }
 
-impl Spec {
+impl RuntimeSpec {
     /// Returns the contents of `config.json`.
-    pub fn document(&self) -> Value {
+    pub fn to_json(&self) -> Value {
         let mount = |(target, kind, options): &(&str, &str, &[&str])| json!({ "destination": target, "type": kind, "source": kind, "options": options });
-        let show = |(file, target): &(String, String)| {
+        let bind = |(file, target): &(String, String)| {
             let options = ["bind", "ro", "rprivate"];
             json!({ "destination": target, "type": "bind", "source": file, "options": options })
         };
-        let mounts = MOUNTS.iter().map(mount).chain(self.shown.iter().map(show));
+        let mounts = MOUNTS.iter().map(mount).chain(self.bind_mounts.iter().map(bind));
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
         json!({
@@ -88,7 +88,7 @@ impl Spec {
                 "user": { "uid": uid, "gid": gid, "additionalGids": groups },
                 "args": self.command,
                 "env": env.collect::<Vec<_>>(),
-                "cwd": self.folder,
+                "cwd": self.working_dir,
                 "capabilities": {
                     "bounding": CAPABILITIES,
                     "effective": CAPABILITIES,
@@ -98,7 +98,7 @@ impl Spec {
             "root": { "path": self.root },
             "mounts": mounts.collect::<Vec<_>>(),
             "linux": {
-                "cgroupsPath": self.group,
+                "cgroupsPath": self.cgroup,
                 // Runtimes add the default devices.
                 "resources": { "devices": [{ "allow": false, "access": "rwm" }] },
                 "namespaces": [{ "type": "mount" }, { "type": "ipc" }],
@@ -116,16 +116,16 @@ mod tests {
     #[test]
     fn a_program_has_its_own_files_and_the_machines_network() {
         let user = User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() };
-        let spec = Spec {
+        let spec = RuntimeSpec {
             root: "/images/a".into(),
             command: vec!["httpd".into()],
             env: [("PORT".into(), "80".into())].into(),
-            folder: "/srv".into(),
+            working_dir: "/srv".into(),
             user,
-            group: "jobs/web.0.7".into(),
-            shown: vec![("/run/resolv.conf".into(), "/etc/resolv.conf".into())],
+            cgroup: "jobs/web.0.7".into(),
+            bind_mounts: vec![("/run/resolv.conf".into(), "/etc/resolv.conf".into())],
         };
-        let document = spec.document();
+        let document = spec.to_json();
         let namespaces = document["linux"]["namespaces"].to_string();
         assert!(!namespaces.contains("network") && !namespaces.contains("pid"), "{namespaces}");
         assert_eq!(document["process"]["env"], json!(["PORT=80"]));

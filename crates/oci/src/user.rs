@@ -14,29 +14,29 @@ pub struct User {
 }
 
 /// Splits each line into its colon-separated fields.
-fn lines(text: &str) -> impl Iterator<Item = Vec<&str>> {
+fn split_records(text: &str) -> impl Iterator<Item = Vec<&str>> {
     text.lines().map(|line| line.split(':').collect())
 }
 
 impl User {
-    /// Resolves `NAME` or `UID`, optionally with `:GROUP`. `passwd` and `group` are the contents of
+    /// Resolves `NAME` or `UID`, optionally with `GROUP`. `passwd` and `group` are the contents of
     /// the image's files, or empty.
-    pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<User, String> {
+    pub fn resolve(wanted: &str, passwd: &str, group: &str) -> Result<User, String> {
         let (user, own_group) = wanted.split_once(':').unwrap_or((wanted, ""));
         let user = if user.is_empty() { "0" } else { user };
         let number = user.parse::<u32>().ok();
-        let known = lines(passwd).find(|fields| match number {
+        let entry = split_records(passwd).find(|fields| match number {
             Some(number) => fields.get(2).and_then(|uid| uid.parse().ok()) == Some(number),
             None => fields[0] == user,
         });
-        let field = |at: usize| known.as_ref().and_then(|fields| fields.get(at).copied());
+        let field = |at: usize| entry.as_ref().and_then(|fields| fields.get(at).copied());
         let uid = number.or_else(|| field(2)?.parse().ok());
         let uid = uid.ok_or_else(|| format!("it has no user {user:?} in its /etc/passwd"))?;
         let name = field(0).unwrap_or_default();
         let gid = match own_group {
             "" => field(3).and_then(|gid| gid.parse().ok()).unwrap_or(0),
             wanted => {
-                let found = lines(group).find(|fields| fields[0] == wanted);
+                let found = split_records(group).find(|fields| fields[0] == wanted);
                 let found = found.and_then(|fields| fields.get(2)?.parse().ok());
                 found
                     .or_else(|| wanted.parse().ok())
@@ -49,7 +49,7 @@ impl User {
         };
         let of = |fields: Vec<&str>| fields.get(2)?.parse().ok();
         // An explicit group disables supplementary groups.
-        let groups = lines(group).filter(|fields| own_group.is_empty() && has(fields));
+        let groups = split_records(group).filter(|fields| own_group.is_empty() && has(fields));
         let groups = groups.filter_map(of).filter(|other| *other != gid).collect();
         let home = field(5).filter(|home| !home.is_empty()).unwrap_or("/").to_owned();
         Ok(User { uid, gid, groups, home })
@@ -65,7 +65,7 @@ mod tests {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34:x:/srv:/bin/false\n\nbad\n";
         let group = "root:x:0:\nlogs:x:40:ann,web\nwww:x:34:web\n";
         let find = |wanted: &str| {
-            let found = User::find(wanted, passwd, group)?;
+            let found = User::resolve(wanted, passwd, group)?;
             Ok::<_, String>((found.uid, found.gid, found.groups, found.home))
         };
         assert_eq!(find(""), Ok((0, 0, vec![], "/root".into())));
@@ -75,6 +75,6 @@ mod tests {
         assert_eq!(find("1000:1000"), Ok((1_000, 1_000, vec![], "/".into())));
         assert!(find("ann").is_err_and(|why| why.contains("no user \"ann\"")));
         assert!(find("web:x").is_err_and(|why| why.contains("no group \"x\"")));
-        assert_eq!(User::find("7", "", "").map(|user| (user.uid, user.gid)), Ok((7, 0)));
+        assert_eq!(User::resolve("7", "", "").map(|user| (user.uid, user.gid)), Ok((7, 0)));
     }
 }

@@ -12,28 +12,28 @@ use serde::de::{Deserialize, DeserializeOwned, Deserializer, IgnoredAny};
 use std::collections::BTreeMap;
 
 /// Parses a YAML document, which may be empty. Errors include the line and column.
-fn read<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
-    let read = synod_rules::yaml::<Option<T>>(text).map_err(|e| match e.place {
-        Some(at) => format!("line {} column {}: {}", at.line, at.column, e.why),
-        None => e.why,
+fn parse_yaml<T: DeserializeOwned + Default>(text: &str) -> Result<T, String> {
+    let read = synod_rules::yaml::<Option<T>>(text).map_err(|e| match e.position {
+        Some(at) => format!("line {} column {}: {}", at.line, at.column, e.message),
+        None => e.message,
     });
     // Treat a file with only comments as an empty mapping.
     Ok(read?.unwrap_or_default())
 }
 
 /// Parses `prometheus.yml`.
-pub fn file(text: &str) -> Result<File, String> {
-    read(text)
+pub fn parse_config(text: &str) -> Result<File, String> {
+    parse_yaml(text)
 }
 
 /// Parses a file listed in `scrape_config_files`.
-pub fn scrape_file(text: &str) -> Result<ScrapeFile, String> {
-    read(text)
+pub fn parse_scrape_file(text: &str) -> Result<ScrapeFile, String> {
+    parse_yaml(text)
 }
 
 /// Parses target groups from file or HTTP discovery, in YAML or JSON.
-pub fn targets(text: &str) -> Result<Vec<Static>, String> {
-    read(text)
+pub fn parse_targets(text: &str) -> Result<Vec<Static>, String> {
+    parse_yaml(text)
 }
 
 /// Records the presence of a known field that Synod ignores.
@@ -48,11 +48,11 @@ impl<'de> Deserialize<'de> for Ignored {
 
 /// Records the presence of an authentication method that Synod does not implement.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-pub struct Demanded(pub bool);
+pub struct UnsupportedAuth(pub bool);
 
-impl<'de> Deserialize<'de> for Demanded {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Demanded, D::Error> {
-        IgnoredAny::deserialize(from).map(|_| Demanded(true))
+impl<'de> Deserialize<'de> for UnsupportedAuth {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<UnsupportedAuth, D::Error> {
+        IgnoredAny::deserialize(from).map(|_| UnsupportedAuth(true))
     }
 }
 
@@ -208,7 +208,7 @@ macro_rules! http_section {
                     http_headers: self.http_headers.clone(),
                     oauth2: self.oauth2.clone(),
                     proxy: self.proxy(),
-                    unbuilt: None,
+                    unsupported_auth: None,
                 }
             }
         }
@@ -228,7 +228,7 @@ pub struct Http {
     pub oauth2: Option<OAuth2>,
     pub proxy: Proxy,
     /// A requested but unimplemented authentication method. If set, no requests are sent.
-    pub unbuilt: Option<&'static str>,
+    pub unsupported_auth: Option<&'static str>,
 }
 
 printed_by_name!(Http);
@@ -289,7 +289,7 @@ section! {
         r#type: String,
         credentials: String,
         credentials_file: String,
-        credentials_ref: Demanded,
+        credentials_ref: UnsupportedAuth,
         ;
     }
 }
@@ -311,7 +311,7 @@ section! {
 
 impl Tls {
     /// Returns the current contents of the CA, certificate and key files.
-    pub fn contents(&self) -> Vec<Vec<u8>> {
+    pub fn file_contents(&self) -> Vec<Vec<u8>> {
         let files = [&self.ca_file, &self.cert_file, &self.key_file];
         files.into_iter().map(|file| std::fs::read(file).unwrap_or_default()).collect()
     }
@@ -515,7 +515,7 @@ http_section! {
         timeout: Option<String>,
         api_version: Option<String>,
         relabel_configs: Vec<Relabel>,
-        sigv4: Demanded,
+        sigv4: UnsupportedAuth,
         ; alert_relabel_configs,
         aws_sd_configs, azure_sd_configs, consul_sd_configs, digitalocean_sd_configs,
         docker_sd_configs, dockerswarm_sd_configs, ec2_sd_configs, eureka_sd_configs,
@@ -539,9 +539,9 @@ http_section! {
         queue_config: Queue,
         send_native_histograms: bool,
         send_exemplars: bool,
-        sigv4: Demanded,
-        azuread: Demanded,
-        google_iam: Demanded,
+        sigv4: UnsupportedAuth,
+        azuread: UnsupportedAuth,
+        google_iam: UnsupportedAuth,
         ; metadata_config, round_robin_dns, failed_request_logging, convert_nhcb_to_classic
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::functions::Function;
 use crate::labels::Matcher;
-use crate::length::Length;
+use crate::duration_expr::DurationExpr;
 use std::ops::Range;
 
 /// An expression with its source position.
@@ -30,7 +30,7 @@ pub enum Expr {
         /// The range, in ms.
         range: i64,
         /// The duration expression that computes the range, if any.
-        written: Option<Length>,
+        duration_expr: Option<DurationExpr>,
     },
     /// A subquery: an expression evaluated over a range at a fixed step.
     Subquery {
@@ -41,9 +41,9 @@ pub enum Expr {
         /// The step in ms, or `None` for the default.
         step: Option<i64>,
         /// The `@` and `offset` modifiers.
-        time: When,
+        time: TimeModifiers,
         /// The duration expressions that compute the range and step, if any.
-        written: (Option<Length>, Option<Length>),
+        duration_expr: (Option<DurationExpr>, Option<DurationExpr>),
     },
     /// A function call.
     Call {
@@ -74,7 +74,7 @@ pub enum Expr {
         /// The `bool` modifier: a comparison returns 0 or 1 instead of filtering.
         returns_bool: bool,
         /// The vector matching modifiers.
-        matching: Matching,
+        matching: VectorMatching,
     },
     /// Unary minus.
     Minus(Box<Node>),
@@ -86,7 +86,7 @@ pub enum Expr {
 
 impl Node {
     /// Returns the child nodes, from left to right.
-    pub(crate) fn parts(&self) -> Vec<&Node> {
+    pub(crate) fn children(&self) -> Vec<&Node> {
         match &self.expr {
             Expr::Number(_) | Expr::Text(_) | Expr::Vector(_) | Expr::Matrix { .. } => Vec::new(),
             Expr::Subquery { inner, .. }
@@ -106,11 +106,11 @@ impl Node {
     }
 
     /// Calls `take` for each selector, from left to right.
-    pub fn selectors(&self, take: &mut dyn FnMut(&Selector)) {
+    pub fn for_each_selector(&self, visit: &mut dyn FnMut(&Selector)) {
         if let Expr::Vector(selector) | Expr::Matrix { selector, .. } = &self.expr {
-            take(selector);
+            visit(selector);
         }
-        self.parts().into_iter().for_each(|part| part.selectors(take));
+        self.children().into_iter().for_each(|part| part.for_each_selector(visit));
     }
 }
 
@@ -120,21 +120,21 @@ pub struct Selector {
     /// The label matchers, including the metric name's. All must match.
     pub matchers: Vec<Matcher>,
     /// The `@` and `offset` modifiers.
-    pub time: When,
+    pub time: TimeModifiers,
     /// The `anchored` or `smoothed` modifier.
-    pub edges: Edges,
+    pub modifier: RangeModifier,
 }
 
 impl Selector {
     /// Returns whether the selector has no modifiers.
     pub fn is_plain(&self) -> bool {
-        self.time == When::default() && self.edges == Edges::Plain
+        self.time == TimeModifiers::default() && self.modifier == RangeModifier::Plain
     }
 }
 
 /// A selector's behaviour at its range boundaries or evaluation time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Edges {
+pub enum RangeModifier {
     /// Uses only the stored samples.
     #[default]
     Plain,
@@ -144,31 +144,31 @@ pub enum Edges {
     Smoothed,
 }
 
-impl Edges {
+impl RangeModifier {
     /// Returns the modifier's keyword.
     pub fn name(self) -> &'static str {
         match self {
-            Edges::Plain => "",
-            Edges::Anchored => "anchored",
-            Edges::Smoothed => "smoothed",
+            RangeModifier::Plain => "",
+            RangeModifier::Anchored => "anchored",
+            RangeModifier::Smoothed => "smoothed",
         }
     }
 }
 
 /// The time modifiers of a selector or subquery.
 #[derive(Clone, Debug, PartialEq, Default)]
-pub struct When {
+pub struct TimeModifiers {
     /// The `@` time, which replaces the step's time.
-    pub at: Option<At>,
+    pub at: Option<AtModifier>,
     /// The offset into the past, in ms.
     pub offset: i64,
     /// The duration expression that computes the offset, if any.
-    pub written: Option<Length>,
+    pub duration_expr: Option<DurationExpr>,
 }
 
 /// The argument of an `@` modifier.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum At {
+pub enum AtModifier {
     /// Unix time, ms.
     Time(i64),
     /// The query's start.
@@ -217,7 +217,7 @@ impl Aggregation {
     ];
 
     /// Looks up an operator by name.
-    pub fn named(name: &str) -> Option<Aggregation> {
+    pub fn from_name(name: &str) -> Option<Aggregation> {
         Aggregation::ALL.iter().find(|(written, _)| *written == name).map(|(_, op)| *op)
     }
 
@@ -296,12 +296,12 @@ impl BinaryOp {
     ];
 
     /// Looks up an operator by its symbol or keyword.
-    pub fn named(text: &str) -> Option<BinaryOp> {
+    pub fn from_symbol(text: &str) -> Option<BinaryOp> {
         BinaryOp::ALL.iter().find(|(written, _)| *written == text).map(|(_, op)| *op)
     }
 
     /// Returns the operator's symbol or keyword.
-    pub fn sign(self) -> &'static str {
+    pub fn symbol(self) -> &'static str {
         BinaryOp::ALL.iter().find(|(_, op)| *op == self).map_or("", |(written, _)| written)
     }
 
@@ -319,8 +319,8 @@ impl BinaryOp {
     }
 
     /// Returns whether this is a comparison operator.
-    pub fn compares(self) -> bool {
-        self.precedence() == 3 && !self.trims()
+    pub fn is_comparison(self) -> bool {
+        self.precedence() == 3 && !self.is_trim()
     }
 
     /// Returns whether results keep the metric name, as they do for filters and trims.
@@ -329,25 +329,25 @@ impl BinaryOp {
     }
 
     /// Returns whether the operator trims observations from histograms.
-    pub fn trims(self) -> bool {
+    pub fn is_trim(self) -> bool {
         matches!(self, BinaryOp::TrimUpper | BinaryOp::TrimLower)
     }
 
     /// Returns whether this is a set operator.
-    pub fn of_sets(self) -> bool {
+    pub fn is_set_op(self) -> bool {
         self.precedence() <= 2
     }
 }
 
 /// The vector matching modifiers of a binary operation.
 #[derive(Clone, Debug, PartialEq, Default)]
-pub struct Matching {
+pub struct VectorMatching {
     /// True for `on`, false for `ignoring`.
     pub on: bool,
     /// The labels of the `on` or `ignoring` clause.
     pub labels: Vec<String>,
     /// The "many" side of the match.
-    pub many: Many,
+    pub cardinality: Cardinality,
     /// Labels copied from the "one" side.
     pub include: Vec<String>,
     /// The value to use when a right-hand series has no match on the left.
@@ -356,21 +356,21 @@ pub struct Matching {
     pub fill_right: Option<f64>,
 }
 
-/// The cardinality of a vector match. See [`Matching::many`].
+/// The cardinality of a vector match. See [`VectorMatching::cardinality`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub enum Many {
+pub enum Cardinality {
     /// One-to-one.
     #[default]
-    Neither,
+    OneToOne,
     /// `group_left`.
-    Left,
+    ManyToOne,
     /// `group_right`.
-    Right,
+    OneToMany,
 }
 
 /// The type of an expression.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ValueType {
     /// A scalar.
     Scalar,
     /// A string.
@@ -381,30 +381,30 @@ pub enum Kind {
     Matrix,
 }
 
-impl Kind {
+impl ValueType {
     /// Returns the type's name as Prometheus prints it.
     pub fn name(self) -> &'static str {
         match self {
-            Kind::Scalar => "scalar",
-            Kind::Text => "string",
-            Kind::Vector => "instant vector",
-            Kind::Matrix => "range vector",
+            ValueType::Scalar => "scalar",
+            ValueType::Text => "string",
+            ValueType::Vector => "instant vector",
+            ValueType::Matrix => "range vector",
         }
     }
 }
 
 impl Node {
     /// Returns the expression's type.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> ValueType {
         match &self.expr {
-            Expr::Number(_) => Kind::Scalar,
-            Expr::Text(_) => Kind::Text,
-            Expr::Vector(_) | Expr::Aggregate { .. } => Kind::Vector,
-            Expr::Matrix { .. } | Expr::Subquery { .. } => Kind::Matrix,
-            Expr::Call { function, .. } => function.gives,
+            Expr::Number(_) => ValueType::Scalar,
+            Expr::Text(_) => ValueType::Text,
+            Expr::Vector(_) | Expr::Aggregate { .. } => ValueType::Vector,
+            Expr::Matrix { .. } | Expr::Subquery { .. } => ValueType::Matrix,
+            Expr::Call { function, .. } => function.return_type,
             Expr::Binary { left, right, .. } => match (left.kind(), right.kind()) {
-                (Kind::Scalar, Kind::Scalar) => Kind::Scalar,
-                _ => Kind::Vector,
+                (ValueType::Scalar, ValueType::Scalar) => ValueType::Scalar,
+                _ => ValueType::Vector,
             },
             Expr::Minus(inner) | Expr::Plus(inner) | Expr::Paren(inner) => inner.kind(),
         }

@@ -1,6 +1,6 @@
 //! The table of function signatures.
 
-use crate::ast::Kind;
+use crate::ast::ValueType;
 
 /// A function signature.
 #[derive(Debug, PartialEq)]
@@ -8,23 +8,23 @@ pub struct Function {
     /// The function name.
     pub name: &'static str,
     /// The parameter types.
-    pub takes: &'static [Kind],
+    pub arg_types: &'static [ValueType],
     /// The number of optional trailing parameters.
     pub optional: usize,
     /// Whether the last parameter may repeat.
     pub variadic: bool,
     /// The return type.
-    pub gives: Kind,
+    pub return_type: ValueType,
 }
 
-const fn f(name: &'static str, takes: &'static [Kind], gives: Kind) -> Function {
-    Function { name, takes, optional: 0, variadic: false, gives }
+const fn f(name: &'static str, arg_types: &'static [ValueType], return_type: ValueType) -> Function {
+    Function { name, arg_types, optional: 0, variadic: false, return_type }
 }
 
-const S: Kind = Kind::Scalar;
-const T: Kind = Kind::Text;
-const V: Kind = Kind::Vector;
-const M: Kind = Kind::Matrix;
+const S: ValueType = ValueType::Scalar;
+const T: ValueType = ValueType::Text;
+const V: ValueType = ValueType::Vector;
+const M: ValueType = ValueType::Matrix;
 
 /// All supported functions.
 pub const FUNCTIONS: [Function; 92] = [
@@ -124,6 +124,6 @@ pub const FUNCTIONS: [Function; 92] = [
 ];
 
 /// Looks up a function by name.
-pub fn named(name: &str) -> Option<&'static Function> {
+pub fn lookup(name: &str) -> Option<&'static Function> {
     FUNCTIONS.iter().find(|f| f.name == name)
 }

@@ -1,6 +1,6 @@
 //! Label sets and label matchers.
 
-use crate::wild::{self, Part};
+use crate::wildcard::{self, WildcardPart};
 use regex::Regex;
 use std::fmt;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ impl Labels {
     }
 
     /// Builds a label set from pairs that are already sorted, unique and non-empty.
-    pub fn sorted(pairs: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) -> Labels {
+    pub fn from_sorted(pairs: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) -> Labels {
         let labels = Labels(pairs.into_iter().collect());
         debug_assert!(labels.0.is_sorted_by(|a, b| a.0 < b.0));
         labels
@@ -71,7 +71,7 @@ impl Labels {
     }
 
     /// Returns the labels without the metric name.
-    pub fn nameless(&self) -> Labels {
+    pub fn without_name(&self) -> Labels {
         if self.get(NAME).is_empty() { self.clone() } else { self.filtered(|n| n != NAME) }
     }
 
@@ -113,7 +113,7 @@ impl fmt::Debug for Labels {
 }
 
 /// Returns whether `name` is a valid label name. Invalid UTF-8 was replaced by U+FFFD on input.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     !name.is_empty() && !name.contains(char::REPLACEMENT_CHARACTER)
 }
 
@@ -125,11 +125,11 @@ pub fn quoted(text: &str) -> String {
 
 /// A matcher's comparison.
 #[derive(Clone, Debug)]
-enum Test {
+enum MatchOp {
     Equal,
     NotEqual,
-    Like(Pattern),
-    NotLike(Pattern),
+    Matches(Pattern),
+    NotMatches(Pattern),
 }
 
 /// A compiled regular expression, with fast paths.
@@ -140,35 +140,35 @@ enum Pattern {
     /// Matches one of these sorted literals.
     OneOf(Arc<[String]>),
     /// Matches one of these wildcard patterns.
-    Wild(Arc<[Vec<Part>]>),
+    Wildcard(Arc<[Vec<WildcardPart>]>),
     /// A general regex. Clones share its search caches.
-    Like(Arc<Regex>),
+    Regex(Arc<Regex>),
 }
 
 impl Pattern {
     fn new(pattern: &str) -> Result<Pattern, String> {
-        let Some(all) = wild::alternatives(pattern) else {
-            return Ok(Pattern::Like(crate::pattern::anchored(pattern)?.into()));
+        let Some(all) = wildcard::alternatives(pattern) else {
+            return Ok(Pattern::Regex(crate::pattern::anchored(pattern)?.into()));
         };
         let texts: Option<Vec<String>> =
-            all.iter().map(|parts| wild::text_of(parts).map(str::to_owned)).collect();
+            all.iter().map(|parts| wildcard::literal(parts).map(str::to_owned)).collect();
         Ok(match texts {
             Some(mut texts) => {
                 texts.sort_unstable();
                 texts.dedup();
                 Pattern::OneOf(texts.into())
             }
-            None if all.iter().any(|parts| parts[..] == [Part::Any]) => Pattern::All,
-            None => Pattern::Wild(all.into()),
+            None if all.iter().any(|parts| parts[..] == [WildcardPart::AnyString]) => Pattern::All,
+            None => Pattern::Wildcard(all.into()),
         })
     }
 
-    fn takes(&self, value: &str) -> bool {
+    fn is_match(&self, value: &str) -> bool {
         match self {
             Pattern::All => true,
             Pattern::OneOf(texts) => texts.binary_search_by(|text| (**text).cmp(value)).is_ok(),
-            Pattern::Wild(all) => all.iter().any(|parts| wild::takes(parts, value)),
-            Pattern::Like(regex) => regex.is_match(value),
+            Pattern::Wildcard(all) => all.iter().any(|parts| wildcard::is_match(parts, value)),
+            Pattern::Regex(regex) => regex.is_match(value),
         }
     }
 }
@@ -180,7 +180,7 @@ pub struct Matcher {
     pub name: String,
     /// The value or pattern, as written.
     pub value: String,
-    test: Test,
+    test: MatchOp,
 }
 
 impl Matcher {
@@ -192,51 +192,51 @@ impl Matcher {
                 .map_err(|e| format!("the pattern {} cannot be used: {e}", quoted(value)))
         };
         let test = match op {
-            "=" => Test::Equal,
-            "!=" => Test::NotEqual,
-            "=~" => Test::Like(pattern()?),
-            "!~" => Test::NotLike(pattern()?),
+            "=" => MatchOp::Equal,
+            "!=" => MatchOp::NotEqual,
+            "=~" => MatchOp::Matches(pattern()?),
+            "!~" => MatchOp::NotMatches(pattern()?),
             other => return Err(format!("{other:?} does not compare a label with a value")),
         };
         Ok(Matcher { name: name.into(), value: value.into(), test })
     }
 
     /// Returns whether a value matches.
-    pub fn takes(&self, value: &str) -> bool {
+    pub fn is_match(&self, value: &str) -> bool {
         match &self.test {
-            Test::Equal => self.value == value,
-            Test::NotEqual => self.value != value,
-            Test::Like(p) => p.takes(value),
-            Test::NotLike(p) => !p.takes(value),
+            MatchOp::Equal => self.value == value,
+            MatchOp::NotEqual => self.value != value,
+            MatchOp::Matches(p) => p.is_match(value),
+            MatchOp::NotMatches(p) => !p.is_match(value),
         }
     }
 
     /// Returns the value of an equality matcher.
     pub fn equal_to(&self) -> Option<&str> {
-        matches!(self.test, Test::Equal).then_some(&*self.value)
+        matches!(self.test, MatchOp::Equal).then_some(&*self.value)
     }
 
     /// Returns all matching values, if the matcher lists them as literals.
-    pub fn listed(&self) -> Option<&[String]> {
+    pub fn literals(&self) -> Option<&[String]> {
         match &self.test {
-            Test::Equal => Some(std::slice::from_ref(&self.value)),
-            Test::Like(Pattern::OneOf(texts)) => Some(texts),
+            MatchOp::Equal => Some(std::slice::from_ref(&self.value)),
+            MatchOp::Matches(Pattern::OneOf(texts)) => Some(texts),
             _ => None,
         }
     }
 
     /// Returns whether every value matches.
-    pub fn takes_all(&self) -> bool {
-        matches!(self.test, Test::Like(Pattern::All))
+    pub fn matches_all(&self) -> bool {
+        matches!(self.test, MatchOp::Matches(Pattern::All))
     }
 
     /// Returns the operator's symbol.
     pub fn op(&self) -> &'static str {
         match self.test {
-            Test::Equal => "=",
-            Test::NotEqual => "!=",
-            Test::Like(_) => "=~",
-            Test::NotLike(_) => "!~",
+            MatchOp::Equal => "=",
+            MatchOp::NotEqual => "!=",
+            MatchOp::Matches(_) => "=~",
+            MatchOp::NotMatches(_) => "!~",
         }
     }
 }
@@ -254,8 +254,8 @@ impl fmt::Display for Matcher {
 }
 
 /// Returns whether the labels satisfy all matchers.
-pub fn all_take(matchers: &[Matcher], labels: &Labels) -> bool {
-    matchers.iter().all(|m| m.takes(labels.get(&m.name)))
+pub fn all_match(matchers: &[Matcher], labels: &Labels) -> bool {
+    matchers.iter().all(|m| m.is_match(labels.get(&m.name)))
 }
 
 #[cfg(test)]
@@ -275,16 +275,16 @@ mod tests {
             let (Ok(search), Ok(matcher)) = (search, matcher) else { continue };
             let not = Matcher::new("l", "!~", pattern).expect("a matcher");
             for value in values {
-                assert_eq!(matcher.takes(value), search.is_match(value), "{pattern} {value:?}");
-                assert_eq!(not.takes(value), !search.is_match(value), "{pattern} {value:?}");
+                assert_eq!(matcher.is_match(value), search.is_match(value), "{pattern} {value:?}");
+                assert_eq!(not.is_match(value), !search.is_match(value), "{pattern} {value:?}");
                 let listed = matcher
-                    .listed()
-                    .is_none_or(|all| all.iter().any(|text| text == value) == matcher.takes(value));
+                    .literals()
+                    .is_none_or(|all| all.iter().any(|text| text == value) == matcher.is_match(value));
                 assert!(listed, "{pattern} {value:?}");
             }
         }
         let of = |pattern: &str| Matcher::new("l", "=~", pattern).expect("a matcher");
-        assert_eq!(of("b|a\\.b").listed(), Some(&["a.b".to_owned(), "b".to_owned()][..]));
-        assert!(of(".*").takes_all() && !of(".+").takes_all() && of("a.*").listed().is_none());
+        assert_eq!(of("b|a\\.b").literals(), Some(&["a.b".to_owned(), "b".to_owned()][..]));
+        assert!(of(".*").matches_all() && !of(".+").matches_all() && of("a.*").literals().is_none());
     }
 }

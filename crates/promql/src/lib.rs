@@ -18,27 +18,27 @@ pub mod ast;
 mod eval;
 pub mod functions;
 mod labels;
-pub mod length;
-mod lex;
+pub mod duration_expr;
+mod lexer;
 mod native;
 mod parse;
 pub mod pattern;
 mod print;
-mod wild;
+mod wildcard;
 
-pub use ast::{Kind, Node};
+pub use ast::{ValueType, Node};
 pub use eval::{
-    ABSENT, Answer, Counts, Limits, Note, Query, STALE, Sample, Series, Source, Value, evaluate,
-    evaluate_counted, evaluate_noted, is_stale,
+    ABSENT, QueryValue, SampleStats, Limits, Annotation, QueryRange, STALE, Sample, Series, SeriesSource, Value, evaluate,
+    evaluate_with_stats, evaluate_annotated, is_stale,
 };
-pub use labels::{Labels, Matcher, NAME, all_take, quoted};
-pub use lex::duration;
+pub use labels::{Labels, Matcher, NAME, all_match, quoted};
+pub use lexer::parse_duration;
 pub use native::{
-    BUCKETS_MAX, Bucket, CUSTOM, Histogram, HistogramSample, NoHistogram, ResetHint, SCHEMAS, Span,
+    BUCKETS_MAX, Bucket, CUSTOM_SCHEMA, Histogram, HistogramSample, InvalidHistogram, ResetHint, SCHEMAS, BucketSpan,
     read_histogram,
 };
 pub use parse::{parse, parse_selector};
-pub use print::duration_text;
+pub use print::format_duration;
 
 use std::fmt;
 use std::ops::Range;
@@ -51,7 +51,7 @@ pub struct Error {
     /// The byte range in the query, if known.
     pub span: Option<Range<usize>>,
     /// The error message.
-    pub why: String,
+    pub message: String,
 }
 
 /// The category of an [`Error`].
@@ -68,17 +68,17 @@ pub enum ErrorKind {
 }
 
 impl Error {
-    pub(crate) fn parse(span: Range<usize>, why: impl Into<String>) -> Error {
-        Error { kind: ErrorKind::Parse, span: Some(span), why: why.into() }
+    pub(crate) fn parse(span: Range<usize>, reason: impl Into<String>) -> Error {
+        Error { kind: ErrorKind::Parse, span: Some(span), message: reason.into() }
     }
 
-    pub(crate) fn execution(why: impl Into<String>) -> Error {
-        Error { kind: ErrorKind::Execution, span: None, why: why.into() }
+    pub(crate) fn execution(reason: impl Into<String>) -> Error {
+        Error { kind: ErrorKind::Execution, span: None, message: reason.into() }
     }
 }
 
-/// Formats a byte offset as `line:column`, both 1-based.
-pub fn place(query: &str, at: usize) -> String {
+/// Formats a byte offset as `line::column`, both 1-based.
+pub fn line_column(query: &str, at: usize) -> String {
     let before = query.get(..at).unwrap_or(query);
     let line = before.matches('\n').count() + 1;
     let column = before.rsplit('\n').next().map_or(0, |l| l.chars().count()) + 1;
@@ -87,12 +87,12 @@ pub fn place(query: &str, at: usize) -> String {
 
 impl Error {
     /// Formats the error. A parse error includes its position in `query`, if known.
-    pub fn told(&self, query: &str) -> String {
+    pub fn render(&self, query: &str) -> String {
         match (&self.span, self.kind) {
             (Some(span), ErrorKind::Parse) => {
-                format!("{}: parse error: {}", place(query, span.start), self.why)
+                format!("{}: parse error: {}", line_column(query, span.start), self.message)
             }
-            _ => self.why.clone(),
+            _ => self.message.clone(),
         }
     }
 }
@@ -102,9 +102,9 @@ impl fmt::Display for Error {
         match (&self.span, self.kind) {
             // Clients expect 1-based positions.
             (Some(span), ErrorKind::Parse) => {
-                write!(f, "1:{}: parse error: {}", span.start + 1, self.why)
+                write!(f, "1:{}: parse error: {}", span.start + 1, self.message)
             }
-            _ => f.write_str(&self.why),
+            _ => f.write_str(&self.message),
         }
     }
 }

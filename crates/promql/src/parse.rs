@@ -1,15 +1,15 @@
 //! The PromQL parser: recursive descent, with precedence climbing for operators.
 
-mod length;
-mod special;
+mod duration_expr;
+mod modifiers;
 
 use crate::Error;
 use crate::ast::{
-    Aggregation, At, BinaryOp, Edges, Expr, Grouping, Kind, Many, Matching, Node, Selector, When,
+    Aggregation, AtModifier, BinaryOp, RangeModifier, Expr, Grouping, ValueType, Cardinality, VectorMatching, Node, Selector, TimeModifiers,
 };
 use crate::functions;
-use crate::labels::{Matcher, NAME, is_name};
-use crate::lex::{Placed, Token, tokens};
+use crate::labels::{Matcher, NAME, is_valid_name};
+use crate::lexer::{SpannedToken, Token, tokenize};
 use std::ops::Range;
 
 /// Maximum nesting depth. Each level uses a stack frame.
@@ -27,17 +27,17 @@ const QUERY_BYTES_MAX: usize = 1 << 20;
 /// Parses a query.
 pub fn parse(text: &str) -> Result<Node, Error> {
     if text.len() > QUERY_BYTES_MAX {
-        let why = format!("the query is longer than {QUERY_BYTES_MAX} bytes");
-        return Err(Error::parse(0..0, why));
+        let reason = format!("the query is longer than {QUERY_BYTES_MAX} bytes");
+        return Err(Error::parse(0..0, reason));
     }
-    let mut parser = Parser { tokens: tokens(text)?, at: 0, depth: 0, height: 0 };
+    let mut parser = Parser { tokens: tokenize(text)?, at: 0, depth: 0, height: 0 };
     if *parser.peek() == Token::End {
         return Err(Error::parse(0..0, "no expression found in input"));
     }
     let node = parser.expr(1)?;
     match parser.peek() {
         Token::End => Ok(node),
-        other => parser.fail(format!("unexpected {}", show(other))),
+        other => parser.fail(format!("unexpected {}", describe(other))),
     }
 }
 
@@ -58,19 +58,19 @@ pub fn parse_selector(text: &str) -> Result<Vec<Matcher>, Error> {
     }
 }
 
-fn show(token: &Token) -> String {
+fn describe(token: &Token) -> String {
     match token {
         Token::Name(n) => format!("identifier {n:?}"),
         Token::Number(n) => format!("number {n}"),
         Token::Duration(ms) => format!("duration {ms}ms"),
         Token::Text(t) => format!("string {t:?}"),
-        Token::Sign(s) => format!("{s:?}"),
+        Token::Symbol(s) => format!("{s:?}"),
         Token::End => "end of input".into(),
     }
 }
 
 struct Parser {
-    tokens: Vec<Placed>,
+    tokens: Vec<SpannedToken>,
     at: usize,
     depth: usize,
     /// Height of the last parsed expression. See [`HEIGHT_MAX`].
@@ -101,12 +101,12 @@ impl Parser {
         token
     }
 
-    fn fail<T>(&self, why: impl Into<String>) -> Result<T, Error> {
-        Err(Error::parse(self.span(), why))
+    fn fail<T>(&self, reason: impl Into<String>) -> Result<T, Error> {
+        Err(Error::parse(self.span(), reason))
     }
 
-    fn takes(&mut self, sign: &str) -> bool {
-        let found = matches!(self.peek(), Token::Sign(s) if *s == sign);
+    fn eat(&mut self, sign: &str) -> bool {
+        let found = matches!(self.peek(), Token::Symbol(s) if *s == sign);
         if found {
             self.next();
         }
@@ -114,14 +114,14 @@ impl Parser {
     }
 
     fn expect(&mut self, sign: &str, place: &str) -> Result<(), Error> {
-        if self.takes(sign) {
+        if self.eat(sign) {
             return Ok(());
         }
-        self.fail(format!("unexpected {} in {place}, expected {sign:?}", show(self.peek())))
+        self.fail(format!("unexpected {} in {place}, expected {sign:?}", describe(self.peek())))
     }
 
     /// Consumes the next token if it is this keyword, and returns whether it was.
-    fn takes_word(&mut self, word: &str) -> bool {
+    fn eat_keyword(&mut self, word: &str) -> bool {
         let found = matches!(self.peek(), Token::Name(n) if n.eq_ignore_ascii_case(word));
         if found {
             self.next();
@@ -130,7 +130,7 @@ impl Parser {
     }
 
     /// Adds a level above the last parsed expression, weighted by its stack use.
-    fn grow(&mut self, by: usize) -> Result<(), Error> {
+    fn add_height(&mut self, by: usize) -> Result<(), Error> {
         self.height += by;
         if self.height > HEIGHT_MAX {
             return self.fail("the expression has too many levels");
@@ -140,8 +140,8 @@ impl Parser {
 
     fn binary_op(&self) -> Option<BinaryOp> {
         match self.peek() {
-            Token::Sign(s) => BinaryOp::named(s),
-            Token::Name(n) => BinaryOp::named(&n.to_ascii_lowercase()),
+            Token::Symbol(s) => BinaryOp::from_symbol(s),
+            Token::Name(n) => BinaryOp::from_symbol(&n.to_ascii_lowercase()),
             _ => None,
         }
     }
@@ -161,34 +161,34 @@ impl Parser {
             let below = self.height;
             let right = self.expr(next)?;
             self.height = self.height.max(below);
-            self.grow(1)?;
-            left = binary(op, left, right, returns_bool, matching, sign)?;
+            self.add_height(1)?;
+            left = build_binary(op, left, right, returns_bool, matching, sign)?;
         }
         self.depth -= 1;
         Ok(left)
     }
 
-    fn modifiers(&mut self, op: BinaryOp) -> Result<(bool, Matching), Error> {
-        let mut matching = Matching::default();
+    fn modifiers(&mut self, op: BinaryOp) -> Result<(bool, VectorMatching), Error> {
+        let mut matching = VectorMatching::default();
         let mut returns_bool = false;
         if matches!(self.peek(), Token::Name(n) if n.eq_ignore_ascii_case("bool")) {
-            if !op.compares() {
+            if !op.is_comparison() {
                 return self.fail("bool modifier can only be used on comparison operators");
             }
             self.next();
             returns_bool = true;
         }
-        let on = self.takes_word("on");
-        if on || self.takes_word("ignoring") {
+        let on = self.eat_keyword("on");
+        if on || self.eat_keyword("ignoring") {
             matching.on = on;
             matching.labels = self.label_list()?;
-            let left = self.takes_word("group_left");
-            if left || self.takes_word("group_right") {
-                if op.of_sets() {
+            let left = self.eat_keyword("group_left");
+            if left || self.eat_keyword("group_right") {
+                if op.is_set_op() {
                     return self.fail("no grouping allowed for set operations");
                 }
-                matching.many = if left { Many::Left } else { Many::Right };
-                if matches!(self.peek(), Token::Sign("(")) {
+                matching.cardinality = if left { Cardinality::ManyToOne } else { Cardinality::OneToMany };
+                if matches!(self.peek(), Token::Symbol("(")) {
                     matching.include = self.label_list()?;
                 }
                 let both = matching.include.iter().find(|l| on && matching.labels.contains(l));
@@ -199,25 +199,25 @@ impl Parser {
                 }
             }
         }
-        self.fills(op, &mut matching)?;
+        self.fill_modifiers(op, &mut matching)?;
         Ok((returns_bool, matching))
     }
 
     fn label_list(&mut self) -> Result<Vec<String>, Error> {
         self.expect("(", "grouping opts")?;
         let mut labels = Vec::new();
-        while !self.takes(")") {
+        while !self.eat(")") {
             match self.next() {
                 Token::Name(n) => labels.push(n),
-                Token::Text(t) if is_name(&t) => labels.push(t),
+                Token::Text(t) if is_valid_name(&t) => labels.push(t),
                 Token::Text(t) => {
                     return self.fail(format!("invalid label name for grouping: {t:?}"));
                 }
                 other => {
-                    return self.fail(format!("unexpected {} in grouping opts", show(&other)));
+                    return self.fail(format!("unexpected {} in grouping opts", describe(&other)));
                 }
             }
-            if !self.takes(",") {
+            if !self.eat(",") {
                 self.expect(")", "grouping opts")?;
                 break;
             }
@@ -227,22 +227,22 @@ impl Parser {
 
     fn unary(&mut self) -> Parsed {
         let from = self.span().start;
-        let minus = self.takes("-");
-        if !minus && !self.takes("+") {
+        let minus = self.eat("-");
+        if !minus && !self.eat("+") {
             let primary = self.primary()?;
             return self.postfix(primary);
         }
         // A unary sign binds like `*`, less tightly than `^`.
         let inner = self.expr(BinaryOp::Mul.precedence() + 1)?;
-        self.grow(2)?;
+        self.add_height(2)?;
         let span = from..inner.span.end;
-        if !matches!(inner.kind(), Kind::Scalar | Kind::Vector) {
-            let why = format!(
+        if !matches!(inner.kind(), ValueType::Scalar | ValueType::Vector) {
+            let reason = format!(
                 "unary expression only allowed on expressions of type scalar or instant vector, \
                  got {:?}",
                 inner.kind().name()
             );
-            return Err(Error::parse(span, why));
+            return Err(Error::parse(span, reason));
         }
         let expr = match inner.expr {
             Expr::Number(n) => Expr::Number(if minus { -n } else { n }),
@@ -269,28 +269,28 @@ impl Parser {
                 self.next();
                 Expr::Text(t)
             }
-            Token::Sign("(") => {
+            Token::Symbol("(") => {
                 self.next();
                 let inner = self.expr(1)?;
-                self.grow(2)?;
+                self.add_height(2)?;
                 self.expect(")", "paren expression")?;
                 Expr::Paren(Box::new(inner))
             }
-            Token::Sign("{") => Expr::Vector(self.selector(None)?),
-            Token::Name(name) => self.named(name)?,
-            other => return self.fail(format!("unexpected {}", show(&other))),
+            Token::Symbol("{") => Expr::Vector(self.selector(None)?),
+            Token::Name(name) => self.identifier(name)?,
+            other => return self.fail(format!("unexpected {}", describe(&other))),
         };
         Ok(Node { expr, span: from..self.end() })
     }
 
-    fn named(&mut self, name: String) -> Result<Expr, Error> {
+    fn identifier(&mut self, name: String) -> Result<Expr, Error> {
         let lower = name.to_ascii_lowercase();
         let from = self.span();
         self.next();
-        let calls = matches!(self.peek(), Token::Sign("("));
+        let calls = matches!(self.peek(), Token::Symbol("("));
         let groups = matches!(self.peek(), Token::Name(n)
             if n.eq_ignore_ascii_case("by") || n.eq_ignore_ascii_case("without"));
-        if let Some(op) = Aggregation::named(&lower).filter(|_| calls || groups) {
+        if let Some(op) = Aggregation::from_name(&lower).filter(|_| calls || groups) {
             return self.aggregate(op);
         }
         match &*lower {
@@ -304,7 +304,7 @@ impl Parser {
             }
             return Ok(Expr::Vector(self.selector(Some(name))?));
         }
-        let Some(function) = functions::named(&name) else {
+        let Some(function) = functions::lookup(&name) else {
             return Err(Error::parse(from, format!("unknown function with name {name:?}")));
         };
         let args = match function.name {
@@ -318,25 +318,25 @@ impl Parser {
     fn args(&mut self, place: &str) -> Result<Vec<Node>, Error> {
         self.expect("(", place)?;
         let mut args = Vec::new();
-        if self.takes(")") {
+        if self.eat(")") {
             return Ok(args);
         }
         let mut below = 0;
         loop {
             args.push(self.expr(1)?);
             below = self.height.max(below);
-            if !self.takes(",") {
+            if !self.eat(",") {
                 self.expect(")", place)?;
                 self.height = below;
-                self.grow(2)?;
+                self.add_height(2)?;
                 return Ok(args);
             }
         }
     }
 
     fn grouping(&mut self) -> Result<Option<Grouping>, Error> {
-        let without = self.takes_word("without");
-        if !without && !self.takes_word("by") {
+        let without = self.eat_keyword("without");
+        if !without && !self.eat_keyword("by") {
             return Ok(None);
         }
         Ok(Some(Grouping { without, labels: self.label_list()? }))
@@ -344,27 +344,27 @@ impl Parser {
 
     fn aggregate(&mut self, op: Aggregation) -> Result<Expr, Error> {
         let mut grouping = self.grouping()?;
-        let place = self.span();
+        let span = self.span();
         let mut args = self.args("aggregation")?;
         if grouping.is_none() {
             grouping = self.grouping()?;
         }
-        let wanted = 1 + usize::from(op.has_param());
-        if args.len() != wanted {
-            let why = format!(
-                "wrong number of arguments for aggregate expression provided, expected {wanted}, \
+        let expected = 1 + usize::from(op.has_param());
+        if args.len() != expected {
+            let reason = format!(
+                "wrong number of arguments for aggregate expression provided, expected {expected}, \
                  got {}",
                 args.len()
             );
-            return Err(Error::parse(place, why));
+            return Err(Error::parse(span, reason));
         }
         let inner = args.pop().map(Box::new);
         let Some(inner) = inner else { return self.fail("an aggregation needs an argument") };
-        of_kind(&inner, Kind::Vector, "aggregation expression")?;
+        expect_type(&inner, ValueType::Vector, "aggregation expression")?;
         let param = args.pop().map(Box::new);
         if let Some(param) = &param {
-            let kind = if op == Aggregation::CountValues { Kind::Text } else { Kind::Scalar };
-            of_kind(param, kind, "aggregation parameter")?;
+            let kind = if op == Aggregation::CountValues { ValueType::Text } else { ValueType::Scalar };
+            expect_type(param, kind, "aggregation parameter")?;
         }
         Ok(Expr::Aggregate { op, param, inner, grouping: grouping.unwrap_or_default() })
     }
@@ -372,9 +372,9 @@ impl Parser {
     fn selector(&mut self, name: Option<String>) -> Result<Selector, Error> {
         let from = self.span();
         let matchers = self.matchers(name)?;
-        if matchers.iter().all(|m| m.takes("")) {
-            let why = "vector selector must contain at least one non-empty matcher";
-            return Err(Error::parse(from.start..self.end(), why));
+        if matchers.iter().all(|m| m.is_match("")) {
+            let reason = "vector selector must contain at least one non-empty matcher";
+            return Err(Error::parse(from.start..self.end(), reason));
         }
         Ok(Selector { matchers, ..Selector::default() })
     }
@@ -388,10 +388,10 @@ impl Parser {
             matchers
                 .push(Matcher::new(NAME, "=", &name).map_err(|e| Error::parse(from.clone(), e))?);
         }
-        if self.takes("{") {
-            while !self.takes("}") {
+        if self.eat("{") {
+            while !self.eat("}") {
                 self.matcher(&mut matchers, &mut named)?;
-                if !self.takes(",") {
+                if !self.eat(",") {
                     self.expect("}", "label matching")?;
                     break;
                 }
@@ -406,24 +406,24 @@ impl Parser {
             Token::Name(n) if !n.contains(':') => (n, false),
             Token::Text(t) => (t, true),
             other => {
-                let why = format!("unexpected {} in label matching", show(&other));
-                return Err(Error::parse(from, why));
+                let reason = format!("unexpected {} in label matching", describe(&other));
+                return Err(Error::parse(from, reason));
             }
         };
         let op = match self.peek() {
-            Token::Sign(s @ ("=" | "!=" | "=~" | "!~")) => *s,
+            Token::Symbol(s @ ("=" | "!=" | "=~" | "!~")) => *s,
             // A lone quoted string is the metric name.
-            Token::Sign("," | "}") if quoted && !*named => {
+            Token::Symbol("," | "}") if quoted && !*named => {
                 *named = true;
                 let name = Matcher::new(NAME, "=", &label);
                 matchers.push(name.map_err(|e| Error::parse(from, e))?);
                 return Ok(());
             }
-            Token::Sign("," | "}") if quoted => {
+            Token::Symbol("," | "}") if quoted => {
                 return Err(Error::parse(from, "metric name must not be set twice"));
             }
             other => {
-                let found = show(other);
+                let found = describe(other);
                 return self.fail(format!(
                     "unexpected {found} in label matching, expected one of \"=\", \"!=\", \"=~\", \"!~\""
                 ));
@@ -431,46 +431,46 @@ impl Parser {
         };
         self.next();
         let Token::Text(value) = self.peek().clone() else {
-            let found = show(self.peek());
+            let found = describe(self.peek());
             return self.fail(format!("unexpected {found} in label matching, expected string"));
         };
-        let place = self.span();
+        let span = self.span();
         self.next();
         if label == NAME && *named {
             return Err(Error::parse(from, "metric name must not be set twice"));
         }
         let matcher = Matcher::new(&label, op, &value);
-        matchers.push(matcher.map_err(|e| Error::parse(place, e))?);
+        matchers.push(matcher.map_err(|e| Error::parse(span, e))?);
         Ok(())
     }
 
     /// Parses ranges, subqueries, `offset`, `@`, `anchored` and `smoothed`.
     fn postfix(&mut self, mut node: Node) -> Parsed {
         loop {
-            if self.takes("[") {
+            if self.eat("[") {
                 node = self.range(node)?;
-            } else if self.takes_word("offset") {
+            } else if self.eat_keyword("offset") {
                 let (offset, written) = self.signed_duration()?;
-                let place = self.end();
-                let time = time_of(&mut node, "offset")?;
-                if time.offset != 0 || time.written.is_some() {
+                let end = self.end();
+                let time = time_modifiers(&mut node, "offset")?;
+                if time.offset != 0 || time.duration_expr.is_some() {
                     return self.fail("offset may not be set multiple times");
                 }
-                (time.offset, time.written) = (offset, written);
-                node.span.end = place;
-            } else if self.takes("@") {
+                (time.offset, time.duration_expr) = (offset, written);
+                node.span.end = end;
+            } else if self.eat("@") {
                 let at = self.at_time()?;
-                let place = self.end();
-                let time = time_of(&mut node, "@ modifier")?;
+                let end = self.end();
+                let time = time_modifiers(&mut node, "@ modifier")?;
                 if time.at.is_some() {
                     return self.fail("@ <timestamp> may not be set multiple times");
                 }
                 time.at = Some(at);
-                node.span.end = place;
-            } else if self.takes_word("anchored") {
-                self.set_edges(&mut node, Edges::Anchored)?;
-            } else if self.takes_word("smoothed") {
-                self.set_edges(&mut node, Edges::Smoothed)?;
+                node.span.end = end;
+            } else if self.eat_keyword("anchored") {
+                self.set_range_modifier(&mut node, RangeModifier::Anchored)?;
+            } else if self.eat_keyword("smoothed") {
+                self.set_range_modifier(&mut node, RangeModifier::Smoothed)?;
             } else {
                 return Ok(node);
             }
@@ -478,32 +478,32 @@ impl Parser {
     }
 
     fn range(&mut self, node: Node) -> Parsed {
-        let (range, written) = self.duration("a range")?;
+        let (range, duration_expr) = self.duration("a range")?;
         let from = node.span.start;
-        self.grow(2)?;
-        if self.takes(":") {
+        self.add_height(2)?;
+        if self.eat(":") {
             let step = match self.peek() {
-                Token::Sign("]") => None,
+                Token::Symbol("]") => None,
                 _ => Some(self.duration("a subquery's step")?),
             };
             let (step, of_step) = step.unzip();
-            let written = (written, of_step.flatten());
+            let duration_expr = (duration_expr, of_step.flatten());
             self.expect("]", "subquery selector")?;
-            if !matches!(node.kind(), Kind::Vector | Kind::Scalar) || node.kind() == Kind::Scalar {
-                let why = format!(
+            if !matches!(node.kind(), ValueType::Vector | ValueType::Scalar) || node.kind() == ValueType::Scalar {
+                let reason = format!(
                     "subquery is only allowed on instant vector, got {} instead",
                     node.kind().name()
                 );
-                return Err(Error::parse(node.span, why));
+                return Err(Error::parse(node.span, reason));
             }
             let inner = Box::new(node);
-            let expr = Expr::Subquery { inner, range, step, time: When::default(), written };
+            let expr = Expr::Subquery { inner, range, step, time: TimeModifiers::default(), duration_expr };
             return Ok(Node { expr, span: from..self.end() });
         }
         self.expect("]", "matrix selector")?;
         match node.expr {
             Expr::Vector(selector) if selector.is_plain() => {
-                Ok(Node { expr: Expr::Matrix { selector, range, written }, span: from..self.end() })
+                Ok(Node { expr: Expr::Matrix { selector, range, duration_expr }, span: from..self.end() })
             }
             Expr::Vector(_) => {
                 Err(Error::parse(node.span, "no offset or @ modifiers allowed before range"))
@@ -512,23 +512,23 @@ impl Parser {
         }
     }
 
-    fn at_time(&mut self) -> Result<At, Error> {
-        for (word, at) in [("start", At::Start), ("end", At::End)] {
-            if self.takes_word(word) {
+    fn at_time(&mut self) -> Result<AtModifier, Error> {
+        for (word, at) in [("start", AtModifier::Start), ("end", AtModifier::End)] {
+            if self.eat_keyword(word) {
                 self.expect("(", "@ modifier")?;
                 self.expect(")", "@ modifier")?;
                 return Ok(at);
             }
         }
-        let minus = self.takes("-");
+        let minus = self.eat("-");
         if !minus {
-            self.takes("+");
+            self.eat("+");
         }
         let seconds = match self.peek() {
             Token::Number(n) => *n,
             Token::Duration(ms) => *ms as f64 / 1_000.0,
             other => {
-                return self.fail(format!("unexpected {} in @, expected timestamp", show(other)));
+                return self.fail(format!("unexpected {} in @, expected timestamp", describe(other)));
             }
         };
         let ms = (seconds * 1_000.0).round() * if minus { -1.0 } else { 1.0 };
@@ -536,32 +536,32 @@ impl Parser {
             return self.fail(format!("timestamp out of bounds for @ modifier: {seconds}"));
         }
         self.next();
-        Ok(At::Time(ms as i64))
+        Ok(AtModifier::Time(ms as i64))
     }
 }
 
-fn time_of<'a>(node: &'a mut Node, what: &str) -> Result<&'a mut When, Error> {
+fn time_modifiers<'a>(node: &'a mut Node, what: &str) -> Result<&'a mut TimeModifiers, Error> {
     let span = node.span.clone();
     match &mut node.expr {
         Expr::Vector(s) | Expr::Matrix { selector: s, .. } => Ok(&mut s.time),
         Expr::Subquery { time, .. } => Ok(time),
         _ => {
-            let why = format!(
+            let reason = format!(
                 "{what} must be preceded by an instant vector selector or range vector selector \
                  or a subquery"
             );
-            Err(Error::parse(span, why))
+            Err(Error::parse(span, reason))
         }
     }
 }
 
-fn of_kind(node: &Node, wanted: Kind, place: &str) -> Result<(), Error> {
-    if node.kind() == wanted {
+fn expect_type(node: &Node, expected: ValueType, place: &str) -> Result<(), Error> {
+    if node.kind() == expected {
         return Ok(());
     }
-    let (wanted, got) = (wanted.name(), node.kind().name());
-    let why = format!("expected type {wanted} in {place}, got {got}");
-    Err(Error::parse(node.span.clone(), why))
+    let (expected, got) = (expected.name(), node.kind().name());
+    let reason = format!("expected type {expected} in {place}, got {got}");
+    Err(Error::parse(node.span.clone(), reason))
 }
 
 fn check_args(
@@ -569,59 +569,59 @@ fn check_args(
     args: &[Node],
     span: Range<usize>,
 ) -> Result<(), Error> {
-    let (least, most) = (function.takes.len() - function.optional, function.takes.len());
+    let (min, max) = (function.arg_types.len() - function.optional, function.arg_types.len());
     if function.name == "histogram_quantiles" && args.len() > 2 + QUANTILES_MAX {
-        let why = format!("{:?} takes {QUANTILES_MAX} quantiles at most", function.name);
-        return Err(Error::parse(span, why));
+        let reason = format!("{:?} takes {QUANTILES_MAX} quantiles at most", function.name);
+        return Err(Error::parse(span, reason));
     }
-    if args.len() < least || args.len() > most && !function.variadic {
-        let wanted = match (function.optional, function.variadic) {
-            (0, false) => format!("{least}"),
-            (_, true) => format!("at least {least}"),
-            _ => format!("{least} to {most}"),
+    if args.len() < min || args.len() > max && !function.variadic {
+        let expected = match (function.optional, function.variadic) {
+            (0, false) => format!("{min}"),
+            (_, true) => format!("at least {min}"),
+            _ => format!("{min} to {max}"),
         };
-        let why = format!(
-            "expected {wanted} argument(s) in call to {:?}, got {}",
+        let reason = format!(
+            "expected {expected} argument(s) in call to {:?}, got {}",
             function.name,
             args.len()
         );
-        return Err(Error::parse(span, why));
+        return Err(Error::parse(span, reason));
     }
     for (i, arg) in args.iter().enumerate() {
-        let wanted = function.takes[i.min(most - 1)];
-        of_kind(arg, wanted, &format!("call to function {:?}", function.name))?;
+        let expected = function.arg_types[i.min(max - 1)];
+        expect_type(arg, expected, &format!("call to function {:?}", function.name))?;
     }
     Ok(())
 }
 
-fn binary(
+fn build_binary(
     op: BinaryOp,
     left: Node,
     right: Node,
     returns_bool: bool,
-    matching: Matching,
+    matching: VectorMatching,
     sign: Range<usize>,
 ) -> Parsed {
     for side in [&left, &right] {
-        if !matches!(side.kind(), Kind::Scalar | Kind::Vector) {
-            let why = "binary expression must contain only scalar and instant vector types";
-            return Err(Error::parse(side.span.clone(), why));
+        if !matches!(side.kind(), ValueType::Scalar | ValueType::Vector) {
+            let reason = "binary expression must contain only scalar and instant vector types";
+            return Err(Error::parse(side.span.clone(), reason));
         }
     }
-    let scalars = [&left, &right].iter().filter(|n| n.kind() == Kind::Scalar).count();
-    let why = if op.of_sets() && scalars > 0 {
+    let scalars = [&left, &right].iter().filter(|n| n.kind() == ValueType::Scalar).count();
+    let reason = if op.is_set_op() && scalars > 0 {
         Some("set operator not allowed in binary scalar expression")
-    } else if op.compares() && scalars == 2 && !returns_bool {
+    } else if op.is_comparison() && scalars == 2 && !returns_bool {
         Some("comparisons between scalars must use BOOL modifier")
     } else if scalars > 0 && matching.fill_left.or(matching.fill_right).is_some() {
         Some("filling in missing series only allowed between instant vectors")
-    } else if scalars > 0 && matching != Matching::default() {
+    } else if scalars > 0 && matching != VectorMatching::default() {
         Some("vector matching only allowed between instant vectors")
     } else {
         None
     };
-    if let Some(why) = why {
-        return Err(Error::parse(sign, why));
+    if let Some(reason) = reason {
+        return Err(Error::parse(sign, reason));
     }
     let span = left.span.start..right.span.end;
     let (left, right) = (Box::new(left), Box::new(right));

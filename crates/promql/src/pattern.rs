@@ -13,35 +13,35 @@ const BYTES_MAX: usize = 1 << 20;
 
 /// Compiles a fully anchored pattern in which `.` matches any character.
 pub fn anchored(pattern: &str) -> Result<Regex, String> {
-    compiled(&format!("^(?s:{})$", translated(pattern)))
+    compile(&format!("^(?s:{})$", translate(pattern)))
 }
 
 /// Compiles a pattern without anchoring it.
 pub fn unanchored(pattern: &str) -> Result<Regex, String> {
-    compiled(&translated(pattern))
+    compile(&translate(pattern))
 }
 
-fn compiled(pattern: &str) -> Result<Regex, String> {
+fn compile(pattern: &str) -> Result<Regex, String> {
     let built = regex::RegexBuilder::new(pattern).size_limit(BYTES_MAX).build();
     built.map_err(|e| match e {
         regex::Error::CompiledTooBig(_) => "it would take too much memory".into(),
         // Keep only the last line, since the earlier ones show the translated pattern.
         e => {
-            let told = e.to_string();
-            let last = told.lines().last().unwrap_or_default();
+            let message = e.to_string();
+            let last = message.lines().last().unwrap_or_default();
             last.trim_start_matches("error: ").to_owned()
         }
     })
 }
 
 /// Translates a pattern to `regex` syntax. An invalid pattern stays invalid.
-fn translated(pattern: &str) -> String {
+fn translate(pattern: &str) -> String {
     let (mut out, mut rest) = (String::with_capacity(pattern.len()), pattern.chars().peekable());
     while let Some(c) = rest.next() {
         match c {
             '\\' => escape(&mut out, &mut rest),
             '[' => class(&mut out, &mut rest),
-            '{' if !repeats(rest.clone()) => out.push_str("\\{"),
+            '{' if !is_repetition(rest.clone()) => out.push_str("\\{"),
             _ => out.push(c),
         }
     }
@@ -49,16 +49,16 @@ fn translated(pattern: &str) -> String {
 }
 
 /// Returns whether the text after a brace makes it a repetition: `3}`, `3,}` or `3,5}`.
-fn repeats(rest: Peekable<Chars<'_>>) -> bool {
+fn is_repetition(rest: Peekable<Chars<'_>>) -> bool {
     let inner: String = rest.take_while(|c| c.is_ascii_digit() || matches!(c, ',' | '}')).collect();
     // `inner` includes the closing brace and possibly more.
     let Some((inner, _)) = inner.split_once('}') else { return false };
-    let (least, most) = inner.split_once(',').unwrap_or((inner, ""));
-    !least.is_empty() && !most.contains(',')
+    let (min, max) = inner.split_once(',').unwrap_or((inner, ""));
+    !min.is_empty() && !max.contains(',')
 }
 
 /// Returns the characters of the class `\d`, `\w` or `\s`, without brackets.
-fn kind(letter: char) -> Option<&'static str> {
+fn perl_class(letter: char) -> Option<&'static str> {
     match letter.to_ascii_lowercase() {
         'd' => Some("0-9"),
         'w' => Some("0-9A-Za-z_"),
@@ -69,12 +69,12 @@ fn kind(letter: char) -> Option<&'static str> {
 
 fn escape(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
     let Some(c) = rest.next() else { return out.push('\\') };
-    match (c, kind(c)) {
+    match (c, perl_class(c)) {
         ('Q', _) => {
             let text: String = rest.by_ref().collect();
             let (quoted, after) = text.split_once("\\E").unwrap_or((&text, ""));
             out.push_str(&regex::escape(quoted));
-            out.push_str(&translated(after));
+            out.push_str(&translate(after));
         }
         ('b', _) => out.push_str("(?-u:\\b)"),
         // The `regex` crate would read these as word boundaries.
@@ -114,7 +114,7 @@ fn class(out: &mut String, rest: &mut Peekable<Chars<'_>>) {
             '-' if before == Some('-') => out.push_str("\\-"),
             '\\' => match rest.next() {
                 None => out.push('\\'),
-                Some(letter) => match kind(letter) {
+                Some(letter) => match perl_class(letter) {
                     Some(kind) if letter.is_ascii_uppercase() => {
                         out.push_str(&format!("[^{kind}]"));
                     }

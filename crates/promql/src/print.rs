@@ -1,9 +1,9 @@
 //! Formats expressions as PromQL.
 
-use crate::ast::{At, Edges, Expr, Grouping, Many, Matching, Node, Selector, When};
+use crate::ast::{AtModifier, RangeModifier, Expr, Grouping, Cardinality, VectorMatching, Node, Selector, TimeModifiers};
 use crate::labels::{NAME, quoted};
-use crate::length::Length;
-use crate::lex::UNITS;
+use crate::duration_expr::DurationExpr;
+use crate::lexer::UNITS;
 use crate::parse::is_bare_name;
 use std::fmt::{self, Display, Formatter};
 
@@ -16,14 +16,14 @@ impl Display for Node {
             }
             Expr::Number(n) => write!(f, "{n}"),
             Expr::Text(text) => f.write_str(&quoted(text)),
-            Expr::Vector(s) => write!(f, "{s}{}{}", s.edges, s.time),
-            Expr::Matrix { selector, range, written } => {
-                let (edges, time) = (selector.edges, &selector.time);
-                write!(f, "{selector}[{}]{edges}{time}", length(*range, written))
+            Expr::Vector(s) => write!(f, "{s}{}{}", s.modifier, s.time),
+            Expr::Matrix { selector, range, duration_expr } => {
+                let (edges, time) = (selector.modifier, &selector.time);
+                write!(f, "{selector}[{}]{edges}{time}", format_length(*range, duration_expr))
             }
-            Expr::Subquery { inner, range, step, time, written } => {
-                let step = step.map(|step| length(step, &written.1)).unwrap_or_default();
-                write!(f, "{inner}[{}:{step}]{time}", length(*range, &written.0))
+            Expr::Subquery { inner, range, step, time, duration_expr } => {
+                let step = step.map(|step| format_length(step, &duration_expr.1)).unwrap_or_default();
+                write!(f, "{inner}[{}:{step}]{time}", format_length(*range, &duration_expr.0))
             }
             Expr::Call { function, args } => {
                 let arg = |(i, arg): (usize, &Node)| match &arg.expr {
@@ -42,7 +42,7 @@ impl Display for Node {
             }
             Expr::Binary { op, left, right, returns_bool, matching } => {
                 let returns_bool = if *returns_bool { " bool" } else { "" };
-                write!(f, "{left} {}{returns_bool}{matching} {right}", op.sign())
+                write!(f, "{left} {}{returns_bool}{matching} {right}", op.symbol())
             }
             Expr::Minus(inner) => write!(f, "-{inner}"),
             Expr::Plus(inner) => write!(f, "+{inner}"),
@@ -66,33 +66,33 @@ impl Display for Selector {
     }
 }
 
-impl Display for Edges {
+impl Display for RangeModifier {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
-            Edges::Plain => Ok(()),
+            RangeModifier::Plain => Ok(()),
             edges => write!(f, " {}", edges.name()),
         }
     }
 }
 
-impl Display for When {
+impl Display for TimeModifiers {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self.at {
             None => {}
-            Some(At::Start) => f.write_str(" @ start()")?,
-            Some(At::End) => f.write_str(" @ end()")?,
-            Some(At::Time(ms)) => {
+            Some(AtModifier::Start) => f.write_str(" @ start()")?,
+            Some(AtModifier::End) => f.write_str(" @ end()")?,
+            Some(AtModifier::Time(ms)) => {
                 let (sign, ms) = (if ms < 0 { "-" } else { "" }, ms.unsigned_abs());
                 write!(f, " @ {sign}{}.{:03}", ms / 1_000, ms % 1_000)?;
             }
         }
-        if let Some(written) = &self.written {
+        if let Some(written) = &self.duration_expr {
             return write!(f, " offset {written}");
         }
         match self.offset {
             0 => Ok(()),
-            ms if ms < 0 => write!(f, " offset -{}", duration_text(-ms)),
-            ms => write!(f, " offset {}", duration_text(ms)),
+            ms if ms < 0 => write!(f, " offset -{}", format_duration(-ms)),
+            ms => write!(f, " offset {}", format_duration(ms)),
         }
     }
 }
@@ -107,20 +107,20 @@ impl Display for Grouping {
     }
 }
 
-impl Display for Matching {
+impl Display for VectorMatching {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        if *self == Matching::default() {
+        if *self == VectorMatching::default() {
             return Ok(());
         }
-        let unfilled = Matching { fill_left: None, fill_right: None, ..self.clone() };
-        if unfilled != Matching::default() {
+        let unfilled = VectorMatching { fill_left: None, fill_right: None, ..self.clone() };
+        if unfilled != VectorMatching::default() {
             let which = if self.on { "on" } else { "ignoring" };
             write!(f, " {which} ({})", list(&self.labels))?;
         }
-        match self.many {
-            Many::Neither => {}
-            Many::Left => write!(f, " group_left ({})", list(&self.include))?,
-            Many::Right => write!(f, " group_right ({})", list(&self.include))?,
+        match self.cardinality {
+            Cardinality::OneToOne => {}
+            Cardinality::ManyToOne => write!(f, " group_left ({})", list(&self.include))?,
+            Cardinality::OneToMany => write!(f, " group_right ({})", list(&self.include))?,
         }
         match (self.fill_left, self.fill_right) {
             (Some(left), Some(right)) if left == right => write!(f, " fill ({left})"),
@@ -144,8 +144,8 @@ fn label(name: &str) -> String {
 }
 
 /// Formats the duration expression if there is one, otherwise `ms`.
-fn length(ms: i64, written: &Option<Length>) -> String {
-    written.as_ref().map_or_else(|| duration_text(ms), Length::to_string)
+fn format_length(ms: i64, written: &Option<DurationExpr>) -> String {
+    written.as_ref().map_or_else(|| format_duration(ms), DurationExpr::to_string)
 }
 
 fn in_braces(matchers: &[crate::Matcher]) -> String {
@@ -154,8 +154,8 @@ fn in_braces(matchers: &[crate::Matcher]) -> String {
     format!("{{{}}}", all.join(", "))
 }
 
-/// Formats a duration in ms in the syntax that [`crate::duration`] parses.
-pub fn duration_text(mut ms: i64) -> String {
+/// Formats a duration in ms in the syntax that [`crate::parse_duration`] parses.
+pub fn format_duration(mut ms: i64) -> String {
     let mut text = String::new();
     for (unit, length) in UNITS {
         // Use years and weeks only if they divide evenly: `15d`, not `2w1d`.
@@ -170,7 +170,7 @@ pub fn duration_text(mut ms: i64) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::duration_text;
+    use super::format_duration;
 
     #[test]
     fn durations_are_as_prometheus_writes_them() {
@@ -184,8 +184,8 @@ mod tests {
             (5_400_000, "1h30m"),
             (1_500, "1s500ms"),
         ] {
-            assert_eq!(duration_text(ms), text);
-            assert_eq!(crate::duration(text), Some(ms));
+            assert_eq!(format_duration(ms), text);
+            assert_eq!(crate::parse_duration(text), Some(ms));
         }
     }
 }

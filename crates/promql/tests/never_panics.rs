@@ -2,16 +2,16 @@
 
 use proptest::prelude::*;
 use synod_promql::{
-    HistogramSample, Labels, Limits, Matcher, Query, STALE, Sample, Series, Source, all_take,
+    HistogramSample, Labels, Limits, Matcher, QueryRange, STALE, Sample, Series, SeriesSource, all_match,
     evaluate, parse, read_histogram,
 };
 
 struct Tiny(Vec<Series>);
 
-impl Source for Tiny {
+impl SeriesSource for Tiny {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let mut found: Vec<Series> =
-            self.0.iter().filter(|s| all_take(matchers, &s.labels)).cloned().collect();
+            self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         found.iter_mut().for_each(|s| {
             s.samples.retain(|s| (from..=to).contains(&s.at));
             s.histograms.retain(|h| (from..=to).contains(&h.at));
@@ -172,7 +172,7 @@ fn query() -> impl Strategy<Value = String> {
         let ranged = ranged.prop_map(|(q, range, time)| format!("{q}{range}{time}")).boxed();
         let any = prop_oneof![3 => inner.clone(), 2 => ranged.clone()];
         let call = (function(), prop::collection::vec(any, 5)).prop_map(|(f, args)| {
-            let count = f.takes.len();
+            let count = f.arg_types.len();
             let mut args: Vec<String> = args.into_iter().take(count).collect();
             if f.name == "info" {
                 args[1] = ["{}", "{x=~\".+\"}", "{__name__=~\"a|b\"}"][args[0].len() % 3].into();
@@ -181,8 +181,8 @@ fn query() -> impl Strategy<Value = String> {
         });
         // A matrix where one is wanted.
         let over = (function(), ranged.clone(), leaf(), leaf()).prop_map(|(f, matrix, b, c)| {
-            use synod_promql::Kind::{Matrix, Scalar};
-            let args: Vec<String> = (f.takes.iter().zip([b, c, "1".into()]))
+            use synod_promql::ValueType::{Matrix, Scalar};
+            let args: Vec<String> = (f.arg_types.iter().zip([b, c, "1".into()]))
                 .map(|(kind, other)| match kind {
                     Matrix => matrix.clone(),
                     Scalar => "0.5".into(),
@@ -227,11 +227,11 @@ fn ask(text: &str) -> bool {
     let limits = Limits { samples: 20_000, ..Limits::default() };
     let ends = [i64::MIN, i64::MIN / 5, -1, 85_003, i64::MAX / 5, i64::MAX];
     for at in ends {
-        let _ = evaluate(&node, Query::instant(at), &tiny(), limits);
+        let _ = evaluate(&node, QueryRange::instant(at), &tiny(), limits);
     }
-    let range = Query { start: 3, end: 95_000, step: 9_500 };
+    let range = QueryRange { start: 3, end: 95_000, step: 9_500 };
     let _ = evaluate(&node, range, &tiny(), limits);
-    let _ = evaluate(&node, Query { start: 5, end: 4, step: 1 }, &tiny(), limits);
+    let _ = evaluate(&node, QueryRange { start: 5, end: 4, step: 1 }, &tiny(), limits);
     true
 }
 

@@ -1,12 +1,12 @@
 //! Streaming request and response bodies.
 
-use crate::directory::Directory;
+use crate::catalog::Catalog;
 use crate::headers::GRPC_UNAVAILABLE;
 use crate::http1::server;
-use crate::plain::Plain;
-use crate::service::{Place, Visit};
-use crate::target::Call;
-use crate::tunnel::Switched;
+use crate::upstream::connection::Http1Connection;
+use crate::upstream::service::{PickedInstance, InFlight};
+use crate::upstream::pool::GrpcCall;
+use crate::tunnel::UpgradedConnection;
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -22,60 +22,60 @@ use tokio::time::timeout;
 type Polled = Poll<Option<io::Result<Frame<Bytes>>>>;
 
 /// A request body.
-pub(crate) enum Upload {
-    Nothing,
+pub(crate) enum RequestBody {
+    Empty,
     Http1(server::Incoming),
     Http2(Incoming),
     /// Buffered chunks to replay on a retry, followed by the remaining body.
-    Again(VecDeque<Bytes>, Box<Upload>),
+    Replay(VecDeque<Bytes>, Box<RequestBody>),
 }
 
 /// Total and per-read timeouts for draining an upload after the response. Closing a socket with
 /// unread data resets the connection and can discard the response.
-pub(crate) const READ_ON_FOR: Duration = Duration::from_secs(30);
-pub(crate) const NEXT_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DRAIN_READ_TIMEOUT: Duration = Duration::from_secs(5);
 
-impl Upload {
+impl RequestBody {
     /// Drains the rest of the body in the background. HTTP/1.1 connections do this on their own.
-    fn read_on(self) {
+    fn drain(self) {
         let mut body = match self {
-            Upload::Http2(body) if !body.is_end_stream() => body,
-            Upload::Again(_, rest) => return rest.read_on(),
+            RequestBody::Http2(body) if !body.is_end_stream() => body,
+            RequestBody::Replay(_, rest) => return rest.drain(),
             _ => return,
         };
         // During shutdown, requests may be dropped outside a runtime.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             let all =
-                async { while let Ok(Some(Ok(_))) = timeout(NEXT_WITHIN, body.frame()).await {} };
-            let _ = timeout(READ_ON_FOR, all).await;
+                async { while let Ok(Some(Ok(_))) = timeout(DRAIN_READ_TIMEOUT, body.frame()).await {} };
+            let _ = timeout(DRAIN_TIMEOUT, all).await;
         });
     }
 }
 
 /// The unsent part of a request body. It is drained on drop, even if the instance does not want it.
 #[derive(Default)]
-pub(crate) struct Rest(pub Option<Upload>);
+pub(crate) struct UnsentBody(pub Option<RequestBody>);
 
-impl Drop for Rest {
+impl Drop for UnsentBody {
     fn drop(&mut self) {
         if let Some(upload) = self.0.take() {
-            upload.read_on();
+            upload.drain();
         }
     }
 }
 
-impl Body for Upload {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         match &mut *self {
-            Upload::Nothing => Poll::Ready(None),
-            Upload::Http1(body) => body.poll_frame(cx),
-            Upload::Http2(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
-            Upload::Again(pieces, rest) => match pieces.pop_front() {
-                Some(piece) => Poll::Ready(Some(Ok(Frame::data(piece)))),
+            RequestBody::Empty => Poll::Ready(None),
+            RequestBody::Http1(body) => body.poll_frame(cx),
+            RequestBody::Http2(body) => Pin::new(body).poll_frame(cx).map_err(io::Error::other),
+            RequestBody::Replay(chunks, rest) => match chunks.pop_front() {
+                Some(chunk) => Poll::Ready(Some(Ok(Frame::data(chunk)))),
                 None => Pin::new(&mut **rest).poll_frame(cx),
             },
         }
@@ -83,74 +83,74 @@ impl Body for Upload {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Upload::Nothing => true,
-            Upload::Http1(body) => body.is_end_stream(),
-            Upload::Http2(body) => body.is_end_stream(),
-            Upload::Again(pieces, rest) => pieces.is_empty() && rest.is_end_stream(),
+            RequestBody::Empty => true,
+            RequestBody::Http1(body) => body.is_end_stream(),
+            RequestBody::Http2(body) => body.is_end_stream(),
+            RequestBody::Replay(chunks, rest) => chunks.is_empty() && rest.is_end_stream(),
         }
     }
 
     /// Used for gRPC only; HTTP/1.1 uses the request's length.
     fn size_hint(&self) -> SizeHint {
         match self {
-            Upload::Nothing => SizeHint::with_exact(0),
-            Upload::Http2(body) => body.size_hint(),
-            Upload::Http1(_) | Upload::Again(..) => SizeHint::default(),
+            RequestBody::Empty => SizeHint::with_exact(0),
+            RequestBody::Http2(body) => body.size_hint(),
+            RequestBody::Http1(_) | RequestBody::Replay(..) => SizeHint::default(),
         }
     }
 }
 
 /// A response body.
-pub(crate) enum Answer {
+pub(crate) enum ResponseBody {
     /// Text generated by the proxy.
-    Words(Bytes),
-    Stream(Download),
+    Text(Bytes),
+    Stream(ResponseStream),
     /// A protocol upgrade: both connections become a tunnel.
-    Switched(Box<Switched>),
+    Upgraded(Box<UpgradedConnection>),
 }
 
 /// An instance's response body and the connection that carries it.
-pub(crate) enum Content {
-    Plain(Box<Plain>),
-    Call(Box<(Incoming, Call)>),
+pub(crate) enum UpstreamBody {
+    Http1(Box<Http1Connection>),
+    Grpc(Box<(Incoming, GrpcCall)>),
     /// The body has completed or failed.
-    Over,
+    Finished,
 }
 
 /// A response streamed from an instance. The request counts as in flight until this is dropped.
-pub(crate) struct Download {
-    pub body: Content,
-    pub place: Place,
-    pub _visit: Visit,
+pub(crate) struct ResponseStream {
+    pub body: UpstreamBody,
+    pub pick: PickedInstance,
+    pub _in_flight: InFlight,
     /// The trace's sequence number and the directory that stores it.
-    pub account: (u64, Arc<Directory>),
+    pub trace: (u64, Arc<Catalog>),
 }
 
-impl Download {
+impl ResponseStream {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Polled {
         let frame = match &mut self.body {
-            Content::Plain(connection) => ready!(connection.poll_frame(cx)),
-            Content::Call(call) => {
+            UpstreamBody::Http1(connection) => ready!(connection.poll_frame(cx)),
+            UpstreamBody::Grpc(call) => {
                 ready!(Pin::new(&mut call.0).poll_frame(cx).map_err(io::Error::other))
             }
-            Content::Over => None,
+            UpstreamBody::Finished => None,
         };
         match &frame {
             Some(Ok(frame)) => {
                 let status = frame.trailers_ref().and_then(|all| all.get("grpc-status"));
                 if status.is_some_and(|status| status == GRPC_UNAVAILABLE) {
-                    self.place.broke_off();
+                    self.pick.record_truncation();
                 }
             }
             // Do not blame the instance if the client aborted its request.
-            Some(Err(_)) if matches!(&self.body, Content::Plain(c) if c.has_lost_client()) => {
-                self.body = Content::Over;
+            Some(Err(_)) if matches!(&self.body, UpstreamBody::Http1(c) if c.has_lost_client()) => {
+                self.body = UpstreamBody::Finished;
             }
             Some(Err(_)) => {
-                self.body = Content::Over;
-                self.place.broke_off();
-                let (number, directory) = &self.account;
-                directory.accounts.broke_off(*number);
+                self.body = UpstreamBody::Finished;
+                self.pick.record_truncation();
+                let (number, directory) = &self.trace;
+                directory.traces.mark_truncated(*number);
             }
             None => {}
         }
@@ -158,48 +158,48 @@ impl Download {
     }
 }
 
-impl Drop for Download {
+impl Drop for ResponseStream {
     fn drop(&mut self) {
         // Reuse the connection only after a complete response: otherwise the instance may still be
         // sending.
-        if let Content::Plain(connection) = std::mem::replace(&mut self.body, Content::Over)
-            && connection.is_free()
+        if let UpstreamBody::Http1(connection) = std::mem::replace(&mut self.body, UpstreamBody::Finished)
+            && connection.is_reusable()
         {
-            self.place.target().keep(connection);
+            self.pick.target().put_back(connection);
         }
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Polled {
         match &mut *self {
-            Answer::Words(words) if !words.is_empty() => {
-                Poll::Ready(Some(Ok(Frame::data(std::mem::take(words)))))
+            ResponseBody::Text(text) if !text.is_empty() => {
+                Poll::Ready(Some(Ok(Frame::data(std::mem::take(text)))))
             }
-            Answer::Stream(download) => download.poll_frame(cx),
-            Answer::Words(_) | Answer::Switched(_) => Poll::Ready(None),
+            ResponseBody::Stream(download) => download.poll_frame(cx),
+            ResponseBody::Text(_) | ResponseBody::Upgraded(_) => Poll::Ready(None),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
-            Answer::Stream(Download { body: Content::Call(call), .. }) => call.0.is_end_stream(),
+            ResponseBody::Stream(ResponseStream { body: UpstreamBody::Grpc(call), .. }) => call.0.is_end_stream(),
             _ => self.size_hint().exact() == Some(0),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         let length = match self {
-            Answer::Words(words) => Some(words.len() as u64),
-            Answer::Stream(download) => match &download.body {
-                Content::Plain(connection) => connection.length(),
-                Content::Call(call) => call.0.size_hint().exact(),
-                Content::Over => Some(0),
+            ResponseBody::Text(text) => Some(text.len() as u64),
+            ResponseBody::Stream(download) => match &download.body {
+                UpstreamBody::Http1(connection) => connection.length(),
+                UpstreamBody::Grpc(call) => call.0.size_hint().exact(),
+                UpstreamBody::Finished => Some(0),
             },
-            Answer::Switched(_) => Some(0),
+            ResponseBody::Upgraded(_) => Some(0),
         };
         length.map_or_else(SizeHint::default, SizeHint::with_exact)
     }

@@ -1,23 +1,23 @@
 //! Forwards one request to a service and returns the response.
 
-use crate::account::Account;
-use crate::body::{Answer, Content, Download, Upload};
-use crate::client_side::ClientSide;
-use crate::directory::{Directory, Registry};
+use crate::trace::RequestTrace;
+use crate::body::{ResponseBody, UpstreamBody, ResponseStream, RequestBody};
+use crate::downstream::ClientConnection;
+use crate::catalog::{Catalog, RegistryState};
 use crate::fields::Name;
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
 use crate::message::{Request, Response};
-use crate::refusal::Refused;
-use crate::routing::Routing;
-use crate::service::Service;
+use crate::error::ProxyError;
+use crate::upstream::dispatch::Dispatcher;
+use crate::upstream::service::Service;
 use crate::settings::HashBy;
-use crate::tunnel::{Open, Switched};
+use crate::tunnel::{TunnelGuards, UpgradedConnection};
 use http::StatusCode;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_balance::{Policy, Refusal};
+use synod_balance::{Policy, PickError};
 use tokio::time::timeout;
 
 /// Passes through this proxy after which a request counts as a loop. A few are legitimate, because
@@ -26,85 +26,85 @@ const PASSES_MAX: usize = 10;
 
 /// Handles a client request. `hints` is the client's connection, if it accepts 1xx responses.
 pub(crate) async fn exchange(
-    directory: &Arc<Directory>,
-    client: &ClientSide,
+    catalog: &Arc<Catalog>,
+    client: &ClientConnection,
     mut request: Request,
-    body: Upload,
-    hints: Option<&Connection>,
-) -> (Response, Answer) {
-    directory.front.requests.inc();
+    body: RequestBody,
+    interim_to: Option<&Connection>,
+) -> (Response, ResponseBody) {
+    catalog.frontend.requests.inc();
     let grpc = headers::is_grpc(&request);
-    let mut open = directory.accounts.open(account_of(directory, &mut request));
-    let account = &mut open.account;
-    let (service, answered) = match service_of(directory, client.audience, &mut request).await {
+    let mut open = catalog.traces.begin(start_trace(catalog, &mut request));
+    let trace = &mut open.trace;
+    let (service, result) = match resolve_service(catalog, client.audience, &mut request).await {
         Ok((service, prefix)) => {
-            service.name.clone_into(&mut account.service);
+            service.name.clone_into(&mut trace.service);
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
-            let to = Destination { directory, client, service: &service, prefix, hints };
-            let answered = to.forward(&mut request, body, account).await;
-            (Some(service), answered)
+            let to = Destination { catalog, client, service: &service, prefix, interim_to };
+            let result = to.forward(&mut request, body, trace).await;
+            (Some(service), result)
         }
-        Err(refused) => (None, Err(refused)),
+        Err(error) => (None, Err(error)),
     };
-    let (mut response, body) = answered.unwrap_or_else(|refused| {
-        refused.words().clone_into(&mut account.refused);
-        let refused = match client.audience {
-            Audience::Internal => refused,
-            Audience::Public => refused.redacted(),
+    let (mut response, body) = result.unwrap_or_else(|error| {
+        error.message().clone_into(&mut trace.rejection);
+        let error = match client.audience {
+            Audience::Internal => error,
+            Audience::Public => error.redacted(),
         };
-        refuse(directory, &refused, grpc)
+        error_response(catalog, &error, grpc)
     });
     if !response.fields.has(Name::RequestId) {
-        response.fields.add(Name::RequestId, &account.id);
+        response.fields.add(Name::RequestId, &trace.id);
     }
-    directory.front.responses.add(response.status);
-    let took = open.answered(response.status);
+    catalog.frontend.responses.add(response.status);
+    let took = open.finish(response.status);
     if let Some(service) = service {
         service.counters.responses.add(response.status);
-        service.seconds.observe_us(took.as_micros() as u64);
+        service.latency.observe_us(took.as_micros() as u64);
     }
     (response, body)
 }
 
 /// Builds a proxy-generated response.
-pub(crate) fn refuse(directory: &Directory, refused: &Refused, grpc: bool) -> (Response, Answer) {
-    if matches!(refused.status.as_u16(), 400 | 431) {
-        directory.front.malformed.inc();
+pub(crate) fn error_response(catalog: &Catalog, error: &ProxyError, grpc: bool) -> (Response, ResponseBody) {
+    if matches!(error.status.as_u16(), 400 | 431) {
+        catalog.frontend.malformed.inc();
     }
-    let (response, words) = if grpc { refused.for_grpc() } else { refused.for_http() };
-    (response, Answer::Words(words))
+    let (response, text) = if grpc { error.to_grpc() } else { error.to_http() };
+    (response, ResponseBody::Text(text))
 }
 
 /// Starts a request's trace. The request ID is forwarded to the instance.
-fn account_of(directory: &Directory, request: &mut Request) -> Account {
-    let id = directory.accounts.id(&mut request.fields);
+fn start_trace(catalog: &Catalog, request: &mut Request) -> RequestTrace {
+    let id = catalog.traces.request_id(&mut request.fields);
     let host = request.authority.as_deref().or_else(|| request.fields.text(Name::Host));
-    Account::new(id, &request.method, host, request.path())
+    RequestTrace::new(id, &request.method, host, request.path())
 }
 
 /// Returns a request's service and the length of the path prefix that selected it.
-async fn service_of(
-    directory: &Directory,
+async fn resolve_service(
+    catalog: &Catalog,
     audience: Audience,
     request: &mut Request,
-) -> Result<(Arc<Service>, usize), Refused> {
-    headers::check(request)?;
-    headers::count_forward(request)?;
+) -> Result<(Arc<Service>, usize), ProxyError> {
+    headers::validate(request)?;
+    headers::apply_max_forwards(request)?;
     let (host, path) = (request.fields.text(Name::Host), request.path());
     match audience {
-        Audience::Internal => find(directory, host, path).await,
-        Audience::Public => directory.find_routed(host, path),
+        Audience::Internal => find_service(catalog, host, path).await,
+        Audience::Public => catalog.find_routed(host, path),
     }
 }
 
 /// A request's target service and originating client.
 struct Destination<'a> {
-    directory: &'a Arc<Directory>,
-    client: &'a ClientSide,
+    catalog: &'a Arc<Catalog>,
+    client: &'a ClientConnection,
     service: &'a Arc<Service>,
     prefix: usize,
-    hints: Option<&'a Connection>,
+    interim_to: Option<&'a Connection>,
 }
 
 impl Destination<'_> {
@@ -112,82 +112,82 @@ impl Destination<'_> {
     async fn forward(
         &self,
         request: &mut Request,
-        body: Upload,
-        account: &mut Account,
-    ) -> Result<(Response, Answer), Refused> {
-        let &Destination { directory, client, service, prefix, hints } = self;
-        if let Some(place) = headers::folder(request, prefix) {
-            return Err(Refused::elsewhere(place));
+        body: RequestBody,
+        trace: &mut RequestTrace,
+    ) -> Result<(Response, ResponseBody), ProxyError> {
+        let &Destination { catalog, client, service, prefix, interim_to } = self;
+        if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
+            return Err(ProxyError::redirect(pick));
         }
-        let key = match directory.settings.balance.policy {
-            Policy::Hash => key(&directory.settings.hash_by, client, request),
+        let key = match catalog.settings.balance.policy {
+            Policy::Hash => hash_key(&catalog.settings.hash_by, client, request),
             _ => 0,
         };
-        if headers::passes(&request.fields, &directory.mark) >= PASSES_MAX {
-            return Err(Refused::looped(&service.name, PASSES_MAX));
+        if headers::count_passes(&request.fields, &catalog.loop_token) >= PASSES_MAX {
+            return Err(ProxyError::looped(&service.name, PASSES_MAX));
         }
-        request.fields.add(Name::CdnLoop, &directory.mark);
-        headers::outgoing(request, (&client.name, client.scheme), prefix, hints.is_some());
+        request.fields.add(Name::CdnLoop, &catalog.loop_token);
+        headers::rewrite_request(request, (&client.name, client.scheme), prefix, interim_to.is_some());
         if request.fields.has(Name::Upgrade) && request.has_body() {
             // The boundary between body and tunnel would be ambiguous.
-            return Err(Refused::malformed("it has a body, and asks for an upgrade"));
+            return Err(ProxyError::malformed("it has a body, and asks for an upgrade"));
         }
-        let _visit = service.enter().map_err(|refusal| refused(service, refusal))?;
-        let mut routing = Routing::new(directory, service, key, &mut account.attempts);
-        let (mut response, body, place) = routing.run(request, body, hints).await?;
-        headers::incoming(&mut response);
+        let _in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
+        let mut routing = Dispatcher::new(catalog, service, key, &mut trace.attempts);
+        let (mut response, body, pick) = routing.run(request, body, interim_to).await?;
+        headers::rewrite_response(&mut response);
         if let Some(prefix) = request.fields.text(Name::ForwardedPrefix) {
             let host = request.fields.text(Name::Host).unwrap_or_default();
-            headers::lead_back(&mut response.fields, prefix, host);
+            headers::rewrite_location(&mut response.fields, prefix, host);
         }
-        let answer = match body {
-            Content::Plain(instance) if response.status == StatusCode::SWITCHING_PROTOCOLS => {
-                let open = Open { place, _visit, news: directory.news() };
-                let idle = directory.settings.times.tunnel;
-                Answer::Switched(Box::new(Switched { instance, idle, open }))
+        let response_body = match body {
+            UpstreamBody::Http1(instance) if response.status == StatusCode::SWITCHING_PROTOCOLS => {
+                let guards = TunnelGuards { pick, _in_flight, changes: catalog.subscribe() };
+                let idle = catalog.settings.timeouts.tunnel;
+                ResponseBody::Upgraded(Box::new(UpgradedConnection { instance, idle, guards }))
             }
             body => {
-                let account = (account.number, directory.clone());
-                Answer::Stream(Download { body, place, _visit, account })
+                let trace = (trace.number, catalog.clone());
+                ResponseBody::Stream(ResponseStream { body, pick, _in_flight, trace })
             }
         };
-        Ok((response, answer))
+        Ok((response, response_body))
     }
 }
 
 /// Finds a request's service, waiting for the first table if necessary.
-pub(crate) async fn find(
-    directory: &Directory,
+pub(crate) async fn find_service(
+    catalog: &Catalog,
     host: Option<&str>,
     path: &str,
-) -> Result<(Arc<Service>, usize), Refused> {
-    let found = directory.find(host, path);
-    if found.is_ok() || !matches!(directory.state(), Registry::Unknown(_)) {
+) -> Result<(Arc<Service>, usize), ProxyError> {
+    let found = catalog.find(host, path);
+    if found.is_ok() || !matches!(catalog.state(), RegistryState::Unknown(_)) {
         return found;
     }
-    let mut news = directory.news();
+    let mut news = catalog.subscribe();
     // The table may have arrived just before we subscribed.
-    if matches!(directory.state(), Registry::Unknown(_)) {
-        let _ = timeout(directory.settings.times.wait, news.changed()).await;
+    if matches!(catalog.state(), RegistryState::Unknown(_)) {
+        let _ = timeout(catalog.settings.timeouts.wait, news.changed()).await;
     }
-    directory.find(host, path)
+    catalog.find(host, path)
 }
 
 /// Computes the key for the `hash` policy.
-fn key(by: &HashBy, client: &ClientSide, request: &Request) -> u64 {
+fn hash_key(by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
     let text = match by {
         HashBy::Address => None,
-        HashBy::Header(name) => request.fields.named(name),
+        HashBy::Header(name) => request.fields.get_by_name(name),
         HashBy::Cookie(name) => headers::cookie(&request.fields, name).map(str::as_bytes),
     };
-    text.map_or_else(|| client.key(), |text| synod_base::hash64(&[text]))
+    text.map_or_else(|| client.hash_key(), |text| synod_base::hash64(&[text]))
 }
 
-pub(crate) fn refused(service: &Service, refusal: Refusal) -> Refused {
+pub(crate) fn pick_error(service: &Service, refusal: PickError) -> ProxyError {
     match refusal {
-        Refusal::Full(limit) => Refused::full(&service.name, limit),
-        Refusal::NoneUp(_) | Refusal::AllTried => {
-            Refused::none_up(&service.name, &service.why_none(), Duration::ZERO)
+        PickError::Full(limit) => ProxyError::overloaded(&service.name, limit),
+        PickError::NoneAvailable(_) | PickError::AllTried => {
+            ProxyError::no_instance_available(&service.name, &service.unavailable_reasons(), Duration::ZERO)
         }
     }
 }

@@ -70,43 +70,43 @@ names! {
 
 /// A bit set of known header names.
 #[derive(Clone, Copy, Default)]
-pub(crate) struct Names(u32);
+pub(crate) struct NameSet(u32);
 
-impl Names {
-    pub const fn of(mut names: &[Name]) -> Names {
+impl NameSet {
+    pub const fn of(mut names: &[Name]) -> NameSet {
         let mut bits = 0;
         while let [first, rest @ ..] = names {
             bits |= 1 << *first as u32;
             names = rest;
         }
-        Names(bits)
+        NameSet(bits)
     }
 
-    pub const fn and(self, other: Names) -> Names {
-        Names(self.0 | other.0)
+    pub const fn union(self, other: NameSet) -> NameSet {
+        NameSet(self.0 | other.0)
     }
 
-    fn meets(self, other: Names) -> bool {
+    fn intersects(self, other: NameSet) -> bool {
         self.0 & other.0 != 0
     }
 }
 
-impl From<Name> for Names {
-    fn from(name: Name) -> Names {
-        Names(1 << name as u32)
+impl From<Name> for NameSet {
+    fn from(name: Name) -> NameSet {
+        NameSet(1 << name as u32)
     }
 }
 
 /// The position of a header line in the buffer.
 struct Line {
     /// Empty if the name is not a known one.
-    name: Names,
+    name: NameSet,
     from: usize,
     value: Range<usize>,
 }
 
 /// Capacity reserved for headers that the proxy adds: lines and bytes.
-const MORE: (usize, usize) = (8, 224);
+const EXTRA_CAPACITY: (usize, usize) = (8, 224);
 
 /// The header fields of a message.
 #[derive(Default)]
@@ -114,16 +114,16 @@ pub(crate) struct Fields {
     /// May still contain removed lines.
     text: Vec<u8>,
     lines: Vec<Line>,
-    present: Names,
+    present: NameSet,
 }
 
 impl Fields {
     /// Copies the headers parsed from a head of length `bytes`.
-    pub fn parsed(found: &[httparse::Header<'_>], bytes: usize) -> Fields {
+    pub fn from_parsed(found: &[httparse::Header<'_>], bytes: usize) -> Fields {
         let mut fields = Fields {
-            text: Vec::with_capacity(bytes + MORE.1),
-            lines: Vec::with_capacity(found.len() + MORE.0),
-            present: Names::default(),
+            text: Vec::with_capacity(bytes + EXTRA_CAPACITY.1),
+            lines: Vec::with_capacity(found.len() + EXTRA_CAPACITY.0),
+            present: NameSet::default(),
         };
         found.iter().for_each(|field| fields.push(field.name.as_bytes(), field.value));
         fields
@@ -155,18 +155,18 @@ impl Fields {
     fn push(&mut self, name: &[u8], value: &[u8]) {
         let from = self.text.len();
         self.text.extend(name.iter().map(u8::to_ascii_lowercase));
-        let name = Name::of(&self.text[from..]).map(Names::from).unwrap_or_default();
+        let name = Name::of(&self.text[from..]).map(NameSet::from).unwrap_or_default();
         self.end_line(name, from, |text| text.extend_from_slice(value));
     }
 
     /// Completes the line whose name starts at `from`.
-    fn end_line(&mut self, name: Names, from: usize, value: impl FnOnce(&mut Vec<u8>)) {
+    fn end_line(&mut self, name: NameSet, from: usize, value: impl FnOnce(&mut Vec<u8>)) {
         self.text.extend_from_slice(b": ");
         let begin = self.text.len();
         value(&mut self.text);
         self.lines.push(Line { name, from, value: begin..self.text.len() });
         self.text.extend_from_slice(b"\r\n");
-        self.present = self.present.and(name);
+        self.present = self.present.union(name);
     }
 
     /// Appends a header, keeping others of the same name.
@@ -190,13 +190,13 @@ impl Fields {
         self.add(name, value);
     }
 
-    pub fn has(&self, names: impl Into<Names>) -> bool {
-        self.present.meets(names.into())
+    pub fn has(&self, names: impl Into<NameSet>) -> bool {
+        self.present.intersects(names.into())
     }
 
     fn all(&self, name: Name) -> impl Iterator<Item = &Line> {
         let lines = if self.has(name) { &self.lines[..] } else { &[] };
-        lines.iter().filter(move |line| line.name.meets(name.into()))
+        lines.iter().filter(move |line| line.name.intersects(name.into()))
     }
 
     pub fn values(&self, name: Name) -> impl Iterator<Item = &[u8]> {
@@ -214,33 +214,33 @@ impl Fields {
     }
 
     /// Returns the first value of an arbitrary header.
-    pub fn named(&self, name: &HeaderName) -> Option<&[u8]> {
+    pub fn get_by_name(&self, name: &HeaderName) -> Option<&[u8]> {
         let line = self.lines.iter().find(|line| self.name_of(line) == name.as_str().as_bytes());
         line.map(|line| self.value_of(line))
     }
 
     /// Iterates over a comma-separated list, which may span several lines.
-    pub fn words(&self, name: Name) -> impl Iterator<Item = &[u8]> {
+    pub fn tokens(&self, name: Name) -> impl Iterator<Item = &[u8]> {
         self.values(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
     }
 
     /// Returns whether a list contains `word`, ignoring case.
-    pub fn has_word(&self, name: Name, word: &str) -> bool {
-        self.has(name) && self.words(name).any(|own| own.eq_ignore_ascii_case(word.as_bytes()))
+    pub fn has_token(&self, name: Name, token: &str) -> bool {
+        self.has(name) && self.tokens(name).any(|own| own.eq_ignore_ascii_case(token.as_bytes()))
     }
 
-    pub fn remove(&mut self, names: impl Into<Names>) {
+    pub fn remove(&mut self, names: impl Into<NameSet>) {
         let names = names.into();
         if self.has(names) {
-            self.lines.retain(|line| !line.name.meets(names));
+            self.lines.retain(|line| !line.name.intersects(names));
             self.present.0 &= !names.0;
         }
     }
 
     /// Removes the headers named in header `list`, except those in `stay`.
-    pub fn remove_listed(&mut self, list: Name, stay: Names) {
-        let usual = |word: &&[u8]| matches!(*word, b"keep-alive" | b"close");
-        let listed = self.words(list).filter(|word| !usual(word)).map(<[u8]>::to_ascii_lowercase);
+    pub fn remove_listed(&mut self, list: Name, keep: NameSet) {
+        let is_standard = |token: &&[u8]| matches!(*token, b"keep-alive" | b"close");
+        let listed = self.tokens(list).filter(|token| !is_standard(token)).map(<[u8]>::to_ascii_lowercase);
         let mut listed: Vec<Vec<u8>> = listed.collect();
         if listed.is_empty() {
             return;
@@ -249,9 +249,9 @@ impl Fields {
         let mut lines = std::mem::take(&mut self.lines);
         lines.retain(|line| {
             let name = self.name_of(line);
-            line.name.meets(stay) || listed.binary_search_by(|word| word[..].cmp(name)).is_err()
+            line.name.intersects(keep) || listed.binary_search_by(|token| token[..].cmp(name)).is_err()
         });
-        self.present = lines.iter().fold(Names::default(), |all, line| all.and(line.name));
+        self.present = lines.iter().fold(NameSet::default(), |all, line| all.union(line.name));
         self.lines = lines;
     }
 
@@ -292,12 +292,12 @@ mod tests {
     #[test]
     fn lines_keep_their_order_and_lose_their_capitals() {
         let mut fields = Fields::of(&[("Host", "X"), ("A", "1"), ("TE", "a, B"), ("te", "c")]);
-        assert!(fields.has_word(Name::Te, "b") && fields.has_word(Name::Te, "C"));
+        assert!(fields.has_token(Name::Te, "b") && fields.has_token(Name::Te, "C"));
         fields.copy(Name::Host, Name::ForwardedHost);
         fields.set(Name::Te, "");
         assert_eq!(fields.written(), "host: X\r\na: 1\r\nx-forwarded-host: X\r\nte: \r\n");
         assert_eq!(Fields::from_map(&fields.to_map()).written(), fields.written());
-        assert_eq!(fields.named(&HeaderName::from_static("a")), Some(&b"1"[..]));
+        assert_eq!(fields.get_by_name(&HeaderName::from_static("a")), Some(&b"1"[..]));
     }
 
     #[test]

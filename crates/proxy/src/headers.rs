@@ -1,12 +1,12 @@
 //! Header validation and rewriting.
 
-use crate::fields::{Fields, Name, Names};
+use crate::fields::{Fields, Name, NameSet};
 use crate::message::{Request, Response};
-use crate::refusal::Refused;
+use crate::error::ProxyError;
 use http::{Method, StatusCode, Version};
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1) and proxy credentials.
-pub(crate) const HOP_BY_HOP: Names = Names::of(&[
+pub(crate) const HOP_BY_HOP: NameSet = NameSet::of(&[
     Name::Connection,
     Name::KeepAlive,
     Name::ProxyConnection,
@@ -19,7 +19,7 @@ pub(crate) const HOP_BY_HOP: Names = Names::of(&[
 ]);
 
 /// Forwarding headers that are not trusted from clients.
-pub(crate) const CLAIMS: Names = Names::of(&[
+pub(crate) const FORWARDING_HEADERS: NameSet = NameSet::of(&[
     Name::Forwarded,
     Name::ForwardedFor,
     Name::ForwardedHost,
@@ -29,7 +29,7 @@ pub(crate) const CLAIMS: Names = Names::of(&[
 ]);
 
 /// Headers that `Connection` cannot remove, because the proxy relies on them or wrote them.
-const KEPT: Names = Names::of(&[Name::Host, Name::CdnLoop, Name::RequestId]);
+const PROTECTED: NameSet = NameSet::of(&[Name::Host, Name::CdnLoop, Name::RequestId]);
 
 /// gRPC status `UNAVAILABLE`: the call may be retried.
 pub(crate) const GRPC_UNAVAILABLE: &str = "14";
@@ -45,37 +45,37 @@ pub(crate) fn check_hosts(count: usize, version: Version) -> Result<(), &'static
 
 /// Rejects requests that servers could interpret differently. Afterwards, `Host` holds the target
 /// host, which may be empty.
-pub(crate) fn check(request: &mut Request) -> Result<(), Refused> {
+pub(crate) fn validate(request: &mut Request) -> Result<(), ProxyError> {
     let fields = &mut request.fields;
     let hosts = fields.values(Name::Host).count().max(usize::from(request.authority.is_some()));
-    check_hosts(hosts, request.version).map_err(Refused::malformed)?;
+    check_hosts(hosts, request.version).map_err(ProxyError::malformed)?;
     if request.method == Method::CONNECT {
-        return Err(Refused::no_tunnel());
+        return Err(ProxyError::connect_not_allowed());
     }
     let is_http2 = request.version == Version::HTTP_2;
     match (&request.authority, fields.get(Name::Host)) {
         (Some(named), Some(host)) if is_http2 && !host.eq_ignore_ascii_case(named.as_bytes()) => {
-            return Err(Refused::malformed("its Host is not its :authority"));
+            return Err(ProxyError::malformed("its Host is not its :authority"));
         }
         // The host in the request target takes precedence.
         (Some(named), _) => fields.set(Name::Host, named),
-        (None, None) if is_http2 => return Err(Refused::malformed("there is no :authority")),
+        (None, None) if is_http2 => return Err(ProxyError::malformed("there is no :authority")),
         (None, None) => fields.add(Name::Host, ""),
         (None, Some(_)) => {}
     }
     match fields.get(Name::Host).is_some_and(|host| host.contains(&b'@')) {
-        true => Err(Refused::malformed("the host has a user's name")),
+        true => Err(ProxyError::malformed("the host has a user's name")),
         false => Ok(()),
     }
 }
 
 /// Applies `Max-Forwards` (RFC 9110, section 7.6.2).
-pub(crate) fn count_forward(request: &mut Request) -> Result<(), Refused> {
+pub(crate) fn apply_max_forwards(request: &mut Request) -> Result<(), ProxyError> {
     if !matches!(request.method, Method::OPTIONS | Method::TRACE) {
         return Ok(());
     }
     match request.fields.text(Name::MaxForwards).and_then(|left| left.parse::<u64>().ok()) {
-        Some(0) => return Err(Refused::last_stop(request.method == Method::TRACE)),
+        Some(0) => return Err(ProxyError::max_forwards_reached(request.method == Method::TRACE)),
         Some(left) => request.fields.set(Name::MaxForwards, (left - 1).to_string()),
         None => {}
     }
@@ -83,12 +83,12 @@ pub(crate) fn count_forward(request: &mut Request) -> Result<(), Refused> {
 }
 
 /// Returns the protocol that the client wants to upgrade to, such as WebSocket.
-fn upgrade(request: &Request) -> Option<Vec<u8>> {
+fn upgrade_protocol(request: &Request) -> Option<Vec<u8>> {
     let wanted = request.fields.get(Name::Upgrade)?;
-    let asks = request.fields.has_word(Name::Connection, "upgrade");
+    let asks = request.fields.has_token(Name::Connection, "upgrade");
     // An HTTP/2 tunnel would carry further requests unchecked.
-    let is_http2 = |word: &[u8]| word.get(..2).is_some_and(|two| two.eq_ignore_ascii_case(b"h2"));
-    let tunnel = !request.fields.words(Name::Upgrade).any(is_http2);
+    let is_http2 = |token: &[u8]| token.get(..2).is_some_and(|two| two.eq_ignore_ascii_case(b"h2"));
+    let tunnel = !request.fields.tokens(Name::Upgrade).any(is_http2);
     (request.version == Version::HTTP_11 && asks && tunnel).then(|| wanted.to_vec())
 }
 
@@ -99,39 +99,39 @@ pub(crate) fn is_grpc(request: &Request) -> bool {
 }
 
 /// Returns whether a response reports that the instance is unavailable.
-pub(crate) fn says_unavailable(response: &Response) -> bool {
+pub(crate) fn is_unavailable(response: &Response) -> bool {
     matches!(response.status.as_u16(), 502..=504)
         || response.fields.get(Name::GrpcStatus) == Some(GRPC_UNAVAILABLE.as_bytes())
 }
 
 /// Counts a request's passes through the proxy with this mark (RFC 8586). `Via` would work too, but
 /// it makes nginx disable compression.
-pub(crate) fn passes(fields: &Fields, mark: &str) -> usize {
-    fields.words(Name::CdnLoop).filter(|word| *word == mark.as_bytes()).count()
+pub(crate) fn count_passes(fields: &Fields, loop_token: &str) -> usize {
+    fields.tokens(Name::CdnLoop).filter(|token| *token == loop_token.as_bytes()).count()
 }
 
 /// Removes hop-by-hop headers.
 fn drop_hop_by_hop(fields: &mut Fields) {
-    fields.remove_listed(Name::Connection, KEPT);
+    fields.remove_listed(Name::Connection, PROTECTED);
     fields.remove(HOP_BY_HOP);
 }
 
 /// Rewrites a request for an instance: HTTP/2 for gRPC, otherwise HTTP/1.1. With `takes_hints`, the
 /// instance can answer `Expect: 100-continue`.
-pub(crate) fn outgoing(
+pub(crate) fn rewrite_request(
     request: &mut Request,
     (client, scheme): (&str, &str),
     prefix: usize,
-    takes_hints: bool,
+    accepts_interim: bool,
 ) {
-    let (grpc, upgrade) = (is_grpc(request), upgrade(request));
-    let asks_first = takes_hints && request.has_body();
+    let (grpc, upgrade) = (is_grpc(request), upgrade_protocol(request));
+    let expects_continue = accepts_interim && request.has_body();
     let Request { fields, target, .. } = request;
-    let trailers = fields.has_word(Name::Te, "trailers");
+    let trailers = fields.has_token(Name::Te, "trailers");
     drop_hop_by_hop(fields);
     // `Content-Length` is regenerated from the body.
-    fields.remove(CLAIMS.and(Name::ContentLength.into()));
-    if !asks_first {
+    fields.remove(FORWARDING_HEADERS.union(Name::ContentLength.into()));
+    if !expects_continue {
         fields.remove(Name::Expect);
     }
     fields.add(Name::ForwardedFor, client);
@@ -162,7 +162,7 @@ pub(crate) fn outgoing(
 }
 
 /// Rewrites an instance's response for the client.
-pub(crate) fn incoming(response: &mut Response) {
+pub(crate) fn rewrite_response(response: &mut Response) {
     let Response { status, fields } = response;
     // With these statuses, `Upgrade` names the new or required protocol.
     let names_one =
@@ -182,27 +182,27 @@ pub(crate) fn incoming(response: &mut Response) {
 
 /// Returns a trailing-slash redirect for a browser that requests just the service's prefix.
 /// Relative links would otherwise escape the prefix.
-pub(crate) fn folder(request: &Request, prefix: usize) -> Option<String> {
+pub(crate) fn trailing_slash_redirect(request: &Request, prefix: usize) -> Option<String> {
     if prefix == 0 || request.path().len() != prefix || request.method != Method::GET {
         return None;
     }
     let (path, query) = request.target.split_at(prefix);
-    let mut kinds = request.fields.words(Name::Accept);
+    let mut kinds = request.fields.tokens(Name::Accept);
     kinds.any(|kind| kind.starts_with(b"text/html")).then(|| format!("{path}/{query}"))
 }
 
 /// Adds the stripped path prefix to an instance's redirects to itself.
-pub(crate) fn lead_back(fields: &mut Fields, prefix: &str, host: &str) {
-    let Some(place) = fields.text(Name::Location) else { return };
-    let (before, path) = match place.split_once("://") {
+pub(crate) fn rewrite_location(fields: &mut Fields, prefix: &str, host: &str) {
+    let Some(location) = fields.text(Name::Location) else { return };
+    let (before, path) = match location.split_once("://") {
         Some((scheme, rest)) => {
             let end = rest.find('/').unwrap_or(rest.len());
             if !rest[..end].eq_ignore_ascii_case(host) {
                 return;
             }
-            place.split_at(scheme.len() + 3 + end)
+            location.split_at(scheme.len() + 3 + end)
         }
-        None if place.starts_with('/') && !place.starts_with("//") => ("", place),
+        None if location.starts_with('/') && !location.starts_with("//") => ("", location),
         None => return,
     };
     // The instance may already honor `X-Forwarded-Prefix`.
@@ -223,10 +223,10 @@ pub(crate) fn cookie<'a>(fields: &'a Fields, name: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http1::Inbox;
+    use crate::http1::MessageReader;
 
     fn parts(uri: &str, headers: &[(&str, &str)]) -> Request {
-        let mut inbox = Inbox::default();
+        let mut inbox = MessageReader::default();
         let lines = Fields::of(headers).written();
         inbox.extend(format!("GET {uri} HTTP/1.1\r\n{lines}\r\n").as_bytes());
         inbox.request().expect("a request").expect("a whole one").0
@@ -234,8 +234,8 @@ mod tests {
 
     fn sent(uri: &str, headers: &[(&str, &str)], prefix: usize) -> (String, Vec<String>) {
         let mut request = parts(uri, headers);
-        check(&mut request).expect("good");
-        outgoing(&mut request, ("10.0.0.9", "http"), prefix, true);
+        validate(&mut request).expect("good");
+        rewrite_request(&mut request, ("10.0.0.9", "http"), prefix, true);
         let mut lines: Vec<_> = request.fields.written().lines().map(str::to_owned).collect();
         lines.sort();
         (request.target, lines)
@@ -243,7 +243,7 @@ mod tests {
 
     #[test]
     fn places_lead_back_to_the_service() {
-        for (place, wanted) in [
+        for (location, wanted) in [
             ("/dir/", "/files/dir/"),
             ("http://X:8080/dir?a=/b", "http://X:8080/files/dir?a=/b"),
             ("http://x:8080", "http://x:8080/files"),
@@ -253,14 +253,14 @@ mod tests {
             ("https://other/dir", "https://other/dir"),
             ("dir/", "dir/"),
         ] {
-            let mut fields = Fields::of(&[("location", place)]);
-            lead_back(&mut fields, "/files", "x:8080");
-            assert_eq!(fields.text(Name::Location), Some(wanted), "{place}");
+            let mut fields = Fields::of(&[("location", location)]);
+            rewrite_location(&mut fields, "/files", "x:8080");
+            assert_eq!(fields.text(Name::Location), Some(wanted), "{location}");
         }
         let browser = parts("/files?a=b", &[("accept", "text/html,*/*")]);
-        assert_eq!(folder(&browser, 6).as_deref(), Some("/files/?a=b"));
-        assert_eq!(folder(&browser, 0), None);
-        assert_eq!(folder(&parts("/files", &[("accept", "*/*")]), 6), None);
+        assert_eq!(trailing_slash_redirect(&browser, 6).as_deref(), Some("/files/?a=b"));
+        assert_eq!(trailing_slash_redirect(&browser, 0), None);
+        assert_eq!(trailing_slash_redirect(&parts("/files", &[("accept", "*/*")]), 6), None);
     }
 
     #[test]
@@ -307,12 +307,12 @@ mod tests {
     fn what_can_be_read_in_two_ways_is_refused() {
         let host = ("host", "x");
         for bad in [vec![], vec![host, ("host", "y")], vec![("host", "me@x")]] {
-            assert!(check(&mut parts("/", &bad)).is_err(), "{bad:?}");
+            assert!(validate(&mut parts("/", &bad)).is_err(), "{bad:?}");
         }
         for (authority, good) in [("http://X/", true), ("http://y/", false)] {
             let mut two = parts(authority, &[host]);
             two.version = Version::HTTP_2;
-            assert_eq!(check(&mut two).is_ok(), good, "{authority}");
+            assert_eq!(validate(&mut two).is_ok(), good, "{authority}");
         }
     }
 

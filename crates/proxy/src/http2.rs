@@ -1,8 +1,8 @@
 //! HTTP/2 through hyper: client connections, and gRPC calls to instances.
 
-use crate::body::{Answer, Upload};
-use crate::client_side::{Busy, ClientSide, Watched};
-use crate::directory::Directory;
+use crate::body::{ResponseBody, RequestBody};
+use crate::downstream::{RequestGuard, ClientConnection, ClientStream};
+use crate::catalog::Catalog;
 use crate::exchange::exchange;
 use crate::fields::{Fields, Name};
 use crate::http1::HEAD_MAX;
@@ -25,42 +25,42 @@ use std::time::Duration;
 const STREAMS_MAX: u32 = 1_000;
 /// Flow-control windows in bytes, per stream and per connection.
 const STREAM_WINDOW: u32 = 128 << 10;
-const WINDOW: u32 = 16 << 20;
+const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Keep-alive ping interval and timeout.
-const PING_EVERY: Duration = Duration::from_secs(20);
-const PONG_WITHIN: Duration = Duration::from_secs(20);
+const PING_INTERVAL: Duration = Duration::from_secs(20);
+const PING_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Serves a client connection until it closes.
-pub(crate) async fn serve(stream: Watched, directory: &Arc<Directory>) {
+pub(crate) async fn serve(stream: ClientStream, catalog: &Arc<Catalog>) {
     let client = stream.client.clone();
-    let service = service_fn(|request| answer(directory.clone(), client.clone(), request));
+    let service = service_fn(|request| handle(catalog.clone(), client.clone(), request));
     let mut http = Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
-        .keep_alive_interval(PING_EVERY)
-        .keep_alive_timeout(PONG_WITHIN)
+        .keep_alive_interval(PING_INTERVAL)
+        .keep_alive_timeout(PING_TIMEOUT)
         .max_concurrent_streams(STREAMS_MAX)
         .max_header_list_size(HEAD_MAX as u32)
         .initial_stream_window_size(STREAM_WINDOW)
-        .initial_connection_window_size(WINDOW);
+        .initial_connection_window_size(CONNECTION_WINDOW);
     let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
-    let mut told = false;
+    let mut shutting_down = false;
     let served = std::future::poll_fn(|cx| {
-        if client.is_closing() && !std::mem::replace(&mut told, true) {
+        if client.is_closing() && !std::mem::replace(&mut shutting_down, true) {
             connection.as_mut().graceful_shutdown();
         }
         connection.as_mut().poll(cx)
     });
     if served.await.is_err_and(|e| e.is_parse()) {
-        directory.front.malformed.inc();
+        catalog.frontend.malformed.inc();
     }
 }
 
-async fn answer(
-    directory: Arc<Directory>,
-    client: Arc<ClientSide>,
+async fn handle(
+    catalog: Arc<Catalog>,
+    client: Arc<ClientConnection>,
     request: http::Request<Incoming>,
-) -> Result<http::Response<Reply>, Infallible> {
-    let mut busy = Busy::new(&client);
+) -> Result<http::Response<TrackedBody>, Infallible> {
+    let mut busy = RequestGuard::new(&client);
     let (parts, body) = request.into_parts();
     let path = parts.uri.path_and_query().map_or("/", |path| path.as_str());
     let request = Request {
@@ -72,23 +72,23 @@ async fn answer(
         method: parts.method,
         version: parts.version,
     };
-    let upload = if request.has_body() { Upload::Http2(body) } else { Upload::Nothing };
-    let (response, body) = exchange(&directory, &client, request, upload, None).await;
-    busy.answered();
-    let mut told = http::Response::new(Reply { body, broken: None, _busy: busy });
-    (*told.status_mut(), *told.headers_mut()) = (response.status, response.fields.to_map());
-    Ok(told)
+    let upload = if request.has_body() { RequestBody::Http2(body) } else { RequestBody::Empty };
+    let (response, body) = exchange(&catalog, &client, request, upload, None).await;
+    busy.mark_answered();
+    let mut reply = http::Response::new(TrackedBody { body, deferred_error: None, _busy: busy });
+    (*reply.status_mut(), *reply.headers_mut()) = (response.status, response.fields.to_map());
+    Ok(reply)
 }
 
 /// A response body that keeps its request counted as in flight.
-struct Reply {
-    body: Answer,
+struct TrackedBody {
+    body: ResponseBody,
     /// An error deferred to the next poll.
-    broken: Option<io::Error>,
-    _busy: Busy,
+    deferred_error: Option<io::Error>,
+    _busy: RequestGuard,
 }
 
-impl Body for Reply {
+impl Body for TrackedBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -96,13 +96,13 @@ impl Body for Reply {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<io::Result<Frame<Bytes>>>> {
-        if let Some(why) = self.broken.take() {
+        if let Some(why) = self.deferred_error.take() {
             return Poll::Ready(Some(Err(why)));
         }
         match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
             // An error resets the stream immediately, so yield to flush earlier data first.
             Some(Err(why)) => {
-                self.broken = Some(why);
+                self.deferred_error = Some(why);
                 cx.waker().wake_by_ref();
                 Poll::Pending
             }
@@ -111,7 +111,7 @@ impl Body for Reply {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.broken.is_none() && self.body.is_end_stream()
+        self.deferred_error.is_none() && self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -126,17 +126,17 @@ pub(crate) fn uri(request: &Request) -> http::Result<Uri> {
 }
 
 /// Builds the gRPC request to an instance.
-pub(crate) fn call(request: &Request, uri: Uri, body: Upload) -> http::Request<Upload> {
+pub(crate) fn grpc_request(request: &Request, uri: Uri, body: RequestBody) -> http::Request<RequestBody> {
     let mut call = http::Request::new(body);
     (*call.method_mut(), *call.uri_mut()) = (request.method.clone(), uri);
     (*call.version_mut(), *call.headers_mut()) = (request.version, request.fields.to_map());
-    // `:authority` replaces `Host`.
+    // `authority` replaces `Host`.
     call.headers_mut().remove(http::header::HOST);
     call
 }
 
 /// Splits an instance's gRPC response into head and body.
-pub(crate) fn answered(response: http::Response<Incoming>) -> (Response, Incoming) {
+pub(crate) fn split_response(response: http::Response<Incoming>) -> (Response, Incoming) {
     let (parts, body) = response.into_parts();
     (Response { status: parts.status, fields: Fields::from_map(&parts.headers) }, body)
 }

@@ -1,14 +1,14 @@
 //! Listeners for client traffic and for the admin pages.
 
-use crate::client_side::{ClientSide, Watched};
-use crate::directory::Directory;
-use crate::discovery;
+use crate::downstream::{ClientConnection, ClientStream};
+use crate::catalog::Catalog;
+use crate::consul::discovery;
 use crate::headers::check_hosts;
-use crate::page;
-use crate::preface;
-use crate::registration::{self, Registrar};
-use crate::settings::Times;
-use crate::tunnel::carry;
+use crate::admin::status;
+use crate::proxy_protocol;
+use crate::consul::registration::{self, Registrar};
+use crate::settings::Timeouts;
+use crate::tunnel::proxy_tcp;
 use http::{Request, StatusCode, header};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -28,13 +28,13 @@ use tokio::task::JoinHandle;
 /// Maximum concurrent client connections. Others wait in the listen backlog.
 const CONNECTIONS_MAX: u32 = 32_768;
 /// Maximum concurrent admin connections. Each blocking query holds one.
-const PAGES_MAX: u32 = 1_024;
+const ADMIN_CONNECTIONS_MAX: u32 = 1_024;
 /// Delay before peeking again at a partial HTTP/2 preface.
-const PEEK_AGAIN: Duration = Duration::from_millis(5);
+const PEEK_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// Delay after a failed accept, such as when out of file descriptors.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Interval between sweeps of idle upstream connections.
-const SWEEP_EVERY: Duration = Duration::from_secs(5);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The kind of clients that a listener serves.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,9 +48,9 @@ pub(crate) enum Audience {
 /// A listener for client traffic. Dropping it stops accepting.
 pub struct Proxy {
     address: SocketAddr,
-    directory: Arc<Directory>,
+    catalog: Arc<Catalog>,
     stopping: watch::Sender<bool>,
-    free: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -73,47 +73,47 @@ pub(crate) async fn bind(address: &str) -> io::Result<(TcpListener, SocketAddr)>
 /// Waits for a free slot, then accepts a connection. Dropping the permit frees the slot.
 pub(crate) async fn accept(
     listener: &TcpListener,
-    free: &Arc<Semaphore>,
+    permits: &Arc<Semaphore>,
 ) -> Option<(TcpStream, SocketAddr, tokio::sync::OwnedSemaphorePermit)> {
-    let room = free.clone().acquire_owned().await.ok()?;
+    let room = permits.clone().acquire_owned().await.ok()?;
     loop {
         match listener.accept().await {
             Ok((stream, from)) => return Some((stream, from, room)),
             Err(e) => {
                 tracing::warn!(target: "synod::proxy", error = %e, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             }
         }
     }
 }
 
 impl Proxy {
-    /// Listens on `HOST:PORT`.
-    pub async fn start(address: &str, directory: Arc<Directory>) -> io::Result<Proxy> {
-        Proxy::listen(address, directory, Audience::Internal).await
+    /// Listens on `HOST::PORT`.
+    pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
+        Proxy::listen(address, catalog, Audience::Internal).await
     }
 
-    /// Listens on `HOST:PORT` for untrusted clients: it serves routes only, and its errors name no
+    /// Listens on `HOST::PORT` for untrusted clients: it serves routes only, and its errors name no
     /// service or instance.
-    pub async fn start_public(address: &str, directory: Arc<Directory>) -> io::Result<Proxy> {
-        if directory.settings.tcp || directory.settings.service.is_some() {
+    pub async fn start_public(address: &str, catalog: Arc<Catalog>) -> io::Result<Proxy> {
+        if catalog.settings.tcp || catalog.settings.service.is_some() {
             let why =
                 "a public listener serves routes, which a proxy for one service does not follow";
             return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         }
-        Proxy::listen(address, directory, Audience::Public).await
+        Proxy::listen(address, catalog, Audience::Public).await
     }
 
     async fn listen(
         address: &str,
-        directory: Arc<Directory>,
+        catalog: Arc<Catalog>,
         audience: Audience,
     ) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
-        let free = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
+        let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);
         let mut stop = stopping.subscribe();
-        let (room, services) = (free.clone(), directory.clone());
+        let (room, services) = (permits.clone(), catalog.clone());
         let listening = tokio::spawn(async move {
             loop {
                 let accepted = tokio::select! {
@@ -128,14 +128,14 @@ impl Proxy {
                 });
             }
         });
-        let services = directory.clone();
+        let services = catalog.clone();
         let sweeping = tokio::spawn(async move {
             loop {
-                tokio::time::sleep(SWEEP_EVERY).await;
+                tokio::time::sleep(SWEEP_INTERVAL).await;
                 services.services().values().for_each(|service| service.sweep());
             }
         });
-        Ok(Proxy { address, directory, stopping, free, tasks: [listening, sweeping] })
+        Ok(Proxy { address, catalog, stopping, permits, tasks: [listening, sweeping] })
     }
 
     /// Returns the bound address.
@@ -147,8 +147,8 @@ impl Proxy {
     /// whether all finished.
     pub async fn stop(self) -> bool {
         self.stopping.send_replace(true);
-        let all = self.free.acquire_many(CONNECTIONS_MAX);
-        tokio::time::timeout(self.directory.settings.times.drain, all).await.is_ok()
+        let all = self.permits.acquire_many(CONNECTIONS_MAX);
+        tokio::time::timeout(self.catalog.settings.timeouts.drain, all).await.is_ok()
     }
 }
 
@@ -163,53 +163,53 @@ async fn serve(
     stream: TcpStream,
     from: SocketAddr,
     audience: Audience,
-    directory: Arc<Directory>,
+    catalog: Arc<Catalog>,
     mut stop: watch::Receiver<bool>,
 ) {
     let _ = stream.set_nodelay(true);
-    let (front, times) = (directory.front.clone(), directory.settings.times);
-    front.connections.inc();
-    let held = front.clone();
-    let _open = held.open.hold();
+    let (counters, timeouts) = (catalog.frontend.clone(), catalog.settings.timeouts);
+    counters.connections.inc();
+    let held = counters.clone();
+    let _open = held.open.track();
     let mut from = from;
-    let begun = async {
+    let established = async {
         let mut stream = stream;
-        if directory.settings.behind_another {
-            from = preface::read(&mut stream, from).await.ok()?;
+        if catalog.settings.proxy_protocol {
+            from = proxy_protocol::read(&mut stream, from).await.ok()?;
         }
-        match &directory.settings.tls {
+        match &catalog.settings.tls {
             Some(tls) => {
                 let stream = tls.accept(stream).await.ok()?.0;
                 let http2 = stream.protocol() == Some(b"h2");
                 Some((stream, http2))
             }
-            None if directory.settings.tcp => Some((Stream::Plain(stream), false)),
+            None if catalog.settings.tcp => Some((Stream::Plain(stream), false)),
             None => {
                 let http2 = speaks_http2(&stream).await;
                 Some((Stream::Plain(stream), http2))
             }
         }
     };
-    let begun = tokio::select! {
-        begun = begun => begun,
+    let established = tokio::select! {
+        established = established => established,
         _ = stop.wait_for(|stopping| *stopping) => return,
-        () = tokio::time::sleep(times.idle) => return,
+        () = tokio::time::sleep(timeouts.idle) => return,
     };
-    let Some((stream, http2)) = begun else { return front.malformed.inc() };
-    let secure = directory.settings.tls.is_some();
-    let client = ClientSide::new(from.ip(), http2, secure, audience, directory.clock);
-    if directory.settings.tcp {
-        return carry(Watched { stream, client, front }, &directory).await;
+    let Some((stream, http2)) = established else { return counters.malformed.inc() };
+    let secure = catalog.settings.tls.is_some();
+    let client = ClientConnection::new(from.ip(), http2, secure, audience, catalog.clock);
+    if catalog.settings.tcp {
+        return proxy_tcp(ClientStream { stream, client, counters }, &catalog).await;
     }
-    let watched = Watched { stream, client: client.clone(), front };
+    let watched = ClientStream { stream, client: client.clone(), counters };
     if http2 {
         // Boxed so that HTTP/1.1 connections do not pay for this large future.
-        let mut connection = Box::pin(crate::http2::serve(watched, &directory));
-        look_after(connection.as_mut(), &client, &times, stop).await;
+        let mut connection = Box::pin(crate::http2::serve(watched, &catalog));
+        drive_connection(connection.as_mut(), &client, &timeouts, stop).await;
         return;
     }
-    let connection = pin!(crate::http1::server::serve(watched, &directory));
-    if let Some(Some(tunnel)) = look_after(connection, &client, &times, stop).await {
+    let connection = pin!(crate::http1::server::serve(watched, &catalog));
+    if let Some(Some(tunnel)) = drive_connection(connection, &client, &timeouts, stop).await {
         // Tunnels have their own timeout, and shutdown does not wait for them.
         tokio::spawn(tunnel);
     }
@@ -217,35 +217,35 @@ async fn serve(
 
 /// Returns whether the client starts with the HTTP/2 preface (RFC 9113, section 3.4).
 async fn speaks_http2(stream: &TcpStream) -> bool {
-    const BEGINS: &[u8] = b"PRI ";
-    let mut first = [0; BEGINS.len()];
+    const PREFACE_START: &[u8] = b"PRI ";
+    let mut first = [0; PREFACE_START.len()];
     while let Ok(count) = stream.peek(&mut first).await {
-        if count == 0 || first[..count] != BEGINS[..count] {
+        if count == 0 || first[..count] != PREFACE_START[..count] {
             return false;
         }
-        if count == BEGINS.len() {
+        if count == PREFACE_START.len() {
             return true;
         }
         // Partial match. Data that is already buffered causes no new wakeup, so poll.
-        tokio::time::sleep(PEEK_AGAIN).await;
+        tokio::time::sleep(PEEK_RETRY_DELAY).await;
     }
     false
 }
 
 /// Drives a connection until it ends, times out, or has drained after shutdown.
-async fn look_after<C: Future>(
+async fn drive_connection<C: Future>(
     mut connection: Pin<&mut C>,
-    client: &ClientSide,
-    times: &Times,
+    client: &ClientConnection,
+    timeouts: &Timeouts,
     mut stop: watch::Receiver<bool>,
 ) -> Option<C::Output> {
-    while let Some(left) = client.left(times) {
+    while let Some(left) = client.time_left(timeouts) {
         tokio::select! {
             biased;
             done = connection.as_mut() => return Some(done),
             _ = stop.wait_for(|stopping| *stopping), if !client.is_closing() => client.close(),
             // A head that starts during this sleep cannot time out any sooner.
-            () = tokio::time::sleep(left.min(times.head)) => {}
+            () = tokio::time::sleep(left.min(timeouts.head)) => {}
         }
     }
     None
@@ -253,42 +253,42 @@ async fn look_after<C: Future>(
 
 /// The admin listener: `/metrics` for Prometheus and a status page at `/`. Dropping it stops
 /// accepting.
-pub struct Pages {
+pub struct AdminServer {
     address: SocketAddr,
     task: JoinHandle<()>,
 }
 
-impl Pages {
-    /// Listens on `HOST:PORT`.
-    pub async fn start(address: &str, directory: Arc<Directory>) -> io::Result<Pages> {
-        Pages::start_with(address, directory, None).await
+impl AdminServer {
+    /// Listens on `HOST::PORT`.
+    pub async fn start(address: &str, catalog: Arc<Catalog>) -> io::Result<AdminServer> {
+        AdminServer::start_with(address, catalog, None).await
     }
 
-    /// Like [`Pages::start`], but also accepts service registrations through `registrar`.
+    /// Like [`AdminServer::start`], but also accepts service registrations through `registrar`.
     pub async fn start_with(
         address: &str,
-        directory: Arc<Directory>,
+        catalog: Arc<Catalog>,
         registrar: Option<Arc<dyn Registrar>>,
-    ) -> io::Result<Pages> {
+    ) -> io::Result<AdminServer> {
         let (listener, address) = bind(address).await?;
-        let free = Arc::new(Semaphore::new(PAGES_MAX as usize));
+        let permits = Arc::new(Semaphore::new(ADMIN_CONNECTIONS_MAX as usize));
         let task = tokio::spawn(async move {
-            while let Some((stream, _, permit)) = accept(&listener, &free).await {
-                let (directory, registrar) = (directory.clone(), registrar.clone());
+            while let Some((stream, _, permit)) = accept(&listener, &permits).await {
+                let (catalog, registrar) = (catalog.clone(), registrar.clone());
                 tokio::spawn(async move {
-                    let (directory, registrar) = (&directory, registrar.as_ref());
+                    let (catalog, registrar) = (&catalog, registrar.as_ref());
                     let answer = service_fn(move |request: Request<Incoming>| async move {
-                        let reads = discovery::is_mine(request.uri().path());
+                        let reads = discovery::handles(request.uri().path());
                         let hosts = request.headers().get_all(header::HOST).iter().count();
                         Ok::<_, Infallible>(
                             if let Err(why) = check_hosts(hosts, request.version()) {
-                                discovery::words(StatusCode::BAD_REQUEST, why)
-                            } else if registration::is_mine(&request) {
-                                registration::answer(registrar, request).await
+                                discovery::text_response(StatusCode::BAD_REQUEST, why)
+                            } else if registration::handles(&request) {
+                                registration::handle(registrar, request).await
                             } else if reads {
-                                discovery::answer(directory, &request).await
+                                discovery::handle(catalog, &request).await
                             } else {
-                                page::answer(directory, &request)
+                                status::handle(catalog, &request)
                             },
                         )
                     });
@@ -300,7 +300,7 @@ impl Pages {
                 });
             }
         });
-        Ok(Pages { address, task })
+        Ok(AdminServer { address, task })
     }
 
     /// Returns the bound address.
@@ -309,7 +309,7 @@ impl Pages {
     }
 }
 
-impl Drop for Pages {
+impl Drop for AdminServer {
     fn drop(&mut self) {
         self.task.abort();
     }

@@ -1,25 +1,25 @@
 //! Instance listings for client-side discovery: DNS, Consul's API and scrapers.
 
-use crate::directory::{Directory, Registry};
-use crate::target::host_port;
+use crate::catalog::{Catalog, RegistryState};
+use crate::upstream::pool::host_port;
 use synod_coord::{Instance, ServiceMode};
 
 /// An instance with an address.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Listed {
+pub(crate) struct ListedInstance {
     pub instance: Instance,
     pub host: String,
     pub port: u16,
     /// Whether clients should be sent there.
-    pub offered: bool,
+    pub routable: bool,
 }
 
-impl Listed {
+impl ListedInstance {
     /// Returns the instance's role in an active/passive service.
     pub fn role(&self) -> Option<&'static str> {
         match self.instance.record.mode {
             ServiceMode::ActiveActive => None,
-            ServiceMode::ActivePassive if self.offered => Some("active"),
+            ServiceMode::ActivePassive if self.routable => Some("active"),
             ServiceMode::ActivePassive => Some("passive"),
         }
     }
@@ -35,23 +35,23 @@ impl Listed {
     }
 }
 
-impl Directory {
+impl Catalog {
     /// Returns whether a table has been loaded.
-    pub(crate) fn is_known(&self) -> bool {
-        !matches!(self.state(), Registry::Unknown(_))
+    pub(crate) fn is_loaded(&self) -> bool {
+        !matches!(self.state(), RegistryState::Unknown(_))
     }
 
     /// Returns a service's instances, or `None` for an unknown service. The name is
     /// case-insensitive.
-    pub(crate) fn listed(&self, service: &str) -> Option<Vec<Listed>> {
+    pub(crate) fn list_instances(&self, service: &str) -> Option<Vec<ListedInstance>> {
         let services = self.services();
         let same = || services.values().find(|s| s.name.eq_ignore_ascii_case(service));
         let found = services.get(service).or_else(same)?;
-        let listed = |(instance, offered): (Instance, bool)| {
+        let listed = |(instance, routable): (Instance, bool)| {
             let (host, port) = host_port(&instance.record.address).ok()?.rsplit_once(':')?;
             let host = host.trim_start_matches('[').trim_end_matches(']').to_owned();
             let port = port.parse().ok()?;
-            Some(Listed { host, port, offered, instance })
+            Some(ListedInstance { host, port, routable, instance })
         };
         Some(found.instances().into_iter().filter_map(listed).collect())
     }

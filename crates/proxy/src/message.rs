@@ -7,7 +7,7 @@ pub(crate) struct Request {
     pub method: Method,
     /// Path and query, or `*`.
     pub target: String,
-    /// The host from the request target or `:authority`.
+    /// The host from the request target or `authority`.
     pub authority: Option<String>,
     pub version: Version,
     pub fields: Fields,
@@ -41,8 +41,8 @@ impl Response {
     }
 
     /// Returns whether the response has no body, regardless of its headers (RFC 9112, section 6.3).
-    pub fn is_bare(&self, asked_for_head: bool) -> bool {
-        asked_for_head
+    pub fn is_bodyless(&self, is_head: bool) -> bool {
+        is_head
             || self.status.is_informational()
             || [StatusCode::NO_CONTENT, StatusCode::NOT_MODIFIED].contains(&self.status)
     }

@@ -5,11 +5,11 @@ use synod_metrics::{Counter, Gauge};
 
 /// Response counts by status class, named as in HAProxy.
 #[derive(Default)]
-pub(crate) struct Responses([Counter; 6]);
+pub(crate) struct StatusCounters([Counter; 6]);
 
 pub(crate) const CLASSES: [&str; 6] = ["1xx", "2xx", "3xx", "4xx", "5xx", "other"];
 
-impl Responses {
+impl StatusCounters {
     pub fn add(&self, status: StatusCode) {
         let class = usize::from(status.as_u16() / 100).wrapping_sub(1);
         self.0[class.min(CLASSES.len() - 1)].inc();
@@ -28,24 +28,24 @@ pub(crate) const BOUNDS_US: [u64; 14] = [
 
 /// Frontend (client-side) counters.
 #[derive(Default)]
-pub(crate) struct Front {
+pub(crate) struct FrontendCounters {
     pub connections: Counter,
     pub open: Gauge,
     pub requests: Counter,
     /// Invalid or ambiguous requests.
     pub malformed: Counter,
-    pub responses: Responses,
+    pub responses: StatusCounters,
     pub bytes_in: Counter,
     pub bytes_out: Counter,
     /// DNS queries answered.
-    pub names: Counter,
+    pub dns_queries: Counter,
 }
 
 /// Per-service counters.
 #[derive(Default)]
 pub(crate) struct ServiceCounters {
     pub requests: Counter,
-    pub responses: Responses,
+    pub responses: StatusCounters,
     pub waiting: Gauge,
     /// Retries on the same instance; `redispatches` counts those on another.
     pub retries: Counter,
@@ -58,27 +58,27 @@ pub(crate) struct ServiceCounters {
 pub(crate) struct ServerCounters {
     pub connections: Counter,
     pub requests: Counter,
-    pub responses: Responses,
+    pub responses: StatusCounters,
     pub connection_errors: Counter,
     pub response_errors: Counter,
-    /// Totals already reported by [`ServerCounters::news`].
-    given: [Counter; 3],
+    /// Totals already reported by [`ServerCounters::take_deltas`].
+    reported: [Counter; 3],
 }
 
 impl ServerCounters {
     /// Returns the requests, failures and 5xx responses since the last call. Failures include the
     /// 5xx responses.
-    pub fn news(&self) -> [u64; 3] {
+    pub fn take_deltas(&self) -> [u64; 3] {
         let answered = self.responses.each().filter(|(class, _)| *class == "5xx");
         let answered = answered.map(|(_, count)| count).sum::<u64>();
         let failed = answered + self.connection_errors.get() + self.response_errors.get();
-        let new = |all: u64, given: &Counter| {
-            let new = all.saturating_sub(given.get());
-            given.add(new);
+        let new = |all: u64, reported: &Counter| {
+            let new = all.saturating_sub(reported.get());
+            reported.add(new);
             new
         };
         let all = [self.requests.get(), failed, answered];
-        std::array::from_fn(|i| new(all[i], &self.given[i]))
+        std::array::from_fn(|i| new(all[i], &self.reported[i]))
     }
 }
 
@@ -88,7 +88,7 @@ mod tests {
 
     #[test]
     fn any_status_has_a_class() {
-        let responses = Responses::default();
+        let responses = StatusCounters::default();
         for status in [100, 204, 302, 404, 503, 599, 600, 999] {
             responses.add(StatusCode::from_u16(status).expect("a status"));
         }

@@ -7,7 +7,7 @@ const SUFFIX: &str = ".service.synod";
 
 /// The routing result for a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Route {
+pub(crate) struct RouteMatch {
     pub service: String,
     /// Length of the path prefix that selected the service: `/web` in `/web/index.html`.
     pub prefix: usize,
@@ -21,17 +21,17 @@ pub(crate) fn route(
     path: &str,
     exists: impl Fn(&str) -> bool,
     capitalized: &BTreeMap<String, String>,
-) -> Result<Route, Option<String>> {
+) -> Result<RouteMatch, Option<String>> {
     let host = host.map(without_port).unwrap_or_default();
     let host = host.strip_suffix('.').unwrap_or(host);
     let by_host = |name: &str| {
-        let as_it_is = exists(name).then(|| name.to_owned());
+        let exact = exists(name).then(|| name.to_owned());
         // Host names are case-insensitive.
-        let service = as_it_is.or_else(|| {
-            let small = name.to_ascii_lowercase();
-            if exists(&small) { Some(small) } else { capitalized.get(&small).cloned() }
+        let service = exact.or_else(|| {
+            let lowercase = name.to_ascii_lowercase();
+            if exists(&lowercase) { Some(lowercase) } else { capitalized.get(&lowercase).cloned() }
         });
-        service.map(|service| Route { service, prefix: 0 })
+        service.map(|service| RouteMatch { service, prefix: 0 })
     };
     let at = host.len().saturating_sub(SUFFIX.len());
     if let (Some(name), Some(end)) = (host.get(..at), host.get(at..))
@@ -44,12 +44,12 @@ pub(crate) fn route(
     }
     let first = path.strip_prefix('/').unwrap_or_default().split('/').next().unwrap_or_default();
     if exists(first) {
-        return Ok(Route { service: first.to_owned(), prefix: first.len() + 1 });
+        return Ok(RouteMatch { service: first.to_owned(), prefix: first.len() + 1 });
     }
     Err(Some(first.to_owned()).filter(|first| !first.is_empty()))
 }
 
-/// Strips the port from a host such as `[::1]:80` or `a:80`.
+/// Strips the port from a host such as `[::1]:80` or `a::80`.
 /// An IPv6 address has a port only after brackets.
 pub(crate) fn without_port(host: &str) -> &str {
     match host.rsplit_once(':') {

@@ -4,7 +4,7 @@ use http::HeaderName;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_balance::Options;
+use synod_balance::BalancerOptions;
 use synod_base::Tick;
 use synod_net::Tls;
 
@@ -16,15 +16,15 @@ pub struct Settings {
     /// Forwards raw TCP connections to `service`.
     pub tcp: bool,
     /// Load-balancing options for every service.
-    pub balance: Options,
+    pub balance: BalancerOptions,
     /// Key source for the `hash` policy.
     pub hash_by: HashBy,
     /// Timeouts.
-    pub times: Times,
+    pub timeouts: Timeouts,
     /// TLS configuration for clients; `None` for plaintext.
     pub tls: Option<Arc<Tls>>,
     /// Requires a PROXY protocol header from another load balancer on each connection.
-    pub behind_another: bool,
+    pub proxy_protocol: bool,
     /// DNS domain, as in `web.service.DOMAIN`.
     pub domain: String,
     /// Datacenter names accepted from Consul clients. The first is the one reported.
@@ -33,7 +33,7 @@ pub struct Settings {
 
 impl Settings {
     /// Returns whether `datacenter` names this cluster.
-    pub(crate) fn is_here(&self, datacenter: &str) -> bool {
+    pub(crate) fn is_own_datacenter(&self, datacenter: &str) -> bool {
         self.datacenters.iter().any(|own| own.eq_ignore_ascii_case(datacenter))
     }
 
@@ -47,11 +47,11 @@ impl Default for Settings {
         Settings {
             service: None,
             tcp: false,
-            balance: Options::default(),
+            balance: BalancerOptions::default(),
             hash_by: HashBy::default(),
-            times: Times::default(),
+            timeouts: Timeouts::default(),
             tls: None,
-            behind_another: false,
+            proxy_protocol: false,
             domain: "synod".into(),
             // `dc1` is Consul's default.
             datacenters: vec!["synod".into(), "dc1".into()],
@@ -89,7 +89,7 @@ impl FromStr for HashBy {
 
 /// Timeouts. None covers a whole request, because long downloads and long polls are legitimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Times {
+pub struct Timeouts {
     /// For an instance to accept a connection.
     pub connect: Duration,
     /// For the rest of a request's head, from its first byte.
@@ -106,9 +106,9 @@ pub struct Times {
     pub drain: Duration,
 }
 
-impl Default for Times {
-    fn default() -> Times {
-        Times {
+impl Default for Timeouts {
+    fn default() -> Timeouts {
+        Timeouts {
             connect: Duration::from_secs(2),
             head: Duration::from_secs(10),
             first_byte: Duration::from_secs(60),
@@ -131,11 +131,11 @@ impl Clock {
 
     /// Returns the time in milliseconds. Never 0, so that 0 can mean *not yet*.
     pub fn now(&self) -> Tick {
-        Tick(whole_ms(self.0.elapsed()) + 1)
+        Tick(to_millis(self.0.elapsed()) + 1)
     }
 }
 
-pub(crate) fn whole_ms(time: Duration) -> u64 {
+pub(crate) fn to_millis(time: Duration) -> u64 {
     u64::try_from(time.as_millis()).unwrap_or(u64::MAX - 1)
 }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 /// Significant bits kept of a latency, for a precision of 6%.
-const DIGITS: u32 = 5;
+const SIGNIFICANT_BITS: u32 = 5;
 
 /// A service's traffic since the last poll.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -11,7 +11,7 @@ pub struct Traffic {
     /// Requests currently in flight.
     pub open: u32,
     /// Response counts by rounded latency in microseconds.
-    pub took: BTreeMap<u64, u64>,
+    pub latencies: BTreeMap<u64, u64>,
     /// Requests and failures per version, if several numbered versions are serving.
     pub versions: BTreeMap<u64, (u64, u64)>,
     /// Requests and 5xx responses per instance that had traffic.
@@ -19,20 +19,20 @@ pub struct Traffic {
 }
 
 /// Rounds a latency down to limit the number of buckets.
-pub(crate) fn about(us: u64) -> u64 {
-    let cut = (u64::BITS - us.leading_zeros()).saturating_sub(DIGITS);
+pub(crate) fn round_latency(us: u64) -> u64 {
+    let cut = (u64::BITS - us.leading_zeros()).saturating_sub(SIGNIFICANT_BITS);
     us >> cut << cut
 }
 
 #[cfg(test)]
 mod tests {
-    use super::about;
+    use super::round_latency;
 
     #[test]
     fn times_are_rounded_by_little() {
         for us in [0, 1, 31, 33, 199_999, 60_000_000, u64::MAX] {
-            assert!(about(us) <= us && us - about(us) <= us / 16, "{us}");
+            assert!(round_latency(us) <= us && us - round_latency(us) <= us / 16, "{us}");
         }
-        assert_eq!(about(200_000), about(201_000));
+        assert_eq!(round_latency(200_000), round_latency(201_000));
     }
 }

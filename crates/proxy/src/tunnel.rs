@@ -1,13 +1,13 @@
 //! Bidirectional byte tunnels for TCP proxying and protocol upgrades.
 
-use crate::client_side::{ClientSide, Watched};
-use crate::directory::Directory;
-use crate::exchange::{find, refused};
-use crate::http1::Inbox;
-use crate::plain::Plain;
-use crate::refusal::Refused;
-use crate::routing::Routing;
-use crate::service::{Place, Visit};
+use crate::downstream::{ClientConnection, ClientStream};
+use crate::catalog::Catalog;
+use crate::exchange::{find_service, pick_error};
+use crate::http1::MessageReader;
+use crate::upstream::connection::Http1Connection;
+use crate::error::ProxyError;
+use crate::upstream::dispatch::Dispatcher;
+use crate::upstream::service::{PickedInstance, InFlight};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -19,80 +19,80 @@ use tokio::net::TcpStream;
 use tokio::sync::watch;
 
 /// Read size, and the maximum bytes buffered per direction.
-const PIECE: usize = 64 << 10;
+const BUFFER_BYTES: usize = 64 << 10;
 
 thread_local! {
     /// Read buffer shared by a thread's tunnels, so that idle tunnels need none.
-    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; PIECE]);
+    static ROOM: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
 }
 
 /// Tunnels a client connection to an instance. If none is available, the only possible signal is to
 /// close it.
-pub(crate) async fn carry(stream: Watched, directory: &Directory) {
+pub(crate) async fn proxy_tcp(stream: ClientStream, catalog: &Catalog) {
     let client = stream.client.clone();
-    if let Err(refused) = carried(stream, &client, directory).await {
-        let error = refused.words();
+    if let Err(refused) = try_proxy_tcp(stream, &client, catalog).await {
+        let error = refused.message();
         tracing::debug!(target: "synod::proxy", error, "a connection goes nowhere");
     }
 }
 
-async fn carried(
-    stream: Watched,
-    client: &ClientSide,
-    directory: &Directory,
-) -> Result<(), Refused> {
-    let (service, _) = find(directory, None, "").await?;
-    let visit = service.enter().map_err(|refusal| refused(&service, refusal))?;
-    let key = client.key();
+async fn try_proxy_tcp(
+    stream: ClientStream,
+    client: &ClientConnection,
+    catalog: &Catalog,
+) -> Result<(), ProxyError> {
+    let (service, _) = find_service(catalog, None, "").await?;
+    let visit = service.admit().map_err(|refusal| pick_error(&service, refusal))?;
+    let key = client.hash_key();
     let mut attempts = Vec::new();
-    let (instance, place) = Routing::new(directory, &service, key, &mut attempts).connect().await?;
-    let open = Open { place, _visit: visit, news: directory.news() };
-    let ways = Default::default();
-    tunnel(stream, instance, ways, client, directory.settings.times.tunnel, open).await;
+    let (instance, pick) = Dispatcher::new(catalog, &service, key, &mut attempts).connect().await?;
+    let open = TunnelGuards { pick, _in_flight: visit, changes: catalog.subscribe() };
+    let directions = Default::default();
+    tunnel(stream, instance, directions, client, catalog.settings.timeouts.tunnel, open).await;
     Ok(())
 }
 
 /// An instance's connection after it accepted a protocol upgrade.
-pub(crate) struct Switched {
-    pub instance: Box<Plain>,
+pub(crate) struct UpgradedConnection {
+    pub instance: Box<Http1Connection>,
     pub idle: Duration,
-    pub open: Open,
+    pub guards: TunnelGuards,
 }
 
-impl Switched {
+impl UpgradedConnection {
     /// Runs the tunnel after the 101 response was sent. `said` holds any data that the client sent
     /// early.
-    pub async fn tunnel(self, client: Watched, said: Inbox) {
-        let (told, instance) = self.instance.into_bytes();
-        let ways =
-            [said, told].map(|first| Way { held: first.unread().to_vec(), ..Way::default() });
+    pub async fn tunnel(self, client: ClientStream, from_client: MessageReader) {
+        let (from_instance, instance) = self.instance.into_parts();
+        let directions =
+            [from_client, from_instance].map(|first| Direction { pending: first.buffered().to_vec(), ..Direction::default() });
         let side = client.client.clone();
-        tunnel(client, instance, ways, &side, self.idle, self.open).await;
+        tunnel(client, instance, directions, &side, self.idle, self.guards).await;
     }
 }
 
 /// Guards held for the lifetime of a tunnel.
-pub(crate) struct Open {
-    pub place: Place,
-    pub _visit: Visit,
+pub(crate) struct TunnelGuards {
+    pub pick: PickedInstance,
+    pub _in_flight: InFlight,
     /// Notifies of table changes.
-    pub news: watch::Receiver<u64>,
+    pub changes: watch::Receiver<u64>,
 }
 
 /// Copies data until both sides finish, one fails, the idle timeout expires, or the instance is no
 /// longer the active one. Supports half-close.
 async fn tunnel(
-    mut client: Watched,
+    mut client: ClientStream,
     mut instance: TcpStream,
-    [mut there, mut back]: [Way; 2],
-    side: &ClientSide,
+    [mut upstream, mut downstream]: [Direction; 2],
+    side: &ClientConnection,
     idle: Duration,
-    open: Open,
+    open: TunnelGuards,
 ) {
     let copied = poll_fn(|cx| {
-        let there = there.poll(cx, &mut client, &mut instance)?;
-        let back = back.poll(cx, &mut instance, &mut client)?;
-        if there.is_ready() && back.is_ready() {
+        let upstream = upstream.poll(cx, &mut client, &mut instance)?;
+        let downstream = downstream.poll(cx, &mut instance, &mut client)?;
+        if upstream.is_ready() && downstream.is_ready() {
             Poll::Ready(io::Result::Ok(()))
         } else {
             Poll::Pending
@@ -101,12 +101,12 @@ async fn tunnel(
     tokio::select! {
         // A broken connection is routine, and closes the other side too.
         _ = copied => {}
-        () = side.stands_still(idle) => {
-            let instance = &open.place.target().name;
+        () = side.wait_until_idle(idle) => {
+            let instance = &open.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "a tunnel was idle for too long");
         }
-        () = open.place.loses_office(open.news) => {
-            let instance = &open.place.target().name;
+        () = open.pick.until_deposed(open.changes) => {
+            let instance = &open.pick.target().name;
             tracing::info!(target: "synod::proxy", instance, "a tunnel ends: its instance is not the active one any more");
         }
     }
@@ -114,15 +114,15 @@ async fn tunnel(
 
 /// One direction of a tunnel.
 #[derive(Default)]
-struct Way {
+struct Direction {
     /// Data read but not yet written.
-    held: Vec<u8>,
+    pending: Vec<u8>,
     /// Whether EOF was read, and whether it was propagated.
-    ended: bool,
-    told: bool,
+    saw_eof: bool,
+    sent_eof: bool,
 }
 
-impl Way {
+impl Direction {
     /// Copies the available data; ready once EOF is propagated.
     fn poll(
         &mut self,
@@ -131,31 +131,31 @@ impl Way {
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Poll<io::Result<()>> {
         loop {
-            while !self.held.is_empty() {
-                let count = ready!(Pin::new(&mut *to).poll_write(cx, &self.held))?;
+            while !self.pending.is_empty() {
+                let count = ready!(Pin::new(&mut *to).poll_write(cx, &self.pending))?;
                 if count == 0 {
                     return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
                 }
-                self.held.drain(..count);
+                self.pending.drain(..count);
             }
-            if self.ended {
-                if !self.told {
+            if self.saw_eof {
+                if !self.sent_eof {
                     ready!(Pin::new(&mut *to).poll_shutdown(cx))?;
-                    self.told = true;
+                    self.sent_eof = true;
                 }
                 return Poll::Ready(Ok(()));
             }
             let moved = ROOM.with_borrow_mut(|room| {
-                let mut piece = ReadBuf::new(room);
-                ready!(Pin::new(&mut *from).poll_read(cx, &mut piece))?;
-                let piece = piece.filled();
-                self.ended = piece.is_empty();
-                if !self.ended {
-                    let written = match Pin::new(&mut *to).poll_write(cx, piece) {
+                let mut chunk = ReadBuf::new(room);
+                ready!(Pin::new(&mut *from).poll_read(cx, &mut chunk))?;
+                let chunk = chunk.filled();
+                self.saw_eof = chunk.is_empty();
+                if !self.saw_eof {
+                    let written = match Pin::new(&mut *to).poll_write(cx, chunk) {
                         Poll::Ready(count) => count?,
                         Poll::Pending => 0,
                     };
-                    self.held.extend_from_slice(&piece[written..]);
+                    self.pending.extend_from_slice(&chunk[written..]);
                 }
                 Poll::Ready(io::Result::Ok(()))
             });

@@ -16,13 +16,13 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use synod_base::crc32c_append;
+use synod_base::crc32c_concat;
 
 /// File names within the recording directory.
 const FILES: [&str; 2] = ["0.record", "1.record"];
 const MAGIC: u32 = 0x5359_5231;
 /// Header size: magic, length, sequence number, timestamp and checksum.
-const HEAD: usize = 4 + 4 + 8 + 8 + 4;
+const HEADER_LEN: usize = 4 + 4 + 8 + 8 + 4;
 /// Maximum compressed size of a record.
 const RECORD_BYTES_MAX: usize = 1 << 20;
 
@@ -33,7 +33,7 @@ pub struct Record {
     pub at_ms: u64,
     /// Payload.
     pub bytes: Vec<u8>,
-    number: u64,
+    sequence: u64,
     /// Size on disk, including the header.
     length: usize,
 }
@@ -44,58 +44,58 @@ pub struct Recorder {
     /// Size of each file.
     size: u64,
     /// Index of the active file. `end` is the write offset in it.
-    now: usize,
+    active: usize,
     end: u64,
-    next: u64,
+    next_sequence: u64,
 }
 
 /// A record header.
-struct Head {
+struct Header {
     magic: u32,
     length: usize,
-    number: u64,
+    sequence: u64,
     at_ms: u64,
-    sum: u32,
+    checksum: u32,
 }
 
-impl Head {
-    fn of(bytes: &[u8; HEAD]) -> Head {
+impl Header {
+    fn parse(bytes: &[u8; HEADER_LEN]) -> Header {
         let word = |from: usize| u32::from_le_bytes([0, 1, 2, 3].map(|i| bytes[from + i]));
         let long = |from: usize| u64::from(word(from)) | u64::from(word(from + 4)) << 32;
         let (magic, length) = (word(0), word(4) as usize);
-        Head { magic, length, number: long(8), at_ms: long(16), sum: word(HEAD - 4) }
+        Header { magic, length, sequence: long(8), at_ms: long(16), checksum: word(HEADER_LEN - 4) }
     }
 }
 
 /// Reads the record at offset `at`, if it is intact.
-fn read_one(file: &File, at: u64) -> io::Result<Option<Record>> {
-    let mut bytes = [0; HEAD];
-    if at + HEAD as u64 > file.metadata()?.len() {
+fn read_record(file: &File, at: u64) -> io::Result<Option<Record>> {
+    let mut bytes = [0; HEADER_LEN];
+    if at + HEADER_LEN as u64 > file.metadata()?.len() {
         return Ok(None);
     }
     file.read_exact_at(&mut bytes, at)?;
-    let head = Head::of(&bytes);
-    if head.magic != MAGIC || head.length > RECORD_BYTES_MAX {
+    let header = Header::parse(&bytes);
+    if header.magic != MAGIC || header.length > RECORD_BYTES_MAX {
         return Ok(None);
     }
-    let mut body = vec![0; head.length];
-    match file.read_exact_at(&mut body, at + HEAD as u64) {
+    let mut body = vec![0; header.length];
+    match file.read_exact_at(&mut body, at + HEADER_LEN as u64) {
         Err(e) if e.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         read => read?,
     }
-    if crc32c_append(&[&bytes[..HEAD - 4], &body]) != head.sum {
+    if crc32c_concat(&[&bytes[..HEADER_LEN - 4], &body]) != header.checksum {
         return Ok(None);
     }
     let Ok(text) = lz4_flex::decompress_size_prepended(&body) else { return Ok(None) };
-    let length = HEAD + head.length;
-    Ok(Some(Record { at_ms: head.at_ms, bytes: text, number: head.number, length }))
+    let length = HEADER_LEN + header.length;
+    Ok(Some(Record { at_ms: header.at_ms, bytes: text, sequence: header.sequence, length }))
 }
 
 /// Returns the records of one file and the offset at which they end.
 fn read_file(file: &File) -> io::Result<(Vec<Record>, u64)> {
     let (mut records, mut at) = (Vec::<Record>::new(), 0);
-    while let Some(record) = read_one(file, at)? {
-        if records.last().is_some_and(|last| record.number != last.number + 1) {
+    while let Some(record) = read_record(file, at)? {
+        if records.last().is_some_and(|last| record.sequence != last.sequence + 1) {
             break;
         }
         at += record.length as u64;
@@ -114,7 +114,7 @@ pub fn read(dir: &Path) -> io::Result<Vec<Record>> {
             Err(e) => return Err(e),
         }
     }
-    all.sort_by_key(|record| record.number);
+    all.sort_by_key(|record| record.sequence);
     Ok(all)
 }
 
@@ -123,37 +123,37 @@ pub fn find(dir: &Path, at_ms: u64) -> io::Result<Option<Record>> {
     let mut found = None;
     for name in FILES {
         let Ok(file) = File::open(dir.join(name)) else { continue };
-        let (mut at, mut head, mut before) = (0, [0; HEAD], None);
+        let (mut at, mut header, mut before) = (0, [0; HEADER_LEN], None);
         // Scan only the headers, since the file is large.
-        while file.read_exact_at(&mut head, at).is_ok() {
-            let head = Head::of(&head);
-            let follows = before.is_none_or(|before| head.number == before + 1);
-            if head.magic != MAGIC || !follows || head.at_ms > at_ms {
+        while file.read_exact_at(&mut header, at).is_ok() {
+            let header = Header::parse(&header);
+            let follows = before.is_none_or(|before| header.sequence == before + 1);
+            if header.magic != MAGIC || !follows || header.at_ms > at_ms {
                 break;
             }
-            before = Some(head.number);
-            if found.as_ref().is_none_or(|(number, _, _)| head.number > *number) {
-                found = Some((head.number, name, at));
+            before = Some(header.sequence);
+            if found.as_ref().is_none_or(|(number, _, _)| header.sequence > *number) {
+                found = Some((header.sequence, name, at));
             }
-            at += (HEAD + head.length) as u64;
+            at += (HEADER_LEN + header.length) as u64;
         }
     }
     let Some((_, name, at)) = found else { return Ok(None) };
-    read_one(&File::open(dir.join(name))?, at)
+    read_record(&File::open(dir.join(name))?, at)
 }
 
 impl Recorder {
     /// Resumes the recording in a directory, or creates one with a total size of `bytes`.
     pub fn open(dir: &Path, bytes: u64) -> io::Result<Recorder> {
         std::fs::create_dir_all(dir)?;
-        let size = (bytes / 2).max((HEAD + RECORD_BYTES_MAX) as u64);
+        let size = (bytes / 2).max((HEADER_LEN + RECORD_BYTES_MAX) as u64);
         let open = |name: &str| {
             let mut options = OpenOptions::new();
             let file =
                 options.read(true).write(true).create(true).truncate(false).open(dir.join(name))?;
             if file.metadata()?.len() != size {
                 file.set_len(0)?;
-                let _claim = synod_disk::claim(dir, synod_disk::Class::Logs, size)?;
+                let _claim = synod_disk::claim(dir, synod_disk::WriteClass::Logs, size)?;
                 // Without `fallocate` support the file is sparse, so a full disk can still stop the
                 // recording.
                 let flags = rustix::fs::FallocateFlags::empty();
@@ -169,14 +169,14 @@ impl Recorder {
             Ok::<_, io::Error>(file)
         };
         let files = [open(FILES[0])?, open(FILES[1])?];
-        let (mut now, mut end, mut next) = (0, 0, 1);
+        let (mut active, mut end, mut next_sequence) = (0, 0, 1);
         for (i, file) in files.iter().enumerate() {
             let (records, at) = read_file(file)?;
-            if let Some(last) = records.last().filter(|last| last.number >= next) {
-                (now, end, next) = (i, at, last.number + 1);
+            if let Some(last) = records.last().filter(|last| last.sequence >= next_sequence) {
+                (active, end, next_sequence) = (i, at, last.sequence + 1);
             }
         }
-        Ok(Recorder { files, size, now, end, next })
+        Ok(Recorder { files, size, active, end, next_sequence })
     }
 
     /// Appends a record. When the active file is full, the older half of the records is discarded.
@@ -185,19 +185,19 @@ impl Recorder {
         if body.len() > RECORD_BYTES_MAX {
             return Err(io::Error::other(format!("a record has {} bytes", body.len())));
         }
-        if self.end + (HEAD + body.len()) as u64 > self.size {
-            (self.now, self.end) = (1 - self.now, 0);
+        if self.end + (HEADER_LEN + body.len()) as u64 > self.size {
+            (self.active, self.end) = (1 - self.active, 0);
         }
-        let mut record = Vec::with_capacity(HEAD + body.len());
+        let mut record = Vec::with_capacity(HEADER_LEN + body.len());
         record.extend(MAGIC.to_le_bytes());
         record.extend((body.len() as u32).to_le_bytes());
-        record.extend(self.next.to_le_bytes());
+        record.extend(self.next_sequence.to_le_bytes());
         record.extend(at_ms.to_le_bytes());
-        record.extend(crc32c_append(&[&record, &body]).to_le_bytes());
+        record.extend(crc32c_concat(&[&record, &body]).to_le_bytes());
         record.extend(&body);
-        self.files[self.now].write_all_at(&record, self.end)?;
+        self.files[self.active].write_all_at(&record, self.end)?;
         self.end += record.len() as u64;
-        self.next += 1;
+        self.next_sequence += 1;
         Ok(())
     }
 }

@@ -8,13 +8,13 @@ pub const ALERTS: &str = "ALERTS";
 /// The metric that records when alerts became active, used to restore `for` after a restart.
 pub const FOR_STATE: &str = "ALERTS_FOR_STATE";
 /// Retention of a resolved alert, in ms, so that receivers learn of its resolution.
-const KEPT: i64 = 15 * 60_000;
+const RESOLVED_RETENTION_MS: i64 = 15 * 60_000;
 /// A sent alert is valid for this many resend intervals.
-const VALID_FOR: i64 = 4;
+const VALIDITY_INTERVALS: i64 = 4;
 
 /// An alert's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum State {
+pub enum AlertState {
     /// Its condition does not hold.
     Inactive,
     /// Its condition holds, but not yet for long enough.
@@ -23,13 +23,13 @@ pub enum State {
     Firing,
 }
 
-impl State {
+impl AlertState {
     /// Returns the state's name in Prometheus.
     pub fn name(self) -> &'static str {
         match self {
-            State::Inactive => "inactive",
-            State::Pending => "pending",
-            State::Firing => "firing",
+            AlertState::Inactive => "inactive",
+            AlertState::Pending => "pending",
+            AlertState::Firing => "firing",
         }
     }
 }
@@ -38,7 +38,7 @@ impl State {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Alert {
     /// The current state.
-    pub state: State,
+    pub state: AlertState,
     /// Its labels, including `alertname`.
     pub labels: Labels,
     /// Its annotations, sorted by name.
@@ -56,7 +56,7 @@ pub struct Alert {
     /// The time until which receivers treat it as firing.
     pub valid_until: i64,
     /// The time since which only `keep_firing_for` keeps it firing.
-    pub kept_since: Option<i64>,
+    pub keep_firing_since: Option<i64>,
 }
 
 impl Alert {
@@ -68,7 +68,7 @@ impl Alert {
         at: i64,
     ) -> Alert {
         Alert {
-            state: State::Pending,
+            state: AlertState::Pending,
             labels,
             annotations,
             value,
@@ -77,12 +77,12 @@ impl Alert {
             resolved_at: None,
             sent_at: None,
             valid_until: 0,
-            kept_since: None,
+            keep_firing_since: None,
         }
     }
 
-    fn wants_sending(&self, at: i64, resend: i64) -> bool {
-        if self.state == State::Pending {
+    fn needs_sending(&self, at: i64, resend: i64) -> bool {
+        if self.state == AlertState::Pending {
             return false;
         }
         match self.sent_at {
@@ -99,18 +99,18 @@ impl Alert {
 
 /// A rule's alerts, including recently resolved ones.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Alerts {
+pub(crate) struct AlertSet {
     all: BTreeMap<Labels, Alert>,
     /// The `for` duration.
-    pub hold: i64,
+    pub for_ms: i64,
     /// The `keep_firing_for` duration.
-    pub keep: i64,
+    pub keep_firing_ms: i64,
 }
 
-impl Alerts {
+impl AlertSet {
     /// Creates an empty set.
-    pub fn new(hold: i64, keep: i64) -> Alerts {
-        Alerts { all: BTreeMap::new(), hold, keep }
+    pub fn new(for_ms: i64, keep_firing_ms: i64) -> AlertSet {
+        AlertSet { all: BTreeMap::new(), for_ms, keep_firing_ms }
     }
 
     /// Applies an evaluation's results and returns the number of active alerts.
@@ -119,7 +119,7 @@ impl Alerts {
         for new in found {
             seen.insert(new.labels.clone());
             match self.all.get_mut(&new.labels) {
-                Some(known) if known.state != State::Inactive => {
+                Some(known) if known.state != AlertState::Inactive => {
                     known.value = new.value;
                     known.annotations = new.annotations;
                 }
@@ -128,23 +128,23 @@ impl Alerts {
                 }
             }
         }
-        let (hold, keep) = (self.hold, self.keep);
+        let (for_ms, keep_firing_ms) = (self.for_ms, self.keep_firing_ms);
         self.all.retain(|labels, alert| {
             if seen.contains(labels) {
-                alert.kept_since = None;
-            } else if !kept(alert, at, keep) {
-                let old = alert.resolved_at.is_some_and(|r| at - r > KEPT);
-                if alert.state == State::Pending || old {
+                alert.keep_firing_since = None;
+            } else if !keeps_firing(alert, at, keep_firing_ms) {
+                let old = alert.resolved_at.is_some_and(|r| at - r > RESOLVED_RETENTION_MS);
+                if alert.state == AlertState::Pending || old {
                     return false;
                 }
-                if alert.state != State::Inactive {
-                    alert.state = State::Inactive;
+                if alert.state != AlertState::Inactive {
+                    alert.state = AlertState::Inactive;
                     alert.resolved_at = Some(at);
                 }
                 return true;
             }
-            if alert.state == State::Pending && at - alert.active_at >= hold {
-                alert.state = State::Firing;
+            if alert.state == AlertState::Pending && at - alert.active_at >= for_ms {
+                alert.state = AlertState::Firing;
                 alert.fired_at = Some(at);
             }
             true
@@ -159,20 +159,20 @@ impl Alerts {
 
     /// Iterates over pending and firing alerts.
     pub fn active(&self) -> impl Iterator<Item = &Alert> {
-        self.all.values().filter(|a| a.state != State::Inactive)
+        self.all.values().filter(|a| a.state != AlertState::Inactive)
     }
 
-    /// Like [`Alerts::active`], but mutable.
+    /// Like [`AlertSet::active`], but mutable.
     pub fn active_mut(&mut self) -> impl Iterator<Item = &mut Alert> {
-        self.all.values_mut().filter(|a| a.state != State::Inactive)
+        self.all.values_mut().filter(|a| a.state != AlertState::Inactive)
     }
 
     /// Returns the alerts due for sending, marking them sent and extending their validity.
     pub fn take_due(&mut self, at: i64, resend: i64, interval: i64) -> Vec<Alert> {
         let mut out = Vec::new();
-        for alert in self.all.values_mut().filter(|a| a.wants_sending(at, resend)) {
+        for alert in self.all.values_mut().filter(|a| a.needs_sending(at, resend)) {
             alert.sent_at = Some(at);
-            alert.valid_until = at + VALID_FOR * resend.max(interval);
+            alert.valid_until = at + VALIDITY_INTERVALS * resend.max(interval);
             out.push(alert.clone());
         }
         out
@@ -192,11 +192,11 @@ impl Alerts {
 }
 
 /// Returns whether `keep_firing_for` keeps the alert firing after its condition ended.
-fn kept(alert: &mut Alert, at: i64, keep: i64) -> bool {
-    if alert.state != State::Firing || keep == 0 {
+fn keeps_firing(alert: &mut Alert, at: i64, keep_firing_ms: i64) -> bool {
+    if alert.state != AlertState::Firing || keep_firing_ms == 0 {
         return false;
     }
-    at - *alert.kept_since.get_or_insert(at) < keep
+    at - *alert.keep_firing_since.get_or_insert(at) < keep_firing_ms
 }
 
 #[cfg(test)]
@@ -209,24 +209,24 @@ mod tests {
         vec![Alert::new(Labels::new([("alertname", "A")]), Vec::new(), 1.0, at)]
     }
 
-    fn states(alerts: &Alerts) -> Vec<State> {
+    fn states(alerts: &AlertSet) -> Vec<AlertState> {
         alerts.all.values().map(|a| a.state).collect()
     }
 
     #[test]
     fn an_alert_is_pending_for_so_long_and_then_fires_until_it_is_gone() {
-        let mut alerts = Alerts::new(2 * MINUTE, 0);
-        for (minute, state) in [(0, State::Pending), (1, State::Pending), (2, State::Firing)] {
+        let mut alerts = AlertSet::new(2 * MINUTE, 0);
+        for (minute, state) in [(0, AlertState::Pending), (1, AlertState::Pending), (2, AlertState::Firing)] {
             alerts.update(minute * MINUTE, found(minute * MINUTE));
             assert_eq!(states(&alerts), [state], "{minute}");
         }
         let fired = alerts.active().next().expect("one").clone();
         assert_eq!((fired.active_at, fired.fired_at), (0, Some(2 * MINUTE)));
         assert_eq!(alerts.update(3 * MINUTE, Vec::new()), 0);
-        assert_eq!(states(&alerts), [State::Inactive]);
+        assert_eq!(states(&alerts), [AlertState::Inactive]);
         // It comes back: from the beginning.
         alerts.update(4 * MINUTE, found(4 * MINUTE));
-        assert_eq!(states(&alerts), [State::Pending]);
+        assert_eq!(states(&alerts), [AlertState::Pending]);
         // What only was pending leaves nothing.
         alerts.update(5 * MINUTE, Vec::new());
         assert_eq!(states(&alerts), []);
@@ -234,15 +234,15 @@ mod tests {
 
     #[test]
     fn it_fires_on_for_as_long_as_it_is_to_be_kept() {
-        let mut alerts = Alerts::new(0, 3 * MINUTE);
+        let mut alerts = AlertSet::new(0, 3 * MINUTE);
         alerts.update(0, found(0));
         for minute in 1..=3 {
             alerts.update(minute * MINUTE, Vec::new());
-            assert_eq!(states(&alerts), [State::Firing], "{minute}");
+            assert_eq!(states(&alerts), [AlertState::Firing], "{minute}");
         }
         // The condition holds again, so that the time begins anew.
         alerts.update(4 * MINUTE, found(4 * MINUTE));
-        for (minute, state) in [(5, State::Firing), (7, State::Firing), (8, State::Inactive)] {
+        for (minute, state) in [(5, AlertState::Firing), (7, AlertState::Firing), (8, AlertState::Inactive)] {
             alerts.update(minute * MINUTE, Vec::new());
             assert_eq!(states(&alerts), [state], "{minute}");
         }
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn they_are_sent_when_they_change_and_each_minute_and_for_a_while_after_the_end() {
-        let mut alerts = Alerts::new(0, 0);
+        let mut alerts = AlertSet::new(0, 0);
         let mut sent = Vec::new();
         for second in 0..1_300 {
             let at = second * 1_000;

@@ -6,11 +6,11 @@ use serde::Deserialize;
 use serde_saphyr::Spanned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use synod_promql::{Kind, Labels, NAME, Node, parse};
+use synod_promql::{ValueType, Labels, NAME, Node, parse};
 
 /// A position in a file. Line and column are 1-based.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Place {
+pub struct FilePosition {
     /// Line.
     pub line: u64,
     /// Column.
@@ -21,22 +21,22 @@ pub struct Place {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileError {
     /// The position, if known.
-    pub place: Option<Place>,
+    pub position: Option<FilePosition>,
     /// The group name, 1-based rule number and rule name, if the error is in a rule.
     pub rule: Option<(String, usize, String)>,
     /// The error message.
-    pub why: String,
+    pub message: String,
 }
 
 impl fmt::Display for FileError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(place) = self.place {
-            write!(f, "{}:{}: ", place.line, place.column)?;
+        if let Some(position) = self.position {
+            write!(f, "{}:{}: ", position.line, position.column)?;
         }
         if let Some((group, number, name)) = &self.rule {
             write!(f, "group {group:?}, rule {number}, {name:?}: ")?;
         }
-        f.write_str(&self.why)
+        f.write_str(&self.message)
     }
 }
 
@@ -74,7 +74,7 @@ pub struct RuleSpec {
     /// Labels to add to the output, including the group's. For alerts, they are templates.
     pub labels: Vec<(String, Template)>,
     /// Its position in the file.
-    pub place: Place,
+    pub position: FilePosition,
 }
 
 /// The kind of a [`RuleSpec`].
@@ -87,9 +87,9 @@ pub enum RuleKind {
         /// The alert name.
         name: String,
         /// The `for` duration, in ms.
-        hold: i64,
+        for_ms: i64,
         /// The `keep_firing_for` duration, in ms.
-        keep: i64,
+        keep_firing_ms: i64,
         /// The annotation templates.
         annotations: Vec<(String, Template)>,
     },
@@ -104,7 +104,7 @@ impl RuleSpec {
     }
 }
 
-type Texts = Option<BTreeMap<String, Option<String>>>;
+type RawLabels = Option<BTreeMap<String, Option<String>>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -125,7 +125,7 @@ struct RawGroup {
     #[serde(default)]
     limit: Option<i64>,
     #[serde(default)]
-    labels: Texts,
+    labels: RawLabels,
     #[serde(default)]
     rules: Option<Vec<Spanned<RawRule>>>,
 }
@@ -144,36 +144,36 @@ struct RawRule {
     #[serde(default, rename = "keep_firing_for")]
     keep: Option<Spanned<String>>,
     #[serde(default)]
-    labels: Texts,
+    labels: RawLabels,
     #[serde(default)]
-    annotations: Texts,
+    annotations: RawLabels,
 }
 
-fn place<T>(of: &Spanned<T>) -> Place {
-    Place { line: of.referenced.line(), column: of.referenced.column() }
+fn place<T>(of: &Spanned<T>) -> FilePosition {
+    FilePosition { line: of.referenced.line(), column: of.referenced.column() }
 }
 
 /// Parses a duration in Prometheus's config syntax into ms.
 pub(crate) fn duration(text: &str) -> Option<i64> {
-    if text == "0" { Some(0) } else { synod_promql::duration(text) }
+    if text == "0" { Some(0) } else { synod_promql::parse_duration(text) }
 }
 
 /// Collects validation errors.
-struct Check {
+struct Validator {
     errors: Vec<FileError>,
 }
 
-impl Check {
-    fn fail(&mut self, place: Option<Place>, why: impl Into<String>) {
-        self.errors.push(FileError { place, rule: None, why: why.into() });
+impl Validator {
+    fn fail(&mut self, position: Option<FilePosition>, reason: impl Into<String>) {
+        self.errors.push(FileError { position, rule: None, message: reason.into() });
     }
 
     fn duration(&mut self, text: Option<&Spanned<String>>) -> Option<i64> {
         let text = text?;
         let found = duration(&text.value);
         if found.is_none() {
-            let why = format!("not a valid duration string: {:?}", text.value);
-            self.fail(Some(place(text)), why);
+            let reason = format!("not a valid duration string: {:?}", text.value);
+            self.fail(Some(place(text)), reason);
         }
         found
     }
@@ -183,27 +183,27 @@ impl RuleFile {
     /// Parses and validates a file, reporting all validation errors.
     pub fn parse(text: &str) -> Result<RuleFile, Vec<FileError>> {
         let raw: Option<RawFile> = yaml(text).map_err(|e| vec![e])?;
-        let mut check = Check { errors: Vec::new() };
+        let mut validator = Validator { errors: Vec::new() };
         let (mut groups, mut names) = (Vec::new(), BTreeSet::new());
         for group in raw.and_then(|f| f.groups).unwrap_or_default() {
             let at = Some(place(&group));
             let name = group.value.name.clone().unwrap_or_default();
             if name.is_empty() {
-                check.fail(at, "Groupname must not be empty");
+                validator.fail(at, "Groupname must not be empty");
             } else if !names.insert(name.clone()) {
-                check.fail(at, format!("groupname: {name:?} is repeated in the same file"));
+                validator.fail(at, format!("groupname: {name:?} is repeated in the same file"));
             }
-            groups.push(check.group(name, group.value, at));
+            groups.push(validator.group(name, group.value, at));
         }
-        if check.errors.is_empty() { Ok(RuleFile { groups }) } else { Err(check.errors) }
+        if validator.errors.is_empty() { Ok(RuleFile { groups }) } else { Err(validator.errors) }
     }
 }
 
-impl Check {
-    fn group(&mut self, name: String, raw: RawGroup, at: Option<Place>) -> GroupSpec {
+impl Validator {
+    fn group(&mut self, name: String, raw: RawGroup, at: Option<FilePosition>) -> GroupSpec {
         let interval = self.duration(raw.interval.as_ref()).filter(|i| *i > 0);
         let query_offset = self.duration(raw.query_offset.as_ref());
-        let shared = texts(raw.labels);
+        let shared = label_pairs(raw.labels);
         for (label, _) in shared.iter().filter(|(l, _)| l == NAME || l.is_empty()) {
             self.fail(at, format!("group {name:?}: invalid label name: {label}"));
         }
@@ -233,14 +233,14 @@ impl Check {
             self.fail(Some(at), "only one of 'record' and 'alert' must be set");
         }
         let expr = self.expression(raw.expr, at);
-        let (hold, keep) = (self.duration(raw.hold.as_ref()), self.duration(raw.keep.as_ref()));
-        let annotations = texts(raw.annotations);
+        let (for_ms, keep) = (self.duration(raw.hold.as_ref()), self.duration(raw.keep.as_ref()));
+        let annotations = label_pairs(raw.annotations);
         for (name, _) in &annotations {
             if name.is_empty() {
                 self.fail(Some(at), format!("invalid annotation name: {name}"));
             }
         }
-        let own = texts(raw.labels);
+        let own = label_pairs(raw.labels);
         for (name, _) in &own {
             if name.is_empty() || name == NAME {
                 self.fail(Some(at), format!("invalid label name: {name}"));
@@ -252,13 +252,13 @@ impl Check {
         let labels = self.templates("label", labels, alerts, at);
         let kind = match (record, alert) {
             (Some(record), _) => {
-                self.record(&record, hold, keep, !annotations.is_empty());
+                self.record(&record, for_ms, keep, !annotations.is_empty());
                 RuleKind::Record(record.value)
             }
             (None, Some(alert)) => RuleKind::Alert {
                 name: alert.value,
-                hold: hold.unwrap_or(0),
-                keep: keep.unwrap_or(0),
+                for_ms: for_ms.unwrap_or(0),
+                keep_firing_ms: keep.unwrap_or(0),
                 annotations: self.templates("annotation", annotations, true, at),
             },
             (None, None) => {
@@ -266,13 +266,13 @@ impl Check {
                 return None;
             }
         };
-        Some(RuleSpec { kind, expr: expr?, labels, place: at })
+        Some(RuleSpec { kind, expr: expr?, labels, position: at })
     }
 
     fn record(
         &mut self,
         name: &Spanned<String>,
-        hold: Option<i64>,
+        for_ms: Option<i64>,
         keep: Option<i64>,
         annotated: bool,
     ) {
@@ -280,35 +280,35 @@ impl Check {
         if annotated {
             self.fail(at, "invalid field 'annotations' in recording rule");
         }
-        if hold.is_some_and(|h| h != 0) {
+        if for_ms.is_some_and(|h| h != 0) {
             self.fail(at, "invalid field 'for' in recording rule");
         }
         if keep.is_some_and(|k| k != 0) {
             self.fail(at, "invalid field 'keep_firing_for' in recording rule");
         }
         if name.value.contains(['{', '}']) {
-            let why = "braces present in the recording rule name; should it be in expr?";
-            self.fail(at, format!("{why}: {}", name.value));
+            let reason = "braces present in the recording rule name; should it be in expr?";
+            self.fail(at, format!("{reason}: {}", name.value));
         }
     }
 
-    fn expression(&mut self, text: Option<Spanned<String>>, rule: Place) -> Option<Node> {
+    fn expression(&mut self, text: Option<Spanned<String>>, rule: FilePosition) -> Option<Node> {
         let Some(text) = text.filter(|t| !t.value.trim().is_empty()) else {
             self.fail(Some(rule), "field 'expr' must be set in rule");
             return None;
         };
         match parse(&text.value) {
-            Ok(node) if matches!(node.kind(), Kind::Scalar | Kind::Vector) => Some(node),
+            Ok(node) if matches!(node.kind(), ValueType::Scalar | ValueType::Vector) => Some(node),
             Ok(node) => {
                 let kind = node.kind().name();
-                let why = format!("an expression of type {kind} has no value at a moment");
-                self.fail(Some(place(&text)), why);
+                let reason = format!("an expression of type {kind} has no value at a moment");
+                self.fail(Some(place(&text)), reason);
                 None
             }
             Err(e) => {
                 self.fail(
                     Some(place(&text)),
-                    format!("could not parse expression: {}", e.told(&text.value)),
+                    format!("could not parse expression: {}", e.render(&text.value)),
                 );
                 None
             }
@@ -321,12 +321,12 @@ impl Check {
         what: &str,
         all: Vec<(String, String)>,
         templates: bool,
-        at: Place,
+        at: FilePosition,
     ) -> Vec<(String, Template)> {
         let mut out = Vec::new();
         for (name, text) in all {
             if !templates {
-                out.push((name, Template::plain(&text)));
+                out.push((name, Template::literal(&text)));
                 continue;
             }
             match Template::new(&text) {
@@ -338,20 +338,20 @@ impl Check {
     }
 }
 
-fn texts(all: Texts) -> Vec<(String, String)> {
+fn label_pairs(all: RawLabels) -> Vec<(String, String)> {
     let all = all.unwrap_or_default().into_iter();
     all.map(|(name, text)| (name, text.unwrap_or_default())).collect()
 }
 
 /// Returns whether every Prometheus version accepts this name. Newer versions accept any string.
-fn is_classic(name: &str) -> bool {
+fn is_legacy_name(name: &str) -> bool {
     let first = name.chars().next();
     first.is_some_and(|c| c.is_ascii_alphabetic() || c == '_' || c == ':')
         && name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_' || c == ':')
 }
 
 /// Returns the distinct metric and label names that Prometheus before 3.0 rejects.
-pub fn modern_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<String> {
+pub fn utf8_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<String> {
     let mut found = BTreeSet::new();
     for rule in files.into_iter().flat_map(|f| &f.groups).flat_map(|g| &g.rules) {
         let labels = rule.labels.iter().map(|(n, _)| n.as_str());
@@ -359,22 +359,22 @@ pub fn modern_names<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<St
             RuleKind::Record(name) => Some(name.as_str()),
             RuleKind::Alert { .. } => None,
         };
-        found.extend(labels.chain(record).filter(|n| !is_classic(n)).map(str::to_owned));
+        found.extend(labels.chain(record).filter(|n| !is_legacy_name(n)).map(str::to_owned));
     }
     found.into_iter().collect()
 }
 
 /// Returns the name and labels of each duplicated rule, once.
 pub fn duplicates<'a>(files: impl IntoIterator<Item = &'a RuleFile>) -> Vec<(String, Labels)> {
-    let (mut seen, mut twice) = (BTreeSet::new(), BTreeSet::new());
+    let (mut seen, mut duplicated) = (BTreeSet::new(), BTreeSet::new());
     for rule in files.into_iter().flat_map(|f| &f.groups).flat_map(|g| &g.rules) {
         let labels = Labels::new(rule.labels.iter().map(|(n, t)| (n.as_str(), t.text())));
         let key = (rule.name().to_owned(), labels);
         if !seen.insert(key.clone()) {
-            twice.insert(key);
+            duplicated.insert(key);
         }
     }
-    twice.into_iter().collect()
+    duplicated.into_iter().collect()
 }
 
 #[cfg(test)]

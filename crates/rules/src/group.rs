@@ -1,18 +1,18 @@
 //! Rule groups and their evaluation.
 
-use crate::alert::{Alert, Alerts, FOR_STATE};
-use crate::file::{GroupSpec, Place, RuleKind, RuleSpec};
-use crate::template::{Context, Template};
-use crate::{Observed, observed, samples};
+use crate::alert::{Alert, AlertSet, FOR_STATE};
+use crate::file::{GroupSpec, FilePosition, RuleKind, RuleSpec};
+use crate::template::{TemplateContext, Template};
+use crate::{SampleValue, query_values, query_floats};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use synod_promql::{Histogram, Labels, Limits, Matcher, NAME, Query, STALE, Source, is_stale};
+use synod_promql::{Histogram, Labels, Limits, Matcher, NAME, QueryRange, STALE, SeriesSource, is_stale};
 
 /// Label with an alert's name.
 const ALERTNAME: &str = "alertname";
 
 /// The storage that rules read from and write to.
-pub trait Store: Source {
+pub trait RuleStorage: SeriesSource {
     /// Appends float samples at one timestamp. Returns the number rejected.
     fn append(&self, at: i64, samples: &[(Labels, f64)]) -> usize;
 
@@ -22,7 +22,7 @@ pub trait Store: Source {
 
 /// Settings shared by all groups.
 #[derive(Clone, Debug, Default)]
-pub struct Environment {
+pub struct RuleEnvironment {
     /// `$externalLabels`.
     pub external_labels: Labels,
     /// `$externalURL`: the base URL of this server's UI.
@@ -33,29 +33,29 @@ pub struct Environment {
 
 /// The outcome of a rule's last evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Health {
+pub enum RuleHealth {
     /// The rule has not been evaluated.
     Unknown,
     /// The evaluation succeeded.
-    Good,
+    Succeeded,
     /// The evaluation failed.
-    Bad,
+    Failed,
 }
 
-impl Health {
+impl RuleHealth {
     /// Returns the name that Prometheus uses.
     pub fn name(self) -> &'static str {
         match self {
-            Health::Unknown => "unknown",
-            Health::Good => "ok",
-            Health::Bad => "err",
+            RuleHealth::Unknown => "unknown",
+            RuleHealth::Succeeded => "ok",
+            RuleHealth::Failed => "err",
         }
     }
 }
 
 /// Settings for restoring alert state after a restart, in ms.
 #[derive(Clone, Copy, Debug)]
-pub struct Restore {
+pub struct RestoreOptions {
     /// The outage tolerance. After a longer outage, all alerts start over.
     pub tolerance: i64,
     /// The grace period before a restored pending alert may fire. Rules with a shorter `for` are
@@ -63,9 +63,9 @@ pub struct Restore {
     pub grace: i64,
 }
 
-impl Default for Restore {
-    fn default() -> Restore {
-        Restore { tolerance: 3_600_000, grace: 600_000 }
+impl Default for RestoreOptions {
+    fn default() -> RestoreOptions {
+        RestoreOptions { tolerance: 3_600_000, grace: 600_000 }
     }
 }
 
@@ -75,16 +75,16 @@ pub struct Rule {
     /// The rule's definition.
     pub spec: RuleSpec,
     /// The outcome of the last evaluation.
-    pub health: Health,
+    pub health: RuleHealth,
     /// The last evaluation's error, or empty.
     pub error: String,
     /// The time of the last evaluation, in Unix ms.
-    pub last: Option<i64>,
+    pub last_eval: Option<i64>,
     /// Total number of samples that the store rejected.
-    pub refused: u64,
+    pub rejected: u64,
     /// The series that the last evaluation produced.
-    given: BTreeSet<Labels>,
-    alerts: Alerts,
+    last_series: BTreeSet<Labels>,
+    alerts: AlertSet,
     /// False while alert state awaits restoration after a restart.
     restored: bool,
 }
@@ -92,16 +92,16 @@ pub struct Rule {
 impl Rule {
     fn new(spec: RuleSpec) -> Rule {
         let alerts = match &spec.kind {
-            RuleKind::Alert { hold, keep, .. } => Alerts::new(*hold, *keep),
-            RuleKind::Record(_) => Alerts::default(),
+            RuleKind::Alert { for_ms, keep_firing_ms, .. } => AlertSet::new(*for_ms, *keep_firing_ms),
+            RuleKind::Record(_) => AlertSet::default(),
         };
         Rule {
             spec,
-            health: Health::Unknown,
+            health: RuleHealth::Unknown,
             error: String::new(),
-            last: None,
-            refused: 0,
-            given: BTreeSet::new(),
+            last_eval: None,
+            rejected: 0,
+            last_series: BTreeSet::new(),
             alerts,
             restored: true,
         }
@@ -113,7 +113,7 @@ impl Rule {
     }
 
     /// Returns whether `other` is the same rule, so that state can carry over.
-    fn is(&self, other: &Rule) -> bool {
+    fn is_same_rule(&self, other: &Rule) -> bool {
         let texts = |all: &[(String, Template)]| -> Vec<(String, String)> {
             all.iter().map(|(n, t)| (n.clone(), t.text().to_owned())).collect()
         };
@@ -126,7 +126,7 @@ impl Rule {
 
 /// A group of rules that are evaluated one after the other.
 #[derive(Clone, Debug)]
-pub struct Group {
+pub struct RuleGroup {
     /// Its name, unique within the file.
     pub name: String,
     /// The file that defines it.
@@ -139,12 +139,12 @@ pub struct Group {
     pub limit: usize,
     /// The rules, in evaluation order.
     pub rules: Vec<Rule>,
-    environment: Arc<Environment>,
+    environment: Arc<RuleEnvironment>,
 }
 
 /// Returns a group's latest scheduled time at or before `now`. Groups are spread deterministically
 /// over their interval.
-pub fn slot(file: &str, group: &str, interval: i64, now: i64) -> i64 {
+pub fn scheduled_time(file: &str, group: &str, interval: i64, now: i64) -> i64 {
     let interval = interval.max(1);
     // FNV-1a.
     let hash =
@@ -155,16 +155,16 @@ pub fn slot(file: &str, group: &str, interval: i64, now: i64) -> i64 {
     (now - shift).div_euclid(interval) * interval + shift
 }
 
-impl Group {
+impl RuleGroup {
     /// Creates a group. `interval` and `offset` are the defaults if the file sets none.
     pub fn new(
         spec: GroupSpec,
         file: &str,
         interval: i64,
         offset: i64,
-        environment: Arc<Environment>,
-    ) -> Group {
-        Group {
+        environment: Arc<RuleEnvironment>,
+    ) -> RuleGroup {
+        RuleGroup {
             name: spec.name,
             file: file.to_owned(),
             interval: spec.interval.unwrap_or(interval).max(1),
@@ -177,35 +177,35 @@ impl Group {
 
     /// Takes over the state of matching rules from the group's previous version, and marks the
     /// series of removed rules stale.
-    pub fn take_over(&mut self, mut old: Group, at: i64, store: &dyn Store) {
+    pub fn copy_state(&mut self, mut old: RuleGroup, at: i64, store: &dyn RuleStorage) {
         for rule in &mut self.rules {
-            let Some(place) = old.rules.iter().position(|r| r.is(rule)) else { continue };
-            let known = old.rules.swap_remove(place);
-            let (hold, keep) = (rule.alerts.hold, rule.alerts.keep);
-            rule.health = known.health;
-            rule.error = known.error;
-            rule.last = known.last;
-            rule.refused = known.refused;
-            rule.given = known.given;
-            rule.restored = known.restored;
-            rule.alerts = known.alerts;
-            (rule.alerts.hold, rule.alerts.keep) = (hold, keep);
+            let Some(position) = old.rules.iter().position(|r| r.is_same_rule(rule)) else { continue };
+            let previous = old.rules.swap_remove(position);
+            let (for_ms, keep) = (rule.alerts.for_ms, rule.alerts.keep_firing_ms);
+            rule.health = previous.health;
+            rule.error = previous.error;
+            rule.last_eval = previous.last_eval;
+            rule.rejected = previous.rejected;
+            rule.last_series = previous.last_series;
+            rule.restored = previous.restored;
+            rule.alerts = previous.alerts;
+            (rule.alerts.for_ms, rule.alerts.keep_firing_ms) = (for_ms, keep);
         }
-        old.end(at, store);
+        old.mark_stale(at, store);
     }
 
     /// Marks all of the group's series stale when the group is removed.
-    pub fn end(&mut self, at: i64, store: &dyn Store) {
+    pub fn mark_stale(&mut self, at: i64, store: &dyn RuleStorage) {
         for rule in &mut self.rules {
             let ended: Vec<(Labels, f64)> =
-                std::mem::take(&mut rule.given).into_iter().map(|l| (l, STALE)).collect();
+                std::mem::take(&mut rule.last_series).into_iter().map(|l| (l, STALE)).collect();
             if !ended.is_empty() {
                 store.append(at - self.offset, &ended);
             }
         }
     }
 
-    /// Stops alerting rules from writing series until [`Group::restore`] has read those from before
+    /// Stops alerting rules from writing series until [`RuleGroup::restore`] has read those from before
     /// the restart.
     pub fn await_restore(&mut self) {
         for rule in &mut self.rules {
@@ -214,62 +214,62 @@ impl Group {
     }
 
     /// Evaluates all rules.
-    pub fn eval(&mut self, at: i64, store: &dyn Store) {
+    pub fn eval(&mut self, at: i64, store: &dyn RuleStorage) {
         for rule in 0..self.rules.len() {
             self.eval_rule(rule, at, store);
         }
     }
 
     /// Evaluates one rule. Its results are in the store when this returns.
-    pub fn eval_rule(&mut self, index: usize, at: i64, store: &dyn Store) {
+    pub fn eval_rule(&mut self, index: usize, at: i64, store: &dyn RuleStorage) {
         let environment = self.environment.clone();
         let (limit, offset) = (self.limit, self.offset);
         let Some(rule) = self.rules.get_mut(index) else { return };
-        rule.last = Some(at);
-        let given = match &rule.spec.kind {
+        rule.last_eval = Some(at);
+        let produced = match &rule.spec.kind {
             RuleKind::Record(name) => {
-                record(&rule.spec, name, at - offset, store, &environment, limit)
+                eval_recording(&rule.spec, name, at - offset, store, &environment, limit)
             }
             RuleKind::Alert { .. } => {
-                let given = rule.alert(at, offset, store, &environment, limit);
-                let number = |(labels, value)| (labels, Observed::Number(value));
-                given.map(|given| given.into_iter().map(number).collect())
+                let produced = rule.eval_alerting(at, offset, store, &environment, limit);
+                let number = |(labels, value)| (labels, SampleValue::Number(value));
+                produced.map(|produced| produced.into_iter().map(number).collect())
             }
         };
-        let given = match given {
-            Ok(given) => given,
-            Err(why) => {
-                (rule.health, rule.error) = (Health::Bad, why);
+        let produced = match produced {
+            Ok(produced) => produced,
+            Err(reason) => {
+                (rule.health, rule.error) = (RuleHealth::Failed, reason);
                 return;
             }
         };
-        (rule.health, rule.error) = (Health::Good, String::new());
-        let labels: BTreeSet<Labels> = given.iter().map(|(l, _)| l.clone()).collect();
-        let gone = rule.given.difference(&labels).map(|l| (l.clone(), STALE));
-        let (mut numbers, mut histograms) = (Vec::with_capacity(given.len()), Vec::new());
-        for (labels, observed) in given {
+        (rule.health, rule.error) = (RuleHealth::Succeeded, String::new());
+        let labels: BTreeSet<Labels> = produced.iter().map(|(l, _)| l.clone()).collect();
+        let gone = rule.last_series.difference(&labels).map(|l| (l.clone(), STALE));
+        let (mut numbers, mut histograms) = (Vec::with_capacity(produced.len()), Vec::new());
+        for (labels, observed) in produced {
             match observed {
-                Observed::Number(value) => numbers.push((labels, value)),
-                Observed::Histogram(histogram) => histograms.push((labels, histogram)),
+                SampleValue::Number(value) => numbers.push((labels, value)),
+                SampleValue::Histogram(histogram) => histograms.push((labels, histogram)),
             }
         }
         numbers.extend(gone);
-        rule.refused += store.append(at - offset, &numbers) as u64;
+        rule.rejected += store.append(at - offset, &numbers) as u64;
         if !histograms.is_empty() {
-            rule.refused += store.append_histograms(at - offset, &histograms) as u64;
+            rule.rejected += store.append_histograms(at - offset, &histograms) as u64;
         }
-        rule.given = labels;
+        rule.last_series = labels;
     }
 
     /// Restores alerts' activation times from the series written before a restart. Call it after an
     /// evaluation, which determines the active alerts.
-    pub fn restore(&mut self, at: i64, store: &dyn Store, how: &Restore) -> Result<(), String> {
+    pub fn restore(&mut self, at: i64, store: &dyn RuleStorage, options: &RestoreOptions) -> Result<(), String> {
         for rule in &mut self.rules {
             if rule.restored {
                 continue;
             }
-            if rule.alerts.hold >= how.grace && rule.alerts.active().next().is_some() {
-                rule.restore(at, store, how)?;
+            if rule.alerts.for_ms >= options.grace && rule.alerts.active().next().is_some() {
+                rule.restore(at, store, options)?;
             }
             rule.restored = true;
         }
@@ -287,7 +287,7 @@ impl Group {
     }
 }
 
-fn over(limit: usize, count: usize, what: &str) -> Result<(), String> {
+fn check_limit(limit: usize, count: usize, what: &str) -> Result<(), String> {
     if limit > 0 && count > limit {
         return Err(format!("exceeded limit of {limit} with {count} {what}"));
     }
@@ -295,15 +295,15 @@ fn over(limit: usize, count: usize, what: &str) -> Result<(), String> {
 }
 
 /// Evaluates a recording rule and returns its samples.
-fn record(
+fn eval_recording(
     spec: &RuleSpec,
     name: &str,
     at: i64,
-    source: &dyn Source,
-    environment: &Environment,
+    source: &dyn SeriesSource,
+    environment: &RuleEnvironment,
     limit: usize,
-) -> Result<Vec<(Labels, Observed)>, String> {
-    let found = observed(&spec.expr, Query::instant(at), source, environment.limits)?;
+) -> Result<Vec<(Labels, SampleValue)>, String> {
+    let found = query_values(&spec.expr, QueryRange::instant(at), source, environment.limits)?;
     let mut seen = BTreeSet::new();
     let mut out = Vec::with_capacity(found.len());
     for (labels, value) in found {
@@ -318,29 +318,29 @@ fn record(
         }
         out.push((labels, value));
     }
-    over(limit, out.len(), "series")?;
+    check_limit(limit, out.len(), "series")?;
     Ok(out)
 }
 
 impl Rule {
     /// Evaluates an alerting rule, updates its alerts and returns their state series.
-    fn alert(
+    fn eval_alerting(
         &mut self,
         at: i64,
         offset: i64,
-        source: &dyn Source,
-        environment: &Environment,
+        source: &dyn SeriesSource,
+        environment: &RuleEnvironment,
         limit: usize,
     ) -> Result<Vec<(Labels, f64)>, String> {
         let RuleKind::Alert { name, annotations, .. } = &self.spec.kind else {
             return Ok(Vec::new());
         };
         let limits = environment.limits;
-        let found = samples(&self.spec.expr, Query::instant(at - offset), source, limits)?;
+        let found = query_floats(&self.spec.expr, QueryRange::instant(at - offset), source, limits)?;
         let mut seen = BTreeSet::new();
         let mut alerts = Vec::with_capacity(found.len());
         for (series, value) in found {
-            let context = Context {
+            let context = TemplateContext {
                 labels: &series,
                 value,
                 external_labels: &environment.external_labels,
@@ -352,7 +352,7 @@ impl Rule {
             let expand = |t: &Template| {
                 t.expand(&context).unwrap_or_else(|e| format!("<error expanding template: {e}>"))
             };
-            let mut labels = series.nameless();
+            let mut labels = series.without_name();
             for (label, template) in &self.spec.labels {
                 labels = labels.with(label, &expand(template));
             }
@@ -366,18 +366,18 @@ impl Rule {
             alerts.push(Alert::new(labels, texts, value, at));
         }
         let active = self.alerts.update(at, alerts);
-        if let Err(why) = over(limit, active, "alerts") {
+        if let Err(reason) = check_limit(limit, active, "alerts") {
             self.alerts.clear();
-            return Err(why);
+            return Err(reason);
         }
         Ok(if self.restored { self.alerts.series() } else { Vec::new() })
     }
 
-    fn restore(&mut self, at: i64, store: &dyn Store, how: &Restore) -> Result<(), String> {
+    fn restore(&mut self, at: i64, store: &dyn RuleStorage, options: &RestoreOptions) -> Result<(), String> {
         let matchers =
             [Matcher::new(NAME, "=", FOR_STATE)?, Matcher::new(ALERTNAME, "=", self.spec.name())?];
-        let found = store.select(&matchers, at - how.tolerance, at)?;
-        let hold = self.alerts.hold;
+        let found = store.select(&matchers, at - options.tolerance, at)?;
+        let for_ms = self.alerts.for_ms;
         for alert in self.alerts.active_mut() {
             let wanted = alert.labels.with(NAME, FOR_STATE);
             let series = found.iter().find(|s| s.labels == wanted);
@@ -386,12 +386,12 @@ impl Rule {
                 continue;
             }
             let since = (last.value as i64).saturating_mul(1_000);
-            let left = hold - (last.at - since);
+            let left = for_ms - (last.at - since);
             alert.active_at = if left <= 0 {
                 // It was firing, so it fires again at the next evaluation.
                 since
-            } else if left < how.grace {
-                at + how.grace - hold
+            } else if left < options.grace {
+                at + options.grace - for_ms
             } else {
                 // The outage does not count.
                 since + (at - last.at)
@@ -401,8 +401,8 @@ impl Rule {
     }
 
     /// Returns the rule's position in its file.
-    pub fn place(&self) -> Place {
-        self.spec.place
+    pub fn position(&self) -> FilePosition {
+        self.spec.position
     }
 }
 

@@ -1,9 +1,9 @@
 //! Prometheus-compatible recording and alerting rules.
 //!
 //! **What it is**: rule files ([`RuleFile`]), alert templates ([`Template`]), rule group evaluation
-//! with alert state ([`Group`]), and unit tests for rule files ([`mod@unit`]).
+//! with alert state ([`RuleGroup`]), and unit tests for rule files ([`mod@unit`]).
 //!
-//! **Why a crate**: it is pure. Series are read from and written to a [`Store`], time is an
+//! **Why a crate**: it is pure. Series are read from and written to a [`RuleStorage`], time is an
 //! argument, and the caller delivers alerts.
 //!
 //! **Invariants**
@@ -26,20 +26,20 @@ mod template;
 pub mod unit;
 mod yaml;
 
-pub use alert::{ALERTS, Alert, FOR_STATE, State};
+pub use alert::{ALERTS, Alert, FOR_STATE, AlertState};
 pub use file::{
-    FileError, GroupSpec, Place, RuleFile, RuleKind, RuleSpec, duplicates, modern_names,
+    FileError, GroupSpec, FilePosition, RuleFile, RuleKind, RuleSpec, duplicates, utf8_names,
 };
-pub use group::{Environment, Group, Health, Restore, Rule, Store, slot};
-pub use template::{Context, Template, TemplateError, exponential};
-pub use yaml::{first_document, unseen, yaml};
+pub use group::{RuleEnvironment, RuleGroup, RuleHealth, RestoreOptions, Rule, RuleStorage, scheduled_time};
+pub use template::{TemplateContext, Template, TemplateError, exponential};
+pub use yaml::{first_document, hidden_mistake, yaml};
 
 use std::sync::Arc;
-use synod_promql::{Answer, Histogram, Labels, Limits, Node, Query, Series, Source, evaluate};
+use synod_promql::{QueryValue, Histogram, Labels, Limits, Node, QueryRange, Series, SeriesSource, evaluate};
 
 /// A sample's value.
 #[derive(Clone, PartialEq, Debug)]
-pub enum Observed {
+pub enum SampleValue {
     /// A number.
     Number(f64),
     /// A native histogram.
@@ -47,45 +47,45 @@ pub enum Observed {
 }
 
 /// Runs an instant query for alerts and templates, which see a histogram as 0.
-fn samples(
+fn query_floats(
     node: &Node,
-    query: Query,
-    source: &dyn Source,
+    query: QueryRange,
+    source: &dyn SeriesSource,
     limits: Limits,
 ) -> Result<Vec<(Labels, f64)>, String> {
-    let number = |(labels, observed)| match observed {
-        Observed::Number(value) => (labels, value),
-        Observed::Histogram(_) => (labels, 0.0),
+    let number = |(labels, sample)| match sample {
+        SampleValue::Number(value) => (labels, value),
+        SampleValue::Histogram(_) => (labels, 0.0),
     };
-    Ok(observed(node, query, source, limits)?.into_iter().map(number).collect())
+    Ok(query_values(node, query, source, limits)?.into_iter().map(number).collect())
 }
 
 /// Runs an instant query. A scalar result becomes one sample without labels.
-fn observed(
+fn query_values(
     node: &Node,
-    query: Query,
-    source: &dyn Source,
+    query: QueryRange,
+    source: &dyn SeriesSource,
     limits: Limits,
-) -> Result<Vec<(Labels, Observed)>, String> {
+) -> Result<Vec<(Labels, SampleValue)>, String> {
     let one = |s: Series| {
-        let number = s.samples.first().map(|s| Observed::Number(s.value));
-        let histogram = s.histograms.first().map(|h| Observed::Histogram(h.value.clone()));
+        let number = s.samples.first().map(|s| SampleValue::Number(s.value));
+        let histogram = s.histograms.first().map(|h| SampleValue::Histogram(h.value.clone()));
         Some((s.labels, number.or(histogram)?))
     };
     match evaluate(node, query, source, limits).map_err(|e| e.to_string())? {
-        Answer::Scalar(values) => {
-            let value = values.first().map(|v| (Labels::default(), Observed::Number(*v)));
+        QueryValue::Scalar(values) => {
+            let value = values.first().map(|v| (Labels::default(), SampleValue::Number(*v)));
             Ok(value.into_iter().collect())
         }
-        Answer::Vector(series) => Ok(series.into_iter().filter_map(one).collect()),
-        Answer::Text(_) | Answer::Matrix(_) => {
+        QueryValue::Vector(series) => Ok(series.into_iter().filter_map(one).collect()),
+        QueryValue::Text(_) | QueryValue::Matrix(_) => {
             Err("the result of a rule must be a vector or a scalar".into())
         }
     }
 }
 
 /// Escapes a URL query value with form encoding.
-fn query_escaped(text: &str) -> String {
+fn escape_query(text: &str) -> String {
     let mut out = String::new();
     for b in text.bytes() {
         match b {
@@ -100,6 +100,6 @@ fn query_escaped(text: &str) -> String {
 }
 
 /// Returns the Prometheus UI path that shows an expression as a table or graph.
-pub fn link(expression: &str, table: bool) -> String {
-    format!("/graph?g0.expr={}&g0.tab={}", query_escaped(expression), u8::from(table))
+pub fn graph_link(expression: &str, table: bool) -> String {
+    format!("/graph?g0.expr={}&g0.tab={}", escape_query(expression), u8::from(table))
 }

@@ -1,22 +1,22 @@
 //! Lenient YAML parsing with readable error messages.
 
-use crate::{FileError, Place};
+use crate::{FileError, FilePosition};
 use serde::de::DeserializeOwned;
 use serde_saphyr::Error;
 use std::borrow::Cow;
-use synod_base::{kind, misfit};
+use synod_base::{describe_type, explain_serde_error};
 
 /// Maximum number of nulls that are replaced by empty strings.
 const NULLS_MAX: usize = 100;
 /// Maximum file size, in bytes.
-const FILE_MAX: usize = 16 << 20;
+const FILE_BYTES_MAX: usize = 16 << 20;
 
 /// Parses a file's first YAML document. Errors give a position but never quote a value, because
 /// such files contain passwords.
 pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, FileError> {
-    let fail = |place, why| FileError { place, rule: None, why };
-    if text.len() > FILE_MAX {
-        return Err(fail(None, format!("the file is larger than {FILE_MAX} bytes")));
+    let fail = |position, message| FileError { position, rule: None, message };
+    if text.len() > FILE_BYTES_MAX {
+        return Err(fail(None, format!("the file is larger than {FILE_BYTES_MAX} bytes")));
     }
     let mut read = Cow::Borrowed(first_document(text));
     let mut done = parsed(&read);
@@ -26,16 +26,16 @@ pub fn yaml<T: DeserializeOwned>(text: &str) -> Result<T, FileError> {
         done = parsed(&read);
     }
     done.map_err(|e| {
-        let place = e.location().map(|l| Place { line: l.line(), column: l.column() });
-        let line = place.and_then(|at| text.lines().nth((at.line as usize).saturating_sub(1)));
+        let position = e.location().map(|l| FilePosition { line: l.line(), column: l.column() });
+        let line = position.and_then(|at| text.lines().nth((at.line as usize).saturating_sub(1)));
         let line = line.unwrap_or_default();
         let indent = &line[..line.len() - line.trim_start().len()];
-        let why = match unseen(line) {
-            Some(why) => why.to_owned(),
+        let message = match hidden_mistake(line) {
+            Some(message) => message.to_owned(),
             None if indent.contains('\t') => "a tab indents this line: YAML takes spaces".into(),
-            None => plainly(&e),
+            None => describe_error(&e),
         };
-        fail(place, why)
+        fail(position, message)
     })
 }
 
@@ -58,7 +58,7 @@ fn without_null(text: &str, e: &Error) -> Option<String> {
 }
 
 /// Describes a hard-to-see mistake in a config line: a no-break space or a Markdown fence.
-pub fn unseen(line: &str) -> Option<&'static str> {
+pub fn hidden_mistake(line: &str) -> Option<&'static str> {
     let before_texts = line.split(['"', '\'']).next().unwrap_or_default();
     if before_texts.contains('\u{a0}') {
         return Some(
@@ -68,17 +68,17 @@ pub fn unseen(line: &str) -> Option<&'static str> {
     line.starts_with("```").then_some("``` does not belong to the file: take this line away")
 }
 
-fn plainly(e: &Error) -> String {
+fn describe_error(e: &Error) -> String {
     match e.without_snippet() {
-        Error::AliasError { error, .. } => plainly(error),
+        Error::AliasError { error, .. } => describe_error(error),
         Error::DuplicateMappingKey { key: Some(key), .. } => format!("{key:?} stands there twice"),
         Error::InvalidScalar { ty: wanted, .. } | Error::Unexpected { expected: wanted, .. } => {
-            format!("{} is expected here", kind(wanted))
+            format!("{} is expected here", describe_type(wanted))
         }
         Error::SerdeUnknownField { field, expected, .. } => {
             let told =
                 format!("unknown field `{field}`, expected one of `{}`", expected.join("`, `"));
-            misfit(&told).unwrap_or(told)
+            explain_serde_error(&told).unwrap_or(told)
         }
         Error::NullIntoString { .. } => "a text is expected here, not nothing".into(),
         Error::UnknownAnchor { .. } => "nothing before has the name behind this *".into(),
@@ -88,7 +88,7 @@ fn plainly(e: &Error) -> String {
             let told = told.lines().next().unwrap_or_default();
             // The position is already printed as a prefix.
             let told = told.rfind(" at line ").map_or(told, |at| &told[..at]);
-            misfit(told).unwrap_or_else(|| {
+            explain_serde_error(told).unwrap_or_else(|| {
                 "this cannot be read: look at the indentation, quotes and brackets here".into()
             })
         }
@@ -141,8 +141,8 @@ mod tests {
             ("name:\u{a0}hush\n", "a no-break space stands in this line"),
             ("```yaml\nname: hush\n```\n", "``` does not belong to the file"),
         ] {
-            let why = yaml::<Sample>(text).expect_err(text).to_string();
-            assert!(why.contains(wanted) && !why.contains("hush"), "{text}: {why}");
+            let reason = yaml::<Sample>(text).expect_err(text).to_string();
+            assert!(reason.contains(wanted) && !reason.contains("hush"), "{text}: {reason}");
         }
         let read: Sample = yaml("name: a\ncount: 2\nlist: [b]\n---\n").expect("a sample");
         assert_eq!((read.name.as_deref(), read.count), (Some("a"), Some(2)));

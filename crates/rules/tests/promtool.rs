@@ -3,8 +3,8 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use synod_promql::{Labels, Limits, Matcher, Sample, Series, Source, all_take};
-use synod_rules::{Context, RuleFile, Template, unit};
+use synod_promql::{Labels, Limits, Matcher, Sample, Series, SeriesSource, all_match};
+use synod_rules::{TemplateContext, RuleFile, Template, unit};
 use synod_testkit::require_peer;
 
 fn promtool() -> Command {
@@ -185,13 +185,13 @@ fn what_promtool_does_not_know_yet() {
 /// Series for templates: those of the test file beside.
 struct Two;
 
-impl Source for Two {
+impl SeriesSource for Two {
     fn select(&self, matchers: &[Matcher], _: i64, to: i64) -> Result<Vec<Series>, String> {
         let all = [("b", 1_234_567.5), ("a", 0.25)].map(|(job, value)| {
             let labels = Labels::new([("__name__", "x"), ("job", job)]);
             Series::new(labels, vec![Sample { at: to, value }])
         });
-        Ok(all.into_iter().filter(|s| all_take(matchers, &s.labels)).collect())
+        Ok(all.into_iter().filter(|s| all_match(matchers, &s.labels)).collect())
     }
 }
 
@@ -265,7 +265,7 @@ fn templates_give_what_promtool_gives() {
     let dir = tempfile::tempdir().expect("a folder");
     let labels = Labels::new([("__name__", "x"), ("job", "b")]);
     let external = Labels::new([("region", "eu")]);
-    let context = Context {
+    let context = TemplateContext {
         labels: &labels,
         value: 1_234_567.5,
         external_labels: &external,

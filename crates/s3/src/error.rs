@@ -1,14 +1,14 @@
 //! S3 error responses.
 
-use crate::keyspace::Fault;
-use crate::xml::Xml;
+use crate::metadata::keyspace::KeyspaceError;
+use crate::api::xml::XmlWriter;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use synod_http::{BadCredentials, Body};
 
 /// An S3 error: an HTTP status, an error code and a message.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Refused {
+pub struct S3Error {
     /// The HTTP status.
     pub status: StatusCode,
     /// The machine-readable error code.
@@ -20,67 +20,67 @@ pub struct Refused {
 }
 
 /// The result of an S3 operation.
-pub type Outcome<T> = Result<T, Refused>;
+pub type S3Result<T> = Result<T, S3Error>;
 
-impl Refused {
-    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Refused {
-        Refused { status, code, message: message.into(), headers: Vec::new() }
+impl S3Error {
+    pub fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> S3Error {
+        S3Error { status, code, message: message.into(), headers: Vec::new() }
     }
 
     /// Adds a response header.
-    pub fn with(mut self, name: &'static str, value: impl Into<String>) -> Refused {
+    pub fn with_header(mut self, name: &'static str, value: impl Into<String>) -> S3Error {
         self.headers.push((name, value.into()));
         self
     }
 
-    pub fn bad(code: &'static str, message: impl Into<String>) -> Refused {
-        Refused::new(StatusCode::BAD_REQUEST, code, message)
+    pub fn bad_request(code: &'static str, message: impl Into<String>) -> S3Error {
+        S3Error::new(StatusCode::BAD_REQUEST, code, message)
     }
 
-    pub fn denied(code: &'static str, message: impl Into<String>) -> Refused {
-        Refused::new(StatusCode::FORBIDDEN, code, message)
+    pub fn denied(code: &'static str, message: impl Into<String>) -> S3Error {
+        S3Error::new(StatusCode::FORBIDDEN, code, message)
     }
 
-    pub fn no_bucket(name: &str) -> Refused {
+    pub fn no_such_bucket(name: &str) -> S3Error {
         let message = format!("There is no bucket {name:?}.");
-        Refused::new(StatusCode::NOT_FOUND, "NoSuchBucket", message)
+        S3Error::new(StatusCode::NOT_FOUND, "NoSuchBucket", message)
     }
 
-    pub fn no_key(key: &str) -> Refused {
-        Refused::new(StatusCode::NOT_FOUND, "NoSuchKey", format!("There is no object {key:?}."))
+    pub fn no_such_key(key: &str) -> S3Error {
+        S3Error::new(StatusCode::NOT_FOUND, "NoSuchKey", format!("There is no object {key:?}."))
     }
 
-    pub fn no_version(key: &str, version: &str) -> Refused {
+    pub fn no_such_version(key: &str, version: &str) -> S3Error {
         let message = format!("The object {key:?} has no version {version:?}.");
-        Refused::new(StatusCode::NOT_FOUND, "NoSuchVersion", message)
+        S3Error::new(StatusCode::NOT_FOUND, "NoSuchVersion", message)
     }
 
-    pub fn no_upload(id: &str) -> Refused {
+    pub fn no_such_upload(id: &str) -> S3Error {
         let message = format!("There is no upload {id:?}: it was completed or aborted.");
-        Refused::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
+        S3Error::new(StatusCode::NOT_FOUND, "NoSuchUpload", message)
     }
 
-    pub fn not_built(what: &str) -> Refused {
+    pub fn not_implemented(what: &str) -> S3Error {
         let message = format!("Synod does not have {what} yet.");
-        Refused::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
+        S3Error::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
     }
 
-    pub fn failed_condition(header: &str) -> Refused {
+    pub fn precondition_failed(header: &str) -> S3Error {
         let message = format!("The object is not what {header} asks for.");
-        Refused::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
+        S3Error::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
     }
 
     /// Returns a 503 error, which clients retry.
-    pub fn later(message: impl Into<String>) -> Refused {
-        Refused::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message)
+    pub fn unavailable(message: impl Into<String>) -> S3Error {
+        S3Error::new(StatusCode::SERVICE_UNAVAILABLE, "ServiceUnavailable", message)
     }
 
-    pub fn internal(message: impl Into<String>) -> Refused {
-        Refused::new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
+    pub fn internal(message: impl Into<String>) -> S3Error {
+        S3Error::new(StatusCode::INTERNAL_SERVER_ERROR, "InternalError", message)
     }
 
     /// Builds the HTTP response. `HEAD` and 304 responses have no body.
-    pub fn response(self, resource: &str, request_id: &str, with_body: bool) -> Response<Body> {
+    pub fn into_response(self, resource: &str, request_id: &str, with_body: bool) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;
         if matches!(self.code, "InvalidAccessKeyId" | "SignatureDoesNotMatch") {
@@ -92,7 +92,7 @@ impl Refused {
             }
         }
         if with_body && self.status != StatusCode::NOT_MODIFIED {
-            let mut xml = Xml::bare("Error");
+            let mut xml = XmlWriter::without_namespace("Error");
             xml.text("Code", self.code).text("Message", &self.message);
             xml.text("Resource", resource).text("RequestId", request_id);
             *response.body_mut() = xml.finish().into();
@@ -103,28 +103,28 @@ impl Refused {
     }
 }
 
-impl std::fmt::Display for Refused {
+impl std::fmt::Display for S3Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}: {}", self.code, self.message)
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for S3Error {}
 
-impl From<Fault> for Refused {
-    fn from(fault: Fault) -> Refused {
+impl From<KeyspaceError> for S3Error {
+    fn from(fault: KeyspaceError) -> S3Error {
         match fault {
-            Fault::Unavailable(why) => Refused::later(format!("The keyspace says: {why}.")),
-            Fault::Full => Refused::new(
+            KeyspaceError::Unavailable(reason) => S3Error::unavailable(format!("The keyspace says: {reason}.")),
+            KeyspaceError::QuotaExceeded => S3Error::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
                 "The keyspace has used up its quota. Delete objects or keys, or raise quota-bytes.",
             ),
-            Fault::Forbidden => {
+            KeyspaceError::Forbidden => {
                 let message = "The right to do this was withdrawn meanwhile.";
-                Refused::denied("AccessDenied", message)
+                S3Error::denied("AccessDenied", message)
             }
-            Fault::Broken(why) => Refused::internal(format!("The keyspace is damaged: {why}.")),
+            KeyspaceError::Corrupt(reason) => S3Error::internal(format!("The keyspace is damaged: {reason}.")),
         }
     }
 }

@@ -12,95 +12,41 @@
 //!
 //! **Must not know**: consensus, how the keyspace is stored.
 
-mod access;
-mod attributes;
-mod audit;
-mod blob_id;
-mod block;
-mod buckets;
-mod buffers;
-mod chunks;
-pub mod client;
-mod collect;
-mod conditions;
-mod copies;
-mod copy;
-mod cors;
-mod credentials;
-mod delete_many;
-mod dial;
-mod error;
-mod expire;
-mod explain;
-mod form;
-mod history;
-mod hoist;
-mod holders;
-mod host_style;
-mod hub;
-mod image;
-mod integrity;
-mod keyspace;
-mod lifecycle;
-mod list;
-mod lock;
-mod lost;
-mod md5;
-mod multipart;
-mod objects;
-mod parts;
-mod payload;
-mod peers;
-mod pieces;
-mod policy;
-mod probe;
-mod publish;
-mod quarantine;
-mod query;
-mod read;
-mod recover;
-mod registry;
+mod metadata;
+mod replicas;
 mod repair;
-mod router;
-mod scrub;
-mod serve;
-mod settings;
-mod sign;
-mod sign_old;
-mod source;
-mod start;
-mod store;
-mod stripes;
-mod sums;
-mod tags;
+mod disk;
+mod auth;
+mod api;
+mod access;
+pub mod client;
+mod error;
+mod context;
+mod body;
+mod registry;
+mod server;
 #[cfg(test)]
 mod test_nodes;
 mod time;
-mod unset;
-mod users;
-mod versions;
-mod walk;
-mod work;
-mod xml;
 
-pub use access::Right;
-pub use blob_id::BlobId;
-pub use credentials::new_secrets;
-pub use explain::{Explained, Held, Piece};
-pub use holders::Holders;
-pub use keyspace::{
-    ACCESS, Access, Change, Fault, Keyspace, Later, Node, Pair, ROOT, Snapshot, of_bucket,
+pub use access::ActionDecision;
+pub use disk::blob_id::BlobId;
+pub use auth::credentials::new_secrets;
+pub use api::explain::{ObjectReport, ReplicaReport, PieceReport};
+pub use api::locality::ObjectHolders;
+pub use metadata::keyspace::{
+    KEY_PAIR_KEY, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, NodeRecord, KvPair, ROOT, Snapshot, bucket_grant_prefix,
 };
-pub use quarantine::{DISCARDED_MAX, QuarantinePage, QuarantineRequest, Quarantined};
-pub use query::encode as encode_name;
-pub use recover::Recovered;
+pub use repair::quarantine::{MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob};
+pub use api::query::encode as encode_name;
+pub use repair::recover::RecoveredObject;
 pub use registry::BUCKET as IMAGES;
-pub use scrub::Scrub;
-pub use sign::presign;
-pub use start::{Objects, Settings, start};
+pub use repair::scrub::ScrubProgress;
+pub use auth::sigv4::presign;
+pub use server::{ObjectStore, ObjectStoreConfig, start};
 pub use synod_blob::Redundancy;
-pub use users::{may_write, pair_of_user};
-pub use work::{NodeStatus, Status};
+pub use auth::identity::{may_write, user_key_pair};
+pub use repair::status::{NodeStatus, StorageStatus};
 
 /// The key prefix of the node addresses: `synod/s3/node/NAME`.
 pub const NODES: &str = "synod/s3/node/";

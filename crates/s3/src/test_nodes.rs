@@ -1,9 +1,9 @@
 //! An in-process test cluster with an in-memory keyspace.
 
-use crate::keyspace::{ACCESS, Access, Change, Fault, Keyspace, Later, Pair};
-use crate::keyspace::{Snapshot, of_bucket};
-use crate::start::{Settings, start};
-use crate::{keyspace as keys, sign, time};
+use crate::metadata::keyspace::{KEY_PAIR_KEY, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair};
+use crate::metadata::keyspace::{Snapshot, bucket_grant_prefix};
+use crate::server::{ObjectStoreConfig, start};
+use crate::{metadata::keyspace as keys, auth::sigv4, time};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use synod_http::{Counts, Serving};
-use synod_mvcc::{Compare, CompareResult, CompareTarget, Grant, KeyRange, Users};
+use synod_http::{ServerStats, ServerHandle};
+use synod_mvcc::{Compare, CompareResult, CompareTarget, RangeGrant, KeyRange, AuthStore};
 
 /// Values with their revisions, by key.
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
@@ -29,30 +29,30 @@ pub struct Rights {
 }
 
 #[derive(Default)]
-pub struct Memory(
+pub struct MemoryKeyspace(
     Mutex<(Arc<Pairs>, i64)>,
     Mutex<BTreeMap<(String, String), Rights>>,
     /// Nodes that were removed from the cluster.
     pub Mutex<BTreeSet<String>>,
 );
 
-impl Memory {
+impl MemoryKeyspace {
     /// Sets a user's permissions on a bucket. An empty bucket name only creates the user, and
     /// `None` deletes the user.
-    pub fn allow(&self, user: &str, bucket: &str, rights: Option<Rights>) {
+    pub fn allow(&self, user: &str, bucket: &str, permissions: Option<Rights>) {
         let mut all = self.1.lock().expect("no panic");
-        match rights {
-            Some(rights) => {
-                let none = Rights { number: rights.number, ..Rights::default() };
+        match permissions {
+            Some(permissions) => {
+                let none = Rights { number: permissions.number, ..Rights::default() };
                 all.entry((user.to_owned(), String::new())).or_insert(none);
-                all.insert((user.to_owned(), bucket.to_owned()), rights);
+                all.insert((user.to_owned(), bucket.to_owned()), permissions);
             }
             None => all.retain(|(known, _), _| known != user),
         }
     }
 
     /// Applies a change, and returns whether its conditions held.
-    pub fn made(&self, change: Change) -> bool {
+    pub fn apply(&self, change: WriteBatch) -> bool {
         let mut all = self.0.lock().expect("no panic");
         let (pairs, revision) = &mut *all;
         let inside = |range: &KeyRange, key: &[u8]| match range.end.is_empty() {
@@ -84,22 +84,22 @@ impl Memory {
     }
 }
 
-fn pair((key, (value, revision)): (&Vec<u8>, &(Vec<u8>, i64))) -> Pair {
-    Pair { key: key.clone().into(), value: value.clone().into(), revision: *revision }
+fn pair((key, (value, revision)): (&Vec<u8>, &(Vec<u8>, i64))) -> KvPair {
+    KvPair { key: key.clone().into(), value: value.clone().into(), revision: *revision }
 }
 
 impl Snapshot for Arc<Pairs> {
-    fn page(&self, from: &[u8], to: &[u8], most: usize) -> Result<Vec<Pair>, Fault> {
+    fn page(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<KvPair>, KeyspaceError> {
         let all = (from < to).then(|| self.range(from.to_vec()..to.to_vec()));
-        Ok(all.into_iter().flatten().take(most).map(pair).collect())
+        Ok(all.into_iter().flatten().take(limit).map(pair).collect())
     }
 }
 
-impl Keyspace for Memory {
-    fn barrier(&self) -> Later<'_, ()> {
+impl Keyspace for MemoryKeyspace {
+    fn barrier(&self) -> KeyspaceFuture<'_, ()> {
         Box::pin(async { Ok(()) })
     }
-    fn get(&self, key: Vec<u8>) -> Later<'_, Option<Pair>> {
+    fn get(&self, key: Vec<u8>) -> KeyspaceFuture<'_, Option<KvPair>> {
         Box::pin(
             async move { Ok(self.0.lock().expect("no panic").0.get_key_value(&key).map(pair)) },
         )
@@ -107,20 +107,20 @@ impl Keyspace for Memory {
     fn snapshot(&self) -> Box<dyn Snapshot> {
         Box::new(self.0.lock().expect("no panic").0.clone())
     }
-    fn commit(&self, change: Change) -> Later<'_, bool> {
-        Box::pin(async move { Ok::<_, Fault>(self.made(change)) })
+    fn commit(&self, change: WriteBatch) -> KeyspaceFuture<'_, bool> {
+        Box::pin(async move { Ok::<_, KeyspaceError>(self.apply(change)) })
     }
-    fn users(&self) -> Arc<Users> {
-        let mut users = Users::default();
-        for ((name, bucket), rights) in self.1.lock().expect("no panic").iter() {
+    fn users(&self) -> Arc<AuthStore> {
+        let mut users = AuthStore::default();
+        for ((name, bucket), permissions) in self.1.lock().expect("no panic").iter() {
             let (user, role) = (users.users.entry(name.clone()).or_default(), format!("of {name}"));
             if bucket.is_empty() {
-                user.number = rights.number;
+                user.number = permissions.number;
                 continue;
             }
             user.roles.insert(role.clone());
-            let range = synod_coord::prefix_range(of_bucket(bucket).as_bytes());
-            let grant = Grant { range, read: rights.read, write: rights.write };
+            let range = synod_coord::prefix_range(bucket_grant_prefix(bucket).as_bytes());
+            let grant = RangeGrant { range, read: permissions.read, write: permissions.write };
             users.roles.entry(role).or_default().push(grant);
         }
         Arc::new(users)
@@ -130,56 +130,56 @@ impl Keyspace for Memory {
     }
 }
 
-pub struct Nodes {
-    pub keys: Arc<Memory>,
+pub struct TestCluster {
+    pub keys: Arc<MemoryKeyspace>,
     dir: tempfile::TempDir,
-    pub serving: Vec<Serving>,
-    pub access: Access,
+    pub serving: Vec<ServerHandle>,
+    pub access: KeyPair,
     client: Client<HttpConnector, Full<Bytes>>,
 }
 
-impl Nodes {
-    pub async fn start() -> Nodes {
-        Nodes::named(&["a", "b", "c"]).await
+impl TestCluster {
+    pub async fn start() -> TestCluster {
+        TestCluster::named(&["a", "b", "c"]).await
     }
 
-    pub async fn named(names: &[&str]) -> Nodes {
-        let (keys, dir) = (Arc::new(Memory::default()), tempfile::tempdir().expect("a folder"));
+    pub async fn named(names: &[&str]) -> TestCluster {
+        let (keys, dir) = (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a folder"));
         let client = Client::builder(TokioExecutor::new()).build_http();
-        let access = Access { access_key: "key".into(), secret_key: "secret".into() };
-        let mut change = Change::default();
-        change.put(ACCESS.into(), &access);
-        change.put(keys::bucket("b"), &keys::Bucket { created: 1, ..keys::Bucket::default() });
-        assert!(keys.made(change));
-        let mut nodes = Nodes { keys, dir, serving: Vec::new(), access, client };
+        let access = KeyPair { access_key: "key".into(), secret_key: "secret".into() };
+        let mut change = WriteBatch::default();
+        change.put(KEY_PAIR_KEY.into(), &access);
+        change.put(keys::bucket("b"), &keys::BucketRecord { created: 1, ..keys::BucketRecord::default() });
+        assert!(keys.apply(change));
+        let mut nodes = TestCluster { keys, dir, serving: Vec::new(), access, client };
         for name in names {
             nodes.serving.push(nodes.node(name).await);
         }
-        until("nodes", || nodes.count(&keys::node("")) == names.len()).await;
+        wait_until("nodes", || nodes.count(&keys::node("")) == names.len()).await;
         nodes
     }
 
-    pub async fn node(&self, name: &str) -> Serving {
+    pub async fn node(&self, name: &str) -> ServerHandle {
         let address: std::net::SocketAddr = ([127, 0, 0, 1], 0).into();
         let listen = vec![address.into()];
-        let settings = Settings {
+        let settings = ObjectStoreConfig {
             name: name.into(),
-            dir: self.folder(name),
-            founded: time::now(),
+            dir: self.node_dir(name),
+            state_created_ms: time::now(),
             listen,
             url: None,
             tls: None,
             domain: String::new(),
-            large: None,
-            jobs: "jobs/".into(),
-            counts: Counts::default(),
+            erasure_code: None,
+            jobs_prefix: "jobs/".into(),
+            metrics: ServerStats::default(),
         };
         let store = start(settings, self.keys.clone()).await.expect("it starts");
-        tokio::spawn(store.lead());
+        tokio::spawn(store.leader_tasks());
         store.serving
     }
 
-    pub fn folder(&self, name: &str) -> PathBuf {
+    pub fn node_dir(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
     }
 
@@ -187,7 +187,7 @@ impl Nodes {
         self.keys.0.lock().expect("no panic").0.keys().filter(|key| key.starts_with(prefix)).count()
     }
 
-    pub async fn ask(
+    pub async fn request(
         &self,
         node: usize,
         method: Method,
@@ -195,12 +195,12 @@ impl Nodes {
         headers: &[(&str, &str)],
         body: &[u8],
     ) -> (StatusCode, Bytes) {
-        let answer = self.answer(node, method, path, headers, body).await;
-        let status = answer.status();
-        (status, answer.into_body().collect().await.map(|b| b.to_bytes()).unwrap_or_default())
+        let response = self.request_streaming(node, method, path, headers, body).await;
+        let status = response.status();
+        (status, response.into_body().collect().await.map(|b| b.to_bytes()).unwrap_or_default())
     }
 
-    pub async fn answer(
+    pub async fn request_streaming(
         &self,
         node: usize,
         method: Method,
@@ -209,7 +209,7 @@ impl Nodes {
         body: &[u8],
     ) -> Response<Incoming> {
         let host = self.serving[node].addresses[0].to_string();
-        let signed = sign::signed(&self.access, &method, &host, path, headers, time::now() / 1_000);
+        let signed = sigv4::signed_headers(&self.access, &method, &host, path, headers, time::now() / 1_000);
         self.send(method, &format!("http://{host}{path}"), signed, body).await
     }
 
@@ -229,7 +229,7 @@ impl Nodes {
     }
 
     /// Sends an unsigned request to the first node.
-    pub async fn bare(
+    pub async fn request_unsigned(
         &self,
         method: &str,
         path: &str,
@@ -242,7 +242,7 @@ impl Nodes {
     }
 
     /// Sends a signed request to the first node, and returns the status, headers and body.
-    pub async fn told(
+    pub async fn request_text(
         &self,
         method: &str,
         path: &str,
@@ -250,40 +250,40 @@ impl Nodes {
         body: &str,
     ) -> (u16, HeaderMap, String) {
         let method = method.parse().expect("a method");
-        told(self.answer(0, method, path, headers, body.as_bytes()).await).await
+        told(self.request_streaming(0, method, path, headers, body.as_bytes()).await).await
     }
 
     /// Sends each request, and checks the status and a substring of the body.
-    pub async fn all_tell(&self, cases: &[(&str, &str, &str, u16, &str)]) {
-        for (method, path, body, status, says) in cases {
-            let (found, _, words) = self.told(method, path, &[], body).await;
-            let right = found == *status && words.contains(says);
-            assert!(right, "{method} {path} {body}: {found}: {words}");
+    pub async fn assert_responses(&self, cases: &[(&str, &str, &str, u16, &str)]) {
+        for (method, path, body, status, expected) in cases {
+            let (found, _, text) = self.request_text(method, path, &[], body).await;
+            let right = found == *status && text.contains(expected);
+            assert!(right, "{method} {path} {body}: {found}: {text}");
         }
     }
 
     pub async fn put(&self, path: &str, body: &[u8]) {
-        let (status, words) = self.ask(0, Method::PUT, path, &[], body).await;
-        assert_eq!(status, StatusCode::OK, "{words:?}");
+        let (status, text) = self.request(0, Method::PUT, path, &[], body).await;
+        assert_eq!(status, StatusCode::OK, "{text:?}");
     }
 }
 
-async fn told(answer: Response<Incoming>) -> (u16, HeaderMap, String) {
-    let (head, body) = answer.into_parts();
+async fn told(response: Response<Incoming>) -> (u16, HeaderMap, String) {
+    let (head, body) = response.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     (head.status.as_u16(), head.headers, String::from_utf8_lossy(&body).into_owned())
 }
 
 /// Returns the text of the first element with this name.
-pub fn inner<'a>(words: &'a str, name: &str) -> &'a str {
-    let rest = words.split(&format!("<{name}>")).nth(1).unwrap_or_default();
+pub fn element_text<'a>(text: &'a str, name: &str) -> &'a str {
+    let rest = text.split(&format!("<{name}>")).nth(1).unwrap_or_default();
     rest.split("</").next().unwrap_or_default()
 }
 
-pub async fn until(what: &str, done: impl Fn() -> bool) {
-    let begun = Instant::now();
+pub async fn wait_until(what: &str, done: impl Fn() -> bool) {
+    let started = Instant::now();
     while !done() {
-        assert!(begun.elapsed() < synod_testkit::scaled(Duration::from_secs(60)), "no {what}");
+        assert!(started.elapsed() < synod_testkit::scaled(Duration::from_secs(60)), "no {what}");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }

@@ -1,7 +1,7 @@
 //! The placement algorithm for jobs, with explanations for pending requests.
 //!
 //! [`plan`] computes one scheduling round: placements, preemptions and a backfill reservation.
-//! [`why`] reports what each node lacks for one request. Both read the same [`State`], so the
+//! [`explain`] reports what each node lacks for one request. Both read the same [`ClusterState`], so the
 //! explanation matches the decision.
 //!
 //! **Invariants**
@@ -14,30 +14,30 @@
 //!
 //! **Must not know**: clocks, the keyspace.
 
-mod amounts;
-mod ask;
-mod choice;
-mod left;
+mod resources;
+mod reservation;
+mod ranking;
+mod capacity;
 mod limits;
 mod machine;
-mod needs;
+mod requirements;
 mod plan;
 mod preempt;
-mod room;
-mod shares;
+mod pool;
+mod fair_share;
 mod state;
-pub mod trial;
-mod why;
+pub mod benchmark;
+mod explain;
 
-pub use amounts::{Amounts, KINDS, Kind, bits_text, bytes_text};
-pub use ask::{Ask, Held};
-pub use choice::{Affinity, Input, Strategy, Wishes};
-pub use left::{Left, NodeLeft, hopeless, left};
+pub use resources::{Resources, RESOURCE_KINDS, ResourceKind, format_bits, format_bytes};
+pub use reservation::{ReservationRequest, GrantedReservation};
+pub use ranking::{Affinity, Input, Strategy, Preferences};
+pub use capacity::{ClusterCapacity, NodeCapacity, unschedulable, free_capacity};
 pub use limits::memory_high;
-pub use needs::{
-    GPUS_MAX, Gpu, GpuNeed, GpuPart, Holds, NAME_MAX, NAMED_MAX, Needs, WHOLE, check_name,
+pub use requirements::{
+    GPUS_MAX, Gpu, GpuRequest, GpuAllocation, Allocation, NAME_MAX, NAMED_MAX, Requirements, WHOLE_GPU, validate_name,
 };
-pub use plan::{Place, Plan, Preemption, Reservation, plan};
-pub use shares::QueueShare;
-pub use state::{Constraint, Offer, Request, Running, State, Test};
-pub use why::{Holder, IMAGES, Lack, Nearest, Part, QueueFull, Reason, Why, why};
+pub use plan::{Placement, Plan, Preemption, BackfillReservation, plan};
+pub use fair_share::QueueShare;
+pub use state::{Constraint, Offer, PlacementRequest, RunningTask, ClusterState, Operator};
+pub use explain::{Holder, IMAGES_ATTRIBUTE, Shortfall, ClosestNode, Resource, QueueFull, RejectReason, Explanation, explain};

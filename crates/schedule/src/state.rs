@@ -1,6 +1,6 @@
 //! The scheduler's input: nodes, running tasks and pending requests.
 
-use crate::{Amounts, Gpu, Holds, Needs, QueueShare, Wishes};
+use crate::{Resources, Gpu, Allocation, Requirements, QueueShare, Preferences};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ pub struct Offer {
     /// The machine ID. Nodes on one machine share its resources.
     pub machine: String,
     /// The machine's total resources, excluding GPUs.
-    pub total: Amounts,
+    pub total: Resources,
     /// Its GPUs.
     pub gpus: Vec<Gpu>,
     /// The dynamic port range, inclusive; `(0, 0)` if there is none.
@@ -25,7 +25,7 @@ pub struct Offer {
 /// A comparison operator for attributes.
 #[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
 #[serde(rename_all = "snake_case")]
-pub enum Test {
+pub enum Operator {
     /// The attribute equals the value.
     Is,
     /// The attribute differs from the value or is missing.
@@ -38,35 +38,35 @@ pub struct Constraint {
     /// The attribute's name.
     pub attribute: String,
     /// The operator.
-    pub test: Test,
+    pub test: Operator,
     /// The value to compare with.
     pub value: String,
 }
 
 impl Constraint {
     /// Returns whether the attributes satisfy the constraint.
-    pub fn holds(&self, attributes: &BTreeMap<String, String>) -> bool {
+    pub fn matches(&self, attributes: &BTreeMap<String, String>) -> bool {
         let is = attributes.get(&self.attribute) == Some(&self.value);
-        is == (self.test == Test::Is)
+        is == (self.test == Operator::Is)
     }
 }
 
 impl fmt::Display for Constraint {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let test = if self.test == Test::Is { "=" } else { "!=" };
+        let test = if self.test == Operator::Is { "=" } else { "!=" };
         write!(f, "{} {test} {}", self.attribute, self.value)
     }
 }
 
 /// A pending placement request.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Request {
+pub struct PlacementRequest {
     /// Its job.
     pub job: String,
     /// The task numbers: one task, or a gang that starts together or not at all.
     pub tasks: Vec<u32>,
     /// The resources per task.
-    pub needs: Needs,
+    pub needs: Requirements,
     /// Constraints on the nodes.
     pub constraints: Vec<Constraint>,
     /// The fair-share queue.
@@ -78,18 +78,18 @@ pub struct Request {
     /// The run time limit, if any.
     pub run_ms: Option<u64>,
     /// Placement preferences.
-    pub wishes: Wishes,
+    pub preferences: Preferences,
     /// Whether to prefer nodes with the fewest tasks of this job, limiting the impact of a node
     /// failure.
     pub spread: bool,
     /// The nodes that hold its data, best first. It gets first pick of them among its job's tasks,
     /// but does not wait for them.
-    pub near: Vec<String>,
+    pub preferred_nodes: Vec<String>,
 }
 
 /// A placed task.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Running {
+pub struct RunningTask {
     /// Its job.
     pub job: String,
     /// Its number in the job.
@@ -97,38 +97,38 @@ pub struct Running {
     /// The node.
     pub node: String,
     /// The allocated resources.
-    pub holds: Holds,
+    pub allocation: Allocation,
     /// The queue it is charged to.
     pub queue: String,
-    /// See [`Request::priority`].
+    /// See [`PlacementRequest::priority`].
     pub priority: u8,
     /// The placement order; higher is younger.
     pub since: u64,
     /// The latest end time, if it has a run time limit.
     pub ends_ms: Option<u64>,
     /// The end time estimated from similar tasks, if known.
-    pub likely_ms: Option<u64>,
+    pub expected_end_ms: Option<u64>,
     /// The number of its job's tasks that are protected from preemption.
-    pub keeps: u32,
+    pub protected_tasks: u32,
     /// Whether it has been asked to stop, so its resources will be free soon.
-    pub leaving: bool,
+    pub stopping: bool,
     /// Whether it is temporary. Spreading ignores such tasks.
-    pub passing: bool,
+    pub temporary: bool,
     /// Whether it is an external program's reservation, which is never preempted.
-    pub grant: bool,
+    pub is_reservation: bool,
     /// The machine, if the resources stay allocated after the node's offer is gone.
     pub machine: String,
 }
 
 /// The complete input of a scheduling round.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct State {
+pub struct ClusterState {
     /// The nodes, in the order in which they are filled.
     pub offers: Vec<Offer>,
     /// Placed tasks.
-    pub running: Vec<Running>,
+    pub running: Vec<RunningTask>,
     /// Pending requests, in any order.
-    pub waiting: Vec<Request>,
+    pub pending: Vec<PlacementRequest>,
     /// Queue shares by name. Absent queues have the default share.
     pub queues: BTreeMap<String, QueueShare>,
     /// Licence pool sizes by name.

@@ -5,29 +5,29 @@ use futures_util::future::join_all;
 use http::{Response, header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_console::Ask;
+use synod_console::FetchFn;
 use synod_door_prom::Peer;
 
-/// Prometheus's alerts endpoint. With [`ALL`] in the query, it includes the other members' alerts.
-const PAGE: &str = "/api/v1/alerts";
-const ALL: &str = "nodes=all";
+/// Prometheus's alerts endpoint. With [`ALL_NODES`] in the query, it includes the other members' alerts.
+const ALERTS_PATH: &str = "/api/v1/alerts";
+const ALL_NODES: &str = "nodes=all";
 
-pub(crate) fn are_asked_for(uri: &http::Uri) -> bool {
-    uri.path() == PAGE && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL))
+pub(crate) fn wants_all_nodes(uri: &http::Uri) -> bool {
+    uri.path() == ALERTS_PATH && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL_NODES))
 }
 
 /// Adds the other members' alerts to this node's response.
-pub(crate) async fn of_all(
+pub(crate) async fn with_peer_alerts(
     own: (&str, Response<Bytes>),
     others: Vec<Peer>,
-    ask: &Ask,
+    fetch: &FetchFn,
 ) -> Response<Bytes> {
     let (name, mut response) = own;
     if response.status().is_success() {
-        let asked = join_all(others.iter().map(|peer| ask(format!("{}{PAGE}", peer.url)))).await;
-        let theirs = others.iter().map(|peer| &*peer.name).zip(asked);
+        let fetched = join_all(others.iter().map(|peer| fetch(format!("{}{ALERTS_PATH}", peer.url)))).await;
+        let theirs = others.iter().map(|peer| &*peer.name).zip(fetched);
         let all = [(name, Some(response.body().clone()))].into_iter().chain(theirs);
-        *response.body_mut() = merged(all).to_string().into();
+        *response.body_mut() = merge(all).to_string().into();
         response.headers_mut().remove(header::CONTENT_LENGTH);
     }
     response
@@ -35,16 +35,16 @@ pub(crate) async fn of_all(
 
 /// Deduplicates alerts and lists the `nodes` that have each. An alert fires if it fires on any
 /// node.
-fn merged<'a>(answers: impl Iterator<Item = (&'a str, Option<Bytes>)>) -> Value {
+fn merge<'a>(responses: impl Iterator<Item = (&'a str, Option<Bytes>)>) -> Value {
     let (mut alerts, mut warnings) = (BTreeMap::<String, (Value, Vec<&str>)>::new(), Vec::new());
-    for (node, answer) in answers {
-        let Some(answer) = answer.and_then(|text| serde_json::from_slice::<Value>(&text).ok())
+    for (node, response) in responses {
+        let Some(response) = response.and_then(|text| serde_json::from_slice::<Value>(&text).ok())
         else {
             warnings.push(format!("{node} does not answer: alerts that only it has are missing"));
             continue;
         };
         for alert in
-            answer["data"]["alerts"].as_array().into_iter().flatten().filter(|a| a.is_object())
+            response["data"]["alerts"].as_array().into_iter().flatten().filter(|a| a.is_object())
         {
             let (known, nodes) = alerts
                 .entry(alert["labels"].to_string())
@@ -70,10 +70,10 @@ mod tests {
     #[test]
     fn an_alert_is_told_once_with_all_that_have_it() {
         let alert = |name, state| json!({"labels": {"alertname": name}, "state": state});
-        let answer = |all: &[Value]| Some(json!({"data": {"alerts": all}}).to_string().into());
-        let n1 = answer(&[alert("a", "pending")]);
-        let n2 = answer(&[alert("a", "firing"), alert("b", "pending")]);
-        let all = merged([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
+        let response = |all: &[Value]| Some(json!({"data": {"alerts": all}}).to_string().into());
+        let n1 = response(&[alert("a", "pending")]);
+        let n2 = response(&[alert("a", "firing"), alert("b", "pending")]);
+        let all = merge([("n1", n1), ("n2", n2), ("n3", None)].into_iter());
         let told =
             |n: usize| ["state", "nodes"].map(|field| all["data"]["alerts"][n][field].clone());
         assert_eq!(told(0), [json!("firing"), json!(["n1", "n2"])]);

@@ -1,56 +1,41 @@
 //! The node process: its settings, APIs and background services. Also the non-member processes
 //! `synod proxy` and `synod worker`.
 
-mod actions;
-pub mod addresses;
+pub mod job_api;
+pub mod security;
+pub mod config;
+mod console_actions;
+pub mod listeners;
 mod alerts;
-mod balancer_load;
-mod beginning;
-mod cells;
-mod changes;
-mod credentials;
-mod etcd;
-mod etcd_file;
-mod etcd_flags;
-mod guard;
-mod job_list;
-mod job_load;
-mod job_logs;
-pub mod job_tickets;
-pub mod jobs;
+mod proxy_load;
+mod cell_listeners;
+mod timeline;
+mod etcd_command;
+pub mod job_agent;
 mod log_tail;
 mod monitor;
 mod node;
-pub mod notify;
-mod object_key;
-mod objects;
-mod places;
+pub mod sd_notify;
+mod object_store;
 mod proxy;
-mod registrar;
-pub mod sealing;
-#[cfg(test)]
-mod secrets;
-mod secure;
-mod series_load;
+mod consul_registrar;
+mod series_limit;
 mod setting_value;
 pub mod settings;
-pub mod toml_file;
-mod variables;
 mod worker;
-mod worker_guard;
-mod zap;
+mod etcd_log_format;
 mod zookeeper;
 
-pub use etcd::run as run_etcd;
-pub use guard::guard;
-pub use monitor::SHIPPED;
+pub use etcd_command::run as run_etcd;
+pub use security::guard::guard;
+pub use monitor::BUILTIN_ALERTS;
 pub use node::run as run_server;
 pub use proxy::{
-    DNS as PROXY_DNS, LISTEN as PROXY_LISTEN, PAGES as PROXY_PAGES, ProxyArgs, run as run_proxy,
+    DEFAULT_DNS as PROXY_DNS, DEFAULT_LISTEN as PROXY_LISTEN, DEFAULT_ADMIN as PROXY_PAGES, ProxyArgs, run as run_proxy,
 };
-pub use secure::{CertificateArgs, ClusterFileArgs};
-pub use synod_console::kept_timeline;
-pub use variables::of as variables_of;
+pub use security::certificates::{CertificateArgs, ClusterFileArgs};
+pub use synod_console::load_timeline;
+pub use config::env_vars::known_variables as variables_of;
 pub use worker::{WorkerArgs, run as run_worker};
 
 use synod_agent::Outcome;
@@ -63,7 +48,7 @@ pub const METRICS: [&[Family]; 8] = [
     synod_services::METRICS,
     synod_http::METRICS,
     synod_door_prom::METRICS,
-    job_load::METRICS,
-    objects::METRICS,
+    job_api::status::METRICS,
+    object_store::METRICS,
     synod_door_zookeeper::METRICS,
 ];

@@ -6,15 +6,15 @@ use http::StatusCode;
 use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use synod_console::LOG;
-use synod_coord::Need;
-use synod_http::{Caller, Front, Request, respond};
+use synod_console::LOG_PATH;
+use synod_coord::RequiredAccess;
+use synod_http::{Caller, Router, Request, respond};
 
 const LINES_MAX: usize = 200;
 const LINE_BYTES_MAX: usize = 2 << 10;
 
 /// Global, because a process has one log.
-static LAST: Mutex<Tail> = Mutex::new(Tail(VecDeque::new()));
+static TAIL: Mutex<Tail> = Mutex::new(Tail(VecDeque::new()));
 
 #[derive(Default)]
 struct Tail(VecDeque<String>);
@@ -34,18 +34,18 @@ impl Tail {
     }
 }
 
-fn last() -> MutexGuard<'static, Tail> {
-    LAST.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_tail() -> MutexGuard<'static, Tail> {
+    TAIL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A stderr writer that also keeps recent entries. The logger must write each entry in one call.
-pub(crate) struct Stderr;
+pub(crate) struct TeeStderr;
 
-impl Write for Stderr {
+impl Write for TeeStderr {
     fn write(&mut self, entry: &[u8]) -> io::Result<usize> {
         // Lock stderr first, so that both outputs have the same order.
         let mut stderr = io::stderr().lock();
-        last().push(entry);
+        lock_tail().push(entry);
         stderr.write_all(entry).map(|()| entry.len())
     }
 
@@ -55,11 +55,11 @@ impl Write for Stderr {
 }
 
 /// Registers the log page.
-pub(crate) fn route(front: &mut Front) {
+pub(crate) fn route(router: &mut Router) {
     let page = |_: Request, _: Caller| async {
-        respond(StatusCode::OK, "text/plain; charset=utf-8", last().text())
+        respond(StatusCode::OK, "text/plain; charset=utf-8", lock_tail().text())
     };
-    front.route(LOG, |_| Need::Root, page);
+    router.route(LOG_PATH, |_| RequiredAccess::Root, page);
 }
 
 #[cfg(test)]

@@ -1,72 +1,72 @@
 //! A node's built-in monitor: its default scrape targets and HTTP routes.
 
 use crate::node::MEMBER_TOKEN;
-use crate::settings::{Settings, urls};
+use crate::settings::{Settings, split_list};
 use crate::{Outcome, alerts};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_console::Ask;
-use synod_coord::{Instance, Need};
+use synod_console::FetchFn;
+use synod_coord::{Instance, RequiredAccess};
 use synod_door_prom::config::Job;
 use synod_door_prom::{
-    INTERVAL, Monitor, NODE, Peer, RuleSettings, Settings as MonitorSettings, Surroundings,
+    INTERVAL, Monitor, NODE, Peer, RuleSettings, Settings as MonitorSettings, ClusterContext,
 };
-use synod_host::Handle;
-use synod_http::{Body, Caller, Front, Request, whole};
-use synod_promql::{Labels, duration_text};
+use synod_host::MemberHandle;
+use synod_http::{Body, Caller, Router, Request, read_body};
+use synod_promql::{Labels, format_duration};
 use synod_services::registry;
 
 /// Factor by which peers are scraped less often than the node itself.
-const PEERS_RARER: u32 = 5;
+const PEER_INTERVAL_FACTOR: u32 = 5;
 /// Scrape job of all nodes. etcd's dashboards and alerts look for `etcd` in its name.
-const JOB: &str = "synod-etcd";
+const SCRAPE_JOB: &str = "synod-etcd";
 
 /// Timeout for interactive requests to other members.
-const ASK_WITHIN: Duration = Duration::from_secs(1);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which the HTTP client for other members is rebuilt.
-const MADE_ANEW: Duration = Duration::from_secs(600);
-const ANSWER_BYTES_MAX: usize = 1 << 20;
+const CLIENT_REBUILD_INTERVAL: Duration = Duration::from_secs(600);
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// File name and contents of the built-in alert rules for the cluster.
-pub const SHIPPED: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));
+pub const BUILTIN_ALERTS: (&str, &str) = ("synod.yml", include_str!("../../../alerts/synod.yml"));
 /// Maximum size in bytes of a request to the monitor, such as a push.
 const REQUEST_BYTES_MAX: usize = 40 << 20;
 
 /// Returns the permission that a monitor path requires.
-pub fn needs(request: &Request) -> Need {
+pub fn permission(request: &Request) -> RequiredAccess {
     let path = request.uri().path();
     let below = |prefix: &str| path.starts_with(prefix);
     match path {
-        "/-/healthy" | "/-/ready" => Need::Nothing,
-        "/api/v1/write" | "/api/v1/otlp/v1/metrics" => Need::WRITE_SERIES,
-        _ if below("/metrics/job") => Need::WRITE_SERIES,
-        _ if below("/api/v1/admin/") => Need::Root,
-        "/federate" | "/graph" => Need::READ_SERIES,
-        _ if below("/api/v1/") => Need::READ_SERIES,
-        _ => Need::Root,
+        "/-/healthy" | "/-/ready" => RequiredAccess::Public,
+        "/api/v1/write" | "/api/v1/otlp/v1/metrics" => RequiredAccess::WRITE_SERIES,
+        _ if below("/metrics/job") => RequiredAccess::WRITE_SERIES,
+        _ if below("/api/v1/admin/") => RequiredAccess::Root,
+        "/federate" | "/graph" => RequiredAccess::READ_SERIES,
+        _ if below("/api/v1/") => RequiredAccess::READ_SERIES,
+        _ => RequiredAccess::Root,
     }
 }
 
 /// Registers the monitor's API and metrics. `own` holds this node's name, member handle and client
 /// for other members.
-pub fn route(front: &mut Front, monitor: &Monitor, own: (&str, &Handle, &Ask)) {
+pub fn route(router: &mut Router, monitor: &Monitor, own: (&str, &MemberHandle, &FetchFn)) {
     let own = Arc::new((own.0.to_owned(), own.1.clone(), own.2.clone()));
     let shown = monitor.clone();
-    front.show(move |page| shown.show(page));
+    router.register_metrics(move |page| shown.write_metrics(page));
     for path in Monitor::PATHS {
         let (monitor, own) = (monitor.clone(), own.clone());
-        front.route(path, needs, move |request: Request, _: Caller| {
+        router.route(path, permission, move |request: Request, _: Caller| {
             let (monitor, own) = (monitor.clone(), own.clone());
             async move {
                 let (head, body) = request.into_parts();
-                match whole(body, REQUEST_BYTES_MAX).await {
-                    Ok(body) if alerts::are_asked_for(&head.uri) => {
-                        let (name, handle, ask) = &*own;
-                        let answer = monitor.answer(http::Request::from_parts(head, body)).await;
-                        alerts::of_all((name, answer), peers(handle), ask).await.map(Body::from)
+                match read_body(body, REQUEST_BYTES_MAX).await {
+                    Ok(body) if alerts::wants_all_nodes(&head.uri) => {
+                        let (name, handle, fetch) = &*own;
+                        let response = monitor.handle(http::Request::from_parts(head, body)).await;
+                        alerts::with_peer_alerts((name, response), peers(handle), fetch).await.map(Body::from)
                     }
                     Ok(body) => {
-                        monitor.answer(http::Request::from_parts(head, body)).await.map(Body::from)
+                        monitor.handle(http::Request::from_parts(head, body)).await.map(Body::from)
                     }
                     Err(why) => why.into(),
                 }
@@ -76,7 +76,7 @@ pub fn route(front: &mut Front, monitor: &Monitor, own: (&str, &Handle, &Ask)) {
 }
 
 /// Starts the node's monitor, if enabled.
-pub fn start(settings: &Settings, handle: &Handle) -> Outcome<Option<Monitor>> {
+pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monitor>> {
     if !settings.monitor {
         return Ok(None);
     }
@@ -88,56 +88,56 @@ pub fn start(settings: &Settings, handle: &Handle) -> Outcome<Option<Monitor>> {
     own.limits.block_range = settings.monitor_block_s as i64 * 1_000;
     own.limits.pack_after = settings.monitor_pack_after_s as i64 * 1_000;
     own.limits.series = settings.monitor_series;
-    own.sync_every = Duration::from_millis(settings.monitor_sync_ms);
+    own.sync_interval = Duration::from_millis(settings.monitor_sync_ms);
     let config = &settings.monitor_config;
     own.config = (!config.as_os_str().is_empty()).then(|| config.clone());
     own.rules = rules(settings)?;
-    let every = Duration::from_millis(settings.monitor_scrape_ms);
+    let interval = Duration::from_millis(settings.monitor_scrape_ms);
     let (looks, registered, others) = (handle.clone(), handle.clone(), handle.clone());
     let data = settings.data_dir.clone();
-    let around = Surroundings {
+    let environment = ClusterContext {
         node: settings.name.clone(),
-        job: members_job(settings, every),
-        members: Arc::new(move || members(&looks, every)),
+        job: members_job(settings, interval),
+        members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
         peers: Arc::new(move || peers(&others)),
         disk: Arc::new(move || synod_host::machine::disk(&data)),
     };
-    Monitor::start(own, around).map(Some).map_err(|e| e.to_string())
+    Monitor::start(own, environment).map(Some).map_err(|e| e.to_string())
 }
 
 /// Returns the scrape job for members. It presents this node's server certificate, trusts the
 /// cluster's CA, and sends a token while authentication is enabled.
-pub fn members_job(settings: &Settings, every: Duration) -> Job {
+pub fn members_job(settings: &Settings, interval: Duration) -> Job {
     let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
     let authority = authorities.into_iter().find(|path| !path.as_os_str().is_empty());
     let authority = authority.map_or(Path::new(""), |path| path);
     let certificates = [&settings.cert_file, &settings.key_file, authority];
-    let job = Job::new(JOB, every).secured(&settings.data_dir.join(MEMBER_TOKEN), certificates);
+    let job = Job::new(SCRAPE_JOB, interval).with_credentials(&settings.data_dir.join(MEMBER_TOKEN), certificates);
     // Skipping verification loses nothing where peers do not verify each other either.
-    let proven = !settings.auto_tls || !settings.peer_trusted_ca_file.as_os_str().is_empty();
-    if proven { job } else { job.unproven() }
+    let verified = !settings.auto_tls || !settings.peer_trusted_ca_file.as_os_str().is_empty();
+    if verified { job } else { job.skip_tls_verify() }
 }
 
 /// Returns a function that fetches a page from another member with the monitor's credentials.
-pub fn asker(settings: &Settings) -> Outcome<Ask> {
-    let (settings, made) = (settings.clone(), members_job(settings, ASK_WITHIN).client()?);
-    let made = Mutex::new((Instant::now(), made));
+pub fn peer_fetcher(settings: &Settings) -> Outcome<FetchFn> {
+    let (settings, cached) = (settings.clone(), members_job(settings, FETCH_TIMEOUT).client()?);
+    let cached = Mutex::new((Instant::now(), cached));
     Ok(Arc::new(move |url| {
         let client = {
-            let mut made = made.lock().unwrap_or_else(PoisonError::into_inner);
-            if made.0.elapsed() > MADE_ANEW {
+            let mut cached = cached.lock().unwrap_or_else(PoisonError::into_inner);
+            if cached.0.elapsed() > CLIENT_REBUILD_INTERVAL {
                 // Pick up renewed certificates.
-                let new = members_job(&settings, ASK_WITHIN).client();
-                *made = (Instant::now(), new.unwrap_or_else(|_| made.1.clone()));
+                let new = members_job(&settings, FETCH_TIMEOUT).client();
+                *cached = (Instant::now(), new.unwrap_or_else(|_| cached.1.clone()));
             }
-            made.1.clone()
+            cached.1.clone()
         };
         Box::pin(async move {
             let request = http::Request::get(url).body(Default::default()).ok()?;
-            let asked = client.send(request, ANSWER_BYTES_MAX);
-            let answer = tokio::time::timeout(ASK_WITHIN, asked).await.ok()?.ok()?;
-            answer.status().is_success().then(|| answer.into_body())
+            let sent = client.send(request, RESPONSE_BYTES_MAX);
+            let response = tokio::time::timeout(FETCH_TIMEOUT, sent).await.ok()?.ok()?;
+            response.status().is_success().then(|| response.into_body())
         })
     }))
 }
@@ -168,10 +168,10 @@ fn rules(settings: &Settings) -> Outcome<RuleSettings> {
         rules.external_labels.push((name.to_owned(), value.to_owned()));
     }
     if settings.monitor_shipped_rules {
-        rules.shipped.push((SHIPPED.0.to_owned(), SHIPPED.1.to_owned()));
+        rules.builtin.push((BUILTIN_ALERTS.0.to_owned(), BUILTIN_ALERTS.1.to_owned()));
     }
     // Use the advertised client URL, which also serves the pages and is reachable by others.
-    let shown = urls(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
+    let shown = split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     rules.external_url = shown.trim_end_matches('/').to_owned();
     Ok(rules)
 }
@@ -184,17 +184,17 @@ pub fn reload(monitor: Option<&Monitor>) {
 }
 
 /// Returns the cluster's members as scrape targets.
-fn members(handle: &Handle, every: Duration) -> Vec<Labels> {
+fn members(handle: &MemberHandle, interval: Duration) -> Vec<Labels> {
     let published = handle.published();
     let labels = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
         let url = member.client_urls.first()?;
         let (scheme, address) = url.split_once("://")?;
         let address = address.trim_end_matches('/');
-        let every = if *id == handle.id() { every } else { every * PEERS_RARER };
+        let interval = if *id == handle.id() { interval } else { interval * PEER_INTERVAL_FACTOR };
         Some(Labels::new([
             ("__address__", address),
             ("__scheme__", scheme),
-            (INTERVAL, &duration_text(every.as_millis() as i64)),
+            (INTERVAL, &format_duration(interval.as_millis() as i64)),
             ("cluster", &format!("{:x}", handle.cluster_id())),
             (NODE, &member.name),
         ]))
@@ -203,7 +203,7 @@ fn members(handle: &Handle, every: Duration) -> Vec<Labels> {
 }
 
 /// Returns the other members with their client URLs.
-fn peers(handle: &Handle) -> Vec<Peer> {
+fn peers(handle: &MemberHandle) -> Vec<Peer> {
     let published = handle.published();
     let peer = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
         let url = member.client_urls.first().filter(|_| *id != handle.id())?;
@@ -213,8 +213,8 @@ fn peers(handle: &Handle) -> Vec<Peer> {
 }
 
 /// Returns a service's instances from the local registry replica as scrape targets.
-fn instances(handle: &Handle, service: &str) -> Result<Vec<Labels>, String> {
-    let found = registry::known_here(handle, service);
+fn instances(handle: &MemberHandle, service: &str) -> Result<Vec<Labels>, String> {
+    let found = registry::list_local(handle, service);
     let found = found.map_err(|e| format!("the registry of {service}: {e}"))?;
     let labels = |instance: Instance| {
         let record = instance.record;

@@ -1,37 +1,37 @@
 //! A node's lifecycle: starting its member and APIs, and shutting down.
 
-use crate::actions::Actions;
-use crate::guard::guard;
-use crate::job_load::{self, JobLoad};
+use crate::console_actions::ConsoleActions;
+use crate::security::guard::guard;
+use crate::job_api::status::{self, JobScanner};
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    Outcome, addresses, cells, changes, jobs, monitor, notify, objects, secure, variables,
+    Outcome, listeners, cell_listeners, timeline, job_agent, monitor, sd_notify, object_store, security::certificates, config::env_vars,
     zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_console::{Own, Recording, Rooted};
-use synod_coord::Need;
-use synod_door_etcd::{AskRooms, Etcd, EtcdConfig};
+use synod_console::{ConsoleConfig, Recording, RootRedirect};
+use synod_coord::RequiredAccess;
+use synod_door_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
 use synod_door_prom::Monitor;
-use synod_host::{Handle, contain_panics, panics_are_contained};
-use synod_http::{Front, Limits, Listen, Request, Serving, reserve_descriptors};
-use synod_services::cells::Rooms;
-use synod_services::{Compaction, Keyspace};
+use synod_host::{MemberHandle, contain_panics, panics_are_contained};
+use synod_http::{Router, ConnectionLimits, ListenConfig, Request, ServerHandle, reserve_descriptors};
+use synod_services::cells::NodeDiskSpace;
+use synod_services::{AutoCompaction, Keyspace};
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
 /// File with the token that this node's monitor presents to other members.
 pub const MEMBER_TOKEN: &str = "member-token";
 /// Polling interval for readiness.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the leadership transfer at shutdown.
-const HANDED_WITHIN: Duration = Duration::from_secs(1);
-const STOPPED_WITHIN: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Renewal interval of the member token, which is valid for a day.
-const TOKEN_RENEWED: Duration = Duration::from_secs(3_600);
+const TOKEN_RENEWAL_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// Runs `synod server`. `known` lists the variables that Synod's commands read.
 pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
@@ -42,14 +42,14 @@ pub fn run(args: &ServerArgs, known: &BTreeSet<String>) -> Outcome {
     }
     start_logging(&settings)?;
     if args.with_parent {
-        end_with_parent();
+        die_with_parent();
     }
-    variables::warn_unknown("SYNOD_", known);
+    env_vars::warn_unknown("SYNOD_", known);
     run_node(&settings)
 }
 
 /// Terminates this process when its parent dies, so that killing `synod up` leaves no orphans.
-pub fn end_with_parent() {
+pub fn die_with_parent() {
     #[cfg(target_os = "linux")]
     if let Err(e) =
         rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM))
@@ -62,10 +62,10 @@ pub fn end_with_parent() {
 pub fn start_logging(settings: &Settings) -> Outcome {
     let filter = log_filter(&settings.log_level)?;
     let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| crate::log_tail::Stderr);
+        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| crate::log_tail::TeeStderr);
     match settings.log_format.value() {
         LogFormat::Json => builder.json().init(),
-        LogFormat::Etcd => builder.event_format(crate::zap::Zap).init(),
+        LogFormat::Etcd => builder.event_format(crate::etcd_log_format::ZapFormat).init(),
         LogFormat::Text => builder.with_ansi(false).init(),
     }
     Ok(())
@@ -75,20 +75,20 @@ pub fn start_logging(settings: &Settings) -> Outcome {
 fn log_filter(text: &str) -> Outcome<EnvFilter> {
     let levels = ["error", "warn", "info", "debug", "trace", "off"];
     // Any other word would be taken as a module name and silence everything else.
-    let is_meant = |part: &str| {
+    let is_valid = |part: &str| {
         let part = part.trim().to_ascii_lowercase();
         levels.contains(&&*part) || part.starts_with("synod") || part.contains('=')
     };
-    let filter = EnvFilter::try_new(text).ok().filter(|_| text.split(',').all(is_meant));
+    let filter = EnvFilter::try_new(text).ok().filter(|_| text.split(',').all(is_valid));
     filter.ok_or_else(|| format!("log-level is {text:?}; say error, warn, info, debug or trace"))
 }
 
 /// Aborts the process on a panic in any thread that has not called [`contain_panics`], so that
 /// peers see the failure instead of a member that only seems alive.
-fn end_with_a_panic() {
-    let tell = std::panic::take_hook();
+fn abort_on_panic() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        tell(panic);
+        default_hook(panic);
         if !panics_are_contained() {
             let thread = std::thread::current();
             let name = thread.name().unwrap_or_default();
@@ -100,7 +100,7 @@ fn end_with_a_panic() {
 
 /// Runs a node until it is signaled to stop or fails.
 pub fn run_node(settings: &Settings) -> Outcome {
-    end_with_a_panic();
+    abort_on_panic();
     // This thread runs API tasks if the runtime has no workers.
     contain_panics();
     let threads = match settings.door_threads {
@@ -125,9 +125,9 @@ pub fn run_node(settings: &Settings) -> Outcome {
 }
 
 async fn serve(settings: &Settings) -> Outcome {
-    secure::prepare(settings)?;
+    certificates::prepare(settings)?;
     let listening = settings.listen()?;
-    let mut config = settings.host()?;
+    let mut config = settings.host_config()?;
     config.cell.leases_paused = true;
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -138,7 +138,7 @@ async fn serve(settings: &Settings) -> Outcome {
         _ = interrupt.recv() => return Ok(()),
     };
     tokio::select! {
-        founded = secure::found(settings, &handle) => founded?,
+        founded = certificates::bootstrap(settings, &handle) => founded?,
         end = handle.stopped() => return end,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
@@ -146,16 +146,16 @@ async fn serve(settings: &Settings) -> Outcome {
     let token = settings.data_dir.join(MEMBER_TOKEN);
     write_secret(&token, "").map_err(|e| format!("cannot write {}: {e}", token.display()))?;
     let monitor = monitor::start(settings, &handle)?;
-    let shown = objects::ObjectsPage::default();
-    let (serving, recording, door) =
-        open(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
+    let shown = object_store::ObjectStoreSlot::default();
+    let (serving, recording, etcd) =
+        start_apis(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
     handle.client_ports_opened();
-    let objects = objects::start(settings, &door, &shown).await?;
-    let jobs = jobs::start(settings, &handle, &listening, serving.inside())?;
-    let (mut ready, mut stop) = (false, synod_jobs::Stop::Ends);
+    let objects = object_store::start(settings, &etcd, &shown).await?;
+    let jobs = job_agent::start(settings, &handle, &listening, serving.in_process())?;
+    let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
     let end = loop {
         tokio::select! {
-            () = announced(&handle), if !ready => {
+            () = wait_until_ready(&handle), if !ready => {
                 ready = true;
                 // Supervisors wait for this line, which matches etcd's.
                 tracing::info!(
@@ -164,11 +164,11 @@ async fn serve(settings: &Settings) -> Outcome {
                     address = settings.listen_client_urls,
                     "ready to serve client requests"
                 );
-                notify::ready();
+                sd_notify::ready();
             }
             end = handle.stopped() => break Some(end),
             _ = terminate.recv() => {
-                stop = jobs::terminated();
+                stop = job_agent::sigterm_reason();
                 break None;
             }
             _ = interrupt.recv() => break None,
@@ -176,27 +176,27 @@ async fn serve(settings: &Settings) -> Outcome {
         }
     };
     let why = match &end {
-        None => synod_diagnose::ASKED_TO,
+        None => synod_diagnose::GRACEFUL_STOP,
         Some(Ok(())) => "it stopped by itself",
         Some(Err(why)) => why,
     };
-    recording.end(why).await;
+    recording.record_shutdown(why).await;
     if end.is_none() {
         tracing::info!("stopping");
-        notify::stopping();
+        sd_notify::stopping();
         if let Some(jobs) = jobs {
             jobs.stop(stop).await;
         }
-        hand_over(&handle).await;
+        transfer_leadership(&handle).await;
         // Keep the member running while clients receive their last responses.
         let objects = async {
             if let Some(objects) = &objects {
-                objects.leave().await;
+                objects.shut_down().await;
             }
         };
-        tokio::join!(serving.leave(), objects);
+        tokio::join!(serving.shut_down(), objects);
         handle.stop();
-        let _ = tokio::time::timeout(STOPPED_WITHIN, handle.stopped()).await;
+        let _ = tokio::time::timeout(STOP_TIMEOUT, handle.stopped()).await;
     }
     if let Some(objects) = objects {
         objects.close();
@@ -210,60 +210,60 @@ async fn serve(settings: &Settings) -> Outcome {
 /// Waits until the cluster knows this member's client URLs, without which it does not count as
 /// started and membership changes fail. Also waits for a quorum, because a rolling restart proceeds
 /// once this node is ready.
-async fn announced(handle: &Handle) {
+async fn wait_until_ready(handle: &MemberHandle) {
     let is_known = || {
         let published = handle.published();
         published.members().get(&handle.id()).is_some_and(|me| !me.client_urls.is_empty())
     };
     while !is_known() || handle.barrier().await.is_err() {
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Builds the router with all of the node's APIs and starts listening.
-async fn open(
+async fn start_apis(
     settings: &Settings,
-    handle: &Handle,
+    handle: &MemberHandle,
     monitor: Option<&Monitor>,
-    objects: &objects::ObjectsPage,
-    listening: &[Listen],
-) -> Outcome<(Serving, Recording, Etcd)> {
-    let master_keys = crate::sealing::master_keys(settings)?;
-    let door = Etcd::new(handle.clone(), EtcdConfig { master_keys, ..settings.door()? });
+    objects: &object_store::ObjectStoreSlot,
+    listening: &[ListenConfig],
+) -> Outcome<(ServerHandle, Recording, EtcdApi)> {
+    let master_keys = crate::security::sealing::master_keys(settings)?;
+    let etcd = EtcdApi::new(handle.clone(), EtcdConfig { master_keys, ..settings.etcd_config()? });
     let history = (settings.auto_compaction_s, settings.auto_compaction_revisions);
-    if let Some(compaction) = Compaction::new(history.0, history.1) {
-        door.keyspace().jobs().add(compaction);
+    if let Some(compaction) = AutoCompaction::new(history.0, history.1) {
+        etcd.keyspace().jobs().add(compaction);
     }
-    tokio::spawn(tell_members(door.keyspace().clone(), settings.data_dir.join(MEMBER_TOKEN)));
-    let guard = guard(&door, settings.open_metrics);
-    let mut front = Front::new(guard, settings.cors.value().clone(), door.connections().clone());
-    let ask = monitor::asker(settings)?;
+    tokio::spawn(refresh_member_token(etcd.keyspace().clone(), settings.data_dir.join(MEMBER_TOKEN)));
+    let guard = guard(&etcd, settings.open_metrics);
+    let mut router = Router::new(guard, settings.cors.value().clone(), etcd.connections().clone());
+    let fetch = monitor::peer_fetcher(settings)?;
     if let Some(monitor) = monitor {
-        monitor::route(&mut front, monitor, (&settings.name, handle, &ask));
+        monitor::route(&mut router, monitor, (&settings.name, handle, &fetch));
     }
-    objects.route(&mut front);
-    crate::object_key::route(&mut front, door.keyspace());
-    crate::sealing::start(&mut front, door.keyspace());
+    objects.route(&mut router);
+    crate::security::s3_key::route(&mut router, etcd.keyspace());
+    crate::security::sealing::start(&mut router, etcd.keyspace());
     if settings.jobs {
-        jobs::route(&mut front, &settings.data_dir);
+        job_agent::route(&mut router, &settings.data_dir);
     }
-    let of_zookeeper = settings.listen_zookeeper()?;
-    let zookeeper = zookeeper::open(&of_zookeeper, &door).await?;
-    zookeeper::route(&mut front, door.keyspace());
-    let everywhere = [listening, &of_zookeeper].concat();
-    let load = JobLoad::watch(handle.clone());
-    job_load::route(&mut front, handle.clone());
-    crate::job_logs::route(&mut front, door.keyspace(), settings);
-    crate::log_tail::route(&mut front);
-    let actions = Actions::route(&mut front, handle, settings);
-    let own = Own {
+    let zookeeper_listeners = settings.listen_zookeeper()?;
+    let zookeeper = zookeeper::open(&zookeeper_listeners, &etcd).await?;
+    zookeeper::route(&mut router, etcd.keyspace());
+    let everywhere = [listening, &zookeeper_listeners].concat();
+    let load = JobScanner::watch(handle.clone());
+    status::route(&mut router, handle.clone());
+    crate::job_api::logs::route(&mut router, etcd.keyspace(), settings);
+    crate::log_tail::route(&mut router);
+    let actions = ConsoleActions::route(&mut router, handle, settings);
+    let own = ConsoleConfig {
         record_bytes: settings.recorder_bytes,
         heal: settings.heal,
         election_ms: settings.election_ms,
         quota_bytes: settings.quota_bytes,
-        settings: changes::settings(settings),
-        things: changes::things,
-        clients: door.connections().clone(),
+        settings: timeline::settings(settings),
+        tracked_objects: timeline::tracked_objects,
+        clients: etcd.connections().clone(),
         jobs: {
             let load = load.clone();
             Arc::new(move || load.signals())
@@ -272,90 +272,90 @@ async fn open(
             let server = zookeeper.clone();
             Arc::new(move || server.as_deref().map(zookeeper::signals).unwrap_or_default())
         },
-        series: crate::series_load::watch(monitor.cloned()),
-        lost_copies: {
+        series: crate::series_limit::watch(monitor.cloned()),
+        lost_replicas: {
             let objects = objects.clone();
-            Arc::new(move || objects.lost())
+            Arc::new(move || objects.lost_replicas())
         },
-        sealing: crate::sealing::watch(door.keyspace().clone()),
-        open: {
+        sealing: crate::security::sealing::watch(etcd.keyspace().clone()),
+        open_addresses: {
             let (settings, handle, all) = (settings.clone(), handle.clone(), everywhere.clone());
             Arc::new(move || {
-                let are_users = handle.published().users().enabled;
-                addresses::open_to_everybody(&settings, &all, are_users)
+                let auth_enabled = handle.published().users().enabled;
+                listeners::exposed_addresses(&settings, &all, auth_enabled)
             })
         },
     };
-    let recording = synod_console::route(&mut front, handle, ask, own);
-    door.ask_rooms_by(rooms(settings, &recording));
-    front.show(move |page| load.show(page));
+    let recording = synod_console::add_routes(&mut router, handle, fetch, own);
+    etcd.set_disk_space_probe(disk_space_check(settings, &recording));
+    router.register_metrics(move |page| load.write_metrics(page));
     if let Some(zookeeper) = zookeeper {
-        front.show(move |page| zookeeper.show(page));
+        router.register_metrics(move |page| zookeeper.write_metrics(page));
     }
-    front.route("/", needs_elsewhere, Rooted(synod_door_etcd::api(door.clone(), front.sources())));
+    router.route("/", fallback_permission, RootRedirect(synod_door_etcd::service(etcd.clone(), router.sources())));
     let connections = match settings.max_connections {
         0 => reserve_descriptors(raise_descriptors()),
-        most => most,
+        max => max,
     };
-    let connections_of_one = match settings.max_connections_per_address {
+    let connections_per_address = match settings.max_connections_per_address {
         0 => connections.div_ceil(2),
-        most => most,
+        max => max,
     };
     let limits =
-        Limits { connections, connections_of_one, streams: settings.max_concurrent_streams };
+        ConnectionLimits { connections, connections_per_address, streams: settings.max_concurrent_streams };
     let of_pages = (settings.cors.value().clone(), settings.open_metrics);
-    let own = (handle.clone(), door.clone(), listening.to_vec());
-    tokio::spawn(cells::listen(own.0, own.1, own.2, of_pages, limits));
-    let serving = listen(front, settings, listening, limits).await?;
-    actions.open(serving.inside());
-    addresses::tell(settings, &everywhere, handle.published().users().enabled);
-    Ok((serving, recording, door))
+    let own = (handle.clone(), etcd.clone(), listening.to_vec());
+    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
+    let serving = listen(router, settings, listening, limits).await?;
+    actions.connect(serving.in_process());
+    listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
+    Ok((serving, recording, etcd))
 }
 
 /// Serves the router on its TCP ports and Unix sockets.
 async fn listen(
-    front: Front,
+    router: Router,
     settings: &Settings,
-    ports: &[Listen],
-    limits: Limits,
-) -> Outcome<Serving> {
-    let mut serving = front.serve(ports, limits).await.map_err(|e| e.to_string())?;
+    ports: &[ListenConfig],
+    limits: ConnectionLimits,
+) -> Outcome<ServerHandle> {
+    let mut serving = router.serve(ports, limits).await.map_err(|e| e.to_string())?;
     for file in settings.socket_files() {
         let failed = |e| format!("listen-client-urls: cannot listen on {}: {e}", file.display());
-        serving.serve_file(&file, limits.streams).map_err(failed)?;
+        serving.serve_unix(&file, limits.streams).map_err(failed)?;
     }
     Ok(serving)
 }
 
 /// Returns the permission for etcd's paths, and for monitor paths on a node without a monitor.
-fn needs_elsewhere(request: &Request) -> Need {
-    match synod_door_etcd::needs(request) {
-        _ if synod_console::is_root(request) => Need::Nothing,
-        Need::Root => monitor::needs(request),
+fn fallback_permission(request: &Request) -> RequiredAccess {
+    match synod_door_etcd::required_permission(request) {
+        _ if synod_console::is_root(request) => RequiredAccess::Public,
+        RequiredAccess::Root => monitor::permission(request),
         need => need,
     }
 }
 
 /// Returns the disk space check for new cells. A new journal takes two segments at once, and a
 /// third lets the other cells keep writing.
-fn rooms(settings: &Settings, recording: &Recording) -> AskRooms {
+fn disk_space_check(settings: &Settings, recording: &Recording) -> DiskSpaceProbe {
     let (needed, recording) = (3 * settings.segment_bytes, recording.clone());
     Arc::new(move || {
         let recording = recording.clone();
-        Box::pin(async move { Rooms { needed, free: recording.free_disks().await } })
+        Box::pin(async move { NodeDiskSpace { needed, free: recording.free_disks().await } })
     })
 }
 
 /// Keeps the monitor's member token file current while authentication is enabled.
-async fn tell_members(keyspace: Keyspace, path: PathBuf) {
+async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
     let mut written: Option<(Option<bytes::Bytes>, Instant)> = None;
     loop {
         let users = keyspace.users();
         let secret = keyspace.sealer().signing_secret(&users).ok().filter(|_| users.enabled);
-        let is_good = written
+        let is_current = written
             .as_ref()
-            .is_some_and(|(used, at)| *used == secret && at.elapsed() < TOKEN_RENEWED);
-        if !is_good {
+            .is_some_and(|(used, at)| *used == secret && at.elapsed() < TOKEN_RENEWAL_INTERVAL);
+        if !is_current {
             let token = secret.as_deref().map(synod_services::login::member_token);
             written = Some((secret, Instant::now()));
             if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
@@ -385,16 +385,16 @@ pub fn raise_descriptors() -> u64 {
 }
 
 /// Transfers the leadership of all cells before shutdown, to avoid waiting for elections.
-async fn hand_over(handle: &Handle) {
-    let leads = |cell: &Handle| cell.leads() && cell.status().consensus.membership.voters.len() > 1;
-    let cells: Vec<Handle> = handle.of_all_cells().into_iter().filter(leads).collect();
+async fn transfer_leadership(handle: &MemberHandle) {
+    let leads = |cell: &MemberHandle| cell.is_leader() && cell.status().consensus.membership.voters.len() > 1;
+    let cells: Vec<MemberHandle> = handle.all_cells().into_iter().filter(leads).collect();
     let all = futures_util::future::join_all(cells.iter().map(|cell| cell.transfer(None)));
-    let _ = tokio::time::timeout(HANDED_WITHIN, all).await;
+    let _ = tokio::time::timeout(TRANSFER_TIMEOUT, all).await;
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{contain_panics, end_with_a_panic, log_filter};
+    use super::{contain_panics, abort_on_panic, log_filter};
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
@@ -423,7 +423,7 @@ mod tests {
     #[test]
     fn a_panic_of_the_core_ends_the_process() {
         if let Ok(thread) = std::env::var(ASKED) {
-            end_with_a_panic();
+            abort_on_panic();
             let opts_out = thread == CONTAINED;
             let panics = std::thread::Builder::new().name(thread).spawn(move || {
                 if opts_out {

@@ -1,8 +1,8 @@
 //! `synod proxy`: a load balancer in front of the registered services.
 
-use crate::registrar::Registered;
+use crate::consul_registrar::ConsulRegistrar;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
-use crate::{Outcome, balancer_load, node, notify};
+use crate::{Outcome, proxy_load, node, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
@@ -10,19 +10,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_agent::access::MembersArgs;
-use synod_balance::{Options, Policy};
+use synod_balance::{BalancerOptions, Policy};
 use synod_net::{Tls, TlsOptions};
-use synod_proxy::{Directory, HashBy, Names, Pages, Proxy, Registrar, Settings, Times};
+use synod_proxy::{Catalog, HashBy, DnsServer, AdminServer, Proxy, Registrar, Settings, Timeouts};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Default listen address for clients.
-pub const LISTEN: &str = "127.0.0.1:8080";
+pub const DEFAULT_LISTEN: &str = "127.0.0.1:8080";
 /// Default address of the admin pages. HAProxy dashboards expect this port.
-pub const PAGES: &str = "127.0.0.1:8404";
+pub const DEFAULT_ADMIN: &str = "127.0.0.1:8404";
 /// Default DNS address, the same as Consul's.
-pub const DNS: &str = "127.0.0.1:8600";
+pub const DEFAULT_DNS: &str = "127.0.0.1:8600";
 /// Time allowed for registration agents to close their sessions.
-const AGENTS_END_WITHIN: Duration = Duration::from_secs(3);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Arguments of `synod proxy`.
 #[derive(Args)]
@@ -30,7 +30,7 @@ pub struct ProxyArgs {
     #[command(flatten)]
     members: MembersArgs,
     /// Where it listens for trusted clients, which can reach every service by its name
-    #[arg(long, default_value = LISTEN, value_name = "HOST:PORT")]
+    #[arg(long, default_value = DEFAULT_LISTEN, value_name = "HOST:PORT")]
     listen: String,
     /// Where it listens for untrusted clients: only routes are served there, and errors name no service
     #[arg(long, conflicts_with = "service", value_name = "HOST:PORT")]
@@ -84,11 +84,11 @@ pub struct ProxyArgs {
     #[arg(long, value_name = "HOST:PORT")]
     dns: Option<String>,
     /// What these names end with instead of `synod`: one word, `consul` say
-    #[arg(long, default_value = "synod", value_name = "WORD", value_parser = label)]
+    #[arg(long, default_value = "synod", value_name = "WORD", value_parser = parse_dns_label)]
     dns_domain: String,
     /// The datacenter that this cluster is for Consul's clients, in DNS and at the pages [default: synod, and
     /// dc1 is taken for it]
-    #[arg(long, value_name = "WORD", value_parser = label)]
+    #[arg(long, value_name = "WORD", value_parser = parse_dns_label)]
     datacenter: Option<String>,
     /// How much is logged, to standard error
     #[arg(long, env = "SYNOD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]
@@ -102,7 +102,7 @@ pub struct ProxyArgs {
 }
 
 /// Validates and lowercases a DNS label.
-fn label(text: &str) -> Result<String, String> {
+fn parse_dns_label(text: &str) -> Result<String, String> {
     let plain = |c: char| c.is_ascii_alphanumeric() || c == '-';
     match (1..=63).contains(&text.len()) && text.chars().all(plain) {
         true => Ok(text.to_ascii_lowercase()),
@@ -115,9 +115,9 @@ pub fn run(args: ProxyArgs) -> Outcome {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&NodeSettings { log_level, log_format, ..NodeSettings::default() })?;
     if args.with_parent {
-        node::end_with_parent();
+        node::die_with_parent();
     }
-    allow_descriptors();
+    raise_file_limit();
     // A single CPU does not need the work-stealing scheduler.
     let mut builder = match std::thread::available_parallelism().map_or(1, usize::from) {
         1 => tokio::runtime::Builder::new_current_thread(),
@@ -129,7 +129,7 @@ pub fn run(args: ProxyArgs) -> Outcome {
 }
 
 /// Raises the open-file limit: each request takes two descriptors, and the default limit is low.
-fn allow_descriptors() {
+fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let all = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(e) = setrlimit(Resource::Nofile, all) {
@@ -151,23 +151,23 @@ async fn serve(args: ProxyArgs) -> Outcome {
         ..TlsOptions::default()
     });
     let serves_all = args.service.is_none();
-    let directory = Directory::new(Settings {
+    let catalog = Catalog::new(Settings {
         service: args.service,
         tcp: args.tcp,
-        balance: Options {
+        balance: BalancerOptions {
             policy: args.policy,
             open_max: args.open_max,
             slow_start_ms: u64::from(args.slow_start) * 1_000,
         },
         hash_by: args.hash_by,
-        times: Times { wait: Duration::from_millis(args.wait.into()), ..Times::default() },
+        timeouts: Timeouts { wait: Duration::from_millis(args.wait.into()), ..Timeouts::default() },
         tls: own.map(Tls::open).transpose()?,
-        behind_another: args.proxy_protocol,
+        proxy_protocol: args.proxy_protocol,
         domain: args.dns_domain,
         datacenters: args.datacenter.map_or(Settings::default().datacenters, |own| vec![own]),
     });
-    let _names = names(args.dns.as_deref(), &directory).await?;
-    let opened = args.register.map(|dir| Registered::open(&dir, &client, &args.members.endpoints));
+    let _names = start_dns(args.dns.as_deref(), &catalog).await?;
+    let opened = args.register.map(|dir| ConsulRegistrar::open(&dir, &client, &args.members.endpoints));
     let (registered, agents) = opened.transpose()?.unzip();
     let sweeping = registered.clone();
     let sweep = async move {
@@ -177,10 +177,10 @@ async fn serve(args: ProxyArgs) -> Outcome {
         }
     };
     let registrar = registered.clone().map(|registered| registered as Arc<dyn Registrar>);
-    let _pages = pages(args.pages.as_deref(), &directory, registrar).await?;
-    let proxy = Proxy::start(&args.listen, directory.clone()).await.map_err(|e| e.to_string())?;
-    let public = public(args.public_listen.as_deref(), &directory).await?;
-    let exposed = exposed(proxy.address(), serves_all);
+    let _pages = start_admin(args.pages.as_deref(), &catalog, registrar).await?;
+    let proxy = Proxy::start(&args.listen, catalog.clone()).await.map_err(|e| e.to_string())?;
+    let public = start_public(args.public_listen.as_deref(), &catalog).await?;
+    let exposed = exposed_address(proxy.address(), serves_all);
     if let Some(address) = exposed {
         tracing::warn!(
             %address,
@@ -188,16 +188,16 @@ async fn serve(args: ProxyArgs) -> Outcome {
         );
     }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
-    notify::ready();
+    sd_notify::ready();
     tokio::select! {
-        () = directory.follow(&client) => {}
-        () = balancer_load::tell(&client, &directory, &args.listen, exposed) => {}
+        () = catalog.follow(&client) => {}
+        () = proxy_load::report_load(&client, &catalog, &args.listen, exposed) => {}
         () = sweep => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
     tracing::info!("stopping");
-    notify::stopping();
+    sd_notify::stopping();
     if let Some(registered) = registered {
         registered.stop();
     }
@@ -217,7 +217,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
     if !all_answered {
         tracing::warn!("requests were open at the end");
     }
-    let until = Instant::now() + AGENTS_END_WITHIN;
+    let until = Instant::now() + AGENT_STOP_TIMEOUT;
     while agents.as_ref().is_some_and(|agents| !agents.is_finished()) && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -225,20 +225,20 @@ async fn serve(args: ProxyArgs) -> Outcome {
 }
 
 /// Returns the internal listener's address if it exposes all services to other machines.
-fn exposed(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> {
+fn exposed_address(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> {
     (serves_all && !address.ip().to_canonical().is_loopback()).then_some(address)
 }
 
-async fn public(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Option<Proxy>> {
+async fn start_public(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<Proxy>> {
     let Some(address) = wanted else { return Ok(None) };
     let public =
-        Proxy::start_public(address, directory.clone()).await.map_err(|e| e.to_string())?;
+        Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %public.address(), "the public listener serves routes");
     Ok(Some(public))
 }
 
-async fn names(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Option<Names>> {
-    match Names::start(wanted.unwrap_or(DNS), directory.clone()).await {
+async fn start_dns(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<DnsServer>> {
+    match DnsServer::start(wanted.unwrap_or(DEFAULT_DNS), catalog.clone()).await {
         Ok(names) => {
             tracing::info!(address = %names.address(), "DNS knows the services");
             Ok(Some(names))
@@ -252,12 +252,12 @@ async fn names(wanted: Option<&str>, directory: &Arc<Directory>) -> Outcome<Opti
     }
 }
 
-async fn pages(
+async fn start_admin(
     wanted: Option<&str>,
-    directory: &Arc<Directory>,
+    catalog: &Arc<Catalog>,
     registrar: Option<Arc<dyn Registrar>>,
-) -> Outcome<Option<Pages>> {
-    match Pages::start_with(wanted.unwrap_or(PAGES), directory.clone(), registrar).await {
+) -> Outcome<Option<AdminServer>> {
+    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), registrar).await {
         Ok(pages) => {
             tracing::info!(address = %pages.address(), "metrics and an overview are shown");
             Ok(Some(pages))
@@ -285,7 +285,7 @@ mod tests {
             ("127.0.0.1:80", true, false),
             ("[::ffff:127.0.0.1]:80", true, false),
         ] {
-            let found = exposed(address.parse().expect("an address"), serves_all);
+            let found = exposed_address(address.parse().expect("an address"), serves_all);
             assert_eq!(found.is_some(), is_exposed, "{address}");
         }
     }

@@ -2,8 +2,8 @@
 //! is read, so a mistake is reported before the node starts.
 
 use crate::Outcome;
-use crate::etcd::duration_ms;
-use crate::places::urls;
+use crate::etcd_command::parse_duration_ms;
+use crate::config::url_lists::split_list;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -79,13 +79,13 @@ pub type List = Parsed<Vec<String>>;
 
 impl SettingValue for Vec<String> {
     fn parse(text: &str) -> Outcome<Vec<String>> {
-        Ok(urls(text))
+        Ok(split_list(text))
     }
 }
 
 impl From<&str> for List {
     fn from(text: &str) -> List {
-        Parsed::new(text, urls(text))
+        Parsed::new(text, split_list(text))
     }
 }
 
@@ -161,12 +161,12 @@ impl SettingValue for AuthToken {
         };
         let (mut method, mut public, mut private) = (String::new(), None, None);
         let mut ttl_ms = JWT_TTL_MS;
-        for option in urls(options) {
+        for option in split_list(options) {
             match option.split_once('=') {
                 Some(("sign-method", value)) => value.clone_into(&mut method),
                 Some(("pub-key", value)) => public = Some(PathBuf::from(value)),
                 Some(("priv-key", value)) => private = Some(PathBuf::from(value)),
-                Some(("ttl", value)) => ttl_ms = duration_ms("auth-token", value)?,
+                Some(("ttl", value)) => ttl_ms = parse_duration_ms("auth-token", value)?,
                 _ => {
                     return Err(format!(
                         "auth-token: {option:?} is not sign-method=, pub-key=, priv-key= or ttl="
@@ -182,7 +182,7 @@ impl SettingValue for AuthToken {
 mod tests {
     use super::*;
     use crate::settings::{PartialSettings, Settings};
-    use crate::toml_file;
+    use crate::config::toml_file;
 
     fn read(text: &str) -> Outcome<Settings> {
         Ok(toml_file::parse::<PartialSettings>(text)?.over(PartialSettings::default()))

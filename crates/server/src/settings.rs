@@ -2,10 +2,10 @@
 //! `--data-dir`, `SYNOD_DATA_DIR` and `data-dir`. Flags override variables, which override the
 //! file, which overrides the defaults.
 
-pub use crate::places::{addresses, members, urls};
-use crate::places::{any_unspecified, from_elsewhere, leads_here};
+pub use crate::config::url_lists::{resolve_urls, parse_initial_cluster, split_list};
+use crate::config::url_lists::{any_unspecified, without_loopback, reaches_listener};
 pub use crate::setting_value::{AuthToken, List, LogFormat, Parsed, SettingValue};
-use crate::{Outcome, secure, toml_file};
+use crate::{Outcome, security::certificates, config::toml_file};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use synod_cell::CellLimits;
 use synod_consensus::{Limits, Protocol};
 use synod_door_etcd::EtcdConfig;
-use synod_host::{ClusterState, Config};
+use synod_host::{ClusterState, MemberConfig};
 use synod_jobs::MachineSettings;
-use synod_net::{Signer, Strength};
+use synod_net::{JwtSigner, CipherPolicy};
 use synod_s3::Redundancy;
 use synod_services::login::{Jwt, LoginConfig};
 
@@ -165,7 +165,7 @@ settings! {
     /// Wrong passwords in a row that a user may send from one address before he has to pause [default: 3]
     password_attempts: u32 = LoginConfig::default().attempts, "SYNOD_PASSWORD_ATTEMPTS", "COUNT";
     /// The longest such pause, s; it begins with one second and doubles each time; 0: none [default: 30]
-    password_pause_s: u64 = LoginConfig::default().pause_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
+    password_pause_s: u64 = LoginConfig::default().backoff_max_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
     /// How the cell agrees, fixed when it is made: raft, paxos or zab [default: as it was made, a new one: raft]
     protocol: Parsed<Option<Protocol>> = Parsed::default(), "SYNOD_PROTOCOL", "NAME";
     /// A leader's heartbeat, ms. 10 to 1000 [default: 20]
@@ -266,7 +266,7 @@ impl fmt::Debug for Settings {
 }
 
 /// Lets a boolean flag omit its value: `--rebuild` means `--rebuild true`.
-pub fn bare(arg: clap::Arg) -> clap::Arg {
+pub fn allow_bare_bool(arg: clap::Arg) -> clap::Arg {
     let switch = arg.get_value_names().is_some_and(|names| names[0] == "BOOL");
     if switch { arg.num_args(0..=1).default_missing_value("true") } else { arg }
 }
@@ -278,34 +278,34 @@ impl ServerArgs {
             Some(path) => toml_file::read(path)?,
             None => PartialSettings::default(),
         };
-        let is_said = self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
+        let is_explicit = self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
         let mut settings = self.settings.clone().over(file);
         // The default HTTP address must not bypass the client certificates.
         let is_secure = |url: &String| url.starts_with("https://");
-        if !is_said && urls(&settings.listen_client_urls).iter().all(is_secure) {
+        if !is_explicit && split_list(&settings.listen_client_urls).iter().all(is_secure) {
             settings.listen_http_urls = settings.listen_http_urls.replace("http://", "https://");
         }
-        if let Some((advertise, listen)) = settings.not_advertised() {
+        if let Some((advertise, listen)) = settings.missing_advertise_setting() {
             return Err(format!(
                 "{listen} has an address that stands for all of this machine's, where others cannot \
                  reach it: say in {advertise} where they can, such as http://HOST:PORT"
             ));
         }
-        settings.complete();
-        settings.check()?;
+        settings.fill_derived();
+        settings.validate()?;
         Ok(settings)
     }
 }
 
 impl Settings {
-    pub(crate) fn strength(&self) -> Strength {
+    pub(crate) fn cipher_policy(&self) -> CipherPolicy {
         let (min, max) = (self.tls_min_version.clone(), self.tls_max_version.clone());
-        Strength { ciphers: self.cipher_suites.value().clone(), min, max }
+        CipherPolicy { suites: self.cipher_suites.value().clone(), min, max }
     }
 
     /// Returns the advertise setting that is missing for a wildcard listen address, and that listen
     /// setting.
-    pub fn not_advertised(&self) -> Option<(&'static str, &'static str)> {
+    pub fn missing_advertise_setting(&self) -> Option<(&'static str, &'static str)> {
         let missing =
             |advertised: &str, listen: &str| advertised.is_empty() && any_unspecified(listen);
         if missing(&self.advertise_client_urls, &self.listen_client_urls) {
@@ -319,25 +319,25 @@ impl Settings {
     }
 
     /// Fills in the settings derived from others.
-    pub fn complete(&mut self) {
+    pub fn fill_derived(&mut self) {
         if self.name.is_empty() {
             self.name = Settings::default().name;
         }
         if self.data_dir.as_os_str().is_empty() {
             self.data_dir = PathBuf::from(format!("{}.synod", self.name));
         }
-        secure::complete(self);
+        certificates::fill_paths(self);
         if self.advertise_client_urls.is_empty() {
-            self.advertise_client_urls = from_elsewhere(&self.listen_client_urls);
+            self.advertise_client_urls = without_loopback(&self.listen_client_urls);
         }
         if self.initial_advertise_peer_urls.is_empty() {
             // Default to this member's URLs in the initial cluster.
-            let all = members(&self.initial_cluster).unwrap_or_default();
+            let all = parse_initial_cluster(&self.initial_cluster).unwrap_or_default();
             let own = all.into_iter().filter(|(name, _)| *name == self.name).map(|(_, url)| url);
             let own: Vec<String> = own.collect();
-            let listening = addresses("", &self.listen_peer_urls).unwrap_or_default();
+            let listening = resolve_urls("", &self.listen_peer_urls).unwrap_or_default();
             // If they do not lead here, `listen-peer-urls` was probably forgotten.
-            if own.iter().all(|url| leads_here(url, &listening)) {
+            if own.iter().all(|url| reaches_listener(url, &listening)) {
                 self.initial_advertise_peer_urls = own.join(",");
             }
         }
@@ -345,14 +345,14 @@ impl Settings {
             self.initial_advertise_peer_urls.clone_from(&self.listen_peer_urls);
         }
         if self.initial_cluster.is_empty() {
-            let urls = urls(&self.initial_advertise_peer_urls);
+            let urls = split_list(&self.initial_advertise_peer_urls);
             let members: Vec<_> = urls.iter().map(|u| format!("{}={u}", self.name)).collect();
             self.initial_cluster = members.join(",");
         }
     }
 
     /// Rejects inconsistent settings.
-    pub fn check(&self) -> Outcome {
+    pub fn validate(&self) -> Outcome {
         if !self.advertise_s3_url.is_empty()
             && !["http://", "https://"].iter().any(|s| self.advertise_s3_url.starts_with(s))
         {
@@ -364,7 +364,7 @@ impl Settings {
                 self.election_ms, self.heartbeat_ms
             ));
         }
-        if urls(&self.listen_client_urls).is_empty() {
+        if split_list(&self.listen_client_urls).is_empty() {
             return Err("listen-client-urls is empty: no client could reach this node".into());
         }
         if self.disk_stall_ms < self.election_ms {
@@ -382,9 +382,9 @@ impl Settings {
             return Err("monitor-block-s must be at least 1".into());
         }
         if self.jobs && !self.cluster_file.as_os_str().is_empty() {
-            return Err(crate::jobs::exposes(&self.cluster_file));
+            return Err(crate::job_agent::cluster_file_error(&self.cluster_file));
         }
-        MachineSettings::read(&self.job_offer, &self.job_attributes)?;
+        MachineSettings::parse(&self.job_offer, &self.job_attributes)?;
         if self.self_signed_cert_validity == 0 {
             return Err("self-signed-cert-validity must be at least 1".into());
         }
@@ -407,8 +407,8 @@ impl Settings {
     }
 
     /// Returns the host configuration.
-    pub fn host(&self) -> Outcome<Config> {
-        crate::beginning::check(self)?;
+    pub fn host_config(&self) -> Outcome<MemberConfig> {
+        crate::config::bootstrap::check(self)?;
         let consensus = Limits {
             heartbeat_ms: self.heartbeat_ms,
             election_ms: self.election_ms,
@@ -417,13 +417,13 @@ impl Settings {
             ..Limits::default()
         };
         let cell = CellLimits { consensus, quota_bytes: self.quota_bytes, ..CellLimits::default() };
-        Ok(Config {
+        Ok(MemberConfig {
             name: self.name.clone(),
             data_dir: self.data_dir.clone(),
-            listen_peers: addresses("listen-peer-urls", &self.listen_peer_urls)?,
-            peer_urls: urls(&self.initial_advertise_peer_urls),
-            client_urls: urls(&self.advertise_client_urls),
-            initial_cluster: members(&self.initial_cluster)?,
+            listen_peers: resolve_urls("listen-peer-urls", &self.listen_peer_urls)?,
+            peer_urls: split_list(&self.initial_advertise_peer_urls),
+            client_urls: split_list(&self.advertise_client_urls),
+            initial_cluster: parse_initial_cluster(&self.initial_cluster)?,
             cluster_state: *self.initial_cluster_state.value(),
             token: self.initial_cluster_token.clone(),
             protocol: *self.protocol.value(),
@@ -434,7 +434,7 @@ impl Settings {
             cache_bytes: self.cache_bytes,
             segment_bytes: self.segment_bytes,
             feed_bytes: self.feed_bytes,
-            check_ms: self.corrupt_check_s * 1_000,
+            hash_check_interval_ms: self.corrupt_check_s * 1_000,
             rebuild: self.rebuild,
         })
     }
@@ -444,13 +444,13 @@ impl Settings {
         let AuthToken::Jwt { method, public, private, ttl_ms } = self.auth_token.value() else {
             return Ok(None);
         };
-        let signer = Signer::open(method, public.as_deref(), private.as_deref());
+        let signer = JwtSigner::open(method, public.as_deref(), private.as_deref());
         let signer = signer.map_err(|e| format!("auth-token: {e}"))?;
         Ok(Some(Arc::new(Jwt::new(signer, Duration::from_millis(*ttl_ms)))))
     }
 
     /// Returns the etcd API configuration.
-    pub fn door(&self) -> Outcome<EtcdConfig> {
+    pub fn etcd_config(&self) -> Outcome<EtcdConfig> {
         Ok(EtcdConfig {
             request_bytes_max: self.max_request_bytes,
             txn_ops_max: self.max_txn_ops,
@@ -461,7 +461,7 @@ impl Settings {
             login: LoginConfig {
                 bcrypt_cost: self.bcrypt_cost,
                 attempts: self.password_attempts,
-                pause_s: self.password_pause_s,
+                backoff_max_s: self.password_pause_s,
                 token_ttl_s: self.auth_token_ttl_s,
                 jwt: self.jwt()?,
             },
@@ -477,7 +477,7 @@ mod tests {
     #[test]
     fn what_is_printed_can_be_read_back() {
         let mut settings = Settings::default();
-        settings.complete();
+        settings.fill_derived();
         let text = toml::to_string(&settings).expect("TOML");
         let read: PartialSettings = toml::from_str(&text).expect("the same names");
         assert_eq!(text, toml::to_string(&read.over(PartialSettings::default())).expect("TOML"));

@@ -1,21 +1,21 @@
 //! `synod worker`: runs a cluster's jobs on a machine that is not a member.
 
 use crate::settings::{LogFormat, Parsed, Settings};
-use crate::worker_guard::{OutputGuard, Verifier};
-use crate::{Outcome, jobs, node, notify};
+use crate::security::worker_guard::{OutputGuard, Verifier};
+use crate::{Outcome, job_agent, node, sd_notify};
 use clap::Args;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_agent::access::{MembersArgs, access};
 use synod_client::Access;
-use synod_http::{Front, Limits, Listen, reserve_descriptors};
-use synod_jobs::{MachineSettings, Stop};
+use synod_http::{Router, ConnectionLimits, ListenConfig, reserve_descriptors};
+use synod_jobs::{MachineSettings, AgentStop};
 use synod_net::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Maximum concurrent streams per connection. Clients usually need one.
-const STREAMS: u32 = 100;
+const STREAMS_MAX: u32 = 100;
 
 /// Arguments of `synod worker`.
 #[derive(Args)]
@@ -51,7 +51,7 @@ pub struct WorkerArgs {
 
 /// Loads or creates the worker's key, for clusters without tickets. Like task records, it survives
 /// restarts.
-fn key(data_dir: &Path) -> Outcome<String> {
+fn load_or_create_key(data_dir: &Path) -> Outcome<String> {
     let path = data_dir.join("key");
     let failed = |e: std::io::Error| format!("{}: {e}", path.display());
     std::fs::create_dir_all(data_dir).map_err(failed)?;
@@ -71,30 +71,30 @@ pub fn run(args: WorkerArgs) -> Outcome {
     let (log_level, log_format) = (args.log_level.clone(), args.log_format.clone());
     node::start_logging(&Settings { log_level, log_format, ..Settings::default() })?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(work(args))
+    runtime.map_err(|e| format!("cannot start a runtime: {e}"))?.block_on(serve(args))
 }
 
-async fn work(args: WorkerArgs) -> Outcome {
+async fn serve(args: WorkerArgs) -> Outcome {
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut renew = signal(SignalKind::user_defined2()).map_err(|e| e.to_string())?;
     // Resolve the path now: an upgrade may replace the file later.
     let program = std::env::current_exe().map_err(|e| format!("cannot find this program: {e}"))?;
     if let Some(file) = args.members.access.cluster_file() {
-        return Err(jobs::exposes(file));
+        return Err(job_agent::cluster_file_error(file));
     }
-    let own = args.members.access.own().map(|(cert, key)| TlsOptions {
+    let own = args.members.access.client_cert().map(|(cert, key)| TlsOptions {
         cert: cert.into(),
         key: key.into(),
         protocols: vec!["http/1.1"],
         ..TlsOptions::default()
     });
-    let said = MachineSettings::read(&args.job_offer, &args.job_attributes)?;
+    let overrides = MachineSettings::parse(&args.job_offer, &args.job_attributes)?;
     let tls = own.map(Tls::open).transpose()?;
     let scheme = if tls.is_some() { "https" } else { "http" };
     let url = args.advertise_url.unwrap_or_else(|| format!("{scheme}://{}", args.listen));
     let (scheme, host) = url.split_once("://").unwrap_or((scheme, &url));
-    let key = key(&args.data_dir)?;
+    let key = load_or_create_key(&args.data_dir)?;
     let with_key = format!("{scheme}://worker:{key}@{host}");
     let key_header = Access::default().header_at(&with_key).unwrap_or_default();
     let verifier = Arc::new(Verifier::new(args.members.endpoints.clone(), access().clone()));
@@ -103,32 +103,32 @@ async fn work(args: WorkerArgs) -> Outcome {
         true => format!("{scheme}://worker@{host}"),
         false => with_key,
     };
-    let mut front = Front::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
-    jobs::route(&mut front, &args.data_dir);
+    let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
+    job_agent::route(&mut router, &args.data_dir);
     let connections = reserve_descriptors(node::raise_descriptors());
-    let limits = Limits { connections, connections_of_one: connections, streams: STREAMS };
-    let listen = Listen { tls, setting: "--listen", ..args.listen.into() };
-    let serving = front.serve(&[listen], limits).await.map_err(|e| e.to_string())?;
-    let node = jobs::Beginning {
+    let limits = ConnectionLimits { connections, connections_per_address: connections, streams: STREAMS_MAX };
+    let listen = ListenConfig { tls, setting: "--listen", ..args.listen.into() };
+    let serving = router.serve(&[listen], limits).await.map_err(|e| e.to_string())?;
+    let node = job_agent::AgentConfig {
         name: args.name.clone(),
         endpoints: args.members.endpoints,
         access: access().clone(),
         address: url,
-        said,
+        overrides,
     };
-    let running = jobs::begin(node, &args.data_dir)?;
+    let running = job_agent::spawn_agent(node, &args.data_dir)?;
     tracing::info!(node = args.name, address = %args.listen, "ready for jobs");
-    notify::ready();
+    sd_notify::ready();
     let stop = tokio::select! {
-        _ = terminate.recv() => jobs::terminated(),
-        _ = interrupt.recv() => Stop::Ends,
+        _ = terminate.recv() => job_agent::sigterm_reason(),
+        _ = interrupt.recv() => AgentStop::Shutdown,
         _ = renew.recv() => {
             tracing::info!(file = %program.display(), "going on with the program as it is now");
-            return Err(running.go_on(&program).await);
+            return Err(running.reexec(&program).await);
         }
     };
     tracing::info!("stopping");
-    notify::stopping();
+    sd_notify::stopping();
     running.stop(stop).await;
     serving.close();
     Ok(())

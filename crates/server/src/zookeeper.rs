@@ -4,13 +4,13 @@ use crate::Outcome;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::sync::Arc;
-use synod_diagnose::ZooKeeper;
-use synod_door_zookeeper::{Limits, Server, Trouble};
-use synod_http::{Body, Caller, Front, Listen, Need, Request, only_reads, respond};
+use synod_diagnose::ZooKeeperSignals;
+use synod_door_zookeeper::{Limits, Server, ClientProblem};
+use synod_http::{Body, Caller, Router, ListenConfig, RequiredAccess, Request, is_read_only, respond};
 use synod_mvcc::{AclEntry, perms};
-use synod_services::access::{Asker, Method, asked_by, is_root};
-use synod_services::znode::Tree;
-use synod_services::{Keyspace, Kind};
+use synod_services::access::{CallerContext, AuditMethod, run_as_caller, is_root};
+use synod_services::znode::TreeView;
+use synod_services::{Keyspace, ErrorCode};
 
 /// Maximum children and data bytes shown per znode.
 const CHILDREN_MAX: usize = 500;
@@ -18,58 +18,58 @@ const DATA_MAX: usize = 16 << 10;
 
 /// Starts the ZooKeeper server, if any addresses are configured.
 pub async fn open(
-    listening: &[Listen],
-    etcd: &synod_door_etcd::Etcd,
+    listening: &[ListenConfig],
+    etcd: &synod_door_etcd::EtcdApi,
 ) -> Outcome<Option<Arc<Server>>> {
     if listening.is_empty() {
         return Ok(None);
     }
-    let (cell, counts) = (etcd.keyspace().clone(), etcd.connections().clone());
-    let opened = Server::open(cell, listening, counts, Limits::default()).await;
+    let (keyspace, counts) = (etcd.keyspace().clone(), etcd.connections().clone());
+    let opened = Server::open(keyspace, listening, counts, Limits::default()).await;
     opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
 }
 
 /// Returns the ZooKeeper signals for the diagnosis.
-pub fn signals(server: &Server) -> ZooKeeper {
-    let ((sessions, watches), troubles) = (server.counts(), server.troubles());
-    let no_session = troubles.why_no_session().unwrap_or_default();
-    let mut told =
-        ZooKeeper { listens: true, sessions, watches, no_session, ..ZooKeeper::default() };
-    for (client, trouble, count) in troubles.lately() {
+pub fn signals(server: &Server) -> ZooKeeperSignals {
+    let ((sessions, watches), troubles) = (server.counts(), server.problems());
+    let no_session = troubles.session_failure().unwrap_or_default();
+    let mut report =
+        ZooKeeperSignals { listens: true, sessions, watches, no_session, ..ZooKeeperSignals::default() };
+    for (client, trouble, count) in troubles.recent() {
         match trouble {
-            Trouble::NotBuilt(what) => told.not_built.push((client.to_string(), what.into())),
-            Trouble::Unknown => told.unknown.push(client.to_string()),
-            Trouble::Expired => told.expired.push((client.to_string(), count)),
+            ClientProblem::Unsupported(what) => report.not_built.push((client.to_string(), what.into())),
+            ClientProblem::Unauthenticated => report.unknown.push(client.to_string()),
+            ClientProblem::Expired => report.expired.push((client.to_string(), count)),
         }
     }
-    told
+    report
 }
 
 /// Registers the page. Every node has the tree, even without a ZooKeeper listener.
-pub fn route(front: &mut Front, cell: &Keyspace) {
-    let needs =
-        |request: &Request| if only_reads(request.method()) { Need::User } else { Need::Root };
-    let cell = cell.clone();
-    front.route("/synod/zookeeper", needs, move |request: Request, caller: Caller| {
+pub fn route(router: &mut Router, keyspace: &Keyspace) {
+    let permission =
+        |request: &Request| if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root };
+    let keyspace = keyspace.clone();
+    router.route("/synod/zookeeper", permission, move |request: Request, caller: Caller| {
         let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
         let path = query.filter(|(name, _)| name == "path").last();
         let path = path.map_or_else(|| "/".to_owned(), |(_, path)| path.into_owned());
-        let asker = Asker::new(caller.who, Some(caller.address.ip()));
-        asked_by(asker.calling(Method::Static("/synod/zookeeper")), page(cell.clone(), path))
+        let asker = CallerContext::new(caller.identity, Some(caller.address.ip()));
+        run_as_caller(asker.with_method(AuditMethod::Static("/synod/zookeeper")), page(keyspace.clone(), path))
     });
 }
 
-async fn page(cell: Keyspace, path: String) -> Response<Body> {
+async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
     let refuse = |status, why: String| respond(status, "text/plain; charset=utf-8", why + "\n");
     if !path.starts_with('/') || path.contains('\0') {
         return refuse(StatusCode::BAD_REQUEST, format!("{path:?} is no path: one begins with /"));
     }
     // Accept `/a/` for `/a`.
     let path = Some(path.trim_end_matches('/')).filter(|path| !path.is_empty()).unwrap_or("/");
-    match node(&cell, path).await {
+    match describe_znode(&keyspace, path).await {
         Ok(Some(found)) => respond(StatusCode::OK, "application/json", found.to_string()),
         Ok(None) => refuse(StatusCode::NOT_FOUND, format!("there is no node {path:?}")),
-        Err(e) if e.kind() == Kind::PermissionDenied => {
+        Err(e) if e.kind() == ErrorCode::PermissionDenied => {
             refuse(StatusCode::FORBIDDEN, e.to_string())
         }
         Err(e) => refuse(StatusCode::SERVICE_UNAVAILABLE, e.to_string()),
@@ -78,10 +78,10 @@ async fn page(cell: Keyspace, path: String) -> Response<Body> {
 
 /// Describes a znode from the local replica. Only `root` sees what its ACL hides from anonymous
 /// clients.
-async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Value>> {
-    let tree = Tree::now(cell);
+async fn describe_znode(keyspace: &Keyspace, path: &str) -> synod_services::Result<Option<Value>> {
+    let tree = TreeView::current(keyspace);
     let Some(node) = tree.node(path.as_bytes()).await? else { return Ok(None) };
-    let (stat, users) = (node.stat, cell.users());
+    let (stat, users) = (node.stat, keyspace.users());
     let mut found = json!({
         "path": path, "version": stat.version, "czxid": stat.czxid, "mzxid": stat.mzxid,
         "created_ms": stat.ctime, "changed_ms": stat.mtime, "bytes": stat.data_length,
@@ -93,16 +93,16 @@ async fn node(cell: &Keyspace, path: &str) -> synod_services::Result<Option<Valu
         let names = tree.children(path.as_bytes(), CHILDREN_MAX, usize::MAX).await?;
         found["data"] = text(&data[..data.len().min(DATA_MAX)]).into();
         found["names"] = names.iter().map(|name| text(name)).collect();
-        found["acl"] = node.acl.entries().iter().map(entry).collect();
+        found["acl"] = node.acl.entries().iter().map(format_acl_entry).collect();
     }
     Ok(Some(found))
 }
 
 /// Formats an ACL entry as ZooKeeper's CLI does, without the password hash.
-fn entry(AclEntry { perms: allowed, to }: &AclEntry) -> String {
+fn format_acl_entry(AclEntry { perms: allowed, grantee }: &AclEntry) -> String {
     let all = [perms::CREATE, perms::DELETE, perms::READ, perms::WRITE, perms::ADMIN];
     let letters = all.into_iter().zip("cdrwa".chars()).filter(|(perm, _)| allowed & perm != 0);
-    let (scheme, id) = (String::from_utf8_lossy(&to.scheme), String::from_utf8_lossy(&to.id));
+    let (scheme, id) = (String::from_utf8_lossy(&grantee.scheme), String::from_utf8_lossy(&grantee.id));
     let id = if scheme == "digest" { id.split(':').next().unwrap_or_default() } else { &id };
     format!("{scheme}:{id}:{}", letters.map(|(_, letter)| letter).collect::<String>())
 }

@@ -1,26 +1,26 @@
 //! The audit log, under the target `synod::audit`: logins, denied requests, and changes to users,
 //! roles, members and cells.
 
-use crate::access::{Who, from, who};
+use crate::access::{Principal, from, current_principal};
 use crate::{Error, Result};
 use std::net::IpAddr;
-use synod_coord::{Denial, JOB_RECORDS, REVOKED, is_record};
-use synod_mvcc::{CellsChange, Command, Grant, Op, Right, UsersChange};
+use synod_coord::{DenialReason, JOB_RECORDS, REVOKED_PREFIX, is_record};
+use synod_mvcc::{CellsChange, Command, RangeGrant, Op, KeyPermission, AuthChange};
 use synod_net::audit::Entry;
 
 /// Logs a request that failed authentication or authorization. `code` is the gRPC status name.
-pub fn refused(who: &Who, address: Option<IpAddr>, method: &str, key: &[u8], code: &str) {
-    denied(who, address, method, key, code, None);
+pub fn log_rejected(who: &Principal, address: Option<IpAddr>, method: &str, key: &[u8], code: &str) {
+    log_denied(who, address, method, key, code, None);
 }
 
 /// Logs a refusal, with the authorizer's reason if it has made the decision.
-pub(crate) fn denied(
-    who: &Who,
+pub(crate) fn log_denied(
+    who: &Principal,
     address: Option<IpAddr>,
     method: &str,
     key: &[u8],
     code: &str,
-    denial: Option<Denial>,
+    denial: Option<DenialReason>,
 ) {
     let (user, key) = (who.user().map(|user| &**user), key.escape_ascii().to_string());
     let key = Some(key.as_str()).filter(|key| !key.is_empty());
@@ -29,14 +29,14 @@ pub(crate) fn denied(
 }
 
 /// Logs a successful login.
-pub(crate) fn logged_in(user: &str) {
+pub(crate) fn log_login(user: &str) {
     let address = from().map(tracing::field::display);
     tracing::info!(target: "synod::audit", event = "logged_in", user, address, "a user logged in");
 }
 
 /// Logs that the caller has begun to save a snapshot.
-pub fn snapshot() {
-    let (who, address) = (who(), from().map(tracing::field::display));
+pub fn log_snapshot() {
+    let (who, address) = (current_principal(), from().map(tracing::field::display));
     let user = who.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "snapshot", user, address, "a snapshot was requested");
 }
@@ -54,16 +54,16 @@ pub(crate) fn job_writes(op: &Op) -> Vec<(&'static str, String)> {
 }
 
 /// Logs that the caller has written a job's record. The record may hold secrets and is left out.
-pub(crate) fn job_written(method: &str, key: &str) {
-    let (who, address) = (who(), from().map(tracing::field::display));
+pub(crate) fn log_job_write(method: &str, key: &str) {
+    let (who, address) = (current_principal(), from().map(tracing::field::display));
     let user = who.user().map(|user| &**user);
     tracing::info!(target: "synod::audit", event = "job", user, address, method, key, "a job was changed");
 }
 
 /// Returns the method name and target of an audited command. Never includes a password or its hash.
-fn change_of(command: &Command) -> Option<(&'static str, String)> {
+fn describe_command(command: &Command) -> Option<(&'static str, String)> {
     Some(match command {
-        Command::Users(change) => return change_of_users(change),
+        Command::Users(change) => return describe_auth_change(change),
         Command::MemberUpdate(member) => {
             ("MemberUpdate", format!("{} {}", member.id, member.peer_urls.join(",")))
         }
@@ -74,30 +74,30 @@ fn change_of(command: &Command) -> Option<(&'static str, String)> {
     })
 }
 
-fn change_of_users(change: &UsersChange) -> Option<(&'static str, String)> {
+fn describe_auth_change(change: &AuthChange) -> Option<(&'static str, String)> {
     let two = |a: &str, b: &str| format!("{a} {b}");
     Some(match change {
-        UsersChange::Enable(_) => ("AuthEnable", String::new()),
-        UsersChange::Disable => ("AuthDisable", String::new()),
-        UsersChange::AddUser(name, _) => ("UserAdd", name.clone()),
-        UsersChange::DeleteUser(name) => ("UserDelete", name.clone()),
-        UsersChange::SetPassword(name, _) => ("UserChangePassword", name.clone()),
-        UsersChange::GrantRole(user, role) => ("UserGrantRole", two(user, role)),
-        UsersChange::RevokeRole(user, role) => ("UserRevokeRole", two(user, role)),
-        UsersChange::AddRole(role) if is_record(role) => {
+        AuthChange::Enable(_) => ("AuthEnable", String::new()),
+        AuthChange::Disable => ("AuthDisable", String::new()),
+        AuthChange::AddUser(name, _) => ("UserAdd", name.clone()),
+        AuthChange::DeleteUser(name) => ("UserDelete", name.clone()),
+        AuthChange::SetPassword(name, _) => ("UserChangePassword", name.clone()),
+        AuthChange::GrantRole(user, role) => ("UserGrantRole", two(user, role)),
+        AuthChange::RevokeRole(user, role) => ("UserRevokeRole", two(user, role)),
+        AuthChange::AddRole(role) if is_record(role) => {
             // The record of a deletion is followed by its `UserDelete`.
-            ("CertificateRevoke", role.strip_prefix(REVOKED)?.to_owned())
+            ("CertificateRevoke", role.strip_prefix(REVOKED_PREFIX)?.to_owned())
         }
-        UsersChange::AddRole(role) => ("RoleAdd", role.clone()),
-        UsersChange::DeleteRole(role) => ("RoleDelete", role.clone()),
-        UsersChange::Allow(role, Grant { range, read, write }) => {
-            let all = [(Right::Read, read), (Right::Write, write)].into_iter();
+        AuthChange::AddRole(role) => ("RoleAdd", role.clone()),
+        AuthChange::DeleteRole(role) => ("RoleDelete", role.clone()),
+        AuthChange::GrantPermission(role, RangeGrant { range, read, write }) => {
+            let all = [(KeyPermission::Read, read), (KeyPermission::Write, write)].into_iter();
             let rights = all.filter(|(_, has)| **has).map(|(right, _)| format!("{right:?}"));
             let (keys, rights) = (keys(range), rights.collect::<Vec<_>>().join("+"));
             ("RoleGrantPermission", format!("{role} {rights} {keys}"))
         }
-        UsersChange::Forbid(role, range) => ("RoleRevokePermission", two(role, &keys(range))),
-        UsersChange::Follow(_) => return None,
+        AuthChange::RevokePermission(role, range) => ("RoleRevokePermission", two(role, &keys(range))),
+        AuthChange::SyncRevision(_) => return None,
     })
 }
 
@@ -111,16 +111,16 @@ fn keys(range: &synod_mvcc::KeyRange) -> String {
 }
 
 /// Logs a command and its result, if it is an audited kind.
-pub(crate) fn agreed<T, E: Clone + Into<Error>>(command: &Command, done: &Result<T, E>) {
-    if let Some((method, key)) = change_of(command) {
-        changed(method, &key, done);
+pub(crate) fn log_command<T, E: Clone + Into<Error>>(command: &Command, result: &Result<T, E>) {
+    if let Some((method, key)) = describe_command(command) {
+        log_change(method, &key, result);
     }
 }
 
 /// Logs a change to users, roles, members or cells.
-pub(crate) fn changed<T, E: Clone + Into<Error>>(method: &str, key: &str, done: &Result<T, E>) {
-    let (who, address) = (who(), from());
-    let code = match done {
+pub(crate) fn log_change<T, E: Clone + Into<Error>>(method: &str, key: &str, result: &Result<T, E>) {
+    let (who, address) = (current_principal(), from());
+    let code = match result {
         Ok(_) => "OK".to_owned(),
         Err(why) => format!("{:?}", why.clone().into().kind()),
     };
@@ -135,11 +135,11 @@ mod tests {
 
     #[test]
     fn only_job_records_count_as_deployments() {
-        use synod_coord::txn::{change_if, delete, one, put};
+        use synod_coord::txn::{change_if, delete, single_key, put};
         let ops = vec![
             put(format!("{JOB_RECORDS}web"), "secret", 0),
             put("synod/job/task/web/0", "", 0),
-            delete(one(format!("{JOB_RECORDS}old"))),
+            delete(single_key(format!("{JOB_RECORDS}old"))),
         ];
         let found = job_writes(&Op::Txn(change_if(Vec::new(), ops)));
         assert_eq!(found, [("JobWrite", "web".to_owned()), ("JobDelete", "old".to_owned())]);
@@ -147,14 +147,14 @@ mod tests {
 
     #[test]
     fn what_is_told_has_no_secret() {
-        let told = |change| change_of(&Command::Users(change)).expect("it is told of");
-        let password = UsersChange::SetPassword("ann".into(), "hash".into());
+        let told = |change| describe_command(&Command::Users(change)).expect("it is told of");
+        let password = AuthChange::SetPassword("ann".into(), "hash".into());
         assert_eq!(told(password), ("UserChangePassword", "ann".to_owned()));
-        assert_eq!(told(UsersChange::Enable("secret".into())), ("AuthEnable", String::new()));
+        assert_eq!(told(AuthChange::Enable("secret".into())), ("AuthEnable", String::new()));
         let range = KeyRange { key: "app/".into(), end: "app0".into() };
-        let grant = Grant { range, read: true, write: true };
-        let (_, key) = told(UsersChange::Allow("app".into(), grant));
+        let grant = RangeGrant { range, read: true, write: true };
+        let (_, key) = told(AuthChange::GrantPermission("app".into(), grant));
         assert_eq!(key, "app Read+Write app/..app0");
-        assert_eq!(change_of(&Command::Compact { revision: 1 }), None);
+        assert_eq!(describe_command(&Command::Compact { revision: 1 }), None);
     }
 }

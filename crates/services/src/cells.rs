@@ -2,25 +2,25 @@
 //! the key selects the cell, so clients need no routing logic. A request that spans cells is
 //! rejected, because each cell has its own revisions.
 
-use crate::{Error, Keyspace, Kind, Result};
+use crate::{Error, Keyspace, ErrorCode, Result};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use synod_cell::Work;
+use synod_cell::WriteRequest;
 use synod_consensus::Protocol;
-use synod_host::Handle;
+use synod_host::MemberHandle;
 use synod_mvcc::{
-    AlarmKind, CellInfo, Cells, CellsChange, Command, FIRST_CELL, FirstMember, KeyRange, Lies,
+    AlarmKind, CellInfo, CellDirectory, CellsChange, Command, FIRST_CELL, InitialMember, KeyRange, RangeLocation,
     MemberInfo, Op, TxnRequest,
 };
 
 /// The timeout for a new cell to elect a leader.
-const READY_WITHIN: Duration = Duration::from_secs(20);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const READY_TIMEOUT: Duration = Duration::from_secs(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum port offset. Ports end at 65,535, and some nodes already use high ones.
 const PORT_OFFSET_MAX: u32 = 10_000;
 
-fn over(cells: &Cells, range: &KeyRange, all: &[u32]) -> Error {
+fn spans_cells_error(cells: &CellDirectory, range: &KeyRange, all: &[u32]) -> Error {
     let text = |key: &[u8]| String::from_utf8_lossy(key).escape_debug().to_string();
     let names: Vec<_> = all.iter().map(|number| cells.name(*number)).collect();
     Error::Invalid(format!(
@@ -34,28 +34,28 @@ fn over(cells: &Cells, range: &KeyRange, all: &[u32]) -> Error {
 
 /// Returns the cell that holds the whole range, or `None` if this cell does. Fails if the range
 /// spans cells.
-pub fn of_range(cell: &Keyspace, range: &KeyRange) -> Result<Option<u32>> {
+pub fn route_range(cell: &Keyspace, range: &KeyRange) -> Result<Option<u32>> {
     if cell.handle().cell() != FIRST_CELL {
         return Ok(None);
     }
     let published = cell.handle().published();
-    match published.cells().lies(range) {
-        Lies::In(FIRST_CELL) => Ok(None),
-        Lies::In(number) => Ok(Some(number)),
-        Lies::Over(all) => Err(over(published.cells(), range, &all)),
+    match published.cells().locate(range) {
+        RangeLocation::Within(FIRST_CELL) => Ok(None),
+        RangeLocation::Within(number) => Ok(Some(number)),
+        RangeLocation::Spans(all) => Err(spans_cells_error(published.cells(), range, &all)),
     }
 }
 
-/// Like [`of_range`], for all keys that a transaction may touch.
-pub fn of_txn(cell: &Keyspace, txn: &TxnRequest) -> Result<Option<u32>> {
+/// Like [`route_range`], for all keys that a transaction may touch.
+pub fn route_txn(cell: &Keyspace, txn: &TxnRequest) -> Result<Option<u32>> {
     if cell.handle().cell() != FIRST_CELL || cell.handle().published().cells().is_empty() {
         return Ok(None);
     }
     let mut ranges = Vec::new();
-    collect(txn, &mut ranges);
+    collect_ranges(txn, &mut ranges);
     let mut all = Vec::new();
     for range in &ranges {
-        all.push(of_range(cell, range)?.unwrap_or(FIRST_CELL));
+        all.push(route_range(cell, range)?.unwrap_or(FIRST_CELL));
     }
     all.sort_unstable();
     all.dedup();
@@ -65,12 +65,12 @@ pub fn of_txn(cell: &Keyspace, txn: &TxnRequest) -> Result<Option<u32>> {
         _ => {
             let published = cell.handle().published();
             let names: Vec<_> = all.iter().map(|n| published.cells().name(*n)).collect();
-            Err(Error::SeveralCells(names.join(" and ")))
+            Err(Error::SpansCells(names.join(" and ")))
         }
     }
 }
 
-fn collect(txn: &TxnRequest, ranges: &mut Vec<KeyRange>) {
+fn collect_ranges(txn: &TxnRequest, ranges: &mut Vec<KeyRange>) {
     ranges.extend(txn.compare.iter().map(|compare| compare.range.clone()));
     for op in txn.success.iter().chain(&txn.failure) {
         match op {
@@ -79,14 +79,14 @@ fn collect(txn: &TxnRequest, ranges: &mut Vec<KeyRange>) {
                 ranges.push(KeyRange { key: req.key.clone(), end: Default::default() });
             }
             Op::Delete(req) => ranges.push(req.range.clone()),
-            Op::Txn(nested) => collect(nested, ranges),
+            Op::Txn(nested) => collect_ranges(nested, ranges),
         }
     }
 }
 
 /// A cell's status as seen by this node.
 #[derive(Clone, Debug)]
-pub struct Known {
+pub struct CellStatus {
     /// The cell's number.
     pub number: u32,
     /// The cell's name.
@@ -110,8 +110,8 @@ pub struct Known {
     pub alarms: Vec<AlarmKind>,
 }
 
-fn known(cell: &Keyspace, number: u32, info: Option<&CellInfo>) -> Known {
-    let mut known = Known {
+fn cell_status(cell: &Keyspace, number: u32, info: Option<&CellInfo>) -> CellStatus {
+    let mut status = CellStatus {
         number,
         name: info.map_or("main", |info| &info.name[..]).to_owned(),
         prefix: info.map(|info| info.prefix.clone()).unwrap_or_default(),
@@ -123,30 +123,30 @@ fn known(cell: &Keyspace, number: u32, info: Option<&CellInfo>) -> Known {
         quota_bytes: info.map_or(0, |info| info.quota_bytes),
         alarms: Vec::new(),
     };
-    if let Some(handle) = cell.handle().of_cell(number) {
+    if let Some(handle) = cell.handle().for_cell(number) {
         let published = handle.published();
-        known.protocol = handle.protocol().to_string();
-        known.revision = published.revision();
-        known.size = published.logical_size();
-        known.alarms = published.alarms().iter().map(|(_, kind)| *kind).collect();
+        status.protocol = handle.protocol().to_string();
+        status.revision = published.revision();
+        status.size = published.logical_size();
+        status.alarms = published.alarms().iter().map(|(_, kind)| *kind).collect();
         let leader = handle.leader().and_then(|id| published.members().get(&id).cloned());
-        known.leader = leader.map(|member| member.name).unwrap_or_default();
+        status.leader = leader.map(|member| member.name).unwrap_or_default();
     }
-    known
+    status
 }
 
 /// Lists all cells, starting with the first.
-pub async fn list(cell: &Keyspace) -> Result<Vec<Known>> {
+pub async fn list(cell: &Keyspace) -> Result<Vec<CellStatus>> {
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
-    let mut cells = vec![known(cell, FIRST_CELL, None)];
-    cells.extend(directory.iter().map(|info| known(cell, info.number, Some(info))));
+    let mut cells = vec![cell_status(cell, FIRST_CELL, None)];
+    cells.extend(directory.iter().map(|info| cell_status(cell, info.number, Some(info))));
     Ok(cells)
 }
 
 /// A request to create a cell.
 #[derive(Clone, Debug)]
-pub struct Create {
+pub struct CreateCellRequest {
     /// The cell's name.
     pub name: String,
     /// The key prefix.
@@ -161,14 +161,14 @@ pub struct Create {
 
 /// The nodes' free disk space. A node without room for a new cell's journal would stop entirely.
 #[derive(Clone, Default, Debug)]
-pub struct Rooms {
+pub struct NodeDiskSpace {
     /// The bytes that a new cell needs on each node.
     pub needed: u64,
     /// The free bytes by node name, for the nodes that report it.
     pub free: Vec<(String, u64)>,
 }
 
-impl Rooms {
+impl NodeDiskSpace {
     fn check(&self) -> Result<()> {
         let Some((node, free)) = self.free.iter().min_by_key(|(_, free)| *free) else {
             return Ok(());
@@ -187,11 +187,11 @@ impl Rooms {
 }
 
 /// Creates a cell on all voters, and waits until it has a leader.
-pub async fn create(cell: &Keyspace, r: Create, rooms: &Rooms) -> Result<Known> {
-    rooms.check()?;
+pub async fn create(cell: &Keyspace, r: CreateCellRequest, disk_space: &NodeDiskSpace) -> Result<CellStatus> {
+    disk_space.check()?;
     // If a second cell already exists, all members support cells.
     let is_first = cell.handle().published().cells().is_empty();
-    if is_first && let Some(behind) = cell.handle().behind().await.first() {
+    if is_first && let Some(behind) = cell.handle().outdated_for_cells().await.first() {
         return Err(Error::Precondition(format!("no cell was made: {behind}")));
     }
     let port_offset = check_offset(r.port_offset)?;
@@ -206,12 +206,12 @@ pub async fn create(cell: &Keyspace, r: Create, rooms: &Rooms) -> Result<Known> 
         protocol: r.protocol.unwrap_or(cell.handle().protocol()).to_string(),
         quota_bytes: r.quota_bytes,
         port_offset,
-        members: voters.map(first_member).collect(),
+        members: voters.map(initial_member).collect(),
     };
-    cell.agree(&Command::Cells(CellsChange::Add(info))).await?;
-    let made = until_led(cell, &r.name).await?;
-    cell.handle().until_begun(made.number).await;
-    Ok(made)
+    cell.commit(&Command::Cells(CellsChange::Add(info))).await?;
+    let created = wait_for_leader(cell, &r.name).await?;
+    cell.handle().wait_for_cell_start(created.number).await;
+    Ok(created)
 }
 
 fn check_offset(wanted: u32) -> Result<u16> {
@@ -235,16 +235,16 @@ fn check_ports(cell: &Keyspace, name: &str, offset: u16) -> Result<()> {
             other.name
         )));
     }
-    let place = |url: &String| {
+    let endpoint = |url: &String| {
         let (host, port) = url.split("://").last()?.trim_end_matches('/').rsplit_once(':')?;
         Some((host.to_owned(), port.parse::<u32>().ok()?))
     };
     let members = published.members();
-    let of_clients = || members.values().flat_map(|m| m.client_urls.iter().filter_map(place));
-    let of_peers = members.values().flat_map(|m| m.peer_urls.iter().filter_map(place));
+    let of_clients = || members.values().flat_map(|m| m.client_urls.iter().filter_map(endpoint));
+    let of_peers = members.values().flat_map(|m| m.peer_urls.iter().filter_map(endpoint));
     let used: BTreeSet<(String, u32)> = of_clients().chain(of_peers).collect();
     let wanted = of_clients().map(|(host, port)| (host, port + u32::from(offset)));
-    match { wanted }.find(|place| place.1 > u16::MAX.into() || used.contains(place)) {
+    match { wanted }.find(|endpoint| endpoint.1 > u16::MAX.into() || used.contains(endpoint)) {
         None => Ok(()),
         Some((host, port)) => Err(Error::Invalid(format!(
             "with the port offset {offset} a member would need {host}:{port}, which is taken or no port: \
@@ -259,7 +259,7 @@ pub async fn change(
     name: &str,
     quota_bytes: Option<u64>,
     port_offset: Option<u32>,
-) -> Result<Known> {
+) -> Result<CellStatus> {
     let port_offset = port_offset.map(check_offset).transpose()?;
     cell.barrier().await?;
     let directory = cell.handle().published().cells().clone();
@@ -269,21 +269,21 @@ pub async fn change(
     }
     check_ports(cell, name, port_offset.unwrap_or(0))?;
     let found = directory.iter().find(|cell| cell.name == name);
-    let info = found.ok_or_else(|| no_cell(&directory, name))?;
+    let info = found.ok_or_else(|| cell_not_found(&directory, name))?;
     let set = CellsChange::Set {
         name: name.to_owned(),
         quota_bytes: quota_bytes.unwrap_or(info.quota_bytes),
         port_offset: port_offset.unwrap_or(info.port_offset),
     };
-    cell.agree(&Command::Cells(set)).await?;
+    cell.commit(&Command::Cells(set)).await?;
     let directory = cell.handle().published().cells().clone();
-    Ok(known(cell, info.number, directory.get(info.number)))
+    Ok(cell_status(cell, info.number, directory.get(info.number)))
 }
 
-fn no_cell(directory: &Cells, name: &str) -> Error {
+fn cell_not_found(directory: &CellDirectory, name: &str) -> Error {
     let others = directory.iter().map(|cell| &cell.name[..]);
     let all: Vec<&str> = ["main"].into_iter().chain(others).collect();
-    Error::Missing(format!("there is no cell {name:?}: there are {}", all.join(", ")))
+    Error::NotFound(format!("there is no cell {name:?}: there are {}", all.join(", ")))
 }
 
 /// Returns the number of the cell with this name.
@@ -294,31 +294,31 @@ pub fn number_of(cell: &Keyspace, name: &str) -> Result<u32> {
         return Ok(FIRST_CELL);
     }
     let found = directory.iter().find(|cell| cell.name == name);
-    found.map(|cell| cell.number).ok_or_else(|| no_cell(directory, name))
+    found.map(|cell| cell.number).ok_or_else(|| cell_not_found(directory, name))
 }
 
-fn first_member(member: &MemberInfo) -> FirstMember {
+fn initial_member(member: &MemberInfo) -> InitialMember {
     let (name, peer_urls) = (member.name.clone(), member.peer_urls.clone());
-    FirstMember { id: member.id, name, peer_urls }
+    InitialMember { id: member.id, name, peer_urls }
 }
 
 /// Waits until this node's member of a newly created cell knows a leader.
-async fn until_led(cell: &Keyspace, name: &str) -> Result<Known> {
-    let begun = Instant::now();
+async fn wait_for_leader(cell: &Keyspace, name: &str) -> Result<CellStatus> {
+    let started = Instant::now();
     loop {
         let cells = cell.handle().published().cells().clone();
         let found = cells.iter().find(|cell| cell.name == name);
         let number = found.map(|cell| cell.number).unwrap_or_default();
-        let handle = cell.handle().of_cell(number);
+        let handle = cell.handle().for_cell(number);
         if handle.is_some_and(|handle| handle.leader().is_some()) {
-            return Ok(known(cell, number, found));
+            return Ok(cell_status(cell, number, found));
         }
-        if begun.elapsed() > READY_WITHIN {
+        if started.elapsed() > READY_TIMEOUT {
             return Err(Error::TimedOut(format!(
                 "cell {name} was made and has no leader yet: are most members up?"
             )));
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -331,18 +331,18 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
     }
     let found = directory.iter().find(|cell| cell.name == name);
     // Without a local member the cell cannot be inspected, so only `with_keys` allows removal.
-    let member = found.and_then(|info| Some((info, cell.handle().of_cell(info.number)?)));
+    let member = found.and_then(|info| Some((info, cell.handle().for_cell(info.number)?)));
     match (&member, found) {
         (Some((info, handle)), _) => close(handle, info, with_keys).await?,
         (None, Some(info)) if !with_keys => drop(cell.handle_of(info.number)?),
         _ => {}
     }
-    let removed = cell.agree(&Command::Cells(CellsChange::Remove(name))).await;
+    let removed = cell.commit(&Command::Cells(CellsChange::Remove(name))).await;
     match (removed, member) {
         (Ok(_), _) => Ok(()),
         // The removal may have happened or may still happen, so reopening could lose acknowledged
         // writes.
-        (Err(why), _) if why.kind() == Kind::Unavailable => Err(Error::Closed(Box::new(why))),
+        (Err(why), _) if why.kind() == ErrorCode::Unavailable => Err(Error::CellClosed(Box::new(why))),
         (Err(why), Some((_, handle))) => {
             set_closed(&handle, false).await?;
             Err(why)
@@ -351,20 +351,20 @@ pub async fn remove(cell: &Keyspace, name: String, with_keys: bool) -> Result<()
     }
 }
 
-async fn set_closed(handle: &Handle, closed: bool) -> Result<()> {
+async fn set_closed(handle: &MemberHandle, closed: bool) -> Result<()> {
     let set = Command::Cells(CellsChange::Close(closed)).encode();
-    handle.propose(Work::Command(set)).await?;
+    handle.propose(WriteRequest::Command(set)).await?;
     Ok(())
 }
 
 /// Closes a cell to writes, so that no acknowledged write is lost. Reopens it and fails if it has
 /// prepared transactions, or keys that must be kept.
-async fn close(handle: &Handle, cell: &CellInfo, with_keys: bool) -> Result<()> {
+async fn close(handle: &MemberHandle, cell: &CellInfo, with_keys: bool) -> Result<()> {
     set_closed(handle, true).await?;
     let published = handle.published();
     // Scan all keys, because the cell accepts any key on its dedicated ports.
     let all = KeyRange { key: Bytes::from_static(&[0]), end: Bytes::from_static(&[0]) };
-    let why = if !published.parts().is_empty() {
+    let why = if !published.prepared_txns().is_empty() {
         "transactions over several cells wait for a decision: try again".to_owned()
     } else if !with_keys && !published.page(&all, 1, 0)?.is_empty() {
         format!("cell {} has keys: delete them first, or say that they may go", cell.name)
@@ -377,13 +377,13 @@ async fn close(handle: &Handle, cell: &CellInfo, with_keys: bool) -> Result<()> 
 
 #[cfg(test)]
 mod tests {
-    use super::Rooms;
+    use super::NodeDiskSpace;
 
     #[test]
     fn a_cell_needs_room_on_every_disk() {
         let check = |free: &[u64]| {
             let free = free.iter().enumerate().map(|(n, free)| (format!("n{n}"), *free << 20));
-            Rooms { needed: 48 << 20, free: free.collect() }.check().map_err(|why| why.to_string())
+            NodeDiskSpace { needed: 48 << 20, free: free.collect() }.check().map_err(|why| why.to_string())
         };
         assert_eq!(check(&[]), Ok(()));
         assert_eq!(check(&[48, 5_000]), Ok(()));

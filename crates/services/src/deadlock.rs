@@ -4,11 +4,11 @@ use crate::Result;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_coord::{
-    SESSIONS, SessionRecord, Wait, circle, contenders, holders, is_reserved, prefix_range,
+    SESSIONS, SessionRecord, WaitEdge, find_cycle, queue_prefix, holders, is_reserved, prefix_range,
     read_queue, session_key,
 };
-use synod_host::{Handle, HostView};
-use synod_mvcc::Published;
+use synod_host::{MemberHandle, HostView};
+use synod_mvcc::PublishedState;
 
 /// Maximum number and total bytes of session records to examine.
 const SESSIONS_MAX: usize = 10_000;
@@ -18,18 +18,18 @@ const CONTENDERS_MAX: usize = 1_000;
 
 /// A deadlocked session.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Waits {
+pub struct DeadlockEdge {
     /// The waiting session's name.
-    pub who: String,
+    pub waiter: String,
     /// The awaited lock, or `None` if the wait is for the other session to end.
     pub lock: Option<Bytes>,
     /// The awaited session's name.
-    pub whom: String,
+    pub awaited: String,
 }
 
 /// Returns the sessions that hold a lock.
-fn sessions_with(published: &Published<HostView>, lock: &[u8]) -> Result<Vec<i64>> {
-    let keys = prefix_range(&contenders(lock));
+fn holder_sessions(published: &PublishedState<HostView>, lock: &[u8]) -> Result<Vec<i64>> {
+    let keys = prefix_range(&queue_prefix(lock));
     let kvs = published.page(&keys, CONTENDERS_MAX + 1, SESSIONS_BYTES_MAX)?;
     if kvs.len() > CONTENDERS_MAX {
         return Ok(Vec::new());
@@ -39,11 +39,11 @@ fn sessions_with(published: &Published<HostView>, lock: &[u8]) -> Result<Vec<i64
 
 /// Returns a cycle of waiting sessions, if any. Reads the local replica without a quorum, so the
 /// result may be slightly stale.
-pub fn known_here(handle: &Handle) -> Result<Vec<Waits>> {
+pub fn find_local(handle: &MemberHandle) -> Result<Vec<DeadlockEdge>> {
     let published = handle.published();
     let all = prefix_range(SESSIONS.as_bytes());
     let mut names = BTreeMap::new();
-    let mut waits: BTreeMap<i64, Vec<Wait>> = BTreeMap::new();
+    let mut waits: BTreeMap<i64, Vec<WaitEdge>> = BTreeMap::new();
     let mut held: BTreeMap<Bytes, Vec<i64>> = BTreeMap::new();
     for kv in published.page(&all, SESSIONS_MAX, SESSIONS_BYTES_MAX)? {
         let session = kv.lease;
@@ -53,15 +53,15 @@ pub fn known_here(handle: &Handle) -> Result<Vec<Waits>> {
             waits.entry(outer).or_default().push((session, None));
         }
         names.insert(session, record.name);
-        let place = format!("/{session:x}");
+        let suffix = format!("/{session:x}");
         for key in lease.keys {
-            let Some(lock) = key.strip_suffix(place.as_bytes()).filter(|name| !is_reserved(name))
+            let Some(lock) = key.strip_suffix(suffix.as_bytes()).filter(|name| !is_reserved(name))
             else {
                 continue;
             };
             let lock = key.slice_ref(lock);
             if !held.contains_key(&lock) {
-                held.insert(lock.clone(), sessions_with(&published, &lock)?);
+                held.insert(lock.clone(), holder_sessions(&published, &lock)?);
             }
             let holders = &held[&lock];
             if !holders.contains(&session) {
@@ -74,6 +74,6 @@ pub fn known_here(handle: &Handle) -> Result<Vec<Waits>> {
         Some(name) if !name.is_empty() => name.clone(),
         _ => format!("session {session:x}"),
     };
-    let waits = circle(&waits).into_iter();
-    Ok(waits.map(|(who, (whom, lock))| Waits { who: name(who), lock, whom: name(whom) }).collect())
+    let waits = find_cycle(&waits).into_iter();
+    Ok(waits.map(|(waiter, (awaited, lock))| DeadlockEdge { waiter: name(waiter), lock, awaited: name(awaited) }).collect())
 }

@@ -2,50 +2,50 @@
 //! may not access directly. A call accesses them on the user's behalf while the user has the
 //! permissions that the call requires.
 
-use crate::access::{Action, Need, Who, asked_by, asker, at_once, authorize};
-use crate::{Error, Keyspace, Kind, Result, session};
+use crate::access::{AuthAction, RequiredAccess, Principal, run_as_caller, current_caller, run_as_caller_sync, authorize};
+use crate::{Error, Keyspace, ErrorCode, Result, session};
 use std::future::pending;
 use std::sync::Arc;
-use synod_mvcc::{KeyRange, Right, Users};
+use synod_mvcc::{KeyRange, KeyPermission, AuthStore};
 use tokio::sync::mpsc::{self, Receiver, Sender};
 
 /// The permissions that a call requires.
-pub(crate) type Needs = Vec<(KeyRange, Right)>;
+pub(crate) type RequiredPermissions = Vec<(KeyRange, KeyPermission)>;
 
 /// A response stream. An error ends it.
-pub type Answers<T> = Receiver<Result<T>>;
+pub type ResponseReceiver<T> = Receiver<Result<T>>;
 
 /// Maximum responses buffered for a slow client.
-const ANSWERS_WAITING: usize = 16;
+const RESPONSE_BUFFER: usize = 16;
 
 /// The user that a call acts for, and the permissions that it requires.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Delegation {
     pub(crate) user: Arc<str>,
-    needs: Needs,
+    required: RequiredPermissions,
 }
 
 impl Delegation {
     /// Checks that the user still has the required permissions.
-    pub(crate) fn permit(&self, users: &Users) -> Result<()> {
-        authorize(users, Action::Call(Need::User))?;
-        self.needs.iter().try_for_each(|(range, right)| {
-            authorize(users, Action::Keys(range, *right)).map_err(|_| self.lacks(range, *right))
+    pub(crate) fn permit(&self, users: &AuthStore) -> Result<()> {
+        authorize(users, AuthAction::Call(RequiredAccess::User))?;
+        self.required.iter().try_for_each(|(range, permission)| {
+            authorize(users, AuthAction::Keys(range, *permission)).map_err(|_| self.missing_permission(range, *permission))
         })
     }
 
-    fn lacks(&self, range: &KeyRange, right: Right) -> Error {
-        let right = if right == Right::Read { "READ" } else { "WRITE" };
+    fn missing_permission(&self, range: &KeyRange, permission: KeyPermission) -> Error {
+        let permission = if permission == KeyPermission::Read { "READ" } else { "WRITE" };
         let keys = String::from_utf8_lossy(&range.key);
         let below = if range.end.is_empty() { "" } else { " and all below" };
         let user = &self.user;
-        Error::Lacks(format!("user {user:?} needs a role with {right} on {keys:?}{below}"))
+        Error::MissingPermission(format!("user {user:?} needs a role with {permission} on {keys:?}{below}"))
     }
 }
 
-fn not_own(e: Error) -> Error {
+fn not_owner_error(e: Error) -> Error {
     match e.kind() {
-        Kind::PermissionDenied => Error::Lacks("the session is another user's".into()),
+        ErrorCode::PermissionDenied => Error::MissingPermission("the session is another user's".into()),
         _ => e,
     }
 }
@@ -55,7 +55,7 @@ impl Keyspace {
     /// none).
     pub(crate) async fn delegate<T>(
         &self,
-        needs: Needs,
+        required: RequiredPermissions,
         session: i64,
         work: impl Future<Output = Result<T>>,
     ) -> Result<T> {
@@ -65,50 +65,50 @@ impl Keyspace {
         if !users.enabled {
             return work.await;
         }
-        let asker = asker();
-        let user = match &asker.who {
-            _ if asker.delegation.is_some() => return work.await,
-            Who::User(id) => id.name().clone(),
-            Who::Nobody => return Err(Error::Nobody),
-            Who::Member => return work.await,
+        let caller = current_caller();
+        let user = match &caller.principal {
+            _ if caller.delegation.is_some() => return work.await,
+            Principal::User(id) => id.name().clone(),
+            Principal::Anonymous => return Err(Error::Anonymous),
+            Principal::Member => return work.await,
         };
-        let delegation = Arc::new(Delegation { user, needs });
+        let delegation = Arc::new(Delegation { user, required });
         delegation.permit(&users)?;
-        let delegated = asker.delegating(delegation);
+        let delegated = caller.with_delegation(delegation);
         let own = async {
             if session != 0 {
-                if session::known_here(self, session)?.is_none() {
+                if session::local_record(self, session)?.is_none() {
                     // The session may just have been opened through another member.
                     self.barrier().await?;
                 }
-                at_once(&asker, || self.permit_lease(session, Right::Write)).map_err(not_own)?;
+                run_as_caller_sync(&caller, || self.permit_lease(session, KeyPermission::Write)).map_err(not_owner_error)?;
             }
             work.await
         };
-        asked_by(delegated, own).await
+        run_as_caller(delegated, own).await
     }
 
     /// Like [`Keyspace::delegate`], for a streaming call. A task produces responses until it
     /// finishes or the user loses a permission.
-    pub(crate) fn answers<T: Send + 'static, F>(
+    pub(crate) fn delegate_stream<T: Send + 'static, F>(
         &self,
-        needs: Needs,
+        required: RequiredPermissions,
         session: i64,
         serve: impl FnOnce(Keyspace, Sender<Result<T>>) -> F,
-    ) -> Answers<T>
+    ) -> ResponseReceiver<T>
     where
         F: Future<Output = Result<()>> + Send + 'static,
     {
-        let (tx, rx) = mpsc::channel(ANSWERS_WAITING);
+        let (tx, rx) = mpsc::channel(RESPONSE_BUFFER);
         let (cell, serving) = (self.clone(), serve(self.clone(), tx.clone()));
         crate::access::spawn(async move {
             let served = async {
                 tokio::select! {
                     done = serving => done,
-                    refused = cell.withdrawn() => Err(refused),
+                    error = cell.wait_for_revocation() => Err(error),
                 }
             };
-            if let Err(why) = cell.delegate(needs, session, served).await {
+            if let Err(why) = cell.delegate(required, session, served).await {
                 let _ = tx.send(Err(why)).await;
             }
         });
@@ -116,17 +116,17 @@ impl Keyspace {
     }
 
     /// Waits until the current caller loses a required permission.
-    async fn withdrawn(&self) -> Error {
+    async fn wait_for_revocation(&self) -> Error {
         let mut changes = self.changes();
         while changes.changed().await.is_ok() {
             let users = self.users();
-            let refused = match asker().delegation {
+            let error = match current_caller().delegation {
                 Some(delegation) => delegation.permit(&users).err(),
                 // The call may have started before authentication was enabled.
-                None => authorize(&users, Action::Call(Need::User)).err(),
+                None => authorize(&users, AuthAction::Call(RequiredAccess::User)).err(),
             };
-            if let Some(refused) = refused {
-                return refused;
+            if let Some(error) = error {
+                return error;
             }
         }
         pending().await

@@ -1,18 +1,18 @@
 //! Leader election with priorities. The best healthy candidate enters the leader lock's queue when
 //! that lock is free.
 
-use crate::delegation::Answers;
+use crate::delegation::ResponseReceiver;
 use crate::lock::{
-    Acquired, check_name, check_owner, check_session, give_back, read_claims, to_see, to_take,
+    AcquiredLock, check_name, check_owner, check_session, release_entry, read_claims, read_permissions, acquire_permissions,
 };
-use crate::queue::Taken;
-use crate::readings::read;
-use crate::{Error, Keyspace, Kind, Result, Stamp, session, unix_ms};
+use crate::lock_queue::QueueTicket;
+use crate::queue_reads::read;
+use crate::{Error, Keyspace, ErrorCode, Result, ResponseMeta, session, unix_ms};
 use bytes::Bytes;
 use std::sync::Arc;
 use synod_coord::{
-    Candidate, CandidateRecord, Claim, Contender, Mode, Place, Sequencer, Step, Way, candidate_key,
-    candidates, contenders, holders, key_of, prefix_range, read_candidates, resign as leave_office,
+    Candidate, CandidateRecord, LockClaim, Contender, Mode, QueueEntry, Sequencer, AcquireStep, AcquireKind, candidate_key,
+    candidates_prefix, queue_prefix, holders, queue_key, prefix_range, read_candidates, resign as leave_office,
 };
 use synod_mvcc::{Command, DeleteRequest, KeyRange, Op, PutRequest, RangeRequest};
 use tokio::sync::mpsc::Sender;
@@ -21,7 +21,7 @@ use tokio::sync::mpsc::Sender;
 const CANDIDATES_MAX: i64 = 10_000;
 
 /// An election's queue and candidates, as this member sees them.
-pub(crate) struct Office {
+pub(crate) struct ElectionSnapshot {
     pub queue: Arc<Vec<Contender>>,
     pub candidates: Vec<Candidate>,
     pub revision: i64,
@@ -29,17 +29,17 @@ pub(crate) struct Office {
 
 /// Reads an election, queue first. Newer candidacies are harmless, because taking leadership is
 /// conditional on the older revision.
-pub(crate) async fn office(cell: &Keyspace, name: &[u8]) -> Result<Office> {
+pub(crate) async fn read_election(cell: &Keyspace, name: &[u8]) -> Result<ElectionSnapshot> {
     let (queue, revision) = read(cell, name).await?;
-    let range = prefix_range(&candidates(name));
+    let range = prefix_range(&candidates_prefix(name));
     let all = RangeRequest { range, limit: CANDIDATES_MAX, ..RangeRequest::default() };
     let (found, _) = cell.read(all).await?;
-    Ok(Office { queue, candidates: read_candidates(name, found.kvs), revision })
+    Ok(ElectionSnapshot { queue, candidates: read_candidates(name, found.kvs), revision })
 }
 
 /// A session's candidacy.
 #[derive(Clone, Debug, Default)]
-pub struct Stand {
+pub struct CandidacyRequest {
     /// The election's name.
     pub name: Bytes,
     /// The candidate's session.
@@ -55,16 +55,16 @@ pub struct Stand {
 }
 
 /// Registers or updates a candidacy.
-pub async fn stand(cell: &Keyspace, r: Stand) -> Result<Stamp> {
-    let (needs, session) = (to_take(&r.name), r.session);
-    cell.delegate(needs, session, stand_any(cell, r)).await
+pub async fn register_candidate(cell: &Keyspace, r: CandidacyRequest) -> Result<ResponseMeta> {
+    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    cell.delegate(needs, session, register_candidate_inner(cell, r)).await
 }
 
-async fn stand_any(cell: &Keyspace, r: Stand) -> Result<Stamp> {
+async fn register_candidate_inner(cell: &Keyspace, r: CandidacyRequest) -> Result<ResponseMeta> {
     check_name(cell, &r.name)?;
     check_session(r.session)?;
     check_owner(&r.owner)?;
-    let session = session::known(cell, r.session).await?.unwrap_or_default();
+    let session = session::lookup(cell, r.session).await?.unwrap_or_default();
     let record = CandidateRecord {
         owner: if r.owner.is_empty() { session.name } else { r.owner },
         priority: r.priority,
@@ -74,13 +74,13 @@ async fn stand_any(cell: &Keyspace, r: Stand) -> Result<Stamp> {
     };
     let (key, value) = (candidate_key(&r.name, r.session), record.encode());
     let put = PutRequest { key, value, lease: r.session, ..PutRequest::default() };
-    let done = cell.agree(&Command::Put(put)).await;
-    Ok(done.map_err(|e| e.over(r.session))?.1)
+    let done = cell.commit(&Command::Put(put)).await;
+    Ok(done.map_err(|e| e.or_no_session(r.session))?.1)
 }
 
 /// A candidate's request for leadership.
 #[derive(Clone, Debug, Default)]
-pub struct Campaign {
+pub struct CampaignRequest {
     /// The election's name.
     pub name: Bytes,
     /// The candidate's session.
@@ -92,75 +92,75 @@ pub struct Campaign {
 }
 
 /// Waits until this candidate is the leader.
-pub async fn campaign(cell: &Keyspace, r: Campaign) -> Result<Acquired> {
-    let (needs, session) = (to_take(&r.name), r.session);
-    cell.delegate(needs, session, campaign_any(cell, r)).await
+pub async fn campaign(cell: &Keyspace, r: CampaignRequest) -> Result<AcquiredLock> {
+    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    cell.delegate(needs, session, campaign_inner(cell, r)).await
 }
 
-async fn campaign_any(cell: &Keyspace, r: Campaign) -> Result<Acquired> {
+async fn campaign_inner(cell: &Keyspace, r: CampaignRequest) -> Result<AcquiredLock> {
     check_name(cell, &r.name)?;
     check_session(r.session)?;
-    let record = session::known(cell, r.session).await?.unwrap_or_default();
-    let claim = Claim::new(Mode::Exclusive, &record.name, unix_ms()).attempt(r.attempt);
+    let record = session::lookup(cell, r.session).await?.unwrap_or_default();
+    let claim = LockClaim::new(Mode::Exclusive, &record.name, unix_ms()).attempt(r.attempt);
     let (name, session, guard) = (r.name.to_vec(), r.session, record.guard());
-    let place = Place { name, session, guard, claim, value: Some(r.value) };
-    let mut taken = Taken::enter(cell, place, Way::Office).await?;
-    while taken.steps.step != Step::Held {
-        if let Err(e) = taken.turn(true).await {
-            if taken.steps.step == Step::Stranger {
-                session::known(cell, session).await?;
+    let entry = QueueEntry { name, session, guard, claim, value: Some(r.value) };
+    let mut ticket = QueueTicket::enter(cell, entry, AcquireKind::Election).await?;
+    while ticket.acquisition.step != AcquireStep::Held {
+        if let Err(e) = ticket.wait_turn(true).await {
+            if ticket.acquisition.step == AcquireStep::NotCandidate {
+                session::lookup(cell, session).await?;
             }
             return Err(e);
         }
-        taken = taken.run().await.map_err(|e| e.over(session))?;
+        ticket = ticket.run().await.map_err(|e| e.or_no_session(session))?;
     }
-    Ok(Acquired::by(cell, taken))
+    Ok(AcquiredLock::from_ticket(cell, ticket))
 }
 
 /// Waits until the queue or the candidates may have changed after `revision`.
-pub(crate) async fn changed(cell: &Keyspace, name: &[u8], revision: i64) -> Result<()> {
+pub(crate) async fn wait_for_change(cell: &Keyspace, name: &[u8], revision: i64) -> Result<()> {
     tokio::select! {
-        news = cell.news(prefix_range(&contenders(name)), revision + 1, false) => news,
-        news = cell.news(prefix_range(&candidates(name)), revision + 1, false) => news,
+        result = cell.wait_for_change_or_sync(prefix_range(&queue_prefix(name)), revision + 1, false) => result,
+        result = cell.wait_for_change_or_sync(prefix_range(&candidates_prefix(name)), revision + 1, false) => result,
     }
 }
 
 /// Updates the leader's value.
-pub async fn proclaim(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<Stamp> {
+pub async fn proclaim(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<ResponseMeta> {
     check_name(cell, &s.name)?;
-    cell.delegate(to_take(&s.name), s.session, proclaim_any(cell, s, value)).await
+    cell.delegate(acquire_permissions(&s.name), s.session, proclaim_inner(cell, s, value)).await
 }
 
-async fn proclaim_any(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<Stamp> {
+async fn proclaim_inner(cell: &Keyspace, s: &Sequencer, value: Bytes) -> Result<ResponseMeta> {
     if s.mode != Mode::Exclusive {
-        return Err(Error::Stale(s.clone()));
+        return Err(Error::StaleSequencer(s.clone()));
     }
-    let (key, lease) = (key_of(&s.name, s.session), s.session);
+    let (key, lease) = (queue_key(&s.name, s.session), s.session);
     let put = PutRequest { key, value, lease, ..PutRequest::default() };
     match cell.run_fenced(s, Op::Put(put)).await {
         Ok((_, at)) => Ok(at),
-        Err(e) if e.kind() == Kind::NotFound => Err(Error::Stale(s.clone())),
+        Err(e) if e.kind() == ErrorCode::NotFound => Err(Error::StaleSequencer(s.clone())),
         Err(e) => Err(e),
     }
 }
 
 /// Releases leadership and ends the candidacy.
-pub async fn resign(cell: &Keyspace, s: &Sequencer) -> Result<Stamp> {
+pub async fn resign(cell: &Keyspace, s: &Sequencer) -> Result<ResponseMeta> {
     check_name(cell, &s.name)?;
-    cell.delegate(to_take(&s.name), s.session, give_back(cell, s, leave_office)).await
+    cell.delegate(acquire_permissions(&s.name), s.session, release_entry(cell, s, leave_office)).await
 }
 
 /// Ends a candidacy.
-pub async fn withdraw(cell: &Keyspace, name: &[u8], session: i64) -> Result<Stamp> {
-    cell.delegate(to_take(name), session, withdraw_any(cell, name, session)).await
+pub async fn withdraw(cell: &Keyspace, name: &[u8], session: i64) -> Result<ResponseMeta> {
+    cell.delegate(acquire_permissions(name), session, withdraw_inner(cell, name, session)).await
 }
 
-async fn withdraw_any(cell: &Keyspace, name: &[u8], session: i64) -> Result<Stamp> {
+async fn withdraw_inner(cell: &Keyspace, name: &[u8], session: i64) -> Result<ResponseMeta> {
     check_name(cell, name)?;
     check_session(session)?;
     let range = KeyRange { key: candidate_key(name, session), end: Bytes::new() };
     let delete = Command::Delete(DeleteRequest { range, prev_kv: false });
-    Ok(cell.agree(&delete).await?.1)
+    Ok(cell.commit(&delete).await?.1)
 }
 
 /// The leader of an election.
@@ -180,7 +180,7 @@ pub struct Leader {
 
 /// An election's state, as reported to observers.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Seen {
+pub struct ElectionState {
     /// The current leader, if any.
     pub leader: Option<Leader>,
     /// The candidates, the best first.
@@ -188,35 +188,35 @@ pub struct Seen {
 }
 
 /// Streams the leader and the candidates, initially and after each change.
-pub fn observe(cell: &Keyspace, name: Bytes) -> Result<Answers<(Seen, Stamp)>> {
+pub fn observe(cell: &Keyspace, name: Bytes) -> Result<ResponseReceiver<(ElectionState, ResponseMeta)>> {
     check_name(cell, &name)?;
-    let needs = to_see(&name);
-    Ok(cell.answers(needs, 0, |cell, tx| async move { tell_news(&cell, &name, &tx).await }))
+    let needs = read_permissions(&name);
+    Ok(cell.delegate_stream(needs, 0, |cell, tx| async move { stream_changes(&cell, &name, &tx).await }))
 }
 
-async fn tell_news(cell: &Keyspace, name: &[u8], tx: &Sender<Result<(Seen, Stamp)>>) -> Result<()> {
+async fn stream_changes(cell: &Keyspace, name: &[u8], tx: &Sender<Result<(ElectionState, ResponseMeta)>>) -> Result<()> {
     cell.barrier().await?;
-    let mut told = None;
+    let mut last_sent = None;
     loop {
-        let mut office = office(cell, name).await?;
-        read_claims(cell, name, &mut Arc::make_mut(&mut office.queue)[..]).await?;
-        let leader = holders(&office.queue).next().map(|c| Leader {
+        let mut election = read_election(cell, name).await?;
+        read_claims(cell, name, &mut Arc::make_mut(&mut election.queue)[..]).await?;
+        let leader = holders(&election.queue).next().map(|c| Leader {
             session: c.kv.lease,
             token: c.kv.create_revision,
             value: c.kv.value.clone(),
             owner: c.claim.owner.clone(),
             since_ms: c.claim.held_ms,
         });
-        let seen = Seen { leader, candidates: office.candidates };
-        if told.as_ref() != Some(&seen) {
-            let at = cell.stamp(office.revision, cell.handle().term());
+        let seen = ElectionState { leader, candidates: election.candidates };
+        if last_sent.as_ref() != Some(&seen) {
+            let at = cell.response_meta(election.revision, cell.handle().term());
             if tx.send(Ok((seen.clone(), at))).await.is_err() {
                 return Ok(());
             }
-            told = Some(seen);
+            last_sent = Some(seen);
         }
         tokio::select! {
-            news = changed(cell, name, office.revision) => news?,
+            result = wait_for_change(cell, name, election.revision) => result?,
             () = tx.closed() => return Ok(()),
         }
     }

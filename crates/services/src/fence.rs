@@ -1,7 +1,7 @@
 //! Fenced writes, which succeed only while the sender holds a lock.
 
-use crate::lock::{place_of, to_see};
-use crate::{Error, Keyspace, Result, Stamp};
+use crate::lock::{read_claim, read_permissions};
+use crate::{Error, Keyspace, Result, ResponseMeta};
 use synod_coord::{Sequencer, fenced};
 use synod_mvcc::{Op, OpResult, Outcome, check_txn};
 
@@ -9,27 +9,27 @@ impl Keyspace {
     /// Rejects a sequencer whose queue entry is gone or has a different mode. The fencing
     /// transaction cannot compare the mode, but the mode never changes.
     pub(crate) async fn check_mode(&self, sequencer: &Sequencer) -> Result<()> {
-        let (mut found, _) = place_of(self, sequencer).await?;
+        let (mut found, _) = read_claim(self, sequencer).await?;
         if found.is_none() {
             // This member may be lagging.
             self.barrier().await?;
-            found = place_of(self, sequencer).await?.0;
+            found = read_claim(self, sequencer).await?.0;
         }
         match found {
             Some(claim) if claim.mode() == sequencer.mode => Ok(()),
-            _ => Err(Error::Stale(sequencer.clone())),
+            _ => Err(Error::StaleSequencer(sequencer.clone())),
         }
     }
 
     /// Applies an operation only if the sequencer is valid at commit time.
-    pub(crate) async fn run_fenced(&self, s: &Sequencer, op: Op) -> Result<(Outcome, Stamp)> {
-        self.delegate(to_see(&s.name), 0, self.check_mode(s)).await?;
+    pub(crate) async fn run_fenced(&self, s: &Sequencer, op: Op) -> Result<(Outcome, ResponseMeta)> {
+        self.delegate(read_permissions(&s.name), 0, self.check_mode(s)).await?;
         let txn = fenced(s, op);
         // Revalidate, because fencing adds a nesting level.
         check_txn(&txn, usize::MAX)?;
-        let (result, at) = self.run(txn).await?;
+        let (result, at) = self.commit_txn(txn).await?;
         if !result.succeeded {
-            return Err(Error::Stale(s.clone()));
+            return Err(Error::StaleSequencer(s.clone()));
         }
         let outcome = match result.responses.into_iter().next() {
             Some(OpResult::Put(prev)) => Outcome::Put(prev),

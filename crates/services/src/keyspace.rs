@@ -1,42 +1,42 @@
 //! The client-facing handle to a cell.
 
-use crate::containers::Containers;
+use crate::container_reaper::ContainerReaper;
 use crate::error::{LOCKED, STALE_USERS};
 use crate::file::FileMetrics;
-use crate::lease::Renewals;
-use crate::readings::Readings;
+use crate::lease::RenewalBatcher;
+use crate::queue_reads::QueueReads;
 use crate::sealing::{MasterKeys, Sealer};
-use crate::settling::Settling;
-use crate::silence::{SilenceMetrics, Silences};
-use crate::waiting::Waiters;
+use crate::txn_recovery::TxnRecovery;
+use crate::failure_detector::{SilenceMetrics, SilenceDetector};
+use crate::waiters::Waiters;
 use crate::{Error, LeaderJobs, Result, audit};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
-use synod_cell::Work;
-use synod_host::{Handle, RequestError};
-use synod_mvcc::{Command, FIRST_CELL, Outcome, TxnRequest, TxnResult, Users};
+use synod_cell::WriteRequest;
+use synod_host::{MemberHandle, RequestError};
+use synod_mvcc::{Command, FIRST_CELL, Outcome, TxnRequest, TxnResult, AuthStore};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 
 /// The timeout for keys locked by a cross-cell transaction.
-pub const LOCKED_WITHIN: Duration = Duration::from_secs(5);
+pub const LOCKED_KEY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The polling interval for changes to the cell directory and users.
-const CHANGES_EVERY: Duration = Duration::from_millis(200);
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The polling interval for leader changes.
-const LEADER_EVERY: Duration = Duration::from_millis(100);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of concurrent large reads.
-const LONG_READS: usize = 2;
+const LARGE_READS_MAX: usize = 2;
 
 /// Returns the backoff before rechecking a lock, which grows with the time already waited.
-pub fn pause(waited: Duration) -> Duration {
+pub fn lock_backoff(waited: Duration) -> Duration {
     (waited / 4).clamp(Duration::from_micros(500), Duration::from_millis(20))
 }
 
 /// A response header, which identifies the responding member and its revision.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Stamp {
+pub struct ResponseMeta {
     /// The cluster ID.
     pub cluster: u64,
     /// The member ID.
@@ -52,19 +52,19 @@ pub struct Stamp {
 pub struct Keyspace(Arc<Inner>);
 
 struct Inner {
-    handle: Handle,
+    handle: MemberHandle,
     /// The first cell, which stores the users.
-    first: Handle,
+    first: MemberHandle,
     request_bytes_max: usize,
     /// The other cells, created on first use.
     others: RwLock<BTreeMap<u32, Keyspace>>,
     waiters: Arc<Waiters>,
-    renewals: Renewals,
-    readings: Readings,
+    renewals: RenewalBatcher,
+    queue_reads: QueueReads,
     files: FileMetrics,
     silences: Arc<SilenceMetrics>,
     leadership: watch::Receiver<(u64, u64)>,
-    long_reads: Arc<Semaphore>,
+    large_reads: Arc<Semaphore>,
     /// Signals changes to the cell directory or users.
     changes: watch::Receiver<u64>,
     jobs: Arc<LeaderJobs>,
@@ -76,27 +76,27 @@ struct Inner {
 impl Keyspace {
     /// Creates the first cell's keyspace, with a size limit for commands. Call it within a runtime,
     /// on which it spawns its background tasks and leader jobs.
-    pub fn new(handle: Handle, request_bytes_max: usize) -> Keyspace {
+    pub fn new(handle: MemberHandle, request_bytes_max: usize) -> Keyspace {
         let sealer = Sealer::new(handle.clone(), MasterKeys::default());
         Keyspace::with_sealer(handle, request_bytes_max, sealer)
     }
 
     /// Like [`Keyspace::new`], for a node that may have master keys.
-    pub fn with_sealer(handle: Handle, request_bytes_max: usize, sealer: Sealer) -> Keyspace {
+    pub fn with_sealer(handle: MemberHandle, request_bytes_max: usize, sealer: Sealer) -> Keyspace {
         let silences = Arc::<SilenceMetrics>::default();
         let jobs = Arc::new(LeaderJobs::new(handle.clone()));
-        jobs.add(Silences(silences.clone()));
-        jobs.add(Settling(handle.clone()));
-        jobs.add(Containers);
+        jobs.add(SilenceDetector(silences.clone()));
+        jobs.add(TxnRecovery(handle.clone()));
+        jobs.add(ContainerReaper);
         let (tx, changes) = watch::channel(0);
         let mut tasks = JoinSet::new();
         tasks.spawn(follow_changes(handle.clone(), tx));
         let shared = (handle.clone(), silences, changes, jobs, sealer);
-        Keyspace::of(handle, request_bytes_max, shared, tasks)
+        Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
     }
 
-    fn of(
-        handle: Handle,
+    fn from_shared(
+        handle: MemberHandle,
         request_bytes_max: usize,
         (first, silences, changes, jobs, sealer): Shared,
         mut tasks: JoinSet<()>,
@@ -110,12 +110,12 @@ impl Keyspace {
             request_bytes_max,
             others: RwLock::default(),
             waiters,
-            renewals: Renewals::default(),
-            readings: Readings::default(),
+            renewals: RenewalBatcher::default(),
+            queue_reads: QueueReads::default(),
             files: FileMetrics::default(),
             silences,
             leadership,
-            long_reads: Arc::new(Semaphore::new(LONG_READS)),
+            large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
             changes,
             jobs,
             sealer,
@@ -124,13 +124,13 @@ impl Keyspace {
     }
 
     /// Returns this node's member of a cell.
-    pub fn handle_of(&self, number: u32) -> Result<Handle> {
+    pub fn handle_of(&self, number: u32) -> Result<MemberHandle> {
         let name = || self.handle().published().cells().name(number).to_owned();
-        self.handle().of_cell(number).ok_or_else(|| Error::Starting(name()))
+        self.handle().for_cell(number).ok_or_else(|| Error::Starting(name()))
     }
 
     /// Returns the keyspace of another cell that has a member on this node.
-    pub fn of_cell(&self, number: u32) -> Result<Keyspace> {
+    pub fn for_cell(&self, number: u32) -> Result<Keyspace> {
         let handle = self.handle_of(number)?;
         let others = self.0.others.read().unwrap_or_else(|e| e.into_inner());
         if let Some(cell) = others.get(&number) {
@@ -140,15 +140,15 @@ impl Keyspace {
         let Inner { first, silences, changes, jobs, sealer, .. } = &*self.0;
         let shared =
             (first.clone(), silences.clone(), changes.clone(), jobs.clone(), sealer.clone());
-        let cell = Keyspace::of(handle, self.0.request_bytes_max, shared, JoinSet::new());
+        let cell = Keyspace::from_shared(handle, self.0.request_bytes_max, shared, JoinSet::new());
         let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
         // Drop the keyspaces of removed cells.
-        others.retain(|number, _| self.0.handle.of_cell(*number).is_some());
+        others.retain(|number, _| self.0.handle.for_cell(*number).is_some());
         Ok(others.entry(number).or_insert(cell).clone())
     }
 
     /// Returns this node's member of the cell.
-    pub fn handle(&self) -> &Handle {
+    pub fn handle(&self) -> &MemberHandle {
         &self.0.handle
     }
 
@@ -158,12 +158,12 @@ impl Keyspace {
     }
 
     /// Returns the users and roles, which all cells share.
-    pub fn users(&self) -> Arc<Users> {
+    pub fn users(&self) -> Arc<AuthStore> {
         self.0.first.published().users().clone()
     }
 
     /// Returns this node's member of the first cell.
-    pub(crate) fn first(&self) -> &Handle {
+    pub(crate) fn first_cell(&self) -> &MemberHandle {
         &self.0.first
     }
 
@@ -173,9 +173,9 @@ impl Keyspace {
     }
 
     /// Waits until this node's users have caught up with the user revision that this cell has seen.
-    pub(crate) async fn learn_users(&self) -> Result<()> {
-        let heard = || self.0.handle.published().users().revision;
-        if self.has_users() || heard() <= self.users().revision {
+    pub(crate) async fn sync_users(&self) -> Result<()> {
+        let seen_revision = || self.0.handle.published().users().revision;
+        if self.has_users() || seen_revision() <= self.users().revision {
             return Ok(());
         }
         Ok(self.0.first.barrier().await?)
@@ -195,18 +195,18 @@ impl Keyspace {
         &self.0.waiters
     }
 
-    pub(crate) fn renewals(&self) -> &Renewals {
+    pub(crate) fn renewals(&self) -> &RenewalBatcher {
         &self.0.renewals
     }
 
     /// Returns the in-flight reads of lock queues.
-    pub(crate) fn readings(&self) -> &Readings {
-        &self.0.readings
+    pub(crate) fn queue_reads(&self) -> &QueueReads {
+        &self.0.queue_reads
     }
 
     /// Returns the semaphore that limits large reads.
-    pub(crate) fn long_reads(&self) -> &Arc<Semaphore> {
-        &self.0.long_reads
+    pub(crate) fn large_reads(&self) -> &Arc<Semaphore> {
+        &self.0.large_reads
     }
 
     /// Returns the file metrics.
@@ -225,70 +225,70 @@ impl Keyspace {
     }
 
     /// Returns a response header for this revision and term.
-    pub fn stamp(&self, revision: i64, term: u64) -> Stamp {
+    pub fn response_meta(&self, revision: i64, term: u64) -> ResponseMeta {
         let (cluster, member) = (self.0.handle.cluster_id(), self.0.handle.id().0);
-        Stamp { cluster, member, revision, term }
+        ResponseMeta { cluster, member, revision, term }
     }
 
     /// Returns a response header for the current revision.
-    pub fn stamp_now(&self) -> Stamp {
-        self.stamp(self.0.handle.published().revision(), self.0.handle.term())
+    pub fn current_meta(&self) -> ResponseMeta {
+        self.response_meta(self.0.handle.published().revision(), self.0.handle.term())
     }
 
     /// Fails on a learner, which serves only serializable reads and status.
-    pub fn refuse_on_learner(&self) -> Result<()> {
+    pub fn reject_on_learner(&self) -> Result<()> {
         if self.0.handle.is_learner() { Err(Error::Learner) } else { Ok(()) }
     }
 
     /// Authorizes and commits a command, and returns its outcome.
-    pub async fn agree(&self, command: &Command) -> Result<(Outcome, Stamp)> {
-        let permit = |users: &Users| match users.enabled {
+    pub async fn commit(&self, command: &Command) -> Result<(Outcome, ResponseMeta)> {
+        let permit = |users: &AuthStore| match users.enabled {
             true => self.permit_command(users, command),
             false => Ok(()),
         };
-        self.agree_within(command, self.0.request_bytes_max, permit).await
+        self.commit_with_limit(command, self.0.request_bytes_max, permit).await
     }
 
-    /// Like [`Keyspace::agree`], for a subsystem with its own permissions, which apply even with
+    /// Like [`Keyspace::commit`], for a subsystem with its own permissions, which apply even with
     /// authentication disabled. `permit` checks them, and runs again if users change in the
     /// meantime.
-    pub async fn agree_if(
+    pub async fn commit_if_permitted(
         &self,
         command: &Command,
-        permit: impl Fn(&Users) -> Result<()>,
-    ) -> Result<(Outcome, Stamp)> {
-        self.agree_within(command, usize::MAX, permit).await
+        permit: impl Fn(&AuthStore) -> Result<()>,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        self.commit_with_limit(command, usize::MAX, permit).await
     }
 
-    async fn agree_within(
+    async fn commit_with_limit(
         &self,
         command: &Command,
-        most: usize,
-        permit: impl Fn(&Users) -> Result<()>,
-    ) -> Result<(Outcome, Stamp)> {
-        self.refuse_on_learner()?;
-        let encoded = self.checked(command, &permit)?;
-        if encoded.len() > most {
+        max_bytes: usize,
+        permit: impl Fn(&AuthStore) -> Result<()>,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        self.reject_on_learner()?;
+        let encoded = self.authorize_and_encode(command, &permit)?;
+        if encoded.len() > max_bytes {
             return Err(Error::TooLarge);
         }
         let mut done = self.propose(encoded).await;
         if done.as_ref().is_err_and(|why| *why == STALE_USERS) {
             // Users have changed, so authorize again.
-            self.learn_users().await?;
-            done = self.propose(self.checked(command, &permit)?).await;
+            self.sync_users().await?;
+            done = self.propose(self.authorize_and_encode(command, &permit)?).await;
         }
-        audit::agreed(command, &done);
+        audit::log_command(command, &done);
         let (outcome, revision, term) = done?;
-        Ok((outcome, self.stamp(revision, term)))
+        Ok((outcome, self.response_meta(revision, term)))
     }
 
     /// Proposes a command, retrying while a cross-cell transaction locks its keys.
     async fn propose(&self, command: Bytes) -> Result<(Outcome, i64, u64), RequestError> {
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let done = self.0.handle.propose(Work::Command(command.clone())).await;
-            if done.as_ref().is_err_and(|why| *why == LOCKED) && begun.elapsed() < LOCKED_WITHIN {
-                tokio::time::sleep(pause(begun.elapsed())).await;
+            let done = self.0.handle.propose(WriteRequest::Command(command.clone())).await;
+            if done.as_ref().is_err_and(|why| *why == LOCKED) && started.elapsed() < LOCKED_KEY_TIMEOUT {
+                tokio::time::sleep(lock_backoff(started.elapsed())).await;
                 continue;
             }
             return done;
@@ -296,8 +296,8 @@ impl Keyspace {
     }
 
     /// Commits a transaction and returns its result.
-    pub(crate) async fn run(&self, txn: TxnRequest) -> Result<(TxnResult, Stamp)> {
-        match self.agree(&Command::Txn(txn)).await? {
+    pub(crate) async fn commit_txn(&self, txn: TxnRequest) -> Result<(TxnResult, ResponseMeta)> {
+        match self.commit(&Command::Txn(txn)).await? {
             (Outcome::Txn(result), at) => Ok((result, at)),
             (other, _) => Err(Error::unexpected(&other)),
         }
@@ -306,18 +306,18 @@ impl Keyspace {
 
 /// The state shared by all cells of a node: the first cell's member, silence metrics, the change
 /// channel, leader jobs and the sealer.
-type Shared = (Handle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
+type Shared = (MemberHandle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
 
 /// Polls the cell directory and users, and counts their changes.
-async fn follow_changes(first: Handle, changes: watch::Sender<u64>) {
-    let look = || {
+async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
+    let sample = || {
         let published = first.published();
         (published.cells().clone(), published.users().revision)
     };
-    let mut known = look();
+    let mut known = sample();
     while !changes.is_closed() {
-        tokio::time::sleep(CHANGES_EVERY).await;
-        let now = look();
+        tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+        let now = sample();
         if now != known {
             known = now;
             changes.send_modify(|count| *count += 1);
@@ -326,12 +326,12 @@ async fn follow_changes(first: Handle, changes: watch::Sender<u64>) {
 }
 
 /// Polls the term and leader ID (0 if unknown) until all receivers are dropped.
-fn follow_leader(handle: Handle) -> watch::Receiver<(u64, u64)> {
+fn follow_leader(handle: MemberHandle) -> watch::Receiver<(u64, u64)> {
     let now = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
     let (tx, rx) = watch::channel(now());
     tokio::spawn(async move {
         while !tx.is_closed() {
-            tokio::time::sleep(LEADER_EVERY).await;
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
             let seen = now();
             tx.send_if_modified(|known| std::mem::replace(known, seen) != seen);
         }

@@ -19,48 +19,48 @@ pub mod access;
 pub mod audit;
 pub mod cells;
 mod compaction;
-mod containers;
+mod container_reaper;
 pub mod deadlock;
 mod delegation;
 pub mod election;
 mod error;
 mod fence;
 pub mod file;
-mod hub;
+mod watch_hub;
 mod keyspace;
-mod leader;
+mod leader_jobs;
 pub mod lease;
 pub mod lock;
 pub mod login;
 pub mod members;
-mod page;
-pub mod plain;
-mod queue;
+mod metrics;
+pub mod etcd_concurrency;
+mod lock_queue;
 mod read;
-mod readings;
+mod queue_reads;
 pub mod registry;
 pub mod resource;
 pub mod sealing;
 pub mod session;
-mod settling;
-mod silence;
+mod txn_recovery;
+mod failure_detector;
 pub mod snapshot;
 pub mod transactions;
 pub mod users;
-mod waiting;
+mod waiters;
 mod write;
 pub mod znode;
 
-pub use compaction::Compaction;
-pub use delegation::Answers;
+pub use compaction::AutoCompaction;
+pub use delegation::ResponseReceiver;
 pub use error::Error;
-pub use hub::{Hub, HubCounts};
-pub use keyspace::{Keyspace, LOCKED_WITHIN, Stamp, pause};
-pub use leader::{JobCounts, LeaderJob, LeaderJobs};
-pub use page::METRICS;
-pub use silence::SilenceMetrics;
-pub use synod_coord::Kind;
-pub use write::Credentials;
+pub use watch_hub::{WatchHub, WatchHubStats};
+pub use keyspace::{Keyspace, LOCKED_KEY_TIMEOUT, ResponseMeta, lock_backoff};
+pub use leader_jobs::{LeaderJobMetrics, LeaderJob, LeaderJobs};
+pub use metrics::METRICS;
+pub use failure_detector::SilenceMetrics;
+pub use synod_coord::ErrorCode;
+pub use write::WriteCredentials;
 
 use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::task::JoinHandle;
@@ -74,9 +74,9 @@ pub(crate) fn unix_ms() -> u64 {
 }
 
 /// A task that is aborted on drop.
-pub(crate) struct Task(pub JoinHandle<()>);
+pub(crate) struct AbortOnDrop(pub JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }

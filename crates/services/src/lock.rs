@@ -1,18 +1,18 @@
 //! Locks with sequencers that prove ownership.
 
 use crate::access::spawn;
-use crate::delegation::Needs;
-use crate::queue::Taken;
-use crate::readings::read;
-use crate::{Error, Keyspace, Kind, Result, Stamp, session, unix_ms};
+use crate::delegation::RequiredPermissions;
+use crate::lock_queue::QueueTicket;
+use crate::queue_reads::read;
+use crate::{Error, Keyspace, ErrorCode, Result, ResponseMeta, session, unix_ms};
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_coord::{
-    Claim, Contender, Mode, Place, Sequencer, Standing, Step, Way, claim_key, delays, holders,
-    is_reserved, key_of, keys_of_lock, leave, standing, would_hold,
+    LockClaim, Contender, Mode, QueueEntry, Sequencer, QueueStatus, AcquireStep, AcquireKind, claim_key, delaying_guards, holders,
+    is_reserved, queue_key, keys_of_lock, leave, queue_status, would_hold,
 };
-use synod_mvcc::{KeyRange, KeyValue, Right, TxnRequest};
+use synod_mvcc::{KeyRange, KeyValue, KeyPermission, TxnRequest};
 
 /// Maximum length of a lock name, in bytes.
 const NAME_BYTES_MAX: usize = 1_024;
@@ -20,12 +20,12 @@ const NAME_BYTES_MAX: usize = 1_024;
 const OWNER_BYTES_MAX: usize = 256;
 
 /// Maximum candidates whose claims are looked up.
-const CANDIDATES_TOLD: usize = 100;
+const CLAIM_LOOKUPS_MAX: usize = 100;
 
 /// Validates a lock name.
 pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
     let range = KeyRange { key: Bytes::copy_from_slice(name), ..KeyRange::default() };
-    if let Some(other) = crate::cells::of_range(cell, &range)? {
+    if let Some(other) = crate::cells::route_range(cell, &range)? {
         let published = cell.handle().published();
         let other = published.cells().name(other);
         return Err(Error::Invalid(format!(
@@ -37,11 +37,11 @@ pub(crate) fn check_name(cell: &Keyspace, name: &[u8]) -> Result<()> {
         let why = format!("a lock's name has from 1 to {NAME_BYTES_MAX} bytes");
         return Err(Error::Invalid(why));
     }
-    not_reserved(name)
+    check_not_reserved(name)
 }
 
 /// Rejects a lock name or queue key that is reserved for Synod.
-pub(crate) fn not_reserved(name: &[u8]) -> Result<()> {
+pub(crate) fn check_not_reserved(name: &[u8]) -> Result<()> {
     match is_reserved(name) {
         true => Err(Error::Invalid("names below synod/ are Synod's own".into())),
         false => Ok(()),
@@ -63,18 +63,18 @@ pub(crate) fn check_owner(owner: &str) -> Result<()> {
 }
 
 /// Returns the permissions for acquiring a lock.
-pub(crate) fn to_take(name: &[u8]) -> Needs {
-    vec![(keys_of_lock(name), Right::Write)]
+pub(crate) fn acquire_permissions(name: &[u8]) -> RequiredPermissions {
+    vec![(keys_of_lock(name), KeyPermission::Write)]
 }
 
 /// Returns the permissions for inspecting a lock.
-pub(crate) fn to_see(name: &[u8]) -> Needs {
-    vec![(keys_of_lock(name), Right::Read)]
+pub(crate) fn read_permissions(name: &[u8]) -> RequiredPermissions {
+    vec![(keys_of_lock(name), KeyPermission::Read)]
 }
 
 /// A request to acquire a lock.
 #[derive(Clone, Debug, Default)]
-pub struct Acquire {
+pub struct AcquireRequest {
     /// The lock's name.
     pub name: Bytes,
     /// The acquiring session.
@@ -82,7 +82,7 @@ pub struct Acquire {
     /// Exclusive or shared.
     pub mode: Mode,
     /// Whether to fail instead of waiting.
-    pub only_try: bool,
+    pub try_only: bool,
     /// The timeout in milliseconds, or 0 to wait indefinitely.
     pub wait_ms: u64,
     /// The client's number for this acquisition, which lets a retry resume it, or 0.
@@ -95,29 +95,29 @@ pub struct Acquire {
 
 /// A lock that was acquired.
 #[derive(Clone, Debug)]
-pub struct Acquired {
+pub struct AcquiredLock {
     /// The proof of ownership.
     pub sequencer: Sequencer,
     /// The holder's key in the queue.
     pub key: Bytes,
     /// The response header.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
-impl Acquired {
+impl AcquiredLock {
     /// Keeps the granted queue entry and builds the response.
-    pub(crate) fn by(cell: &Keyspace, taken: Taken) -> Acquired {
-        Acquired { sequencer: taken.steps.sequencer(), at: cell.stamp_now(), key: taken.keep() }
+    pub(crate) fn from_ticket(cell: &Keyspace, ticket: QueueTicket) -> AcquiredLock {
+        AcquiredLock { sequencer: ticket.acquisition.sequencer(), at: cell.current_meta(), key: ticket.keep() }
     }
 }
 
 /// Acquires a lock for a session of the caller's.
-pub async fn acquire(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
-    let (needs, session) = (to_take(&r.name), r.session);
-    cell.delegate(needs, session, acquire_any(cell, r)).await
+pub async fn acquire(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLock> {
+    let (needs, session) = (acquire_permissions(&r.name), r.session);
+    cell.delegate(needs, session, acquire_inner(cell, r)).await
 }
 
-async fn acquire_any(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
+async fn acquire_inner(cell: &Keyspace, r: AcquireRequest) -> Result<AcquiredLock> {
     check_name(cell, &r.name)?;
     check_session(r.session)?;
     check_owner(&r.owner)?;
@@ -126,140 +126,140 @@ async fn acquire_any(cell: &Keyspace, r: Acquire) -> Result<Acquired> {
         let why = "a candidate of an election, which has a value, cannot share the office";
         return Err(Error::Invalid(why.into()));
     }
-    let record = session::known(cell, r.session).await?.unwrap_or_default();
+    let record = session::lookup(cell, r.session).await?.unwrap_or_default();
     let owner = if r.owner.is_empty() { &record.name } else { &r.owner };
-    let claim = Claim::new(mode, owner, unix_ms()).attempt(r.attempt);
+    let claim = LockClaim::new(mode, owner, unix_ms()).attempt(r.attempt);
     let value = (!r.value.is_empty()).then_some(r.value);
     let (name, session, guard) = (r.name.to_vec(), r.session, record.guard());
-    if r.only_try {
-        look_first(cell, &name, session, mode).await?;
+    if r.try_only {
+        fail_if_held(cell, &name, session, mode).await?;
     }
-    let place = Place { name, session, guard, claim, value };
-    let taken = Taken::enter(cell, place, Way::Lock).await;
-    let mut taken = taken.map_err(|e| e.over(session))?;
-    if let Err(e) = wait_within(cell, &mut taken, r.only_try, r.wait_ms).await {
+    let entry = QueueEntry { name, session, guard, claim, value };
+    let ticket = QueueTicket::enter(cell, entry, AcquireKind::Lock).await;
+    let mut ticket = ticket.map_err(|e| e.or_no_session(session))?;
+    if let Err(e) = wait_with_timeout(cell, &mut ticket, r.try_only, r.wait_ms).await {
         // Keep the entry if a retry can resume it, so that a client does not lose its position
         // because its member lost the quorum.
-        if e.kind() == Kind::Unavailable && r.attempt != 0 {
-            taken.steps.keep();
+        if e.kind() == ErrorCode::Unavailable && r.attempt != 0 {
+            ticket.acquisition.keep();
         }
-        taken.give_up().await?;
+        ticket.withdraw().await?;
         return Err(e);
     }
-    let taken = taken.run().await?;
-    if let Some(note) = taken.steps.note(unix_ms()) {
+    let ticket = ticket.run().await?;
+    if let Some(note) = ticket.acquisition.grant_time_txn(unix_ms()) {
         let cell = cell.clone();
         spawn(async move {
-            if let Err(e) = cell.run(note).await {
+            if let Err(e) = cell.commit_txn(note).await {
                 tracing::debug!(error = %e, "noting since when a lock is held failed");
             }
         });
     }
-    Ok(Acquired::by(cell, taken))
+    Ok(AcquiredLock::from_ticket(cell, ticket))
 }
 
 /// Fails a try-lock on a held lock without writing anything.
-async fn look_first(cell: &Keyspace, name: &[u8], session: i64, mode: Mode) -> Result<()> {
+async fn fail_if_held(cell: &Keyspace, name: &[u8], session: i64, mode: Mode) -> Result<()> {
     cell.barrier().await?;
     let (queue, _) = read(cell, name).await?;
     // The session's entry may be from an earlier attempt of the same call.
-    let own = key_of(name, session);
+    let own = queue_key(name, session);
     if queue.iter().any(|c| c.kv.key == own) || would_hold(&queue, mode) {
         return Ok(());
     }
-    Err(Error::Held(held_by(name, &queue)))
+    Err(Error::LockHeld(held_message(name, &queue)))
 }
 
 /// Waits for the lock until the requested timeout.
-async fn wait_within(
+async fn wait_with_timeout(
     cell: &Keyspace,
-    taken: &mut Taken,
-    only_try: bool,
+    ticket: &mut QueueTicket,
+    try_only: bool,
     wait_ms: u64,
 ) -> Result<()> {
-    let session = taken.steps.place.session;
+    let session = ticket.acquisition.entry.session;
     let turn = async {
-        match taken.turn(!only_try).await {
+        match ticket.wait_turn(!try_only).await {
             Err(Error::Expired) => {
                 // Either the session ended or another call withdrew the entry.
-                session::known(cell, session).await?;
+                session::lookup(cell, session).await?;
                 Err(Error::Unavailable("another call gave the place up; ask again".into()))
             }
             done => done,
         }
     };
-    let within = match wait_ms {
-        ms @ 1.. if !only_try => Duration::from_millis(ms),
+    let timeout = match wait_ms {
+        ms @ 1.. if !try_only => Duration::from_millis(ms),
         _ => Duration::MAX,
     };
-    let in_time = tokio::time::timeout(within, turn).await.ok().transpose()?.is_some();
-    if in_time && !matches!(taken.steps.step, Step::Wait(..)) {
+    let in_time = tokio::time::timeout(timeout, turn).await.ok().transpose()?.is_some();
+    if in_time && !matches!(ticket.acquisition.step, AcquireStep::Wait(..)) {
         return Ok(());
     }
-    let name = &taken.steps.place.name;
-    let why = held_by(name, &read(cell, name).await?.0);
+    let name = &ticket.acquisition.entry.name;
+    let why = held_message(name, &read(cell, name).await?.0);
     Err(match in_time {
-        true => Error::Held(why),
+        true => Error::LockHeld(why),
         false => Error::TimedOut(format!("{why}; waited {wait_ms} ms")),
     })
 }
 
 /// Releases the lock that a sequencer holds.
-pub async fn release(cell: &Keyspace, s: &Sequencer) -> Result<Stamp> {
+pub async fn release(cell: &Keyspace, s: &Sequencer) -> Result<ResponseMeta> {
     check_name(cell, &s.name)?;
-    cell.delegate(to_take(&s.name), s.session, give_back(cell, s, leave)).await
+    cell.delegate(acquire_permissions(&s.name), s.session, release_entry(cell, s, leave)).await
 }
 
 /// Releases a sequencer's queue entry with the transaction that `by` builds.
-pub(crate) async fn give_back(
+pub(crate) async fn release_entry(
     cell: &Keyspace,
     s: &Sequencer,
-    by: fn(&Place, i64) -> TxnRequest,
-) -> Result<Stamp> {
-    let record = session::known(cell, s.session).await;
+    by: fn(&QueueEntry, i64) -> TxnRequest,
+) -> Result<ResponseMeta> {
+    let record = session::lookup(cell, s.session).await;
     let guard = match record {
         Ok(record) => record.map_or(0, |r| r.guard()),
-        Err(e) if e.kind() == Kind::NotFound => return Err(Error::Stale(s.clone())),
+        Err(e) if e.kind() == ErrorCode::NotFound => return Err(Error::StaleSequencer(s.clone())),
         Err(e) => return Err(e),
     };
-    let (name, claim) = (s.name.clone(), Claim::default());
+    let (name, claim) = (s.name.clone(), LockClaim::default());
     // Treat it as a candidate's entry, so that any separate claim is deleted too.
     let value = Some(Bytes::new());
-    let place = Place { name, session: s.session, guard, claim, value };
-    let (left, at) = cell.run(by(&place, s.token)).await?;
-    if left.succeeded { Ok(at) } else { Err(Error::Stale(s.clone())) }
+    let entry = QueueEntry { name, session: s.session, guard, claim, value };
+    let (left, at) = cell.commit_txn(by(&entry, s.token)).await?;
+    if left.succeeded { Ok(at) } else { Err(Error::StaleSequencer(s.clone())) }
 }
 
 /// Returns whether a sequencer is valid.
-pub async fn check(cell: &Keyspace, s: &Sequencer) -> Result<(bool, Stamp)> {
+pub async fn check(cell: &Keyspace, s: &Sequencer) -> Result<(bool, ResponseMeta)> {
     check_name(cell, &s.name)?;
-    cell.delegate(to_see(&s.name), 0, check_any(cell, s)).await
+    cell.delegate(read_permissions(&s.name), 0, check_inner(cell, s)).await
 }
 
-async fn check_any(cell: &Keyspace, s: &Sequencer) -> Result<(bool, Stamp)> {
+async fn check_inner(cell: &Keyspace, s: &Sequencer) -> Result<(bool, ResponseMeta)> {
     cell.barrier().await?;
-    let (found, at) = place_of(cell, s).await?;
-    let good = match found {
+    let (found, at) = read_claim(cell, s).await?;
+    let is_valid = match found {
         Some(claim) if claim.mode() != s.mode => false,
         // A granted lock is held as long as its key exists.
         Some(claim) if claim.held_ms > 0 => true,
         // The grant may not have been recorded yet.
         Some(_) => {
             let (queue, _) = read(cell, &s.name).await?;
-            standing(&queue, &key_of(&s.name, s.session), s.token) == Standing::Holds
+            queue_status(&queue, &queue_key(&s.name, s.session), s.token) == QueueStatus::Holds
         }
         None => false,
     };
-    Ok((good, at))
+    Ok((is_valid, at))
 }
 
 /// Returns the claim of a sequencer's queue entry, or `None` if the entry is gone or has not
 /// reached this member.
-pub(crate) async fn place_of(cell: &Keyspace, s: &Sequencer) -> Result<(Option<Claim>, Stamp)> {
-    let (found, at) = cell.read_one(key_of(&s.name, s.session)).await?;
+pub(crate) async fn read_claim(cell: &Keyspace, s: &Sequencer) -> Result<(Option<LockClaim>, ResponseMeta)> {
+    let (found, at) = cell.read_one(queue_key(&s.name, s.session)).await?;
     let mine = |kv: &KeyValue| kv.create_revision == s.token && kv.lease == s.session;
     let Some(kv) = found.filter(mine) else { return Ok((None, at)) };
-    let claim = Claim::decode(&kv.value);
+    let claim = LockClaim::decode(&kv.value);
     let guards = claim.guards().is_some();
     let mut queue = [Contender { kv, claim }];
     read_claims(cell, &s.name, &mut queue).await?;
@@ -274,18 +274,18 @@ pub(crate) async fn read_claims(
     queue: &mut [Contender],
 ) -> Result<()> {
     let candidates = queue.iter_mut().filter(|c| c.claim.asked_ms == 0 && c.kv.lease != 0);
-    for c in candidates.take(CANDIDATES_TOLD) {
+    for c in candidates.take(CLAIM_LOOKUPS_MAX) {
         let (found, _) = cell.read_one(claim_key(name, c.kv.lease)).await?;
         // Ignore a key that is not attached to the same session.
         let own = found.filter(|kv| kv.lease == c.kv.lease);
-        c.claim = own.map_or_else(Claim::default, |kv| Claim::decode(&kv.value));
+        c.claim = own.map_or_else(LockClaim::default, |kv| LockClaim::decode(&kv.value));
     }
     Ok(())
 }
 
 /// A description of a lock's queue.
 #[derive(Clone, Debug)]
-pub struct Described {
+pub struct LockDescription {
     /// The exclusive holder or the shared holders.
     pub holders: Vec<Contender>,
     /// The waiting contenders.
@@ -293,15 +293,15 @@ pub struct Described {
     /// The guards that enforce the lock-delay of lost sessions.
     pub delays: Vec<Contender>,
     /// The response header.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
 /// Returns a lock's holders and waiters.
-pub async fn describe(cell: &Keyspace, name: &[u8]) -> Result<Described> {
-    cell.delegate(to_see(name), 0, describe_any(cell, name)).await
+pub async fn describe(cell: &Keyspace, name: &[u8]) -> Result<LockDescription> {
+    cell.delegate(read_permissions(name), 0, describe_inner(cell, name)).await
 }
 
-async fn describe_any(cell: &Keyspace, name: &[u8]) -> Result<Described> {
+async fn describe_inner(cell: &Keyspace, name: &[u8]) -> Result<LockDescription> {
     check_name(cell, name)?;
     cell.barrier().await?;
     let (queue, revision) = read(cell, name).await?;
@@ -310,19 +310,19 @@ async fn describe_any(cell: &Keyspace, name: &[u8]) -> Result<Described> {
     let held: Vec<i64> = holders(&queue).map(|c| c.kv.create_revision).collect();
     let waits =
         |c: &&Contender| c.claim.guards().is_none() && !held.contains(&c.kv.create_revision);
-    Ok(Described {
+    Ok(LockDescription {
         holders: holders(&queue).cloned().collect(),
         waiters: queue.iter().filter(waits).cloned().collect(),
-        delays: delays(&queue).cloned().collect(),
-        at: cell.stamp(revision, cell.handle().term()),
+        delays: delaying_guards(&queue).cloned().collect(),
+        at: cell.response_meta(revision, cell.handle().term()),
     })
 }
 
 /// Explains why a lock is unavailable.
-fn held_by(name: &[u8], queue: &[Contender]) -> String {
+fn held_message(name: &[u8], queue: &[Contender]) -> String {
     let name = String::from_utf8_lossy(name);
     let first = holders(queue).next();
-    match (first, delays(queue).next()) {
+    match (first, delaying_guards(queue).next()) {
         (Some(c), _) if c.kv.lease == 0 => format!(
             "key {:?} holds lock {name:?}, and no lease ends it",
             String::from_utf8_lossy(&c.kv.key)

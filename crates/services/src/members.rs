@@ -1,12 +1,12 @@
 //! Cluster membership changes.
 
-use crate::access::spawn_own;
-use crate::{Error, Keyspace, Kind, Result, audit};
+use crate::access::spawn_as_member;
+use crate::{Error, Keyspace, ErrorCode, Result, audit};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_base::{NodeId, hash64};
-use synod_cell::{Failure, Work};
+use synod_cell::{RequestFailure, WriteRequest};
 use synod_consensus::{Change, Refusal};
 use synod_host::RequestError;
 use synod_mvcc::{Command, MemberInfo, TxnRequest};
@@ -14,32 +14,32 @@ use synod_mvcc::{Command, MemberInfo, TxnRequest};
 /// Maximum number of learners, as in etcd. Each costs the leader a copy of the log.
 const LEARNERS_MAX: usize = 1;
 /// The timeout for a previous change to finish.
-const CHANGE_WAITS: Duration = Duration::from_secs(5);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum backoff between attempts at automatic promotion.
-const PROMOTE_EVERY: Duration = Duration::from_millis(500);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const PROMOTE_BACKOFF_MAX: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 const BAD_URLS: Error =
-    Error::Etcd(Kind::InvalidArgument, "etcdserver: given member URLs are invalid");
+    Error::Etcd(ErrorCode::InvalidArgument, "etcdserver: given member URLs are invalid");
 const URLS_EXIST: Error =
-    Error::Etcd(Kind::FailedPrecondition, "etcdserver: Peer URLs already exists");
+    Error::Etcd(ErrorCode::FailedPrecondition, "etcdserver: Peer URLs already exists");
 const TOO_MANY_LEARNERS: Error =
-    Error::Etcd(Kind::FailedPrecondition, "etcdserver: too many learner members in cluster");
+    Error::Etcd(ErrorCode::FailedPrecondition, "etcdserver: too many learner members in cluster");
 
 /// Adds a member with these peer URLs and returns its ID. With `learns`, it is a learner until
 /// promoted.
-pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Result<NodeId> {
+pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, is_learner: bool) -> Result<NodeId> {
     cell.barrier().await?;
     check_urls(cell, &peer_urls, None)?;
-    until_promoted(cell).await?;
+    wait_for_promotions(cell).await?;
     let membership = cell.handle().status().consensus.membership.clone();
-    let life = getrandom::u64().map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
-    let id = NodeId(hash64(&[peer_urls.join(",").as_bytes(), &life.to_le_bytes()]).max(1));
+    let nonce = getrandom::u64().map_err(|e| Error::Internal(format!("no entropy: {e}")))?;
+    let id = NodeId(hash64(&[peer_urls.join(",").as_bytes(), &nonce.to_le_bytes()]).max(1));
     let mut add = Change::default();
     // The new quorum applies as soon as it is proposed. A single voter would wait for a member that
     // cannot start until the change commits, so add that member as a learner first.
-    let learns_first = !learns && membership.voters.len() == 1;
-    if learns || learns_first {
+    let auto_promote = !is_learner && membership.voters.len() == 1;
+    if is_learner || auto_promote {
         check_added(cell, &membership.voters, id, true)?;
         if membership.learners.len() >= LEARNERS_MAX {
             return Err(TOO_MANY_LEARNERS);
@@ -51,7 +51,7 @@ pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, learns: bool) -> Resul
     }
     let info = MemberInfo { id, peer_urls, ..MemberInfo::default() };
     change(cell, add, vec![Command::MemberSet(info)]).await?;
-    if learns_first {
+    if auto_promote {
         promote_later(cell, id);
     }
     Ok(id)
@@ -72,7 +72,7 @@ pub async fn update(cell: &Keyspace, id: u64, peer_urls: Vec<String>) -> Result<
     cell.barrier().await?;
     let known = member(cell, id)?;
     check_urls(cell, &peer_urls, Some(known.id))?;
-    cell.agree(&Command::MemberUpdate(MemberInfo { peer_urls, ..known })).await?;
+    cell.commit(&Command::MemberUpdate(MemberInfo { peer_urls, ..known })).await?;
     // The member may have been removed in the meantime.
     member(cell, id).map(drop)
 }
@@ -106,27 +106,27 @@ async fn change(cell: &Keyspace, change: Change, commands: Vec<Command>) -> Resu
         Change { add_voters, .. } => ("MemberAdd", add_voters),
     };
     let ids: Vec<_> = ids.iter().map(NodeId::to_string).collect();
-    let done = change_now(cell, &change, commands).await;
-    audit::changed(method, &ids.join(" "), &done);
+    let done = commit_change(cell, &change, commands).await;
+    audit::log_change(method, &ids.join(" "), &done);
     done
 }
 
-async fn change_now(cell: &Keyspace, change: &Change, commands: Vec<Command>) -> Result<()> {
-    cell.refuse_on_learner()?;
+async fn commit_change(cell: &Keyspace, change: &Change, commands: Vec<Command>) -> Result<()> {
+    cell.reject_on_learner()?;
     let commands: Vec<_> = commands.iter().map(Command::encode).collect();
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let work = Work::Change(change.clone(), commands.clone());
+        let work = WriteRequest::Change(change.clone(), commands.clone());
         let done = cell.handle().propose(work).await;
-        let busy = RequestError::Failed(Failure::Refused(Refusal::ChangeInProgress));
-        if done.as_ref().is_err_and(|e| *e == busy) && begun.elapsed() < CHANGE_WAITS {
-            tokio::time::sleep(LOOK_AGAIN).await;
+        let busy = RequestError::Failed(RequestFailure::Rejected(Refusal::ChangeInProgress));
+        if done.as_ref().is_err_and(|e| *e == busy) && started.elapsed() < CHANGE_TIMEOUT {
+            tokio::time::sleep(POLL_INTERVAL).await;
             continue;
         }
         done?;
         break;
     }
-    settle(cell, change).await;
+    commit_noop(cell, change).await;
     Ok(())
 }
 
@@ -136,16 +136,16 @@ async fn change_now(cell: &Keyspace, change: &Change, commands: Vec<Command>) ->
 /// complete, so stopping them right after the response could leave the cell leaderless. In every
 /// protocol, a later committed entry spreads that knowledge. The change stands even if this entry
 /// fails.
-async fn settle(cell: &Keyspace, change: &Change) {
+async fn commit_noop(cell: &Keyspace, change: &Change) {
     let voters_stay =
         change.promote.is_empty() && change.add_voters.is_empty() && change.remove.is_empty();
     // A removed member can no longer propose.
     if voters_stay || change.remove.contains(&cell.handle().id()) {
         return;
     }
-    let nothing = Command::Txn(TxnRequest::default());
-    let nothing = cell.handle().published().own(nothing).encode();
-    if let Err(e) = cell.handle().propose(Work::Command(nothing)).await {
+    let noop = Command::Txn(TxnRequest::default());
+    let noop = cell.handle().published().authorize_internal(noop).encode();
+    if let Err(e) = cell.handle().propose(WriteRequest::Command(noop)).await {
         tracing::warn!(error = %Error::from(e), "the members changed, but may not count yet");
     }
 }
@@ -156,7 +156,7 @@ fn member(cell: &Keyspace, id: u64) -> Result<MemberInfo> {
 }
 
 /// Refuses peer URLs that are malformed or another member's.
-fn check_urls(cell: &Keyspace, urls: &[String], but: Option<NodeId>) -> Result<()> {
+fn check_urls(cell: &Keyspace, urls: &[String], except: Option<NodeId>) -> Result<()> {
     let valid = |u: &String| {
         let rest = u.strip_prefix("http://").or_else(|| u.strip_prefix("https://"));
         rest.and_then(|r| r.trim_end_matches('/').rsplit_once(':'))
@@ -169,7 +169,7 @@ fn check_urls(cell: &Keyspace, urls: &[String], but: Option<NodeId>) -> Result<(
     let taken = published
         .members()
         .values()
-        .filter(|m| Some(m.id) != but)
+        .filter(|m| Some(m.id) != except)
         .any(|m| m.peer_urls.iter().any(|u| urls.contains(u)));
     if taken { Err(URLS_EXIST) } else { Ok(()) }
 }
@@ -207,7 +207,7 @@ fn check_added(
 }
 
 /// Returns the members that were added through this node as voters but are still learners.
-fn to_promote() -> MutexGuard<'static, BTreeSet<NodeId>> {
+fn pending_promotions() -> MutexGuard<'static, BTreeSet<NodeId>> {
     static ALL: Mutex<BTreeSet<NodeId>> = Mutex::new(BTreeSet::new());
     ALL.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -218,28 +218,28 @@ fn has_started(cell: &Keyspace, id: NodeId) -> bool {
 
 /// Waits for pending automatic promotions. Clients consider such a member a voter, so the cluster
 /// counts as unhealthy until it runs.
-async fn until_promoted(cell: &Keyspace) -> Result<()> {
-    let begun = Instant::now();
+async fn wait_for_promotions(cell: &Keyspace) -> Result<()> {
+    let started = Instant::now();
     loop {
         let learners = cell.handle().status().consensus.membership.learners.clone();
-        let waiting = learners.into_iter().find(|id| to_promote().contains(id));
+        let waiting = learners.into_iter().find(|id| pending_promotions().contains(id));
         let Some(id) = waiting else { return Ok(()) };
-        if !has_started(cell, id) || begun.elapsed() > CHANGE_WAITS {
+        if !has_started(cell, id) || started.elapsed() > CHANGE_TIMEOUT {
             return Err(Refusal::NotReady.into());
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Promotes a learner in the background once it is in sync, unless it is removed first.
 fn promote_later(cell: &Keyspace, id: NodeId) {
     let cell = cell.clone();
-    to_promote().insert(id);
-    spawn_own(async move {
+    pending_promotions().insert(id);
+    spawn_as_member(async move {
         let learns = || cell.handle().status().consensus.membership.learners.contains(&id);
-        let mut pause = LOOK_AGAIN;
+        let mut backoff = POLL_INTERVAL;
         while learns() {
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
             if !has_started(&cell, id) {
                 continue;
             }
@@ -248,10 +248,10 @@ fn promote_later(cell: &Keyspace, id: NodeId) {
                     tracing::info!(member = %id, "a member that was added as a voter is one now")
                 }
                 // Not in sync yet, or no leader: retry with exponential backoff.
-                Err(_) => pause = PROMOTE_EVERY.min(2 * pause),
+                Err(_) => backoff = PROMOTE_BACKOFF_MAX.min(2 * backoff),
             }
         }
-        to_promote().remove(&id);
+        pending_promotions().remove(&id);
     });
 }
 

@@ -1,18 +1,18 @@
 //! Sessions: a lease with a record, and a guard that outlives it by the
 //! lock-delay.
 
-use crate::access::{Who, who};
-use crate::lease::{grant, patience, random_id, renew_together, revoke};
-use crate::{Error, Keyspace, Kind, Result, Stamp, unix_ms};
+use crate::access::{Principal, current_principal};
+use crate::lease::{grant, renewal_batch_delay, random_id, renew_together, revoke};
+use crate::{Error, Keyspace, ErrorCode, Result, ResponseMeta, unix_ms};
 use bytes::Bytes;
 use synod_coord::{SESSIONS, SessionRecord, keys_of_sessions, prefix_range, session_key};
 use synod_mvcc::{
-    Command, Error as StateError, KeyRange, LEASE_TTL_MAX, PutRequest, RangeRequest, Right,
+    Command, Error as StateError, KeyRange, LEASE_TTL_MAX, PutRequest, RangeRequest, KeyPermission,
 };
-use synod_net::MEMBER;
+use synod_net::MEMBER_COMMON_NAME;
 
 /// The default session TTL in seconds, as in Chubby.
-const TTL_S: i64 = 12;
+const DEFAULT_TTL_S: i64 = 12;
 /// Maximum lock-delay, in seconds.
 const LOCK_DELAY_MAX_S: i64 = 3_600;
 /// Maximum length of a name, in bytes.
@@ -29,13 +29,13 @@ fn session_and_guard() -> Result<(i64, i64)> {
 
 /// Returns a session's record, using a read barrier if it is not found locally. Returns `None` for
 /// a lease without a record.
-pub(crate) async fn known(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
-    if let Some(record) = known_here(cell, session)? {
+pub(crate) async fn lookup(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
+    if let Some(record) = local_record(cell, session)? {
         return Ok(Some(record));
     }
     // The session may just have been opened through another member.
     cell.barrier().await?;
-    if let Some(record) = known_here(cell, session)? {
+    if let Some(record) = local_record(cell, session)? {
         return Ok(Some(record));
     }
     let lease = cell.handle().published().lease(session)?;
@@ -43,7 +43,7 @@ pub(crate) async fn known(cell: &Keyspace, session: i64) -> Result<Option<Sessio
 }
 
 /// Returns a session's record from this member's state.
-pub(crate) fn known_here(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
+pub(crate) fn local_record(cell: &Keyspace, session: i64) -> Result<Option<SessionRecord>> {
     let range = KeyRange { key: session_key(session), end: Default::default() };
     let one = RangeRequest { range, ..RangeRequest::default() };
     let found = cell.handle().published().range(&one)??;
@@ -54,7 +54,7 @@ pub(crate) fn known_here(cell: &Keyspace, session: i64) -> Result<Option<Session
 
 /// A request to open a session.
 #[derive(Clone, Debug, Default)]
-pub struct Open {
+pub struct OpenRequest {
     /// The name chosen by the session's owner.
     pub name: String,
     /// The TTL in seconds, or 0 for the default.
@@ -62,26 +62,26 @@ pub struct Open {
     /// The seconds for which the session's locks stay unavailable after it is lost.
     pub lock_delay_s: i64,
     /// The parent session that waits for this one to end, or 0.
-    pub within: i64,
+    pub parent: i64,
 }
 
 /// A session that was opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Opened {
+pub struct OpenedSession {
     /// The session ID.
     pub session: i64,
     /// The granted TTL in seconds.
     pub ttl_s: i64,
     /// The response header.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
 /// Opens a session for the caller.
-pub async fn open(cell: &Keyspace, r: Open) -> Result<Opened> {
-    cell.delegate(Vec::new(), 0, open_own(cell, r)).await
+pub async fn open(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
+    cell.delegate(Vec::new(), 0, open_inner(cell, r)).await
 }
 
-async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
+async fn open_inner(cell: &Keyspace, r: OpenRequest) -> Result<OpenedSession> {
     if r.ttl_s < 0 || !(0..=LOCK_DELAY_MAX_S).contains(&r.lock_delay_s) {
         return Err(Error::Invalid(format!(
             "ttl_s must not be negative, and lock_delay_s from 0 to {LOCK_DELAY_MAX_S}"
@@ -91,7 +91,7 @@ async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
         let why = format!("a session's name has at most {NAME_BYTES_MAX} bytes");
         return Err(Error::Invalid(why));
     }
-    let ttl = if r.ttl_s == 0 { TTL_S } else { r.ttl_s };
+    let ttl = if r.ttl_s == 0 { DEFAULT_TTL_S } else { r.ttl_s };
     if ttl > LEASE_TTL_MAX - LOCK_DELAY_MAX_S {
         return Err(StateError::LeaseTtlTooLarge.into());
     }
@@ -103,15 +103,15 @@ async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
         ttl_s: granted.ttl_s,
         lock_delay_s: r.lock_delay_s,
         guard: String::new(),
-        within: if r.within == 0 { String::new() } else { format!("{:x}", r.within) },
+        within: if r.parent == 0 { String::new() } else { format!("{:x}", r.parent) },
         opened_ms: unix_ms(),
-        user: match who() {
-            Who::Member => MEMBER.into(),
+        user: match current_principal() {
+            Principal::Member => MEMBER_COMMON_NAME.into(),
             who => who.user().map(|name| &**name).unwrap_or_default().into(),
         },
-        user_number: match who() {
-            Who::User(id) => Some(id.number()),
-            Who::Nobody | Who::Member => None,
+        user_number: match current_principal() {
+            Principal::User(id) => Some(id.number()),
+            Principal::Anonymous | Principal::Member => None,
         },
     };
     if guarded {
@@ -121,45 +121,45 @@ async fn open_own(cell: &Keyspace, r: Open) -> Result<Opened> {
     let (session, value) = (granted.id, record.encode());
     let key = session_key(session);
     let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
-    let (_, at) = cell.agree(&Command::Put(put)).await?;
-    Ok(Opened { session, ttl_s: granted.ttl_s, at })
+    let (_, at) = cell.commit(&Command::Put(put)).await?;
+    Ok(OpenedSession { session, ttl_s: granted.ttl_s, at })
 }
 
 /// A session's immutable attributes, cached between renewals.
 #[derive(Clone, Copy, Debug)]
-pub struct Known {
+pub struct SessionAttrs {
     guard: i64,
     ttl_s: i64,
 }
 
 /// The answer to a renewal.
 #[derive(Clone, Copy, Debug)]
-pub struct Renewed {
+pub struct RenewedSession {
     /// The attributes to pass to the next renewal, which saves a lookup.
-    pub known: Option<Known>,
+    pub attrs: Option<SessionAttrs>,
     /// The new TTL in seconds, or 0 if the session has ended.
     pub ttl_s: i64,
     /// The response header, taken before the renewal.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
 /// Renews a session of the caller's.
-pub async fn keep_alive(cell: &Keyspace, session: i64, known: Option<Known>) -> Result<Renewed> {
+pub async fn keep_alive(cell: &Keyspace, session: i64, attrs: Option<SessionAttrs>) -> Result<RenewedSession> {
     // A session's owner never changes, so check it only once.
-    let unknown = if known.is_none() { session } else { 0 };
-    cell.delegate(Vec::new(), unknown, keep_own_alive(cell, session, known)).await
+    let unknown = if attrs.is_none() { session } else { 0 };
+    cell.delegate(Vec::new(), unknown, keep_alive_inner(cell, session, attrs)).await
 }
 
-async fn keep_own_alive(cell: &Keyspace, session: i64, told: Option<Known>) -> Result<Renewed> {
+async fn keep_alive_inner(cell: &Keyspace, session: i64, cached: Option<SessionAttrs>) -> Result<RenewedSession> {
     // Take the header before the renewal, so that it never reports a revision newer than was
     // observed.
-    let at = cell.stamp_now();
-    let found = match told {
-        Some(known) => Some(known),
-        None => match known(cell, session).await {
-            Ok(Some(r)) => Some(Known { guard: r.guard(), ttl_s: r.ttl_s }),
-            Ok(None) => Some(Known { guard: 0, ttl_s: 0 }),
-            Err(e) if e.kind() == Kind::NotFound => None,
+    let at = cell.current_meta();
+    let found = match cached {
+        Some(attrs) => Some(attrs),
+        None => match lookup(cell, session).await {
+            Ok(Some(r)) => Some(SessionAttrs { guard: r.guard(), ttl_s: r.ttl_s }),
+            Ok(None) => Some(SessionAttrs { guard: 0, ttl_s: 0 }),
+            Err(e) if e.kind() == ErrorCode::NotFound => None,
             Err(e) => return Err(e),
         },
     };
@@ -168,43 +168,43 @@ async fn keep_own_alive(cell: &Keyspace, session: i64, told: Option<Known>) -> R
         None => 0,
     };
     // Do not cache a lease without a record, because it may still get one.
-    let known = found.filter(|known| ttl_s != 0 && known.ttl_s != 0);
-    Ok(Renewed { known, ttl_s, at })
+    let attrs = found.filter(|attrs| ttl_s != 0 && attrs.ttl_s != 0);
+    Ok(RenewedSession { attrs, ttl_s, at })
 }
 
 /// Renews a session and its guard. Returns the granted TTL, or 0 if either is gone, since a session
 /// cannot hold locks without its guard.
-async fn renew(cell: &Keyspace, session: i64, known: Known) -> Result<i64> {
-    let patience = patience(known.ttl_s);
-    if known.guard == 0 {
-        let [ttl] = renew_together(cell, [session], patience).await?;
+async fn renew(cell: &Keyspace, session: i64, attrs: SessionAttrs) -> Result<i64> {
+    let max_delay = renewal_batch_delay(attrs.ttl_s);
+    if attrs.guard == 0 {
+        let [ttl] = renew_together(cell, [session], max_delay).await?;
         return Ok(ttl);
     }
-    let [ttl, guarded] = renew_together(cell, [session, known.guard], patience).await?;
+    let [ttl, guarded] = renew_together(cell, [session, attrs.guard], max_delay).await?;
     Ok(if guarded == 0 { 0 } else { ttl })
 }
 
 /// Closes the caller's session and releases its locks.
-pub async fn close(cell: &Keyspace, session: i64) -> Result<Stamp> {
-    cell.delegate(Vec::new(), session, close_own(cell, session)).await
+pub async fn close(cell: &Keyspace, session: i64) -> Result<ResponseMeta> {
+    cell.delegate(Vec::new(), session, close_inner(cell, session)).await
 }
 
-async fn close_own(cell: &Keyspace, session: i64) -> Result<Stamp> {
-    let record = known(cell, session).await?;
+async fn close_inner(cell: &Keyspace, session: i64) -> Result<ResponseMeta> {
+    let record = lookup(cell, session).await?;
     // This releases the locks without a lock-delay. Revoke the guard first, so that an interrupted
     // call can be retried.
     if let Some(guard) = record.map(|r| r.guard()).filter(|g| *g != 0) {
         match revoke(cell, guard).await {
-            Err(e) if e.kind() != Kind::NotFound => return Err(e),
+            Err(e) if e.kind() != ErrorCode::NotFound => return Err(e),
             _ => {}
         }
     }
-    revoke(cell, session).await.map_err(|e| e.over(session))
+    revoke(cell, session).await.map_err(|e| e.or_no_session(session))
 }
 
 /// The current state of a session.
 #[derive(Clone, Debug)]
-pub struct Info {
+pub struct SessionDetails {
     /// The session ID.
     pub session: i64,
     /// The record written when the session was opened.
@@ -212,30 +212,30 @@ pub struct Info {
     /// The granted TTL in seconds.
     pub ttl_s: i64,
     /// The remaining TTL in milliseconds.
-    pub left_ms: i64,
+    pub remaining_ms: i64,
     /// The attached keys.
     pub keys: Vec<Bytes>,
 }
 
 /// Sessions, in the order of their keys.
 #[derive(Clone, Debug)]
-pub struct Listed {
+pub struct SessionList {
     /// The sessions.
-    pub sessions: Vec<Info>,
+    pub sessions: Vec<SessionDetails>,
     /// Whether more sessions follow.
     pub more: bool,
     /// The response header.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
 /// Lists at most `limit` sessions (0 for all), starting after the session `after` (0 for the
 /// beginning).
-pub async fn list(cell: &Keyspace, limit: i64, after: i64) -> Result<Listed> {
-    let needs = vec![(keys_of_sessions(), Right::Read)];
-    cell.delegate(needs, 0, list_any(cell, limit, after)).await
+pub async fn list(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList> {
+    let needs = vec![(keys_of_sessions(), KeyPermission::Read)];
+    cell.delegate(needs, 0, list_inner(cell, limit, after)).await
 }
 
-async fn list_any(cell: &Keyspace, limit: i64, after: i64) -> Result<Listed> {
+async fn list_inner(cell: &Keyspace, limit: i64, after: i64) -> Result<SessionList> {
     if limit < 0 || after < 0 {
         return Err(Error::Invalid("neither limit nor after is negative".into()));
     }
@@ -256,13 +256,13 @@ async fn list_any(cell: &Keyspace, limit: i64, after: i64) -> Result<Listed> {
         if kv.key != session_key(kv.lease) {
             continue;
         }
-        sessions.push(Info {
+        sessions.push(SessionDetails {
             session: kv.lease,
             record,
             ttl_s: lease.granted_ttl,
-            left_ms: lease.expiry_clock.saturating_sub(clock) as i64,
+            remaining_ms: lease.expiry_clock.saturating_sub(clock) as i64,
             keys: lease.keys.into_iter().filter(|k| *k != kv.key).collect(),
         });
     }
-    Ok(Listed { sessions, more, at })
+    Ok(SessionList { sessions, more, at })
 }

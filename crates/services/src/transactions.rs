@@ -1,122 +1,122 @@
-//! Cross-cell transactions: the I/O shell around [`Driver`].
+//! Cross-cell transactions: the I/O shell around [`TwoPhaseDriver`].
 
-use crate::access::{Who, on_behalf, permit_txn};
+use crate::access::{Principal, run_as, permit_txn};
 use crate::sealing::writes_secret;
-use crate::write::leave_reserved_alone;
-use crate::{Error, Keyspace, LOCKED_WITHIN, Result, pause};
+use crate::write::reject_reserved;
+use crate::{Error, Keyspace, LOCKED_KEY_TIMEOUT, Result, lock_backoff};
 use std::collections::BTreeMap;
 use std::time::Instant;
-use synod_cell::{Failure, Work};
-use synod_host::{Handle, RequestError};
+use synod_cell::{RequestFailure, WriteRequest};
+use synod_host::{MemberHandle, RequestError};
 use synod_mvcc::{
-    Command, Error as StateError, FIRST_CELL, PartStep, TxnId, TxnRequest, TxnResult, UsersError,
+    Command, Error as StateError, FIRST_CELL, TwoPhaseStep, TxnId, TxnRequest, TxnResult, AuthError,
 };
-use synod_txn::{Answered, Done, Driver, Plan, Seen, Step, Why, was_at_once};
+use synod_txn::{ProposalResult, CommittedTxn, TwoPhaseDriver, TxnPlan, CellRead, DriverStep, TxnFailure, is_consistent};
 use tokio::sync::oneshot;
 
 /// The coordinator cell's time limit for a commit, in milliseconds of its lease clock.
-const UNTIL_MS: u64 = 10_000;
+const COMMIT_TIMEOUT_MS: u64 = 10_000;
 /// Permissions have changed since the transaction was authorized.
-const STALE: StateError = StateError::Users(UsersError::Stale);
+const STALE: StateError = StateError::Users(AuthError::Stale);
 /// The number of optimistic attempts before a read-only transaction takes locks.
-const READ_TRIES: usize = 4;
+const OPTIMISTIC_READS_MAX: usize = 4;
 
 /// Proposes a command in one cell.
-pub(crate) async fn propose(handle: &Handle, command: &Command) -> Answered {
-    match handle.propose(Work::Command(command.encode())).await {
-        Ok((outcome, ..)) => Answered::Done(outcome),
-        Err(RequestError::Failed(Failure::State(why))) => Answered::Refused(why),
-        Err(RequestError::Failed(Failure::Refused(_) | Failure::TimedOut)) => Answered::Lost,
-        Err(RequestError::Failed(Failure::Unknown) | RequestError::Stopped) => Answered::Unknown,
+pub(crate) async fn propose(handle: &MemberHandle, command: &Command) -> ProposalResult {
+    match handle.propose(WriteRequest::Command(command.encode())).await {
+        Ok((outcome, ..)) => ProposalResult::Applied(outcome),
+        Err(RequestError::Failed(RequestFailure::State(why))) => ProposalResult::Rejected(why),
+        Err(RequestError::Failed(RequestFailure::Rejected(_) | RequestFailure::TimedOut)) => ProposalResult::Lost,
+        Err(RequestError::Failed(RequestFailure::Unknown) | RequestError::Stopped) => ProposalResult::Unknown,
     }
 }
 
 /// Runs a transaction atomically in the cells of its plan (see [`synod_txn::split`]).
-pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: Plan) -> Result<TxnResult> {
-    permit_over(cell, txn, &plan)?;
-    txn.success.iter().chain(&txn.failure).try_for_each(leave_reserved_alone)?;
+pub async fn run(cell: &Keyspace, txn: &TxnRequest, mut plan: TxnPlan) -> Result<TxnResult> {
+    authorize_plan(cell, txn, &plan)?;
+    txn.success.iter().chain(&txn.failure).try_for_each(reject_reserved)?;
     if txn.success.iter().chain(&txn.failure).any(writes_secret) {
         cell.barrier().await?;
         plan.parts.values_mut().try_for_each(|part| cell.sealer().seal_txn(part))?;
     }
-    let read = if txn.only_reads() { read_over(cell, &plan).await? } else { None };
-    let Done { succeeded, responses } = match read {
+    let read = if txn.is_read_only() { read_optimistic(cell, &plan).await? } else { None };
+    let CommittedTxn { succeeded, responses } = match read {
         Some(done) => done,
-        None => run_over(cell, txn, plan).await?,
+        None => run_two_phase(cell, txn, plan).await?,
     };
     Ok(TxnResult { succeeded, responses })
 }
 
 /// Authorizes the whole transaction. Returns the user revision of the check, or `None` if users
 /// were never configured.
-fn permit_over(cell: &Keyspace, txn: &TxnRequest, plan: &Plan) -> Result<Option<u64>> {
+fn authorize_plan(cell: &Keyspace, txn: &TxnRequest, plan: &TxnPlan) -> Result<Option<u64>> {
     let users = cell.users();
     if users.enabled {
         permit_txn(&users, txn)?;
         for (number, part) in &plan.parts {
             match number {
                 &FIRST_CELL => cell.permit_leases(part)?,
-                number => cell.of_cell(*number)?.permit_leases(part)?,
+                number => cell.for_cell(*number)?.permit_leases(part)?,
             }
         }
     }
-    Ok(users.were_changed().then_some(users.revision))
+    Ok(users.was_modified().then_some(users.revision))
 }
 
 /// Runs two-phase commit. The driver keeps notifying participants after the client has its response
 /// or disconnects.
-async fn run_over(cell: &Keyspace, txn: &TxnRequest, plan: Plan) -> Result<Done> {
-    let begun = Instant::now();
+async fn run_two_phase(cell: &Keyspace, txn: &TxnRequest, plan: TxnPlan) -> Result<CommittedTxn> {
+    let started = Instant::now();
     loop {
-        let allowed_at = permit_over(cell, txn, &plan)?;
-        let home = cell.handle_of(plan.home())?;
+        let auth_revision = authorize_plan(cell, txn, &plan)?;
+        let coordinator = cell.handle_of(plan.coordinator())?;
         let number = || getrandom::u64().map_err(|e| Error::Internal(e.to_string()));
         let id = TxnId(u128::from(number()?) << 64 | u128::from(number()?));
-        let until = home.lease_clock() + UNTIL_MS;
-        let driver = Driver::new(id, until, plan.clone());
+        let deadline = coordinator.lease_clock() + COMMIT_TIMEOUT_MS;
+        let driver = TwoPhaseDriver::new(id, deadline, plan.clone());
         let (tx, rx) = oneshot::channel();
-        let driving = drive(cell.clone(), driver, allowed_at, begun, tx);
-        tokio::spawn(on_behalf(Who::Member, driving));
+        let driving = drive(cell.clone(), driver, auth_revision, started, tx);
+        tokio::spawn(run_as(Principal::Member, driving));
         let failed = |why| Err(Error::Cell(RequestError::Failed(why)));
-        return match rx.await.unwrap_or(Err(Why::Unknown)) {
+        return match rx.await.unwrap_or(Err(TxnFailure::Unknown)) {
             Ok(done) => Ok(done),
-            Err(Why::Overtaken) if begun.elapsed() < LOCKED_WITHIN => continue,
+            Err(TxnFailure::AbortedByRecovery) if started.elapsed() < LOCKED_KEY_TIMEOUT => continue,
             // Users have changed, so authorize again.
-            Err(Why::Refused(STALE)) if begun.elapsed() < LOCKED_WITHIN => {
+            Err(TxnFailure::Rejected(STALE)) if started.elapsed() < LOCKED_KEY_TIMEOUT => {
                 cell.barrier().await?;
                 continue;
             }
-            Err(Why::Refused(why)) => Err(why.into()),
-            Err(Why::Locked) => Err(StateError::Locked.into()),
-            Err(Why::TimedOut | Why::Overtaken) => failed(Failure::TimedOut),
-            Err(Why::Unknown) => failed(Failure::Unknown),
+            Err(TxnFailure::Rejected(why)) => Err(why.into()),
+            Err(TxnFailure::Locked) => Err(StateError::Locked.into()),
+            Err(TxnFailure::TimedOut | TxnFailure::AbortedByRecovery) => failed(RequestFailure::TimedOut),
+            Err(TxnFailure::Unknown) => failed(RequestFailure::Unknown),
         };
     }
 }
 
-async fn look(cell: &Keyspace, part: &TxnRequest) -> Result<Seen> {
+async fn read_cell(cell: &Keyspace, part: &TxnRequest) -> Result<CellRead> {
     cell.barrier().await?;
-    let published = cell.until_readable(|parts| parts.bars_txn(part)).await?;
+    let published = cell.wait_until_readable(|parts| parts.blocks_txn(part)).await?;
     let part = part.clone();
-    Ok(cell.beside(move || Seen::look(&published, &part)).await???)
+    Ok(cell.run_blocking(move || CellRead::read(&published, &part)).await???)
 }
 
-async fn look_at_all(cell: &Keyspace, plan: &Plan) -> Result<BTreeMap<u32, Seen>> {
+async fn read_all_cells(cell: &Keyspace, plan: &TxnPlan) -> Result<BTreeMap<u32, CellRead>> {
     let all = plan.parts.iter().map(|(number, part)| async {
-        let cell = if *number == FIRST_CELL { cell.clone() } else { cell.of_cell(*number)? };
-        Ok((*number, look(&cell, part).await?))
+        let cell = if *number == FIRST_CELL { cell.clone() } else { cell.for_cell(*number)? };
+        Ok((*number, read_cell(&cell, part).await?))
     });
     futures_util::future::try_join_all(all).await.map(|all| all.into_iter().collect())
 }
 
 /// Runs a read-only transaction without locks. Returns `None` if concurrent writes prevent a
 /// consistent read.
-async fn read_over(cell: &Keyspace, plan: &Plan) -> Result<Option<Done>> {
-    let mut before = look_at_all(cell, plan).await?;
-    for _ in 0..READ_TRIES {
-        let now = look_at_all(cell, plan).await?;
-        if was_at_once(plan, &before, &now) {
-            return Ok(synod_txn::answer(plan, before));
+async fn read_optimistic(cell: &Keyspace, plan: &TxnPlan) -> Result<Option<CommittedTxn>> {
+    let mut before = read_all_cells(cell, plan).await?;
+    for _ in 0..OPTIMISTIC_READS_MAX {
+        let now = read_all_cells(cell, plan).await?;
+        if is_consistent(plan, &before, &now) {
+            return Ok(synod_txn::combine_reads(plan, before));
         }
         before = now;
     }
@@ -124,9 +124,9 @@ async fn read_over(cell: &Keyspace, plan: &Plan) -> Result<Option<Done>> {
 }
 
 /// Wraps the prepare and decide steps, so that they fail if users have changed since authorization.
-fn checked(step: Command, allowed_at: Option<u64>) -> Command {
-    let decides = matches!(step, Command::Part(PartStep::Prepare(_) | PartStep::Decide { .. }));
-    match allowed_at.filter(|_| decides) {
+fn checked(step: Command, auth_revision: Option<u64>) -> Command {
+    let decides = matches!(step, Command::TwoPhase(TwoPhaseStep::Prepare(_) | TwoPhaseStep::Decide { .. }));
+    match auth_revision.filter(|_| decides) {
         Some(revision) => Command::Checked { revision, command: Box::new(step) },
         None => step,
     }
@@ -134,34 +134,34 @@ fn checked(step: Command, allowed_at: Option<u64>) -> Command {
 
 async fn drive(
     cell: Keyspace,
-    mut driver: Driver,
-    allowed_at: Option<u64>,
-    begun: Instant,
-    answer: oneshot::Sender<Result<Done, Why>>,
+    mut driver: TwoPhaseDriver,
+    auth_revision: Option<u64>,
+    started: Instant,
+    reply: oneshot::Sender<Result<CommittedTxn, TxnFailure>>,
 ) {
-    let (mut answer, mut answers) = (Some(answer), Vec::new());
+    let (mut reply, mut results) = (Some(reply), Vec::new());
     loop {
-        match driver.next(std::mem::take(&mut answers), begun.elapsed() > LOCKED_WITHIN) {
-            Step::Propose(commands) => {
+        match driver.next(std::mem::take(&mut results), started.elapsed() > LOCKED_KEY_TIMEOUT) {
+            DriverStep::Propose(commands) => {
                 let all = commands.into_iter().map(|(number, command)| {
                     let handle = cell.handle_of(number);
                     async move {
                         match handle {
-                            Ok(handle) => propose(&handle, &checked(command, allowed_at)).await,
-                            Err(_) => Answered::Lost,
+                            Ok(handle) => propose(&handle, &checked(command, auth_revision)).await,
+                            Err(_) => ProposalResult::Lost,
                         }
                     }
                 });
-                answers = futures_util::future::join_all(all).await;
+                results = futures_util::future::join_all(all).await;
             }
-            Step::Wait => tokio::time::sleep(pause(begun.elapsed())).await,
-            Step::Answer(result) => {
-                if let Some(answer) = answer.take() {
+            DriverStep::Wait => tokio::time::sleep(lock_backoff(started.elapsed())).await,
+            DriverStep::Respond(result) => {
+                if let Some(reply) = reply.take() {
                     // The caller may have disconnected.
-                    let _ = answer.send(result);
+                    let _ = reply.send(result);
                 }
             }
-            Step::End => return,
+            DriverStep::End => return,
         }
     }
 }

@@ -1,30 +1,30 @@
 //! Changes to users, roles and permissions.
 
-use crate::{Error, Keyspace, Result, Stamp, unix_ms};
+use crate::{Error, Keyspace, Result, ResponseMeta, unix_ms};
 use bytes::Bytes;
 use std::time::Duration;
-use synod_cell::Work;
+use synod_cell::WriteRequest;
 use synod_coord::txn::{change_if, put};
-use synod_coord::{Deletion, S3_BUCKETS, S3_USERS, prefix_range};
-use synod_host::{Handle, HostView};
-use synod_mvcc::{Command, Published, ROOT, UsersChange};
+use synod_coord::{UserDeletion, S3_BUCKETS, S3_USERS, prefix_range};
+use synod_host::{MemberHandle, HostView};
+use synod_mvcc::{Command, PublishedState, ROOT, AuthChange};
 
 /// Applies a change, and returns once no cell accepts commands authorized before it.
-pub async fn change(cell: &Keyspace, change: UsersChange) -> Result<Stamp> {
-    let is_first = !cell.handle().published().users().were_changed();
-    if is_first && let Some(old) = cell.handle().behind().await.iter().find(|m| m.is_old) {
+pub async fn change(cell: &Keyspace, change: AuthChange) -> Result<ResponseMeta> {
+    let is_first = !cell.handle().published().users().was_modified();
+    if is_first && let Some(old) = cell.handle().outdated_for_cells().await.iter().find(|m| m.is_old) {
         return Err(Error::Precondition(format!("nothing was changed: {old}")));
     }
     match &change {
-        UsersChange::AddUser(name, _) => void_earlier_grants(cell, name).await?,
-        UsersChange::DeleteUser(name) => record_deletion(cell, name).await?,
+        AuthChange::AddUser(name, _) => void_earlier_grants(cell, name).await?,
+        AuthChange::DeleteUser(name) => record_deletion(cell, name).await?,
         _ => {}
     }
-    let (_, at) = cell.agree(&Command::Users(change)).await?;
+    let (_, at) = cell.commit(&Command::Users(change)).await?;
     let cells = cell.handle().published().cells().clone();
-    let tell = |other| async move { (other, cell.handle().tell_cell_of_users(other).await) };
-    let told = futures_util::future::join_all(cells.iter().map(tell)).await;
-    match told.iter().find(|(_, told)| !told) {
+    let notify = |other| async move { (other, cell.handle().propagate_auth_revision(other).await) };
+    let confirmed = futures_util::future::join_all(cells.iter().map(notify)).await;
+    match confirmed.iter().find(|(_, confirmed)| !confirmed) {
         None => Ok(at),
         Some((other, _)) => Err(Error::TimedOut(format!(
             "the change is made, but cell {} has not confirmed it: what was asked of that cell before may \
@@ -40,8 +40,8 @@ async fn record_deletion(cell: &Keyspace, name: &str) -> Result<()> {
     let users = cell.users();
     let is_refused = users.enabled && name == ROOT;
     let Some(user) = users.users.get(name).filter(|_| !is_refused) else { return Ok(()) };
-    let record = Deletion { number: user.number, at_ms: unix_ms() }.record(name);
-    cell.agree(&Command::Users(UsersChange::AddRole(record))).await.map(drop)
+    let record = UserDeletion { number: user.number, at_ms: unix_ms() }.record(name);
+    cell.commit(&Command::Users(AuthChange::AddRole(record))).await.map(drop)
 }
 
 /// Records that the name is about to go to a new user, who must not inherit objects, ACL grants or
@@ -55,12 +55,12 @@ async fn void_earlier_grants(cell: &Keyspace, name: &str) -> Result<()> {
         return Ok(());
     }
     let mark = put(format!("{S3_USERS}{name}"), users.revision.to_string(), 0);
-    cell.run(change_if(Vec::new(), vec![mark])).await.map(drop)
+    cell.commit_txn(change_if(Vec::new(), vec![mark])).await.map(drop)
 }
 
 /// Enables authentication.
-pub async fn enable(cell: &Keyspace) -> Result<Stamp> {
-    change(cell, UsersChange::Enable(secret()?)).await
+pub async fn enable(cell: &Keyspace) -> Result<ResponseMeta> {
+    change(cell, AuthChange::Enable(secret()?)).await
 }
 
 /// Generates a secret for signing tokens.
@@ -71,45 +71,45 @@ fn secret() -> Result<Bytes> {
 }
 
 /// The retry interval for bootstrap steps.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Enables authentication in a new, empty cluster, with a passwordless `root` who authenticates by
 /// certificate. Returns once this member has applied the change.
-pub async fn found(handle: &Handle) -> Result<()> {
-    take_steps(handle, |published| {
+pub async fn bootstrap_auth(handle: &MemberHandle) -> Result<()> {
+    propose_until_done(handle, |published| {
         // Skip a cluster that has data or has already configured authentication.
         let is_new = published.revision() <= 1;
-        Ok(published.users().next_of_founding(secret()?).filter(|_| is_new).map(Command::Users))
+        Ok(published.users().next_bootstrap_step(secret()?).filter(|_| is_new).map(Command::Users))
     })
     .await
 }
 
 /// Waits until the cluster has a token signing secret. Users imported from etcd have none, because
 /// each member converts its data independently.
-pub async fn agree_on_secret(handle: &Handle) -> Result<()> {
-    take_steps(handle, |published| {
-        let (users, enable) = (published.users(), UsersChange::Enable(secret()?));
+pub async fn ensure_token_secret(handle: &MemberHandle) -> Result<()> {
+    propose_until_done(handle, |published| {
+        let (users, enable) = (published.users(), AuthChange::Enable(secret()?));
         let lacks = users.enabled && users.secret.is_empty() && users.is_root(ROOT);
-        Ok(lacks.then(|| published.own(Command::Users(enable))))
+        Ok(lacks.then(|| published.authorize_internal(Command::Users(enable))))
     })
     .await
 }
 
 /// Proposes the command that `next` returns until it returns `None`.
-pub(crate) async fn take_steps(
-    handle: &Handle,
-    next: impl Fn(&Published<HostView>) -> Result<Option<Command>>,
+pub(crate) async fn propose_until_done(
+    handle: &MemberHandle,
+    next: impl Fn(&PublishedState<HostView>) -> Result<Option<Command>>,
 ) -> Result<()> {
     while next(&handle.published())?.is_some() {
         // This member may be new in an existing cluster.
-        let asked = handle.barrier().await.is_ok();
-        let done = match next(&handle.published())?.filter(|_| asked) {
+        let caught_up = handle.barrier().await.is_ok();
+        let done = match next(&handle.published())?.filter(|_| caught_up) {
             // Another member may already have taken this step.
-            Some(step) => handle.propose(Work::Command(step.encode())).await.is_ok(),
+            Some(step) => handle.propose(WriteRequest::Command(step.encode())).await.is_ok(),
             None => false,
         };
         if !done {
-            tokio::time::sleep(LOOK_AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
     Ok(())

@@ -1,35 +1,35 @@
 //! The single path for client writes, which protects Synod's reserved keys. An unchecked write
 //! could steal a leader lock or bypass file cache invalidation.
 
-use crate::access::{Who, who};
-use crate::sealing::{State, seal_op, writes_secret};
-use crate::{Error, Keyspace, Result, Stamp, audit};
+use crate::access::{Principal, current_principal};
+use crate::sealing::{SealState, seal_op, writes_secret};
+use crate::{Error, Keyspace, Result, ResponseMeta, audit};
 use synod_coord::file::FILES;
-use synod_coord::{Keeper, Over, Sequencer, around_keyring, prefix_range, written_over};
+use synod_coord::{KeyOwner, AffectedReserved, Sequencer, split_around_keyring, prefix_range, affected_reserved};
 use synod_mvcc::{
     Command, DeleteRequest, KeyRange, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn,
 };
 
 /// The credentials that accompany a write request.
 #[derive(Clone, Debug, Default)]
-pub struct Credentials {
+pub struct WriteCredentials {
     /// The sequencer that fences the write.
     pub fence: Option<Sequencer>,
     /// Whether the request declares that it writes job keys.
     pub jobs: bool,
 }
 
-fn reserved(keeper: Keeper) -> Error {
-    Error::Invalid(match keeper {
-        Keeper::Files => format!(
+fn reserved_key_error(owner: KeyOwner) -> Error {
+    Error::Invalid(match owner {
+        KeyOwner::Files => format!(
             "keys below {FILES} are written by Synod's File calls only, or caches would not hear of it"
         ),
-        Keeper::Objects => "these keys are written by S3's calls only; nothing was written".into(),
-        Keeper::Sealing => "only `synod secrets rotate` writes the keyring; nothing was written".into(),
-        Keeper::Znodes => {
+        KeyOwner::Objects => "these keys are written by S3's calls only; nothing was written".into(),
+        KeyOwner::Sealing => "only `synod secrets rotate` writes the keyring; nothing was written".into(),
+        KeyOwner::Znodes => {
             "these keys are written by ZooKeeper's clients only; nothing was written".into()
         }
-        Keeper::Records | Keeper::Jobs => {
+        KeyOwner::Records | KeyOwner::Jobs => {
             "these keys are written by the calls for sessions, locks, services, elections and jobs only, \
              Synod's and etcd's; nothing was written"
                 .into()
@@ -38,7 +38,7 @@ fn reserved(keeper: Keeper) -> Error {
 }
 
 /// Creates the error for a deletion that would remove reserved keys.
-fn not_deleted(files: bool) -> Error {
+fn reserved_delete_error(files: bool) -> Error {
     Error::Precondition(match files {
         true => format!(
             "files (keys below {FILES}) are in the range, and only Synod's File calls delete them; nothing \
@@ -53,8 +53,8 @@ fn not_deleted(files: bool) -> Error {
 }
 
 /// Refuses an operation that could touch reserved keys.
-pub(crate) fn leave_reserved_alone(op: &Op) -> Result<()> {
-    if written_over(op, false).map_err(reserved)?.is_nothing() {
+pub(crate) fn reject_reserved(op: &Op) -> Result<()> {
+    if affected_reserved(op, false).map_err(reserved_key_error)?.is_empty() {
         return Ok(());
     }
     let why = "the range that is deleted can hold keys of Synod's own: name a smaller one";
@@ -63,52 +63,52 @@ pub(crate) fn leave_reserved_alone(op: &Op) -> Result<()> {
 
 /// Wraps an operation in a transaction that requires the affected reserved ranges to be empty. The
 /// failure branch reads whether files are the cause.
-fn if_nothing_there(op: Op, over: Over) -> TxnRequest {
+fn guard_reserved(op: Op, affected: AffectedReserved) -> TxnRequest {
     let range = prefix_range(FILES.as_bytes());
     let some = RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() };
-    let failure = if over.files { vec![Op::Range(some)] } else { Vec::new() };
-    TxnRequest { compare: over.nothing_there(), success: vec![op], failure }
+    let failure = if affected.files { vec![Op::Range(some)] } else { Vec::new() };
+    TxnRequest { compare: affected.absence_guards(), success: vec![op], failure }
 }
 
 impl Keyspace {
     /// Executes a client's write, unless it would modify reserved keys.
-    pub async fn write(&self, mut op: Op, shown: Credentials) -> Result<(Outcome, Stamp)> {
-        let over = written_over(&op, shown.jobs).map_err(reserved)?;
+    pub async fn write(&self, mut op: Op, credentials: WriteCredentials) -> Result<(Outcome, ResponseMeta)> {
+        let affected = affected_reserved(&op, credentials.jobs).map_err(reserved_key_error)?;
         if writes_secret(&op) {
             // Boxed, so that this rare step does not enlarge the future of every write.
             Box::pin(seal_op(self, &mut op)).await?;
         }
-        if over.is_nothing() {
+        if affected.is_empty() {
             // The scheduler rewrites records all the time, and is no user.
-            let is_audited = shown.jobs && who() != Who::Member;
+            let is_audited = credentials.jobs && current_principal() != Principal::Member;
             let jobs = if is_audited { audit::job_writes(&op) } else { Vec::new() };
-            let done = self.write_while_held(op, shown.fence).await?;
+            let done = self.write_fenced(op, credentials.fence).await?;
             if !matches!(&done.0, Outcome::Txn(result) if !result.succeeded) {
                 for (method, name) in &jobs {
-                    audit::job_written(method, name);
+                    audit::log_job_write(method, name);
                 }
             }
             return Ok(done);
         }
         if let Op::Delete(delete) = &op
-            && let Some(parts) = around_keyring(&delete.range)
-            && matches!(self.sealer().state(), State::Sealed | State::WrongKey)
+            && let Some(parts) = split_around_keyring(&delete.range)
+            && matches!(self.sealer().state(), SealState::Sealed | SealState::WrongKey)
         {
-            return Box::pin(self.delete_parts(parts, delete.prev_kv, shown)).await;
+            return Box::pin(self.delete_ranges(parts, delete.prev_kv, credentials)).await;
         }
-        let txn = if_nothing_there(op, over);
+        let txn = guard_reserved(op, affected);
         // Revalidate, because the wrapper adds a nesting level.
         check_txn(&txn, usize::MAX)?;
-        let (result, at) = match self.write_while_held(Op::Txn(txn), shown.fence).await? {
+        let (result, at) = match self.write_fenced(Op::Txn(txn), credentials.fence).await? {
             (Outcome::Txn(result), at) => (result, at),
             (other, _) => return Err(Error::unexpected(&other)),
         };
-        let answer = result.responses.into_iter().next();
+        let response = result.responses.into_iter().next();
         if !result.succeeded {
-            let files = matches!(answer, Some(OpResult::Range(found)) if !found.kvs.is_empty());
-            return Err(not_deleted(files));
+            let files = matches!(response, Some(OpResult::Range(found)) if !found.kvs.is_empty());
+            return Err(reserved_delete_error(files));
         }
-        match answer {
+        match response {
             Some(OpResult::Delete(deleted, prev)) => Ok((Outcome::Delete(deleted, prev), at)),
             Some(OpResult::Txn(inner)) => Ok((Outcome::Txn(inner), at)),
             _ => Err(Error::Internal("a delete was answered with something else".into())),
@@ -117,15 +117,15 @@ impl Keyspace {
 
     /// Deletes several ranges in one revision, and answers as for one. The keyring of a sealed
     /// cluster always exists, so a delete of all keys has to go around it.
-    async fn delete_parts(
+    async fn delete_ranges(
         &self,
         parts: Vec<KeyRange>,
         prev_kv: bool,
-        shown: Credentials,
-    ) -> Result<(Outcome, Stamp)> {
+        credentials: WriteCredentials,
+    ) -> Result<(Outcome, ResponseMeta)> {
         let deletes = parts.into_iter().map(|range| Op::Delete(DeleteRequest { range, prev_kv }));
         let txn = TxnRequest { success: deletes.collect(), ..TxnRequest::default() };
-        let (result, at) = match self.write(Op::Txn(txn), shown).await? {
+        let (result, at) = match self.write(Op::Txn(txn), credentials).await? {
             (Outcome::Txn(result), at) => (result, at),
             (other, _) => return Err(Error::unexpected(&other)),
         };
@@ -139,7 +139,7 @@ impl Keyspace {
         Ok((Outcome::Delete(count, previous), at))
     }
 
-    async fn write_while_held(&self, op: Op, fence: Option<Sequencer>) -> Result<(Outcome, Stamp)> {
+    async fn write_fenced(&self, op: Op, fence: Option<Sequencer>) -> Result<(Outcome, ResponseMeta)> {
         if let Some(sequencer) = fence {
             // Boxed, so that this rare, large future does not enlarge that of every write.
             return Box::pin(self.run_fenced(&sequencer, op)).await;
@@ -150,7 +150,7 @@ impl Keyspace {
             Op::Txn(txn) => Command::Txn(txn),
             Op::Range(_) => return Err(Error::Internal("a read is not agreed on".into())),
         };
-        self.agree(&command).await
+        self.commit(&command).await
     }
 }
 
@@ -163,11 +163,11 @@ mod tests {
     #[test]
     fn no_part_of_a_transaction_writes_past_the_caches_of_files() {
         let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
-        assert!(leave_reserved_alone(&Op::Put(put("a"))).is_ok());
-        assert!(leave_reserved_alone(&Op::Put(put("synod/file/node/01/n"))).is_err());
+        assert!(reject_reserved(&Op::Put(put("a"))).is_ok());
+        assert!(reject_reserved(&Op::Put(put("synod/file/node/01/n"))).is_err());
         let range = KeyRange { key: "a".into(), end: "t".into() };
         let delete = Op::Delete(DeleteRequest { range, prev_kv: false });
-        let refused = leave_reserved_alone(&delete).expect_err("synod/ lies within");
+        let refused = reject_reserved(&delete).expect_err("synod/ lies within");
         assert!(refused.to_string().contains("name a smaller one"), "{refused}");
     }
 }

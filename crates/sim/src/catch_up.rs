@@ -2,7 +2,7 @@
 //! journal.
 
 use crate::machine::limits;
-use crate::picture::Picture;
+use crate::trace::Tracer;
 use crate::scenario::{Faults, Scenario};
 use crate::world::World;
 use synod_cell::CellStatus;
@@ -13,8 +13,8 @@ const BACKLOG: u64 = 150;
 /// Shorter than the message latency, so that the test sees a transfer before it can end.
 const STEP_US: u64 = 50;
 
-fn status(world: &World, who: usize) -> CellStatus {
-    world.machines[who].up.as_ref().expect("it runs").cell.status()
+fn status(world: &World, node: usize) -> CellStatus {
+    world.machines[node].up.as_ref().expect("it runs").cell.status()
 }
 
 /// Runs until `done`, for less than the timeout of a stalled transfer.
@@ -32,18 +32,18 @@ fn scenario(protocol: Protocol) -> Scenario {
         faults: Faults::default(),
         clients: 10,
         file_clients: 0,
-        ..Scenario::of_seed(protocol, 3, seed)
+        ..Scenario::from_seed(protocol, 3, seed)
     };
     let short_log = |s: &Scenario| limits(s).consensus.retained_entries_max == 20;
     (0..100).map(calm).find(short_log).expect("a seed with a short log")
 }
 
 fn one_snapshot_is_enough(protocol: Protocol) {
-    let mut world = World::new(scenario(protocol), Picture::of(0, 0));
+    let mut world = World::new(scenario(protocol), Tracer::for_interval(0, 0));
     world.run_until(1_000_000).expect("no rule is broken");
     let leader = world.leader().expect("a leader");
     let (member, other) = ((leader + 1) % 3, (leader + 2) % 3);
-    world.asked = Some(leader);
+    world.pinned_machine = Some(leader);
 
     let left_at = status(&world, leader).consensus.last;
     world.kill(member, false);
@@ -61,7 +61,7 @@ fn one_snapshot_is_enough(protocol: Protocol) {
     world.network.heal();
     let target = status(&world, other).applied + BACKLOG;
     until(&mut world, "the member catches up", |w| status(w, member).applied >= target);
-    let lines = world.picture.into_lines();
+    let lines = world.tracer.into_lines();
     let count = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
     assert_eq!(count("installed a snapshot from"), 1, "{protocol}");
     assert!(count("reads a backlog from its journal") > 0, "{protocol}");

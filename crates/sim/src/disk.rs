@@ -3,7 +3,7 @@
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_base::Rng;
-use synod_wal::{Disk, MemDisk, SECTOR};
+use synod_wal::{Disk, MemDisk, SECTOR_BYTES};
 
 /// A disk shared by a process and the machine that outlives it.
 #[derive(Clone, Default)]
@@ -13,25 +13,25 @@ pub struct SimDisk(Arc<Mutex<Inner>>);
 struct Inner {
     files: MemDisk,
     /// Operations left until power is lost.
-    fuse: Option<u64>,
+    ops_until_power_loss: Option<u64>,
     full: bool,
-    fails: Option<Failing>,
+    fails: Option<FailingOp>,
     /// Selects the wrong location for the next segment write.
-    astray: Option<u64>,
+    misdirect: Option<u64>,
     /// The misdirected write, kept until the next segment write.
-    missing: Option<Missing>,
+    misdirected: Option<MisdirectedWrite>,
 }
 
 /// The operation that fails once.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Failing {
+pub enum FailingOp {
     /// The next write or sync, whichever comes first.
     Any,
     /// The next sync. Its data reads back as written, but never becomes durable.
     Sync,
 }
 
-struct Missing {
+struct MisdirectedWrite {
     file: String,
     offset: u64,
     bytes: Vec<u8>,
@@ -50,7 +50,7 @@ impl SimDisk {
 
     /// Makes every operation after the next `n` fail.
     pub fn cut_power_after(&self, n: u64) {
-        self.inner().fuse = Some(n);
+        self.inner().ops_until_power_loss = Some(n);
     }
 
     /// Simulates power loss: each unsynced sector may or may not survive.
@@ -58,7 +58,7 @@ impl SimDisk {
         let mut inner = self.inner();
         let share = rng.between(1, 4);
         inner.files.crash(|_, _| rng.below(4) < share);
-        inner.fuse = None;
+        inner.ops_until_power_loss = None;
         inner.fails = None;
     }
 
@@ -73,36 +73,36 @@ impl SimDisk {
     }
 
     /// Makes the next operation of this kind fail.
-    pub fn fail_next(&self, what: Failing) {
+    pub fn fail_next(&self, what: FailingOp) {
         self.inner().fails = Some(what);
     }
 
     /// Misdirects the next segment write, which still reports success.
-    pub fn lead_astray(&self, place: u64) {
-        self.inner().astray = Some(place);
+    pub fn misdirect_next_write(&self, position: u64) {
+        self.inner().misdirect = Some(position);
     }
 
     /// Prepares for a process start. A misdirected write at the very end of the journal is also
     /// written to its proper location, because no journal could detect its loss.
     pub fn settle(&self) {
         let mut inner = self.inner();
-        inner.astray = None;
-        if let Some(missing) = inner.missing.take() {
+        inner.misdirect = None;
+        if let Some(missing) = inner.misdirected.take() {
             inner.files.overwrite(&missing.file, missing.offset, &missing.bytes);
         }
     }
 
     /// Flips a bit in a segment, or truncates, zeroes or removes one, as a crash-damaged file
     /// system might. Returns a description of the damage.
-    pub fn damage(&self, place: u64) -> Option<String> {
+    pub fn damage(&self, position: u64) -> Option<String> {
         let mut inner = self.inner();
         let mut names = inner.files.list().ok()?;
         names.retain(|n| n.ends_with(".seg"));
         names.sort();
-        let name = names.get(place as usize % names.len().max(1))?.clone();
+        let name = names.get(position as usize % names.len().max(1))?.clone();
         let bytes = inner.files.bytes_mut(&name)?;
-        let at = (place >> 16) as usize % (bytes.len() * 8).max(1);
-        match place >> 61 {
+        let at = (position >> 16) as usize % (bytes.len() * 8).max(1);
+        match position >> 61 {
             _ if bytes.is_empty() => {}
             0 => {
                 inner.files.remove(&name).ok()?;
@@ -124,21 +124,21 @@ impl SimDisk {
 
 impl Inner {
     /// Writes to the wrong sector.
-    fn go_astray(&mut self, file: &str, offset: u64, bytes: &[u8], place: u64) -> io::Result<()> {
+    fn write_misdirected(&mut self, file: &str, offset: u64, bytes: &[u8], position: u64) -> io::Result<()> {
         let mut names = self.files.list()?;
         names.retain(|n| n.ends_with(".seg"));
         names.sort();
-        let victim = names[place as usize % names.len()].clone();
-        let sectors = self.files.read(&victim)?.len() as u64 / SECTOR as u64;
-        let at = (place >> 16) % sectors.max(1) * SECTOR as u64;
-        let missing = Missing { file: file.to_owned(), offset, bytes: bytes.to_vec() };
+        let victim = names[position as usize % names.len()].clone();
+        let sectors = self.files.read(&victim)?.len() as u64 / SECTOR_BYTES as u64;
+        let at = (position >> 16) % sectors.max(1) * SECTOR_BYTES as u64;
+        let missing = MisdirectedWrite { file: file.to_owned(), offset, bytes: bytes.to_vec() };
         self.files.overwrite(&victim, at, bytes);
-        self.missing = Some(missing);
+        self.misdirected = Some(missing);
         Ok(())
     }
 
-    fn use_power(&mut self) -> io::Result<()> {
-        match &mut self.fuse {
+    fn check_power(&mut self) -> io::Result<()> {
+        match &mut self.ops_until_power_loss {
             Some(0) => Err(io::Error::other("the power is gone")),
             Some(n) => {
                 *n -= 1;
@@ -148,9 +148,9 @@ impl Inner {
         }
     }
 
-    fn may_write(&mut self) -> io::Result<()> {
-        self.use_power()?;
-        self.fail_if(self.fails == Some(Failing::Any))
+    fn check_writable(&mut self) -> io::Result<()> {
+        self.check_power()?;
+        self.fail_if(self.fails == Some(FailingOp::Any))
     }
 
     fn fail_if(&mut self, fails: bool) -> io::Result<()> {
@@ -177,7 +177,7 @@ impl Disk for SimDisk {
 
     fn create(&mut self, name: &str, len: u64) -> io::Result<()> {
         let mut inner = self.inner();
-        inner.may_write()?;
+        inner.check_writable()?;
         if inner.full {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -186,12 +186,12 @@ impl Disk for SimDisk {
 
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let mut inner = self.inner();
-        inner.may_write()?;
+        inner.check_writable()?;
         if name.ends_with(".seg") {
             // A later write either reveals the gap or overwrites it.
-            inner.missing = None;
-            if let Some(place) = inner.astray.take() {
-                return inner.go_astray(name, offset, bytes, place);
+            inner.misdirected = None;
+            if let Some(position) = inner.misdirect.take() {
+                return inner.write_misdirected(name, offset, bytes, position);
             }
         }
         inner.files.write_at(name, offset, bytes)
@@ -199,7 +199,7 @@ impl Disk for SimDisk {
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let mut inner = self.inner();
-        inner.use_power()?;
+        inner.check_power()?;
         let fails = inner.fails.is_some();
         if fails {
             inner.files.fail_sync(name);
@@ -210,13 +210,13 @@ impl Disk for SimDisk {
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         let mut inner = self.inner();
-        inner.may_write()?;
+        inner.check_writable()?;
         inner.files.rename(from, to)
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
         let mut inner = self.inner();
-        inner.may_write()?;
+        inner.check_writable()?;
         inner.files.remove(name)
     }
 }

@@ -18,37 +18,23 @@
 //! **Caveats**: the asynchronous API layers (HTTP/2, streams) are not simulated. The state lives in
 //! the in-memory store, which a crash rolls back to its last sync.
 
+mod invariants;
+mod faults;
+mod clients;
 #[cfg(test)]
 mod catch_up;
-mod cells;
+mod multi_cell;
 pub mod check;
-mod client;
-mod copies;
 mod disk;
-mod duties;
-mod filer;
-mod files;
-mod grace;
-mod holder;
-mod locks;
-mod logs;
 mod machine;
-mod members;
-mod model;
 mod network;
-mod office;
-mod oracle;
-mod picture;
-mod rights;
+mod trace;
 mod run;
 mod scenario;
-mod schedule;
 mod shrink;
-mod watcher;
 mod world;
-mod writers;
 
-pub use cells::{CellsReport, run_over_cells};
+pub use multi_cell::{CellsReport, run_multi_cell};
 pub use run::{Report, Violation, run, run_traced};
 pub use scenario::{Fault, Faults, Scenario};
 pub use shrink::shrink;

@@ -1,23 +1,23 @@
 //! A simulated machine: its disk and clock outlive the process that runs on it.
 
-use crate::copies::Copy;
+use crate::faults::stale_copy::DataCopy;
 use crate::disk::SimDisk;
-use crate::oracle::Found;
-use crate::rights::first_changes;
-use crate::scenario::{Scenario, is_newer};
-use crate::watcher::Hub;
+use crate::invariants::oracle::RuleViolation;
+use crate::invariants::auth::initial_changes;
+use crate::scenario::{Scenario, uses_newer_faults};
+use crate::clients::watch::WatchHub;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use synod_base::{NodeId, Rng, Tick};
-use synod_cell::{Cell, CellInput, CellLimits, CellOutput, LongWork, SnapshotPieces};
+use synod_cell::{Replica, CellInput, CellLimits, CellOutput, BackgroundApply, SnapshotChunks};
 use synod_consensus::{
     Limits, LiveRecords, Membership, Recovered, SnapshotMeta, WriteSeq, committed_entries,
 };
 use synod_mvcc::{
-    Command, HashKv, MemStore, MemberInfo, Revision, Rot, State, StateLimits, Store, StoreError,
+    Command, HashKv, MemStore, MemberInfo, Revision, BitRot, StateMachine, StateLimits, Store, StoreError,
     Syncer,
 };
-use synod_wal::{Journal, JournalError, Options, ReadPlan, Retention, SegmentIndex};
+use synod_wal::{Journal, JournalError, JournalOptions, ReadPlan, SegmentRetention, SegmentIndex};
 
 /// Minimum lease TTL, in seconds.
 pub const TTL_MIN: i64 = 1;
@@ -27,24 +27,24 @@ const BACKLOG_SEGMENTS_MAX: u64 = 64;
 const CELL: u32 = 1;
 
 /// A request to the journal.
-pub enum Job {
+pub enum JournalJob {
     Write { seq: WriteSeq, record: Bytes, span: Option<(u64, u64)>, last: u64 },
     Forget { upto: u64 },
 }
 
 /// A running process.
-pub struct Up {
+pub struct Process {
     pub id: NodeId,
-    pub cell: Cell<MemStore>,
+    pub cell: Replica<MemStore>,
     pub journal: Journal<SimDisk>,
-    retention: Retention,
+    retention: SegmentRetention,
     pub segments: SegmentIndex,
     disk: SimDisk,
     /// Reads planned for peers. They run later, so their segments may be gone by then.
     pub journal_reads: VecDeque<(NodeId, ReadPlan)>,
-    pub jobs: VecDeque<Job>,
+    pub jobs: VecDeque<JournalJob>,
     /// Jobs that the in-flight sync will make durable.
-    pub batch: Vec<Job>,
+    pub batch: Vec<JournalJob>,
     pub inbox: Vec<CellInput>,
     pub out: Vec<CellOutput>,
     /// Whether a turn is scheduled.
@@ -52,12 +52,12 @@ pub struct Up {
     pub paused: bool,
     pub syncing: Option<(u64, Syncer)>,
     /// A long command, with the state that it applies to.
-    pub work: Option<LongWork<MemStore>>,
+    pub work: Option<BackgroundApply<MemStore>>,
     /// Whether the long command has finished. The next turn gets the state back.
-    pub worked: bool,
+    pub work_done: bool,
     /// Snapshot pieces that were read but not yet delivered.
-    pub read: VecDeque<SnapshotPieces>,
-    pub hub: Hub,
+    pub read: VecDeque<SnapshotChunks>,
+    pub hub: WatchHub,
 }
 
 /// A clock that runs at its own rate and never goes back.
@@ -90,36 +90,36 @@ pub struct Machine {
     pub disk: SimDisk,
     /// The state while no process is running.
     store: Option<MemStore>,
-    pub up: Option<Up>,
+    pub up: Option<Process>,
     pub clock: Clock,
     /// Number of process starts so far.
-    pub lives: u64,
+    pub incarnation: u64,
     /// Whether it is an initial member.
     founder: bool,
     /// Minimum sync latency, in µs.
     pub sync_us: u64,
     /// Whether corruption or a misdirected write was injected, so journal damage is expected.
-    pub rotted: bool,
+    pub journal_corrupted: bool,
     /// The unreadable parts of its state.
-    pub rot: Rot,
+    pub rot: BitRot,
     /// Time until which a read of corrupt state may still complete, in µs.
-    pub rot_met_until: u64,
+    pub corrupt_reads_until: u64,
     /// The journal format version that the process writes.
     version: u32,
     /// It lost its disk and is not yet a member again.
-    pub away: bool,
+    pub wiped: bool,
     /// It is being removed.
     pub retiring: bool,
     /// It is a temporary member.
-    pub guest: bool,
+    pub temporary: bool,
     /// It was removed permanently.
-    pub gone: bool,
+    pub removed: bool,
     /// It is joining as a learner and awaits promotion.
     pub joining: bool,
     /// It stays down until the last fault ends.
     pub held_down: bool,
     /// An old copy of its data, to be restored later.
-    pub copy: Option<Copy>,
+    pub copy: Option<DataCopy>,
     /// Whether it runs on such a restored copy.
     pub is_copy: bool,
 }
@@ -128,13 +128,13 @@ pub struct Machine {
 pub const READ_US_MAX: u64 = 20_100;
 
 /// The reason a process did not start.
-pub enum NoStart {
+pub enum StartError {
     /// The journal reports corruption.
     Damaged(String),
     /// It cannot read or write its disk now.
     Disk(String),
     /// The state cannot be read.
-    Rotten(String),
+    CorruptState(String),
     Other(String),
 }
 
@@ -149,8 +149,8 @@ pub fn limits(scenario: &Scenario) -> CellLimits {
     let drifts = scenario.faults.has(crate::scenario::Fault::Drift);
     let pick = |of: [usize; 3], salt: u64| of[Rng::new(seed ^ salt).below(3) as usize];
     // The state is only a few KiB, but its snapshot should have many pieces.
-    let pieces = if is_newer(seed) { pick([64, 300, 2 << 10], 5) } else { 256 << 10 };
-    let long_keys = if is_newer(seed) { pick([3, 20, 1_000], 6) } else { 1_000 };
+    let pieces = if uses_newer_faults(seed) { pick([64, 300, 2 << 10], 5) } else { 256 << 10 };
+    let inline_keys_max = if uses_newer_faults(seed) { pick([3, 20, 1_000], 6) } else { 1_000 };
     CellLimits {
         consensus: Limits {
             append_bytes_max: pick([150, 700, 4 << 10], 1),
@@ -165,12 +165,12 @@ pub fn limits(scenario: &Scenario) -> CellLimits {
             lease_drift_percent: if drifts { 1 } else { 10 },
             ..Limits::default()
         },
-        snapshot_piece_bytes: pieces,
-        request_ms: 1_500,
+        snapshot_chunk_bytes: pieces,
+        request_timeout_ms: 1_500,
         sync_bytes: 6 << 10,
         sync_ms: 400,
         compact_budget: 20,
-        long_keys,
+        inline_keys_max,
         ..CellLimits::default()
     }
 }
@@ -183,19 +183,19 @@ impl Machine {
             id: NodeId(number as u64 + 1),
             disk: SimDisk::default(),
             rot: store.rot(),
-            rot_met_until: 0,
+            corrupt_reads_until: 0,
             store: Some(store),
             up: None,
             clock,
-            lives: 0,
+            incarnation: 0,
             founder: true,
             sync_us: 0,
-            rotted: false,
+            journal_corrupted: false,
             version: synod_wal::VERSION,
-            away: false,
+            wiped: false,
             retiring: false,
-            guest: false,
-            gone: false,
+            temporary: false,
+            removed: false,
             joining: false,
             held_down: false,
             copy: None,
@@ -204,13 +204,13 @@ impl Machine {
     }
 
     /// Copies the machine's data. Its process must be stopped.
-    pub fn copy_data(&mut self, others: Vec<u64>) {
-        let Some(store) = self.store.as_ref().map(MemStore::copy) else { return };
-        self.copy = Some(Copy { id: self.id, disk: self.disk.copy(), store, others });
+    pub fn copy_data(&mut self, incarnations: Vec<u64>) {
+        let Some(store) = self.store.as_ref().map(MemStore::durable_copy) else { return };
+        self.copy = Some(DataCopy { id: self.id, disk: self.disk.copy(), store, incarnations });
     }
 
     /// Replaces the machine's data with the copy.
-    pub fn use_copy(&mut self, copy: Copy) {
+    pub fn use_copy(&mut self, copy: DataCopy) {
         self.disk = copy.disk;
         self.rot = copy.store.rot();
         self.store = Some(copy.store);
@@ -218,16 +218,16 @@ impl Machine {
     }
 
     /// Ends state corruption. Reads already in flight may still fail.
-    pub fn end_rot(&mut self, now: u64) {
+    pub fn end_corruption(&mut self, now: u64) {
         if self.rot.is_set() {
             self.rot.set(0, 0);
-            self.rot_met_until = now + READ_US_MAX;
+            self.corrupt_reads_until = now + READ_US_MAX;
         }
     }
 
     /// Returns whether a read of the state may fail now.
-    pub fn is_rotten(&self, now: u64) -> bool {
-        self.rot.is_set() || now <= self.rot_met_until
+    pub fn is_corrupt(&self, now: u64) -> bool {
+        self.rot.is_set() || now <= self.corrupt_reads_until
     }
 
     /// Switches to the other journal format version from the next start on.
@@ -236,18 +236,18 @@ impl Machine {
     }
 
     /// Gives the machine an empty disk and a new member ID.
-    pub fn lose_everything(&mut self, id: NodeId) {
+    pub fn wipe(&mut self, id: NodeId) {
         self.up = None;
         self.disk = SimDisk::default();
         let store = MemStore::new();
         self.rot = store.rot();
-        self.rot_met_until = 0;
+        self.corrupt_reads_until = 0;
         self.store = Some(store);
         self.id = id;
         self.founder = false;
-        self.rotted = false;
+        self.journal_corrupted = false;
         self.is_copy = false;
-        self.away = true;
+        self.wiped = true;
     }
 
     /// Starts the process and returns the journal's records.
@@ -256,51 +256,51 @@ impl Machine {
         scenario: &Scenario,
         now: u64,
         seed: u64,
-    ) -> Result<Vec<Bytes>, NoStart> {
-        self.lives += 1;
+    ) -> Result<Vec<Bytes>, StartError> {
+        self.incarnation += 1;
         self.disk.settle();
-        let options = Options { segment_bytes: SEGMENT_BYTES, ..Options::default() };
+        let options = JournalOptions { segment_bytes: SEGMENT_BYTES, ..JournalOptions::default() };
         let (mut live, mut segments) = (LiveRecords::default(), SegmentIndex::default());
         let mut records = Vec::new();
         let opened =
             Journal::open_each(self.disk.clone(), self.id.0, options, |segment, record| {
-                segments.note(segment, live.push(segment, record.bytes.clone()));
+                segments.register(segment, live.push(segment, record.bytes.clone()));
                 records.push(record.bytes);
             });
         segments.release_before(live.first_segment());
         let (mut journal, _) = opened.map_err(|e| match e {
-            JournalError::Damaged { .. } | JournalError::Foreign { .. } => {
-                NoStart::Damaged(e.to_string())
+            JournalError::Corrupt { .. } | JournalError::Foreign { .. } => {
+                StartError::Damaged(e.to_string())
             }
-            _ => NoStart::Disk(e.to_string()),
+            _ => StartError::Disk(e.to_string()),
         })?;
         journal.set_version(self.version);
         let store = self.store.take().unwrap_or_default();
         let limits_of_state = StateLimits { lease_ttl_min: TTL_MIN };
         let rotten = self.rot.is_set();
         let other = |e: &dyn std::fmt::Display| match rotten {
-            true => NoStart::Rotten(e.to_string()),
-            false => NoStart::Other(e.to_string()),
+            true => StartError::CorruptState(e.to_string()),
+            false => StartError::Other(e.to_string()),
         };
-        let mut state = State::open(store, limits_of_state).map_err(|e| other(&e))?;
+        let mut state = StateMachine::open(store, limits_of_state).map_err(|e| other(&e))?;
         let mut snapshot = SnapshotMeta::default();
         if self.founder {
             let voters = (1..=scenario.founders()).map(NodeId);
             let membership = Membership::of_voters(voters);
             snapshot = SnapshotMeta { index: 1, term: 1, membership, ..snapshot };
             if state.applied() == 0 {
-                found(&mut state, scenario).map_err(|e| other(&e))?;
+                bootstrap(&mut state, scenario).map_err(|e| other(&e))?;
             }
         }
         let recovered = Recovered { snapshot, records: live.into_records(), applied: 0 };
         let tick = self.clock.read(now);
         let mut cell =
-            Cell::new(scenario.protocol, self.id, limits(scenario), state, recovered, seed, tick)
+            Replica::new(scenario.protocol, self.id, limits(scenario), state, recovered, seed, tick)
                 .map_err(|e| other(&e))?;
         cell.observe();
-        let retention = Retention::new(journal.segments(), cell.last_index());
-        let hub = Hub::new(cell.published().revision());
-        self.up = Some(Up {
+        let retention = SegmentRetention::new(journal.segments(), cell.last_index());
+        let hub = WatchHub::new(cell.published().revision());
+        self.up = Some(Process {
             id: self.id,
             cell,
             journal,
@@ -316,7 +316,7 @@ impl Machine {
             paused: false,
             syncing: None,
             work: None,
-            worked: false,
+            work_done: false,
             read: VecDeque::new(),
             hub,
         });
@@ -340,7 +340,7 @@ impl Machine {
         {
             let _ = syncer();
         }
-        let work = up.work.take().map(LongWork::into_state);
+        let work = up.work.take().map(BackgroundApply::into_state);
         let Some(state) = up.cell.into_state().or(work) else { return };
         let mut store = state.into_store();
         store.lose_unsynced();
@@ -349,7 +349,7 @@ impl Machine {
 }
 
 /// Creates the initial members' state, at index 1.
-fn found(state: &mut State<MemStore>, scenario: &Scenario) -> Result<(), StoreError> {
+fn bootstrap(state: &mut StateMachine<MemStore>, scenario: &Scenario) -> Result<(), StoreError> {
     state.bootstrap((0..scenario.founders()).map(|n| MemberInfo {
         id: NodeId(n + 1),
         name: format!("m{n}"),
@@ -357,7 +357,7 @@ fn found(state: &mut State<MemStore>, scenario: &Scenario) -> Result<(), StoreEr
         client_urls: Vec::new(),
     }));
     state.skip(1, 1);
-    for (revision, change) in (1..).zip(first_changes(scenario.writers)) {
+    for (revision, change) in (1..).zip(initial_changes(scenario.writers)) {
         let command = Box::new(Command::Users(change));
         state.apply(1, 1, &Command::Checked { revision, command })?.expect("it fits");
     }
@@ -368,9 +368,9 @@ fn found(state: &mut State<MemStore>, scenario: &Scenario) -> Result<(), StoreEr
 /// Number of revisions between hash comparisons.
 const MILESTONE: i64 = 64;
 
-impl Up {
+impl Process {
     /// Returns the HashKV of the last milestone revision in `made`, if any.
-    pub fn hash_of_a_milestone(&self, made: &[Revision]) -> Result<Option<HashKv>, Found> {
+    pub fn milestone_hash(&self, made: &[Revision]) -> Result<Option<HashKv>, RuleViolation> {
         let last = made.iter().rev().map(|r| r.revision).find(|r| r % MILESTONE == 0);
         let Some(revision) = last else { return Ok(None) };
         let hash = self.cell.reader().published().hash_kv(revision);
@@ -393,25 +393,25 @@ impl Up {
         let (mut done, mut last, mut forget) = (None, 0, None);
         for job in &batch {
             match job {
-                Job::Write { seq, last: l, .. } => (done, last) = (Some(*seq), last.max(*l)),
-                Job::Forget { upto } => forget = Some(*upto),
+                JournalJob::Write { seq, last: l, .. } => (done, last) = (Some(*seq), last.max(*l)),
+                JournalJob::Forget { upto } => forget = Some(*upto),
             }
         }
         if done.is_some() {
             let records = batch.iter().filter_map(|job| match job {
-                Job::Write { record, .. } => Some((CELL, record.as_ref())),
-                Job::Forget { .. } => None,
+                JournalJob::Write { record, .. } => Some((CELL, record.as_ref())),
+                JournalJob::Forget { .. } => None,
             });
             let segment = self.journal.append(records)?;
-            self.retention.wrote(segment, last);
+            self.retention.record_write(segment, last);
             for job in &batch {
-                if let Job::Write { span, .. } = job {
-                    self.segments.note(segment, *span);
+                if let JournalJob::Write { span, .. } = job {
+                    self.segments.register(segment, *span);
                 }
             }
         }
         if let Some(upto) = forget {
-            self.segments.release_before(self.retention.forget(upto, self.journal.segment()));
+            self.segments.release_before(self.retention.release(upto, self.journal.segment()));
         }
         let keep = self.segments.trim(if self.disk.is_full() { 0 } else { BACKLOG_SEGMENTS_MAX });
         if self.journal.segments().first().is_some_and(|oldest| *oldest < keep) {

@@ -20,7 +20,7 @@ impl Network {
         self.cut.insert((from, to));
     }
 
-    pub fn mend(&mut self, from: usize, to: usize) {
+    pub fn restore_link(&mut self, from: usize, to: usize) {
         self.cut.remove(&(from, to));
     }
 
@@ -47,7 +47,7 @@ impl Network {
         self.slow.insert((from, to), delay);
     }
 
-    pub fn quicken(&mut self, from: usize, to: usize) {
+    pub fn clear_delay(&mut self, from: usize, to: usize) {
         self.slow.remove(&(from, to));
     }
 
@@ -60,13 +60,13 @@ impl Network {
         *self = Network { last, closed, ..Network::default() };
     }
 
-    pub fn carries(&self, from: usize, to: usize) -> bool {
+    pub fn is_connected(&self, from: usize, to: usize) -> bool {
         !self.cut.contains(&(from, to))
     }
 
     /// Returns the arrival times of a message sent now and of its duplicate, if any.
     pub fn send(&mut self, now: u64, from: usize, to: usize, rng: &mut Rng) -> [Option<u64>; 2] {
-        if !self.carries(from, to) {
+        if !self.is_connected(from, to) {
             return [None, None];
         }
         let slow = self.slow.get(&(from, to)).copied().unwrap_or(0);
@@ -76,8 +76,8 @@ impl Network {
                 return [None, None];
             }
             at += rng.below(late) * rng.below(2);
-            let again = rng.one_in(twice).then(|| at + rng.below(late));
-            return [Some(at), again];
+            let duplicate = rng.one_in(twice).then(|| at + rng.below(late));
+            return [Some(at), duplicate];
         }
         let last = self.last.entry((from, to)).or_default();
         at = at.max(*last);

@@ -1,17 +1,17 @@
 //! Runs one simulation from start to verdict.
 
-use crate::check::linear;
-use crate::oracle::Found;
-use crate::picture::Picture;
+use crate::check::linearizability;
+use crate::invariants::oracle::RuleViolation;
+use crate::trace::Tracer;
 use crate::scenario::Scenario;
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Simulated time within which a fault-free cluster must quiesce, in µs.
-const REST_US: u64 = 20_000_000;
+const QUIESCE_US: u64 = 20_000_000;
 /// Number of requests that each client must complete after the faults end.
-const AFTERWARDS: u64 = 3;
+const REQUESTS_AFTER_FAULTS: u64 = 3;
 
 /// A rule violation.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -19,7 +19,7 @@ pub struct Violation {
     /// Name of the violated rule.
     pub rule: &'static str,
     /// Details of the violation.
-    pub what: String,
+    pub detail: String,
     /// Simulated time of the violation, in ms.
     pub at_ms: u64,
 }
@@ -32,7 +32,7 @@ pub struct Report {
     /// Simulated time, ms.
     pub ms: u64,
     /// Entries committed.
-    pub agreed: u64,
+    pub committed: u64,
     /// Requests answered.
     pub answered: u64,
     /// Faults injected.
@@ -44,28 +44,28 @@ pub struct Report {
     /// Reads served from caches.
     pub cached: u64,
     /// Sessions that recovered from jeopardy.
-    pub graces: u64,
+    pub jeopardy_recoveries: u64,
     /// Writes rejected because their permission was revoked in flight.
-    pub withdrawn: u64,
+    pub revoked_writes: u64,
 }
 
 /// Runs a scenario.
 pub fn run(scenario: &Scenario) -> Report {
-    run_with(scenario, Picture::none()).0
+    run_with(scenario, Tracer::disabled()).0
 }
 
 /// Runs a scenario with tracing. Also returns one line per event and an SVG space-time diagram of
 /// the given interval (simulated ms, at least 1 ms long).
 pub fn run_traced(scenario: &Scenario, from_ms: u64, to_ms: u64) -> (Report, Vec<String>, String) {
-    let (report, picture) =
-        run_with(scenario, Picture::of(from_ms.saturating_mul(1_000), to_ms.saturating_mul(1_000)));
-    let svg = picture.svg(scenario.nodes as usize);
-    (report, picture.into_lines(), svg)
+    let (report, tracer) =
+        run_with(scenario, Tracer::for_interval(from_ms.saturating_mul(1_000), to_ms.saturating_mul(1_000)));
+    let svg = tracer.svg(scenario.nodes as usize);
+    (report, tracer.into_lines(), svg)
 }
 
-fn run_with(scenario: &Scenario, picture: Picture) -> (Report, Picture) {
-    let mut world = World::new(scenario.clone(), picture);
-    let done = catch_unwind(AssertUnwindSafe(|| phases(&mut world)));
+fn run_with(scenario: &Scenario, tracer: Tracer) -> (Report, Tracer) {
+    let mut world = World::new(scenario.clone(), tracer);
+    let done = catch_unwind(AssertUnwindSafe(|| run_phases(&mut world)));
     let found = match done {
         Ok(done) => done.err(),
         Err(panic) => {
@@ -75,102 +75,102 @@ fn run_with(scenario: &Scenario, picture: Picture) -> (Report, Picture) {
         }
     };
     let at_ms = world.now / 1_000;
-    let violation = found.map(|(rule, what)| Violation { rule, what, at_ms });
+    let violation = found.map(|(rule, detail)| Violation { rule, detail, at_ms });
     let report = Report {
         violation,
         ms: at_ms,
-        agreed: world.oracle.agreed(),
+        committed: world.oracle.committed(),
         answered: world.clients.iter().map(|c| c.answered).sum(),
-        faults: world.struck,
+        faults: world.faults_injected,
         messages: world.messages,
         watched: world.watchers.iter().map(|w| w.received).sum(),
-        cached: world.filers.iter().map(|f| f.cached).sum(),
-        graces: world.graces,
-        withdrawn: world.oracle.withdrawn(),
+        cached: world.file_clients.iter().map(|f| f.cached).sum(),
+        jeopardy_recoveries: world.jeopardy_recoveries,
+        revoked_writes: world.oracle.revoked_writes(),
     };
-    (report, world.picture)
+    (report, world.tracer)
 }
 
-fn phases(world: &mut World) -> Result<(), Found> {
+fn run_phases(world: &mut World) -> Result<(), RuleViolation> {
     world.run_until(world.scenario.ms * 1_000)?;
-    if world.mend_but_one() {
-        served_again(world, "all clients are served with one fault left")?;
+    if world.heal_all_but_one() {
+        check_liveness(world, "all clients are served with one fault left")?;
     }
-    world.mend_all();
-    served_again(world, "all clients are served again")?;
-    world.clients.iter_mut().for_each(|c| c.resting = true);
-    world.filers.iter_mut().for_each(|f| f.resting = true);
-    world.writers.iter_mut().for_each(|w| w.resting = true);
+    world.heal_all();
+    check_liveness(world, "all clients are served again")?;
+    world.clients.iter_mut().for_each(|c| c.stopped = true);
+    world.file_clients.iter_mut().for_each(|f| f.stopped = true);
+    world.writers.iter_mut().for_each(|w| w.stopped = true);
     // Leases of recently active clients take a while to expire.
-    let end = world.now + REST_US;
-    until(world, end, "all leases end", |w| {
+    let end = world.now + QUIESCE_US;
+    run_until_true(world, end, "all leases end", |w| {
         !w.oracle.model.has_leases()
-            && w.clients.iter().all(|c| !c.waits())
-            && w.filers.iter().all(|f| !f.waits())
-            && w.writers.iter().all(|w| !w.waits())
+            && w.clients.iter().all(|c| !c.is_waiting())
+            && w.file_clients.iter().all(|f| !f.is_waiting())
+            && w.writers.iter().all(|w| !w.is_waiting())
     })?;
-    until(world, end, "all members agree", agree)?;
+    run_until_true(world, end, "all members agree", has_converged)?;
     if let Some((ticket, _)) = world.oracle.renewed_early.first_key_value() {
         return Err(("answers", format!("{ticket:?} was answered and never applied")));
     }
-    same_hashes(world)?;
-    world.watches_are_complete()?;
-    histories(world)
+    check_hashes(world)?;
+    world.check_watches_complete()?;
+    check_histories(world)
 }
 
 /// Checks that all clients are served within the bound. In short runs, clients stop once served:
 /// the goal is to find starved clients, and without faults the others reveal little.
-fn served_again(world: &mut World, what: &'static str) -> Result<(), Found> {
-    let end = world.now + REST_US;
-    let clients: Vec<u64> = world.clients.iter().map(|c| c.answered + AFTERWARDS).collect();
+fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViolation> {
+    let end = world.now + QUIESCE_US;
+    let clients: Vec<u64> = world.clients.iter().map(|c| c.answered + REQUESTS_AFTER_FAULTS).collect();
     let filers: Vec<(u64, u64)> =
-        world.filers.iter().map(|f| (f.answered + AFTERWARDS, f.written + AFTERWARDS)).collect();
+        world.file_clients.iter().map(|f| (f.answered + REQUESTS_AFTER_FAULTS, f.written + REQUESTS_AFTER_FAULTS)).collect();
     let short = world.scenario.is_short();
     loop {
         let mut all = true;
         for (client, enough) in world.clients.iter_mut().zip(&clients) {
             let served = client.answered >= *enough;
-            client.resting = short && served;
+            client.stopped = short && served;
             all &= served;
         }
-        for (filer, (answered, written)) in world.filers.iter_mut().zip(&filers) {
+        for (filer, (answered, written)) in world.file_clients.iter_mut().zip(&filers) {
             let served = filer.answered >= *answered && filer.written >= *written;
-            filer.resting = short && served;
+            filer.stopped = short && served;
             all &= served;
         }
         if all {
-            world.clients.iter_mut().for_each(|c| c.resting = false);
-            world.filers.iter_mut().for_each(|f| f.resting = false);
+            world.clients.iter_mut().for_each(|c| c.stopped = false);
+            world.file_clients.iter_mut().for_each(|f| f.stopped = false);
             return Ok(());
         }
-        go_on(world, end, what)?;
+        advance(world, end, what)?;
     }
 }
 
 /// Advances the simulation a little, or fails if the deadline has passed.
-fn go_on(world: &mut World, end: u64, what: &'static str) -> Result<(), Found> {
+fn advance(world: &mut World, end: u64, what: &'static str) -> Result<(), RuleViolation> {
     if world.now >= end {
         let rule = "progress once the faults are over";
-        return Err((rule, format!("not: {what}; {}", stand(world))));
+        return Err((rule, format!("not: {what}; {}", describe_state(world))));
     }
     let next = world.now + 20_000;
     world.run_until(next)
 }
 
 /// Runs until the condition holds, which must happen before `end`.
-fn until(
+fn run_until_true(
     world: &mut World,
     end: u64,
     what: &'static str,
     holds: impl Fn(&World) -> bool,
-) -> Result<(), Found> {
+) -> Result<(), RuleViolation> {
     while !holds(world) {
-        go_on(world, end, what)?;
+        advance(world, end, what)?;
     }
     Ok(())
 }
 
-fn stand(world: &World) -> String {
+fn describe_state(world: &World) -> String {
     let one = |m: &crate::machine::Machine| match &m.up {
         Some(up) => {
             let s = up.cell.consensus_status();
@@ -187,21 +187,21 @@ fn stand(world: &World) -> String {
                 s.membership.learners
             )
         }
-        None => format!("{} is down{}", m.id, if m.away { " (lost)" } else { "" }),
+        None => format!("{} is down{}", m.id, if m.wiped { " (lost)" } else { "" }),
     };
     world.machines.iter().map(one).collect::<Vec<_>>().join("; ")
 }
 
-fn agree(world: &World) -> bool {
-    let agreed = world.oracle.agreed();
-    world.wanted().all(|m| {
+fn has_converged(world: &World) -> bool {
+    let agreed = world.oracle.committed();
+    world.expected_members().all(|m| {
         let Some(up) = &m.up else { return false };
         let members = up.cell.membership();
         up.cell.applied() == agreed && members.voters.contains(&m.id) && !members.is_joint()
     })
 }
 
-fn same_hashes(world: &World) -> Result<(), Found> {
+fn check_hashes(world: &World) -> Result<(), RuleViolation> {
     let mut first = None;
     for machine in &world.machines {
         let Some(up) = &machine.up else { continue };
@@ -221,13 +221,13 @@ fn same_hashes(world: &World) -> Result<(), Found> {
 }
 
 /// Checks the clients' histories for linearizability, without using the oracle.
-fn histories(world: &World) -> Result<(), Found> {
-    let mut keys: BTreeMap<u64, Vec<linear::Op>> = BTreeMap::new();
+fn check_histories(world: &World) -> Result<(), RuleViolation> {
+    let mut keys: BTreeMap<u64, Vec<linearizability::Op>> = BTreeMap::new();
     for (key, op) in world.clients.iter().flat_map(|c| &c.history) {
         keys.entry(*key).or_default().push(op.clone());
     }
     for (key, history) in keys {
-        if !linear::is_linearizable(&history) {
+        if !linearizability::is_linearizable(&history) {
             return Err(("linearizability", format!("key {key}: no order explains {history:?}")));
         }
     }

@@ -21,7 +21,7 @@ pub enum Fault {
     Crash,
     /// A process dies just as it makes a decision (a vote, election, membership change or snapshot)
     /// and restarts immediately.
-    Ambush,
+    CrashOnDecision,
     /// All machines lose power at once.
     Blackout,
     /// A process pauses and resumes.
@@ -39,7 +39,7 @@ pub enum Fault {
     /// Some key-value pairs of the state become unreadable.
     StateRot,
     /// A write is misdirected to the wrong location.
-    Astray,
+    MisdirectedWrite,
     /// A rolling restart into a release that writes a different journal version.
     Upgrade,
     /// A machine loses its disk and rejoins under another id.
@@ -68,7 +68,7 @@ const NAMES: [(Fault, &str); 24] = [
     (Fault::Isolate, "isolate"),
     (Fault::Cut, "cut"),
     (Fault::Crash, "crash"),
-    (Fault::Ambush, "ambush"),
+    (Fault::CrashOnDecision, "ambush"),
     (Fault::Blackout, "blackout"),
     (Fault::Pause, "pause"),
     (Fault::Clock, "clock"),
@@ -77,7 +77,7 @@ const NAMES: [(Fault, &str); 24] = [
     (Fault::FullDisk, "full-disk"),
     (Fault::Rot, "rot"),
     (Fault::StateRot, "state-rot"),
-    (Fault::Astray, "astray"),
+    (Fault::MisdirectedWrite, "astray"),
     (Fault::Upgrade, "upgrade"),
     (Fault::Replace, "replace"),
     (Fault::Transfer, "transfer"),
@@ -164,12 +164,12 @@ pub struct Scenario {
     /// Duration of the fault phase, in simulated ms. Afterwards the cluster must quiesce.
     pub ms: u64,
     /// Numbers of the scheduled faults to skip. Used for shrinking.
-    pub without: BTreeSet<usize>,
+    pub skipped_faults: BTreeSet<usize>,
 }
 
 /// Returns whether a seed uses the newer fault kinds and limits. The other seeds do not, so that
 /// regression seeds stay reproducible.
-pub fn is_newer(seed: u64) -> bool {
+pub fn uses_newer_faults(seed: u64) -> bool {
     seed >= SHORT_FROM || matches!(seed % 13, 0 | 1 | 2 | 5)
 }
 
@@ -180,15 +180,15 @@ const SHORT_FROM: u64 = 10_000;
 impl Scenario {
     /// Returns a seed's scenario. It has all fault kinds or a subset, so that each kind also runs
     /// without the others (swarm testing: Groce et al., ISSTA'12).
-    pub fn of_seed(protocol: Protocol, nodes: u64, seed: u64) -> Scenario {
+    pub fn from_seed(protocol: Protocol, nodes: u64, seed: u64) -> Scenario {
         let mut faults = Faults::all();
         // The seed's number alone selects this fault, so the other draws are unaffected.
         faults.0.remove(&Fault::OldCopy);
         // Enabled only for some seeds, to keep regression seeds reproducible.
         if !matches!(seed % 11, 1 | 7 | 10) {
-            faults.0.retain(|f| !matches!(f, Fault::StateRot | Fault::Astray | Fault::Upgrade));
+            faults.0.retain(|f| !matches!(f, Fault::StateRot | Fault::MisdirectedWrite | Fault::Upgrade));
         }
-        if !is_newer(seed) {
+        if !uses_newer_faults(seed) {
             faults.0.retain(|f| *f < Fault::Close);
         }
         // Disabled for low seeds, to keep them reproducible.
@@ -202,17 +202,17 @@ impl Scenario {
         if seed >= SHORT_FROM && matches!(seed % 16, 9 | 12) {
             faults.0.insert(Fault::OldCopy);
         }
-        if is_newer(seed) && !seed.is_multiple_of(2) {
+        if uses_newer_faults(seed) && !seed.is_multiple_of(2) {
             // Clock jumps would mask drift and disable lease reads.
             faults.0.remove(&Fault::Clock);
         }
         let file_clients = if matches!(seed % 7, 4 | 5) { 3 } else { 0 };
-        let (mut clients, mut ms, without) = (5, 10_000, BTreeSet::new());
+        let (mut clients, mut ms, skipped_faults) = (5, 10_000, BTreeSet::new());
         if seed >= SHORT_FROM {
             (clients, ms) = (rng.between(2, 4), [2_500, 4_000, 6_000][rng.below(3) as usize]);
         }
         let writers = if seed >= SHORT_FROM && seed % 16 == 5 { 3 } else { 0 };
-        Scenario { protocol, nodes, seed, faults, clients, file_clients, writers, ms, without }
+        Scenario { protocol, nodes, seed, faults, clients, file_clients, writers, ms, skipped_faults }
     }
 
     /// Returns whether this is a short run. Only short runs have the membership fault and twin
@@ -241,8 +241,8 @@ impl Scenario {
             self.writers,
             self.ms
         );
-        if !self.without.is_empty() {
-            let all: Vec<_> = self.without.iter().map(ToString::to_string).collect();
+        if !self.skipped_faults.is_empty() {
+            let all: Vec<_> = self.skipped_faults.iter().map(ToString::to_string).collect();
             line += &format!(" --without {}", all.join(","));
         }
         line

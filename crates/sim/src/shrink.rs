@@ -3,7 +3,7 @@
 
 use crate::run::{Violation, run};
 use crate::scenario::{Faults, Scenario};
-use crate::schedule::draw;
+use crate::faults::schedule::draw;
 
 /// Returns the smallest failing scenario found within `budget` runs, with its violation.
 pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation)> {
@@ -51,7 +51,7 @@ fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
     add(&|c| c.file_clients = 0);
     add(&|c| c.file_clients = s.file_clients / 2);
     add(&|c| c.writers = s.writers / 2);
-    if s.without.is_empty() {
+    if s.skipped_faults.is_empty() {
         for fault in &s.faults.0 {
             add(&|c| {
                 c.faults = Faults(s.faults.0.iter().copied().filter(|f| f != fault).collect())
@@ -59,11 +59,11 @@ fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
         }
     }
     let acts = draw(s).len();
-    let there: Vec<usize> = (0..acts).filter(|n| !s.without.contains(n)).collect();
+    let there: Vec<usize> = (0..acts).filter(|n| !s.skipped_faults.contains(n)).collect();
     let mut size = there.len().div_ceil(2);
     while size > 0 {
         for some in there.chunks(size) {
-            add(&|c| c.without.extend(some));
+            add(&|c| c.skipped_faults.extend(some));
         }
         size /= 2;
     }
@@ -72,7 +72,7 @@ fn candidates(s: &Scenario, failed_ms: u64) -> Vec<Scenario> {
 
 #[test]
 fn a_smaller_one_has_fewer_of_everything() {
-    let scenario = Scenario::of_seed(synod_consensus::Protocol::Raft, 5, 4);
+    let scenario = Scenario::from_seed(synod_consensus::Protocol::Raft, 5, 4);
     let smaller = candidates(&scenario, 3_000);
     for what in [
         &(|c: &Scenario| c.nodes < 5) as &dyn Fn(&Scenario) -> bool,
@@ -80,7 +80,7 @@ fn a_smaller_one_has_fewer_of_everything() {
         &|c| c.clients < scenario.clients,
         &|c| c.file_clients == 0,
         &|c| c.faults.0.len() < scenario.faults.0.len(),
-        &|c| !c.without.is_empty(),
+        &|c| !c.skipped_faults.is_empty(),
     ] {
         assert!(smaller.iter().any(what));
     }

@@ -2,7 +2,7 @@
 //! each.
 
 use synod_consensus::Protocol;
-use synod_sim::run_over_cells;
+use synod_sim::run_multi_cell;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -16,7 +16,7 @@ fn transactions_over_cells_are_strictly_serialisable() {
     let sweep = |protocol: Protocol| {
         let (mut answered, mut unknown) = (0, 0);
         for seed in 0..seeds {
-            let report = run_over_cells(protocol, seed);
+            let report = run_multi_cell(protocol, seed);
             assert_eq!(report.violation, None, "{protocol}, seed {seed}");
             answered += report.answered;
             unknown += report.unknown;
@@ -46,7 +46,7 @@ fn planted_bugs_are_found() {
         let found = (0..4_000).find_map(|seed| {
             let protocol = EACH[seed as usize % 3];
             synod_base::plant(bug);
-            let violation = run_over_cells(protocol, seed).violation;
+            let violation = run_multi_cell(protocol, seed).violation;
             synod_base::plant("");
             violation.map(|violation| (seed, violation.rule))
         });

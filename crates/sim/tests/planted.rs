@@ -108,7 +108,7 @@ const UNDER: &[(&str, &[Fault])] = &[
     ("paxos: a value of a lower ballot is proposed again", LOST_WITH_THE_LEADER),
     ("paxos: a hole is not filled", LOST_WITH_THE_LEADER),
     // Whoever has just promised an epoch dies, and others look for a leader meanwhile.
-    ("zab: accepted epoch is not persisted", &[Fault::Ambush, Fault::Blackout, Fault::Cut]),
+    ("zab: accepted epoch is not persisted", &[Fault::CrashOnDecision, Fault::Blackout, Fault::Cut]),
     (
         "member: what it forgot is not noticed",
         &[Fault::OldCopy, Fault::Cut, Fault::Crash, Fault::Blackout],
@@ -120,7 +120,7 @@ const LOST_WITH_THE_LEADER: &[Fault] = &[Fault::Storm, Fault::Crash, Fault::Blac
 
 fn scenario(bug: &str, protocol: Protocol, seed: u64) -> Scenario {
     let nodes = [3, 5, 3][seed as usize % 3];
-    let mut scenario = Scenario::of_seed(protocol, nodes, seed);
+    let mut scenario = Scenario::from_seed(protocol, nodes, seed);
     if let Some((_, faults)) = UNDER.iter().find(|(rare, _)| *rare == bug) {
         scenario.faults = Faults(faults.iter().copied().collect());
     }

@@ -20,7 +20,7 @@ fn nodes(seed: u64) -> u64 {
 
 /// Runs a seed; a failure is shrunk and told with the command that replays it.
 fn check(protocol: Protocol, seed: u64) -> u64 {
-    check_scenario(Scenario::of_seed(protocol, nodes(seed), seed)).ms
+    check_scenario(Scenario::from_seed(protocol, nodes(seed), seed)).ms
 }
 
 fn check_scenario(scenario: Scenario) -> Report {
@@ -31,7 +31,7 @@ fn check_scenario(scenario: Scenario) -> Report {
         panic!(
             "{protocol} seed {seed}: {violation:?}\nsmaller: {}: {}\nrun it again: {}",
             why.rule,
-            why.what,
+            why.detail,
             small.command()
         );
     }
@@ -76,11 +76,11 @@ fn regressions() {
     let faults = "storm,slow-link,isolate,ambush,blackout,pause,clock,slow-disk,bad-disk,state-rot,\
         astray,upgrade,replace,transfer,close,partial,members";
     let faults = faults.parse().expect("kinds of fault");
-    let all = Scenario::of_seed(Protocol::Raft, 5, 300_486);
+    let all = Scenario::from_seed(Protocol::Raft, 5, 300_486);
     check_scenario(Scenario {
         faults,
         ms: 2_500,
-        without: [4, 5].into(),
+        skipped_faults: [4, 5].into(),
         clients: 5,
         file_clients: 0,
         writers: 0,
@@ -101,7 +101,7 @@ fn caches_under_all_faults() {
     let protocols = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
     for seed in from..from + seeds {
         for protocol in protocols {
-            let scenario = Scenario::of_seed(protocol, nodes(seed), seed);
+            let scenario = Scenario::from_seed(protocol, nodes(seed), seed);
             check_scenario(Scenario { file_clients: 5, clients: 2, ..scenario });
         }
     }
@@ -114,8 +114,8 @@ fn rights_under_all_faults() {
     let seeds = number("SYNOD_SEEDS").unwrap_or(24) / 4;
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         let run = |seed| {
-            let scenario = Scenario::of_seed(protocol, nodes(seed), seed);
-            check_scenario(Scenario { writers: 3, clients: 2, ..scenario }).withdrawn
+            let scenario = Scenario::from_seed(protocol, nodes(seed), seed);
+            check_scenario(Scenario { writers: 3, clients: 2, ..scenario }).revoked_writes
         };
         let withdrawn: u64 = (from..from + seeds).map(run).sum();
         println!("{protocol}: {withdrawn} writes lost their right on the way");
@@ -129,7 +129,7 @@ fn sessions_outlive_jeopardy() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         let seeds = (0..40).filter(|seed| matches!(seed % 8, 4 | 5));
         let graces =
-            seeds.map(|seed| run(&Scenario::of_seed(protocol, 3, seed)).graces).sum::<u64>();
+            seeds.map(|seed| run(&Scenario::from_seed(protocol, 3, seed)).jeopardy_recoveries).sum::<u64>();
         println!("{protocol}: {graces} sessions went on after jeopardy");
         assert!(graces > 0, "{protocol}");
     }
@@ -141,7 +141,7 @@ fn disks_lie_and_releases_change() {
     let mut told = [("refuses to start", 0), ("stops: ", 0), ("is of another release", 0)];
     for seed in 0..30 {
         let faults = "astray,state-rot,upgrade,crash".parse().expect("kinds of fault");
-        let scenario = Scenario { faults, ..Scenario::of_seed(Protocol::Raft, 3, seed) };
+        let scenario = Scenario { faults, ..Scenario::from_seed(Protocol::Raft, 3, seed) };
         let (report, lines, _) = run_traced(&scenario, 0, 0);
         assert_eq!(report.violation, None, "seed {seed}");
         for (what, times) in &mut told {
@@ -168,7 +168,7 @@ fn diagrams_show_faults_and_commits() {
     let scenario = Scenario {
         faults: "pause,cut,crash,slow-disk,storm".parse().expect("kinds of fault"),
         ms: 30_000,
-        ..Scenario::of_seed(Protocol::Raft, 3, 5)
+        ..Scenario::from_seed(Protocol::Raft, 3, 5)
     };
     for (from, to) in [(0, 0), (5_000, 100), (900_000, 5), (u64::MAX, 1), (u64::MAX, u64::MAX)] {
         let short = Scenario { ms: 1_000, ..scenario.clone() };
@@ -194,7 +194,7 @@ fn members_come_and_go() {
         for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
             let faults = "members,crash,cut,transfer,slow-link".parse().expect("kinds of fault");
             let nodes = [3, 5][seed as usize % 2];
-            let scenario = Scenario { faults, ..Scenario::of_seed(protocol, nodes, seed) };
+            let scenario = Scenario { faults, ..Scenario::from_seed(protocol, nodes, seed) };
             let (report, lines, _) = run_traced(&scenario, 0, 0);
             assert_eq!(report.violation, None, "{}", scenario.command());
             for (what, times) in words.iter().zip(&mut told) {
@@ -218,7 +218,7 @@ fn who_has_forgotten_its_promises_is_noticed() {
         for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
             let faults = "old-copy,crash,cut,transfer".parse().expect("kinds of fault");
             let nodes = [3, 5][seed as usize % 2];
-            let scenario = Scenario { faults, ..Scenario::of_seed(protocol, nodes, seed) };
+            let scenario = Scenario { faults, ..Scenario::from_seed(protocol, nodes, seed) };
             let (report, lines, _) = run_traced(&scenario, 0, 0);
             assert_eq!(report.violation, None, "{}", scenario.command());
             let count = |what: &str| lines.iter().filter(|line| line.contains(what)).count();
@@ -236,7 +236,7 @@ fn later_faults_strike() {
     let words = ["closes", "is reached, for", "a chain from", "the only one that the others"];
     let mut told = [0; 4];
     for seed in (0..60).filter(|seed| matches!(seed % 13, 0 | 1 | 2 | 5)) {
-        let scenario = Scenario::of_seed(Protocol::Paxos, 5, seed);
+        let scenario = Scenario::from_seed(Protocol::Paxos, 5, seed);
         let lines = run_traced(&scenario, 0, 0).1;
         for (what, times) in words.iter().zip(&mut told) {
             *times += lines.iter().filter(|line| line.contains(what)).count();
@@ -258,7 +258,7 @@ fn clusters_grow_and_shrink() {
             let faults = "members,crash,cut,slow-link".parse().expect("kinds of fault");
             let nodes = [5, 7][seed as usize % 2];
             let scenario =
-                Scenario { faults, ms: 8_000, ..Scenario::of_seed(protocol, nodes, seed) };
+                Scenario { faults, ms: 8_000, ..Scenario::from_seed(protocol, nodes, seed) };
             let (report, lines, _) = run_traced(&scenario, 0, 0);
             assert_eq!(report.violation, None, "{}", scenario.command());
             // `took the membership of INDEX: voters [..]`

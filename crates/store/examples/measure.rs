@@ -8,7 +8,7 @@ use bytes::Bytes;
 use std::hint::black_box;
 use std::time::Instant;
 use synod_base::Rng;
-use synod_mvcc::{Command, KeyRange, PutRequest, RangeRequest, State, StateLimits, Store};
+use synod_mvcc::{Command, KeyRange, PutRequest, RangeRequest, StateMachine, StateLimits, Store};
 use synod_store::{DiskOptions, DiskStore};
 
 const BATCH: u64 = 64;
@@ -32,7 +32,7 @@ fn main() {
     }
     let started = Instant::now();
     let store = DiskStore::open(folder, options).expect("it opens");
-    let mut state = State::open(store, StateLimits::default()).expect("it opens");
+    let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
     println!("open: {:?}, revision {}, rss {} MiB", started.elapsed(), state.revision(), rss());
     if mode == "load" {
         puts("load", &mut state, keys, |i, _| i.wrapping_mul(0x9e37_79b9_7f4a_7c15));
@@ -66,7 +66,7 @@ fn value(rng: &mut Rng) -> Bytes {
 
 fn puts(
     what: &str,
-    state: &mut State<DiskStore>,
+    state: &mut StateMachine<DiskStore>,
     n: u64,
     mut choose: impl FnMut(u64, &mut Rng) -> u64,
 ) {
@@ -105,7 +105,7 @@ fn puts(
     );
 }
 
-fn reads(state: &State<DiskStore>, keys: u64) {
+fn reads(state: &StateMachine<DiskStore>, keys: u64) {
     let reader = state.reader();
     let mut rng = Rng::new(3);
     let range = |key: Bytes, end: &'static [u8], limit| RangeRequest {
@@ -148,7 +148,7 @@ fn reads(state: &State<DiskStore>, keys: u64) {
     println!("range (about {} keys): {spent:.1} µs", found / n as usize);
 }
 
-fn compact(state: &mut State<DiskStore>) {
+fn compact(state: &mut StateMachine<DiskStore>) {
     let started = Instant::now();
     let index = state.applied() + 1;
     let command = Command::Compact { revision: state.revision() };
@@ -167,7 +167,7 @@ fn compact(state: &mut State<DiskStore>) {
     println!("compact: {:?} in {steps} steps, longest {:.1} ms", started.elapsed(), longest * 1e3);
 }
 
-fn disk(state: &State<DiskStore>) -> u64 {
+fn disk(state: &StateMachine<DiskStore>) -> u64 {
     state.size().on_disk >> 20
 }
 

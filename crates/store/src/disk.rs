@@ -4,16 +4,16 @@
 //! `generation-N/`. Opening removes all other generations, which are either superseded or left over
 //! from aborted staging.
 
-use crate::generation::{Generation, Workers, at, folder};
+use crate::generation::{Generation, Workers, io_error, generation_dir};
 use crate::options::DiskOptions;
-use crate::pace::{self, Pace};
+use crate::throttle::{self, WriteThrottle};
 use crate::view::DiskView;
 use bytes::Bytes;
 use std::fs::{self, File, TryLockError};
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use synod_mvcc::{Backlog, Batch, Space, Store, StoreError, StoreSize, Syncer};
+use synod_mvcc::{StoreBacklog, StoreBatch, Space, Store, StoreError, StoreSize, Syncer};
 
 const CURRENT: &str = "CURRENT";
 
@@ -23,9 +23,9 @@ pub struct DiskStore {
     workers: Workers,
     generation: Arc<Generation>,
     staged: Option<(Workers, Arc<Generation>)>,
-    pace: Pace,
+    throttle: WriteThrottle,
     /// The total time that commits were throttled.
-    slowed_us: u64,
+    throttled_us: u64,
     root: PathBuf,
     options: DiskOptions,
     _lock: File,
@@ -35,9 +35,9 @@ impl DiskStore {
     /// Opens the store in directory `root`, creating it if missing.
     pub fn open(root: impl AsRef<Path>, options: DiskOptions) -> Result<DiskStore, StoreError> {
         let root = root.as_ref().to_path_buf();
-        fs::create_dir_all(&root).map_err(|e| at("making the folder", &root, &e))?;
+        fs::create_dir_all(&root).map_err(|e| io_error("making the folder", &root, &e))?;
         let lock = lock(&root)?;
-        let number = match current(&root)? {
+        let number = match read_current(&root)? {
             Some(number) => number,
             // `CURRENT` is written before the first generation, so it was lost and any generation
             // could be the current one.
@@ -50,12 +50,12 @@ impl DiskStore {
                 1
             }
         };
-        remove_others(&root, number)?;
+        remove_other_generations(&root, number)?;
         let generation = Generation::open(&root, number, &options)?;
         let workers = Workers::start(&generation)?;
-        let (staged, pace) = (None, Pace::default());
-        let slowed_us = 0;
-        Ok(DiskStore { workers, generation, staged, pace, slowed_us, root, options, _lock: lock })
+        let (staged, throttle) = (None, WriteThrottle::default());
+        let throttled_us = 0;
+        Ok(DiskStore { workers, generation, staged, throttle, throttled_us, root, options, _lock: lock })
     }
 }
 
@@ -68,18 +68,18 @@ impl DiskStore {
 
 fn lock(root: &Path) -> Result<File, StoreError> {
     let path = root.join("LOCK");
-    let file = File::create(&path).map_err(|e| at("making the lock file", root, &e))?;
+    let file = File::create(&path).map_err(|e| io_error("making the lock file", root, &e))?;
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(StoreError {
-            what: format!("{} is in use by another process", root.display()),
+            message: format!("{} is in use by another process", root.display()),
             remedy: "stop the other process or choose another data folder",
         }),
-        Err(TryLockError::Error(e)) => Err(at("locking", root, &e)),
+        Err(TryLockError::Error(e)) => Err(io_error("locking", root, &e)),
     }
 }
 
-fn current(root: &Path) -> Result<Option<u64>, StoreError> {
+fn read_current(root: &Path) -> Result<Option<u64>, StoreError> {
     let path = root.join(CURRENT);
     match fs::read_to_string(&path) {
         Ok(text) => {
@@ -88,7 +88,7 @@ fn current(root: &Path) -> Result<Option<u64>, StoreError> {
             number.map(Some).map_err(bad)
         }
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-        Err(e) => Err(at("reading CURRENT", root, &e)),
+        Err(e) => Err(io_error("reading CURRENT", root, &e)),
     }
 }
 
@@ -102,21 +102,21 @@ fn set_current(root: &Path, number: u64) -> Result<(), StoreError> {
         fs::rename(&new, root.join(CURRENT))?;
         File::open(root)?.sync_all()
     };
-    written().map_err(|e| at("writing CURRENT", root, &e))
+    written().map_err(|e| io_error("writing CURRENT", root, &e))
 }
 
 /// Lists the directories of all generations.
 fn generations(root: &Path) -> Result<Vec<PathBuf>, StoreError> {
     let entries = fs::read_dir(root).and_then(|entries| entries.collect::<Result<Vec<_>, _>>());
-    let mut entries = entries.map_err(|e| at("listing generations", root, &e))?;
+    let mut entries = entries.map_err(|e| io_error("listing generations", root, &e))?;
     entries.retain(|entry| entry.file_name().to_string_lossy().starts_with("generation-"));
     Ok(entries.iter().map(fs::DirEntry::path).collect())
 }
 
-fn remove_others(root: &Path, number: u64) -> Result<(), StoreError> {
-    let keep = folder(root, number);
+fn remove_other_generations(root: &Path, number: u64) -> Result<(), StoreError> {
+    let keep = generation_dir(root, number);
     for path in generations(root)?.iter().filter(|path| **path != keep) {
-        fs::remove_dir_all(path).map_err(|e| at("removing an old generation", root, &e))?;
+        fs::remove_dir_all(path).map_err(|e| io_error("removing an old generation", root, &e))?;
     }
     Ok(())
 }
@@ -126,13 +126,13 @@ fn no_staging() -> StoreError {
 }
 
 impl Store for DiskStore {
-    type View = DiskView;
+    type StoreView = DiskView;
 
     fn view(&self) -> DiskView {
         DiskView::pin(&self.generation)
     }
 
-    fn commit(&mut self, batch: Batch) -> Result<(), StoreError> {
+    fn commit(&mut self, batch: StoreBatch) -> Result<(), StoreError> {
         self.generation.check()?;
         let (bytes, sealed) = self.generation.insert(batch);
         if sealed {
@@ -140,10 +140,10 @@ impl Store for DiskStore {
             self.generation.wait_for_flush()?;
         }
         let (runs, sealed) = self.generation.backlog();
-        let wait = self.pace.wait(bytes, runs, sealed);
+        let wait = self.throttle.delay(bytes, runs, sealed);
         if !wait.is_zero() {
             std::thread::sleep(wait);
-            self.slowed_us += wait.as_micros() as u64;
+            self.throttled_us += wait.as_micros() as u64;
         }
         Ok(())
     }
@@ -168,22 +168,22 @@ impl Store for DiskStore {
         let memtables =
             memtables.sealed.iter().chain([&memtables.active]).map(|m| m.bytes()).sum::<u64>();
         let (runs, sealed) = self.generation.backlog();
-        let (runs, buffers, slowed_us) = (runs as u64, sealed as u64, self.slowed_us);
-        let backlog = Backlog { runs, buffers, slowed_us };
+        let (runs, buffers, throttled_us) = (runs as u64, sealed as u64, self.throttled_us);
+        let backlog = StoreBacklog { runs, buffers, throttled_us };
         StoreSize { on_disk: self.generation.tables().bytes, in_memory: cache + memtables, backlog }
     }
 
     fn is_behind(&self) -> bool {
         let (runs, sealed) = self.generation.backlog();
-        pace::is_behind(runs, sealed)
+        throttle::is_behind(runs, sealed)
     }
 
     fn stage_begin(&mut self) -> Result<(), StoreError> {
         self.stage_abort()?;
         let number = self.generation.number + 1;
-        let path = folder(&self.root, number);
+        let path = generation_dir(&self.root, number);
         if path.exists() {
-            fs::remove_dir_all(&path).map_err(|e| at("clearing the staging area", &path, &e))?;
+            fs::remove_dir_all(&path).map_err(|e| io_error("clearing the staging area", &path, &e))?;
         }
         let staged = Generation::open(&self.root, number, &self.options)?;
         self.staged = Some((Workers::start(&staged)?, staged));
@@ -193,7 +193,7 @@ impl Store for DiskStore {
     fn stage_put(&mut self, pairs: Vec<(Space, Bytes, Bytes)>) -> Result<(), StoreError> {
         let (workers, staged) = self.staged.as_ref().ok_or_else(no_staging)?;
         staged.check()?;
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         for (space, key, value) in pairs {
             batch.put(space, key, value);
         }

@@ -4,14 +4,14 @@
 //! - Only the writer inserts and seals. Any thread may flush or compact.
 //! - A memtable leaves the list only after its tables are in the tree. A reader that takes the list
 //!   first and a sequence number afterwards misses nothing.
-//! - Only flushing and compaction wait for the tree's lock: see [`Tables`].
+//! - Only flushing and compaction wait for the tree's lock: see [`TableSet`].
 //! - No data visible at a pinned sequence number is dropped.
 //! - Dropping [`Workers`] stops and joins the threads.
 
 use crate::memtable::Memtable;
 use crate::options::{DiskOptions, TABLE_BYTES};
-use crate::pace::SEALED_MAX;
-use crate::tables::Tables;
+use crate::throttle::SEALED_MAX;
+use crate::tables::TableSet;
 use bytes::Bytes;
 use lsm_tree::compaction::Leveled;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, ValueType};
@@ -22,22 +22,22 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use synod_mvcc::{Batch, Space, StoreError};
+use synod_mvcc::{StoreBatch, Space, StoreError};
 
 /// The Unix nice value for flushing and compaction. With a higher value they would fall behind on a
 /// busy machine, and eventually stall clients.
 const WORKERS_NICE: i32 = 5;
 /// The maximum time that a flush waits for views to release a flushed memtable, so that the flush
 /// thread frees it instead of the writer.
-const FREE_WITHIN: Duration = Duration::from_millis(50);
+const MEMTABLE_RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
 /// The number of level 0 runs that triggers a merge into level 1.
 const L0_RUNS: u8 = 4;
 
 /// The sequence numbers pinned by views, with reference counts.
 #[derive(Default)]
-pub(crate) struct Pins(Mutex<BTreeMap<SeqNo, usize>>);
+pub(crate) struct PinnedSeqnos(Mutex<BTreeMap<SeqNo, usize>>);
 
-impl Pins {
+impl PinnedSeqnos {
     pub(crate) fn add(&self, seqno: SeqNo) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(seqno).or_default() += 1;
     }
@@ -73,11 +73,11 @@ pub(crate) struct Memtables {
 /// One LSM tree and its memtables.
 pub(crate) struct Generation {
     tree: AnyTree,
-    tables: Mutex<Arc<Tables>>,
+    tables: Mutex<Arc<TableSet>>,
     /// Serializes updates of `tables`, so that an older list never replaces a newer one.
-    changes: Mutex<()>,
+    refresh_lock: Mutex<()>,
     memtables: Mutex<Arc<Memtables>>,
-    pub(crate) pins: Pins,
+    pub(crate) pins: PinnedSeqnos,
     pub(crate) number: u64,
     path: PathBuf,
     seqno: SequenceNumberCounter,
@@ -94,22 +94,22 @@ impl Generation {
         number: u64,
         options: &DiskOptions,
     ) -> Result<Arc<Generation>, StoreError> {
-        let path = folder(root, number);
+        let path = generation_dir(root, number);
         let seqno = SequenceNumberCounter::default();
         let visible = SequenceNumberCounter::default();
         let config = options.config(&path, seqno.clone(), visible.clone());
-        let tree = config.open().map_err(|e| of_tree("opening the tree", &path, e))?;
+        let tree = config.open().map_err(|e| tree_error("opening the tree", &path, e))?;
         // 0 is the sequence number of the first version of an opened tree;
         // views must be above it.
         let next = tree.get_highest_persisted_seqno().map_or(1, |seqno| seqno + 1);
         seqno.set(next);
         visible.set(next);
         Ok(Arc::new(Generation {
-            tables: Mutex::new(Arc::new(Tables::of(&tree))),
-            changes: Mutex::default(),
+            tables: Mutex::new(Arc::new(TableSet::capture(&tree))),
+            refresh_lock: Mutex::default(),
             tree,
             memtables: Mutex::default(),
-            pins: Pins::default(),
+            pins: PinnedSeqnos::default(),
             number,
             path,
             seqno,
@@ -121,7 +121,7 @@ impl Generation {
 
     /// Returns the sequence number at which all inserted data is visible. Only the writer may call
     /// this, between batches.
-    pub(crate) fn now(&self) -> SeqNo {
+    pub(crate) fn current_seqno(&self) -> SeqNo {
         self.seqno.get()
     }
 
@@ -132,7 +132,7 @@ impl Generation {
 
     /// Inserts a batch and seals the memtable if it is full. Returns the bytes added and whether it
     /// was sealed.
-    pub(crate) fn insert(&self, batch: Batch) -> (u64, bool) {
+    pub(crate) fn insert(&self, batch: StoreBatch) -> (u64, bool) {
         let memtables = self.memtables();
         let before = memtables.active.bytes();
         memtables.active.insert(batch, self.seqno.next(), &self.pins.all());
@@ -141,14 +141,14 @@ impl Generation {
     }
 
     /// Returns the current set of tables.
-    pub(crate) fn tables(&self) -> Arc<Tables> {
+    pub(crate) fn tables(&self) -> Arc<TableSet> {
         Arc::clone(&self.tables.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Refreshes the cached set of tables.
-    fn tables_changed(&self) {
-        let _one_at_a_time = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
-        let new = Arc::new(Tables::of(&self.tree));
+    fn refresh_tables(&self) {
+        let _one_at_a_time = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = Arc::new(TableSet::capture(&self.tree));
         *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
     }
 
@@ -173,7 +173,7 @@ impl Generation {
         let active = Arc::clone(&self.memtables().active);
         let any = !active.is_empty();
         if any {
-            active.settle_all();
+            active.merge_all_buffered();
             self.change_memtables(|m| m.sealed.push(std::mem::take(&mut m.active)));
         }
         any
@@ -186,11 +186,11 @@ impl Generation {
         let sealed = self.memtables().sealed.clone();
         for oldest in sealed {
             let flushed = self.flush_one(&oldest);
-            flushed.map_err(|e| self.fail(of_tree("flushing", &self.path, e)))?;
-            self.tables_changed();
+            flushed.map_err(|e| self.fail(tree_error("flushing", &self.path, e)))?;
+            self.refresh_tables();
             self.change_memtables(|m| drop(m.sealed.remove(0)));
-            let begun = Instant::now();
-            while Arc::strong_count(&oldest) > 1 && begun.elapsed() < FREE_WITHIN {
+            let started = Instant::now();
+            while Arc::strong_count(&oldest) > 1 && started.elapsed() < MEMTABLE_RELEASE_TIMEOUT {
                 std::thread::sleep(Duration::from_millis(2));
             }
         }
@@ -224,11 +224,11 @@ impl Generation {
         while !stop.load(Ordering::Relaxed) {
             let before = self.tree.current_version().id();
             let done = self.tree.compact(strategy.clone(), self.watermark());
-            done.map_err(|e| self.fail(of_tree("compacting", &self.path, e)))?;
+            done.map_err(|e| self.fail(tree_error("compacting", &self.path, e)))?;
             if self.tree.current_version().id() == before {
                 break;
             }
-            self.tables_changed();
+            self.refresh_tables();
         }
         Ok(())
     }
@@ -274,7 +274,7 @@ impl Drop for Generation {
 }
 
 /// Returns a generation's directory.
-pub(crate) fn folder(root: &Path, number: u64) -> PathBuf {
+pub(crate) fn generation_dir(root: &Path, number: u64) -> PathBuf {
     root.join(format!("generation-{number}"))
 }
 
@@ -287,17 +287,17 @@ pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
 }
 
 /// Classifies a tree error as an I/O error or as corruption.
-pub(crate) fn of_tree(what: &str, path: &Path, error: lsm_tree::Error) -> StoreError {
+pub(crate) fn tree_error(operation: &str, path: &Path, error: lsm_tree::Error) -> StoreError {
     match error {
-        lsm_tree::Error::Io(e) => at(what, path, &e),
+        lsm_tree::Error::Io(e) => io_error(operation, path, &e),
         other => {
-            StoreError::corrupt(format!("{what} in {} failed: {}", path.display(), damage(&other)))
+            StoreError::corrupt(format!("{operation} in {} failed: {}", path.display(), describe_corruption(&other)))
         }
     }
 }
 
 /// Describes a corruption error.
-pub(crate) fn damage(error: &lsm_tree::Error) -> String {
+pub(crate) fn describe_corruption(error: &lsm_tree::Error) -> String {
     match error {
         lsm_tree::Error::ChecksumMismatch { .. } => "a checksum does not match".into(),
         lsm_tree::Error::Decompress(_) => "a block cannot be decompressed".into(),
@@ -306,8 +306,8 @@ pub(crate) fn damage(error: &lsm_tree::Error) -> String {
 }
 
 /// Creates an I/O error that names the operation and the path.
-pub(crate) fn at(what: &str, path: &Path, error: &dyn std::fmt::Display) -> StoreError {
-    StoreError::io(format!("{what} in {} failed: {error}", path.display()))
+pub(crate) fn io_error(operation: &str, path: &Path, error: &dyn std::fmt::Display) -> StoreError {
+    StoreError::io(format!("{operation} in {} failed: {error}", path.display()))
 }
 
 /// The threads of a generation: one flushes, one compacts, so that a long
@@ -385,7 +385,7 @@ mod tests {
     use crate::{DiskOptions, DiskStore};
     use lsm_tree::AbstractTree;
     use std::time::Duration;
-    use synod_mvcc::{Batch, Read, Space, Store};
+    use synod_mvcc::{StoreBatch, StoreRead, Space, Store};
 
     /// As on a slow disk, where a list of tables takes long to become durable.
     #[test]
@@ -393,7 +393,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a folder");
         let mut store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
         let put = |store: &mut DiskStore, key: &'static str| {
-            let mut batch = Batch::default();
+            let mut batch = StoreBatch::default();
             batch.put(Space::Latest, key, "value");
             store.commit(batch).expect("space");
         };

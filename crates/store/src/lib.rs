@@ -13,7 +13,7 @@
 //!   are prefixed with the space. Memtables are sealed only between batches and flushed in order,
 //!   so the disk always holds the state after some commit.
 //! - The writer creates views between batches. Data that a view can read is never removed from disk
-//!   (`Pins`).
+//!   (`PinnedSeqnos`).
 //! - No commit blocks on compaction. Commits are throttled while it is behind (`pace.rs`).
 //! - Each staged state is a generation with its own directory. The file `CURRENT` names the active
 //!   generation and is replaced atomically.
@@ -25,8 +25,8 @@ mod generation;
 mod memtable;
 mod merge;
 mod options;
-mod pace;
-mod sorted;
+mod throttle;
+mod btree;
 mod tables;
 mod view;
 

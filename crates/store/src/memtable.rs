@@ -10,20 +10,20 @@
 //! - A version visible at a pinned number is kept for the memtable's lifetime.
 //! - A sealed memtable never changes.
 
-use crate::sorted::Sorted;
+use crate::btree::PrefixBTree;
 use bytes::Bytes;
 use lsm_tree::SeqNo;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
-use synod_mvcc::{Batch, Space};
+use synod_mvcc::{StoreBatch, Space};
 
 /// The memory overhead of a version: its map entry and allocator overhead.
-const VERSION_BYTES: usize = 160;
+const VERSION_OVERHEAD_BYTES: usize = 160;
 /// The initial and maximum number of entries that a scan reads per lock acquisition, during which
 /// the writer is blocked.
-const SCAN_FIRST: usize = 4;
-const SCAN_MAX: usize = 256;
+const SCAN_CHUNK_MIN: usize = 4;
+const SCAN_CHUNK_MAX: usize = 256;
 
 /// A version of a key. A value of `None` is a tombstone.
 type Version = (SeqNo, Option<Bytes>);
@@ -48,7 +48,7 @@ impl Slot {
         for i in (0..self.older.len()).rev() {
             let written = self.older[i].0;
             if !pins.iter().any(|pin| written < *pin && *pin <= until) {
-                freed += VERSION_BYTES + self.older.remove(i).1.map_or(0, |v| v.len());
+                freed += VERSION_OVERHEAD_BYTES + self.older.remove(i).1.map_or(0, |v| v.len());
             }
             until = written;
         }
@@ -57,13 +57,13 @@ impl Slot {
 }
 
 /// The number of pairs inserted per lock acquisition.
-const AT_ONCE: usize = 1_000;
+const INSERT_CHUNK_PAIRS: usize = 1_000;
 /// The pause between acquisitions. Without it, the writer would retake the lock before waiting
 /// readers wake up.
-const LET_IN: Duration = Duration::from_micros(50);
+const READER_YIELD_DELAY: Duration = Duration::from_micros(50);
 
 /// The number of buffered pairs merged into the map in one pass under the lock.
-const FRESH_MAX: usize = SCAN_MAX;
+const BUFFERED_MAX: usize = SCAN_CHUNK_MAX;
 
 /// Returns whether a space is rarely read. Writes to such a space are buffered until the buffer is
 /// full or the space is read.
@@ -72,13 +72,13 @@ fn is_rarely_read(space: Space) -> bool {
 }
 
 #[derive(Default)]
-struct Map {
-    sorted: Sorted<Slot>,
-    /// Buffered writes in arrival order; fewer than [`FRESH_MAX`].
-    fresh: Vec<(Bytes, Version)>,
+struct SpaceMap {
+    sorted: PrefixBTree<Slot>,
+    /// Buffered writes in arrival order; fewer than [`BUFFERED_MAX`].
+    buffered: Vec<(Bytes, Version)>,
 }
 
-impl Map {
+impl SpaceMap {
     /// Adds a version and returns the bytes freed.
     fn put(&mut self, key: Bytes, version: Version, pins: &[SeqNo]) -> usize {
         let (length, mut freed) = (key.len(), 0);
@@ -88,19 +88,19 @@ impl Map {
     }
 
     /// Merges the buffered writes into the map and returns the bytes freed.
-    fn settle(&mut self, pins: &[SeqNo]) -> usize {
-        let mut fresh = std::mem::take(&mut self.fresh);
+    fn merge_buffered(&mut self, pins: &[SeqNo]) -> usize {
+        let mut buffered = std::mem::take(&mut self.buffered);
         // A stable sort keeps the versions of a key in order.
-        fresh.sort_by(|(a, _), (b, _)| a.cmp(b));
-        let freed = fresh.drain(..).map(|(key, version)| self.put(key, version, pins)).sum();
-        self.fresh = fresh;
+        buffered.sort_by(|(a, _), (b, _)| a.cmp(b));
+        let freed = buffered.drain(..).map(|(key, version)| self.put(key, version, pins)).sum();
+        self.buffered = buffered;
         freed
     }
 }
 
 #[derive(Default)]
-struct Maps {
-    all: [Map; Space::ALL.len()],
+struct SpaceMaps {
+    all: [SpaceMap; Space::ALL.len()],
     /// The pinned sequence numbers as of the last batch. Later views see the newest versions.
     pins: Vec<SeqNo>,
 }
@@ -108,7 +108,7 @@ struct Maps {
 /// A multi-version in-memory table for all key spaces.
 #[derive(Default)]
 pub(crate) struct Memtable {
-    maps: RwLock<Maps>,
+    maps: RwLock<SpaceMaps>,
     bytes: AtomicU64,
 }
 
@@ -117,7 +117,7 @@ pub(crate) struct Memtable {
 impl Drop for Memtable {
     fn drop(&mut self) {
         let maps = std::mem::take(self.maps.get_mut().unwrap_or_else(PoisonError::into_inner));
-        if maps.all.iter().map(|map| map.sorted.len()).sum::<usize>() > 10 * AT_ONCE {
+        if maps.all.iter().map(|map| map.sorted.len()).sum::<usize>() > 10 * INSERT_CHUNK_PAIRS {
             // If the thread cannot start, the maps are freed here.
             let _ = std::thread::Builder::new().name("state-drop".into()).spawn(move || drop(maps));
         }
@@ -125,40 +125,40 @@ impl Drop for Memtable {
 }
 
 impl Memtable {
-    fn read(&self) -> RwLockReadGuard<'_, Maps> {
+    fn read(&self) -> RwLockReadGuard<'_, SpaceMaps> {
         self.maps.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Maps> {
+    fn write(&self) -> RwLockWriteGuard<'_, SpaceMaps> {
         self.maps.write().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Merges a space's buffered writes and returns a read lock. Later writes are not visible to
     /// this reader anyway.
-    fn settled(&self, space: Space) -> RwLockReadGuard<'_, Maps> {
+    fn read_merged(&self, space: Space) -> RwLockReadGuard<'_, SpaceMaps> {
         let maps = self.read();
-        if maps.all[space as usize].fresh.is_empty() {
+        if maps.all[space as usize].buffered.is_empty() {
             return maps;
         }
         drop(maps);
-        self.settle(space);
+        self.merge_buffered(space);
         self.read()
     }
 
-    fn settle(&self, space: Space) {
-        let Maps { all, pins } = &mut *self.write();
-        let freed = all[space as usize].settle(pins);
+    fn merge_buffered(&self, space: Space) {
+        let SpaceMaps { all, pins } = &mut *self.write();
+        let freed = all[space as usize].merge_buffered(pins);
         self.bytes.fetch_sub(freed as u64, Ordering::Relaxed);
     }
 
     /// Merges all buffered writes before sealing, so that the low-priority flush thread never holds
     /// the lock against the writer.
-    pub(crate) fn settle_all(&self) {
-        Space::ALL.into_iter().for_each(|space| self.settle(space));
+    pub(crate) fn merge_all_buffered(&self) {
+        Space::ALL.into_iter().for_each(|space| self.merge_buffered(space));
     }
 
     /// Inserts a batch. `pins` are the sequence numbers pinned by views.
-    pub(crate) fn insert(&self, batch: Batch, seqno: SeqNo, pins: &[SeqNo]) {
+    pub(crate) fn insert(&self, batch: StoreBatch, seqno: SeqNo, pins: &[SeqNo]) {
         let mut ops = batch.ops.into_iter().peekable();
         while ops.peek().is_some() {
             let (mut added, mut freed) = (0, 0);
@@ -166,23 +166,23 @@ impl Memtable {
             let mut maps = self.write();
             maps.pins.clear();
             maps.pins.extend_from_slice(pins);
-            for (space, key, value) in ops.by_ref().take(AT_ONCE) {
-                added += VERSION_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
+            for (space, key, value) in ops.by_ref().take(INSERT_CHUNK_PAIRS) {
+                added += VERSION_OVERHEAD_BYTES + key.len() + value.as_ref().map_or(0, Bytes::len);
                 let map = &mut maps.all[space as usize];
                 if !is_rarely_read(space) {
                     freed += map.put(key, (seqno, value), pins);
                     continue;
                 }
-                map.fresh.push((key, (seqno, value)));
-                if map.fresh.len() >= FRESH_MAX {
-                    freed += map.settle(pins);
+                map.buffered.push((key, (seqno, value)));
+                if map.buffered.len() >= BUFFERED_MAX {
+                    freed += map.merge_buffered(pins);
                 }
             }
             self.bytes.fetch_add(added as u64, Ordering::Relaxed);
             self.bytes.fetch_sub(freed as u64, Ordering::Relaxed);
             drop(maps);
             if ops.peek().is_some() {
-                std::thread::sleep(LET_IN);
+                std::thread::sleep(READER_YIELD_DELAY);
             }
         }
     }
@@ -198,7 +198,7 @@ impl Memtable {
 
     /// Looks up a key at `seqno`. Returns `None` if it is absent and `Some(None)` for a tombstone.
     pub(crate) fn get(&self, space: Space, key: &[u8], seqno: SeqNo) -> Option<Option<Bytes>> {
-        self.settled(space).all[space as usize].sorted.get(key)?.at(seqno).cloned()
+        self.read_merged(space).all[space as usize].sorted.get(key)?.at(seqno).cloned()
     }
 
     /// Passes the newest version of every key to `take` for a flush, ordered by space and key.
@@ -206,7 +206,7 @@ impl Memtable {
     /// memtable.
     pub(crate) fn with_newest<R>(
         &self,
-        take: impl FnOnce(&mut dyn Iterator<Item = (Space, &Bytes, SeqNo, &Option<Bytes>)>) -> R,
+        consume: impl FnOnce(&mut dyn Iterator<Item = (Space, &Bytes, SeqNo, &Option<Bytes>)>) -> R,
     ) -> R {
         let maps = self.read();
         let spaces = Space::ALL.into_iter().zip(&maps.all);
@@ -214,7 +214,7 @@ impl Memtable {
             let pairs = map.sorted.ascend(b"", false);
             pairs.map(move |(key, slot)| (space, key, slot.newest.0, &slot.newest.1))
         });
-        take(&mut all)
+        consume(&mut all)
     }
 
     /// Iterates over the keys in `from..to` as of `seqno`, including tombstones.
@@ -225,81 +225,81 @@ impl Memtable {
         to: Option<&[u8]>,
         reverse: bool,
         seqno: SeqNo,
-    ) -> Scan<'_> {
-        Scan {
+    ) -> MemtableScan<'_> {
+        MemtableScan {
             memtable: self,
             space,
             from: Bytes::copy_from_slice(from),
-            behind: false,
+            from_exclusive: false,
             to: to.map(Bytes::copy_from_slice),
             reverse,
             seqno,
-            piece: Vec::new().into_iter(),
-            size: SCAN_FIRST,
+            chunk: Vec::new().into_iter(),
+            size: SCAN_CHUNK_MIN,
             done: to.is_some_and(|to| to <= from),
         }
     }
 }
 
 /// See [`Memtable::scan`].
-pub(crate) struct Scan<'a> {
+pub(crate) struct MemtableScan<'a> {
     memtable: &'a Memtable,
     space: Space,
     /// The remaining range: from `from` (exclusive if `behind`) to `to` (exclusive).
     from: Bytes,
-    behind: bool,
+    from_exclusive: bool,
     to: Option<Bytes>,
     reverse: bool,
     seqno: SeqNo,
-    piece: std::vec::IntoIter<(Bytes, Option<Bytes>)>,
+    chunk: std::vec::IntoIter<(Bytes, Option<Bytes>)>,
     size: usize,
     done: bool,
 }
 
-impl Scan<'_> {
+impl MemtableScan<'_> {
     /// Reads the next chunk under one lock acquisition.
     fn refill(&mut self) {
-        let mut piece = Vec::new();
-        let (mut looked, mut last) = (0, None);
+        let mut chunk = Vec::new();
+        let (mut examined, mut last) = (0, None);
         {
-            let maps = self.memtable.settled(self.space);
+            let maps = self.memtable.read_merged(self.space);
             let map = &maps.all[self.space as usize].sorted;
             let (from, to) = (&self.from, self.to.as_deref());
             let mut pairs: Box<dyn Iterator<Item = &(Bytes, Slot)>> = match self.reverse {
                 true => Box::new(map.descend(to).take_while(|(key, _)| key >= from)),
                 false => {
-                    let pairs = map.ascend(from, self.behind);
+                    let pairs = map.ascend(from, self.from_exclusive);
                     Box::new(pairs.take_while(|(key, _)| to.is_none_or(|to| &key[..] < to)))
                 }
             };
-            while looked < self.size {
+            while examined < self.size {
                 let Some((key, slot)) = pairs.next() else {
                     self.done = true;
                     break;
                 };
-                looked += 1;
+                examined += 1;
                 last = Some(key.clone());
                 if let Some(value) = slot.at(self.seqno) {
-                    piece.push((key.clone(), value.clone()));
+                    chunk.push((key.clone(), value.clone()));
                 }
             }
         }
         match last {
             Some(last) if self.reverse => self.to = Some(last),
-            Some(last) => (self.from, self.behind) = (last, true),
+            Some(last) => (self.from, self.from_exclusive) = (last, true),
             None => {}
         }
-        self.size = (self.size * 2).min(SCAN_MAX);
-        self.piece = piece.into_iter();
+        self.size = (self.size * 2).min(SCAN_CHUNK_MAX);
+        self.chunk = chunk.into_iter();
     }
 }
 
-impl Iterator for Scan<'_> {
+impl Iterator for MemtableScan<'_> {
     type Item = (Bytes, Option<Bytes>);
 
     fn next(&mut self) -> Option<Self::Item> {
         loop {
-            if let Some(pair) = self.piece.next() {
+            if let Some(pair) = self.chunk.next() {
                 return Some(pair);
             }
             if self.done {
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
 
     fn put(memtable: &Memtable, seqno: SeqNo, key: &'static str, value: &str, pins: &[SeqNo]) {
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         batch.put(Space::Latest, key, Bytes::copy_from_slice(value.as_bytes()));
         memtable.insert(batch, seqno, pins);
     }
@@ -347,7 +347,7 @@ mod tests {
     #[test]
     fn scans_go_on_across_pieces_and_writes_both_ways() {
         let memtable = Memtable::default();
-        let mut batch = Batch::default();
+        let mut batch = StoreBatch::default();
         let keys: Vec<Bytes> = (0..1000).map(|n| Bytes::from(format!("{n:04}"))).collect();
         for key in &keys {
             batch.put(Space::Latest, key.clone(), key.clone());

@@ -3,55 +3,55 @@
 //! **Invariants**: both scans run in the same direction and yield each key at most once. A memtable
 //! entry shadows the older data.
 
-use crate::memtable::Scan;
+use crate::memtable::MemtableScan;
 use std::cmp::Ordering;
 use std::iter::Peekable;
-use synod_mvcc::{Item, Pairs, Steps};
+use synod_mvcc::{ScanItem, PairIter, TombstoneBudget};
 
 /// An iterator that overlays a memtable on older data.
-pub(crate) struct Merge<'a> {
-    under: Peekable<Pairs<'a>>,
-    over: Peekable<Scan<'a>>,
+pub(crate) struct MergeIter<'a> {
+    older: Peekable<PairIter<'a>>,
+    newer: Peekable<MemtableScan<'a>>,
     reverse: bool,
     /// The remaining budget for skipping tombstones, if limited.
-    steps: Option<&'a Steps>,
+    budget: Option<&'a TombstoneBudget>,
 }
 
-impl<'a> Merge<'a> {
+impl<'a> MergeIter<'a> {
     pub(crate) fn new(
-        under: Pairs<'a>,
-        over: Scan<'a>,
+        older: PairIter<'a>,
+        newer: MemtableScan<'a>,
         reverse: bool,
-        steps: Option<&'a Steps>,
-    ) -> Merge<'a> {
-        Merge { under: under.peekable(), over: over.peekable(), reverse, steps }
+        budget: Option<&'a TombstoneBudget>,
+    ) -> MergeIter<'a> {
+        MergeIter { older: older.peekable(), newer: newer.peekable(), reverse, budget }
     }
 }
 
-impl Iterator for Merge<'_> {
-    type Item = Item;
+impl Iterator for MergeIter<'_> {
+    type Item = ScanItem;
 
-    fn next(&mut self) -> Option<Item> {
+    fn next(&mut self) -> Option<ScanItem> {
         loop {
-            let order = match (self.under.peek(), self.over.peek()) {
+            let order = match (self.older.peek(), self.newer.peek()) {
                 (None, None) => return None,
                 (Some(Err(_)), _) | (Some(_), None) => Ordering::Less,
                 (None, Some(_)) => Ordering::Greater,
-                (Some(Ok((under, _))), Some((over, _))) => {
-                    let order = under.cmp(over);
+                (Some(Ok((older, _))), Some((newer, _))) => {
+                    let order = older.cmp(newer);
                     if self.reverse { order.reverse() } else { order }
                 }
             };
             if order == Ordering::Less {
-                return self.under.next();
+                return self.older.next();
             }
             if order == Ordering::Equal {
-                self.under.next();
+                self.older.next();
             }
-            if let Some((key, Some(value))) = self.over.next() {
+            if let Some((key, Some(value))) = self.newer.next() {
                 return Some(Ok((key, value)));
             }
-            if self.steps.is_some_and(|steps| !steps.take()) {
+            if self.budget.is_some_and(|budget| !budget.charge()) {
                 return None;
             }
         }

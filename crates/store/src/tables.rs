@@ -12,28 +12,28 @@ use lsm_tree::table::filter::standard_bloom::Builder as Filter;
 use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, UserKey, UserValue};
 use std::ops::Bound;
 
-type Found = lsm_tree::Result<Option<UserValue>>;
-type Get = dyn Fn(&[u8], SeqNo) -> Found + Send + Sync;
-type Range = dyn Fn(Bytes, Bytes, bool, SeqNo) -> Run + Send + Sync;
-pub(crate) type Run = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
+type LookupResult = lsm_tree::Result<Option<UserValue>>;
+type GetFn = dyn Fn(&[u8], SeqNo) -> LookupResult + Send + Sync;
+type RangeFn = dyn Fn(Bytes, Bytes, bool, SeqNo) -> TableIter + Send + Sync;
+pub(crate) type TableIter = Box<dyn Iterator<Item = lsm_tree::Result<InternalValue>>>;
 
 /// A snapshot of the tree's tables, which stay on disk while it exists.
-pub(crate) struct Tables {
+pub(crate) struct TableSet {
     // Closures, because the library does not export the types that they capture.
-    get: Box<Get>,
-    range: Box<Range>,
+    get: Box<GetFn>,
+    range: Box<RangeFn>,
     /// Runs in level 0.
     pub runs: usize,
     /// The total size of the tables.
     pub bytes: u64,
 }
 
-impl Tables {
+impl TableSet {
     /// Captures the current tables. Waits for the tree's lock.
-    pub fn of(tree: &AnyTree) -> Tables {
+    pub fn capture(tree: &AnyTree) -> TableSet {
         let version = tree.current_version();
         let all = version.clone();
-        Tables {
+        TableSet {
             runs: version.l0().run_count(),
             bytes: version.iter_levels().map(|level| level.size()).sum(),
             get: Box::new(move |key, seqno| {
@@ -75,12 +75,12 @@ impl Tables {
     }
 
     /// Returns the value of `key` as of `seqno`.
-    pub fn get(&self, key: &[u8], seqno: SeqNo) -> Found {
+    pub fn get(&self, key: &[u8], seqno: SeqNo) -> LookupResult {
         (self.get)(key, seqno)
     }
 
     /// Iterates over the pairs in `from..to` as of `seqno`, including tombstones.
-    pub fn range(&self, from: Bytes, to: Bytes, reverse: bool, seqno: SeqNo) -> Run {
+    pub fn range(&self, from: Bytes, to: Bytes, reverse: bool, seqno: SeqNo) -> TableIter {
         (self.range)(from, to, reverse, seqno)
     }
 }

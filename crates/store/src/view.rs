@@ -1,13 +1,13 @@
 //! Point-in-time views of the on-disk store.
 
-use crate::generation::{Generation, Memtables, damage, prefixed};
+use crate::generation::{Generation, Memtables, describe_corruption, prefixed};
 use crate::memtable::Memtable;
-use crate::merge::Merge;
-use crate::tables::Tables;
+use crate::merge::MergeIter;
+use crate::tables::TableSet;
 use bytes::Bytes;
 use lsm_tree::{InternalValue, SeqNo};
 use std::sync::Arc;
-use synod_mvcc::{Pairs, Read, Space, Steps, StoreError};
+use synod_mvcc::{PairIter, StoreRead, Space, TombstoneBudget, StoreError};
 
 /// A point-in-time view of the store. Cheap to clone. Its data stays on disk while any clone
 /// exists.
@@ -18,7 +18,7 @@ struct Pinned {
     generation: Arc<Generation>,
     /// The memtables at the time of the view.
     memtables: Arc<Memtables>,
-    tables: Arc<Tables>,
+    tables: Arc<TableSet>,
     seqno: SeqNo,
 }
 
@@ -34,7 +34,7 @@ impl DiskView {
         // The order matters: a concurrent flush adds its tables before it removes the memtable.
         let memtables = generation.memtables();
         let tables = generation.tables();
-        let seqno = generation.now();
+        let seqno = generation.current_seqno();
         generation.pins.add(seqno);
         let generation = Arc::clone(generation);
         DiskView(Arc::new(Pinned { generation, memtables, tables, seqno }))
@@ -46,56 +46,56 @@ impl DiskView {
         sealed.iter().chain([active]).rev().map(|memtable| &**memtable)
     }
 
-    fn in_tables<'a>(
+    fn scan_tables<'a>(
         &'a self,
         space: Space,
         from: &[u8],
         to: Option<&[u8]>,
         reverse: bool,
-        steps: Option<&'a Steps>,
-    ) -> Pairs<'a> {
-        let lower = bound(prefixed(space, from));
+        budget: Option<&'a TombstoneBudget>,
+    ) -> PairIter<'a> {
+        let lower = clamp_bound(prefixed(space, from));
         let upper = match to {
-            Some(to) => bound(prefixed(space, to)),
+            Some(to) => clamp_bound(prefixed(space, to)),
             None => Bytes::copy_from_slice(&[space as u8 + 1]),
         };
         if upper <= lower {
             return Box::new(std::iter::empty());
         }
-        living(self.0.tables.range(lower, upper, reverse, self.0.seqno), steps)
+        skip_tombstones(self.0.tables.range(lower, upper, reverse, self.0.seqno), budget)
     }
 }
 
 /// The longest key that the tree accepts in a lookup.
-const KEY_MAX: usize = u16::MAX as usize;
+const TREE_KEY_BYTES_MAX: usize = u16::MAX as usize;
 
 /// Shortens an overlong range bound to a prefix plus a zero byte. The two bounds are equivalent,
 /// because all stored keys are shorter.
-fn bound(key: Bytes) -> Bytes {
-    if key.len() <= KEY_MAX {
+fn clamp_bound(key: Bytes) -> Bytes {
+    if key.len() <= TREE_KEY_BYTES_MAX {
         return key;
     }
-    let mut short = key[..KEY_MAX - 1].to_vec();
+    let mut short = key[..TREE_KEY_BYTES_MAX - 1].to_vec();
     short.push(0);
     short.into()
 }
 
-fn unreadable(e: lsm_tree::Error) -> StoreError {
+fn table_read_error(e: lsm_tree::Error) -> StoreError {
     match e {
         lsm_tree::Error::Io(e) => StoreError::io(format!("reading a table failed: {e}")),
-        other => StoreError::corrupt(format!("a table cannot be read: {}", damage(&other))),
+        other => StoreError::corrupt(format!("a table cannot be read: {}", describe_corruption(&other))),
     }
 }
 
 /// Filters out tombstones, and stops when the `steps` budget is exhausted.
-fn living<'a>(
+fn skip_tombstones<'a>(
     mut all: impl Iterator<Item = lsm_tree::Result<InternalValue>> + 'a,
-    steps: Option<&'a Steps>,
-) -> Pairs<'a> {
+    budget: Option<&'a TombstoneBudget>,
+) -> PairIter<'a> {
     let next = move || loop {
         match all.next()? {
             Ok(pair) if pair.is_tombstone() => {
-                if steps.is_some_and(|steps| !steps.take()) {
+                if budget.is_some_and(|budget| !budget.charge()) {
                     return None;
                 }
             }
@@ -103,13 +103,13 @@ fn living<'a>(
                 let key = Bytes::from(pair.key.user_key).slice(1..);
                 return Some(Ok((key, pair.value.into())));
             }
-            Err(e) => return Some(Err(unreadable(e))),
+            Err(e) => return Some(Err(table_read_error(e))),
         }
     };
     Box::new(std::iter::from_fn(next))
 }
 
-impl Read for DiskView {
+impl StoreRead for DiskView {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         for memtable in self.memtables() {
             if let Some(known) = memtable.get(space, key, self.0.seqno) {
@@ -117,11 +117,11 @@ impl Read for DiskView {
             }
         }
         let key = prefixed(space, key);
-        if key.len() > KEY_MAX {
+        if key.len() > TREE_KEY_BYTES_MAX {
             return Ok(None);
         }
         let found = self.0.tables.get(&key, self.0.seqno);
-        Ok(found.map_err(unreadable)?.map(Bytes::from))
+        Ok(found.map_err(table_read_error)?.map(Bytes::from))
     }
 
     fn pairs<'a>(
@@ -130,12 +130,12 @@ impl Read for DiskView {
         from: &[u8],
         to: Option<&[u8]>,
         reverse: bool,
-        steps: Option<&'a Steps>,
-    ) -> Pairs<'a> {
-        let mut pairs = self.in_tables(space, from, to, reverse, steps);
+        budget: Option<&'a TombstoneBudget>,
+    ) -> PairIter<'a> {
+        let mut pairs = self.scan_tables(space, from, to, reverse, budget);
         for memtable in self.memtables().rev() {
             let over = memtable.scan(space, from, to, reverse, self.0.seqno);
-            pairs = Box::new(Merge::new(pairs, over, reverse, steps));
+            pairs = Box::new(MergeIter::new(pairs, over, reverse, budget));
         }
         pairs
     }

@@ -1,6 +1,6 @@
 //! The store on disk against the suite that every store must pass.
 
-use synod_mvcc::conformance::{Bench, run};
+use synod_mvcc::conformance::{StoreFixture, run};
 use synod_store::{DiskOptions, DiskStore};
 use tempfile::TempDir;
 
@@ -9,7 +9,7 @@ struct Disk {
     options: DiskOptions,
 }
 
-impl Bench for Disk {
+impl StoreFixture for Disk {
     type Store = DiskStore;
 
     fn create(&mut self) -> DiskStore {
@@ -58,6 +58,6 @@ fn a_lost_current_file_deletes_no_generation() {
     std::fs::create_dir(&generation).expect("a directory");
     let error =
         DiskStore::open(folder.path(), DiskOptions::default()).err().expect("it is refused");
-    assert!(error.is_damage() && error.to_string().contains("CURRENT is missing"), "{error}");
+    assert!(error.is_corruption() && error.to_string().contains("CURRENT is missing"), "{error}");
     assert!(generation.exists());
 }

@@ -1,34 +1,34 @@
 //! Reads the lines of a split, file by file.
 
-use crate::access::at;
-use crate::program::Halt;
+use crate::fs_util::with_path;
+use crate::program::FeedError;
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, BufReader, ErrorKind, Read, Seek, SeekFrom};
 use std::path::Path;
-use synod_mapreduce::{Cause, Cut, Packing, Piece, Split};
-use synod_s3::client::{Buckets, Place};
-use synod_zstd::Frames;
+use synod_mapreduce::{FailureCause, SplitReader, Compression, FileRange, InputSplit};
+use synod_s3::client::{S3Client, S3Url};
+use synod_zstd::ZstdReader;
 
 /// The read buffer size.
-const READ: usize = 256 << 10;
+const READ_BUFFER_BYTES: usize = 256 << 10;
 /// The number of files opened ahead, so that object downloads overlap.
-const AHEAD: usize = 8;
+const PREFETCH_FILES: usize = 8;
 
 /// A reader that reports its progress.
-struct Counted<'a, R> {
+struct ProgressReader<'a, R> {
     file: R,
-    seen: &'a dyn Fn(u64),
+    on_read: &'a dyn Fn(u64),
     /// Set on an I/O error, as opposed to a decoding error.
     failed: &'a Cell<bool>,
 }
 
-impl<R: Read> Read for Counted<'_, R> {
+impl<R: Read> Read for ProgressReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let read = self.file.read(buffer);
         match &read {
-            Ok(count) => (self.seen)(*count as u64),
+            Ok(count) => (self.on_read)(*count as u64),
             Err(_) => self.failed.set(true),
         }
         read
@@ -36,56 +36,56 @@ impl<R: Read> Read for Counted<'_, R> {
 }
 
 /// A piece's line extractor, and its raw file positioned at the first byte to read.
-type Opened = (Cut, io::Result<Box<dyn Read>>);
+type OpenedRange = (SplitReader, io::Result<Box<dyn Read>>);
 
 /// Opens a piece's file. For an object, this starts the download.
-fn open(piece: &Piece, buckets: Option<&Buckets>) -> Opened {
+fn open_range(piece: &FileRange, s3: Option<&S3Client>) -> OpenedRange {
     // A compressed file is one piece, which extends to the end of the decompressed data.
-    let packed = Packing::of(&piece.path).is_some();
-    let cut = Cut::new(piece.start, if packed { u64::MAX } else { piece.end });
+    let compressed = Compression::from_path(&piece.path).is_some();
+    let splitter = SplitReader::new(piece.start, if compressed { u64::MAX } else { piece.end });
     let file = || -> io::Result<Box<dyn Read>> {
-        if let (Some(object), Some(buckets)) = (Place::read(&piece.path), buckets) {
-            let object = buckets.read(&object, cut.at(), piece.end, piece.tag.as_deref());
-            return Ok(Box::new(object.begin()));
+        if let (Some(object), Some(s3)) = (S3Url::parse(&piece.path), s3) {
+            let object = s3.read(&object, splitter.offset(), piece.end, piece.tag.as_deref());
+            return Ok(Box::new(object.prefetch()));
         }
-        let mut file = File::open(&piece.path).map_err(at(Path::new(&piece.path)))?;
-        if cut.at() > 0 {
-            file.seek(SeekFrom::Start(cut.at()))?;
+        let mut file = File::open(&piece.path).map_err(with_path(Path::new(&piece.path)))?;
+        if splitter.offset() > 0 {
+            file.seek(SeekFrom::Start(splitter.offset()))?;
         }
         Ok(Box::new(file))
     };
     let file = file();
-    (cut, file)
+    (splitter, file)
 }
 
 /// Wraps a file in the decompressor that its name calls for.
-fn unpacked<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
-    let buffered = |file| BufReader::with_capacity(READ, file);
-    Ok(match Packing::of(path) {
+fn decompress<'a>(path: &str, file: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let buffered = |file| BufReader::with_capacity(READ_BUFFER_BYTES, file);
+    Ok(match Compression::from_path(path) {
         None => Box::new(file),
-        Some(Packing::Gzip) => Box::new(flate2::bufread::MultiGzDecoder::new(buffered(file))),
-        Some(Packing::Bzip2) => Box::new(bzip2::bufread::MultiBzDecoder::new(buffered(file))),
-        Some(Packing::Zstd) => Box::new(Frames::new(file)),
-        Some(Packing::Unknown) => return Err(io::Error::other("its compression is not known")),
+        Some(Compression::Gzip) => Box::new(flate2::bufread::MultiGzDecoder::new(buffered(file))),
+        Some(Compression::Bzip2) => Box::new(bzip2::bufread::MultiBzDecoder::new(buffered(file))),
+        Some(Compression::Zstd) => Box::new(ZstdReader::new(file)),
+        Some(Compression::Unknown) => return Err(io::Error::other("its compression is not known")),
     })
 }
 
 /// A reader of pieces, with its buffers.
-struct Pieces<'a> {
+struct RangeReader<'a> {
     /// Called with the number of raw bytes read.
-    seen: &'a dyn Fn(u64),
+    on_read: &'a dyn Fn(u64),
     /// Whether to prefix each line with its file offset.
     offsets: bool,
     /// Receives the lines.
-    to: &'a mut dyn FnMut(&[u8]) -> Result<(), Halt>,
+    sink: &'a mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
     buffer: Vec<u8>,
     lines: Vec<u8>,
 }
 
-impl Pieces<'_> {
-    fn read(&mut self, piece: &Piece, (mut cut, file): Opened) -> Result<(), Halt> {
-        let packed = Packing::of(&piece.path).is_some();
-        let unread = Cell::new(false);
+impl RangeReader<'_> {
+    fn read(&mut self, piece: &FileRange, (mut splitter, file): OpenedRange) -> Result<(), FeedError> {
+        let compressed = Compression::from_path(&piece.path).is_some();
+        let io_failed = Cell::new(false);
         let failed = |e: io::Error| {
             // Object errors already start with the path.
             let named = e.to_string().starts_with(&piece.path);
@@ -93,21 +93,21 @@ impl Pieces<'_> {
             let error = format!("reading {error}");
             // A retry would fail too. That includes an object overwritten since the job started.
             let kinds = [ErrorKind::NotFound, ErrorKind::PermissionDenied, ErrorKind::InvalidData];
-            let is_final = kinds.contains(&e.kind()) || packed && !unread.get();
-            Halt::Cause(if is_final { Cause::Final { error } } else { Cause::Other { error } })
+            let is_final = kinds.contains(&e.kind()) || compressed && !io_failed.get();
+            FeedError::Failed(if is_final { FailureCause::Final { error } } else { FailureCause::Other { error } })
         };
-        let file = Counted { file: file.map_err(failed)?, seen: self.seen, failed: &unread };
-        let mut file = unpacked(&piece.path, file).map_err(failed)?;
+        let file = ProgressReader { file: file.map_err(failed)?, on_read: self.on_read, failed: &io_failed };
+        let mut file = decompress(&piece.path, file).map_err(failed)?;
         loop {
             let count = fill(&mut file, &mut self.buffer).map_err(failed)?;
-            let take = if self.offsets { Cut::take_with_offsets } else { Cut::take };
-            let more = take(&mut cut, &self.buffer[..count], &mut self.lines);
+            let take = if self.offsets { SplitReader::feed_with_offsets } else { SplitReader::feed };
+            let more = take(&mut splitter, &self.buffer[..count], &mut self.lines);
             if count == 0 {
-                cut.finish(&mut self.lines);
+                splitter.finish(&mut self.lines);
             }
             // Batch the lines of small files.
-            if self.lines.len() >= READ / 2 {
-                self.give()?;
+            if self.lines.len() >= READ_BUFFER_BYTES / 2 {
+                self.flush()?;
             }
             if count == 0 || !more {
                 return Ok(());
@@ -115,8 +115,8 @@ impl Pieces<'_> {
         }
     }
 
-    fn give(&mut self) -> Result<(), Halt> {
-        let done = (self.to)(&self.lines);
+    fn flush(&mut self) -> Result<(), FeedError> {
+        let done = (self.sink)(&self.lines);
         self.lines.clear();
         done
     }
@@ -125,41 +125,41 @@ impl Pieces<'_> {
 /// Streams the lines of `pieces` to `to` in chunks, with LF endings. `offsets` prefixes each line
 /// with its file offset and a tab. `seen` is called with the number of raw bytes read.
 pub fn read(
-    pieces: &[Piece],
+    pieces: &[FileRange],
     offsets: bool,
-    buckets: Option<&Buckets>,
-    seen: &dyn Fn(u64),
-    to: &mut dyn FnMut(&[u8]) -> Result<(), Halt>,
-) -> Result<(), Halt> {
-    let mut all = Pieces { seen, offsets, to, buffer: vec![0; READ], lines: Vec::new() };
+    s3: Option<&S3Client>,
+    on_read: &dyn Fn(u64),
+    sink: &mut dyn FnMut(&[u8]) -> Result<(), FeedError>,
+) -> Result<(), FeedError> {
+    let mut all = RangeReader { on_read, offsets, sink, buffer: vec![0; READ_BUFFER_BYTES], lines: Vec::new() };
     let (mut next, mut ahead) = (pieces.iter(), VecDeque::new());
     loop {
-        ahead.extend(next.by_ref().take(AHEAD - ahead.len()).map(|p| (p, open(p, buckets))));
-        let Some((piece, opened)) = ahead.pop_front() else { return all.give() };
+        ahead.extend(next.by_ref().take(PREFETCH_FILES - ahead.len()).map(|p| (p, open_range(p, s3))));
+        let Some((piece, opened)) = ahead.pop_front() else { return all.flush() };
         all.read(piece, opened)?;
     }
 }
 
 /// Counts the lines in a piece, or returns `None` if it cannot be read.
-pub fn lines_of(piece: &Piece, buckets: Option<&Buckets>) -> Option<u64> {
+pub fn count_lines(piece: &FileRange, s3: Option<&S3Client>) -> Option<u64> {
     let mut lines = 0;
     let mut count = |bytes: &[u8]| {
         lines += memchr::memchr_iter(b'\n', bytes).count() as u64;
         Ok(())
     };
-    read(std::slice::from_ref(piece), false, buckets, &|_| {}, &mut count).ok()?;
+    read(std::slice::from_ref(piece), false, s3, &|_| {}, &mut count).ok()?;
     Some(lines)
 }
 
 /// Maps a split's line number to a file and a line number in that file. Returns `None` if that
 /// needs an unreadable file or an object in a bucket.
-pub fn place_of(split: &Split, line: u64) -> Option<(&Piece, u64)> {
+pub fn locate_line(split: &InputSplit, line: u64) -> Option<(&FileRange, u64)> {
     let mut before = 0;
     for piece in &split.0 {
-        let lines = if split.only().is_some() { u64::MAX } else { lines_of(piece, None)? };
+        let lines = if split.single_range().is_some() { u64::MAX } else { count_lines(piece, None)? };
         if line - before <= lines {
-            let earlier = Piece { start: 0, end: piece.start, ..piece.clone() };
-            let earlier = if piece.start > 0 { lines_of(&earlier, None)? } else { 0 };
+            let earlier = FileRange { start: 0, end: piece.start, ..piece.clone() };
+            let earlier = if piece.start > 0 { count_lines(&earlier, None)? } else { 0 };
             return Some((piece, earlier + line - before));
         }
         before += lines;

@@ -16,31 +16,31 @@
 //! Programs may exit before reading all their input, so the process that runs tasks must ignore
 //! `SIGPIPE`, as Rust does by default.
 
-mod access;
-mod batches;
-mod feed;
-mod folder;
+mod fs_util;
+mod line_splits;
+mod stdin;
+mod work_dir;
 mod input;
 mod local;
 mod merge;
-mod notes;
+mod stats;
 mod output;
 mod prepare;
 mod program;
-mod runs;
-mod shared;
+mod run_file;
+mod shared_store;
 mod sink;
 mod sorter;
-mod sources;
+mod input_files;
 mod stderr;
 mod task;
 
-pub use folder::Folder;
-pub use input::place_of;
-pub use local::{Local, Watch};
-pub use notes::{Notes, summary_of};
-pub use prepare::{Prepared, Refused, Wanted, buckets_for, prepare};
-pub use program::Stop;
-pub use runs::LINE_MAX;
-pub use shared::{Round, Shared};
-pub use task::{Show, Site};
+pub use work_dir::WorkDir;
+pub use input::locate_line;
+pub use local::{LocalRunner, ProgressObserver};
+pub use stats::{StatsWriter, load_summary};
+pub use prepare::{PreparedJob, JobError, JobRequest, s3_client_for, prepare};
+pub use program::CancelHandle;
+pub use run_file::LINE_MAX;
+pub use shared_store::{AttemptBatch, SharedStore};
+pub use task::{ReplayStream, TaskContext};

@@ -1,79 +1,79 @@
 //! Runs a job on this machine, with one thread per concurrent task.
 
-use crate::program::Stop;
-use crate::shared::Shared;
-use crate::task::Site;
+use crate::program::CancelHandle;
+use crate::shared_store::SharedStore;
+use crate::task::TaskContext;
 use std::sync::{Condvar, Mutex, PoisonError};
-use synod_mapreduce::{Failure, Plan, TaskId, Tasks, Verdict};
-use synod_s3::client::Buckets;
+use synod_mapreduce::{TaskFailure, Plan, TaskId, TaskTracker, JobStatus};
+use synod_s3::client::S3Client;
 
 /// An observer of a job's progress.
-pub trait Watch: Sync {
+pub trait ProgressObserver: Sync {
     /// Called for each log line on a program's stderr.
-    fn log(&self, task: TaskId, line: &[u8]);
+    fn on_log(&self, task: TaskId, line: &[u8]);
     /// Called when a task has read `bytes` more bytes.
-    fn read(&self, task: TaskId, bytes: u64);
+    fn on_read(&self, task: TaskId, bytes: u64);
     /// Called when an attempt has succeeded or failed.
-    fn tasks(&self, tasks: &Tasks, failure: Option<&Failure>);
+    fn on_attempt_end(&self, tasks: &TaskTracker, failure: Option<&TaskFailure>);
 }
 
 /// The local backend.
-pub struct Local<'a> {
+pub struct LocalRunner<'a> {
     /// Maximum concurrent tasks.
     pub slots: usize,
     /// Cancels the job.
-    pub stop: &'a Stop,
+    pub cancel: &'a CancelHandle,
     /// The progress observer.
-    pub watch: &'a dyn Watch,
+    pub observer: &'a dyn ProgressObserver,
     /// The S3 client for input and output in buckets.
-    pub buckets: Option<&'a Buckets>,
+    pub s3: Option<&'a S3Client>,
 }
 
-impl Local<'_> {
+impl LocalRunner<'_> {
     /// Runs all tasks of a plan to completion.
-    pub fn run(&self, plan: &Plan) -> Result<Tasks, Failure> {
-        let tasks = Mutex::new(Tasks::of(plan));
+    pub fn run(&self, plan: &Plan) -> Result<TaskTracker, TaskFailure> {
+        let tasks = Mutex::new(TaskTracker::from_plan(plan));
         self.run_all(plan, &tasks);
         let tasks = tasks.into_inner().unwrap_or_else(PoisonError::into_inner);
-        match tasks.verdict() {
-            Verdict::Failed(failure) => Err(*failure),
+        match tasks.status() {
+            JobStatus::Failed(failure) => Err(*failure),
             _ => Ok(tasks),
         }
     }
 
-    fn run_all(&self, plan: &Plan, tasks: &Mutex<Tasks>) {
+    fn run_all(&self, plan: &Plan, tasks: &Mutex<TaskTracker>) {
         let changed = &Condvar::new();
-        let log = |task: TaskId, line: &[u8]| self.watch.log(task, line);
-        let read = |task: TaskId, bytes: u64| self.watch.read(task, bytes);
-        let maps = || tasks.lock().unwrap_or_else(PoisonError::into_inner).sorted();
-        let (mark, shared) = (String::new(), &Shared::of(plan, self.buckets));
-        let (buckets, stop) = (self.buckets, self.stop);
-        let site = &Site { plan, shared, buckets, maps: &maps, mark, stop, log: &log, read: &read };
+        let log = |task: TaskId, line: &[u8]| self.observer.on_log(task, line);
+        let read = |task: TaskId, bytes: u64| self.observer.on_read(task, bytes);
+        let maps = || tasks.lock().unwrap_or_else(PoisonError::into_inner).map_outputs();
+        let (suffix, shared) = (String::new(), &SharedStore::for_plan(plan, self.s3));
+        let (s3, cancel) = (self.s3, self.cancel);
+        let context = &TaskContext { plan, shared, s3, map_outputs: &maps, suffix, cancel, log: &log, on_read: &read };
         std::thread::scope(|threads| {
             for _ in 0..self.slots.max(1) {
-                threads.spawn(move || self.work(site, tasks, changed));
+                threads.spawn(move || self.run_worker(context, tasks, changed));
             }
         });
     }
 
     /// Runs attempts until the job ends.
-    fn work(&self, site: &Site, tasks: &Mutex<Tasks>, changed: &Condvar) {
+    fn run_worker(&self, context: &TaskContext, tasks: &Mutex<TaskTracker>, changed: &Condvar) {
         let mut all = tasks.lock().unwrap_or_else(PoisonError::into_inner);
-        while all.verdict() == Verdict::Goes {
-            let Some(attempt) = all.begin() else {
+        while all.status() == JobStatus::Running {
+            let Some(attempt) = all.start_next() else {
                 all = changed.wait(all).unwrap_or_else(PoisonError::into_inner);
                 continue;
             };
             drop(all);
-            let done = site.run(&attempt);
+            let done = context.run(&attempt);
             all = tasks.lock().unwrap_or_else(PoisonError::into_inner);
             // Do not report an interrupted attempt as a failure.
-            let failure = done.as_ref().err().filter(|_| !self.stop.is_stopped()).cloned();
-            all.ended(&attempt, done);
+            let failure = done.as_ref().err().filter(|_| !self.cancel.is_cancelled()).cloned();
+            all.record_outcome(&attempt, done);
             if all.has_failed() {
-                self.stop.stop();
+                self.cancel.cancel();
             }
-            self.watch.tasks(&all, failure.as_ref());
+            self.observer.on_attempt_end(&all, failure.as_ref());
             changed.notify_all();
         }
         changed.notify_all();

@@ -1,7 +1,7 @@
 //! The binary's entry point: command definitions, allocator and startup. The commands are
 //! implemented in the `server`, `cli`, `agent` and `bench` crates.
 
-mod habits;
+mod cli_compat;
 
 /// The system allocator costs a tenth of a loaded node's time; see
 /// `docs/decisions/0002-dependencies.md`.
@@ -17,7 +17,7 @@ const KEEP_FREED_MS: std::ffi::c_long = 15_000;
 const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
 
 #[allow(unsafe_code)]
-fn keep_freed_memory() {
+fn set_purge_delay() {
     // SAFETY: sets a number in the allocator's table of options; callable at any time.
     unsafe {
         libmimalloc_sys::mi_option_set(PURGE_DELAY, KEEP_FREED_MS);
@@ -28,7 +28,7 @@ fn keep_freed_memory() {
 /// stalls the core thread for milliseconds on a VM. With 4 KiB pages, puts use 8% less CPU and
 /// their p99 latency is a third lower.
 #[cfg(target_os = "linux")]
-fn take_small_pages() {
+fn disable_huge_pages() {
     // This fails harmlessly on a kernel without huge pages.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
 }
@@ -43,12 +43,12 @@ use synod_cli::{
     snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
-use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, notify};
+use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
 
 /// Coordination of distributed systems in one binary.
 #[derive(Parser)]
 #[command(name = "synod", version, max_term_width = 100, propagate_version = true)]
-#[command(mut_subcommands(habits::add_synonyms))]
+#[command(mut_subcommands(cli_compat::add_synonyms))]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -74,7 +74,7 @@ enum Command {
     /// Check a prometheus.yml without a server
     Config(config::ConfigArgs),
     /// Keep a program up on the cluster, or update it without losing a request
-    #[command(mut_args(job::of_service))]
+    #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
     /// Run, list and stop jobs on the cluster
     Job(job::JobArgs),
@@ -112,32 +112,32 @@ enum Command {
     /// Print the version of this program
     Version,
     /// Run one node of a cluster
-    #[command(mut_args(settings::bare))]
+    #[command(mut_args(settings::allow_bare_bool))]
     Server(Box<ServerArgs>),
 }
 
 /// Exit code when stdout is closed, the same as after `SIGPIPE`.
-const NOBODY_READS: i32 = 141;
+const EXIT_SIGPIPE: i32 = 141;
 
 /// Exits quietly when stdout is closed, as in `synod get … | head`. Nodes do not use this, because
 /// their output may be piped to a logger that restarts. Neither do holders, because a closed pipe
 /// must not release a lock.
-fn end_with_the_reader() {
-    let tell = std::panic::take_hook();
+fn exit_on_broken_pipe() {
+    let previous_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         // Use a panic hook, because `SIGPIPE` would also fire on a broken connection.
-        let words = panic.payload_as_str().unwrap_or_default();
-        if words.starts_with("failed printing to stdout") {
-            std::process::exit(NOBODY_READS);
+        let message = panic.payload_as_str().unwrap_or_default();
+        if message.starts_with("failed printing to stdout") {
+            std::process::exit(EXIT_SIGPIPE);
         }
-        tell(panic);
+        previous_hook(panic);
     }));
 }
 
 /// Unsets empty `SYNOD_*` variables, because scripts and unit files use an empty value to mean
 /// unset.
 #[allow(unsafe_code)]
-fn forget_empty_variables() {
+fn unset_empty_env_vars() {
     for (name, value) in std::env::vars_os() {
         if value.is_empty() && name.to_string_lossy().starts_with("SYNOD_") {
             // SAFETY: no other thread was started yet.
@@ -147,12 +147,12 @@ fn forget_empty_variables() {
 }
 
 fn main() -> ExitCode {
-    forget_empty_variables();
-    keep_freed_memory();
+    unset_empty_env_vars();
+    set_purge_delay();
     #[cfg(target_os = "linux")]
-    take_small_pages();
-    let words = habits::usual(hadoop::called_as(std::env::args_os()), Cli::command);
-    let command = match access::parse::<Cli>(words, habits::with_tip) {
+    disable_huge_pages();
+    let message = cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    let command = match access::parse::<Cli>(message, cli_compat::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {
             note(&e);
@@ -165,27 +165,27 @@ fn main() -> ExitCode {
         | Command::Server(_)
         | Command::Proxy(_)
         | Command::Worker(_) => {
-            keep_files_private();
-            notify::take_socket();
+            set_private_umask();
+            sd_notify::take_socket();
         }
-        Command::Snapshot(_) | Command::Takeover(_) => keep_files_private(),
-        Command::Client(command) if command.holds() => {}
-        Command::Job(command) if command.keeps() => {}
+        Command::Snapshot(_) | Command::Takeover(_) => set_private_umask(),
+        Command::Client(command) if command.holds_resource() => {}
+        Command::Job(command) if command.holds_resource() => {}
         // Mappers and reducers may exit before they have read all their input.
         Command::Mapreduce(_) | Command::Hadoop { .. } => {}
-        _ => end_with_the_reader(),
+        _ => exit_on_broken_pipe(),
     }
     let done = match command {
         Command::Up(args) => up::run(args),
         Command::Bench(args) => synod_bench::run(args),
-        Command::Etcd { flags } => synod_server::run_etcd(&flags, &variables()),
+        Command::Etcd { flags } => synod_server::run_etcd(&flags, &known_env_vars()),
         Command::ClusterFile(args) => args.run(),
         Command::Certificate(args) => args.run(),
         Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
         Command::Job(args) => job::run(args),
         Command::Mapreduce(args) => mapreduce::run(args),
-        Command::Hadoop { words } => hadoop::run(&words),
+        Command::Hadoop { words: message } => hadoop::run(&message),
         Command::Proxy(args) => synod_server::run_proxy(args),
         Command::Worker(args) => synod_server::run_worker(args),
         Command::Object(args) => object::run(args),
@@ -201,25 +201,25 @@ fn main() -> ExitCode {
             print!("{}", Cli::command().render_version());
             Ok(())
         }
-        Command::Server(args) => synod_server::run_server(&args, &variables()),
+        Command::Server(args) => synod_server::run_server(&args, &known_env_vars()),
     };
     match done {
         Ok(()) => ExitCode::SUCCESS,
         Err(e) => {
             note(&e);
-            access::advice(&e).into_iter().for_each(note);
+            access::hint_for(&e).into_iter().for_each(note);
             ExitCode::FAILURE
         }
     }
 }
 
 /// Sets the umask so that other local users cannot read keys, values or password hashes.
-fn keep_files_private() {
+fn set_private_umask() {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
 }
 
 /// Returns the environment variables that any command reads.
-fn variables() -> BTreeSet<String> {
+fn known_env_vars() -> BTreeSet<String> {
     synod_server::variables_of(&Cli::command())
 }
 

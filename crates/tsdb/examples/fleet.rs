@@ -7,8 +7,8 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Sample};
-use synod_tsdb::{Blocks, Gather, Head, Limits, RealFiles, SeriesId, SeriesLog, Spill, Taken};
-use synod_wal::{MemDisk, Options};
+use synod_tsdb::{BlockSet, LogBuffer, Head, Limits, OsFileSystem, SeriesId, SeriesLog, ChunkSpiller, AppendOutcome};
+use synod_wal::{MemDisk, JournalOptions};
 
 const SERIES: usize = 100;
 const EVERY: i64 = 15_000;
@@ -120,7 +120,7 @@ fn main() {
         per(begun.elapsed(), count)
     );
     let (rounds, head) = (minutes * 4, RwLock::new(head));
-    let mut spill = Spill::open(&dir.join("head")).expect("a folder");
+    let mut spill = ChunkSpiller::open(&dir.join("head")).expect("a folder");
     let (mut took, mut spilling, mut chunks) = (Duration::ZERO, Duration::ZERO, 0);
     for round in 0..rounds {
         let begun = Watch::start();
@@ -129,7 +129,7 @@ fn main() {
             let at = BEGIN + round as i64 * EVERY + (n / SERIES) as i64 * 15;
             let sample = Sample { at, value: fleet.step(n) };
             let taken = head.write().expect("no panic").append(fleet.ids[n], sample);
-            assert_eq!(taken, Ok(Taken::InOrder));
+            assert_eq!(taken, Ok(AppendOutcome::InOrder));
         }
         took += begun.elapsed();
         let begun = Watch::start();
@@ -162,10 +162,10 @@ fn ask(head: &RwLock<Head>, rounds: usize) {
 
 /// How fast a log is read.
 fn replay(head: &Head, fleet: &Fleet) {
-    let options = Options { segment_bytes: 4 << 20, spares_max: 0 };
+    let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
     let mut other = Head::new(head.limits());
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut other);
-    let (mut log, mut gather) = (opened.expect("empty").0, Gather::default());
+    let (mut log, mut gather) = (opened.expect("empty").0, LogBuffer::default());
     for round in 0..20 {
         for host in fleet.ids.chunks(SERIES) {
             let samples: Vec<_> = host.iter().map(|id| (*id, round as f64)).collect();
@@ -184,11 +184,11 @@ fn replay(head: &Head, fleet: &Fleet) {
 /// How fast a start is after a life that ended suddenly: with the files of full chunks that
 /// it left, and without them.
 fn again(dir: &Path, limits: Limits, minutes: usize) {
-    let options = Options { segment_bytes: 4 << 20, spares_max: 0 };
+    let options = JournalOptions { segment_bytes: 4 << 20, spares_max: 0 };
     let (folder, mut fresh) = (dir.join("left"), Head::new(limits));
-    let mut spill = Spill::open(&folder).expect("a folder");
+    let mut spill = ChunkSpiller::open(&folder).expect("a folder");
     let opened = SeriesLog::open(MemDisk::default(), options.clone(), &mut fresh);
-    let (mut log, mut gather) = (opened.expect("empty").0, Gather::default());
+    let (mut log, mut gather) = (opened.expect("empty").0, LogBuffer::default());
     let count = limits.series;
     let mut fleet = Fleet { ids: Vec::new(), values: vec![1.0; count], rng: Rng::new(1) };
     for n in 0..count {
@@ -204,7 +204,7 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
             for n in host * SERIES..(host + 1) * SERIES {
                 let sample = Sample { at, value: fleet.step(n) };
                 let taken = head.write().expect("no panic").append(fleet.ids[n], sample);
-                assert_eq!(taken, Ok(Taken::InOrder));
+                assert_eq!(taken, Ok(AppendOutcome::InOrder));
                 samples.push((fleet.ids[n], sample.value));
             }
             gather.add(&head.read().expect("no panic"), at, &samples);
@@ -223,13 +223,13 @@ fn again(dir: &Path, limits: Limits, minutes: usize) {
     for what in ["files", "no files"] {
         let (disk, mut head) = (disk.clone(), Head::new(limits));
         let (begun, busy) = (Instant::now(), all_busy());
-        let mut spill = Spill::open(&folder).expect("a folder");
+        let mut spill = ChunkSpiller::open(&folder).expect("a folder");
         let opened = SeriesLog::open_spilling(disk, options.clone(), &mut head, Some(&mut spill));
         let recovered = opened.expect("whole").1;
         println!(
             "{} samples, {} in {what}, are back in {:.2} s, {:.2} s of processors",
             recovered.samples,
-            recovered.in_files,
+            recovered.from_spill,
             begun.elapsed().as_secs_f64(),
             (all_busy() - busy).as_secs_f64()
         );
@@ -248,7 +248,7 @@ fn all_busy() -> Duration {
 
 /// What a block takes.
 fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
-    let blocks = Blocks::open(dir, Arc::new(RealFiles), 1, Box::new(|_| {})).expect("a folder");
+    let blocks = BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a folder");
     // So late that a block is due.
     let late = Sample { at: BEGIN + rounds as i64 * EVERY + 4 * 3_600_000, value: 1.0 };
     head.write().expect("no panic").append(fleet.ids[0], late).expect("in order");

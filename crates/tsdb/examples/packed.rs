@@ -8,7 +8,7 @@ use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Sample};
-use synod_tsdb::{Blocks, Head, Limits, RealFiles, SeriesId};
+use synod_tsdb::{BlockSet, Head, Limits, OsFileSystem, SeriesId};
 
 const SERIES: usize = 100;
 const HOUR: i64 = 3_600_000;
@@ -61,7 +61,7 @@ fn main() {
     let dir = std::env::temp_dir().join(format!("packed-{}", std::process::id()));
     let limits = Limits { series: hosts * SERIES, pack_after: 1, ..Limits::default() };
     let told = Box::new(|event| println!("{event}"));
-    let blocks = Blocks::open(&dir, Arc::new(RealFiles), 1, told).expect("a folder");
+    let blocks = BlockSet::open(&dir, Arc::new(OsFileSystem), 1, told).expect("a folder");
     fill(&blocks, &limits, hosts, hours);
     let samples: u64 = blocks.all().iter().map(|b| b.meta().stats.samples).sum();
     println!("{} blocks, {samples} samples", blocks.all().len());
@@ -78,7 +78,7 @@ fn main() {
 }
 
 /// Makes blocks of so many hours, and what compaction makes of them.
-fn fill(blocks: &Blocks, limits: &Limits, hosts: usize, hours: usize) {
+fn fill(blocks: &BlockSet, limits: &Limits, hosts: usize, hours: usize) {
     let mut head = Head::new(*limits);
     let mut series: Vec<(SeriesId, usize, usize, f64)> = Vec::new();
     for host in 0..hosts {
@@ -108,11 +108,11 @@ fn fill(blocks: &Blocks, limits: &Limits, hosts: usize, hours: usize) {
 }
 
 /// Bytes a sample, and the seconds that queries take.
-fn measure(what: &str, blocks: &Blocks, samples: u64, hours: usize) -> [f64; 4] {
+fn measure(what: &str, blocks: &BlockSet, samples: u64, hours: usize) -> [f64; 4] {
     let of = |file: &str| -> u64 {
         let all = blocks.all();
         all.iter()
-            .filter_map(|b| fs::metadata(Path::new(b.folder()).join(file)).ok())
+            .filter_map(|b| fs::metadata(Path::new(b.dir()).join(file)).ok())
             .map(|m| m.len())
             .sum()
     };
@@ -138,7 +138,7 @@ fn measure(what: &str, blocks: &Blocks, samples: u64, hours: usize) -> [f64; 4] 
 }
 
 /// Million samples a second, and seconds: the best of five.
-fn reads(blocks: &Blocks, queries: &[Vec<Matcher>], from: i64, to: i64) -> (f64, f64) {
+fn reads(blocks: &BlockSet, queries: &[Vec<Matcher>], from: i64, to: i64) -> (f64, f64) {
     let mut best = f64::MAX;
     let mut count = 0;
     for _ in 0..5 {

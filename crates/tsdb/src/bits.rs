@@ -1,6 +1,6 @@
 //! Bit streams and the number encodings used in chunks.
 
-use crate::chunk::Corrupt;
+use crate::chunk::CorruptChunk;
 
 /// Allocation increment of a chunk's buffer, in bytes.
 const GROWTH: usize = 48;
@@ -10,18 +10,18 @@ const WIDTHS: [u32; 7] = [3, 6, 9, 12, 18, 25, 56];
 
 /// XOR encoder state: the leading and trailing zero counts, which the next value can reuse.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Window {
+pub(crate) struct XorState {
     leading: u8,
     trailing: u8,
 }
 
-impl Window {
+impl XorState {
     /// The initial state, before any window is written.
-    pub const NONE: Window = Window { leading: 0xff, trailing: 0 };
+    pub const NONE: XorState = XorState { leading: 0xff, trailing: 0 };
 
     /// Writes `value` XORed with the previous value.
     #[inline]
-    pub fn put(&mut self, bits: &mut Bits, before: f64, value: f64) {
+    pub fn write(&mut self, bits: &mut BitWriter, before: f64, value: f64) {
         let differs = value.to_bits() ^ before.to_bits();
         if differs == 0 {
             bits.put(0, 1);
@@ -30,7 +30,7 @@ impl Window {
         // The leading zero count is stored in five bits.
         let leading = (differs.leading_zeros() as u8).min(31);
         let trailing = differs.trailing_zeros() as u8;
-        let known = self.leading != Window::NONE.leading;
+        let known = self.leading != XorState::NONE.leading;
         if known && leading >= self.leading && trailing >= self.trailing {
             bits.put(0b10, 2);
             let width = 64 - self.leading - self.trailing;
@@ -47,7 +47,7 @@ impl Window {
 
     /// Reads the value that follows `before`.
     #[inline]
-    pub fn get(&mut self, read: &mut Reader<'_>, before: f64) -> Result<f64, Corrupt> {
+    pub fn read(&mut self, read: &mut BitReader<'_>, before: f64) -> Result<f64, CorruptChunk> {
         if read.get(1)? == 0 {
             return Ok(before);
         }
@@ -58,7 +58,7 @@ impl Window {
                 0 => 64,
                 width => width,
             };
-            self.trailing = 64u8.checked_sub(self.leading + width).ok_or(Corrupt)?;
+            self.trailing = 64u8.checked_sub(self.leading + width).ok_or(CorruptChunk)?;
         }
         let width = u32::from(64 - self.leading - self.trailing);
         let differs = read.get(width)? << self.trailing;
@@ -67,18 +67,18 @@ impl Window {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Bits {
+pub(crate) struct BitWriter {
     pub bytes: Vec<u8>,
     /// Unused bits in the last byte.
     free: u8,
 }
 
-impl Bits {
+impl BitWriter {
     /// Creates a stream that starts with the bytes `head`.
-    pub fn begin(head: &[u8]) -> Bits {
+    pub fn with_header(head: &[u8]) -> BitWriter {
         let mut bytes = Vec::with_capacity(32);
         bytes.extend_from_slice(head);
-        Bits { bytes, free: 0 }
+        BitWriter { bytes, free: 0 }
     }
 
     /// Writes the low `count` bits, most significant first. `count` must be at least 1.
@@ -118,16 +118,16 @@ impl Bits {
     }
 }
 
-impl Bits {
+impl BitWriter {
     /// Writes a signed integer in a variable-length code that favours small values.
     pub fn signed(&mut self, value: i64) {
         let fits = |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&value);
-        self.of_width(value as u64, fits);
+        self.put_varbit(value as u64, fits);
     }
 
     /// Writes an unsigned integer in the same variable-length code.
     pub fn unsigned(&mut self, value: u64) {
-        self.of_width(value, |bits| value >> bits == 0);
+        self.put_varbit(value, |bits| value >> bits == 0);
     }
 
     /// Writes an Exp-Golomb code. A value that fits in `width` bits takes one extra bit, and each
@@ -144,7 +144,7 @@ impl Bits {
         }
     }
 
-    fn of_width(&mut self, value: u64, fits: impl Fn(u32) -> bool) {
+    fn put_varbit(&mut self, value: u64, fits: impl Fn(u32) -> bool) {
         if value == 0 {
             return self.put(0, 1);
         }
@@ -160,20 +160,20 @@ impl Bits {
 }
 
 /// A bit stream reader.
-pub(crate) struct Reader<'a> {
+pub(crate) struct BitReader<'a> {
     bytes: &'a [u8],
     /// Position in bits.
     at: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> BitReader<'a> {
     /// Creates a reader at the given byte offset.
-    pub fn at(bytes: &'a [u8], byte: usize) -> Reader<'a> {
-        Reader { bytes, at: byte * 8 }
+    pub fn at(bytes: &'a [u8], byte: usize) -> BitReader<'a> {
+        BitReader { bytes, at: byte * 8 }
     }
 
     /// Reads `count` bits, at most 64.
-    pub fn get(&mut self, count: u32) -> Result<u64, Corrupt> {
+    pub fn get(&mut self, count: u32) -> Result<u64, CorruptChunk> {
         let (byte, shift) = (self.at / 8, (self.at % 8) as u32);
         if count > 0
             && shift + count <= 64
@@ -182,25 +182,25 @@ impl<'a> Reader<'a> {
             self.at += count as usize;
             return Ok((u64::from_be_bytes(*next) << shift) >> (64 - count));
         }
-        self.get_slowly(count)
+        self.get_slow(count)
     }
 
     /// Slow path for reads near the end of the data or spanning nine bytes.
-    fn get_slowly(&mut self, count: u32) -> Result<u64, Corrupt> {
+    fn get_slow(&mut self, count: u32) -> Result<u64, CorruptChunk> {
         let (mut value, mut left) = (0u64, count);
         while left > 0 {
-            let byte = *self.bytes.get(self.at / 8).ok_or(Corrupt)?;
+            let byte = *self.bytes.get(self.at / 8).ok_or(CorruptChunk)?;
             let free = 8 - (self.at % 8) as u32;
-            let take = left.min(free);
-            let part = (u64::from(byte) >> (free - take)) & ((1 << take) - 1);
-            value = value << take | part;
-            self.at += take as usize;
-            left -= take;
+            let visit = left.min(free);
+            let part = (u64::from(byte) >> (free - visit)) & ((1 << visit) - 1);
+            value = value << visit | part;
+            self.at += visit as usize;
+            left -= visit;
         }
         Ok(value)
     }
 
-    pub fn uvarint(&mut self) -> Result<u64, Corrupt> {
+    pub fn uvarint(&mut self) -> Result<u64, CorruptChunk> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.get(8)?;
@@ -209,15 +209,15 @@ impl<'a> Reader<'a> {
                 return Ok(value);
             }
         }
-        Err(Corrupt)
+        Err(CorruptChunk)
     }
 
-    pub fn varint(&mut self) -> Result<i64, Corrupt> {
+    pub fn varint(&mut self) -> Result<i64, CorruptChunk> {
         let raw = self.uvarint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    pub fn change(&mut self) -> Result<i64, Corrupt> {
+    pub fn delta_of_delta(&mut self) -> Result<i64, CorruptChunk> {
         let mut width = 0;
         for bits in [14, 17, 20, 64] {
             if self.get(1)? == 0 {
@@ -233,7 +233,7 @@ impl<'a> Reader<'a> {
         Ok(if raw > 1 << (width - 1) { raw - (1 << width) } else { raw })
     }
 
-    fn width(&mut self) -> Result<u32, Corrupt> {
+    fn width(&mut self) -> Result<u32, CorruptChunk> {
         let mut ones = 0;
         while ones < 8 && self.get(1)? == 1 {
             ones += 1;
@@ -245,8 +245,8 @@ impl<'a> Reader<'a> {
         })
     }
 
-    /// See [`Bits::signed`].
-    pub fn signed(&mut self) -> Result<i64, Corrupt> {
+    /// See [`BitWriter::signed`].
+    pub fn signed(&mut self) -> Result<i64, CorruptChunk> {
         match self.width()? {
             0 => Ok(0),
             64 => Ok(self.get(64)? as i64),
@@ -257,17 +257,17 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// See [`Bits::unsigned`].
-    pub fn unsigned(&mut self) -> Result<u64, Corrupt> {
+    /// See [`BitWriter::unsigned`].
+    pub fn unsigned(&mut self) -> Result<u64, CorruptChunk> {
         match self.width()? {
             0 => Ok(0),
             width => self.get(width),
         }
     }
 
-    /// See [`Bits::golomb`].
+    /// See [`BitWriter::golomb`].
     #[inline]
-    pub fn golomb(&mut self, width: u32) -> Result<u64, Corrupt> {
+    pub fn golomb(&mut self, width: u32) -> Result<u64, CorruptChunk> {
         let (byte, shift) = (self.at / 8, (self.at % 8) as u32);
         if let Some(next) = self.bytes.get(byte..).and_then(|b| b.first_chunk::<8>()) {
             let word = u64::from_be_bytes(*next) << shift;
@@ -277,18 +277,18 @@ impl<'a> Reader<'a> {
                 return Ok((word >> (64 - len)) - (1 << width));
             }
         }
-        self.golomb_slowly(width)
+        self.golomb_slow(width)
     }
 
     /// Slow path for codes near the end of the data or spanning more than eight bytes.
-    fn golomb_slowly(&mut self, width: u32) -> Result<u64, Corrupt> {
+    fn golomb_slow(&mut self, width: u32) -> Result<u64, CorruptChunk> {
         let mut zeros = 0;
         while self.get(1)? == 0 {
             zeros += 1;
         }
         let len = zeros + width;
         if len > 62 {
-            return Err(Corrupt);
+            return Err(CorruptChunk);
         }
         Ok((1 << len | self.get(len)?) - (1 << width))
     }

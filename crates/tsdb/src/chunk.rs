@@ -2,27 +2,27 @@
 //! VLDB'15, section 4.1). The encoding is that of Prometheus's XOR chunks, so chunks go into blocks
 //! unchanged.
 
-use crate::bits::{Bits, Reader, Window};
+use crate::bits::{BitWriter, BitReader, XorState};
 use synod_promql::Sample;
 
 /// An open chunk. The sample count in the first two bytes is filled in only when the data is
 /// requested, since those bytes are far from the append position.
 #[derive(Clone, Debug)]
 pub struct Chunk {
-    bits: Bits,
+    bits: BitWriter,
     last: Sample,
     first_at: i64,
     /// Delta between the last two timestamps.
-    distance: i64,
-    window: Window,
+    last_delta: i64,
+    xor: XorState,
     count: u16,
     /// Number of samples that have also been spilled to a file.
-    in_file: u16,
+    spilled: u16,
 }
 
 /// An immutable chunk.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Sealed {
+pub struct SealedChunk {
     /// Timestamp of the first sample.
     pub first: i64,
     /// Timestamp of the last sample.
@@ -33,7 +33,7 @@ pub struct Sealed {
 
 /// Error for a truncated or malformed chunk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Corrupt;
+pub struct CorruptChunk;
 
 /// Maximum number of samples that the header can represent.
 const COUNT_MAX: usize = u16::MAX as usize;
@@ -41,7 +41,7 @@ const COUNT_MAX: usize = u16::MAX as usize;
 impl Chunk {
     /// Creates a chunk with its first sample.
     pub fn new(first: Sample) -> Chunk {
-        let mut bits = Bits::begin(&[0, 0]);
+        let mut bits = BitWriter::with_header(&[0, 0]);
         bits.varint(first.at);
         bits.put(first.value.to_bits(), 64);
         let first_at = first.at;
@@ -49,10 +49,10 @@ impl Chunk {
             bits,
             last: first,
             first_at,
-            distance: 0,
-            window: Window::NONE,
+            last_delta: 0,
+            xor: XorState::NONE,
             count: 1,
-            in_file: 0,
+            spilled: 0,
         }
     }
 
@@ -67,14 +67,14 @@ impl Chunk {
     }
 
     /// Returns the number of samples not yet spilled to a file.
-    pub(crate) fn unwritten(&self) -> usize {
-        self.len() - usize::from(self.in_file)
+    pub(crate) fn unspilled(&self) -> usize {
+        self.len() - usize::from(self.spilled)
     }
 
     /// Records that `count` samples were spilled, if this chunk starts at `first`.
-    pub(crate) fn in_file(&mut self, first: i64, count: usize) {
+    pub(crate) fn mark_spilled(&mut self, first: i64, count: usize) {
         if self.first_at == first {
-            self.in_file = count as u16;
+            self.spilled = count as u16;
         }
     }
 
@@ -101,28 +101,28 @@ impl Chunk {
     }
 
     /// Makes the chunk immutable and frees its spare capacity.
-    pub fn seal(mut self) -> Sealed {
+    pub fn seal(mut self) -> SealedChunk {
         self.bits.bytes[..2].copy_from_slice(&self.count.to_be_bytes());
         let (first, last) = (self.first_at, self.last.at);
-        Sealed { first, last, data: self.bits.bytes.into_boxed_slice() }
+        SealedChunk { first, last, data: self.bits.bytes.into_boxed_slice() }
     }
 
     /// Appends a sample, which must be later than the last. A chunk holds at most 65,535 samples.
     pub fn push(&mut self, sample: Sample) {
         debug_assert!(sample.at > self.last.at && self.len() < COUNT_MAX);
-        let distance = sample.at.wrapping_sub(self.last.at);
+        let delta = sample.at.wrapping_sub(self.last.at);
         if self.count == 1 {
-            self.bits.uvarint(distance as u64);
+            self.bits.uvarint(delta as u64);
         } else {
-            self.time(distance.wrapping_sub(self.distance));
+            self.put_timestamp(delta.wrapping_sub(self.last_delta));
         }
-        self.window.put(&mut self.bits, self.last.value, sample.value);
-        self.distance = distance;
+        self.xor.write(&mut self.bits, self.last.value, sample.value);
+        self.last_delta = delta;
         self.last = sample;
         self.count += 1;
     }
 
-    fn time(&mut self, change: i64) {
+    fn put_timestamp(&mut self, change: i64) {
         let fits = |bits: u32| (-(1i64 << (bits - 1)) + 1..=1i64 << (bits - 1)).contains(&change);
         match change {
             0 => self.bits.put(0, 1),
@@ -146,7 +146,7 @@ impl Chunk {
     }
 
     /// Decodes the samples in order.
-    pub fn samples(&self) -> Result<Vec<Sample>, Corrupt> {
+    pub fn samples(&self) -> Result<Vec<Sample>, CorruptChunk> {
         samples(&self.data())
     }
 }
@@ -157,33 +157,33 @@ pub fn count(data: &[u8]) -> usize {
 }
 
 /// Decodes the samples of an encoded chunk.
-pub fn samples(data: &[u8]) -> Result<Vec<Sample>, Corrupt> {
+pub fn samples(data: &[u8]) -> Result<Vec<Sample>, CorruptChunk> {
     // A sample takes at least two bits.
     let mut all = Vec::with_capacity(count(data).min(data.len() * 4));
-    each(data, |sample| all.push(sample))?;
+    for_each_sample(data, |sample| all.push(sample))?;
     Ok(all)
 }
 
 /// Calls `take` with each sample of an encoded chunk, in order.
-pub fn each(data: &[u8], mut take: impl FnMut(Sample)) -> Result<(), Corrupt> {
+pub fn for_each_sample(data: &[u8], mut visit: impl FnMut(Sample)) -> Result<(), CorruptChunk> {
     let count = count(data);
     if count == 0 {
-        return if data.len() < 2 { Err(Corrupt) } else { Ok(()) };
+        return if data.len() < 2 { Err(CorruptChunk) } else { Ok(()) };
     }
-    let mut read = Reader::at(data, 2);
+    let mut read = BitReader::at(data, 2);
     let at = read.varint()?;
     let mut sample = Sample { at, value: f64::from_bits(read.get(64)?) };
-    take(sample);
-    let (mut distance, mut window) = (0i64, Window::default());
+    visit(sample);
+    let (mut delta, mut window) = (0i64, XorState::default());
     for number in 1..count {
-        distance = if number == 1 {
+        delta = if number == 1 {
             read.uvarint()? as i64
         } else {
-            distance.wrapping_add(read.change()?)
+            delta.wrapping_add(read.delta_of_delta()?)
         };
-        sample.at = sample.at.wrapping_add(distance);
-        sample.value = window.get(&mut read, sample.value)?;
-        take(sample);
+        sample.at = sample.at.wrapping_add(delta);
+        sample.value = window.read(&mut read, sample.value)?;
+        visit(sample);
     }
     Ok(())
 }

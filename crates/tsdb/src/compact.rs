@@ -1,38 +1,38 @@
 //! Compaction merges blocks into larger ones, so that queries read fewer blocks and labels are
 //! repeated in fewer indexes.
 
-use crate::block::bytes::Fault;
+use crate::block::bytes::BlockError;
 use crate::block::index::SeriesEntry;
-use crate::block::meta::{Compaction, Meta, Parent};
-use crate::block::write::{BlockWriter, ChunkData, Place};
-use crate::block::{Block, Contents, joined, symbols_of};
+use crate::block::meta::{Compaction, BlockMeta, ParentBlock};
+use crate::block::write::{BlockWriter, ChunkData, BlockDest};
+use crate::block::{Block, SeriesCursor, merge_chunks, merge_symbols};
 use crate::limits::Limits;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Ratio between the time ranges of successive compaction levels.
-const GROWTH: i64 = 3;
+const LEVEL_RATIO: i64 = 3;
 /// Maximum time range of a block, in milliseconds.
 const SPAN_MAX: i64 = 31 * 86_400_000;
 
 /// Returns the block time ranges, smallest first.
-pub(crate) fn spans(limits: &Limits) -> Vec<i64> {
-    let most = (limits.retention / 10).min(SPAN_MAX).max(limits.block_range);
-    let grown = |span: &i64| span.checked_mul(GROWTH);
-    std::iter::successors(Some(limits.block_range), grown).take_while(|s| *s <= most).collect()
+pub(crate) fn level_ranges(limits: &Limits) -> Vec<i64> {
+    let max = (limits.retention / 10).min(SPAN_MAX).max(limits.block_range);
+    let grown = |span: &i64| span.checked_mul(LEVEL_RATIO);
+    std::iter::successors(Some(limits.block_range), grown).take_while(|s| *s <= max).collect()
 }
 
 /// Chooses the blocks to compact: overlapping blocks first, otherwise the oldest group that fills a
 /// larger range or can no longer grow. `metas` must be sorted by time, and `may` can veto a group.
 pub(crate) fn plan(
-    metas: &[&Meta],
+    metas: &[&BlockMeta],
     spans: &[i64],
-    may: impl Fn(&[usize]) -> bool,
+    allowed: impl Fn(&[usize]) -> bool,
 ) -> Option<Vec<usize>> {
     let (mut group, mut end) = (Vec::new(), i64::MIN);
     for (number, meta) in metas.iter().enumerate() {
         if meta.min_time >= end {
-            if group.len() > 1 && may(&group) {
+            if group.len() > 1 && allowed(&group) {
                 return Some(group);
             }
             group.clear();
@@ -40,13 +40,13 @@ pub(crate) fn plan(
         group.push(number);
         end = end.max(meta.max_time);
     }
-    if group.len() > 1 && may(&group) {
+    if group.len() > 1 && allowed(&group) {
         return Some(group);
     }
     // Exclude the newest block, since out-of-order samples probably belong to it.
     let (newest, older) = metas.split_last()?;
     for span in spans.iter().skip(1) {
-        let place = |meta: &Meta| meta.min_time.div_euclid(*span);
+        let place = |meta: &BlockMeta| meta.min_time.div_euclid(*span);
         let mut at = 0;
         for run in older.chunk_by(|a, b| place(a) == place(b)) {
             let fitting: Vec<usize> = (at..at + run.len())
@@ -56,7 +56,7 @@ pub(crate) fn plan(
             let ([first, .., last], Some(begin)) = (&fitting[..], run.first()) else { continue };
             let full = older[*last].max_time - older[*first].min_time == *span;
             let past = (place(begin) + 1).saturating_mul(*span) <= newest.min_time;
-            if (full || past) && may(&fitting) {
+            if (full || past) && allowed(&fitting) {
                 return Some(fitting);
             }
         }
@@ -66,31 +66,31 @@ pub(crate) fn plan(
 
 /// A compaction error.
 #[derive(Debug)]
-pub(crate) enum Unmerged {
+pub(crate) enum CompactionError {
     /// The input block at this index cannot be read.
-    Block(usize, Fault),
+    Block(usize, BlockError),
     /// The output block cannot be written.
-    Writing(Fault),
+    Writing(BlockError),
 }
 
 /// A cursor over the series of an input block.
-struct Next<'a> {
-    contents: Contents<'a>,
+struct MergeCursor<'a> {
+    contents: SeriesCursor<'a>,
     /// Maps the block's symbols to the merged symbol table.
     symbols: Vec<u32>,
-    series: Option<NextSeries>,
+    series: Option<CursorSeries>,
 }
 
-struct NextSeries {
+struct CursorSeries {
     /// Labels as references into the merged symbol table.
     labels: Vec<(u32, u32)>,
     number: u32,
     entry: SeriesEntry,
 }
 
-impl Next<'_> {
+impl MergeCursor<'_> {
     /// Advances to the next series, which must sort after `before`.
-    fn advance(&mut self, before: &[(u32, u32)]) -> Result<(), Fault> {
+    fn advance(&mut self, before: &[(u32, u32)]) -> Result<(), BlockError> {
         let symbols = &self.symbols;
         let of = |symbol: u32| symbols.get(symbol as usize).copied();
         self.series = match self.contents.next()? {
@@ -98,12 +98,12 @@ impl Next<'_> {
             Some((number, entry)) => {
                 let labels = entry.labels.iter().map(|(n, v)| Some((of(*n)?, of(*v)?)));
                 let Some(labels) = labels.collect::<Option<Vec<_>>>() else {
-                    return Err(Fault::Damaged(format!("series {number} has unknown symbols")));
+                    return Err(BlockError::Damaged(format!("series {number} has unknown symbols")));
                 };
                 if *before >= *labels {
-                    return Err(Fault::Damaged(format!("series {number} is not in order")));
+                    return Err(BlockError::Damaged(format!("series {number} is not in order")));
                 }
-                Some(NextSeries { labels, number, entry })
+                Some(CursorSeries { labels, number, entry })
             }
         };
         Ok(())
@@ -112,43 +112,43 @@ impl Next<'_> {
 
 /// Merges `blocks` into a new block. For duplicate timestamps the first block wins. Returns the new
 /// directory, or `None` if all samples were deleted.
-pub(crate) fn merge(blocks: &[Arc<Block>], place: Place<'_>) -> Result<Option<PathBuf>, Unmerged> {
-    let symbols = symbols_of(blocks).map_err(|(number, fault)| Unmerged::Block(number, fault))?;
+pub(crate) fn merge(blocks: &[Arc<Block>], dest: BlockDest<'_>) -> Result<Option<PathBuf>, CompactionError> {
+    let symbols = merge_symbols(blocks).map_err(|(number, error)| CompactionError::Block(number, error))?;
     let mut all = Vec::new();
-    for (number, (block, symbols)) in blocks.iter().zip(symbols.of_blocks).enumerate() {
-        let broken = |fault| Unmerged::Block(number, fault);
-        let mut next = Next { contents: block.contents().map_err(broken)?, symbols, series: None };
+    for (number, (block, symbols)) in blocks.iter().zip(symbols.mappings).enumerate() {
+        let broken = |error| CompactionError::Block(number, error);
+        let mut next = MergeCursor { contents: block.contents().map_err(broken)?, symbols, series: None };
         next.advance(&[]).map_err(broken)?;
         all.push(next);
     }
-    let begun = BlockWriter::begin(place, symbols.list);
-    let mut writer = begun.map_err(|e| Unmerged::Writing(e.into()))?;
-    let labels_of = |next: &Next<'_>| next.series.as_ref().map(|s| s.labels.clone());
-    while let Some(least) = all.iter().filter_map(labels_of).min() {
+    let begun = BlockWriter::begin(dest, symbols.list);
+    let mut writer = begun.map_err(|e| CompactionError::Writing(e.into()))?;
+    let labels_of = |next: &MergeCursor<'_>| next.series.as_ref().map(|s| s.labels.clone());
+    while let Some(min) = all.iter().filter_map(labels_of).min() {
         let mut chunks: Vec<ChunkData> = Vec::new();
         for (number, next) in all.iter_mut().enumerate() {
-            let broken = |fault| Unmerged::Block(number, fault);
-            let Some(series) = next.series.take_if(|s| s.labels == least) else { continue };
+            let broken = |error| CompactionError::Block(number, error);
+            let Some(series) = next.series.take_if(|s| s.labels == min) else { continue };
             let read = next.contents.chunks(series.number, &series.entry);
             chunks.append(&mut read.map_err(broken)?);
-            next.advance(&least).map_err(broken)?;
+            next.advance(&min).map_err(broken)?;
         }
-        writer.add(&least, &joined(chunks)).map_err(Unmerged::Writing)?;
+        writer.add(&min, &merge_chunks(chunks)).map_err(CompactionError::Writing)?;
     }
-    let metas: Vec<&Meta> = blocks.iter().map(|b| b.meta()).collect();
+    let metas: Vec<&BlockMeta> = blocks.iter().map(|b| b.meta()).collect();
     let begin = metas.iter().map(|m| m.min_time).min().unwrap_or(0);
     let end = metas.iter().map(|m| m.max_time).max().unwrap_or(0);
-    let made = writer.finish((begin, end), made_of(&metas));
-    made.map_err(Unmerged::Writing)
+    let made = writer.finish((begin, end), merged_history(&metas));
+    made.map_err(CompactionError::Writing)
 }
 
-fn made_of(metas: &[&Meta]) -> Compaction {
+fn merged_history(metas: &[&BlockMeta]) -> Compaction {
     let mut sources: Vec<String> =
         metas.iter().flat_map(|m| &m.compaction.sources).cloned().collect();
     sources.sort();
     sources.dedup();
     let parent =
-        |m: &&Meta| Parent { ulid: m.ulid.clone(), min_time: m.min_time, max_time: m.max_time };
+        |m: &&BlockMeta| ParentBlock { ulid: m.ulid.clone(), min_time: m.min_time, max_time: m.max_time };
     let level = metas.iter().map(|m| m.compaction.level).max().unwrap_or(0) + 1;
     Compaction { level, sources, parents: metas.iter().map(parent).collect() }
 }
@@ -160,8 +160,8 @@ mod tests {
 
     const HOUR: i64 = 3_600_000;
 
-    fn meta(from: i64, to: i64) -> Meta {
-        Meta {
+    fn meta(from: i64, to: i64) -> BlockMeta {
+        BlockMeta {
             ulid: BlockId::new(from, to as u128).to_string(),
             min_time: from * HOUR,
             max_time: to * HOUR,
@@ -172,16 +172,16 @@ mod tests {
     }
 
     fn planned(blocks: &[(i64, i64)]) -> Option<Vec<usize>> {
-        let metas: Vec<Meta> = blocks.iter().map(|(from, to)| meta(*from, *to)).collect();
-        let metas: Vec<&Meta> = metas.iter().collect();
-        plan(&metas, &spans(&Limits::default()), |_| true)
+        let metas: Vec<BlockMeta> = blocks.iter().map(|(from, to)| meta(*from, *to)).collect();
+        let metas: Vec<&BlockMeta> = metas.iter().collect();
+        plan(&metas, &level_ranges(&Limits::default()), |_| true)
     }
 
     #[test]
     fn spans_grow_threefold_up_to_a_tenth_of_the_retention() {
         let hours = |retention: i64| -> Vec<i64> {
             let limits = Limits { retention: retention * HOUR, ..Limits::default() };
-            spans(&limits).iter().map(|s| s / HOUR).collect()
+            level_ranges(&limits).iter().map(|s| s / HOUR).collect()
         };
         assert_eq!(hours(15 * 24), [2, 6, 18]);
         assert_eq!(hours(1), [2]);
@@ -202,9 +202,9 @@ mod tests {
 
     #[test]
     fn what_may_not_be_merged_yet_holds_up_no_others() {
-        let metas: Vec<Meta> = (0..8).map(|n| meta(n * 2, n * 2 + 2)).collect();
-        let metas: Vec<&Meta> = metas.iter().collect();
-        let spans = spans(&Limits::default());
+        let metas: Vec<BlockMeta> = (0..8).map(|n| meta(n * 2, n * 2 + 2)).collect();
+        let metas: Vec<&BlockMeta> = metas.iter().collect();
+        let spans = level_ranges(&Limits::default());
         assert_eq!(plan(&metas, &spans, |group| group[0] > 0), Some(vec![3, 4, 5]));
         assert_eq!(plan(&metas, &spans, |_| false), None);
     }

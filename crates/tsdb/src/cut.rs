@@ -1,22 +1,22 @@
 //! Cuts blocks from the head. The head is locked only long enough to scan a few thousand series or
 //! copy the chunks of a few hundred.
 
-use crate::block::bytes::{Fault, damaged};
+use crate::block::bytes::{BlockError, damaged};
 use crate::block::chunks::XOR;
 use crate::block::meta::Compaction;
-use crate::block::write::{BlockWriter, ChunkData, Place};
-use crate::block::{joined, repacked};
-use crate::head::{Entry, Head, SeriesId};
-use crate::held::{Copied, Held};
+use crate::block::write::{BlockWriter, ChunkData, BlockDest};
+use crate::block::{merge_chunks, encode_floats};
+use crate::head::{MemSeries, Head, SeriesId};
+use crate::head_chunk::{SeriesSnapshot, HeadChunk};
 use crate::index::PairId;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Number of series scanned per lock acquisition.
-const LOOK: usize = 4_096;
+const SCAN_BATCH: usize = 4_096;
 /// Number of series copied per lock acquisition.
-const COPY: usize = 256;
+const COPY_BATCH: usize = 256;
 
 fn read(head: &RwLock<Head>) -> RwLockReadGuard<'_, Head> {
     head.read().unwrap_or_else(PoisonError::into_inner)
@@ -27,57 +27,57 @@ fn write(head: &RwLock<Head>) -> RwLockWriteGuard<'_, Head> {
 }
 
 /// The head's series with samples before `until`, sorted by labels within each block.
-pub(crate) struct Picked {
+pub(crate) struct HeadCut {
     until: i64,
     range: i64,
     series: Vec<(SeriesId, Box<[PairId]>)>,
-    texts: HashMap<PairId, (Arc<str>, Arc<str>)>,
+    pair_strings: HashMap<PairId, (Arc<str>, Arc<str>)>,
     /// For each block's start time, the indices of its series.
     blocks: BTreeMap<i64, Vec<u32>>,
 }
 
-impl Picked {
+impl HeadCut {
     /// Selects the series to cut. From now on the head accepts samples before `until` only as
     /// out-of-order samples.
-    pub fn new(head: &RwLock<Head>, until: i64) -> Picked {
+    pub fn new(head: &RwLock<Head>, until: i64) -> HeadCut {
         write(head).raise_floor(until);
         let range = read(head).limits().block_range;
-        let (series, texts, blocks) = (Vec::new(), HashMap::new(), BTreeMap::new());
-        let mut picked = Picked { until, range, series, texts, blocks };
+        let (series, pair_strings, blocks) = (Vec::new(), HashMap::new(), BTreeMap::new());
+        let mut cut = HeadCut { until, range, series, pair_strings, blocks };
         let (mut at, mut end) = (0, 1);
         while at < end {
             let mut head = write(head);
             end = head.slots();
-            head.visit(at..at + LOOK, |id, entry, index| {
-                let begins = picked.begins(entry);
+            head.visit_mut(at..at + SCAN_BATCH, |id, entry, index| {
+                let begins = cut.block_starts(entry);
                 if begins.is_empty() {
                     return;
                 }
                 for begin in begins {
-                    picked.blocks.entry(begin).or_default().push(picked.series.len() as u32);
+                    cut.blocks.entry(begin).or_default().push(cut.series.len() as u32);
                 }
                 for pair in &entry.pairs {
-                    picked.texts.entry(*pair).or_insert_with(|| {
+                    cut.pair_strings.entry(*pair).or_insert_with(|| {
                         let (name, value) = index.text(*pair);
                         (name.clone(), value.clone())
                     });
                 }
-                picked.series.push((id, entry.pairs.clone()));
+                cut.series.push((id, entry.pairs.clone()));
             });
-            at += LOOK;
+            at += SCAN_BATCH;
         }
-        picked.sort();
-        picked
+        cut.sort();
+        cut
     }
 
     /// Returns the start times of the blocks that a series contributes to.
-    fn begins(&self, entry: &mut Entry) -> BTreeSet<i64> {
+    fn block_starts(&self, entry: &mut MemSeries) -> BTreeSet<i64> {
         let begin = |at: i64| at.div_euclid(self.range).saturating_mul(self.range);
         let sealed = entry.sealed.iter().map(|c| c.first);
-        let native = entry.native.iter().flat_map(|n| n.firsts());
+        let native = entry.native.iter().flat_map(|n| n.chunk_starts());
         let firsts = sealed.chain(entry.open.iter().map(|c| c.first_at())).chain(native);
         let mut begins: BTreeSet<i64> = firsts.filter(|at| *at < self.until).map(begin).collect();
-        for chunk in entry.late.iter_mut().flat_map(|late| late.begin_cut()) {
+        for chunk in entry.out_of_order.iter_mut().flat_map(|late| late.begin_cut()) {
             let mut at = begin(chunk.first);
             while at < self.until && at <= chunk.last {
                 begins.insert(at);
@@ -88,13 +88,13 @@ impl Picked {
     }
 
     fn sort(&mut self) {
-        let mut pairs: Vec<PairId> = self.texts.keys().copied().collect();
-        pairs.sort_by(|a, b| self.texts[a].cmp(&self.texts[b]));
-        let places: HashMap<PairId, u32> = pairs.into_iter().zip(0..).collect();
+        let mut pairs: Vec<PairId> = self.pair_strings.keys().copied().collect();
+        pairs.sort_by(|a, b| self.pair_strings[a].cmp(&self.pair_strings[b]));
+        let positions: HashMap<PairId, u32> = pairs.into_iter().zip(0..).collect();
         let keys: Vec<Vec<u32>> = self
             .series
             .iter()
-            .map(|(_, pairs)| pairs.iter().map(|pair| places[pair]).collect())
+            .map(|(_, pairs)| pairs.iter().map(|pair| positions[pair]).collect())
             .collect();
         for series in self.blocks.values_mut() {
             series.sort_by(|a, b| keys[*a as usize].cmp(&keys[*b as usize]));
@@ -111,30 +111,30 @@ impl Picked {
         &self,
         head: &RwLock<Head>,
         begin: i64,
-        place: Place<'_>,
-    ) -> Result<Option<PathBuf>, Fault> {
+        dest: BlockDest<'_>,
+    ) -> Result<Option<PathBuf>, BlockError> {
         let series = &self.blocks[&begin];
         let of = |number: &u32| &self.series[*number as usize];
         let pairs: BTreeSet<PairId> = series.iter().flat_map(|n| of(n).1.iter().copied()).collect();
-        let texts = pairs.iter().map(|pair| &self.texts[pair]);
+        let texts = pairs.iter().map(|pair| &self.pair_strings[pair]);
         let symbols: BTreeSet<&Arc<str>> = texts.flat_map(|(n, v)| [n, v]).collect();
         let numbers: HashMap<&str, u32> = symbols.iter().map(|s| &***s).zip(0..).collect();
         let labels: HashMap<PairId, (u32, u32)> = pairs
             .iter()
             .map(|pair| {
-                let (name, value) = &self.texts[pair];
+                let (name, value) = &self.pair_strings[pair];
                 (*pair, (numbers[&**name], numbers[&**value]))
             })
             .collect();
         let symbols = symbols.into_iter().cloned().collect();
-        let mut writer = BlockWriter::begin(place, symbols)?;
+        let mut writer = BlockWriter::begin(dest, symbols)?;
         let end = begin.saturating_add(self.range).min(self.until);
-        for some in series.chunks(COPY) {
+        for some in series.chunks(COPY_BATCH) {
             let mut copied = Vec::with_capacity(some.len());
             let locked = read(head);
             for number in some {
-                let Some(entry) = locked.look(of(number).0) else { continue };
-                copied.push((number, of_cut(entry, begin, end)?));
+                let Some(entry) = locked.get(of(number).0) else { continue };
+                copied.push((number, copy_for_cut(entry, begin, end)?));
             }
             drop(locked);
             for (number, copied) in copied {
@@ -148,40 +148,40 @@ impl Picked {
     }
 
     /// Drops the cut samples from the head. Call this after all blocks are written.
-    pub fn forget(&self, head: &RwLock<Head>) {
+    pub fn trim_head(&self, head: &RwLock<Head>) {
         trim(head, self.until, true);
     }
 }
 
 /// Drops samples before `until` from the head, in batches. See [`Head::trim`].
 pub fn trim(head: &RwLock<Head>, until: i64, written: bool) -> usize {
-    let (mut at, mut end, mut gone) = (0, 1, 0);
+    let (mut at, mut end, mut removed) = (0, 1, 0);
     while at < end {
         let mut head = write(head);
         end = head.slots();
-        gone += head.trim(at..at + LOOK, until, written);
-        at += LOOK;
+        removed += head.trim(at..at + SCAN_BATCH, until, written);
+        at += SCAN_BATCH;
     }
-    gone
+    removed
 }
 
 /// Copies the data of a series in `from..to` that belongs to the current cut.
-fn of_cut(entry: &Entry, from: i64, to: i64) -> Result<Copied, Fault> {
-    let within = |c: &&Held| c.first >= from && c.last < to;
-    let mut chunks: Vec<Held> = entry.sealed.iter().filter(within).cloned().collect();
-    let open = entry.open.iter().map(|c| Held::new(c.first_at(), c.last().at, &c.data()));
+fn copy_for_cut(entry: &MemSeries, from: i64, to: i64) -> Result<SeriesSnapshot, BlockError> {
+    let within = |c: &&HeadChunk| c.first >= from && c.last < to;
+    let mut chunks: Vec<HeadChunk> = entry.sealed.iter().filter(within).cloned().collect();
+    let open = entry.open.iter().map(|c| HeadChunk::new(c.first_at(), c.last().at, &c.data()));
     chunks.extend(open.filter(|c| within(&c)));
     let native = entry.native.as_ref().map_or(Vec::new(), |n| n.chunks(from, to - 1, true));
     let mut late = Vec::new();
-    match entry.late.as_ref().map_or(Ok(()), |l| l.of_cut(from, to, &mut late)) {
-        Ok(()) => Ok(Copied { chunks, late, native }),
+    match entry.out_of_order.as_ref().map_or(Ok(()), |l| l.cut_samples(from, to, &mut late)) {
+        Ok(()) => Ok(SeriesSnapshot { chunks, late, native }),
         Err(_) => damaged("a chunk of late samples cannot be read"),
     }
 }
 
 /// Converts copied data to block chunks, re-encoding only if out-of-order samples must be merged
 /// in.
-fn chunks(mut copied: Copied, range: i64) -> Result<Vec<ChunkData>, Fault> {
+fn chunks(mut copied: SeriesSnapshot, range: i64) -> Result<Vec<ChunkData>, BlockError> {
     let native = std::mem::take(&mut copied.native);
     let mut buffer = Vec::new();
     let mut coded = Vec::with_capacity(native.len());
@@ -190,8 +190,8 @@ fn chunks(mut copied: Copied, range: i64) -> Result<Vec<ChunkData>, Fault> {
         coded.push(ChunkData { min: chunk.first, max: chunk.last, encoding: *encoding, data });
     }
     if !copied.late.is_empty() {
-        let numbers = repacked(copied.samples(i64::MIN, i64::MAX)?, range);
-        return Ok(joined(numbers.chain(coded).collect()));
+        let numbers = encode_floats(copied.into_samples(i64::MIN, i64::MAX)?, range);
+        return Ok(merge_chunks(numbers.chain(coded).collect()));
     }
     let mut chunks = Vec::with_capacity(copied.chunks.len());
     for chunk in &copied.chunks {

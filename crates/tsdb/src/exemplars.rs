@@ -1,7 +1,7 @@
 //! Exemplar storage: a fixed-size ring of the most recent exemplars across all series.
 
 use std::collections::{BTreeMap, VecDeque};
-use synod_promql::{Labels, Matcher, all_take};
+use synod_promql::{Labels, Matcher, all_match};
 
 /// Maximum total length of an exemplar's labels in characters, as in OpenMetrics.
 pub const EXEMPLAR_CHARS_MAX: usize = 128;
@@ -26,61 +26,61 @@ impl PartialEq for Exemplar {
 
 /// The reason an exemplar was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NoExemplar {
+pub enum ExemplarError {
     /// Its labels are too long.
     TooLong,
     /// The series has a later one.
     OutOfOrder,
 }
 
-impl std::fmt::Display for NoExemplar {
+impl std::fmt::Display for ExemplarError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            NoExemplar::TooLong => {
+            ExemplarError::TooLong => {
                 write!(
                     f,
                     "label length for exemplar exceeds maximum of {EXEMPLAR_CHARS_MAX} characters"
                 )
             }
-            NoExemplar::OutOfOrder => f.write_str("out of order exemplar"),
+            ExemplarError::OutOfOrder => f.write_str("out of order exemplar"),
         }
     }
 }
 
-impl std::error::Error for NoExemplar {}
+impl std::error::Error for ExemplarError {}
 
 /// A ring buffer of recent exemplars.
 #[derive(Debug)]
-pub struct Exemplars {
-    most: usize,
+pub struct ExemplarStore {
+    capacity: usize,
     /// Exemplars in arrival order.
     ring: VecDeque<(Labels, Exemplar)>,
     /// The newest exemplar of each series in the ring.
     newest: BTreeMap<Labels, Exemplar>,
 }
 
-impl Exemplars {
+impl ExemplarStore {
     /// Creates an empty store with a capacity of `most`.
-    pub fn new(most: usize) -> Exemplars {
-        Exemplars { most, ring: VecDeque::new(), newest: BTreeMap::new() }
+    pub fn new(capacity: usize) -> ExemplarStore {
+        ExemplarStore { capacity, ring: VecDeque::new(), newest: BTreeMap::new() }
     }
 
     /// Adds an exemplar and returns whether it is new. Repeating the latest exemplar is not an
     /// error, since targets expose it until it is replaced.
-    pub fn add(&mut self, series: &Labels, exemplar: Exemplar) -> Result<bool, NoExemplar> {
+    pub fn add(&mut self, series: &Labels, exemplar: Exemplar) -> Result<bool, ExemplarError> {
         let chars = exemplar.labels.iter().map(|(n, v)| n.chars().count() + v.chars().count());
         if chars.sum::<usize>() > EXEMPLAR_CHARS_MAX {
-            return Err(NoExemplar::TooLong);
+            return Err(ExemplarError::TooLong);
         }
         if let Some(newest) = self.newest.get(series) {
             if *newest == exemplar {
                 return Ok(false);
             }
             if exemplar.at < newest.at {
-                return Err(NoExemplar::OutOfOrder);
+                return Err(ExemplarError::OutOfOrder);
             }
         }
-        if self.ring.len() >= self.most
+        if self.ring.len() >= self.capacity
             && let Some((series, oldest)) = self.ring.pop_front()
             && self.newest.get(&series) == Some(&oldest)
         {
@@ -102,7 +102,7 @@ impl Exemplars {
         let mut found = BTreeMap::<&Labels, Vec<Exemplar>>::new();
         let within = self.ring.iter().filter(|(_, e)| (from..=to).contains(&e.at));
         for (series, exemplar) in within {
-            if sets.iter().any(|set| all_take(set, series)) {
+            if sets.iter().any(|set| all_match(set, series)) {
                 found.entry(series).or_default().push(exemplar.clone());
             }
         }
@@ -130,16 +130,16 @@ mod tests {
 
     #[test]
     fn the_newest_stay_and_are_found_by_their_series() {
-        let mut all = Exemplars::new(3);
+        let mut all = ExemplarStore::new(3);
         let series = |n: &str| Labels::new([("__name__", "m"), ("n", n)]);
         for at in 0..5 {
             let one = exemplar(&format!("t{at}"), at);
             assert_eq!(all.add(&series(if at % 2 == 0 { "a" } else { "b" }), one), Ok(true));
         }
         assert_eq!(all.add(&series("a"), exemplar("t4", 4)), Ok(false), "the same again");
-        assert_eq!(all.add(&series("a"), exemplar("x", 3)), Err(NoExemplar::OutOfOrder));
+        assert_eq!(all.add(&series("a"), exemplar("x", 3)), Err(ExemplarError::OutOfOrder));
         let long = exemplar(&"x".repeat(121), 9);
-        assert_eq!(all.add(&series("a"), long), Err(NoExemplar::TooLong));
+        assert_eq!(all.add(&series("a"), long), Err(ExemplarError::TooLong));
         assert_eq!(all.len(), 3);
         let of = |value: &str, from, to| {
             let set = vec![Matcher::new("n", "=~", value).expect("a matcher")];
@@ -154,7 +154,7 @@ mod tests {
 
     #[test]
     fn a_series_whose_exemplars_are_gone_begins_anew() {
-        let mut all = Exemplars::new(1);
+        let mut all = ExemplarStore::new(1);
         let (a, b) = (Labels::new([("n", "a")]), Labels::new([("n", "b")]));
         all.add(&a, exemplar("late", 100)).expect("taken");
         all.add(&b, exemplar("t", 1)).expect("taken");

@@ -1,13 +1,13 @@
 //! The head: the in-memory series.
 
-use crate::block::bytes::Fault;
+use crate::block::bytes::BlockError;
 use crate::chunk::Chunk;
-use crate::held::{Copied, Held};
-use crate::index::{Index, PairId};
-use crate::late::Late;
-use crate::limits::{Limits, Refused};
-use crate::native::Native;
-use crate::spill::Place;
+use crate::head_chunk::{SeriesSnapshot, HeadChunk};
+use crate::index::{HeadIndex, PairId};
+use crate::out_of_order::OutOfOrderSamples;
+use crate::limits::{Limits, AppendError};
+use crate::head_histograms::HistogramSeries;
+use crate::spill::ChunkPosition;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use std::collections::BTreeSet;
 use std::hash::BuildHasher;
@@ -24,67 +24,67 @@ const NEVER: i64 = i64::MIN / 4;
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
 pub struct SeriesId {
     slot: u32,
-    life: u32,
+    generation: u32,
 }
 
 impl SeriesId {
     /// Returns the slot number, which the log uses as the series reference. A reused slot is
     /// redefined in the log before use.
-    pub(crate) fn number(self) -> u64 {
+    pub(crate) fn slot_number(self) -> u64 {
         u64::from(self.slot)
     }
 
     /// Returns the generation: the number of earlier series that used this slot.
-    pub(crate) fn life(self) -> u64 {
-        u64::from(self.life)
+    pub(crate) fn generation(self) -> u64 {
+        u64::from(self.generation)
     }
 
-    /// Maps an ID in a replay shard to the ID in the full head. See [`Head::adopt`].
-    pub(crate) fn of_part(self, (shard, shards): (usize, usize)) -> SeriesId {
-        SeriesId { slot: (self.slot as usize * shards + shard) as u32, life: 0 }
+    /// Maps an ID in a replay shard to the ID in the full head. See [`Head::merge_shard`].
+    pub(crate) fn from_shard(self, (shard, shards): (usize, usize)) -> SeriesId {
+        SeriesId { slot: (self.slot as usize * shards + shard) as u32, generation: 0 }
     }
 
     /// Maps an ID in the full head to the ID in its replay shard.
-    pub(crate) fn in_part(self, (_, shards): (usize, usize)) -> SeriesId {
-        SeriesId { slot: (self.slot as usize / shards) as u32, life: 0 }
+    pub(crate) fn to_shard(self, (_, shards): (usize, usize)) -> SeriesId {
+        SeriesId { slot: (self.slot as usize / shards) as u32, generation: 0 }
     }
 }
 
 /// The outcome of a successful append.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Taken {
+pub enum AppendOutcome {
     /// The sample is the newest of its series.
     InOrder,
     /// The sample was accepted out of order.
-    Late,
+    OutOfOrder,
     /// The sample is an exact duplicate and was ignored.
-    Again,
+    Duplicate,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Entry {
+pub(crate) struct MemSeries {
     pub pairs: Box<[PairId]>,
     /// The chunk being appended to.
     pub open: Option<Chunk>,
     /// Full chunks, oldest first.
-    pub sealed: Vec<Held>,
-    pub late: Option<Box<Late>>,
+    pub sealed: Vec<HeadChunk>,
+    pub out_of_order: Option<Box<OutOfOrderSamples>>,
     /// Native histograms, if the series has had any.
-    pub native: Option<Box<Native>>,
+    pub native: Option<Box<HistogramSeries>>,
 }
 
 #[derive(Debug, Default)]
 struct Slot {
     /// Generation: the number of earlier series that used this slot.
-    life: u32,
+    generation: u32,
     /// Reference count while the series has no samples. See [`Head::release`].
-    given: u32,
-    entry: Option<Box<Entry>>,
+    refs: u32,
+    entry: Option<Box<MemSeries>>,
 }
 
 /// Statistics of a head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Stats {
+pub struct HeadStats {
     /// Number of series.
     pub series: usize,
     /// Number of distinct label pairs.
@@ -107,9 +107,9 @@ pub struct Head {
     slots: Vec<Slot>,
     free: Vec<u32>,
     /// Slot numbers by label hash.
-    known: HashTable<u32>,
+    by_labels: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    pub(crate) index: Index,
+    pub(crate) index: HeadIndex,
     newest: i64,
     /// Lower bound on the timestamps of in-order samples.
     oldest: i64,
@@ -131,9 +131,9 @@ impl Head {
             limits,
             slots: Vec::new(),
             free: Vec::new(),
-            known: HashTable::new(),
+            by_labels: HashTable::new(),
             hasher: DefaultHashBuilder::default(),
-            index: Index::default(),
+            index: HeadIndex::default(),
             newest: NEVER,
             oldest: i64::MAX,
             floor: NEVER,
@@ -144,9 +144,9 @@ impl Head {
         }
     }
 
-    fn entry(&self, id: SeriesId) -> Option<&Entry> {
+    fn entry(&self, id: SeriesId) -> Option<&MemSeries> {
         let slot = self.slots.get(id.slot as usize)?;
-        slot.entry.as_deref().filter(|_| slot.life == id.life)
+        slot.entry.as_deref().filter(|_| slot.generation == id.generation)
     }
 
     fn hash(&self, labels: &Labels) -> u64 {
@@ -161,30 +161,30 @@ impl Head {
     fn find_hashed(&self, hash: u64, labels: &Labels) -> Option<SeriesId> {
         let same = |number: &u32| {
             let entry = self.slots[*number as usize].entry.as_deref();
-            entry.is_some_and(|e| self.index.same(&e.pairs, labels))
+            entry.is_some_and(|e| self.index.has_labels(&e.pairs, labels))
         };
-        let number = *self.known.find(hash, same)?;
-        Some(SeriesId { slot: number, life: self.slots[number as usize].life })
+        let number = *self.by_labels.find(hash, same)?;
+        Some(SeriesId { slot: number, generation: self.slots[number as usize].generation })
     }
 
     /// Returns the series with these labels, creating it if needed. A caller that might not append
     /// a sample must call [`Head::release`].
-    pub fn series(&mut self, labels: &Labels) -> Result<SeriesId, Refused> {
+    pub fn series(&mut self, labels: &Labels) -> Result<SeriesId, AppendError> {
         let hash = self.hash(labels);
         if let Some(id) = self.find_hashed(hash, labels) {
             let slot = &mut self.slots[id.slot as usize];
-            slot.given += u32::from(slot.entry.as_deref().is_some_and(Entry::is_bare));
+            slot.refs += u32::from(slot.entry.as_deref().is_some_and(MemSeries::is_empty));
             return Ok(id);
         }
-        if self.known.len() >= self.limits.series {
-            return Err(Refused::TooManySeries(self.limits.series));
+        if self.by_labels.len() >= self.limits.series {
+            return Err(AppendError::TooManySeries(self.limits.series));
         }
         if labels.len() > self.limits.labels {
-            return Err(Refused::TooManyLabels(self.limits.labels));
+            return Err(AppendError::TooManyLabels(self.limits.labels));
         }
         let bytes: usize = labels.iter().map(|(n, v)| n.len() + v.len()).sum();
         if bytes > self.limits.label_bytes {
-            return Err(Refused::TooManyLabels(self.limits.label_bytes));
+            return Err(AppendError::TooManyLabels(self.limits.label_bytes));
         }
         let number = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
@@ -192,43 +192,43 @@ impl Head {
         });
         let pairs = self.index.add(number, labels);
         let slot = &mut self.slots[number as usize];
-        slot.entry = Some(Box::new(Entry { pairs, ..Entry::default() }));
-        slot.given = 1;
-        let life = slot.life;
+        slot.entry = Some(Box::new(MemSeries { pairs, ..MemSeries::default() }));
+        slot.refs = 1;
+        let generation = slot.generation;
         let (slots, index, hasher) = (&self.slots, &self.index, &self.hasher);
-        self.known.insert_unique(hash, number, |number| {
+        self.by_labels.insert_unique(hash, number, |number| {
             let entry = slots[*number as usize].entry.as_deref();
             entry.map_or(0, |e| hasher.hash_one(index.labels(&e.pairs)))
         });
-        Ok(SeriesId { slot: number, life })
+        Ok(SeriesId { slot: number, generation })
     }
 
-    /// Creates an empty replay shard, whose series have no labels. See [`Head::unnamed`]. It has no
+    /// Creates an empty replay shard, whose series have no labels. See [`Head::unlabelled`]. It has no
     /// age limit, since its samples were already accepted once and one series may be far ahead of
     /// another.
-    pub(crate) fn part(limits: Limits, floor: i64) -> Head {
+    pub(crate) fn new_shard(limits: Limits, floor: i64) -> Head {
         Head { floor, span: -NEVER, ..Head::new(limits) }
     }
 
     /// Returns the unlabelled series in slot `number`, creating it if needed. It gets its labels in
-    /// [`Head::adopt`].
-    pub(crate) fn unnamed(&mut self, number: u32) -> SeriesId {
+    /// [`Head::merge_shard`].
+    pub(crate) fn unlabelled(&mut self, number: u32) -> SeriesId {
         let number_at = number as usize;
         if number_at >= self.slots.len() {
             self.slots.resize_with(number_at + 1, Slot::default);
         }
         self.slots[number_at].entry.get_or_insert_default();
-        SeriesId { slot: number, life: 0 }
+        SeriesId { slot: number, generation: 0 }
     }
 
     /// Moves the samples of a replay shard into this head. `place` maps the shard's slots to this
     /// head's, whose series must have no samples yet.
-    pub(crate) fn adopt(&mut self, other: Head, place: impl Fn(usize) -> usize) {
+    pub(crate) fn merge_shard(&mut self, other: Head, place: impl Fn(usize) -> usize) {
         for (number, slot) in other.slots.into_iter().enumerate() {
             let mine = self.slots.get_mut(place(number)).and_then(|slot| slot.entry.as_mut());
             if let (Some(mine), Some(theirs)) = (mine, slot.entry) {
                 let pairs = std::mem::take(&mut mine.pairs);
-                **mine = Entry { pairs, ..*theirs };
+                **mine = MemSeries { pairs, ..*theirs };
             }
         }
         self.newest = self.newest.max(other.newest);
@@ -238,7 +238,7 @@ impl Head {
     }
 
     /// Prepends spilled chunks to a series. They must be older than its other chunks.
-    pub(crate) fn begin_with(&mut self, slot: usize, chunks: Vec<Held>) {
+    pub(crate) fn prepend_chunks(&mut self, slot: usize, chunks: Vec<HeadChunk>) {
         let entry = self.slots.get_mut(slot).and_then(|slot| slot.entry.as_deref_mut());
         let (Some(entry), Some(first), Some(last)) = (entry, chunks.first(), chunks.last()) else {
             return;
@@ -250,46 +250,46 @@ impl Head {
     }
 
     /// Appends a sample.
-    pub fn append(&mut self, id: SeriesId, sample: Sample) -> Result<Taken, Refused> {
-        let bound = self.in_order_from();
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
-        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(Refused::Gone)?;
+    pub fn append(&mut self, id: SeriesId, sample: Sample) -> Result<AppendOutcome, AppendError> {
+        let bound = self.min_valid_time();
+        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
         if entry.native.is_some() {
-            self.chunk_bytes -= entry.before_number(sample.at)?;
+            self.chunk_bytes -= entry.prepare_float(sample.at)?;
         }
         let Some(chunk) = &mut entry.open else {
             // The newest chunk may have been recovered from an earlier run.
             let before = entry.sealed.last().filter(|c| c.last >= sample.at);
             if let Some(before) = before.filter(|c| c.last == sample.at) {
                 return match before.ends_with(sample) {
-                    true => Ok(Taken::Again),
-                    false => Err(Refused::Duplicate),
+                    true => Ok(AppendOutcome::Duplicate),
+                    false => Err(AppendError::Duplicate),
                 };
             }
             if sample.at < bound || before.is_some() {
                 let in_bounds = sample.at >= bound;
-                let why = if in_bounds { Refused::OutOfOrder } else { Refused::OutOfBounds };
-                return self.append_late(id, sample, why);
+                let reason = if in_bounds { AppendError::OutOfOrder } else { AppendError::OutOfBounds };
+                return self.append_late(id, sample, reason);
             }
             self.chunks += 1;
             self.chunk_bytes += entry.open.insert(Chunk::new(sample)).capacity();
             self.newest = self.newest.max(sample.at);
             self.oldest = self.oldest.min(sample.at);
-            return Ok(Taken::InOrder);
+            return Ok(AppendOutcome::InOrder);
         };
         let last = chunk.last();
         if sample.at == last.at {
             let same = sample.value.to_bits() == last.value.to_bits();
-            return if same { Ok(Taken::Again) } else { Err(Refused::Duplicate) };
+            return if same { Ok(AppendOutcome::Duplicate) } else { Err(AppendError::Duplicate) };
         }
         if sample.at < bound {
-            return self.append_late(id, sample, Refused::OutOfBounds);
+            return self.append_late(id, sample, AppendError::OutOfBounds);
         }
         if sample.at < last.at {
-            return self.append_late(id, sample, Refused::OutOfOrder);
+            return self.append_late(id, sample, AppendError::OutOfOrder);
         }
         if !self.range.contains(&sample.at) {
-            let begin = self.limits.block_of(sample.at);
+            let begin = self.limits.block_start(sample.at);
             self.range = begin..begin.saturating_add(self.limits.block_range);
         }
         // A chunk must not cross a block boundary.
@@ -299,11 +299,11 @@ impl Head {
             self.chunk_bytes += chunk.capacity() - before;
         } else {
             if self.chunk_bytes > self.limits.head_bytes {
-                return Err(Refused::Full(self.limits.head_bytes));
+                return Err(AppendError::HeadFull(self.limits.head_bytes));
             }
             let full = std::mem::replace(chunk, Chunk::new(sample));
             self.chunk_bytes = self.chunk_bytes + chunk.capacity() - full.capacity();
-            let sealed = Held::from(full.seal());
+            let sealed = HeadChunk::from(full.seal());
             self.chunk_bytes += sealed.memory();
             self.chunks += 1;
             if entry.sealed.len() == entry.sealed.capacity() {
@@ -312,7 +312,7 @@ impl Head {
             entry.sealed.push(sealed);
         }
         self.newest = self.newest.max(sample.at);
-        Ok(Taken::InOrder)
+        Ok(AppendOutcome::InOrder)
     }
 
     /// Appends an out-of-order sample if it is within the out-of-order window.
@@ -320,37 +320,37 @@ impl Head {
         &mut self,
         id: SeriesId,
         sample: Sample,
-        otherwise: Refused,
-    ) -> Result<Taken, Refused> {
+        otherwise: AppendError,
+    ) -> Result<AppendOutcome, AppendError> {
         match self.limits.out_of_order {
             0 => Err(otherwise),
-            window if sample.at < self.newest - window => Err(Refused::TooOld),
+            window if sample.at < self.newest - window => Err(AppendError::TooOld),
             _ if self.chunk_bytes > self.limits.head_bytes => {
-                Err(Refused::Full(self.limits.head_bytes))
+                Err(AppendError::HeadFull(self.limits.head_bytes))
             }
             _ => self.put_late(id, sample),
         }
     }
 
     /// Appends an out-of-order sample without checking the window.
-    pub(crate) fn put_late(&mut self, id: SeriesId, sample: Sample) -> Result<Taken, Refused> {
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
-        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(Refused::Gone)?;
+    pub(crate) fn put_late(&mut self, id: SeriesId, sample: Sample) -> Result<AppendOutcome, AppendError> {
+        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
         self.newest = self.newest.max(sample.at);
-        let late = entry.late.get_or_insert_default();
+        let late = entry.out_of_order.get_or_insert_default();
         let before = late.bytes();
         let taken = late.insert(sample);
         self.chunk_bytes += late.bytes() - before;
         taken
     }
 
-    pub(crate) fn entry_mut(&mut self, id: SeriesId) -> Option<&mut Entry> {
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
+    pub(crate) fn entry_mut(&mut self, id: SeriesId) -> Option<&mut MemSeries> {
+        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
         slot.and_then(|slot| slot.entry.as_deref_mut())
     }
 
     /// Returns the oldest timestamp accepted for in-order samples.
-    pub(crate) fn in_order_from(&self) -> i64 {
+    pub(crate) fn min_valid_time(&self) -> i64 {
         self.floor.max(self.newest - self.span)
     }
 
@@ -361,7 +361,7 @@ impl Head {
 
     /// Updates the statistics after an append at `at` that added `chunks` chunks and changed a size
     /// from `before` to `bytes`.
-    pub(crate) fn grow(&mut self, at: i64, chunks: usize, bytes: usize, before: usize) {
+    pub(crate) fn account_append(&mut self, at: i64, chunks: usize, bytes: usize, before: usize) {
         self.chunks += chunks;
         self.chunk_bytes = self.chunk_bytes + bytes - before;
         self.newest = self.newest.max(at);
@@ -376,11 +376,11 @@ impl Head {
     fn matching<'a>(
         &'a self,
         matchers: &'a [Matcher],
-    ) -> impl Iterator<Item = (SeriesId, &'a Entry)> {
+    ) -> impl Iterator<Item = (SeriesId, &'a MemSeries)> {
         let (found, checks) = self.index.select(matchers, self.slots.len());
         let entries = found.into_iter().filter_map(|number| {
             let slot = &self.slots[number as usize];
-            Some((SeriesId { slot: number, life: slot.life }, slot.entry.as_deref()?))
+            Some((SeriesId { slot: number, generation: slot.generation }, slot.entry.as_deref()?))
         });
         entries.filter(move |(_, e)| self.index.passes(&checks, &e.pairs))
     }
@@ -391,16 +391,16 @@ impl Head {
     }
 
     /// Copies the data of a series in `from..=to`.
-    pub(crate) fn copy(&self, id: SeriesId, from: i64, to: i64) -> Result<Option<Copied>, Fault> {
+    pub(crate) fn copy(&self, id: SeriesId, from: i64, to: i64) -> Result<Option<SeriesSnapshot>, BlockError> {
         self.entry(id).map(|entry| entry.copy(from, to)).transpose()
     }
 
     /// Returns the matching series with their samples in `from..=to`. For a shared head, use
     /// [`crate::select`].
-    pub fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, Fault> {
+    pub fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, BlockError> {
         let mut found = Vec::new();
         for (_, entry) in self.matching(matchers) {
-            let series = entry.copy(from, to)?.series(from, to, usize::MAX)?;
+            let series = entry.copy(from, to)?.into_series(from, to, usize::MAX)?;
             if !series.is_empty() {
                 found.push(Series { labels: self.index.labels(&entry.pairs), ..series });
             }
@@ -446,9 +446,9 @@ impl Head {
     }
 
     /// Returns the end time of the next block if a cut is due.
-    pub fn due(&self) -> Option<i64> {
+    pub fn next_cut(&self) -> Option<i64> {
         let due = self.oldest < self.newest.saturating_sub(self.limits.head_span());
-        due.then(|| self.limits.block_of(self.oldest) + self.limits.block_range)
+        due.then(|| self.limits.block_start(self.oldest) + self.limits.block_range)
     }
 
     /// Returns the number of series slots. See [`Head::trim`].
@@ -457,40 +457,40 @@ impl Head {
     }
 
     /// Calls `visitor` with mutable access to each series in `slots`.
-    pub(crate) fn visit(
+    pub(crate) fn visit_mut(
         &mut self,
         slots: Range<usize>,
-        mut visitor: impl FnMut(SeriesId, &mut Entry, &Index),
+        mut visitor: impl FnMut(SeriesId, &mut MemSeries, &HeadIndex),
     ) {
         let end = slots.end.min(self.slots.len());
         for number in slots.start.min(end)..end {
             let slot = &mut self.slots[number];
             if let Some(entry) = slot.entry.as_deref_mut() {
-                visitor(SeriesId { slot: number as u32, life: slot.life }, entry, &self.index);
+                visitor(SeriesId { slot: number as u32, generation: slot.generation }, entry, &self.index);
             }
         }
     }
 
     /// Calls `take` for each series in `slots`.
-    pub(crate) fn each(&self, slots: Range<usize>, mut take: impl FnMut(SeriesId, &Entry)) {
+    pub(crate) fn for_each_series(&self, slots: Range<usize>, mut visit: impl FnMut(SeriesId, &MemSeries)) {
         let end = slots.end.min(self.slots.len());
         for number in slots.start.min(end)..end {
             let slot = &self.slots[number];
-            let id = SeriesId { slot: number as u32, life: slot.life };
-            slot.entry.iter().for_each(|entry| take(id, entry));
+            let id = SeriesId { slot: number as u32, generation: slot.generation };
+            slot.entry.iter().for_each(|entry| visit(id, entry));
         }
     }
 
     /// Replaces sealed chunks with their spilled copies, and records how much of each open chunk
     /// has been spilled.
-    pub(crate) fn put_back(&mut self, chunks: &[(SeriesId, Place, Held)]) {
+    pub(crate) fn swap_spilled(&mut self, chunks: &[(SeriesId, ChunkPosition, HeadChunk)]) {
         for (id, place, chunk) in chunks {
-            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
+            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
             let Some(entry) = slot.and_then(|slot| slot.entry.as_deref_mut()) else { continue };
             let place = match *place {
-                Place::Sealed(place) => place,
-                Place::Open(count) => {
-                    entry.open.iter_mut().for_each(|open| open.in_file(chunk.first, count));
+                ChunkPosition::Sealed(place) => place,
+                ChunkPosition::Open(count) => {
+                    entry.open.iter_mut().for_each(|open| open.mark_spilled(chunk.first, count));
                     continue;
                 }
             };
@@ -502,8 +502,8 @@ impl Head {
         }
     }
 
-    /// Returns the entry of a series. See [`Head::visit`].
-    pub(crate) fn look(&self, id: SeriesId) -> Option<&Entry> {
+    /// Returns the entry of a series. See [`Head::visit_mut`].
+    pub(crate) fn get(&self, id: SeriesId) -> Option<&MemSeries> {
         self.entry(id)
     }
 
@@ -515,78 +515,78 @@ impl Head {
         if slots.start == 0 {
             self.oldest = i64::MAX;
         }
-        let (mut gone, mut pairs) = (BTreeSet::new(), BTreeSet::new());
+        let (mut removed, mut pairs) = (BTreeSet::new(), BTreeSet::new());
         let (mut chunks, mut freed, mut oldest) = (0, 0, self.oldest);
-        let mut bare = Vec::new();
-        self.visit(slots, |id, entry, _| {
-            if entry.is_bare() {
-                return bare.push(id.slot);
+        let mut empty = Vec::new();
+        self.visit_mut(slots, |id, entry, _| {
+            if entry.is_empty() {
+                return empty.push(id.slot);
             }
             let (count, bytes) = entry.trim(until, written);
             (chunks, freed) = (chunks + count, freed + bytes);
             oldest = oldest.min(entry.first_at().unwrap_or(i64::MAX));
-            if entry.first_at().is_none() && entry.late.is_none() {
-                gone.insert(id.slot);
+            if entry.first_at().is_none() && entry.out_of_order.is_none() {
+                removed.insert(id.slot);
                 pairs.extend(&entry.pairs);
             }
         });
         // An empty series that is still referenced is about to receive a sample.
-        for number in bare.into_iter().filter(|n| self.slots[*n as usize].given == 0) {
-            gone.insert(number);
+        for number in empty.into_iter().filter(|n| self.slots[*n as usize].refs == 0) {
+            removed.insert(number);
             pairs.extend(self.slots[number as usize].entry.iter().flat_map(|entry| &entry.pairs));
         }
         self.oldest = oldest;
         (self.chunks, self.chunk_bytes) = (self.chunks - chunks, self.chunk_bytes - freed);
-        self.forget(&gone, &pairs);
-        gone.len()
+        self.remove_series(&removed, &pairs);
+        removed.len()
     }
 
     /// Releases series, once per call to [`Head::series`]. Removes and returns those with no
     /// samples and no other references, so that rejected samples leave nothing behind.
     pub fn release(&mut self, ids: &[SeriesId]) -> Vec<SeriesId> {
-        let (mut gone, mut pairs, mut dropped) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let (mut removed, mut pairs, mut dropped) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for id in ids {
-            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.life == id.life);
+            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
             let Some(slot) = slot else { continue };
-            let Some(entry) = slot.entry.as_deref().filter(|entry| entry.is_bare()) else {
+            let Some(entry) = slot.entry.as_deref().filter(|entry| entry.is_empty()) else {
                 continue;
             };
-            slot.given = slot.given.saturating_sub(1);
-            if slot.given == 0 && gone.insert(id.slot) {
+            slot.refs = slot.refs.saturating_sub(1);
+            if slot.refs == 0 && removed.insert(id.slot) {
                 pairs.extend(&entry.pairs);
                 dropped.push(*id);
             }
         }
-        self.forget(&gone, &pairs);
+        self.remove_series(&removed, &pairs);
         dropped
     }
 
     /// Removes series. `pairs` must contain all of their label pairs.
-    fn forget(&mut self, gone: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
-        for number in gone {
+    fn remove_series(&mut self, removed: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
+        for number in removed {
             let slot = &mut self.slots[*number as usize];
             let Some(entry) = slot.entry.take() else { continue };
-            slot.life += 1;
+            slot.generation += 1;
             self.free.push(*number);
             let hash = self.hasher.hash_one(self.index.labels(&entry.pairs));
-            if let Ok(known) = self.known.find_entry(hash, |n| n == number) {
+            if let Ok(known) = self.by_labels.find_entry(hash, |n| n == number) {
                 known.remove();
             }
         }
-        self.index.remove(gone, pairs);
+        self.index.remove(removed, pairs);
     }
 
     /// Drops samples older than the retention, and returns the number of series removed.
-    pub fn drop_old(&mut self) -> usize {
+    pub fn drop_expired(&mut self) -> usize {
         self.trim(0..self.slots.len(), self.newest - self.limits.retention, false)
     }
 
     /// Returns the head's statistics. Out-of-order samples are included in `chunk_bytes` but not in
     /// `chunks`.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> HeadStats {
         let any = self.oldest < i64::MAX;
-        Stats {
-            series: self.known.len(),
+        HeadStats {
+            series: self.by_labels.len(),
             pairs: self.index.pairs(),
             chunks: self.chunks,
             chunk_bytes: self.chunk_bytes,
@@ -606,12 +606,12 @@ impl Head {
     }
 }
 
-impl Entry {
+impl MemSeries {
     /// Returns whether the series has no sample storage at all.
-    fn is_bare(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.open.is_none()
             && self.sealed.is_empty()
-            && self.late.is_none()
+            && self.out_of_order.is_none()
             && self.native.is_none()
     }
 
@@ -630,29 +630,29 @@ impl Entry {
         let in_order =
             self.first_at().is_some_and(|at| at <= to) && last.is_some_and(|at| at >= from);
         in_order
-            || self.late.as_ref().is_some_and(|late| late.overlaps(from, to))
+            || self.out_of_order.as_ref().is_some_and(|late| late.overlaps(from, to))
             || self.native.is_some()
                 && (self.sealed.iter().any(|c| c.first <= to && c.last >= from)
                     || self.native.iter().any(|n| n.overlaps(from, to)))
     }
 
     /// Copies the data in `from..=to`.
-    pub fn copy(&self, from: i64, to: i64) -> Result<Copied, Fault> {
+    pub fn copy(&self, from: i64, to: i64) -> Result<SeriesSnapshot, BlockError> {
         let sealed = self.sealed.iter().filter(|c| c.first <= to && c.last >= from);
-        let mut chunks: Vec<Held> = sealed.cloned().collect();
+        let mut chunks: Vec<HeadChunk> = sealed.cloned().collect();
         if let Some(open) = &self.open
             && open.first_at() <= to
             && open.last().at >= from
         {
-            chunks.push(Held::new(open.first_at(), open.last().at, &open.data()));
+            chunks.push(HeadChunk::new(open.first_at(), open.last().at, &open.data()));
         }
         let mut late = Vec::new();
-        if let Some(held) = &self.late {
+        if let Some(held) = &self.out_of_order {
             let read = held.samples(from, to, &mut late);
-            read.map_err(|_| Fault::Damaged("a chunk of late samples is damaged".into()))?;
+            read.map_err(|_| BlockError::Damaged("a chunk of late samples is damaged".into()))?;
         }
         let native = self.native.as_ref().map_or(Vec::new(), |n| n.chunks(from, to, false));
-        Ok(Copied { chunks, late, native })
+        Ok(SeriesSnapshot { chunks, late, native })
     }
 
     /// Drops data before `until`. Returns the number of in-order chunks removed and the bytes
@@ -668,10 +668,10 @@ impl Entry {
             (count, freed) = (count + 1, freed + open.capacity());
         }
         if let Some(native) = &mut self.native {
-            let gone = native.trim(until);
-            (count, freed) = (count + gone.0, freed + gone.1);
+            let removed = native.trim(until);
+            (count, freed) = (count + removed.0, freed + removed.1);
         }
-        if let Some(late) = &mut self.late {
+        if let Some(late) = &mut self.out_of_order {
             let before = late.bytes();
             if written {
                 late.end_cut(until);
@@ -680,7 +680,7 @@ impl Entry {
             }
             freed += before - late.bytes();
             if late.is_empty() {
-                self.late = None;
+                self.out_of_order = None;
             }
         }
         (count, freed)

@@ -2,27 +2,27 @@
 //! in a chunk share one bucket layout, stored at its start. Integer counts use delta-of-delta
 //! encoding, and float counts use XOR. A counter chunk never contains a reset.
 
-use crate::bits::{Bits, Reader, Window};
-use crate::chunk::{Corrupt, Sealed};
+use crate::bits::{BitWriter, BitReader, XorState};
+use crate::chunk::{CorruptChunk, SealedChunk};
 use std::sync::Arc;
 use synod_promql::{
-    BUCKETS_MAX, CUSTOM, Histogram, HistogramSample, ResetHint, SCHEMAS, Sample, Span, is_stale,
+    BUCKETS_MAX, CUSTOM_SCHEMA, Histogram, HistogramSample, ResetHint, SCHEMAS, Sample, BucketSpan, is_stale,
 };
 
 /// Encoding number of integer histogram chunks.
-pub(crate) const WHOLE: u8 = 2;
+pub(crate) const INTEGER: u8 = 2;
 /// Encoding number of float histogram chunks.
 pub(crate) const FLOAT: u8 = 3;
 /// Maximum number of samples per chunk. A chunk with large samples is closed earlier.
 const SAMPLES_MAX: usize = 240;
 const SAMPLES_MIN: usize = 10;
-const BYTES: usize = 2_048;
+const TARGET_BYTES: usize = 2_048;
 /// Header size: the sample count and the counter reset flags.
-const HEAD: usize = 3;
+const HEADER_LEN: usize = 3;
 /// Integers up to this value are exact as floats.
-const WHOLE_MAX: f64 = (1u64 << 53) as f64;
+const EXACT_INT_MAX: f64 = (1u64 << 53) as f64;
 /// Highest schema that can be read. Schemas above the supported range are reduced.
-const FINEST: i64 = 52;
+const SCHEMA_MAX: i64 = 52;
 
 /// The bucket layout shared by all histograms in a chunk.
 #[derive(Clone, PartialEq, Debug)]
@@ -36,34 +36,34 @@ struct Layout {
 
 /// Encoder state of one count.
 #[derive(Clone, Copy, Debug, Default)]
-struct Field {
+struct CountEncoder {
     /// Integer encoding: the last value, and in `change` its delta.
     last: i64,
-    change: i64,
+    delta: i64,
     /// Float encoding: the last value.
     value: f64,
-    window: Window,
+    xor: XorState,
 }
 
-impl Field {
-    fn put(&mut self, bits: &mut Bits, kind: u8, value: f64) {
+impl CountEncoder {
+    fn put(&mut self, bits: &mut BitWriter, kind: u8, value: f64) {
         if kind == FLOAT {
-            self.window.put(bits, self.value, value);
+            self.xor.write(bits, self.value, value);
             self.value = value;
             return;
         }
         let change = (value as i64).wrapping_sub(self.last);
-        bits.signed(change.wrapping_sub(self.change));
-        (self.last, self.change) = (value as i64, change);
+        bits.signed(change.wrapping_sub(self.delta));
+        (self.last, self.delta) = (value as i64, change);
     }
 
-    fn get(&mut self, read: &mut Reader<'_>, kind: u8) -> Result<(), Corrupt> {
+    fn get(&mut self, read: &mut BitReader<'_>, kind: u8) -> Result<(), CorruptChunk> {
         if kind == FLOAT {
-            self.value = self.window.get(read, self.value)?;
+            self.value = self.xor.read(read, self.value)?;
             return Ok(());
         }
-        self.change = self.change.wrapping_add(read.signed()?);
-        self.last = self.last.wrapping_add(self.change);
+        self.delta = self.delta.wrapping_add(read.signed()?);
+        self.last = self.last.wrapping_add(self.delta);
         Ok(())
     }
 }
@@ -71,20 +71,20 @@ impl Field {
 /// An open histogram chunk.
 #[derive(Clone, Debug)]
 pub(crate) struct HistogramChunk {
-    kind: u8,
-    bits: Bits,
+    encoding: u8,
+    bits: BitWriter,
     layout: Layout,
     first_at: i64,
     last_at: i64,
     last: Arc<Histogram>,
-    distance: i64,
-    sum: Window,
+    last_delta: i64,
+    sum: XorState,
     /// Total count, zero bucket, positive buckets and negative buckets, in that order.
-    fields: Vec<Field>,
+    fields: Vec<CountEncoder>,
 }
 
-fn is_whole(h: &Histogram) -> bool {
-    let whole = |v: f64| (0.0..=WHOLE_MAX).contains(&v) && v.fract() == 0.0;
+fn is_integral(h: &Histogram) -> bool {
+    let whole = |v: f64| (0.0..=EXACT_INT_MAX).contains(&v) && v.fract() == 0.0;
     let buckets = h.positive.iter().chain(&h.negative);
     whole(h.count) && whole(h.zero_count) && buckets.into_iter().all(|(_, count)| whole(*count))
 }
@@ -112,43 +112,43 @@ impl HistogramChunk {
             positive: union(&[], &first.positive),
             negative: union(&[], &first.negative),
         };
-        let kind = if is_whole(&first) { WHOLE } else { FLOAT };
+        let kind = if is_integral(&first) { INTEGER } else { FLOAT };
         HistogramChunk::with(kind, layout, at, first)
     }
 
-    fn with(kind: u8, layout: Layout, at: i64, first: Arc<Histogram>) -> HistogramChunk {
+    fn with(encoding: u8, layout: Layout, at: i64, first: Arc<Histogram>) -> HistogramChunk {
         let flags = match first.hint {
             ResetHint::Unknown => 0,
             ResetHint::NoReset => 1,
             ResetHint::Reset => 2,
             ResetHint::Gauge => 3,
         };
-        let mut bits = Bits::begin(&[0, 1, flags << 6]);
+        let mut bits = BitWriter::with_header(&[0, 1, flags << 6]);
         layout.put(&mut bits);
         bits.signed(at);
         let mut chunk = HistogramChunk {
-            kind,
+            encoding,
             bits,
             layout,
             first_at: at,
             last_at: at,
             last: first.clone(),
-            distance: 0,
-            sum: Window::NONE,
+            last_delta: 0,
+            sum: XorState::NONE,
             fields: Vec::new(),
         };
-        let values: Vec<f64> = chunk.layout.values(kind, &first).collect();
-        for (place, value) in values.into_iter().enumerate() {
+        let values: Vec<f64> = chunk.layout.values(encoding, &first).collect();
+        for (position, value) in values.into_iter().enumerate() {
             // The sum follows the two counts.
-            if place == 2 {
+            if position == 2 {
                 chunk.bits.put(first.sum.to_bits(), 64);
             }
-            match (kind, place) {
+            match (encoding, position) {
                 (FLOAT, _) => chunk.bits.put(value.to_bits(), 64),
                 (_, 0 | 1) => chunk.bits.unsigned(value as u64),
                 _ => chunk.bits.signed(value as i64),
             }
-            let field = Field { last: value as i64, change: 0, value, window: Window::NONE };
+            let field = CountEncoder { last: value as i64, delta: 0, value, xor: XorState::NONE };
             chunk.fields.push(field);
         }
         if chunk.fields.len() == 2 {
@@ -174,8 +174,8 @@ impl HistogramChunk {
         &self.last
     }
 
-    pub fn kind(&self) -> u8 {
-        self.kind
+    pub fn encoding(&self) -> u8 {
+        self.encoding
     }
 
     pub fn data(&self) -> &[u8] {
@@ -185,27 +185,27 @@ impl HistogramChunk {
     /// Returns the approximate memory usage in bytes.
     pub fn memory(&self) -> usize {
         self.bits.bytes.capacity()
-            + self.fields.capacity() * size_of::<Field>()
+            + self.fields.capacity() * size_of::<CountEncoder>()
             + self.last.weight() * size_of::<Sample>()
     }
 
     /// Makes the chunk immutable and returns it with its encoding.
-    pub fn seal(self) -> (u8, Sealed) {
+    pub fn seal(self) -> (u8, SealedChunk) {
         let data = self.bits.bytes.into_boxed_slice();
-        (self.kind, Sealed { first: self.first_at, last: self.last_at, data })
+        (self.encoding, SealedChunk { first: self.first_at, last: self.last_at, data })
     }
 
     /// Appends a later histogram. Returns `false` if it needs a new chunk.
-    pub fn push(&mut self, at: i64, next: &Arc<Histogram>) -> Result<bool, Corrupt> {
+    pub fn push(&mut self, at: i64, next: &Arc<Histogram>) -> Result<bool, CorruptChunk> {
         let gauge = |h: &Histogram| h.hint == ResetHint::Gauge;
         let belongs = next.schema == self.layout.schema
             && next.zero_threshold == self.layout.zero_threshold
             && next.bounds == self.layout.bounds
             && gauge(next) == gauge(&self.last)
             && next.hint != ResetHint::Reset
-            && (self.kind == FLOAT || is_whole(next))
+            && (self.encoding == FLOAT || is_integral(next))
             && self.len() < SAMPLES_MAX
-            && (self.len() < SAMPLES_MIN || self.bits.bytes.len() < BYTES);
+            && (self.len() < SAMPLES_MIN || self.bits.bytes.len() < TARGET_BYTES);
         if !belongs || !gauge(next) && next.is_reset_since(&self.last) {
             return Ok(false);
         }
@@ -221,17 +221,17 @@ impl HistogramChunk {
     }
 
     /// Re-encodes the chunk with a wider bucket layout.
-    fn widen(&mut self, positive: Vec<i32>, negative: Vec<i32>) -> Result<(), Corrupt> {
+    fn widen(&mut self, positive: Vec<i32>, negative: Vec<i32>) -> Result<(), CorruptChunk> {
         let layout = Layout { positive, negative, ..self.layout.clone() };
         let mut all = Vec::with_capacity(self.len());
         let flags = self.bits.bytes[2];
-        each(self.kind, self.data(), |sample| all.push(sample))?;
+        for_each_histogram(self.encoding, self.data(), |sample| all.push(sample))?;
         let mut all = all.into_iter();
-        let Some(Decoded::Histogram(first)) = all.next() else { return Err(Corrupt) };
-        let mut chunk = HistogramChunk::with(self.kind, layout, first.at, first.value);
+        let Some(DecodedSample::Histogram(first)) = all.next() else { return Err(CorruptChunk) };
+        let mut chunk = HistogramChunk::with(self.encoding, layout, first.at, first.value);
         chunk.bits.bytes[2] = flags;
         for sample in all {
-            let Decoded::Histogram(sample) = sample else { return Err(Corrupt) };
+            let DecodedSample::Histogram(sample) = sample else { return Err(CorruptChunk) };
             chunk.append(sample.at, &sample.value);
         }
         chunk.last = self.last.clone();
@@ -240,22 +240,22 @@ impl HistogramChunk {
     }
 
     fn append(&mut self, at: i64, next: &Arc<Histogram>) {
-        let distance = at.wrapping_sub(self.last_at);
-        self.bits.signed(distance.wrapping_sub(self.distance));
-        for (place, value) in self.layout.values(self.kind, next).enumerate() {
-            self.fields[place].put(&mut self.bits, self.kind, value);
-            if place == 1 {
-                self.sum.put(&mut self.bits, self.last.sum, next.sum);
+        let delta = at.wrapping_sub(self.last_at);
+        self.bits.signed(delta.wrapping_sub(self.last_delta));
+        for (position, value) in self.layout.values(self.encoding, next).enumerate() {
+            self.fields[position].put(&mut self.bits, self.encoding, value);
+            if position == 1 {
+                self.sum.write(&mut self.bits, self.last.sum, next.sum);
             }
         }
-        (self.last_at, self.last, self.distance) = (at, next.clone(), distance);
+        (self.last_at, self.last, self.last_delta) = (at, next.clone(), delta);
         let count = self.len() as u16 + 1;
         self.bits.bytes[..2].copy_from_slice(&count.to_be_bytes());
     }
 }
 
 impl Layout {
-    fn put(&self, bits: &mut Bits) {
+    fn put(&self, bits: &mut BitWriter) {
         put_zero_threshold(bits, self.zero_threshold);
         bits.signed(i64::from(self.schema));
         for indices in [&self.positive, &self.negative] {
@@ -267,33 +267,33 @@ impl Layout {
                 bits.signed(i64::from(span.offset));
             }
         }
-        if self.schema == CUSTOM {
+        if self.schema == CUSTOM_SCHEMA {
             bits.unsigned(self.bounds.len() as u64);
             self.bounds.iter().for_each(|bound| put_bound(bits, *bound));
         }
     }
 
     /// Reads a layout. Returns `None` for an unknown schema.
-    fn get(read: &mut Reader<'_>) -> Result<Option<Layout>, Corrupt> {
+    fn get(read: &mut BitReader<'_>) -> Result<Option<Layout>, CorruptChunk> {
         let zero_threshold = match read.get(8)? {
             0 => 0.0,
             255 => f64::from_bits(read.get(64)?),
             exponent => f64::exp2(exponent as f64 - 244.0),
         };
         if !zero_threshold.is_finite() || zero_threshold < 0.0 {
-            return Err(Corrupt);
+            return Err(CorruptChunk);
         }
         let schema = read.signed()?;
-        if !(i64::from(*SCHEMAS.start())..=FINEST).contains(&schema) && schema != i64::from(CUSTOM)
+        if !(i64::from(*SCHEMAS.start())..=SCHEMA_MAX).contains(&schema) && schema != i64::from(CUSTOM_SCHEMA)
         {
             return Ok(None);
         }
         let (positive, negative) = (indices(read)?, indices(read)?);
         let mut bounds = Vec::new();
-        if schema == i64::from(CUSTOM) {
+        if schema == i64::from(CUSTOM_SCHEMA) {
             let count = read.unsigned()?;
             if count > BUCKETS_MAX as u64 {
-                return Err(Corrupt);
+                return Err(CorruptChunk);
             }
             for _ in 0..count {
                 bounds.push(match read.unsigned()? {
@@ -320,9 +320,9 @@ impl Layout {
         [h.count, h.zero_count].into_iter().chain(positive).chain(negative)
     }
 
-    fn histogram(&self, kind: u8, hint: ResetHint, sum: f64, fields: &[Field]) -> Histogram {
-        let value = |field: &Field| if kind == FLOAT { field.value } else { field.last as f64 };
-        let buckets = |indices: &[i32], fields: &[Field]| -> Vec<(i32, f64)> {
+    fn histogram(&self, kind: u8, hint: ResetHint, sum: f64, fields: &[CountEncoder]) -> Histogram {
+        let value = |field: &CountEncoder| if kind == FLOAT { field.value } else { field.last as f64 };
+        let buckets = |indices: &[i32], fields: &[CountEncoder]| -> Vec<(i32, f64)> {
             let mut count = 0.0;
             let each = indices.iter().zip(fields).map(|(index, field)| {
                 count = if kind == FLOAT { field.value } else { count + field.last as f64 };
@@ -346,7 +346,7 @@ impl Layout {
     }
 }
 
-fn put_zero_threshold(bits: &mut Bits, threshold: f64) {
+fn put_zero_threshold(bits: &mut BitWriter, threshold: f64) {
     if threshold == 0.0 {
         return bits.put(0, 8);
     }
@@ -359,7 +359,7 @@ fn put_zero_threshold(bits: &mut Bits, threshold: f64) {
     bits.put(threshold.to_bits(), 64);
 }
 
-fn put_bound(bits: &mut Bits, bound: f64) {
+fn put_bound(bits: &mut BitWriter, bound: f64) {
     let thousandths = (bound * 1_000.0).round();
     if (0.0..=33_554_430.0).contains(&thousandths) && thousandths / 1_000.0 == bound {
         return bits.unsigned(thousandths as u64 + 1);
@@ -368,55 +368,55 @@ fn put_bound(bits: &mut Bits, bound: f64) {
     bits.put(bound.to_bits(), 64);
 }
 
-fn indices(read: &mut Reader<'_>) -> Result<Vec<i32>, Corrupt> {
+fn indices(read: &mut BitReader<'_>) -> Result<Vec<i32>, CorruptChunk> {
     let count = read.unsigned()?;
     let mut spans = Vec::new();
     for _ in 0..count {
-        let length = u32::try_from(read.unsigned()?).map_err(|_| Corrupt)?;
-        let offset = i32::try_from(read.signed()?).map_err(|_| Corrupt)?;
-        spans.push(Span { offset, length });
+        let length = u32::try_from(read.unsigned()?).map_err(|_| CorruptChunk)?;
+        let offset = i32::try_from(read.signed()?).map_err(|_| CorruptChunk)?;
+        spans.push(BucketSpan { offset, length });
     }
-    Histogram::indices(spans).map_err(|_| Corrupt)
+    Histogram::indices(spans).map_err(|_| CorruptChunk)
 }
 
 /// A decoded sample.
-pub(crate) enum Decoded {
+pub(crate) enum DecodedSample {
     Histogram(HistogramSample),
     /// A staleness marker at this timestamp.
-    End(i64),
+    Stale(i64),
 }
 
 /// Calls `take` with each sample of an encoded chunk. Returns whether the schema is known.
-pub(crate) fn each(kind: u8, data: &[u8], mut take: impl FnMut(Decoded)) -> Result<bool, Corrupt> {
+pub(crate) fn for_each_histogram(kind: u8, data: &[u8], mut visit: impl FnMut(DecodedSample)) -> Result<bool, CorruptChunk> {
     let count = crate::chunk::count(data);
-    if data.len() < HEAD {
-        return Err(Corrupt);
+    if data.len() < HEADER_LEN {
+        return Err(CorruptChunk);
     }
     if count == 0 {
         return Ok(true);
     }
     let flags = data[2] >> 6;
-    let mut read = Reader::at(data, HEAD);
+    let mut read = BitReader::at(data, HEADER_LEN);
     let Some(layout) = Layout::get(&mut read)? else { return Ok(false) };
     let mut at = read.signed()?;
-    let mut fields = vec![Field::default(); 2 + layout.positive.len() + layout.negative.len()];
-    let (mut sum, mut window, mut distance) = (0.0, Window::default(), 0i64);
+    let mut fields = vec![CountEncoder::default(); 2 + layout.positive.len() + layout.negative.len()];
+    let (mut sum, mut window, mut delta) = (0.0, XorState::default(), 0i64);
     for number in 0..count {
         if number > 0 {
-            distance = distance.wrapping_add(read.signed()?);
-            at = at.wrapping_add(distance);
+            delta = delta.wrapping_add(read.signed()?);
+            at = at.wrapping_add(delta);
         }
-        for (place, field) in fields.iter_mut().enumerate() {
-            match (number, kind, place) {
+        for (position, field) in fields.iter_mut().enumerate() {
+            match (number, kind, position) {
                 (1.., ..) => field.get(&mut read, kind)?,
                 (0, FLOAT, _) => field.value = f64::from_bits(read.get(64)?),
                 (0, _, 0 | 1) => field.last = read.unsigned()? as i64,
                 _ => field.last = read.signed()?,
             }
-            if place == 1 {
+            if position == 1 {
                 sum = match number {
                     0 => f64::from_bits(read.get(64)?),
-                    _ => window.get(&mut read, sum)?,
+                    _ => window.read(&mut read, sum)?,
                 };
                 // A staleness marker has no bucket data.
                 if is_stale(sum) && number > 0 {
@@ -425,7 +425,7 @@ pub(crate) fn each(kind: u8, data: &[u8], mut take: impl FnMut(Decoded)) -> Resu
             }
         }
         if is_stale(sum) {
-            take(Decoded::End(at));
+            visit(DecodedSample::Stale(at));
             continue;
         }
         let hint = match (flags, number) {
@@ -435,7 +435,7 @@ pub(crate) fn each(kind: u8, data: &[u8], mut take: impl FnMut(Decoded)) -> Resu
             _ => ResetHint::Unknown,
         };
         let value = Arc::new(layout.histogram(kind, hint, sum, &fields));
-        take(Decoded::Histogram(HistogramSample { at, value }));
+        visit(DecodedSample::Histogram(HistogramSample { at, value }));
     }
     Ok(true)
 }

@@ -6,25 +6,25 @@ use std::sync::Arc;
 use synod_promql::{Labels, Matcher};
 
 /// A postings list: series numbers in ascending order.
-pub(crate) type Numbers = Vec<u32>;
+pub(crate) type Postings = Vec<u32>;
 
 /// The ID of a label pair, valid while any series has the pair.
 pub(crate) type PairId = u32;
 
 #[derive(Debug)]
-struct Pair {
+struct LabelPair {
     name: Arc<str>,
     value: Arc<str>,
-    series: Numbers,
+    series: Postings,
 }
 
 /// A matcher's postings are collected and sorted only if the candidates are at least this many
 /// times as numerous.
-pub(crate) const FEW: usize = 4;
+pub(crate) const SELECTIVITY: usize = 4;
 
 /// A check that remains to be applied to each candidate series.
 #[derive(Debug)]
-pub(crate) enum Check<'a> {
+pub(crate) enum Filter<'a> {
     /// Match the label's value directly. Used when there are fewer candidates than values.
     Value(&'a Matcher),
     /// Test whether the series has one of the marked pairs.
@@ -38,19 +38,19 @@ pub(crate) enum Check<'a> {
 
 /// An inverted index from label pairs to series.
 #[derive(Default, Debug)]
-pub(crate) struct Index {
+pub(crate) struct HeadIndex {
     names: BTreeMap<Arc<str>, BTreeMap<Arc<str>, PairId>>,
     /// Pairs by ID. A pair without series is free for reuse.
-    pairs: Vec<Pair>,
+    pairs: Vec<LabelPair>,
     free: Vec<PairId>,
 }
 
-impl Index {
+impl HeadIndex {
     /// Indexes a series and returns its pair IDs in label order.
     pub fn add(&mut self, number: u32, labels: &Labels) -> Box<[PairId]> {
         let mut pairs = Vec::with_capacity(labels.len());
         for (name, value) in labels.iter() {
-            let id = self.pair(name, value);
+            let id = self.intern_pair(name, value);
             let series = &mut self.pairs[id as usize].series;
             match series.last() {
                 Some(last) if *last >= number => {
@@ -64,14 +64,14 @@ impl Index {
         pairs.into()
     }
 
-    fn pair(&mut self, name: &str, value: &str) -> PairId {
+    fn intern_pair(&mut self, name: &str, value: &str) -> PairId {
         if let Some(id) = self.names.get(name).and_then(|values| values.get(value)) {
             return *id;
         }
         let known = self.names.get_key_value(name).map(|(name, _)| name.clone());
         let name = known.unwrap_or_else(|| name.into());
         let value: Arc<str> = value.into();
-        let pair = Pair { name: name.clone(), value: value.clone(), series: Vec::new() };
+        let pair = LabelPair { name: name.clone(), value: value.clone(), series: Vec::new() };
         let id = match self.free.pop() {
             Some(id) => {
                 self.pairs[id as usize] = pair;
@@ -87,17 +87,17 @@ impl Index {
     }
 
     /// Removes series. `pairs` must contain all of their label pairs.
-    pub fn remove(&mut self, gone: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
+    pub fn remove(&mut self, removed: &BTreeSet<u32>, pairs: &BTreeSet<PairId>) {
         for id in pairs {
             let pair = &mut self.pairs[*id as usize];
-            if pair.series.len() < gone.len() {
-                pair.series.retain(|number| !gone.contains(number));
+            if pair.series.len() < removed.len() {
+                pair.series.retain(|number| !removed.contains(number));
             } else {
                 // Both lists are sorted, so one pass suffices however many are removed.
-                let mut gone = gone.iter().peekable();
+                let mut removed = removed.iter().peekable();
                 pair.series.retain(|number| {
-                    while gone.next_if(|gone| *gone < number).is_some() {}
-                    gone.peek() != Some(&number)
+                    while removed.next_if(|removed| *removed < number).is_some() {}
+                    removed.peek() != Some(&number)
                 });
             }
             if !pair.series.is_empty() {
@@ -122,14 +122,14 @@ impl Index {
 
     /// Resolves pair IDs to labels.
     pub fn labels(&self, pairs: &[PairId]) -> Labels {
-        Labels::sorted(pairs.iter().map(|id| {
+        Labels::from_sorted(pairs.iter().map(|id| {
             let (name, value) = self.text(*id);
             (name.clone(), value.clone())
         }))
     }
 
     /// Returns whether `pairs` represents exactly these labels.
-    pub fn same(&self, pairs: &[PairId], labels: &Labels) -> bool {
+    pub fn has_labels(&self, pairs: &[PairId], labels: &Labels) -> bool {
         let texts = pairs.iter().map(|id| {
             let pair = &self.pairs[*id as usize];
             (&*pair.name, &*pair.value)
@@ -140,9 +140,9 @@ impl Index {
     /// Returns the sorted candidate series, and the checks still to be applied to each. `all` is
     /// the number of series slots. Equality matchers usually leave few candidates, so patterns are
     /// tested against those instead of collecting all their postings.
-    pub fn select<'a>(&self, matchers: &'a [Matcher], all: usize) -> (Numbers, Vec<Check<'a>>) {
+    pub fn select<'a>(&self, matchers: &'a [Matcher], all: usize) -> (Postings, Vec<Filter<'a>>) {
         let (mut equal, mut rest) = (Vec::new(), Vec::new());
-        for matcher in matchers.iter().filter(|m| !m.takes_all()) {
+        for matcher in matchers.iter().filter(|m| !m.matches_all()) {
             match matcher.equal_to().filter(|value| !value.is_empty()) {
                 Some(value) => match self.names.get(&*matcher.name).and_then(|v| v.get(value)) {
                     Some(id) => equal.push(&self.pairs[*id as usize].series),
@@ -156,60 +156,60 @@ impl Index {
             Some((few, more)) => {
                 more.iter().fold((*few).clone(), |few, many| intersection(few, many))
             }
-            None => self.fewest(&mut rest).unwrap_or_else(|| (0..all as u32).collect()),
+            None => self.most_selective(&mut rest).unwrap_or_else(|| (0..all as u32).collect()),
         };
-        self.checked(found, rest)
+        self.plan_filters(found, rest)
     }
 
     /// Removes the most selective matcher and returns its series. Returns `None` if every matcher
     /// also matches series without its label.
-    fn fewest(&self, matchers: &mut Vec<&Matcher>) -> Option<Numbers> {
-        let telling = matchers.iter().enumerate().filter(|(_, m)| !m.takes(""));
+    fn most_selective(&self, matchers: &mut Vec<&Matcher>) -> Option<Postings> {
+        let telling = matchers.iter().enumerate().filter(|(_, m)| !m.is_match(""));
         let ids = telling.map(|(place, m)| (place, self.ids(m, true)));
         let (place, ids) = ids.min_by_key(|(_, ids)| self.count(ids))?;
         matchers.remove(place);
-        Some(self.having(&ids))
+        Some(self.postings_for(&ids))
     }
 
     /// Chooses the cheapest way to apply each remaining matcher.
-    fn checked<'a>(
+    fn plan_filters<'a>(
         &self,
-        mut found: Numbers,
+        mut found: Postings,
         matchers: Vec<&'a Matcher>,
-    ) -> (Numbers, Vec<Check<'a>>) {
-        let mut checks = Vec::new();
+    ) -> (Postings, Vec<Filter<'a>>) {
+        let mut filters = Vec::new();
         for matcher in matchers {
             // If a matcher accepts a missing label, mark the values that it rejects, which are
             // usually few.
-            let wanted = !matcher.takes("");
-            let values = match matcher.listed().filter(|_| wanted) {
+            let wanted = !matcher.is_match("");
+            let values = match matcher.literals().filter(|_| wanted) {
                 Some(listed) => listed.len(),
                 None => self.names.get(&*matcher.name).map_or(0, BTreeMap::len),
             };
             if found.len() < values {
-                checks.push(Check::Value(matcher));
+                filters.push(Filter::Value(matcher));
                 continue;
             }
             let ids = self.ids(matcher, wanted);
-            if wanted && self.count(&ids) <= found.len() / FEW {
-                found = intersection(found, &self.having(&ids));
+            if wanted && self.count(&ids) <= found.len() / SELECTIVITY {
+                found = intersection(found, &self.postings_for(&ids));
                 continue;
             }
             let mut marked = vec![0u64; self.pairs.len().div_ceil(64)];
             ids.iter().for_each(|id| marked[*id as usize / 64] |= 1 << (id % 64));
-            checks.push(Check::Pairs { marked, wanted });
+            filters.push(Filter::Pairs { marked, wanted });
         }
-        (found, checks)
+        (found, filters)
     }
 
     /// Returns the pairs of the matcher's label that match, or with `taken` unset, those that do
     /// not.
-    fn ids(&self, matcher: &Matcher, taken: bool) -> Vec<PairId> {
+    fn ids(&self, matcher: &Matcher, matching: bool) -> Vec<PairId> {
         let Some(values) = self.names.get(&*matcher.name) else { return Vec::new() };
-        match matcher.listed().filter(|_| taken) {
+        match matcher.literals().filter(|_| matching) {
             Some(listed) => listed.iter().filter_map(|v| values.get(&**v)).copied().collect(),
             None => {
-                let fits = values.iter().filter(|(value, _)| matcher.takes(value) == taken);
+                let fits = values.iter().filter(|(value, _)| matcher.is_match(value) == matching);
                 fits.map(|(_, id)| *id).collect()
             }
         }
@@ -221,8 +221,8 @@ impl Index {
     }
 
     /// Returns the series that have one of these pairs, which must share a label name.
-    fn having(&self, ids: &[PairId]) -> Numbers {
-        let mut all: Numbers =
+    fn postings_for(&self, ids: &[PairId]) -> Postings {
+        let mut all: Postings =
             ids.iter().flat_map(|id| &self.pairs[*id as usize].series).copied().collect();
         if ids.len() > 1 {
             all.sort_unstable();
@@ -231,16 +231,16 @@ impl Index {
     }
 
     /// Returns whether a series with these pairs passes all checks.
-    pub fn passes(&self, checks: &[Check<'_>], pairs: &[PairId]) -> bool {
-        checks.iter().all(|check| match check {
-            Check::Pairs { marked, wanted } => {
+    pub fn passes(&self, filters: &[Filter<'_>], pairs: &[PairId]) -> bool {
+        filters.iter().all(|check| match check {
+            Filter::Pairs { marked, wanted } => {
                 let is = |id: &PairId| marked[*id as usize / 64] >> (id % 64) & 1 == 1;
                 pairs.iter().any(is) == *wanted
             }
-            Check::Value(matcher) => {
+            Filter::Value(matcher) => {
                 let mut found = pairs.iter().map(|id| &self.pairs[*id as usize]);
                 let pair = found.find(|pair| *pair.name == *matcher.name);
-                matcher.takes(pair.map_or("", |pair| &pair.value))
+                matcher.is_match(pair.map_or("", |pair| &pair.value))
             }
         })
     }
@@ -262,7 +262,7 @@ impl Index {
 }
 
 /// Intersects two sorted lists.
-pub(crate) fn intersection(few: Numbers, many: &[u32]) -> Numbers {
+pub(crate) fn intersection(few: Postings, many: &[u32]) -> Postings {
     let mut at = 0;
     let mut both = few;
     both.retain(|number| {
@@ -300,16 +300,16 @@ mod tests {
             matchers in prop::collection::vec(matcher(), 0..5),
             count in 0u32..400,
         ) {
-            let mut index = Index::default();
+            let mut index = HeadIndex::default();
             let labels = |n: u32| {
                 let rare = if n.is_multiple_of(50) { "7" } else { "" };
                 Labels::new([("few", &*(n % 3).to_string()), ("many", &n.to_string()), ("rare", rare)])
             };
             let pairs: Vec<_> = (0..count).map(|n| index.add(n, &labels(n))).collect();
-            let (found, checks) = index.select(&matchers, count as usize);
-            let found = found.into_iter().filter(|n| index.passes(&checks, &pairs[*n as usize]));
-            let wanted = (0..count).filter(|n| synod_promql::all_take(&matchers, &labels(*n)));
-            prop_assert_eq!(found.collect::<Numbers>(), wanted.collect::<Numbers>());
+            let (found, filters) = index.select(&matchers, count as usize);
+            let found = found.into_iter().filter(|n| index.passes(&filters, &pairs[*n as usize]));
+            let wanted = (0..count).filter(|n| synod_promql::all_match(&matchers, &labels(*n)));
+            prop_assert_eq!(found.collect::<Postings>(), wanted.collect::<Postings>());
         }
 
         #[test]
@@ -317,8 +317,8 @@ mod tests {
             a in prop::collection::btree_set(0u32..300, 0..60),
             b in prop::collection::btree_set(0u32..300, 0..200),
         ) {
-            let both: Numbers = a.intersection(&b).copied().collect();
-            let (a, b): (Numbers, Numbers) = (a.into_iter().collect(), b.into_iter().collect());
+            let both: Postings = a.intersection(&b).copied().collect();
+            let (a, b): (Postings, Postings) = (a.into_iter().collect(), b.into_iter().collect());
             prop_assert_eq!(intersection(a, &b), both);
         }
     }

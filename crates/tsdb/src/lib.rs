@@ -2,8 +2,8 @@
 //! blocks.
 //!
 //! **What it is**: a [`Head`] of series with compressed chunks (Gorilla, VLDB'15) and a label
-//! index, whose full chunks are spilled to files ([`Spill`]); a [`SeriesLog`] that makes appends
-//! durable and, with the help of the spill files, recovers them after a crash; and [`Blocks`] in
+//! index, whose full chunks are spilled to files ([`ChunkSpiller`]); a [`SeriesLog`] that makes appends
+//! durable and, with the help of the spill files, recovers them after a crash; and [`BlockSet`] in
 //! Prometheus's format, which receive the head's samples once they are old enough.
 //!
 //! **Why a crate**: it owns its log record format and does not use consensus. Each node stores what
@@ -29,38 +29,38 @@
 
 mod bits;
 mod block;
-mod blocks;
+mod block_set;
 mod chunk;
-mod chunk_file;
+mod spill_format;
 mod compact;
 mod cut;
 mod exemplars;
-mod found;
+mod spill_recovery;
 mod head;
-mod held;
+mod head_chunk;
 mod histogram_chunk;
 mod index;
-mod late;
+mod out_of_order;
 mod limits;
-mod log;
-mod native;
+mod wal;
+mod head_histograms;
 mod replay;
 mod spill;
 mod varint;
 
 pub use block::Block;
-pub use block::bytes::{Fault, FileAt, ReadAt};
+pub use block::bytes::{BlockError, FileReader, ReadAt};
 pub use block::index::{ChunkRef, IndexReader, SeriesEntry};
-pub use block::meta::{BlockId, BlockStats, Compaction, Meta, Parent};
-pub use block::packed::{Packed, each_of_group};
-pub use block::write::{Files, OutFile, RealFiles};
-pub use blocks::pack::unpack;
-pub use blocks::{BlockEvent, Blocks, OnEvent, stored, united};
-pub use chunk::{Chunk, Corrupt, Sealed, samples};
+pub use block::meta::{BlockId, BlockStats, Compaction, BlockMeta, ParentBlock};
+pub use block::packed::{PackedFile, decode_group};
+pub use block::write::{FileSystem, WritableFile, OsFileSystem};
+pub use block_set::pack::unpack;
+pub use block_set::{BlockEvent, BlockSet, EventCallback, select_all, merge_series};
+pub use chunk::{Chunk, CorruptChunk, SealedChunk, samples};
 pub use cut::trim;
-pub use exemplars::{EXEMPLAR_CHARS_MAX, Exemplar, Exemplars, NoExemplar};
-pub use head::{Head, SeriesId, Stats, Taken};
-pub use held::select;
-pub use limits::{Limits, Refused};
-pub use log::{Batch, Gather, Recovered, SeriesLog};
-pub use spill::Spill;
+pub use exemplars::{EXEMPLAR_CHARS_MAX, Exemplar, ExemplarStore, ExemplarError};
+pub use head::{Head, SeriesId, HeadStats, AppendOutcome};
+pub use head_chunk::select;
+pub use limits::{Limits, AppendError};
+pub use wal::{LogBatch, LogBuffer, ReplayStats, SeriesLog};
+pub use spill::ChunkSpiller;

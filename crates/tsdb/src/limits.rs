@@ -52,23 +52,23 @@ impl Limits {
 
     /// Returns the latest end time of blocks due for packing, or `None` if packing is disabled.
     /// `newest` is the timestamp of the newest sample.
-    pub(crate) fn packs_until(&self, newest: i64) -> Option<i64> {
+    pub(crate) fn pack_cutoff(&self, newest: i64) -> Option<i64> {
         (self.pack_after > 0).then(|| newest.saturating_sub(self.pack_after))
     }
 
     /// Returns the start of the block range that contains `at`.
-    pub(crate) fn block_of(&self, at: i64) -> i64 {
+    pub(crate) fn block_start(&self, at: i64) -> i64 {
         at.div_euclid(self.block_range).saturating_mul(self.block_range)
     }
 }
 
 /// The reason a sample or series was rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refused {
+pub enum AppendError {
     /// The series has a later sample.
     OutOfOrder,
     /// The series has a later sample, and histograms must arrive in order.
-    LateHistogram,
+    OutOfOrderHistogram,
     /// The series has a different value at the same timestamp.
     Duplicate,
     /// The timestamp is in a range that is already in a block or due for one.
@@ -76,43 +76,43 @@ pub enum Refused {
     /// The sample is older than the out-of-order window.
     TooOld,
     /// The timestamp is too far in the future.
-    Ahead,
+    TooFarInFuture,
     /// The series limit has been reached.
     TooManySeries(usize),
     /// The labels exceed the count or size limit.
     TooManyLabels(usize),
     /// Chunk memory is exhausted because blocks cannot be written.
-    Full(usize),
+    HeadFull(usize),
     /// Free disk space is below the reserve.
-    NoRoom,
+    DiskFull,
     /// The series was removed from the head after being idle. Its samples are in blocks.
-    Gone,
+    SeriesGone,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for AppendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refused::OutOfOrder => f.write_str("out of order sample"),
-            Refused::LateHistogram => {
+            AppendError::OutOfOrder => f.write_str("out of order sample"),
+            AppendError::OutOfOrderHistogram => {
                 f.write_str("out of order sample: native histograms are taken in order only")
             }
-            Refused::Duplicate => f.write_str("duplicate sample for timestamp"),
-            Refused::OutOfBounds => f.write_str("out of bounds"),
-            Refused::TooOld => f.write_str("too old sample"),
-            Refused::Ahead => f.write_str("a sample is too far in the future"),
-            Refused::TooManySeries(most) => {
-                write!(f, "there are {most} series already, which is the limit")
+            AppendError::Duplicate => f.write_str("duplicate sample for timestamp"),
+            AppendError::OutOfBounds => f.write_str("out of bounds"),
+            AppendError::TooOld => f.write_str("too old sample"),
+            AppendError::TooFarInFuture => f.write_str("a sample is too far in the future"),
+            AppendError::TooManySeries(max) => {
+                write!(f, "there are {max} series already, which is the limit")
             }
-            Refused::TooManyLabels(most) => {
-                write!(f, "a series has more labels, or longer ones, than the limit of {most}")
+            AppendError::TooManyLabels(max) => {
+                write!(f, "a series has more labels, or longer ones, than the limit of {max}")
             }
-            Refused::Full(most) => {
-                write!(f, "{most} bytes of samples wait for a block that cannot be written")
+            AppendError::HeadFull(max) => {
+                write!(f, "{max} bytes of samples wait for a block that cannot be written")
             }
-            Refused::NoRoom => f.write_str("the disk has too little room left"),
-            Refused::Gone => f.write_str("the series was dropped as too old"),
+            AppendError::DiskFull => f.write_str("the disk has too little room left"),
+            AppendError::SeriesGone => f.write_str("the series was dropped as too old"),
         }
     }
 }
 
-impl std::error::Error for Refused {}
+impl std::error::Error for AppendError {}

@@ -4,12 +4,12 @@
 //!
 //! **Invariants**: each series belongs to one appender, which receives its samples in order.
 
-use crate::found::{Cover, Found};
+use crate::spill_recovery::{Coverage, SpillIndex};
 use crate::head::{Head, SeriesId};
 use crate::limits::Limits;
-use crate::log::{HISTOGRAMS, LATE, Recovered, SAMPLES, SERIES};
-use crate::native;
-use crate::spill::Spill;
+use crate::wal::{HISTOGRAMS, OUT_OF_ORDER, ReplayStats, SAMPLES, SERIES};
+use crate::head_histograms;
+use crate::spill::ChunkSpiller;
 use crate::varint::{bits, unzigzag, varint};
 use bytes::Bytes;
 use std::num::NonZero;
@@ -17,22 +17,22 @@ use std::ops::Range;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{ScopedJoinHandle, available_parallelism, scope};
-use synod_base::codec::{Malformed, Reader};
+use synod_base::codec::{DecodeError, Reader};
 use synod_promql::{Histogram, Labels, Sample};
 
 /// Maximum number of appender threads.
 const APPENDERS_MAX: usize = 4;
-/// Samples per batch sent to an appender (6 MiB). `LOTS_MAX` batches may be queued.
-const LOT: usize = 1 << 18;
-const LOT_HISTOGRAMS: usize = 1 << 12;
-const LOTS_MAX: usize = 1;
+/// Samples per batch sent to an appender (6 MiB). `QUEUED_BATCHES_MAX` batches may be queued.
+const BATCH_SAMPLES: usize = 1 << 18;
+const BATCH_HISTOGRAMS: usize = 1 << 12;
+const QUEUED_BATCHES_MAX: usize = 1;
 /// Chunks are spilled whenever their memory has grown by this many bytes.
 const SPILL_BYTES: usize = 16 << 20;
 /// Sanity limit on series numbers.
 const NUMBER_MAX: usize = 1 << 26;
 
 /// A batch of samples for one appender, keyed by shard-local series number.
-struct Lot {
+struct ReplayBatch {
     late: bool,
     samples: Vec<(u32, Sample)>,
     histograms: Vec<(u32, i64, Arc<Histogram>)>,
@@ -40,32 +40,32 @@ struct Lot {
 
 /// A handle to the thread that appends one shard of the series.
 struct Appender<'scope> {
-    lots: SyncSender<Lot>,
-    filling: Lot,
-    thread: ScopedJoinHandle<'scope, (Head, Recovered)>,
+    batches: SyncSender<ReplayBatch>,
+    pending: ReplayBatch,
+    thread: ScopedJoinHandle<'scope, (Head, ReplayStats)>,
 }
 
 impl Appender<'_> {
     fn put(&mut self, late: bool, number: u32, sample: Sample) {
-        if self.filling.late != late || self.filling.samples.len() >= LOT {
+        if self.pending.late != late || self.pending.samples.len() >= BATCH_SAMPLES {
             self.flush();
-            self.filling.late = late;
+            self.pending.late = late;
         }
-        self.filling.samples.push((number, sample));
+        self.pending.samples.push((number, sample));
     }
 
     fn put_histogram(&mut self, number: u32, at: i64, histogram: Arc<Histogram>) {
-        if self.filling.histograms.len() >= LOT_HISTOGRAMS {
+        if self.pending.histograms.len() >= BATCH_HISTOGRAMS {
             self.flush();
         }
-        self.filling.histograms.push((number, at, histogram));
+        self.pending.histograms.push((number, at, histogram));
     }
 
     fn flush(&mut self) {
-        let histograms = std::mem::take(&mut self.filling.histograms);
-        let samples = std::mem::replace(&mut self.filling.samples, Vec::with_capacity(LOT));
+        let histograms = std::mem::take(&mut self.pending.histograms);
+        let samples = std::mem::replace(&mut self.pending.samples, Vec::with_capacity(BATCH_SAMPLES));
         // If the thread has exited, its panic is propagated on join.
-        let _ = self.lots.send(Lot { late: self.filling.late, samples, histograms });
+        let _ = self.batches.send(ReplayBatch { late: self.pending.late, samples, histograms });
     }
 }
 
@@ -74,19 +74,19 @@ fn append(
     shard: (usize, usize),
     limits: Limits,
     floor: i64,
-    lots: &Receiver<Lot>,
-    spill: &Mutex<Option<&mut Spill>>,
-) -> (Head, Recovered) {
-    let (mut recovered, mut spilled_at) = (Recovered::default(), 0);
-    let mut head = Head::part(limits, floor);
-    for Lot { late, mut samples, mut histograms } in lots {
+    batches: &Receiver<ReplayBatch>,
+    spill: &Mutex<Option<&mut ChunkSpiller>>,
+) -> (Head, ReplayStats) {
+    let (mut recovered, mut spilled_at) = (ReplayStats::default(), 0);
+    let mut head = Head::new_shard(limits, floor);
+    for ReplayBatch { late, mut samples, mut histograms } in batches {
         // The sort is stable, so each series' samples stay in time order.
         samples.sort_by_key(|(number, _)| *number);
         histograms.sort_by_key(|(number, ..)| *number);
         let mut histograms = histograms.into_iter().peekable();
-        let mut natives = |head: &mut Head, recovered: &mut Recovered, before: (u32, i64)| {
+        let mut natives = |head: &mut Head, recovered: &mut ReplayStats, before: (u32, i64)| {
             while let Some((number, at, h)) = histograms.next_if(|next| (next.0, next.1) < before) {
-                let id = head.unnamed(number);
+                let id = head.unlabelled(number);
                 match head.append_histogram(id, at, &h) {
                     Ok(_) => recovered.samples += 1,
                     Err(_) => recovered.skipped += 1,
@@ -95,7 +95,7 @@ fn append(
         };
         for (number, sample) in samples {
             natives(&mut head, &mut recovered, (number, sample.at));
-            let id = head.unnamed(number);
+            let id = head.unlabelled(number);
             let taken = if late { head.put_late(id, sample) } else { head.append(id, sample) };
             match taken {
                 Ok(_) => recovered.samples += 1,
@@ -106,7 +106,7 @@ fn append(
         if head.stats().chunk_bytes > spilled_at + SPILL_BYTES {
             let mut spill = spill.lock().unwrap_or_else(PoisonError::into_inner);
             // Chunks that cannot be written stay in memory, and the owner reports spill errors.
-            let _ = spill.as_mut().map(|spill| spill.run_alone(&mut head, shard));
+            let _ = spill.as_mut().map(|spill| spill.spill_shard(&mut head, shard));
             spilled_at = head.stats().chunk_bytes;
         }
     }
@@ -116,29 +116,29 @@ fn append(
 /// Replays into `head` the records that `run` supplies.
 pub(crate) fn replay<R>(
     head: &mut Head,
-    found: &mut Found,
-    spill: Option<&mut Spill>,
+    spill_index: &mut SpillIndex,
+    spill: Option<&mut ChunkSpiller>,
     run: impl FnOnce(&mut Replay<'_, '_>) -> R,
-) -> (R, Recovered) {
+) -> (R, ReplayStats) {
     let count = available_parallelism().map_or(1, NonZero::get).min(APPENDERS_MAX);
     let (limits, floor, spill) = (head.limits(), head.floor(), Mutex::new(spill));
     scope(|scope| {
         let start = |number| {
-            let (lots, waiting) = sync_channel(LOTS_MAX);
-            let samples = Vec::with_capacity(LOT);
-            let filling = Lot { late: false, samples, histograms: Vec::new() };
+            let (batches, waiting) = sync_channel(QUEUED_BATCHES_MAX);
+            let samples = Vec::with_capacity(BATCH_SAMPLES);
+            let pending = ReplayBatch { late: false, samples, histograms: Vec::new() };
             let spill = &spill;
             let thread =
                 scope.spawn(move || append((number, count), limits, floor, &waiting, spill));
-            Appender { lots, filling, thread }
+            Appender { batches, pending, thread }
         };
         let appenders = (0..count).map(start).collect();
-        let (newest, recovered) = (head.newest(), Recovered::default());
-        let (known, named, text, covers) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let (newest, recovered) = (head.newest(), ReplayStats::default());
+        let (series_ids, definitions, text, coverage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         let mut replay =
-            Replay { head, found, known, named, text, covers, appenders, newest, recovered };
+            Replay { head, spill_index, series_ids, definitions, text, coverage, appenders, newest, recovered };
         let done = run(&mut replay);
-        (done, replay.end())
+        (done, replay.finish())
     })
 }
 
@@ -146,18 +146,18 @@ pub(crate) fn replay<R>(
 pub(crate) struct Replay<'head, 'scope> {
     /// Holds all series during replay, but not yet their samples.
     head: &'head mut Head,
-    found: &'head mut Found,
+    spill_index: &'head mut SpillIndex,
     /// Series by log number. `None` if the number is undefined or the head rejected the series.
-    known: Vec<Option<SeriesId>>,
+    series_ids: Vec<Option<SeriesId>>,
     /// For each log number, the range of its encoded labels in `text`. Detects repeated
     /// definitions, which are common.
-    named: Vec<Range<usize>>,
+    definitions: Vec<Range<usize>>,
     text: Vec<u8>,
     /// For each slot, the samples covered by spill files.
-    covers: Vec<Cover>,
+    coverage: Vec<Coverage>,
     appenders: Vec<Appender<'scope>>,
     newest: i64,
-    recovered: Recovered,
+    recovered: ReplayStats,
 }
 
 impl Replay<'_, '_> {
@@ -170,23 +170,23 @@ impl Replay<'_, '_> {
         self.newest
     }
 
-    fn read(&mut self, record: &Bytes) -> Result<(), Malformed> {
+    fn read(&mut self, record: &Bytes) -> Result<(), DecodeError> {
         let mut at = 0;
         while let Some(kind) = record.get(at) {
             at += 1;
             match *kind {
                 SERIES => {
                     let len = self.series(&record[at..]);
-                    at += len.ok_or(Malformed { what: "series", at })?;
+                    at += len.ok_or(DecodeError { what: "series", at })?;
                 }
-                kind @ (SAMPLES | LATE) => {
+                kind @ (SAMPLES | OUT_OF_ORDER) => {
                     let rest = &record[at..];
-                    let left = self.samples(kind == LATE, rest);
-                    let left = left.ok_or(Malformed { what: "samples", at })?;
+                    let left = self.samples(kind == OUT_OF_ORDER, rest);
+                    let left = left.ok_or(DecodeError { what: "samples", at })?;
                     at += rest.len() - left;
                 }
                 HISTOGRAMS => at += self.histograms(record.slice(at..))?,
-                _ => return Err(Malformed { what: "kind", at }),
+                _ => return Err(DecodeError { what: "kind", at }),
             }
         }
         Ok(())
@@ -203,47 +203,47 @@ impl Replay<'_, '_> {
         }
         let len = bytes.len() - rest.len();
         let name = &bytes[begin..len];
-        if number >= self.known.len() {
-            self.known.resize(number + 1, None);
-            self.named.resize(number + 1, 0..0);
+        if number >= self.series_ids.len() {
+            self.series_ids.resize(number + 1, None);
+            self.definitions.resize(number + 1, 0..0);
         }
-        if self.text[self.named[number].clone()] == *name {
+        if self.text[self.definitions[number].clone()] == *name {
             return Some(len);
         }
-        self.named[number] = self.text.len()..self.text.len() + name.len();
+        self.definitions[number] = self.text.len()..self.text.len() + name.len();
         self.text.extend_from_slice(name);
         let id = self.head.series(&Labels::new(labels)).ok();
-        self.known[number] = id;
+        self.series_ids[number] = id;
         if let Some(id) = id
-            && id.number() as usize >= self.covers.len()
-            && !self.found.is_empty()
+            && id.slot_number() as usize >= self.coverage.len()
+            && !self.spill_index.is_empty()
         {
             // Slots are assigned in order, so this series is new.
-            self.covers.resize(id.number() as usize, Cover::NONE);
-            self.covers.push(self.found.cover(name));
+            self.coverage.resize(id.slot_number() as usize, Coverage::NONE);
+            self.coverage.push(self.spill_index.cover(name));
         }
         Some(len)
     }
 
     /// Reads a histograms entry and returns the bytes consumed.
-    fn histograms(&mut self, bytes: Bytes) -> Result<usize, Malformed> {
+    fn histograms(&mut self, bytes: Bytes) -> Result<usize, DecodeError> {
         let (total, mut r) = (bytes.len(), Reader::new(bytes));
         let at = unzigzag(r.varint("time")?);
         let in_blocks = at < self.head.floor();
         let shards = self.appenders.len();
         for _ in 0..r.varint("histograms")? {
             let number = r.varint("series")?;
-            let histogram = native::get(&mut r)?;
+            let histogram = head_histograms::get_histogram(&mut r)?;
             if in_blocks {
                 self.recovered.in_blocks += 1;
                 continue;
             }
-            let id = self.known.get(number as usize).copied().flatten();
+            let id = self.series_ids.get(number as usize).copied().flatten();
             let Some(id) = id.filter(|_| histogram.check().is_ok()) else {
                 self.recovered.skipped += 1;
                 continue;
             };
-            let slot = id.number() as usize;
+            let slot = id.slot_number() as usize;
             let (shard, place) = (slot % shards, (slot / shards) as u32);
             self.appenders[shard].put_histogram(place, at, Arc::new(histogram));
         }
@@ -268,16 +268,16 @@ impl Replay<'_, '_> {
                 self.recovered.in_blocks += 1;
                 continue;
             }
-            let Some(id) = self.known.get(number as usize).copied().flatten() else {
+            let Some(id) = self.series_ids.get(number as usize).copied().flatten() else {
                 self.recovered.skipped += 1;
                 continue;
             };
-            let slot = id.number() as usize;
+            let slot = id.slot_number() as usize;
             if !late
-                && let Some(cover) = self.covers.get_mut(slot)
-                && (at <= cover.to || cover.goes_on(self.found, at, value))
+                && let Some(cover) = self.coverage.get_mut(slot)
+                && (at <= cover.to || cover.try_extend(self.spill_index, at, value))
             {
-                self.recovered.in_files += 1;
+                self.recovered.from_spill += 1;
                 continue;
             }
             let value = f64::from_bits(value);
@@ -294,9 +294,9 @@ impl Replay<'_, '_> {
     }
 
     /// Joins the appenders and merges their shards into the head.
-    fn end(self) -> Recovered {
+    fn finish(self) -> ReplayStats {
         let (shards, mut recovered) = (self.appenders.len(), self.recovered);
-        recovered.samples += recovered.in_files;
+        recovered.samples += recovered.from_spill;
         // Close all channels before joining any thread, so that the appenders finish in parallel.
         let threads: Vec<_> = self
             .appenders
@@ -309,15 +309,15 @@ impl Replay<'_, '_> {
         for (shard, thread) in threads.into_iter().enumerate() {
             match thread.join() {
                 Ok((part, count)) => {
-                    self.head.adopt(part, |number| number * shards + shard);
+                    self.head.merge_shard(part, |number| number * shards + shard);
                     recovered.samples += count.samples;
                     recovered.skipped += count.skipped;
                 }
                 Err(panic) => std::panic::resume_unwind(panic),
             }
         }
-        for (slot, cover) in self.covers.iter().enumerate() {
-            self.head.begin_with(slot, self.found.known(cover));
+        for (slot, cover) in self.coverage.iter().enumerate() {
+            self.head.prepend_chunks(slot, self.spill_index.confirmed(cover));
         }
         recovered
     }
@@ -339,7 +339,7 @@ mod tests {
     fn a_record_of_any_bytes_is_refused_or_read_without_a_panic() {
         let mut rng = synod_base::Rng::new(7);
         let mut head = Head::new(Limits::default());
-        replay(&mut head, &mut Found::default(), None, |replay| {
+        replay(&mut head, &mut SpillIndex::default(), None, |replay| {
             for _ in 0..20_000 {
                 let bytes: Vec<u8> = (0..rng.below(60)).map(|_| rng.below(256) as u8).collect();
                 replay.record(bytes.into());

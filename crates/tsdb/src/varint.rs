@@ -15,7 +15,7 @@ pub(crate) fn put_zigzag(out: &mut Vec<u8>, v: i64) {
     put_varint(out, zigzag(v));
 }
 
-/// Reads a varint from a slice, like the codec's `Reader::varint`. Returns `None` if it is
+/// Reads a varint from a slice, like the codec's `BitReader::varint`. Returns `None` if it is
 /// truncated or overflows.
 #[inline]
 pub(crate) fn varint(rest: &mut &[u8]) -> Option<u64> {

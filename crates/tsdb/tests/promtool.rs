@@ -10,7 +10,7 @@ use std::process::Command;
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Sample};
 use synod_testkit::scaled;
-use synod_tsdb::{Block, Chunk, FileAt, Limits, ReadAt};
+use synod_tsdb::{Block, Chunk, FileReader, Limits, ReadAt};
 
 const HOUR: i64 = 3_600_000;
 /// A multiple of two hours.
@@ -124,7 +124,7 @@ fn promtool_reads_what_was_packed_and_unpacked() {
     assert_eq!(store.all(), model);
     assert_eq!(promtool(&["tsdb", "list", data.to_str().expect("a name")]).lines().count(), 1);
     for block in store.blocks.all().iter() {
-        synod_tsdb::unpack(block.folder(), &out).expect("space");
+        synod_tsdb::unpack(block.dir(), &out).expect("space");
         let name = &block.meta().ulid;
         for file in common::files(&before.join(name)) {
             let same = out.join(file.strip_prefix(&before).expect("below"));
@@ -271,8 +271,8 @@ fn a_chunk_has_the_bytes_that_prometheus_gives_it() {
     let store = Store::real(&dir.path().join("data"), Limits::default());
     let mut compared = 0;
     for block in store.blocks.all().iter() {
-        let block = Block::open(block.folder()).expect("whole");
-        let file = FileAt::open(&block.folder().join("chunks/000001")).expect("chunks");
+        let block = Block::open(block.dir()).expect("whole");
+        let file = FileReader::open(&block.dir().join("chunks/000001")).expect("chunks");
         let mut at = 8;
         while at < file.len() {
             let mut head = [0; 3];

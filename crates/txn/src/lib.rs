@@ -6,7 +6,7 @@
 //! decision, all in one log entry. That entry is the durable commit point. The other cells then
 //! apply their parts and unlock.
 //!
-//! **Why a crate**: the coordinator ([`Driver`]) can crash between any two steps. The steps are
+//! **Why a crate**: the coordinator ([`TwoPhaseDriver`]) can crash between any two steps. The steps are
 //! therefore a pure function of the responses, which `tests/it` runs with random delays and
 //! crashes.
 //!
@@ -18,18 +18,18 @@
 //!
 //! **Must not know**: clocks, the cells' consensus protocol, protobuf.
 
-mod driver;
-mod look;
-mod orphans;
+mod coordinator;
+mod read_only;
+mod recovery;
 mod split;
 
-pub use driver::{Answered, Done, Driver, Step, Why};
-pub use look::{Seen, answer, was_at_once};
-pub use orphans::{Orphans, finished, needless, settle};
-pub use split::{CELLS_PER_TXN, Plan, SplitError, split};
+pub use coordinator::{ProposalResult, CommittedTxn, TwoPhaseDriver, DriverStep, TxnFailure};
+pub use read_only::{CellRead, combine_reads, is_consistent};
+pub use recovery::{OrphanTracker, finish_command, forget_command, resolve_command};
+pub use split::{CELLS_PER_TXN_MAX, TxnPlan, SplitError, split};
 
 /// The metadata key on the error for an etcd `Txn` that spans several cells. A client that sees it
 /// can retry with `synod.v1.Transaction`.
-pub const OVER_CELLS_HEADER: &str = "synod-cells";
+pub const CROSS_CELL_HEADER: &str = "synod-cells";
 /// The metadata key that routes a call to a specific cell, regardless of its keys.
 pub const CELL_HEADER: &str = "synod-cell";

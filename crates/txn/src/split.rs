@@ -2,50 +2,50 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use synod_mvcc::{Cells, KeyRange, Lies, Op, OpResult, TxnRequest};
+use synod_mvcc::{CellDirectory, KeyRange, RangeLocation, Op, OpResult, TxnRequest};
 
 /// The maximum number of cells in one transaction.
-pub const CELLS_PER_TXN: usize = 8;
+pub const CELLS_PER_TXN_MAX: usize = 8;
 
 /// A transaction's parts, and the order in which to combine their results.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Plan {
+pub struct TxnPlan {
     /// The part of each cell. There is at least one.
     pub parts: BTreeMap<u32, TxnRequest>,
     /// The cell of each operation in the success branch and in the failure branch.
-    places: [Vec<u32>; 2],
+    op_cells: [Vec<u32>; 2],
 }
 
 /// The reason why a transaction cannot be split.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SplitError {
     /// A single range or nested transaction spans several cells.
-    Over(KeyRange, Vec<u32>),
+    SpansCells(KeyRange, Vec<u32>),
     /// The transaction spans this many cells, which exceeds the limit.
-    Cells(usize),
+    TooManyCells(usize),
     /// The transaction reads a past revision, but different cells' revisions are unrelated.
-    Past,
+    PastRevision,
     /// The transaction reads or deletes a key that it wrote earlier.
-    OwnWrites(KeyRange),
+    ReadsOwnWrites(KeyRange),
 }
 
 impl fmt::Display for SplitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = |key: &[u8]| String::from_utf8_lossy(key).escape_debug().to_string();
         match self {
-            SplitError::Over(range, _) => write!(
+            SplitError::SpansCells(range, _) => write!(
                 f,
                 "the range from {} to {} lies in several cells: name one range for each",
                 text(&range.key),
                 text(&range.end)
             ),
-            SplitError::Cells(n) => {
-                write!(f, "it lies in {n} cells, and {CELLS_PER_TXN} are the most")
+            SplitError::TooManyCells(n) => {
+                write!(f, "it lies in {n} cells, and {CELLS_PER_TXN_MAX} are the most")
             }
-            SplitError::Past => f.write_str(
+            SplitError::PastRevision => f.write_str(
                 "it reads an old revision: over several cells only the present can be read",
             ),
-            SplitError::OwnWrites(range) => write!(
+            SplitError::ReadsOwnWrites(range) => write!(
                 f,
                 "it writes {} and then reads or deletes it: over several cells all reads come first",
                 text(&range.key)
@@ -55,35 +55,35 @@ impl fmt::Display for SplitError {
 }
 
 /// Splits a transaction by cell.
-pub fn split(txn: &TxnRequest, cells: &Cells) -> Result<Plan, SplitError> {
-    let one = |range: &KeyRange| match cells.lies(range) {
-        Lies::In(cell) => Ok(cell),
-        Lies::Over(all) => Err(SplitError::Over(range.clone(), all)),
+pub fn split(txn: &TxnRequest, cells: &CellDirectory) -> Result<TxnPlan, SplitError> {
+    let cell_of = |range: &KeyRange| match cells.locate(range) {
+        RangeLocation::Within(cell) => Ok(cell),
+        RangeLocation::Spans(all) => Err(SplitError::SpansCells(range.clone(), all)),
     };
-    let mut plan = Plan { parts: BTreeMap::new(), places: [Vec::new(), Vec::new()] };
+    let mut plan = TxnPlan { parts: BTreeMap::new(), op_cells: [Vec::new(), Vec::new()] };
     for compare in &txn.compare {
-        let part = plan.parts.entry(one(&compare.range)?).or_default();
+        let part = plan.parts.entry(cell_of(&compare.range)?).or_default();
         part.compare.push(compare.clone());
     }
     for (n, ops) in [&txn.success, &txn.failure].into_iter().enumerate() {
         for op in ops {
             let mut cell = None;
             for (range, _) in ranges(op) {
-                let its = one(&range)?;
-                if *cell.get_or_insert(its) != its {
-                    return Err(SplitError::Over(range, cell.into_iter().chain([its]).collect()));
+                let range_cell = cell_of(&range)?;
+                if *cell.get_or_insert(range_cell) != range_cell {
+                    return Err(SplitError::SpansCells(range, cell.into_iter().chain([range_cell]).collect()));
                 }
             }
             // An empty nested transaction has no keys, so assign it to the first cell.
             let cell = cell.unwrap_or(synod_mvcc::FIRST_CELL);
-            plan.places[n].push(cell);
+            plan.op_cells[n].push(cell);
             let part = plan.parts.entry(cell).or_default();
             let ops = if n == 0 { &mut part.success } else { &mut part.failure };
             ops.push(op.clone());
         }
     }
-    if plan.parts.len() > CELLS_PER_TXN {
-        return Err(SplitError::Cells(plan.parts.len()));
+    if plan.parts.len() > CELLS_PER_TXN_MAX {
+        return Err(SplitError::TooManyCells(plan.parts.len()));
     }
     if plan.parts.len() > 1 {
         check_reads(&txn.success)?;
@@ -119,44 +119,44 @@ fn check_reads(ops: &[Op]) -> Result<(), SplitError> {
     let mut written: Vec<KeyRange> = Vec::new();
     for op in ops {
         if reads_past(op) {
-            return Err(SplitError::Past);
+            return Err(SplitError::PastRevision);
         }
         let touched = ranges(op);
         if !matches!(op, Op::Put(_))
             && let Some((range, _)) =
                 touched.iter().find(|(range, _)| written.iter().any(|w| w.overlaps(range)))
         {
-            return Err(SplitError::OwnWrites(range.clone()));
+            return Err(SplitError::ReadsOwnWrites(range.clone()));
         }
         written.extend(touched.into_iter().filter(|(_, writes)| *writes).map(|(range, _)| range));
     }
     Ok(())
 }
 
-impl Plan {
+impl TxnPlan {
     /// Returns the home cell, which records the decision.
-    pub fn home(&self) -> u32 {
+    pub fn coordinator(&self) -> u32 {
         self.parts.keys().next().copied().unwrap_or(synod_mvcc::FIRST_CELL)
     }
 
     /// Combines the cells' results in request order.
-    pub fn join(
+    pub fn merge_results(
         &self,
         succeeded: bool,
-        mut answers: BTreeMap<u32, std::vec::IntoIter<OpResult>>,
+        mut results: BTreeMap<u32, std::vec::IntoIter<OpResult>>,
     ) -> Option<Vec<OpResult>> {
-        let places = &self.places[usize::from(!succeeded)];
-        places.iter().map(|cell| answers.get_mut(cell)?.next()).collect()
+        let op_cells = &self.op_cells[usize::from(!succeeded)];
+        op_cells.iter().map(|cell| results.get_mut(cell)?.next()).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_mvcc::{CellInfo, CellsChange, Command, MemStore, PutRequest, RangeRequest, State};
+    use synod_mvcc::{CellInfo, CellsChange, Command, MemStore, PutRequest, RangeRequest, StateMachine};
 
-    fn cells() -> Cells {
-        let mut state = State::open(MemStore::new(), Default::default()).expect("empty");
+    fn cells() -> CellDirectory {
+        let mut state = StateMachine::open(MemStore::new(), Default::default()).expect("empty");
         for (index, (name, prefix)) in [("a", "a/"), ("b", "b/")].into_iter().enumerate() {
             let new = CellInfo { name: name.into(), prefix: prefix.into(), ..CellInfo::default() };
             let change = Command::Cells(CellsChange::Add(new));
@@ -182,16 +182,16 @@ mod tests {
             ..TxnRequest::default()
         };
         let plan = split(&txn, &cells()).expect("it fits");
-        assert_eq!(plan.home(), 1);
+        assert_eq!(plan.coordinator(), 1);
         let sizes: Vec<_> = plan.parts.iter().map(|(n, p)| (*n, p.success.len())).collect();
         assert_eq!(sizes, [(1, 1), (2, 2), (3, 1)]);
         let answer = |n| OpResult::Delete(n, Vec::new());
-        let answers =
+        let results =
             [(1, vec![answer(10)]), (2, vec![answer(20), answer(21)]), (3, vec![answer(30)])]
                 .map(|(cell, all)| (cell, all.into_iter()));
-        let joined = plan.join(true, answers.into()).expect("all are there");
+        let joined = plan.merge_results(true, results.into()).expect("all are there");
         assert_eq!(joined, [20, 10, 21, 30].map(answer));
-        assert_eq!(plan.join(true, BTreeMap::new()), None);
+        assert_eq!(plan.merge_results(true, BTreeMap::new()), None);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The file operations that the journal needs.
 
-use crate::sectors::SECTOR;
+use crate::sectors::SECTOR_BYTES;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
@@ -33,25 +33,25 @@ pub struct MemDisk {
 #[derive(Clone, Default, Debug)]
 struct MemFile {
     /// The contents that reads see (the page cache).
-    now: Vec<u8>,
+    cached: Vec<u8>,
     durable: Vec<u8>,
     /// Sectors written since the last sync.
     dirty: BTreeSet<usize>,
     /// Whether the durable bytes were corrupted without updating the cache.
-    damaged: bool,
+    corrupted: bool,
 }
 
 impl MemFile {
     fn refresh(&mut self) {
-        if std::mem::take(&mut self.damaged) {
-            self.now.clone_from(&self.durable);
+        if std::mem::take(&mut self.corrupted) {
+            self.cached.clone_from(&self.durable);
         }
     }
 
-    fn write_out(&mut self, sector: usize) {
-        let from = sector * SECTOR;
-        let to = (from + SECTOR).min(self.now.len());
-        if let (Some(to), Some(from)) = (self.durable.get_mut(from..to), self.now.get(from..to)) {
+    fn persist_sector(&mut self, sector: usize) {
+        let from = sector * SECTOR_BYTES;
+        let to = (from + SECTOR_BYTES).min(self.cached.len());
+        if let (Some(to), Some(from)) = (self.durable.get_mut(from..to), self.cached.get(from..to)) {
             to.copy_from_slice(from);
         }
     }
@@ -65,10 +65,10 @@ impl MemDisk {
             // A sector is written whole or not at all.
             for sector in std::mem::take(&mut file.dirty) {
                 if keep(name, sector) {
-                    file.write_out(sector);
+                    file.persist_sector(sector);
                 }
             }
-            file.now.clone_from(&file.durable);
+            file.cached.clone_from(&file.durable);
         }
     }
 
@@ -85,8 +85,8 @@ impl MemDisk {
         let f = self.files.get_mut(name)?;
         f.refresh();
         f.dirty.clear();
-        f.durable.clone_from(&f.now);
-        f.damaged = true;
+        f.durable.clone_from(&f.cached);
+        f.corrupted = true;
         Some(&mut f.durable)
     }
 
@@ -94,9 +94,9 @@ impl MemDisk {
     /// length.
     pub fn overwrite(&mut self, name: &str, offset: u64, bytes: &[u8]) {
         let Some(f) = self.files.get_mut(name) else { return };
-        for copy in [&mut f.now, &mut f.durable] {
-            let place = copy.get_mut(offset as usize..);
-            place.into_iter().flatten().zip(bytes).for_each(|(to, from)| *to = *from);
+        for copy in [&mut f.cached, &mut f.durable] {
+            let target = copy.get_mut(offset as usize..);
+            target.into_iter().flatten().zip(bytes).for_each(|(to, from)| *to = *from);
         }
     }
 
@@ -113,7 +113,7 @@ impl Disk for MemDisk {
     }
 
     fn read(&mut self, name: &str) -> io::Result<Vec<u8>> {
-        Ok(self.file(name)?.now.clone())
+        Ok(self.file(name)?.cached.clone())
     }
 
     fn len(&mut self, name: &str) -> io::Result<u64> {
@@ -122,7 +122,7 @@ impl Disk for MemDisk {
 
     fn create(&mut self, name: &str, len: u64) -> io::Result<()> {
         let zeros = vec![0; len as usize];
-        let file = MemFile { now: zeros.clone(), durable: zeros, ..MemFile::default() };
+        let file = MemFile { cached: zeros.clone(), durable: zeros, ..MemFile::default() };
         self.files.insert(name.to_owned(), file);
         Ok(())
     }
@@ -130,18 +130,18 @@ impl Disk for MemDisk {
     fn write_at(&mut self, name: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
         let f = self.file(name)?;
         let at = offset as usize;
-        let Some(place) = f.now.get_mut(at..at + bytes.len()) else {
+        let Some(target) = f.cached.get_mut(at..at + bytes.len()) else {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
         };
-        place.copy_from_slice(bytes);
-        f.dirty.extend(at / SECTOR..(at + bytes.len()).div_ceil(SECTOR));
+        target.copy_from_slice(bytes);
+        f.dirty.extend(at / SECTOR_BYTES..(at + bytes.len()).div_ceil(SECTOR_BYTES));
         Ok(())
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
         let f = self.file(name)?;
         for sector in std::mem::take(&mut f.dirty) {
-            f.write_out(sector);
+            f.persist_sector(sector);
         }
         Ok(())
     }

@@ -8,34 +8,34 @@ pub enum JournalError {
     /// node must stop.
     Io {
         /// The operation that failed.
-        doing: &'static str,
+        operation: &'static str,
         /// The file name.
         file: String,
         /// The underlying error.
         source: io::Error,
     },
     /// Acknowledged records cannot be read any more.
-    Damaged {
+    Corrupt {
         /// The file name.
         file: String,
         /// The byte offset.
         offset: u64,
         /// A description of the corruption.
-        what: String,
+        reason: String,
     },
     /// The file belongs to another node or has an unsupported format.
     Foreign {
         /// The file name.
         file: String,
         /// A description of the mismatch.
-        what: String,
+        reason: String,
     },
     /// The batch is larger than a segment can hold.
     TooLarge {
         /// The batch's size.
         bytes: usize,
         /// The maximum size.
-        most: usize,
+        max_bytes: usize,
     },
     /// An earlier error has closed the journal.
     Closed,
@@ -44,8 +44,8 @@ pub enum JournalError {
 impl fmt::Display for JournalError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            JournalError::Io { doing, file, source } => {
-                write!(f, "journal: {doing} {file}: {source}")?;
+            JournalError::Io { operation, file, source } => {
+                write!(f, "journal: {operation} {file}: {source}")?;
                 if source.kind() == io::ErrorKind::StorageFull {
                     write!(
                         f,
@@ -54,18 +54,18 @@ impl fmt::Display for JournalError {
                 }
                 Ok(())
             }
-            JournalError::Damaged { file, offset, what } => write!(
+            JournalError::Corrupt { file, offset, reason } => write!(
                 f,
-                "journal: {file} is damaged at byte {offset}: {what}; this node will neither vote \
+                "journal: {file} is damaged at byte {offset}: {reason}; this node will neither vote \
                  nor acknowledge with it. Look with `synod journal verify`; if the cluster has a \
                  quorum without this node, start it with --rebuild to fetch everything from its peers, \
                  else restore from a snapshot"
             ),
-            JournalError::Foreign { file, what } => {
-                write!(f, "journal: {file} is {what}; check the data directory and the version")
+            JournalError::Foreign { file, reason } => {
+                write!(f, "journal: {file} is {reason}; check the data directory and the version")
             }
-            JournalError::TooLarge { bytes, most } => {
-                write!(f, "journal: a batch of {bytes} bytes exceeds the segment's {most}")
+            JournalError::TooLarge { bytes, max_bytes } => {
+                write!(f, "journal: a batch of {bytes} bytes exceeds the segment's {max_bytes}")
             }
             JournalError::Closed => write!(f, "journal: closed by an earlier error"),
         }

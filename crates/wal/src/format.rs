@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use std::fmt;
-use synod_base::{CellId, crc32c_append, planted};
+use synod_base::{CellId, crc32c_concat, planted};
 
 /// The current format version, stored in each segment header.
 pub const VERSION: u32 = 3;
@@ -52,7 +52,7 @@ pub(crate) fn this_release() -> [u8; WRITER_LEN] {
 }
 
 /// Decodes the release name of a header.
-fn in_words(writer: &[u8]) -> String {
+fn decode_release(writer: &[u8]) -> String {
     let text = writer.split(|b| *b == 0).next().unwrap_or_default();
     text.iter().filter(|b| b.is_ascii_graphic()).map(|b| char::from(*b)).collect()
 }
@@ -70,7 +70,7 @@ impl SegmentHeader {
             b[40..40 + WRITER_LEN].copy_from_slice(&self.writer);
         }
         b[56..60].copy_from_slice(&self.sectors.to_le_bytes());
-        let crc = crc32c_append(&[&b[..60]]);
+        let crc = crc32c_concat(&[&b[..60]]);
         b[60..].copy_from_slice(&crc.to_le_bytes());
         b
     }
@@ -80,13 +80,13 @@ impl SegmentHeader {
         let Some(b) = b.get(..SEGMENT_HEADER_LEN) else {
             return Ok(None);
         };
-        if &b[..8] != MAGIC || crc32c_append(&[&b[..60]]) != u32_at(b, 60) {
+        if &b[..8] != MAGIC || crc32c_concat(&[&b[..60]]) != u32_at(b, 60) {
             return Ok(None);
         }
         let version = u32_at(b, 8);
         let writer = b[40..40 + WRITER_LEN].try_into().expect("as many bytes");
         if !(VERSION_OLDEST..=VERSION).contains(&version) {
-            return Err(UnknownVersion { version, writer: in_words(&b[40..40 + WRITER_LEN]) });
+            return Err(UnknownVersion { version, writer: decode_release(&b[40..40 + WRITER_LEN]) });
         }
         if version != VERSION
             && planted("journal: a segment of the older version is taken for an empty one")
@@ -106,7 +106,7 @@ impl SegmentHeader {
 
     /// Returns the release that created the segment, or an empty string if unknown.
     pub fn writer(&self) -> String {
-        in_words(&self.writer)
+        decode_release(&self.writer)
     }
 }
 
@@ -131,24 +131,24 @@ impl fmt::Display for UnknownVersion {
 
 /// The node and segment that a record's checksum covers.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Place {
+pub(crate) struct SegmentId {
     pub node: u64,
     pub segment: u64,
 }
 
-impl Place {
-    fn crc(self, offset: u64, head: &[u8], payload: &[u8]) -> u32 {
-        crc32c_append(&[
+impl SegmentId {
+    fn crc(self, offset: u64, header: &[u8], payload: &[u8]) -> u32 {
+        crc32c_concat(&[
             &self.node.to_le_bytes(),
             &self.segment.to_le_bytes(),
             &offset.to_le_bytes(),
-            head,
+            header,
             payload,
         ])
     }
 
     /// Appends a record for offset `base + out.len()` and returns its checksum.
-    pub fn put(
+    pub fn append_record(
         self,
         out: &mut Vec<u8>,
         base: u64,
@@ -171,30 +171,30 @@ impl Place {
     }
 
     /// Returns the record at `offset` if its checksum is valid for that position.
-    pub fn get(self, segment: &[u8], offset: usize) -> Option<Raw> {
-        self.get_since(segment, offset, 0)
+    pub fn read_record(self, segment: &[u8], offset: usize) -> Option<RawRecord> {
+        self.read_record_since(segment, offset, 0)
     }
 
     /// Returns the valid record at `offset` if its batch is `since` or later. Skips the checksum
     /// for older batches.
-    pub fn get_since(self, segment: &[u8], offset: usize, since: u64) -> Option<Raw> {
-        let head = segment.get(offset..offset + RECORD_HEADER_LEN)?;
-        if u64_at(head, 8) < since {
+    pub fn read_record_since(self, segment: &[u8], offset: usize, since: u64) -> Option<RawRecord> {
+        let header = segment.get(offset..offset + RECORD_HEADER_LEN)?;
+        if u64_at(header, 8) < since {
             return None;
         }
-        let len = u32_at(head, 0) as usize;
+        let len = u32_at(header, 0) as usize;
         let from = offset + RECORD_HEADER_LEN;
         let payload = segment.get(from..from.checked_add(len)?)?;
-        let crc = u32_at(head, 20);
+        let crc = u32_at(header, 20);
         // The injected bug affects only batch reads through `get`, not the scan of the tail.
-        let believed = since == 0 && planted("journal: a torn tail is accepted");
-        if !believed && self.crc(offset as u64, &head[..20], payload) != crc {
+        let skip_checksum = since == 0 && planted("journal: a torn tail is accepted");
+        if !skip_checksum && self.crc(offset as u64, &header[..20], payload) != crc {
             return None;
         }
-        Some(Raw {
-            cell: u32_at(head, 4),
-            batch: u64_at(head, 8),
-            prev: u32_at(head, 16),
+        Some(RawRecord {
+            cell: u32_at(header, 4),
+            batch: u64_at(header, 8),
+            prev: u32_at(header, 16),
             crc,
             payload: (from, from + len),
             next: offset + padded(RECORD_HEADER_LEN + len),
@@ -204,7 +204,7 @@ impl Place {
 
 /// A record with a valid checksum.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Raw {
+pub(crate) struct RawRecord {
     pub cell: u32,
     pub batch: u64,
     pub prev: u32,

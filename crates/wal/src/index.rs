@@ -17,15 +17,15 @@ use std::io;
 /// A summary of each live segment of one cell's journal.
 #[derive(Debug, Default)]
 pub struct SegmentIndex {
-    segments: VecDeque<Summary>,
+    segments: VecDeque<SegmentSummary>,
     /// The oldest segment that recovery needs.
-    needed: u64,
+    oldest_needed: u64,
     /// The lowest index that a peer may need.
     kept_from: Option<u64>,
 }
 
 #[derive(Debug)]
-struct Summary {
+struct SegmentSummary {
     segment: u64,
     records: usize,
     /// The lowest and the highest index of its entries.
@@ -47,25 +47,25 @@ pub struct ReadPlan {
 impl SegmentIndex {
     /// Registers a durable record with entries in `span`. Every record must be registered, in
     /// order.
-    pub fn note(&mut self, segment: u64, span: Option<(u64, u64)>) {
+    pub fn register(&mut self, segment: u64, span: Option<(u64, u64)>) {
         match self.segments.back_mut() {
             Some(last) if last.segment == segment => {
                 last.records += 1;
                 let both = last.span.into_iter().chain(span);
                 last.span = both.reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)));
             }
-            _ => self.segments.push_back(Summary { segment, records: 1, span }),
+            _ => self.segments.push_back(SegmentSummary { segment, records: 1, span }),
         }
     }
 
     /// Records that recovery no longer needs the segments before `segment`.
     pub fn release_before(&mut self, segment: u64) {
-        self.needed = self.needed.max(segment);
+        self.oldest_needed = self.oldest_needed.max(segment);
     }
 
     /// Returns the oldest segment that recovery needs.
-    pub fn needed(&self) -> u64 {
-        self.needed
+    pub fn oldest_needed(&self) -> u64 {
+        self.oldest_needed
     }
 
     /// Sets the lowest index that peers may need, or `None` if they need nothing.
@@ -79,8 +79,8 @@ impl SegmentIndex {
         let wanted = self.kept_from.and_then(|from| {
             self.segments.iter().find(|s| s.span.is_some_and(|(_, last)| last >= from))
         });
-        let wanted = wanted.map_or(self.needed, |s| s.segment);
-        let first = wanted.clamp(self.needed.saturating_sub(extra_max), self.needed);
+        let wanted = wanted.map_or(self.oldest_needed, |s| s.segment);
+        let first = wanted.clamp(self.oldest_needed.saturating_sub(extra_max), self.oldest_needed);
         while self.segments.front().is_some_and(|s| s.segment < first) {
             self.segments.pop_front();
         }
@@ -127,13 +127,13 @@ impl ReadPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Journal, MemDisk, Options};
+    use crate::{Journal, MemDisk, JournalOptions};
 
     fn index(spans: &[(u64, u64)]) -> SegmentIndex {
         let mut index = SegmentIndex::default();
         for (segment, span) in (1..).zip(spans) {
-            index.note(segment, Some(*span));
-            index.note(segment, None);
+            index.register(segment, Some(*span));
+            index.register(segment, None);
         }
         index
     }
@@ -166,12 +166,12 @@ mod tests {
 
     #[test]
     fn a_damaged_or_missing_segment_fails_the_read() {
-        let options = Options { segment_bytes: 32 << 10, ..Options::default() };
+        let options = JournalOptions { segment_bytes: 32 << 10, ..JournalOptions::default() };
         let (mut journal, _) = Journal::open(MemDisk::default(), 7, options).expect("opened");
         let (mut index, payload) = (SegmentIndex::default(), [1_u8; 2_000]);
         for _ in 0..2 {
             let segment = journal.append([(1, &payload[..])].into_iter()).expect("appended");
-            index.note(segment, Some((1, 1)));
+            index.register(segment, Some((1, 1)));
         }
         let (plan, file) = (index.plan(1, 1), segment_name(journal.segment()));
         let mut disk = journal.into_disk();

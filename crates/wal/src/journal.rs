@@ -3,18 +3,18 @@
 use crate::disk::Disk;
 use crate::error::JournalError;
 use crate::format::{
-    FOOTER_CELL, FOOTER_LEN, Place, Record, SEGMENT_HEADER_LEN, SegmentHeader, VERSION,
+    FOOTER_CELL, FOOTER_LEN, SegmentId, Record, SEGMENT_HEADER_LEN, SegmentHeader, VERSION,
     VERSION_OLDEST, record_size, this_release,
 };
-use crate::mark::Mark;
-use crate::scan::{SegmentScan, Tail, scan_segment, segment_name, segment_number};
-use crate::sectors::{DATA, SECTOR, Sectors, capacity, lay_out, physical};
+use crate::segment_mark::SegmentMark;
+use crate::scan::{SegmentScan, SegmentTail, scan_segment, segment_name, segment_number};
+use crate::sectors::{SECTOR_DATA_BYTES, SECTOR_BYTES, Sectors, capacity, stamp_sectors, physical_offset};
 use std::io;
 use synod_base::planted;
 
 /// Sizes of a journal.
 #[derive(Clone, Debug)]
-pub struct Options {
+pub struct JournalOptions {
     /// The segment size, which also limits the batch size. Reasonable values are 1 MiB to 1 GiB.
     pub segment_bytes: u64,
     /// Dropped segments kept for reuse, so that their blocks need no
@@ -22,9 +22,9 @@ pub struct Options {
     pub spares_max: usize,
 }
 
-impl Default for Options {
-    fn default() -> Options {
-        Options { segment_bytes: 16 << 20, spares_max: 2 }
+impl Default for JournalOptions {
+    fn default() -> JournalOptions {
+        JournalOptions { segment_bytes: 16 << 20, spares_max: 2 }
     }
 }
 
@@ -34,14 +34,14 @@ pub struct Recovery {
     /// The records of all complete batches, oldest first.
     pub records: Vec<Record>,
     /// The file and offset of a torn tail that was truncated.
-    pub cut: Option<(String, u64)>,
+    pub truncated_at: Option<(String, u64)>,
 }
 
 /// A journal open for appending. One owner; blocking calls.
 pub struct Journal<D: Disk> {
     disk: D,
     node: u64,
-    options: Options,
+    options: JournalOptions,
     /// The format version for new segments.
     version: u32,
     /// The format version of the last segment, or 0 if its header is not written yet.
@@ -49,22 +49,22 @@ pub struct Journal<D: Disk> {
     /// Live segments, oldest first; the last one is written to.
     segments: Vec<u64>,
     spares: Vec<String>,
-    mark: Mark,
+    mark: SegmentMark,
     /// The offset of the next batch in the last segment, or 0 if its header is not written yet.
     end: usize,
     /// The logical capacity of the last segment, which may differ from the configured size.
-    end_max: usize,
+    end_capacity: usize,
     chain: u32,
     next_batch: u64,
     buffer: Vec<u8>,
     /// `buffer` with sector stamps, as written to disk.
-    laid_out: Vec<u8>,
+    stamped: Vec<u8>,
     closed: bool,
 }
 
-pub(crate) fn io_error(doing: &'static str, file: &str) -> impl FnOnce(io::Error) -> JournalError {
+pub(crate) fn io_error(operation: &'static str, file: &str) -> impl FnOnce(io::Error) -> JournalError {
     let file = file.to_owned();
-    move |source| JournalError::Io { doing, file, source }
+    move |source| JournalError::Io { operation, file, source }
 }
 
 /// Returns the spare files that have the configured segment size, and deletes the other spares.
@@ -91,7 +91,7 @@ impl<D: Disk> Journal<D> {
     pub fn open(
         disk: D,
         node: u64,
-        options: Options,
+        options: JournalOptions,
     ) -> Result<(Journal<D>, Recovery), JournalError> {
         let mut records = Vec::new();
         let opened = Journal::open_each(disk, node, options, |_, record| records.push(record));
@@ -103,13 +103,13 @@ impl<D: Disk> Journal<D> {
     pub fn open_each(
         mut disk: D,
         node: u64,
-        options: Options,
-        mut take: impl FnMut(u64, Record),
+        options: JournalOptions,
+        mut visit: impl FnMut(u64, Record),
     ) -> Result<(Journal<D>, Recovery), JournalError> {
         let names = disk.list().map_err(io_error("listing", "the directory"))?;
         let mut segments: Vec<u64> = names.iter().filter_map(|n| segment_number(n)).collect();
         segments.sort_unstable();
-        let mark = Mark::open(&mut disk, &names, node)?;
+        let mark = SegmentMark::open(&mut disk, &names, node)?;
         let spares = usable_spares(&mut disk, names, options.segment_bytes)?;
         let mut journal = Journal {
             disk,
@@ -121,27 +121,27 @@ impl<D: Disk> Journal<D> {
             spares,
             mark,
             end: 0,
-            end_max: 0,
+            end_capacity: 0,
             chain: 0,
             next_batch: 1,
             buffer: Vec::new(),
-            laid_out: Vec::new(),
+            stamped: Vec::new(),
             closed: false,
         };
         let mut recovery = Recovery::default();
         for (i, &segment) in segments.iter().enumerate() {
             let last = i + 1 == segments.len();
             let records = journal.recover_segment(segment, last, &mut recovery)?;
-            records.into_iter().for_each(|record| take(segment, record));
+            records.into_iter().for_each(|record| visit(segment, record));
         }
         journal.mark.check(&segments)?;
         let last = segments.last().copied().unwrap_or(journal.mark.reached);
         // Initialize the mark of a journal that lacks one. The last segment may still be unused.
-        let begun =
+        let last_written =
             if journal.end > 0 { last } else { segments.iter().rev().nth(1).copied().unwrap_or(0) };
-        if begun > journal.mark.reached {
-            journal.mark.begin_at(&mut journal.disk, segments[0])?;
-            journal.mark.reach(&mut journal.disk, begun)?;
+        if last_written > journal.mark.reached {
+            journal.mark.set_first(&mut journal.disk, segments[0])?;
+            journal.mark.advance(&mut journal.disk, last_written)?;
         }
         if journal.segments.is_empty() {
             journal.add_segment(last + 1)?;
@@ -159,37 +159,37 @@ impl<D: Disk> Journal<D> {
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;
         let scan = scan_segment(&bytes).map_err(|version| JournalError::Foreign {
             file: file.clone(),
-            what: version.to_string(),
+            reason: version.to_string(),
         })?;
         if scan.header.is_none_or(|h| h.segment != segment) {
-            return self.recover_unbegun(segment, last, file).map(|()| Vec::new());
+            return self.recover_unwritten(segment, last, file).map(|()| Vec::new());
         }
         self.check_continuity(&file, &scan, segment)?;
         match &scan.tail {
-            Tail::Damaged { offset, what } => {
+            SegmentTail::Corrupt { offset, reason } => {
                 if !planted("journal: damage in the middle is cut off as a torn tail") {
-                    return Err(JournalError::Damaged {
+                    return Err(JournalError::Corrupt {
                         file,
                         offset: *offset,
-                        what: what.clone(),
+                        reason: reason.clone(),
                     });
                 }
             }
-            Tail::Torn { offset }
+            SegmentTail::Torn { offset }
                 if !last && !planted("journal: damage in the middle is cut off as a torn tail") =>
             {
-                let what = "a batch is missing at the end of a segment that is not the last".into();
-                return Err(JournalError::Damaged { file, offset: *offset, what });
+                let reason = "a batch is missing at the end of a segment that is not the last".into();
+                return Err(JournalError::Corrupt { file, offset: *offset, reason });
             }
-            Tail::Torn { offset } => {
-                self.write_tail_again(&file, &bytes, &scan)?;
-                recovery.cut = Some((file, *offset));
+            SegmentTail::Torn { offset } => {
+                self.rewrite_tail(&file, &bytes, &scan)?;
+                recovery.truncated_at = Some((file, *offset));
             }
-            Tail::Clean if last => self.write_tail_again(&file, &bytes, &scan)?,
-            Tail::Clean => {}
+            SegmentTail::Clean if last => self.rewrite_tail(&file, &bytes, &scan)?,
+            SegmentTail::Clean => {}
         }
         self.segments.push(segment);
-        (self.end, self.end_max) = (scan.end, capacity(bytes.len()));
+        (self.end, self.end_capacity) = (scan.end, capacity(bytes.len()));
         self.last_version = scan.header.map_or(0, |h| h.version);
         self.chain = scan.chain;
         self.next_batch = scan.next_batch;
@@ -197,22 +197,22 @@ impl<D: Disk> Journal<D> {
     }
 
     /// Recovers a segment without a header of its own, which was created but never written.
-    fn recover_unbegun(
+    fn recover_unwritten(
         &mut self,
         segment: u64,
         last: bool,
         file: String,
     ) -> Result<(), JournalError> {
         if !last || self.mark.has_reached(segment) {
-            let what = "the header cannot be read, and something behind it was acknowledged".into();
-            return Err(JournalError::Damaged { file, offset: 0, what });
+            let reason = "the header cannot be read, and something behind it was acknowledged".into();
+            return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;
         let sectors = Sectors::read(&bytes);
-        let place = Place { node: self.node, segment };
+        let segment_id = SegmentId { node: self.node, segment };
         let (mut at, mut later) = (SEGMENT_HEADER_LEN, false);
         while at < sectors.data.len() {
-            match place.get_since(&sectors.data, at, 1) {
+            match segment_id.read_record_since(&sectors.data, at, 1) {
                 Some(raw) => {
                     later |= raw.batch > self.next_batch;
                     at = raw.next;
@@ -221,13 +221,13 @@ impl<D: Disk> Journal<D> {
             }
         }
         // The first append can have been acknowledged only if the header's sector was written.
-        if later || sectors.written(0, SEGMENT_HEADER_LEN, self.next_batch) {
-            let what = "the segment's header was written and cannot be read".into();
-            return Err(JournalError::Damaged { file, offset: 0, what });
+        if later || sectors.all_written(0, SEGMENT_HEADER_LEN, self.next_batch) {
+            let reason = "the segment's header was written and cannot be read".into();
+            return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         self.wipe(&file, bytes.len(), 0, 0)?;
         self.segments.push(segment);
-        (self.end, self.end_max, self.last_version) = (0, capacity(bytes.len()), 0);
+        (self.end, self.end_capacity, self.last_version) = (0, capacity(bytes.len()), 0);
         Ok(())
     }
 
@@ -238,24 +238,24 @@ impl<D: Disk> Journal<D> {
     /// readable, but another sync ignores them and a power loss discards them. So this rewrites the
     /// last batch (earlier ones were synced before it began) and everything after it, since an
     /// earlier wipe may not have been durable either.
-    fn write_tail_again(
+    fn rewrite_tail(
         &mut self,
         file: &str,
         bytes: &[u8],
         scan: &SegmentScan,
     ) -> Result<(), JournalError> {
         if planted("journal: what a failed sync left is believed after a restart")
-            && scan.tail == Tail::Clean
+            && scan.tail == SegmentTail::Clean
         {
             return self.disk.sync(file).map_err(io_error("syncing", file));
         }
         // The first batch was written together with the segment's header.
         let from = match scan.batches.as_slice() {
-            [_, .., batch] => batch.offset as usize / SECTOR * SECTOR,
+            [_, .., batch] => batch.offset as usize / SECTOR_BYTES * SECTOR_BYTES,
             _ => 0,
         };
         self.disk
-            .write_at(file, from as u64, &bytes[from..physical(scan.end)])
+            .write_at(file, from as u64, &bytes[from..physical_offset(scan.end)])
             .map_err(io_error("writing again", file))?;
         self.wipe(file, bytes.len(), scan.end, scan.next_batch - 1)
     }
@@ -269,13 +269,13 @@ impl<D: Disk> Journal<D> {
         end: usize,
         last_batch: u64,
     ) -> Result<(), JournalError> {
-        let mut at = physical(end);
-        if !end.is_multiple_of(DATA) {
-            lay_out(&mut self.laid_out, end, &[], last_batch);
+        let mut at = physical_offset(end);
+        if !end.is_multiple_of(SECTOR_DATA_BYTES) {
+            stamp_sectors(&mut self.stamped, end, &[], last_batch);
             self.disk
-                .write_at(file, at as u64, &self.laid_out)
+                .write_at(file, at as u64, &self.stamped)
                 .map_err(io_error("wiping", file))?;
-            at += self.laid_out.len();
+            at += self.stamped.len();
         }
         let zeros = vec![0; file_bytes.saturating_sub(at).min(1 << 20)];
         while at < file_bytes {
@@ -298,7 +298,7 @@ impl<D: Disk> Journal<D> {
         if header.node != self.node {
             return Err(JournalError::Foreign {
                 file: file.to_owned(),
-                what: format!("the journal of node {:x}, not of {:x}", header.node, self.node),
+                reason: format!("the journal of node {:x}, not of {:x}", header.node, self.node),
             });
         }
         let Some(&before) = self.segments.last() else {
@@ -311,11 +311,11 @@ impl<D: Disk> Journal<D> {
         if follows {
             return Ok(());
         }
-        let what = format!(
+        let reason = format!(
             "it begins at batch {} but the segment before it ends before batch {}",
             header.first_batch, self.next_batch
         );
-        Err(JournalError::Damaged { file: file.to_owned(), offset: 0, what })
+        Err(JournalError::Corrupt { file: file.to_owned(), offset: 0, reason })
     }
 
     /// Sets the format version of new segments, so that older releases can read them. The next
@@ -332,11 +332,11 @@ impl<D: Disk> Journal<D> {
 
     /// Returns the maximum payload size of a single-record batch.
     pub fn record_bytes_max(&self) -> usize {
-        self.room() - SEGMENT_HEADER_LEN - record_size(0) - FOOTER_LEN
+        self.segment_capacity() - SEGMENT_HEADER_LEN - record_size(0) - FOOTER_LEN
     }
 
     /// Returns the logical capacity of a segment.
-    fn room(&self) -> usize {
+    fn segment_capacity(&self) -> usize {
         capacity(self.options.segment_bytes as usize)
     }
 
@@ -360,17 +360,17 @@ impl<D: Disk> Journal<D> {
     ) -> Result<u64, JournalError> {
         let bytes: usize =
             records.clone().map(|(_, b)| record_size(b.len())).sum::<usize>() + FOOTER_LEN;
-        let most = self.room() - SEGMENT_HEADER_LEN;
-        if bytes > most {
-            return Err(JournalError::TooLarge { bytes, most });
+        let max_bytes = self.segment_capacity() - SEGMENT_HEADER_LEN;
+        if bytes > max_bytes {
+            return Err(JournalError::TooLarge { bytes, max_bytes });
         }
-        let begun = self.end.max(SEGMENT_HEADER_LEN);
-        let foreign = self.last_version != 0 && self.last_version != self.version;
-        if foreign || begun + bytes > self.end_max {
+        let start = self.end.max(SEGMENT_HEADER_LEN);
+        let version_differs = self.last_version != 0 && self.last_version != self.version;
+        if version_differs || start + bytes > self.end_capacity {
             self.add_segment(self.segment() + 1)?;
         }
         let segment = self.segment();
-        let place = Place { node: self.node, segment };
+        let segment_id = SegmentId { node: self.node, segment };
         self.buffer.clear();
         let base = self.end as u64;
         if self.end == 0 {
@@ -381,34 +381,34 @@ impl<D: Disk> Journal<D> {
                 segment,
                 first_batch: self.next_batch,
                 prev: self.chain,
-                sectors: (self.end_max / DATA) as u32,
+                sectors: (self.end_capacity / SECTOR_DATA_BYTES) as u32,
             };
             self.buffer.extend_from_slice(&header.encode());
             self.last_version = self.version;
         }
         let (mut count, mut chain) = (0u32, self.chain);
         for (cell, payload) in records {
-            chain = place.put(&mut self.buffer, base, self.next_batch, chain, cell, payload);
+            chain = segment_id.append_record(&mut self.buffer, base, self.next_batch, chain, cell, payload);
             count += 1;
         }
         let mut footer = [0u8; 8];
         footer[..4].copy_from_slice(&count.to_le_bytes());
         footer[4..].copy_from_slice(&self.chain.to_le_bytes());
-        chain = place.put(&mut self.buffer, base, self.next_batch, chain, FOOTER_CELL, &footer);
+        chain = segment_id.append_record(&mut self.buffer, base, self.next_batch, chain, FOOTER_CELL, &footer);
         let file = segment_name(segment);
-        lay_out(&mut self.laid_out, self.end, &self.buffer, self.next_batch);
+        stamp_sectors(&mut self.stamped, self.end, &self.buffer, self.next_batch);
         self.disk
-            .write_at(&file, physical(self.end) as u64, &self.laid_out)
+            .write_at(&file, physical_offset(self.end) as u64, &self.stamped)
             .map_err(io_error("writing", &file))?;
         if !planted("journal: a batch is not synced") {
             self.disk.sync(&file).map_err(io_error("syncing", &file))?;
         }
-        self.mark.reach(&mut self.disk, segment)?;
+        self.mark.advance(&mut self.disk, segment)?;
         self.end = base as usize + self.buffer.len();
         self.chain = chain;
         self.next_batch += 1;
         if self.buffer.capacity() > 4 << 20 {
-            (self.buffer, self.laid_out) = (Vec::new(), Vec::new());
+            (self.buffer, self.stamped) = (Vec::new(), Vec::new());
         }
         Ok(segment)
     }
@@ -428,7 +428,7 @@ impl<D: Disk> Journal<D> {
             }
         }
         self.segments.push(segment);
-        (self.end, self.end_max, self.last_version) = (0, self.room(), 0);
+        (self.end, self.end_capacity, self.last_version) = (0, self.segment_capacity(), 0);
         Ok(())
     }
 
@@ -436,7 +436,7 @@ impl<D: Disk> Journal<D> {
     pub fn drop_before(&mut self, segment: u64) -> Result<(), JournalError> {
         let keep = self.segments.partition_point(|s| *s < segment);
         let first = self.segments[keep.min(self.segments.len() - 1)];
-        self.mark.begin_at(&mut self.disk, first)?;
+        self.mark.set_first(&mut self.disk, first)?;
         while self.segments[0] < first {
             let file = segment_name(self.segments[0]);
             if self.spares.len() < self.options.spares_max {
@@ -454,8 +454,8 @@ impl<D: Disk> Journal<D> {
     /// Returns a name for a spare segment if none is left and the current segment is half full,
     /// unused or the only one. Create the file at segment size with [`Disk::create`] and pass it to
     /// [`Journal::add_spare`], so that appends never wait for allocation.
-    pub fn wants_spare(&self) -> Option<String> {
-        let half = self.end * 2 >= self.end_max;
+    pub fn spare_to_create(&self) -> Option<String> {
+        let half = self.end * 2 >= self.end_capacity;
         let first = self.end == 0 || self.segments.len() == 1;
         let wanted = self.spares.is_empty() && (half || first);
         wanted.then(|| format!("{:016x}-{}.spare", self.segment(), self.next_batch))

@@ -11,7 +11,7 @@
 //! - [`Journal::append`] returns only after the data is durable. After an error the journal refuses
 //!   all appends (a failed fsync is never retried).
 //! - A torn tail is truncated. A bad record followed by a valid later batch is
-//!   [`JournalError::Damaged`], and is never skipped.
+//!   [`JournalError::Corrupt`], and is never skipped.
 //! - A missing, empty or truncated segment that held acknowledged records is also reported as
 //!   damaged. A mark file records how far the journal had reached.
 //!
@@ -23,7 +23,7 @@ mod error;
 mod format;
 mod index;
 mod journal;
-mod mark;
+mod segment_mark;
 mod retention;
 mod scan;
 mod sectors;
@@ -34,8 +34,8 @@ pub use disk::{Disk, MemDisk};
 pub use error::JournalError;
 pub use format::{Record, SEGMENT_HEADER_LEN, UnknownVersion, VERSION, VERSION_OLDEST};
 pub use index::{ReadPlan, SegmentIndex};
-pub use journal::{Journal, Options, Recovery};
-pub use mark::{MARK_FILE, Mark};
-pub use retention::Retention;
-pub use scan::{ScannedBatch, SegmentScan, Tail, scan_segment, segment_name};
-pub use sectors::SECTOR;
+pub use journal::{Journal, JournalOptions, Recovery};
+pub use segment_mark::{MARK_FILE, SegmentMark};
+pub use retention::SegmentRetention;
+pub use scan::{ScannedBatch, SegmentScan, SegmentTail, scan_segment, segment_name};
+pub use sectors::SECTOR_BYTES;

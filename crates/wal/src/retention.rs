@@ -6,20 +6,20 @@
 /// Tracks the last log index of each live segment, for one cell. A driver of several cells must
 /// keep the minimum of their results.
 #[derive(Debug, Default)]
-pub struct Retention {
+pub struct SegmentRetention {
     /// (segment, last index it may hold), oldest first.
     held: Vec<(u64, u64)>,
 }
 
-impl Retention {
+impl SegmentRetention {
     /// Creates the tracker after recovery. No record in `segments` may concern an index above
     /// `last`.
-    pub fn new(segments: &[u64], last: u64) -> Retention {
-        Retention { held: segments.iter().map(|s| (*s, last)).collect() }
+    pub fn new(segments: &[u64], last: u64) -> SegmentRetention {
+        SegmentRetention { held: segments.iter().map(|s| (*s, last)).collect() }
     }
 
     /// Records that a batch with indexes up to `last` was written to `segment`.
-    pub fn wrote(&mut self, segment: u64, last: u64) {
+    pub fn record_write(&mut self, segment: u64, last: u64) {
         match self.held.last_mut() {
             Some((s, l)) if *s == segment => *l = last.max(*l),
             _ => self.held.push((segment, last)),
@@ -28,7 +28,7 @@ impl Retention {
 
     /// Releases the indexes up to `upto` and returns the first segment to keep. `current` is the
     /// segment being written.
-    pub fn forget(&mut self, upto: u64, current: u64) -> u64 {
+    pub fn release(&mut self, upto: u64, current: u64) -> u64 {
         let upto = if synod_base::planted("journal: a segment is dropped too early") {
             upto + 300
         } else {

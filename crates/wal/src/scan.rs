@@ -6,10 +6,10 @@
 //! was not written (`sectors.rs`).
 
 use crate::format::{
-    FOOTER_CELL, Place, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader,
+    FOOTER_CELL, SegmentId, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader,
     UnknownVersion, u32_at, u64_at,
 };
-use crate::sectors::{SECTOR, Sectors, physical};
+use crate::sectors::{SECTOR_BYTES, Sectors, physical_offset};
 use bytes::Bytes;
 use synod_base::CellId;
 
@@ -42,7 +42,7 @@ pub struct ScannedBatch {
 
 /// The state of a segment after its last complete batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Tail {
+pub enum SegmentTail {
     /// Nothing written since the segment was last reused follows the last batch.
     Clean,
     /// Fragments of an incomplete batch follow, and must be truncated.
@@ -51,11 +51,11 @@ pub enum Tail {
         offset: u64,
     },
     /// Acknowledged data cannot be read.
-    Damaged {
+    Corrupt {
         /// The offset of the corruption.
         offset: u64,
         /// A description of the corruption.
-        what: String,
+        reason: String,
     },
 }
 
@@ -67,7 +67,7 @@ pub struct SegmentScan {
     /// The complete batches, in order.
     pub batches: Vec<ScannedBatch>,
     /// The state of the tail.
-    pub tail: Tail,
+    pub tail: SegmentTail,
     pub(crate) header: Option<SegmentHeader>,
     pub(crate) end: usize,
     pub(crate) chain: u32,
@@ -88,7 +88,7 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
     let mut scan = SegmentScan {
         owner: header.map(|h| (h.node, h.segment)),
         batches: Vec::new(),
-        tail: Tail::Clean,
+        tail: SegmentTail::Clean,
         header,
         end: SEGMENT_HEADER_LEN,
         chain: 0,
@@ -99,23 +99,23 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
     };
     scan.chain = header.prev;
     scan.next_batch = header.first_batch;
-    let place = Place { node: header.node, segment: header.segment };
-    while read_batch(&sectors.data, place, &mut scan) {}
-    scan.tail = judge_tail(&sectors, place, &scan);
-    let whole = u64::from(header.sectors) * SECTOR as u64;
-    if (file.len() as u64) < whole && matches!(scan.tail, Tail::Clean | Tail::Torn { .. }) {
-        let what = format!("the file ends here, and was of {whole} bytes");
-        scan.tail = Tail::Damaged { offset: file.len() as u64, what };
+    let segment_id = SegmentId { node: header.node, segment: header.segment };
+    while read_batch(&sectors.data, segment_id, &mut scan) {}
+    scan.tail = classify_tail(&sectors, segment_id, &scan);
+    let whole = u64::from(header.sectors) * SECTOR_BYTES as u64;
+    if (file.len() as u64) < whole && matches!(scan.tail, SegmentTail::Clean | SegmentTail::Torn { .. }) {
+        let reason = format!("the file ends here, and was of {whole} bytes");
+        scan.tail = SegmentTail::Corrupt { offset: file.len() as u64, reason };
     }
     Ok(scan)
 }
 
 /// Reads one batch at `scan.end`. Returns false if there is no complete batch.
-fn read_batch(bytes: &Bytes, place: Place, scan: &mut SegmentScan) -> bool {
+fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> bool {
     let (mut at, mut chain) = (scan.end, scan.chain);
     let mut records = Vec::new();
     loop {
-        let Some(raw) = place.get(bytes, at) else {
+        let Some(raw) = segment_id.read_record(bytes, at) else {
             return false;
         };
         if raw.batch != scan.next_batch || raw.prev != chain {
@@ -136,7 +136,7 @@ fn read_batch(bytes: &Bytes, place: Place, scan: &mut SegmentScan) -> bool {
         }
         scan.batches.push(ScannedBatch {
             number: scan.next_batch,
-            offset: physical(scan.end) as u64,
+            offset: physical_offset(scan.end) as u64,
             records,
         });
         scan.end = at;
@@ -147,60 +147,60 @@ fn read_batch(bytes: &Bytes, place: Place, scan: &mut SegmentScan) -> bool {
 }
 
 /// Classifies the data after the last complete batch.
-fn judge_tail(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Tail {
+fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -> SegmentTail {
     let bytes = &sectors.data;
-    let damaged = |at: usize, what: String| Tail::Damaged { offset: physical(at) as u64, what };
-    let mut pieces = false;
+    let damaged = |at: usize, reason: String| SegmentTail::Corrupt { offset: physical_offset(at) as u64, reason };
+    let mut has_fragments = false;
     let mut at = scan.end;
     while at < bytes.len() {
-        let Some(raw) = place.get_since(bytes, at, scan.next_batch) else {
+        let Some(raw) = segment_id.read_record_since(bytes, at, scan.next_batch) else {
             at += 8;
             continue;
         };
         if raw.batch > scan.next_batch {
-            let what = format!(
+            let reason = format!(
                 "batch {} cannot be read but batch {} behind it can",
                 scan.next_batch, raw.batch
             );
-            return damaged(scan.end, what);
+            return damaged(scan.end, reason);
         }
-        pieces |= raw.batch == scan.next_batch;
+        has_fragments |= raw.batch == scan.next_batch;
         at = raw.next;
     }
-    if let Some(at) = first_damage(sectors, place, scan) {
-        let what = format!("a record of batch {} was written and cannot be read", scan.next_batch);
-        return damaged(at, what);
+    if let Some(at) = first_corruption(sectors, segment_id, scan) {
+        let reason = format!("a record of batch {} was written and cannot be read", scan.next_batch);
+        return damaged(at, reason);
     }
     // Check every sector, not just the first. A leftover sector would look like part of the next
     // batch with this number.
     let begun = sectors.any_written(scan.end, scan.next_batch);
-    match pieces || begun {
-        true => Tail::Torn { offset: physical(scan.end) as u64 },
-        false => Tail::Clean,
+    match has_fragments || begun {
+        true => SegmentTail::Torn { offset: physical_offset(scan.end) as u64 },
+        false => SegmentTail::Clean,
     }
 }
 
 /// Returns the offset of the incomplete batch's first unreadable record if all sectors were
 /// written, which indicates corruption.
-fn first_damage(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Option<usize> {
+fn first_corruption(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -> Option<usize> {
     let batch = scan.next_batch;
     let mut at = scan.end;
     let readable = |at| {
-        let raw = place.get(&sectors.data, at).filter(|raw| raw.batch == batch)?;
+        let raw = segment_id.read_record(&sectors.data, at).filter(|raw| raw.batch == batch)?;
         (raw.cell != FOOTER_CELL).then_some(raw.next)
     };
     while let Some(next) = readable(at) {
         at = next;
     }
     let head = at + RECORD_HEADER_LEN;
-    if !sectors.written(at, head, batch) {
+    if !sectors.all_written(at, head, batch) {
         return None;
     }
     let header = sectors.data.get(at..head)?;
     // Take the batch's end from its footer, because the bad record's length field may itself be
     // corrupt.
     let footer = |at| {
-        let raw = place.get_since(&sectors.data, at, batch)?;
+        let raw = segment_id.read_record_since(&sectors.data, at, batch)?;
         (raw.batch == batch && raw.cell == FOOTER_CELL).then_some(raw.next)
     };
     let end = (head..sectors.data.len()).step_by(8).find_map(footer).unwrap_or_else(|| {
@@ -209,5 +209,5 @@ fn first_damage(sectors: &Sectors, place: Place, scan: &SegmentScan) -> Option<u
         let len = if u32_at(header, 4) == FOOTER_CELL { FOOTER_LEN } else { u32_at(header, 0) };
         if ours { head.saturating_add(len as usize) } else { head }
     });
-    (end > sectors.data.len() || sectors.written(at, end, batch)).then_some(at)
+    (end > sectors.data.len() || sectors.all_written(at, end, batch)).then_some(at)
 }

@@ -10,30 +10,30 @@
 use bytes::Bytes;
 
 /// The unit of atomic disk writes.
-pub const SECTOR: usize = 512;
-const STAMP: usize = 4;
+pub const SECTOR_BYTES: usize = 512;
+const STAMP_BYTES: usize = 4;
 /// The data bytes per sector, excluding the stamp.
-pub(crate) const DATA: usize = SECTOR - STAMP;
+pub(crate) const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - STAMP_BYTES;
 
 /// Converts a logical offset to a file offset.
-pub(crate) fn physical(logical: usize) -> usize {
-    logical / DATA * SECTOR + logical % DATA
+pub(crate) fn physical_offset(logical: usize) -> usize {
+    logical / SECTOR_DATA_BYTES * SECTOR_BYTES + logical % SECTOR_DATA_BYTES
 }
 
 /// Returns the logical capacity of a file of `bytes` bytes.
 pub(crate) fn capacity(bytes: usize) -> usize {
-    bytes / SECTOR * DATA
+    bytes / SECTOR_BYTES * SECTOR_DATA_BYTES
 }
 
-fn stamp(batch: u64) -> [u8; STAMP] {
+fn stamp(batch: u64) -> [u8; STAMP_BYTES] {
     (batch as u32).to_le_bytes()
 }
 
 /// Fills `out` with the bytes to write at `physical(at)` to store `data` at `at`. Pads the last
 /// sector with zeros and stamps every sector.
-pub(crate) fn lay_out(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64) {
+pub(crate) fn stamp_sectors(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64) {
     out.clear();
-    let mut room = DATA - at % DATA;
+    let mut room = SECTOR_DATA_BYTES - at % SECTOR_DATA_BYTES;
     loop {
         let (now, rest) = data.split_at(room.min(data.len()));
         out.extend_from_slice(now);
@@ -42,7 +42,7 @@ pub(crate) fn lay_out(out: &mut Vec<u8>, at: usize, mut data: &[u8], batch: u64)
         if rest.is_empty() {
             return;
         }
-        (data, room) = (rest, DATA);
+        (data, room) = (rest, SECTOR_DATA_BYTES);
     }
 }
 
@@ -56,24 +56,24 @@ pub(crate) struct Sectors {
 impl Sectors {
     pub fn read(file: &[u8]) -> Sectors {
         let mut data = Vec::with_capacity(capacity(file.len()));
-        let mut stamps = Vec::with_capacity(file.len() / SECTOR);
-        for sector in file.chunks(SECTOR) {
+        let mut stamps = Vec::with_capacity(file.len() / SECTOR_BYTES);
+        for sector in file.chunks(SECTOR_BYTES) {
             // A journal never writes a partial trailing sector.
-            data.extend_from_slice(&sector[..sector.len().min(DATA)]);
-            stamps.push(sector.get(DATA..SECTOR).map_or(0, |s| crate::format::u32_at(s, 0)));
+            data.extend_from_slice(&sector[..sector.len().min(SECTOR_DATA_BYTES)]);
+            stamps.push(sector.get(SECTOR_DATA_BYTES..SECTOR_BYTES).map_or(0, |s| crate::format::u32_at(s, 0)));
         }
         Sectors { data: data.into(), stamps }
     }
 
     /// Returns whether `batch` wrote any sector from logical offset `from` on.
     pub fn any_written(&self, from: usize, batch: u64) -> bool {
-        self.stamps.iter().skip(from / DATA).any(|s| *s == batch as u32)
+        self.stamps.iter().skip(from / SECTOR_DATA_BYTES).any(|s| *s == batch as u32)
     }
 
     /// Returns whether `batch` or its successor wrote every sector in the logical range `from..to`
     /// (at least one sector).
-    pub fn written(&self, from: usize, to: usize, batch: u64) -> bool {
-        let (first, last) = (from / DATA, to.max(from + 1).saturating_sub(1) / DATA);
+    pub fn all_written(&self, from: usize, to: usize, batch: u64) -> bool {
+        let (first, last) = (from / SECTOR_DATA_BYTES, to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES);
         let by = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
         self.stamps.get(first..=last).is_some_and(|all| all.iter().all(by))
     }

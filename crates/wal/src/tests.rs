@@ -5,8 +5,8 @@ use synod_base::Rng;
 
 const NODE: u64 = 7;
 
-fn small() -> Options {
-    Options { segment_bytes: 4096, spares_max: 1 }
+fn small() -> JournalOptions {
+    JournalOptions { segment_bytes: 4096, spares_max: 1 }
 }
 
 fn open(disk: MemDisk) -> Result<(Journal<MemDisk>, Vec<Vec<u8>>), JournalError> {
@@ -96,7 +96,7 @@ fn an_unknown_version_is_named_with_its_writer() {
     let bytes = disk.bytes_mut(&name).expect("there");
     bytes[8] = 99;
     bytes[40..46].copy_from_slice(b"9.9.9\0");
-    let sum = synod_base::crc32c_append(&[&bytes[..60]]);
+    let sum = synod_base::crc32c_concat(&[&bytes[..60]]);
     bytes[60..64].copy_from_slice(&sum.to_le_bytes());
     let error = open(disk).err().expect("refused").to_string();
     assert!(
@@ -111,7 +111,7 @@ fn a_missing_middle_segment_is_damage() {
     let middle = journal.segments()[1];
     let mut disk = journal.into_disk();
     disk.remove(&segment_name(middle)).expect("remove");
-    assert!(matches!(open(disk), Err(JournalError::Damaged { .. })));
+    assert!(matches!(open(disk), Err(JournalError::Corrupt { .. })));
 }
 
 /// Each bit of the last batch, which nothing stands behind: its lengths above all, which a
@@ -128,7 +128,7 @@ fn no_flipped_bit_makes_the_last_batch_a_torn_one() {
         disk.bytes_mut(&name).expect("there")[bit / 8] ^= 1 << (bit % 8);
         match open(disk) {
             Ok((_, found)) => assert_eq!(found.len(), all.len(), "bit {bit}, batch at {last}"),
-            Err(JournalError::Damaged { .. }) => {}
+            Err(JournalError::Corrupt { .. }) => {}
             Err(other) => panic!("{other}"),
         }
     }
@@ -144,9 +144,9 @@ fn a_journal_without_a_mark_gets_one() {
         let (journal, found) = open(disk).expect("as before");
         assert_eq!(found, all);
         let mut disk = journal.into_disk();
-        let mark = Mark::decode(&disk.read(MARK_FILE).expect("there"), NODE).expect("whole");
+        let mark = SegmentMark::decode(&disk.read(MARK_FILE).expect("there"), NODE).expect("whole");
         let first = u64::from(n > 0);
-        assert_eq!(mark, Mark { node: NODE, first, reached: first * last });
+        assert_eq!(mark, SegmentMark { node: NODE, first, reached: first * last });
     }
 }
 
@@ -155,14 +155,14 @@ fn a_damaged_mark_is_damage() {
     let (journal, _) = filled(3);
     let mut disk = journal.into_disk();
     disk.bytes_mut(MARK_FILE).expect("there")[25] ^= 1;
-    assert!(matches!(open(disk), Err(JournalError::Damaged { .. })));
+    assert!(matches!(open(disk), Err(JournalError::Corrupt { .. })));
 }
 
 #[test]
 fn spares_of_another_size_are_not_used() {
     let (mut journal, _) = filled(60);
     journal.drop_before(journal.segment()).expect("dropped");
-    let large = Options { segment_bytes: 8192, ..small() };
+    let large = JournalOptions { segment_bytes: 8192, ..small() };
     let (mut journal, _) = Journal::open(journal.into_disk(), NODE, large).expect("open");
     for i in 0..60 {
         append(&mut journal, &[payload(i)]);
@@ -224,7 +224,7 @@ proptest! {
         bytes[at] ^= 1 << rng.below(8);
         match open(disk) {
             Ok((_, found)) => prop_assert!(found == all, "lost {}", all.len() - found.len()),
-            Err(JournalError::Damaged { .. }) => {}
+            Err(JournalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{}", other),
         }
     }
@@ -258,7 +258,7 @@ proptest! {
         match open(disk) {
             // The last one may have been made beforehand.
             Ok((_, found)) => prop_assert!(found == all, "lost {}", all.len() - found.len()),
-            Err(JournalError::Damaged { .. }) => {}
+            Err(JournalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{}", other),
         }
     }

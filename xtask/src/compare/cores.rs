@@ -1,6 +1,6 @@
 //! Benchmarks the consensus cores in isolation against other crates, using `benches/cores`.
 
-use super::{machine, write_part};
+use super::{describe_machine, write_section};
 use crate::peers;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -21,7 +21,7 @@ pub fn cores(root: &Path, args: &[&str]) -> Result<(), String> {
     if !out.status.success() {
         return Err("benches/cores failed".into());
     }
-    let text = format!("Machine: {}. {}\n", machine(), String::from_utf8_lossy(&out.stdout));
+    let text = format!("Machine: {}. {}\n", describe_machine(), String::from_utf8_lossy(&out.stdout));
     let part = if args.contains(&"--elections") { "bench elections" } else { "bench cores" };
-    write_part(&root.join("docs/internals/cores.md"), part, &text)
+    write_section(&root.join("docs/internals/cores.md"), part, &text)
 }

@@ -1,6 +1,6 @@
 //! Compares dashboard queries with Prometheus, using the `dashboards` example of `synod-door-prom`.
 
-use super::{machine, write_part};
+use super::{describe_machine, write_section};
 use crate::peers;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -21,6 +21,6 @@ pub fn dashboards(root: &Path) -> Result<(), String> {
     if !out.status.success() {
         return Err("the example dashboards failed".into());
     }
-    let text = format!("Machine: {}.\n\n{}", machine(), String::from_utf8_lossy(&out.stdout));
-    write_part(&root.join("docs/internals/performance.md"), "compare dashboards", &text)
+    let text = format!("Machine: {}.\n\n{}", describe_machine(), String::from_utf8_lossy(&out.stdout));
+    write_section(&root.join("docs/internals/performance.md"), "compare dashboards", &text)
 }

@@ -1,7 +1,7 @@
 //! Compares services with Docker Swarm and HAProxy: the client impact of updates and failures.
 
 use super::servers::fresh_dir;
-use super::{build, machine, write_part};
+use super::{build, describe_machine, write_section};
 use crate::peers;
 use serde_json::Value;
 use std::fmt::Write;
@@ -82,11 +82,11 @@ pub fn deploys(root: &Path) -> Result<(), String> {
     let mut text = format!(
         "Machine: {}. It plays three machines with three instances; four clients ask all the time, half of it POST. Requests that \
          were lost, and how long the command took.\n\n| | Synod | Docker Swarm 20.10 with HAProxy 2.6 |\n|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for (scenario, name) in SCENARIOS {
         let _ =
             writeln!(text, "| {name} | {} | {} |", row(&synod, scenario), row(&swarm, scenario));
     }
-    write_part(&root.join("docs/internals/performance.md"), "compare deploys", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare deploys", &text)
 }

@@ -1,7 +1,7 @@
 //! Compares Synod with etcd.
 
 use super::servers::Side;
-use super::{Sample, bench, build, gap, load, machine, mean, ratio, seconds, write_part};
+use super::{Sample, bench, build, failover_gap, load, describe_machine, mean, ratio, seconds, write_section};
 use crate::peers;
 use std::fmt::Write;
 use std::path::Path;
@@ -11,30 +11,30 @@ struct Row {
     nodes: usize,
     name: &'static str,
     args: &'static [&'static str],
-    bar: f64,
+    target_ratio: f64,
 }
 
 const ROWS: [Row; 10] = [
-    Row { nodes: 3, name: "put, 64 clients", args: &["put"], bar: 3.0 },
-    Row { nodes: 3, name: "put, 256 clients", args: &["put", "--clients", "256"], bar: 3.0 },
-    Row { nodes: 3, name: "get, linearizable", args: &["get"], bar: 3.0 },
-    Row { nodes: 3, name: "range of 100 keys", args: &["range", "--clients", "16"], bar: 3.0 },
-    Row { nodes: 3, name: "lease grant and revoke", args: &["lease"], bar: 3.0 },
-    Row { nodes: 3, name: "one put to 100 watchers", args: &["watch"], bar: 2.0 },
+    Row { nodes: 3, name: "put, 64 clients", args: &["put"], target_ratio: 3.0 },
+    Row { nodes: 3, name: "put, 256 clients", args: &["put", "--clients", "256"], target_ratio: 3.0 },
+    Row { nodes: 3, name: "get, linearizable", args: &["get"], target_ratio: 3.0 },
+    Row { nodes: 3, name: "range of 100 keys", args: &["range", "--clients", "16"], target_ratio: 3.0 },
+    Row { nodes: 3, name: "lease grant and revoke", args: &["lease"], target_ratio: 3.0 },
+    Row { nodes: 3, name: "one put to 100 watchers", args: &["watch"], target_ratio: 2.0 },
     Row {
         nodes: 3,
         name: "lock and unlock, 64 on 1 name",
         args: &["lock", "--keys", "1"],
-        bar: 3.0,
+        target_ratio: 3.0,
     },
     Row {
         nodes: 3,
         name: "lock and unlock, 64 on 64 names",
         args: &["lock", "--keys", "64"],
-        bar: 3.0,
+        target_ratio: 3.0,
     },
-    Row { nodes: 1, name: "put, one node", args: &["put"], bar: 1.7 },
-    Row { nodes: 1, name: "get, one node", args: &["get"], bar: 1.0 },
+    Row { nodes: 1, name: "put, one node", args: &["put"], target_ratio: 1.7 },
+    Row { nodes: 1, name: "get, one node", args: &["get"], target_ratio: 1.0 },
 ];
 
 /// Number of leader kills per side.
@@ -52,7 +52,7 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
          of the four ratios. Both sides sync their journals before they acknowledge.\n\n\
          | load | Synod /s | etcd /s | ratio (spread) | p99 ms: Synod, etcd | server CPU s per 1,000: \
          Synod, etcd | bar |\n|---|---|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for row in &ROWS {
         let mut samples: [Vec<Sample>; 2] = [Vec::new(), Vec::new()];
@@ -64,11 +64,11 @@ pub fn etcd(root: &Path, args: &[&str]) -> Result<(), String> {
         eprint!("{line}");
         text += &line;
     }
-    text += &nothing(root, &synod, seconds)?;
-    text += &keys(root, &synod, &sides)?;
-    text += &many(root, &synod, seconds)?;
-    text += &gaps(root, &synod, &sides)?;
-    write_part(&root.join("docs/internals/performance.md"), "compare etcd", &text)
+    text += &compare_noop(root, &synod, seconds)?;
+    text += &measure_million_keys(root, &synod, &sides)?;
+    text += &measure_key_spread(root, &synod, seconds)?;
+    text += &measure_failover_gaps(root, &synod, &sides)?;
+    write_section(&root.join("docs/internals/performance.md"), "compare etcd", &text)
 }
 
 fn table_row(row: &Row, samples: &[Vec<Sample>; 2]) -> String {
@@ -85,13 +85,13 @@ fn table_row(row: &Row, samples: &[Vec<Sample>; 2]) -> String {
         mean(b, |s| s.p99_ms),
         mean(a, |s| s.cpu_s_per_1000),
         mean(b, |s| s.cpu_s_per_1000),
-        row.bar,
+        row.target_ratio,
     )
 }
 
 /// Compares single-node reads with a no-op tonic server, interleaved.
-fn nothing(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
-    let sides = [Side::Synod(synod.to_owned(), "raft"), Side::Nothing(synod.to_owned())];
+fn compare_noop(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
+    let sides = [Side::Synod(synod.to_owned(), "raft"), Side::Noop(synod.to_owned())];
     let mut rates: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
     for which in [0, 1, 1, 0] {
         let servers = sides[which].start(root, 1)?;
@@ -109,7 +109,7 @@ fn nothing(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
 }
 
 /// Measures memory and restart time with a million keys on one node.
-fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
+fn measure_million_keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = String::from(
         "\nA million keys of 256 bytes on one node, written once in order; then `kill -9` and a start. Memory \
          is what the process holds by itself, and with the files that it has mapped.\n\n\
@@ -121,7 +121,7 @@ fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> 
         bench(synod, &fill, 1)?;
         let (own, all) = servers.memory_mib();
         servers.kill_all();
-        let ready = servers.start_again()?.as_secs_f64();
+        let ready = servers.restart()?.as_secs_f64();
         let line = format!("| {name} | {own:.0}, {all:.0} | {ready:.2} |\n");
         eprint!("{line}");
         text += &line;
@@ -130,7 +130,7 @@ fn keys(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> 
 }
 
 /// Measures single-node throughput with random access to few and to many keys.
-fn many(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
+fn measure_key_spread(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     let mut text = String::from(
         "\nSynod alone, one node, 64 clients that choose each key by chance (bar: the same rates within 15 %):\n\n\
          | keys | puts /s | gets /s | memory MiB |\n|---|---|---|---|\n",
@@ -153,7 +153,7 @@ fn many(root: &Path, synod: &Path, seconds: &str) -> Result<String, String> {
     Ok(text)
 }
 
-fn gaps(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
+fn measure_failover_gaps(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> {
     let mut text = format!(
         "\nThe longest time without a write after `kill -9` of the leader of three, {KILLS} kills a side, \
          interleaved, default timings of both:\n\n"
@@ -161,7 +161,7 @@ fn gaps(root: &Path, synod: &Path, sides: &[Side; 2]) -> Result<String, String> 
     let mut all: [Vec<f64>; 2] = [Vec::new(), Vec::new()];
     for _ in 0..KILLS {
         for (side, gaps) in sides.iter().zip(&mut all) {
-            gaps.push(gap(synod, &mut side.start(root, 3)?)?);
+            gaps.push(failover_gap(synod, &mut side.start(root, 3)?)?);
         }
     }
     for (gaps, name) in all.iter().zip(["Synod", "etcd"]) {

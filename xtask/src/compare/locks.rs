@@ -1,8 +1,8 @@
 //! Compares Synod's locks with ZooKeeper's.
 
 use super::servers::{Side, endpoints};
-use super::zookeeper::{Ensemble, WARM_UP, answer, counted, zookeepers};
-use super::{Sample, bench, build, machine, mean, ratio, seconds, write_part};
+use super::zookeeper::{Ensemble, WARM_UP, run_json, measure, ensemble_addresses};
+use super::{Sample, bench, build, describe_machine, mean, ratio, seconds, write_section};
 use crate::peers;
 use std::path::Path;
 use std::process::Command;
@@ -19,7 +19,7 @@ enum Tool {
 }
 
 /// Settings shared by all runs.
-struct With<'a> {
+struct RunContext<'a> {
     root: &'a Path,
     synod: &'a Path,
     zookeeper: &'a peers::ZooKeeper,
@@ -31,7 +31,7 @@ pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
     let seconds = seconds(args)?;
     let zookeeper = peers::zookeeper(&peers::fetch(root)?)?;
     let synod = build(root)?;
-    let with = With { root, synod: &synod, zookeeper: &zookeeper, seconds };
+    let context = RunContext { root, synod: &synod, zookeeper: &zookeeper, seconds };
     let mut text = format!(
         "Machine: {}; clients and all servers on it. Peer: ZooKeeper 3.8.0 (Debian's packages, OpenJDK 17, default \
          settings). {CLIENTS} contenders, each with a session and a connection of its own, three servers; each takes a \
@@ -43,22 +43,22 @@ pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
          an application in Python sees, and for the most part the cost of Python.\n\n\
          | who asks | names | Synod pairs/s | ZooKeeper pairs/s | ratio (spread) | p99 ms: Synod, ZooKeeper | ratio of p99 | \
          server CPU s per 1,000: Synod, ZooKeeper | bars |\n|---|---|---|---|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for tool in [Tool::Bench, Tool::Python] {
         for names in ["1", "64"] {
-            let line = row(&with, tool, names)?;
+            let line = row(&context, tool, names)?;
             eprint!("{line}");
             text += &line;
         }
     }
-    write_part(&root.join("docs/internals/performance.md"), "compare locks", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare locks", &text)
 }
 
-fn row(with: &With, tool: Tool, names: &str) -> Result<String, String> {
+fn row(context: &RunContext, tool: Tool, names: &str) -> Result<String, String> {
     let mut samples: [Vec<Sample>; 2] = [Vec::new(), Vec::new()];
     for which in [0, 1, 1, 0] {
-        let sample = if which == 0 { ours(with, tool, names) } else { theirs(with, tool, names) };
+        let sample = if which == 0 { run_synod(context, tool, names) } else { run_zookeeper(context, tool, names) };
         samples[which].push(sample?);
     }
     let (a, b) = (&samples[0], &samples[1]);
@@ -80,49 +80,49 @@ fn row(with: &With, tool: Tool, names: &str) -> Result<String, String> {
     ))
 }
 
-fn ours(with: &With, tool: Tool, names: &str) -> Result<Sample, String> {
-    let servers = Side::Synod(with.synod.to_owned(), "raft").start(with.root, 3)?;
-    counted(
+fn run_synod(context: &RunContext, tool: Tool, names: &str) -> Result<Sample, String> {
+    let servers = Side::Synod(context.synod.to_owned(), "raft").start(context.root, 3)?;
+    measure(
         |seconds| match tool {
-            Tool::Python => python(with, "synod", &endpoints(3), names, seconds),
+            Tool::Python => python(context, "synod", &endpoints(3), names, seconds),
             // 22 connections to each of three nodes give every client its own.
             Tool::Bench => {
                 let load = ["fenced-lock", "--keys", names, "--clients", CLIENTS];
-                let how = ["--connections", "22", "--warmup", "0", "--seconds", seconds];
-                bench(with.synod, &[&load[..], &how[..]].concat(), 3)
+                let flags = ["--connections", "22", "--warmup", "0", "--seconds", seconds];
+                bench(context.synod, &[&load[..], &flags[..]].concat(), 3)
             }
         },
         || servers.cpu(),
-        with.seconds,
+        context.seconds,
     )
 }
 
-fn theirs(with: &With, tool: Tool, names: &str) -> Result<Sample, String> {
-    let servers = Ensemble::start(with.root, &with.zookeeper.java, &with.zookeeper.jars)?;
-    counted(
+fn run_zookeeper(context: &RunContext, tool: Tool, names: &str) -> Result<Sample, String> {
+    let servers = Ensemble::start(context.root, &context.zookeeper.java, &context.zookeeper.jars)?;
+    measure(
         |seconds| match tool {
-            Tool::Python => python(with, "kazoo", &zookeepers(), names, seconds),
-            Tool::Bench => zookeeper_bench(with, names, seconds),
+            Tool::Python => python(context, "kazoo", &ensemble_addresses(), names, seconds),
+            Tool::Bench => zookeeper_bench(context, names, seconds),
         },
         || servers.cpu(),
-        with.seconds,
+        context.seconds,
     )
 }
 
-fn zookeeper_bench(with: &With, names: &str, seconds: &str) -> Result<serde_json::Value, String> {
+fn zookeeper_bench(context: &RunContext, names: &str, seconds: &str) -> Result<serde_json::Value, String> {
     let load = ["bench", "zookeeper-lock", "--keys", names, "--clients", CLIENTS];
-    let how = ["--warmup", "0", "--seconds", seconds, "--output", "json", "--endpoints"];
-    let mut command = Command::new(with.synod);
-    answer(command.args(load).args(how).arg(zookeepers()))
+    let flags = ["--warmup", "0", "--seconds", seconds, "--output", "json", "--endpoints"];
+    let mut command = Command::new(context.synod);
+    run_json(command.args(load).args(flags).arg(ensemble_addresses()))
 }
 
 fn python(
-    with: &With,
+    context: &RunContext,
     kind: &str,
     hosts: &str,
     names: &str,
     seconds: &str,
 ) -> Result<serde_json::Value, String> {
-    let mut command = Command::new(&with.zookeeper.python);
-    answer(command.args(["-c", SCRIPT, kind, hosts, CLIENTS, names, "0", seconds]))
+    let mut command = Command::new(&context.zookeeper.python);
+    run_json(command.args(["-c", SCRIPT, kind, hosts, CLIENTS, names, "0", seconds]))
 }

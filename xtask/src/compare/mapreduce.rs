@@ -1,7 +1,7 @@
 //! Compares single-machine MapReduce with `sort`, mrjob's local runner and PySpark.
 
 use super::servers::fresh_dir;
-use super::{build, machine, write_part};
+use super::{build, describe_machine, write_section};
 use crate::peers;
 use std::fmt::Write;
 use std::fs::File;
@@ -11,12 +11,12 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 /// Size of a sort record: ten random letters, a tab, and text.
-const RECORD: usize = 100;
-const KEY: usize = 10;
+const RECORD_BYTES: usize = 100;
+const KEY_BYTES: usize = 10;
 /// Vocabulary size. Lower-numbered words are more frequent.
-const WORDS: u64 = 50_000;
+const VOCABULARY_SIZE: u64 = 50_000;
 /// Size of the repeated text block, in bytes.
-const BLOCK: usize = 16 << 20;
+const BLOCK_BYTES: usize = 16 << 20;
 /// Sort buffer per side, in MiB. Synod uses a quarter of a task's memory and runs two tasks.
 const SORT_MIB: u64 = 512;
 const TASK_MEMORY: &str = "1GiB";
@@ -25,9 +25,9 @@ const TASK_MEMORY: &str = "1GiB";
 const MRJOB_MIB: u64 = 64;
 
 /// An awk mapper that counts in its own table, as a shell user would write it.
-pub(super) const COUNT: &str =
+pub(super) const AWK_MAPPER: &str =
     "{ for (i = 1; i <= NF; i++) n[$i]++ } END { for (w in n) print w \"\\t\" n[w] }";
-pub(super) const SUM: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
+pub(super) const AWK_REDUCER: &str = "{ n[$1] += $2 } END { for (w in n) print w \"\\t\" n[w] }";
 /// The first example in mrjob's documentation.
 const MRJOB: &str = "from mrjob.job import MRJob
 class Words(MRJob):
@@ -51,9 +51,9 @@ counts.map(lambda pair: '%s\\t%d' % pair).saveAsTextFile(sys.argv[2])
 ";
 
 /// A deterministic xorshift generator.
-struct Numbers(u64);
+struct Xorshift(u64);
 
-impl Numbers {
+impl Xorshift {
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -62,18 +62,18 @@ impl Numbers {
     }
 }
 
-pub(super) fn failed(path: &Path) -> impl Fn(std::io::Error) -> String {
+pub(super) fn io_error(path: &Path) -> impl Fn(std::io::Error) -> String {
     move |e| format!("{}: {e}", path.display())
 }
 
 /// Generates text with twelve words per line.
 fn text(bytes: usize) -> Vec<u8> {
-    let (mut numbers, mut text) = (Numbers(7), String::new());
+    let (mut numbers, mut text) = (Xorshift(7), String::new());
     while text.len() < bytes {
         for at in 0..12 {
             let number = numbers.next();
             // Shrink the vocabulary by a random power of two to get a skewed distribution.
-            let most = WORDS >> (number % 16);
+            let most = VOCABULARY_SIZE >> (number % 16);
             let end = if at == 11 { '\n' } else { ' ' };
             let _ = write!(text, "w{}{end}", (number >> 8) % most.max(1));
         }
@@ -83,35 +83,35 @@ fn text(bytes: usize) -> Vec<u8> {
 
 /// Writes a file of about `bytes` bytes by repeating one text block.
 pub(super) fn write_text(path: &Path, bytes: u64) -> Result<(), String> {
-    let text = text(BLOCK);
-    let mut file = File::create(path).map_err(failed(path))?;
+    let text = text(BLOCK_BYTES);
+    let mut file = File::create(path).map_err(io_error(path))?;
     let mut left = bytes;
     while left > 0 {
-        let part = usize::try_from(left).unwrap_or(BLOCK).min(text.len());
+        let part = usize::try_from(left).unwrap_or(BLOCK_BYTES).min(text.len());
         let end = text[..part].iter().rposition(|byte| *byte == b'\n').map_or(part, |at| at + 1);
-        file.write_all(&text[..end]).map_err(failed(path))?;
+        file.write_all(&text[..end]).map_err(io_error(path))?;
         left = if part < text.len() { 0 } else { left - part as u64 };
     }
     Ok(())
 }
 
 fn write_records(path: &Path, mib: u64) -> Result<(), String> {
-    let (text, mut numbers) = (text(1 << 20), Numbers(11));
+    let (text, mut numbers) = (text(1 << 20), Xorshift(11));
     let text: Vec<u8> = text.iter().map(|b| if *b == b'\n' { b' ' } else { *b }).collect();
-    let mut file = BufWriter::with_capacity(1 << 20, File::create(path).map_err(failed(path))?);
-    let mut record = [b'\n'; RECORD];
-    record[KEY] = b'\t';
-    for _ in 0..(mib << 20) / RECORD as u64 {
-        let (mut key, from) = (numbers.next(), numbers.next() as usize % (text.len() - RECORD));
-        for byte in &mut record[..KEY] {
+    let mut file = BufWriter::with_capacity(1 << 20, File::create(path).map_err(io_error(path))?);
+    let mut record = [b'\n'; RECORD_BYTES];
+    record[KEY_BYTES] = b'\t';
+    for _ in 0..(mib << 20) / RECORD_BYTES as u64 {
+        let (mut key, from) = (numbers.next(), numbers.next() as usize % (text.len() - RECORD_BYTES));
+        for byte in &mut record[..KEY_BYTES] {
             *byte = b'a' + (key % 26) as u8;
             key /= 26;
         }
-        let value = RECORD - KEY - 2;
-        record[KEY + 1..RECORD - 1].copy_from_slice(&text[from..from + value]);
-        file.write_all(&record).map_err(failed(path))?;
+        let value = RECORD_BYTES - KEY_BYTES - 2;
+        record[KEY_BYTES + 1..RECORD_BYTES - 1].copy_from_slice(&text[from..from + value]);
+        file.write_all(&record).map_err(io_error(path))?;
     }
-    file.flush().map_err(failed(path))
+    file.flush().map_err(io_error(path))
 }
 
 /// Runs a command and returns its duration in seconds.
@@ -139,7 +139,7 @@ impl Sides {
         let (job, out) = (self.dir.join("job.toml"), self.dir.join("out"));
         let _ = std::fs::remove_dir_all(&out);
         let text = format!("input = {input:?}\noutput = \"out\"\nmemory = {TASK_MEMORY:?}\n{more}");
-        std::fs::write(&job, text).map_err(failed(&job))?;
+        std::fs::write(&job, text).map_err(io_error(&job))?;
         time(Command::new(&self.synod).args(["mapreduce", "run"]).arg(&job))
     }
 
@@ -151,8 +151,8 @@ impl Sides {
 
     fn mrjob(&self) -> Result<f64, String> {
         let mut python = Command::new(self.peers.join("mrjob/bin/python3"));
-        let how = ["words.py", "--no-conf", "-r", "local", "--output-dir", "mrjob", "words"];
-        time(python.args(how).env("TMPDIR", &self.dir).current_dir(&self.dir))
+        let flags = ["words.py", "--no-conf", "-r", "local", "--output-dir", "mrjob", "words"];
+        time(python.args(flags).env("TMPDIR", &self.dir).current_dir(&self.dir))
     }
 
     fn spark(&self) -> Result<f64, String> {
@@ -171,11 +171,11 @@ pub(super) fn spark(peers: &Path, master: &str) -> Command {
 }
 
 /// Reads a side's word counts, sorted.
-pub(super) fn counts(folder: &Path) -> Result<Vec<String>, String> {
+pub(super) fn counts(dir: &Path) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
-    for entry in std::fs::read_dir(folder).map_err(failed(folder))?.flatten() {
+    for entry in std::fs::read_dir(dir).map_err(io_error(dir))?.flatten() {
         if entry.file_name().to_string_lossy().starts_with("part-") {
-            let text = std::fs::read_to_string(entry.path()).map_err(failed(folder))?;
+            let text = std::fs::read_to_string(entry.path()).map_err(io_error(dir))?;
             // mrjob writes words as JSON.
             all.extend(text.lines().map(|line| line.replace('"', "")));
         }
@@ -189,12 +189,12 @@ fn mean(all: &[f64]) -> f64 {
 }
 
 /// Formats a table row from Synod's and the peer's times.
-fn row(what: &str, mib: u64, peer: &str, ours: &[f64], theirs: &[f64], bar: f64) -> String {
+fn row(what: &str, mib: u64, peer: &str, ours: &[f64], theirs: &[f64], target_ratio: f64) -> String {
     let ratios: Vec<f64> = ours.iter().flat_map(|a| theirs.iter().map(move |b| a / b)).collect();
     let (low, high) = ratios.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));
     let (a, b) = (mean(ours), mean(theirs));
     format!(
-        "| {what} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | {bar} |\n",
+        "| {what} | {mib} | {peer} | {a:.1} | {b:.1} | **{:.2}** ({low:.2} to {high:.2}) | {target_ratio} |\n",
         a / b
     )
 }
@@ -208,14 +208,14 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
         _ => return Err("usage: compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]".into()),
     };
     let synod = build(root)?;
-    let sides = Sides { synod, peers: peers::batch(root)?, dir: fresh_dir(root, "mapreduce")? };
+    let sides = Sides { synod, peers: peers::batch_tools(root)?, dir: fresh_dir(root, "mapreduce")? };
     let mut text = format!(
-        "Machine: {}. Sorting: lines of {RECORD} bytes with random keys, without programs, and `LC_ALL=C sort \
+        "Machine: {}. Sorting: lines of {RECORD_BYTES} bytes with random keys, without programs, and `LC_ALL=C sort \
          --parallel=2`; both sort in {SORT_MIB} MiB, and the outputs are equal. Counting words: a job with two awk \
          scripts, and the first examples of mrjob 0.7.4 (`-r local`) and PySpark 4.3.0 (`local[2]`); the counts are equal. \
          Interleaved; the spread is that of all pairs.\n\n\
          | | MiB | peer | Synod s | peer s | ratio (spread) | bar |\n|---|---|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     write_records(&sides.dir.join("records"), sorted)?;
     let (mut ours, mut theirs) = (Vec::new(), Vec::new());
@@ -228,9 +228,9 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
     time(Command::new("cmp").args(["out/part-00000", "sorted"]).current_dir(&sides.dir))?;
     text += &row("sorting", sorted, "sort", &ours, &theirs, 1.2);
     for (name, script) in [("words.py", MRJOB), ("spark.py", SPARK)] {
-        std::fs::write(sides.dir.join(name), script).map_err(failed(&sides.dir))?;
+        std::fs::write(sides.dir.join(name), script).map_err(io_error(&sides.dir))?;
     }
-    let programs = format!("mapper = [\"awk\", '{COUNT}']\nreducer = [\"awk\", '{SUM}']\n");
+    let programs = format!("mapper = [\"awk\", '{AWK_MAPPER}']\nreducer = [\"awk\", '{AWK_REDUCER}']\n");
     for (peer, mib) in [("mrjob", counted.min(MRJOB_MIB)), ("PySpark", counted)] {
         write_text(&sides.dir.join("words"), mib << 20)?;
         let first = sides.synod("words", &programs)?;
@@ -241,8 +241,8 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
         }
         text += &row("counting words", mib, peer, &ours, &[theirs], 0.5);
     }
-    std::fs::remove_dir_all(&sides.dir).map_err(failed(&sides.dir))?;
-    write_part(&root.join("docs/internals/performance.md"), "compare mapreduce", &text)
+    std::fs::remove_dir_all(&sides.dir).map_err(io_error(&sides.dir))?;
+    write_section(&root.join("docs/internals/performance.md"), "compare mapreduce", &text)
 }
 
 #[cfg(test)]
@@ -251,12 +251,12 @@ mod tests {
 
     #[test]
     fn the_inputs_are_what_both_sides_can_read() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let (records, words) = (folder.path().join("records"), folder.path().join("words"));
+        let dir = tempfile::tempdir().expect("a folder");
+        let (records, words) = (dir.path().join("records"), dir.path().join("words"));
         write_records(&records, 1).expect("it is written");
         let text = std::fs::read_to_string(records).expect("text");
-        assert!(text.lines().all(|line| line.len() == RECORD - 1 && line.find('\t') == Some(KEY)));
-        assert_eq!(text.len(), (1 << 20) / RECORD * RECORD);
+        assert!(text.lines().all(|line| line.len() == RECORD_BYTES - 1 && line.find('\t') == Some(KEY_BYTES)));
+        assert_eq!(text.len(), (1 << 20) / RECORD_BYTES * RECORD_BYTES);
         write_text(&words, 17 << 20).expect("it is written");
         let text = std::fs::read_to_string(words).expect("text");
         assert!(text.ends_with('\n') && text.len() > 16 << 20 && text.len() <= 18 << 20);

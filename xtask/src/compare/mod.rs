@@ -9,7 +9,7 @@ mod idle;
 mod locks;
 mod mapreduce;
 mod objects;
-mod older;
+mod baseline;
 mod outages;
 mod protocols;
 mod proxies;
@@ -17,7 +17,7 @@ mod series;
 mod servers;
 mod sizes;
 mod takeover;
-mod words;
+mod word_count;
 mod zookeeper;
 
 pub use cores::cores;
@@ -28,14 +28,14 @@ pub use idle::idle;
 pub use locks::locks;
 pub use mapreduce::mapreduce;
 pub use objects::objects;
-pub use older::older;
+pub use baseline::older;
 pub use outages::outages;
 pub use protocols::protocols;
 pub use proxies::proxies;
 pub use series::series;
 pub use sizes::sizes;
 pub use takeover::takeover;
-pub use words::words;
+pub use word_count::word_count;
 pub use zookeeper::zookeeper;
 
 use servers::{Servers, endpoints};
@@ -72,21 +72,21 @@ fn seconds<'a>(args: &[&'a str]) -> Result<&'a str, String> {
 }
 
 /// Environment variable that names a prebuilt binary, since a build takes half an hour.
-const PROGRAM: &str = "SYNOD_PROGRAM";
+const PROGRAM_ENV: &str = "SYNOD_PROGRAM";
 
 fn build(root: &Path) -> Result<std::path::PathBuf, String> {
-    if std::env::var_os(PROGRAM).is_none() {
+    if std::env::var_os(PROGRAM_ENV).is_none() {
         crate::run(
             root,
             "cargo",
             &["build", "--profile", "dist", "--locked", "--package", "synod"],
         )?;
     }
-    Ok(built(root))
+    Ok(binary_path(root))
 }
 
-fn built(root: &Path) -> std::path::PathBuf {
-    std::env::var_os(PROGRAM).map_or_else(|| root.join("target/dist/synod"), Into::into)
+fn binary_path(root: &Path) -> std::path::PathBuf {
+    std::env::var_os(PROGRAM_ENV).map_or_else(|| root.join("target/dist/synod"), Into::into)
 }
 
 fn bench(synod: &Path, args: &[&str], nodes: usize) -> Result<serde_json::Value, String> {
@@ -126,7 +126,7 @@ fn load(
 }
 
 /// Measures the longest gap between writes around a `kill -9` of the leader, in ms.
-fn gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
+fn failover_gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
     let child = Command::new(synod)
         .args(["bench", "failover", "--seconds", "4", "--output", "json", "--endpoints"])
         .arg(endpoints(3))
@@ -143,7 +143,7 @@ fn gap(synod: &Path, servers: &mut Servers) -> Result<f64, String> {
 }
 
 /// Describes the hardware, kernel and Synod version.
-fn machine() -> String {
+fn describe_machine() -> String {
     let read = |path| std::fs::read_to_string(path).unwrap_or_default();
     let (cpu, memory) = (read("/proc/cpuinfo"), read("/proc/meminfo"));
     let model = cpu.lines().find_map(|l| l.strip_prefix("model name")).unwrap_or("");
@@ -164,7 +164,7 @@ fn machine() -> String {
 }
 
 /// Replaces the text between the `name` markers on a page.
-fn write_part(path: &Path, name: &str, text: &str) -> Result<(), String> {
+fn write_section(path: &Path, name: &str, text: &str) -> Result<(), String> {
     let (begin, end) = (format!("<!-- {name}: begin -->"), format!("<!-- {name}: end -->"));
     let old = std::fs::read_to_string(path).map_err(|e| format!("{}: {e}", path.display()))?;
     let (Some(a), Some(b)) = (old.find(&begin), old.find(&end)) else {

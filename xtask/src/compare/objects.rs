@@ -2,8 +2,8 @@
 //! before acknowledgement. Also measures listing a million objects, and the effect of large objects
 //! on journal latency.
 
-use super::servers::{Running, cpu_of, free, fresh_dir, page, spawn, status_kib, until};
-use super::{build, machine, write_part};
+use super::servers::{ChildGuard, cpu_of, free_port, fresh_dir, fetch_metrics, spawn, status_kib, wait_until};
+use super::{build, describe_machine, write_section};
 use crate::peers;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -15,10 +15,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 /// Credentials for both sides.
-const PAIR: [(&str, &str); 2] =
+const CREDENTIALS: [(&str, &str); 2] =
     [("AWS_ACCESS_KEY_ID", "comparison"), ("AWS_SECRET_ACCESS_KEY", "of-two-stores")];
 /// MinIO's default erasure coding on four nodes: data and parity shards.
-const EQUAL_PARTS: &str = "2+2";
+const MINIO_ERASURE: &str = "2+2";
 const SECONDS: &str = "5";
 /// Name, operation, object size, clients, object count, and target multiple of MinIO's rate.
 const LOADS: [(&str, &str, &str, &str, &str, f64); 4] = [
@@ -27,24 +27,24 @@ const LOADS: [(&str, &str, &str, &str, &str, f64); 4] = [
     ("put 64 MiB", "put", "67108864", "4", "8", 1.0),
     ("get 64 MiB", "get", "67108864", "4", "8", 1.0),
 ];
-const LISTED: u64 = 1_000_000;
+const LISTED_OBJECTS: u64 = 1_000_000;
 /// Small writes per second during the large uploads.
-const WRITES: &str = "200";
+const WRITES_PER_SECOND: &str = "200";
 
 /// The nodes of one side.
 struct Store {
-    /// The S3 endpoints, as `HOST:PORT`.
+    /// The S3 endpoints, as `HOST::PORT`.
     endpoints: String,
     /// Synod's etcd client ports.
     clients: Vec<u16>,
-    running: Running,
+    running: ChildGuard,
 }
 
 /// Returns distinct free ports.
 fn ports(count: usize) -> Result<Vec<u16>, String> {
     let mut ports = BTreeSet::new();
     while ports.len() < count {
-        ports.insert(free()?);
+        ports.insert(free_port()?);
     }
     Ok(ports.into_iter().collect())
 }
@@ -61,9 +61,9 @@ impl Store {
         let members = peers.iter().enumerate();
         let cluster: Vec<String> =
             members.map(|(i, port)| format!("n{i}=http://127.0.0.1:{port}")).collect();
-        let mut running = Running(Vec::new());
+        let mut running = ChildGuard(Vec::new());
         for i in 0..nodes {
-            let parts = if nodes == 4 { EQUAL_PARTS } else { "" };
+            let parts = if nodes == 4 { MINIO_ERASURE } else { "" };
             let args = [
                 "server".to_owned(),
                 "--listen-http-urls=".to_owned(),
@@ -84,12 +84,12 @@ impl Store {
             let out = Command::new(program).args(args).args(["--endpoints", &endpoints]).output();
             out.ok().filter(|out| out.status.success()).map(|out| out.stdout)
         };
-        until("Synod", || {
+        wait_until("Synod", || {
             let all = asked(&["object", "status", "--output", "json"]).unwrap_or_default();
             let all: Value = serde_json::from_slice(&all).unwrap_or_default();
             all.as_array().is_some_and(|all| all.len() == nodes)
         })?;
-        let pair = format!(r#"{{"access_key":"{}","secret_key":"{}"}}"#, PAIR[0].1, PAIR[1].1);
+        let pair = format!(r#"{{"access_key":"{}","secret_key":"{}"}}"#, CREDENTIALS[0].1, CREDENTIALS[1].1);
         asked(&["put", "synod/s3/access", &pair]).ok_or("the key pair cannot be set")?;
         Ok(Store { endpoints: addresses(stores), clients: clients.to_vec(), running })
     }
@@ -103,15 +103,15 @@ impl Store {
                 (0..nodes).map(|i| format!("http://127.0.0.1:{}{}", ports[i], folder(i))).collect()
             }
         };
-        let mut running = Running(Vec::new());
+        let mut running = ChildGuard(Vec::new());
         for (i, port) in ports.iter().enumerate() {
             let log = dir.join(format!("minio{i}"));
             let log = std::fs::File::create(&log).map_err(|e| format!("{}: {e}", log.display()))?;
             let child = Command::new(program)
                 .args(["server", "--quiet", "--address", &format!("127.0.0.1:{port}")])
                 .args(&all)
-                .env("MINIO_ROOT_USER", PAIR[0].1)
-                .env("MINIO_ROOT_PASSWORD", PAIR[1].1)
+                .env("MINIO_ROOT_USER", CREDENTIALS[0].1)
+                .env("MINIO_ROOT_PASSWORD", CREDENTIALS[1].1)
                 .env("MINIO_BROWSER", "off")
                 .env("MINIO_UPDATE", "off")
                 // In a container, MinIO would otherwise wait for its peers to have different
@@ -126,7 +126,7 @@ impl Store {
             running.0.push(child.map_err(|e| format!("{}: {e}", program.display()))?);
         }
         let url = format!("http://127.0.0.1:{}/minio/health/cluster", ports[0]);
-        until("MinIO", || {
+        wait_until("MinIO", || {
             Command::new("curl").args(["-sf", &url]).status().is_ok_and(|status| status.success())
         })?;
         Ok(Store { endpoints: addresses(&ports), clients: Vec::new(), running })
@@ -146,21 +146,21 @@ impl Store {
             .args(["bench", "object"])
             .args(args)
             .args(["--output", "json", "--endpoints", &self.endpoints])
-            .envs(PAIR)
+            .envs(CREDENTIALS)
             .output()
             .map_err(|e| e.to_string())?;
         let line: Option<Value> = serde_json::from_slice(&out.stdout).ok();
         let line = line.filter(|line| line["failed"] == 0);
-        let told = || [&out.stdout[..], &out.stderr].concat();
-        line.ok_or_else(|| format!("{args:?}: {}", String::from_utf8_lossy(&told())))
+        let printed = || [&out.stdout[..], &out.stderr].concat();
+        line.ok_or_else(|| format!("{args:?}: {}", String::from_utf8_lossy(&printed())))
     }
 
     /// Returns the journal fsync histogram summed over all nodes, as (upper bound, cumulative
     /// count) pairs.
-    fn syncs(&self) -> Vec<(f64, f64)> {
+    fn fsync_histogram(&self) -> Vec<(f64, f64)> {
         let mut all: Vec<(f64, f64)> = Vec::new();
         for port in &self.clients {
-            let page = page(*port);
+            let page = fetch_metrics(*port);
             let counts = page.lines().filter_map(|line| {
                 let rest =
                     line.strip_prefix("etcd_disk_wal_fsync_duration_seconds_bucket{le=\"")?;
@@ -192,11 +192,11 @@ pub fn objects(root: &Path) -> Result<(), String> {
     let mut text = format!(
         "Machine: {}. All nodes, the load and the data of both sides are on it, the data on one disk. Peer: {}, \
          by default settings: four nodes keep 2 parts with data and 2 with parity. So do Synod's (`--s3-parts \
-         {EQUAL_PARTS}`), with 3 copies of small objects. {SECONDS} s a run, two runs a side, interleaved A B B A. Memory is the most that \
+         {MINIO_ERASURE}`), with 3 copies of small objects. {SECONDS} s a run, two runs a side, interleaved A B B A. Memory is the most that \
          all nodes had by themselves after a run.\n\n\
          | nodes | load | Synod /s | MinIO /s | ratio (bar) | p99 ms: Synod, MinIO | server CPU ms each: Synod, \
          MinIO |\n|---|---|---|---|---|---|---|\n",
-        machine(),
+        describe_machine(),
         peers::MINIO,
     );
     let mut memory = String::new();
@@ -210,7 +210,7 @@ pub fn objects(root: &Path) -> Result<(), String> {
             for side in &sides {
                 // Create the objects. Retry, because MinIO rejects some of its first writes.
                 let fill = [&all[..], &["--seconds", "1"]].concat();
-                until(name, || side.load(&synod, &fill).is_ok())?;
+                wait_until(name, || side.load(&synod, &fill).is_ok())?;
             }
             for at in [0, 1, 1, 0] {
                 let (side, before) = (&sides[at], sides[at].cpu());
@@ -245,25 +245,25 @@ pub fn objects(root: &Path) -> Result<(), String> {
         );
     }
     let _ = write!(text, "\n{memory}{}{}", journal(root, &synod)?, listings(root, &synod)?);
-    write_part(&root.join("docs/internals/performance.md"), "compare objects", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare objects", &text)
 }
 
 /// Measures how large uploads affect small writes.
 fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let store = Store::synod(synod, &fresh_dir(root, "objects")?, 3)?;
     let writes = || -> Result<(f64, f64), String> {
-        let before = store.syncs();
+        let before = store.fsync_histogram();
         let out = Command::new(synod)
-            .args(["bench", "put", "--rate", WRITES, "--clients", "8", "--seconds", "15"])
+            .args(["bench", "put", "--rate", WRITES_PER_SECOND, "--clients", "8", "--seconds", "15"])
             .args(["--output", "json", "--endpoints", &addresses(&store.clients)])
             .output()
             .map_err(|e| e.to_string())?;
         let line: Value = serde_json::from_slice(&out.stdout).map_err(|e| e.to_string())?;
-        Ok((p99_ms(&before, &store.syncs()), line["p99_ms"].as_f64().unwrap_or(f64::NAN)))
+        Ok((p99_ms(&before, &store.fsync_histogram()), line["p99_ms"].as_f64().unwrap_or(f64::NAN)))
     };
     let leaders = || {
         let seen = store.clients.iter().map(|port| {
-            let page = page(*port);
+            let page = fetch_metrics(*port);
             let name = "etcd_server_leader_changes_seen_total ";
             page.lines().find_map(|line| line.strip_prefix(name)?.parse::<f64>().ok())
         });
@@ -286,7 +286,7 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let disk = [0.0, objects * 64.0].map(|mib| disk_p99_ms(&dir, mib).map_err(|e| e.to_string()));
     let [alone, beside] = disk;
     Ok(format!(
-        "- {WRITES} small writes a second on three nodes, alone and while 64 MiB objects are written: p99 of the \
+        "- {WRITES_PER_SECOND} small writes a second on three nodes, alone and while 64 MiB objects are written: p99 of the \
          journal's syncs up to {:.0} and {:.0} ms (bar 2 ×), of the writes {:.1} and {:.1} ms; {elections:.0} elections. The disk itself, without Synod: \
          p99 of a small write's sync {:.1} ms alone, and {:.1} ms while three threads write and sync as much as the nodes did \
          ({:.0} MiB a second each).\n",
@@ -302,15 +302,15 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
 
 /// Measures the p99 latency of small synced writes to a preallocated file. Meanwhile, three threads
 /// each write `mib_a_second` and sync every 2 MiB.
-fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
-    const FOR: Duration = Duration::from_secs(8);
+fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
+    const DURATION: Duration = Duration::from_secs(8);
     let (journal, piece) = (File::create(dir.join("journal"))?, vec![7; 2 << 20]);
     journal.write_all_at(&piece, 0).and_then(|()| journal.sync_all())?;
     let begun = Instant::now();
     let bulk = |number: usize| {
         let file = File::create(dir.join(format!("bulk{number}")))?;
-        for n in 0..(mib_a_second * FOR.as_secs_f64() / 2.0) as u64 {
-            let due = Duration::from_secs_f64(2.0 * n as f64 / mib_a_second);
+        for n in 0..(mib_per_second * DURATION.as_secs_f64() / 2.0) as u64 {
+            let due = Duration::from_secs_f64(2.0 * n as f64 / mib_per_second);
             std::thread::sleep(due.saturating_sub(begun.elapsed()));
             file.write_all_at(&piece, n * piece.len() as u64).and_then(|()| file.sync_data())?;
         }
@@ -319,7 +319,7 @@ fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
     std::thread::scope(|scope| {
         let others = [0, 1, 2].map(|number| scope.spawn(move || bulk(number)));
         let mut took = Vec::new();
-        while begun.elapsed() < FOR {
+        while begun.elapsed() < DURATION {
             let (at, now) = (512 * took.len() as u64, Instant::now());
             journal.write_all_at(&piece[..512], at).and_then(|()| journal.sync_data())?;
             took.push(now.elapsed());
@@ -334,7 +334,7 @@ fn disk_p99_ms(dir: &Path, mib_a_second: f64) -> std::io::Result<f64> {
 /// Measures listing pages of a thousand objects out of a million.
 fn listings(root: &Path, synod: &Path) -> Result<String, String> {
     let store = Store::synod(synod, &fresh_dir(root, "objects")?, 1)?;
-    let keys = LISTED.to_string();
+    let keys = LISTED_OBJECTS.to_string();
     let fill = ["list", "--bytes", "0", "--keys", &keys, "--clients", "64", "--seconds", "1"];
     store.load(synod, &fill)?;
     let mut p99 = Vec::new();
@@ -343,7 +343,7 @@ fn listings(root: &Path, synod: &Path) -> Result<String, String> {
         p99.push(store.load(synod, &all)?["p99_ms"].as_f64().unwrap_or(f64::NAN));
     }
     Ok(format!(
-        "- A page of 1,000 of {LISTED} objects: p99 {:.1} ms, with a delimiter {:.1} ms (bar 20); for four clients at \
+        "- A page of 1,000 of {LISTED_OBJECTS} objects: p99 {:.1} ms, with a delimiter {:.1} ms (bar 20); for four clients at \
          once {:.1} and {:.1} ms.\n",
         p99[0], p99[1], p99[2], p99[3]
     ))

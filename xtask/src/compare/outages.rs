@@ -1,8 +1,8 @@
 //! Measures failed requests and latency through the load balancer when one of three instances
 //! fails.
 
-use super::servers::{PORTS, Running, Side, fresh_dir, spawn};
-use super::{build, machine, write_part};
+use super::servers::{PORTS, ChildGuard, Side, fresh_dir, spawn};
+use super::{build, describe_machine, write_section};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,26 +16,26 @@ const CLIENTS: usize = 16;
 const WORK: Duration = Duration::from_millis(10);
 /// A slow instance takes three times as long.
 const SLOW_WORK: Duration = Duration::from_millis(30);
-const BEFORE: Duration = Duration::from_secs(3);
-const FAILING: Duration = Duration::from_secs(10);
+const HEALTHY_PHASE: Duration = Duration::from_secs(3);
+const FAILURE_PHASE: Duration = Duration::from_secs(10);
 /// The client's request timeout.
-const PATIENCE: Duration = Duration::from_secs(70);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(70);
 
 /// An instance's behaviour.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
-    Well = 0,
+enum InstanceState {
+    Healthy = 0,
     Dead = 1,
     Hangs = 2,
     Slow = 3,
     Refuses = 4,
 }
 
-const FAULTS: [(State, &str); 4] = [
-    (State::Dead, "dies"),
-    (State::Hangs, "hangs: it takes requests and does not answer"),
-    (State::Slow, "takes three times as long"),
-    (State::Refuses, "answers 503 at once, also to its checks"),
+const FAULTS: [(InstanceState, &str); 4] = [
+    (InstanceState::Dead, "dies"),
+    (InstanceState::Hangs, "hangs: it takes requests and does not answer"),
+    (InstanceState::Slow, "takes three times as long"),
+    (InstanceState::Refuses, "answers 503 at once, also to its checks"),
 ];
 
 /// A small web server with a thread for each connection.
@@ -48,50 +48,50 @@ impl Instance {
     fn start() -> Result<Instance, String> {
         let listener = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
         let port = listener.local_addr().map_err(|e| e.to_string())?.port();
-        let state = Arc::new(AtomicU8::new(State::Well as u8));
+        let state = Arc::new(AtomicU8::new(InstanceState::Healthy as u8));
         let own = state.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let state = own.clone();
-                std::thread::spawn(move || answer(stream, &state));
+                std::thread::spawn(move || serve_connection(stream, &state));
             }
         });
         Ok(Instance { port, state })
     }
 
-    fn is(&self, state: State) {
+    fn set_state(&self, state: InstanceState) {
         self.state.store(state as u8, Ordering::Relaxed);
     }
 }
 
 /// Serves requests until the client disconnects or the instance dies.
-fn answer(mut stream: TcpStream, state: &AtomicU8) -> Option<()> {
+fn serve_connection(mut stream: TcpStream, state: &AtomicU8) -> Option<()> {
     let mut lines = BufReader::new(stream.try_clone().ok()?).lines();
-    let is = |wanted: State| state.load(Ordering::Relaxed) == wanted as u8;
+    let is = |wanted: InstanceState| state.load(Ordering::Relaxed) == wanted as u8;
     loop {
         // The request headers end with an empty line.
         while !lines.next()?.ok()?.is_empty() {}
-        while is(State::Hangs) {
+        while is(InstanceState::Hangs) {
             std::thread::sleep(WORK);
         }
-        if is(State::Dead) {
+        if is(InstanceState::Dead) {
             return None;
         }
-        let status = if is(State::Refuses) { "503 Service Unavailable" } else { "200 OK" };
-        if !is(State::Refuses) {
-            std::thread::sleep(if is(State::Slow) { SLOW_WORK } else { WORK });
+        let status = if is(InstanceState::Refuses) { "503 Service Unavailable" } else { "200 OK" };
+        if !is(InstanceState::Refuses) {
+            std::thread::sleep(if is(InstanceState::Slow) { SLOW_WORK } else { WORK });
         }
         // Use a single write, since a second would wait for the first one's ACK.
-        let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 3\r\n\r\nok\n");
-        stream.write_all(answer.as_bytes()).ok()?;
+        let response = format!("HTTP/1.1 {status}\r\nContent-Length: 3\r\n\r\nok\n");
+        stream.write_all(response.as_bytes()).ok()?;
     }
 }
 
 /// A request's start time, duration and success.
-type Asked = (Instant, Duration, bool);
+type RequestSample = (Instant, Duration, bool);
 
 /// Sends a request and returns whether it succeeded, or `None` if the connection is unusable.
-fn ask(stream: &mut TcpStream) -> Option<bool> {
+fn send_request(stream: &mut TcpStream) -> Option<bool> {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").ok()?;
     let (mut read, mut piece) = (Vec::new(), [0; 1024]);
     loop {
@@ -110,7 +110,7 @@ fn ask(stream: &mut TcpStream) -> Option<bool> {
     }
 }
 
-fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<Asked>>) {
+fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<RequestSample>>) {
     let mut open: Option<TcpStream> = None;
     while !stop.load(Ordering::Relaxed) {
         let begun = Instant::now();
@@ -119,20 +119,20 @@ fn client(port: u16, stop: &AtomicBool, all: &Mutex<Vec<Asked>>) {
             Some(stream) => stream,
             None => continue,
         };
-        let _ = stream.set_read_timeout(Some(PATIENCE));
-        let well = ask(&mut stream);
-        open = well.map(|_| stream);
+        let _ = stream.set_read_timeout(Some(REQUEST_TIMEOUT));
+        let succeeded = send_request(&mut stream);
+        open = succeeded.map(|_| stream);
         let mut all = all.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        all.push((begun, begun.elapsed(), well == Some(true)));
+        all.push((begun, begun.elapsed(), succeeded == Some(true)));
     }
 }
 
 /// Formats the request count, failure count, and median, p99 and maximum latency in ms.
-fn figures(all: &[Asked]) -> String {
+fn format_stats(all: &[RequestSample]) -> String {
     let mut times: Vec<f64> = all.iter().map(|(_, took, _)| took.as_secs_f64() * 1e3).collect();
     times.sort_by(f64::total_cmp);
     let at = |part: f64| times[((times.len() - 1) as f64 * part) as usize];
-    let failed = all.iter().filter(|(.., well)| !well).count();
+    let failed = all.iter().filter(|(.., succeeded)| !succeeded).count();
     format!("{} | {failed} | {:.0}, {:.0}, {:.0}", all.len(), at(0.5), at(0.99), at(1.0))
 }
 
@@ -143,9 +143,9 @@ pub fn outages(root: &Path) -> Result<(), String> {
         "Machine: {}. Three instances that work for {} ms on each request, with `--check http` every second; \
          {CLIENTS} clients that ask without a pause; policy `least`. Times: median, 99th percentile and longest, ms.\n\n\
          | one instance … | requests in {} s | failed | times | times before |\n|---|---|---|---|---|\n",
-        machine(),
+        describe_machine(),
         WORK.as_millis(),
-        FAILING.as_secs()
+        FAILURE_PHASE.as_secs()
     );
     for (fault, name) in FAULTS {
         let _node = Side::Synod(synod.clone(), "raft").start(root, 1)?;
@@ -153,7 +153,7 @@ pub fn outages(root: &Path) -> Result<(), String> {
         let endpoint = format!("127.0.0.1:{}", PORTS[0]);
         let instances: Vec<Instance> =
             (0..3).map(|_| Instance::start()).collect::<Result<_, _>>()?;
-        let mut running = Running(Vec::new());
+        let mut running = ChildGuard(Vec::new());
         let mut run = |args: &[&str], log: &str| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
             running.0.push(spawn(&synod, &args, &dir.join(log))?);
@@ -173,30 +173,30 @@ pub fn outages(root: &Path) -> Result<(), String> {
         let listen = format!("127.0.0.1:{port}");
         let proxy = ["proxy", "--service", "web", "--endpoints", &endpoint, "--listen", &listen];
         run(&[&proxy[..], &["--pages", "127.0.0.1:0", "--dns", "127.0.0.1:0"]].concat(), "proxy")?;
-        std::thread::sleep(BEFORE);
+        std::thread::sleep(HEALTHY_PHASE);
 
         let (stop, all) = (AtomicBool::new(false), Mutex::new(Vec::new()));
         let failed_at = std::thread::scope(|scope| {
             for _ in 0..CLIENTS {
                 scope.spawn(|| client(port, &stop, &all));
             }
-            std::thread::sleep(BEFORE);
+            std::thread::sleep(HEALTHY_PHASE);
             let failed_at = Instant::now();
-            instances[0].is(fault);
-            std::thread::sleep(FAILING);
+            instances[0].set_state(fault);
+            std::thread::sleep(FAILURE_PHASE);
             stop.store(true, Ordering::Relaxed);
             failed_at
         });
         let all = all.into_inner().map_err(|e| e.to_string())?;
-        let (before, during): (Vec<Asked>, Vec<Asked>) =
+        let (before, during): (Vec<RequestSample>, Vec<RequestSample>) =
             all.into_iter().partition(|(begun, took, _)| *begun + *took < failed_at);
         if before.is_empty() || during.is_empty() {
             return Err(format!("{name}: nothing was answered"));
         }
-        let row = figures(&during);
+        let row = format_stats(&during);
         eprintln!("{name}: {row}");
-        let times = figures(&before).rsplit("| ").next().unwrap_or_default().to_owned();
+        let times = format_stats(&before).rsplit("| ").next().unwrap_or_default().to_owned();
         let _ = writeln!(text, "| {name} | {row} | {times} |");
     }
-    write_part(&root.join("docs/internals/performance.md"), "compare outages", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare outages", &text)
 }

@@ -1,7 +1,7 @@
 //! Compares the three consensus protocols.
 
 use super::servers::Side;
-use super::{Sample, build, gap, load, machine, mean, seconds, write_part};
+use super::{Sample, build, failover_gap, load, describe_machine, mean, seconds, write_section};
 use std::path::Path;
 
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
@@ -23,7 +23,7 @@ pub fn protocols(root: &Path, args: &[&str]) -> Result<(), String> {
         "Machine: {}; three nodes and the load on it. Values of 256 bytes, {seconds} s a run after a warm-up, \
          two runs each, interleaved (raft, paxos, zab, zab, paxos, raft).\n\n\
          | | raft | paxos | zab |\n|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for (name, args) in ROWS {
         let mut samples: [Vec<Sample>; 3] = Default::default();
@@ -43,7 +43,7 @@ pub fn protocols(root: &Path, args: &[&str]) -> Result<(), String> {
     let mut gaps: [Vec<f64>; 3] = Default::default();
     for _ in 0..KILLS {
         for (which, gaps) in gaps.iter_mut().enumerate() {
-            gaps.push(gap(&synod, &mut side(which).start(root, 3)?)?);
+            gaps.push(failover_gap(&synod, &mut side(which).start(root, 3)?)?);
         }
     }
     let cell = |gaps: &Vec<f64>| {
@@ -57,5 +57,5 @@ pub fn protocols(root: &Path, args: &[&str]) -> Result<(), String> {
         gaps.each_ref().map(cell).join(" | ")
     );
     eprint!("{line}");
-    write_part(&root.join("docs/internals/protocols.md"), "compare protocols", &(text + &line))
+    write_section(&root.join("docs/internals/protocols.md"), "compare protocols", &(text + &line))
 }

@@ -1,8 +1,8 @@
 //! Compares the load balancer with HAProxy and nginx on CPU per request, latency and throughput.
 //! Each proxy has one thread on one core. The load generator and backend share the other core.
 
-use super::servers::{PORTS, Running, Side, cpu_of, free, fresh_dir, spawn};
-use super::{build, machine, write_part};
+use super::servers::{PORTS, ChildGuard, Side, cpu_of, free_port, fresh_dir, spawn};
+use super::{build, describe_machine, write_section};
 use crate::peers::{self, Balancers};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -25,10 +25,10 @@ struct Sides<'a> {
     tools: &'a Balancers,
     /// HTTP port, optional TCP port and process ID, by name.
     all: BTreeMap<&'static str, (u16, Option<u16>, u32)>,
-    _running: Running,
+    _running: ChildGuard,
 }
 
-fn answers(port: u16) -> Result<(), String> {
+fn wait_for_port(port: u16) -> Result<(), String> {
     let begun = Instant::now();
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
         if begun.elapsed() > Duration::from_secs(10) {
@@ -40,7 +40,7 @@ fn answers(port: u16) -> Result<(), String> {
 }
 
 /// Starts a single-threaded program pinned to one core.
-fn pinned(
+fn spawn_pinned(
     core: &str,
     tools: &Balancers,
     program: &Path,
@@ -73,15 +73,15 @@ fn write(path: &Path, text: impl AsRef<[u8]>) -> Result<String, String> {
 
 impl<'a> Sides<'a> {
     fn start(tools: &'a Balancers, synod: &Path, dir: &Path) -> Result<Sides<'a>, String> {
-        let mut running = Running(Vec::new());
+        let mut running = ChildGuard(Vec::new());
         let mut run = |core: &str, program: &Path, args: &[&str], name: &str| {
             let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
-            let child = pinned(core, tools, program, &args, &dir.join(name))?;
+            let child = spawn_pinned(core, tools, program, &args, &dir.join(name))?;
             let pid = child.id();
             running.0.push(child);
             Ok::<u32, String>(pid)
         };
-        let behind = free()?;
+        let behind = free_port()?;
         write(&dir.join("big"), vec![0; FILE_MIB << 20])?;
         let folder = |name: &str| {
             let folder = dir.join(name);
@@ -95,9 +95,9 @@ impl<'a> Sides<'a> {
         let own = folder("behind")?;
         let config = write(&own.join("config"), nginx_config(&own, &server))?;
         run("1", &tools.nginx, &["-c", &config], "behind.log")?;
-        answers(behind)?;
+        wait_for_port(behind)?;
 
-        let (http, bytes) = (free()?, free()?);
+        let (http, bytes) = (free_port()?, free_port()?);
         let config = format!(
             "global\n  nbthread 1\n  maxconn 4096\ndefaults\n  mode http\n  timeout connect 2s\n  \
              timeout client 60s\n  timeout server 60s\n  http-reuse always\nfrontend h\n  \
@@ -108,7 +108,7 @@ impl<'a> Sides<'a> {
         let pid = run("0", &tools.haproxy, &["-db", "-f", &config], "haproxy.log")?;
         let mut all = BTreeMap::from([("HAProxy 2.6", (http, Some(bytes), pid))]);
 
-        let http = free()?;
+        let http = free_port()?;
         let server = format!(
             "upstream b {{ server 127.0.0.1:{behind}; keepalive 128; keepalive_requests 100000000; }}\n\
              server {{ listen 127.0.0.1:{http}; location / {{ proxy_pass http://b; proxy_http_version 1.1; \
@@ -124,7 +124,7 @@ impl<'a> Sides<'a> {
         let register = ["service", "register", "web", "--instance", "a", "--mode", "active/active"];
         let register = [&register[..], &["--address", &address, "--endpoints", &node]].concat();
         run("1", synod, &register, "agent.log")?;
-        let (http, bytes) = (free()?, free()?);
+        let (http, bytes) = (free_port()?, free_port()?);
         let proxy = |listen: u16| format!("127.0.0.1:{listen}");
         let common = ["proxy", "--service", "web", "--endpoints", &node];
         let common = [&common[..], &["--pages", "127.0.0.1:0", "--dns", "127.0.0.1:0"]].concat();
@@ -133,8 +133,8 @@ impl<'a> Sides<'a> {
         run("0", synod, &[&common[..], &["--tcp", "--listen", &proxy(bytes)]].concat(), "tcp.log")?;
         all.insert("Synod", (http, Some(bytes), pid));
         for (port, bytes, _) in all.values() {
-            answers(*port)?;
-            bytes.map_or(Ok(()), answers)?;
+            wait_for_port(*port)?;
+            bytes.map_or(Ok(()), wait_for_port)?;
         }
         // Wait for the agent to report the backend as healthy.
         std::thread::sleep(Duration::from_secs(3));
@@ -155,7 +155,7 @@ impl<'a> Sides<'a> {
     }
 
     /// Measures requests per second, and per CPU second of the proxy.
-    fn requests(&self, name: &str) -> Result<(f64, f64), String> {
+    fn request_rate(&self, name: &str) -> Result<(f64, f64), String> {
         let (port, _, pid) = self.all[name];
         let (url, before) = (format!("http://127.0.0.1:{port}/"), cpu_of(pid));
         let clients = format!("-c{CLIENTS}");
@@ -173,7 +173,7 @@ impl<'a> Sides<'a> {
     }
 
     /// Measures p99 latency at the fixed request rate, in ms.
-    fn late(&self, name: &str, log: &Path) -> Result<f64, String> {
+    fn p99_latency(&self, name: &str, log: &Path) -> Result<f64, String> {
         let (port, ..) = self.all[name];
         let _ = std::fs::remove_file(log);
         let (clients, rate) = (CLIENTS.to_string(), (RATE / CLIENTS).to_string());
@@ -190,7 +190,7 @@ impl<'a> Sides<'a> {
     }
 
     /// Measures the throughput of one large response, in MiB/s.
-    fn bytes(&self, name: &str) -> Result<f64, String> {
+    fn throughput(&self, name: &str) -> Result<f64, String> {
         let (_, Some(port), _) = self.all[name] else { return Ok(f64::NAN) };
         let (url, begun) = (format!("http://127.0.0.1:{port}/big"), Instant::now());
         self.tool(Path::new("curl"), &["-sSf", "-o", "/dev/null", &url])?;
@@ -217,9 +217,9 @@ pub fn proxies(root: &Path) -> Result<(), String> {
             order.reverse();
         }
         for name in order {
-            let (rate, per_cpu) = sides.requests(name)?;
+            let (rate, per_cpu) = sides.request_rate(name)?;
             let figures =
-                [rate, per_cpu, sides.late(name, &dir.join("times"))?, sides.bytes(name)?];
+                [rate, per_cpu, sides.p99_latency(name, &dir.join("times"))?, sides.throughput(name)?];
             eprintln!("{name}: {figures:.1?}");
             let all = seen.entry(name).or_default();
             all.iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));
@@ -233,7 +233,7 @@ pub fn proxies(root: &Path) -> Result<(), String> {
          {ROUNDS} runs a side, interleaved; medians. The 99th percentile is at {RATE} requests a second for all. Bytes \
          pass without being read as HTTP ({FILE_MIB} MiB in one answer).\n\n\
          | | requests/s | requests per CPU second | p99 ms | MiB/s |\n|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for (name, [rate, per_cpu, late, bytes]) in &medians {
         let bytes = if bytes.is_nan() { "–".to_owned() } else { format!("{bytes:.0}") };
@@ -247,5 +247,5 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         own[2] / peer[2],
         own[3] / peer[3]
     );
-    write_part(&root.join("docs/internals/performance.md"), "compare proxies", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare proxies", &text)
 }

@@ -2,7 +2,7 @@
 //! target and queries.
 
 use super::servers::{cpu_of, fresh_dir, spawn, status_kib};
-use super::{build, machine, write_part};
+use super::{build, describe_machine, write_section};
 use crate::peers;
 use std::fmt::Write;
 use std::io::{Read, Write as _};
@@ -19,15 +19,15 @@ const SAMPLES: &str = "170";
 const WEEK_HOSTS: &str = "50";
 const WEEK_SAMPLES: &str = "10080";
 /// A store counts as settled once its size has been stable for this long.
-const AT_REST: Duration = Duration::from_secs(90);
-const AT_REST_WITHIN: Duration = Duration::from_secs(900);
+const STABLE_FOR: Duration = Duration::from_secs(90);
+const STABLE_TIMEOUT: Duration = Duration::from_secs(900);
 /// Duration of scraping once per second, long enough to make background work negligible.
-const SCRAPED: Duration = Duration::from_secs(30);
+const SCRAPE_DURATION: Duration = Duration::from_secs(30);
 /// Delay between the push and the memory reading, since allocators retain freed memory for a while.
-const SETTLED: Duration = Duration::from_secs(30);
+const SETTLE_TIME: Duration = Duration::from_secs(30);
 const PAGE_PORT: u16 = 19_191;
 /// The readiness timeout.
-const READY_WITHIN: Duration = Duration::from_secs(180);
+const READY_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A dashboard's worth of queries over the three hours.
 const QUERIES: [&str; 20] = [
@@ -54,7 +54,7 @@ const QUERIES: [&str; 20] = [
 ];
 
 #[derive(Clone, Copy, PartialEq)]
-enum Kind {
+enum ServerKind {
     Synod,
     Prometheus,
     Victoria,
@@ -62,9 +62,9 @@ enum Kind {
 
 /// The targets that a server scrapes.
 #[derive(Clone, Copy)]
-enum Looks<'a> {
+enum ScrapeTargets<'a> {
     /// Its defaults: Synod scrapes itself.
-    Usual,
+    Defaults,
     /// The defaults and the metrics page at this address.
     Page(&'a str),
     /// Nothing, so that historical samples can be pushed.
@@ -72,7 +72,7 @@ enum Looks<'a> {
 }
 
 struct Server {
-    kind: Kind,
+    kind: ServerKind,
     program: PathBuf,
     dir: PathBuf,
     child: Option<Child>,
@@ -90,8 +90,8 @@ struct Measured {
     name: &'static str,
     per_second: f64,
     per_cpu_second: f64,
-    kib_a_series: f64,
-    bytes_a_sample: f64,
+    kib_per_series: f64,
+    bytes_per_sample: f64,
     queries_s: f64,
     ready_s: f64,
     scraped_per_cpu_second: f64,
@@ -106,12 +106,12 @@ pub fn series(root: &Path) -> Result<(), String> {
     let prometheus = dir.join("deb/prometheus/usr/bin/prometheus");
     let victoria = dir.join("deb/victoria-metrics/usr/bin/victoria-metrics");
     let sides = [
-        (Kind::Synod, "Synod", synod.clone()),
-        (Kind::Prometheus, "Prometheus 2.42", prometheus),
-        (Kind::Victoria, "VictoriaMetrics 1.79", victoria),
+        (ServerKind::Synod, "Synod", synod.clone()),
+        (ServerKind::Prometheus, "Prometheus 2.42", prometheus),
+        (ServerKind::Victoria, "VictoriaMetrics 1.79", victoria),
     ];
-    let own = Server::start(root, Kind::Synod, &synod, Looks::Usual)?;
-    let page = ask(own.port(), "/metrics")?;
+    let own = Server::start(root, ServerKind::Synod, &synod, ScrapeTargets::Defaults)?;
+    let page = http_get(own.port(), "/metrics")?;
     let page = page.split_once("\r\n\r\n").map_or("", |(_, body)| body);
     std::fs::write(own.dir.with_file_name("cluster.metrics"), page).map_err(|e| e.to_string())?;
     drop(own);
@@ -119,7 +119,7 @@ pub fn series(root: &Path) -> Result<(), String> {
     for (kind, name, program) in sides {
         eprintln!("{name}");
         all.push(Measured {
-            bytes_a_sample: week(root, &synod, kind, &program)?,
+            bytes_per_sample: measure_week(root, &synod, kind, &program)?,
             ..measure(root, &synod, kind, name, &program)?
         });
     }
@@ -137,7 +137,7 @@ pub fn series(root: &Path) -> Result<(), String> {
          VictoriaMetrics: its data after a flush and a merge).\n\n\
          | | samples/s | samples per CPU s | KiB a series | bytes a sample | 20 queries, s | ready after kill -9, s | \
          samples scraped per CPU s |\n|---|---|---|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for m in &all {
         let _ = writeln!(
@@ -146,8 +146,8 @@ pub fn series(root: &Path) -> Result<(), String> {
             m.name,
             m.per_second,
             m.per_cpu_second,
-            m.kib_a_series,
-            m.bytes_a_sample,
+            m.kib_per_series,
+            m.bytes_per_sample,
             m.queries_s,
             m.ready_s,
             m.scraped_per_cpu_second
@@ -160,40 +160,40 @@ pub fn series(root: &Path) -> Result<(), String> {
          sample {:.2} (bar 1; ÷ VictoriaMetrics {:.2}, bar 1.5), queries {:.2} (bar 0.5), restart {:.2} (bar 0.5), scraping per \
          CPU second {:.2} (bar 2).",
         ours.per_cpu_second / theirs.per_cpu_second,
-        ours.kib_a_series / theirs.kib_a_series,
-        ours.bytes_a_sample / theirs.bytes_a_sample,
-        ours.bytes_a_sample / victoria.bytes_a_sample,
+        ours.kib_per_series / theirs.kib_per_series,
+        ours.bytes_per_sample / theirs.bytes_per_sample,
+        ours.bytes_per_sample / victoria.bytes_per_sample,
         ours.queries_s / theirs.queries_s,
         ours.ready_s / theirs.ready_s,
         ours.scraped_per_cpu_second / theirs.scraped_per_cpu_second,
     );
-    write_part(&root.join("docs/internals/performance.md"), "compare series", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare series", &text)
 }
 
 fn measure(
     root: &Path,
     synod: &Path,
-    kind: Kind,
+    kind: ServerKind,
     name: &'static str,
     program: &Path,
 ) -> Result<Measured, String> {
-    let mut server = Server::start(root, kind, program, Looks::Usual)?;
+    let mut server = Server::start(root, kind, program, ScrapeTargets::Defaults)?;
     std::thread::sleep(Duration::from_secs(3));
     let (empty, before) = (server.memory_kib(), server.cpu());
-    let told = server.push(synod, HOSTS, SAMPLES)?;
+    let report = server.push(synod, HOSTS, SAMPLES)?;
     // Include deferred writes, and let freed memory return to the system.
-    std::thread::sleep(SETTLED);
+    std::thread::sleep(SETTLE_TIME);
     let cpu = server.cpu() - before;
-    let samples = told["samples"].as_f64().unwrap_or(0.0);
+    let samples = report["samples"].as_f64().unwrap_or(0.0);
     let hosts: f64 = HOSTS.parse().unwrap_or(1.0);
     let series = samples / SAMPLES.parse::<f64>().unwrap_or(1.0);
-    let kib_a_series = (server.memory_kib() - empty) / series;
+    let kib_per_series = (server.memory_kib() - empty) / series;
     let queries_s = server.queries()?;
     server.kill();
     let begun = Instant::now();
-    server.launch(Looks::Usual)?;
+    server.launch(ScrapeTargets::Defaults)?;
     while server.count()? < hosts {
-        if begun.elapsed() > READY_WITHIN {
+        if begun.elapsed() > READY_TIMEOUT {
             return Err(format!("{name} is not ready after a kill"));
         }
         std::thread::sleep(Duration::from_millis(50));
@@ -202,37 +202,37 @@ fn measure(
     drop(server);
     Ok(Measured {
         name,
-        per_second: told["per_second"].as_f64().unwrap_or(0.0),
+        per_second: report["per_second"].as_f64().unwrap_or(0.0),
         per_cpu_second: samples / cpu,
-        kib_a_series,
-        bytes_a_sample: 0.0,
+        kib_per_series,
+        bytes_per_sample: 0.0,
         queries_s,
         ready_s,
-        scraped_per_cpu_second: scraped(root, synod, kind, program)?,
+        scraped_per_cpu_second: measure_scraping(root, synod, kind, program)?,
     })
 }
 
 /// Measures bytes per sample for a week of data at default settings.
-fn week(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, String> {
-    let server = Server::start(root, kind, program, Looks::Nothing)?;
-    let told = server.push(synod, WEEK_HOSTS, WEEK_SAMPLES)?;
+fn measure_week(root: &Path, synod: &Path, kind: ServerKind, program: &Path) -> Result<f64, String> {
+    let server = Server::start(root, kind, program, ScrapeTargets::Nothing)?;
+    let report = server.push(synod, WEEK_HOSTS, WEEK_SAMPLES)?;
     let (begun, mut changed, mut bytes) = (Instant::now(), Instant::now(), 0);
-    while changed.elapsed() < AT_REST {
-        if begun.elapsed() > AT_REST_WITHIN {
+    while changed.elapsed() < STABLE_FOR {
+        if begun.elapsed() > STABLE_TIMEOUT {
             return Err(format!("{} does not come to rest", program.display()));
         }
         std::thread::sleep(Duration::from_secs(1));
-        let now = folder_bytes(&server.dir.join("data"));
+        let now = dir_bytes(&server.dir.join("data"));
         // Tolerate small changes, since servers constantly write their own metrics.
         if now.abs_diff(bytes) > bytes / 1_000 {
             (changed, bytes) = (Instant::now(), now);
         }
     }
-    server.bytes_a_sample(told["samples"].as_f64().unwrap_or(0.0))
+    server.bytes_per_sample(report["samples"].as_f64().unwrap_or(0.0))
 }
 
 /// Measures samples scraped per CPU second.
-fn scraped(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64, String> {
+fn measure_scraping(root: &Path, synod: &Path, kind: ServerKind, program: &Path) -> Result<f64, String> {
     let listen = format!("127.0.0.1:{PAGE_PORT}");
     let page = Command::new(synod)
         .args(["bench", "page", "--listen", &listen, "--hosts", HOSTS])
@@ -240,11 +240,11 @@ fn scraped(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64,
         .spawn();
     let mut page = page.map_err(|e| e.to_string())?;
     let result = (|| {
-        let server = Server::start(root, kind, program, Looks::Page(&listen))?;
+        let server = Server::start(root, kind, program, ScrapeTargets::Page(&listen))?;
         // Skip the first scrapes, which create the series.
         std::thread::sleep(Duration::from_secs(12));
         let (before, count) = (server.cpu(), server.scrapes()?);
-        std::thread::sleep(SCRAPED);
+        std::thread::sleep(SCRAPE_DURATION);
         let (cpu, scrapes) = (server.cpu() - before, server.scrapes()? - count);
         Ok(scrapes * 100_000.0 / cpu)
     })();
@@ -254,25 +254,25 @@ fn scraped(root: &Path, synod: &Path, kind: Kind, program: &Path) -> Result<f64,
 }
 
 impl Server {
-    fn start(root: &Path, kind: Kind, program: &Path, looks: Looks<'_>) -> Result<Server, String> {
+    fn start(root: &Path, kind: ServerKind, program: &Path, targets: ScrapeTargets<'_>) -> Result<Server, String> {
         let dir = fresh_dir(root, "series")?;
         let program = program.to_owned();
         let mut server = Server { kind, program, dir, child: None };
-        server.launch(looks)?;
+        server.launch(targets)?;
         Ok(server)
     }
 
     fn port(&self) -> u16 {
         match self.kind {
-            Kind::Synod => 12_379,
-            Kind::Prometheus => 19_090,
-            Kind::Victoria => 18_428,
+            ServerKind::Synod => 12_379,
+            ServerKind::Prometheus => 19_090,
+            ServerKind::Victoria => 18_428,
         }
     }
 
-    fn launch(&mut self, looks: Looks<'_>) -> Result<(), String> {
+    fn launch(&mut self, looks: ScrapeTargets<'_>) -> Result<(), String> {
         let scrape = match looks {
-            Looks::Page(at) => format!(
+            ScrapeTargets::Page(at) => format!(
                 "scrape_configs:\n- job_name: page\n  scrape_interval: 1s\n  scrape_timeout: 1s\n  \
                  static_configs: [{{targets: [\"{at}\"]}}]\n"
             ),
@@ -283,7 +283,7 @@ impl Server {
         let (config, data) = (config.display(), self.dir.join("data"));
         let (data, port) = (data.display(), self.port());
         let mut args: Vec<String> = match self.kind {
-            Kind::Synod => vec![
+            ServerKind::Synod => vec![
                 "server".into(),
                 format!("--data-dir={data}"),
                 format!("--listen-client-urls=http://127.0.0.1:{port}"),
@@ -294,14 +294,14 @@ impl Server {
                 "--monitor-series=300000".into(),
                 format!("--monitor-config={config}"),
             ],
-            Kind::Prometheus => vec![
+            ServerKind::Prometheus => vec![
                 format!("--config.file={config}"),
                 format!("--storage.tsdb.path={data}"),
                 format!("--web.listen-address=127.0.0.1:{port}"),
                 "--web.enable-remote-write-receiver".into(),
                 "--web.enable-admin-api".into(),
             ],
-            Kind::Victoria => vec![
+            ServerKind::Victoria => vec![
                 format!("-storageDataPath={data}"),
                 format!("-httpListenAddr=127.0.0.1:{port}"),
                 format!("-promscrape.config={config}"),
@@ -309,15 +309,15 @@ impl Server {
                 "-search.latencyOffset=0s".into(),
             ],
         };
-        if matches!((looks, self.kind), (Looks::Nothing, Kind::Synod)) {
+        if matches!((looks, self.kind), (ScrapeTargets::Nothing, ServerKind::Synod)) {
             let never = ["--monitor-scrape-ms=86400000", "--monitor-shipped-rules=false"];
             args.extend(never.map(str::to_owned));
         }
         self.child = Some(spawn(&self.program, &args, &self.dir.join("log"))?);
         let begun = Instant::now();
-        let page = if self.kind == Kind::Victoria { "/health" } else { "/-/ready" };
-        while !ask(self.port(), page).is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
-            if begun.elapsed() > READY_WITHIN {
+        let page = if self.kind == ServerKind::Victoria { "/health" } else { "/-/ready" };
+        while !http_get(self.port(), page).is_ok_and(|a| a.starts_with("HTTP/1.1 200")) {
+            if begun.elapsed() > READY_TIMEOUT {
                 return Err(format!("{} does not start", self.program.display()));
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -359,16 +359,16 @@ impl Server {
     }
 
     fn json(&self, path: &str) -> Result<serde_json::Value, String> {
-        let answer = ask(self.port(), path)?;
-        let from = answer.find('{').ok_or_else(|| format!("{path}: {answer}"))?;
-        let to = answer.rfind('}').map_or(answer.len(), |at| at + 1);
+        let response = http_get(self.port(), path)?;
+        let from = response.find('{').ok_or_else(|| format!("{path}: {response}"))?;
+        let to = response.rfind('}').map_or(response.len(), |at| at + 1);
         // The request uses HTTP/1.0, so the body has no chunk lengths in it.
-        serde_json::from_str(&answer[from..to]).map_err(|e| format!("{path}: {e}"))
+        serde_json::from_str(&response[from..to]).map_err(|e| format!("{path}: {e}"))
     }
 
     fn number(&self, query: &str) -> Result<f64, String> {
-        let answer = self.json(&format!("/api/v1/query?query={}", escaped(query)))?;
-        let value = answer["data"]["result"][0]["value"][1].as_str();
+        let response = self.json(&format!("/api/v1/query?query={}", escaped(query)))?;
+        let value = response["data"]["result"][0]["value"][1].as_str();
         Ok(value.and_then(|v| v.parse().ok()).unwrap_or(0.0))
     }
 
@@ -394,9 +394,9 @@ impl Server {
                     escaped(query),
                     end - 3 * 3_600
                 );
-                let answer = self.json(&path)?;
-                if answer["status"] != "success" {
-                    return Err(format!("{query}: {answer}"));
+                let response = self.json(&path)?;
+                if response["status"] != "success" {
+                    return Err(format!("{query}: {response}"));
                 }
             }
             rounds.push(begun.elapsed().as_secs_f64());
@@ -406,26 +406,26 @@ impl Server {
         Ok(rounds[1])
     }
 
-    fn bytes_a_sample(&self, samples: f64) -> Result<f64, String> {
+    fn bytes_per_sample(&self, samples: f64) -> Result<f64, String> {
         let data = self.dir.join("data");
         match self.kind {
-            Kind::Victoria => {
-                ask(self.port(), "/internal/force_flush")?;
-                ask(self.port(), "/internal/force_merge")?;
+            ServerKind::Victoria => {
+                http_get(self.port(), "/internal/force_flush")?;
+                http_get(self.port(), "/internal/force_merge")?;
                 std::thread::sleep(Duration::from_secs(10));
-                let bytes = folder_bytes(&data.join("data")) + folder_bytes(&data.join("indexdb"));
+                let bytes = dir_bytes(&data.join("data")) + dir_bytes(&data.join("indexdb"));
                 Ok(bytes as f64 / samples)
             }
-            Kind::Prometheus => {
+            ServerKind::Prometheus => {
                 post(self.port(), "/api/v1/admin/tsdb/snapshot")?;
                 blocks(&data.join("snapshots")).map(|(bytes, held)| bytes / held)
             }
-            Kind::Synod => {
-                let page = ask(self.port(), "/metrics")?;
+            ServerKind::Synod => {
+                let page = http_get(self.port(), "/metrics")?;
                 let line = page.lines().find_map(|l| l.strip_prefix("synod_monitor_chunk_bytes "));
                 let bytes: f64 = line.and_then(|l| l.trim().parse().ok()).unwrap_or(0.0);
                 let series = data.join("series");
-                let files = ["head", "blocks"].map(|folder| folder_bytes(&series.join(folder)));
+                let files = ["head", "blocks"].map(|dir| dir_bytes(&series.join(dir)));
                 Ok((bytes + files.iter().sum::<u64>() as f64) / samples)
             }
         }
@@ -435,16 +435,16 @@ impl Server {
 /// Returns the bytes and samples of all blocks under `dir`.
 fn blocks(dir: &Path) -> Result<(f64, f64), String> {
     let (mut bytes, mut samples) = (0, 0.0);
-    let mut folders = vec![dir.to_owned()];
-    while let Some(folder) = folders.pop() {
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(folder) = dirs.pop() {
         if let Ok(text) = std::fs::read_to_string(folder.join("meta.json")) {
             let meta: serde_json::Value = serde_json::from_str(&text).map_err(|e| e.to_string())?;
             samples += meta["stats"]["numSamples"].as_f64().unwrap_or(0.0);
-            bytes += folder_bytes(&folder);
+            bytes += dir_bytes(&folder);
             continue;
         }
         let entries = std::fs::read_dir(&folder).into_iter().flatten().flatten();
-        folders.extend(entries.map(|e| e.path()).filter(|p| p.is_dir()));
+        dirs.extend(entries.map(|e| e.path()).filter(|p| p.is_dir()));
     }
     if samples == 0.0 {
         Err(format!("no block in {}", dir.display()))
@@ -453,12 +453,12 @@ fn blocks(dir: &Path) -> Result<(f64, f64), String> {
     }
 }
 
-fn folder_bytes(dir: &Path) -> u64 {
+fn dir_bytes(dir: &Path) -> u64 {
     let mut bytes = 0;
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         bytes += match path.is_dir() {
-            true => folder_bytes(&path),
+            true => dir_bytes(&path),
             false => entry.metadata().map_or(0, |m| m.len()),
         };
     }
@@ -469,7 +469,7 @@ fn escaped(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 
-fn ask(port: u16, path: &str) -> Result<String, String> {
+fn http_get(port: u16, path: &str) -> Result<String, String> {
     request(port, "GET", path)
 }
 
@@ -478,12 +478,12 @@ fn post(port: u16, path: &str) -> Result<String, String> {
 }
 
 fn request(port: u16, method: &str, path: &str) -> Result<String, String> {
-    let told = |e: std::io::Error| format!("127.0.0.1:{port}{path}: {e}");
-    let mut stream = TcpStream::connect(("127.0.0.1", port)).map_err(told)?;
-    stream.set_read_timeout(Some(Duration::from_secs(120))).map_err(told)?;
+    let report = |e: std::io::Error| format!("127.0.0.1:{port}{path}: {e}");
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).map_err(report)?;
+    stream.set_read_timeout(Some(Duration::from_secs(120))).map_err(report)?;
     let head = format!("{method} {path} HTTP/1.0\r\nHost: 127.0.0.1\r\nContent-Length: 0\r\n\r\n");
-    stream.write_all(head.as_bytes()).map_err(told)?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).map_err(told)?;
-    Ok(String::from_utf8_lossy(&answer).replacen("HTTP/1.0", "HTTP/1.1", 1))
+    stream.write_all(head.as_bytes()).map_err(report)?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).map_err(report)?;
+    Ok(String::from_utf8_lossy(&response).replacen("HTTP/1.0", "HTTP/1.1", 1))
 }

@@ -22,13 +22,13 @@ pub enum Side {
     /// Synod with the given protocol.
     Synod(PathBuf, &'static str),
     /// Synod without monitoring.
-    Unwatched(PathBuf),
+    Unmonitored(PathBuf),
     /// Synod with its ZooKeeper API enabled.
     AsZooKeeper(PathBuf),
     /// etcd.
     Etcd(PathBuf),
     /// A no-op tonic server.
-    Nothing(PathBuf),
+    Noop(PathBuf),
 }
 
 /// Server processes, killed on drop.
@@ -47,9 +47,9 @@ impl Drop for Servers {
 }
 
 /// Child processes, killed on drop.
-pub struct Running(pub Vec<Child>);
+pub struct ChildGuard(pub Vec<Child>);
 
-impl Drop for Running {
+impl Drop for ChildGuard {
     fn drop(&mut self) {
         for child in &mut self.0 {
             let _ = child.kill();
@@ -59,7 +59,7 @@ impl Drop for Running {
 }
 
 /// Polls until `works` returns true, for up to five minutes.
-pub fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
+pub fn wait_until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> {
     let begun = Instant::now();
     while !works() {
         if begun.elapsed() > Duration::from_secs(300) {
@@ -71,7 +71,7 @@ pub fn until(what: &str, mut works: impl FnMut() -> bool) -> Result<(), String> 
 }
 
 /// Returns a free port.
-pub fn free() -> Result<u16, String> {
+pub fn free_port() -> Result<u16, String> {
     let port = || TcpListener::bind("127.0.0.1:0")?.local_addr();
     port().map(|address| address.port()).map_err(|e| e.to_string())
 }
@@ -83,7 +83,7 @@ impl Servers {
             let log = self.dir.join(format!("log{i}"));
             self.children.push(spawn(program, &args, &log)?);
         }
-        ready(self.nodes)
+        wait_ready(self.nodes)
     }
 
     /// Returns the total CPU seconds used so far.
@@ -103,7 +103,7 @@ impl Servers {
     /// Returns the highest number of leader changes that any node has seen.
     pub fn elections(&self) -> u64 {
         let seen = |port: &u16| {
-            let page = page(*port);
+            let page = fetch_metrics(*port);
             let line =
                 page.lines().find_map(|l| l.strip_prefix("etcd_server_leader_changes_seen_total "));
             line.and_then(|count| count.trim().parse::<f64>().ok()).unwrap_or(0.0) as u64
@@ -120,7 +120,7 @@ impl Servers {
     }
 
     /// Restarts the killed servers and returns the time until all accept writes.
-    pub fn start_again(&mut self) -> Result<Duration, String> {
+    pub fn restart(&mut self) -> Result<Duration, String> {
         let begun = Instant::now();
         self.launch()?;
         Ok(begun.elapsed())
@@ -128,7 +128,7 @@ impl Servers {
 
     /// Kills the leader with `kill -9`.
     pub fn kill_leader(&mut self) -> Result<(), String> {
-        let leads = |port: &u16| page(*port).contains("\netcd_server_is_leader 1");
+        let leads = |port: &u16| fetch_metrics(*port).contains("\netcd_server_is_leader 1");
         let leader = PORTS[..self.nodes].iter().position(leads).ok_or("nobody leads")?;
         let child = &mut self.children[leader];
         child.kill().and_then(|()| child.wait()).map(drop).map_err(|e| e.to_string())
@@ -136,7 +136,7 @@ impl Servers {
 }
 
 /// Fetches `/metrics` from a client port.
-pub(super) fn page(port: u16) -> String {
+pub(super) fn fetch_metrics(port: u16) -> String {
     let mut text = String::new();
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return text };
     let _ = stream.set_read_timeout(Some(Duration::from_secs(5)));
@@ -201,9 +201,9 @@ impl Side {
     /// Starts a fresh cluster and waits until every node accepts writes.
     pub fn start(&self, root: &Path, nodes: usize) -> Result<Servers, String> {
         let name = match self {
-            Side::Synod(..) | Side::Unwatched(_) | Side::AsZooKeeper(_) => "synod",
+            Side::Synod(..) | Side::Unmonitored(_) | Side::AsZooKeeper(_) => "synod",
             Side::Etcd(_) => "etcd",
-            Side::Nothing(_) => "nothing",
+            Side::Noop(_) => "nothing",
         };
         let dir = fresh_dir(root, name)?;
         let mut servers = Servers { side: self.clone(), nodes, children: Vec::new(), dir };
@@ -218,7 +218,7 @@ impl Side {
                 let own = ["server", "--listen-http-urls=", "--protocol", protocol];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }
-            Side::Unwatched(program) => {
+            Side::Unmonitored(program) => {
                 let own = ["server", "--listen-http-urls=", "--monitor=false"];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }
@@ -228,7 +228,7 @@ impl Side {
                 let own = ["server", "--listen-http-urls=", &listen];
                 (program, own.map(str::to_owned).into_iter().chain(flags).collect())
             }
-            Side::Nothing(program) => {
+            Side::Noop(program) => {
                 let listen = format!("127.0.0.1:{}", PORTS[i]);
                 (program, ["bench", "nothing", "--listen", &listen].map(str::to_owned).to_vec())
             }
@@ -241,9 +241,9 @@ impl Side {
 }
 
 /// Waits until a write through every node succeeds.
-fn ready(nodes: usize) -> Result<(), String> {
+fn wait_ready(nodes: usize) -> Result<(), String> {
     let begun = Instant::now();
-    let synod = super::built(&crate::root());
+    let synod = super::binary_path(&crate::root());
     for port in &PORTS[..nodes] {
         let endpoint = format!("127.0.0.1:{port}");
         loop {

@@ -2,7 +2,7 @@
 //! meanwhile.
 
 use super::servers::Side;
-use super::{bench, build, machine, write_part};
+use super::{bench, build, describe_machine, write_section};
 use crate::peers;
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -21,9 +21,9 @@ const ROWS: [(&str, u64, &str); 9] = [
     ("instances", 50, "registering an instance of a service"),
 ];
 /// Workloads that etcd has no API for.
-const OWN: [&str; 1] = ["instances"];
+const SYNOD_ONLY: [&str; 1] = ["instances"];
 /// Workloads in which one request touches all keys. They run on every protocol.
-const AT_ONCE: [&str; 2] = ["read", "delete"];
+const SINGLE_REQUEST: [&str; 2] = ["read", "delete"];
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
 
 /// The table rows by label, either newly measured or kept from the page.
@@ -34,25 +34,25 @@ struct Tables {
 }
 
 impl Tables {
-    fn note(&mut self, about: String, rest: &str) -> Result<(), String> {
-        let line = format!("{about} {rest} |");
+    fn set_row(&mut self, label: String, rest: &str) -> Result<(), String> {
+        let line = format!("{label} {rest} |");
         eprintln!("{line}");
-        self.new.insert(about, line);
+        self.new.insert(label, line);
         // Save after each row, since the run is long and may be interrupted.
-        write_part(&self.page, "compare sizes", &self.text())
+        write_section(&self.page, "compare sizes", &self.text())
     }
 
-    fn line(&self, about: &str) -> Option<String> {
-        let known = || self.old.lines().find(|line| line.starts_with(about)).map(str::to_owned);
-        self.new.get(about).cloned().or_else(known).map(|line| line + "\n")
+    fn line(&self, label: &str) -> Option<String> {
+        let known = || self.old.lines().find(|line| line.starts_with(label)).map(str::to_owned);
+        self.new.get(label).cloned().or_else(known).map(|line| line + "\n")
     }
 
     fn text(&self) -> String {
         let sizes =
-            ROWS.iter().flat_map(|(_, usual, means)| [(means, *usual), (means, 10 * usual)]);
-        let sizes = sizes.filter_map(|(means, size)| self.line(&of_size(means, size)));
-        let at_once = ROWS.iter().filter(|(what, ..)| AT_ONCE.contains(what));
-        let at_once = at_once.flat_map(|(_, _, means)| PROTOCOLS.map(|p| of_protocol(means, p)));
+            ROWS.iter().flat_map(|(_, default, description)| [(description, *default), (description, 10 * default)]);
+        let sizes = sizes.filter_map(|(description, size)| self.line(&size_label(description, size)));
+        let at_once = ROWS.iter().filter(|(what, ..)| SINGLE_REQUEST.contains(what));
+        let at_once = at_once.flat_map(|(_, _, description)| PROTOCOLS.map(|p| protocol_label(description, p)));
         format!(
             "Machine: {}; load and all servers on it. Rows can be measured one by one: some may be of an earlier \
              commit. Three nodes a side, values of 64 bytes, a new cluster for each run. Peer: etcd 3.5.1 (PyPI \
@@ -63,19 +63,19 @@ impl Tables {
              etcd | lost leases: Synod, etcd | elections: Synod, etcd |\n|---|---|---|---|---|---|---|---|\n{}\n\
              One request over a million keys on each protocol:\n\n\
              | | protocol | seconds | others waited ms (read, write, renewal) | elections |\n|---|---|---|---|---|\n{}",
-            machine(),
+            describe_machine(),
             sizes.collect::<String>(),
-            at_once.filter_map(|about| self.line(&about)).collect::<String>()
+            at_once.filter_map(|label| self.line(&label)).collect::<String>()
         )
     }
 }
 
-fn of_size(means: &str, size: u64) -> String {
-    format!("| {means} | {size} |")
+fn size_label(description: &str, size: u64) -> String {
+    format!("| {description} | {size} |")
 }
 
-fn of_protocol(means: &str, protocol: &str) -> String {
-    format!("| {means} | {protocol} |")
+fn protocol_label(description: &str, protocol: &str) -> String {
+    format!("| {description} | {protocol} |")
 }
 
 /// Runs `cargo xtask compare sizes`. Arguments select rows by name. Protocol names limit the run to
@@ -96,37 +96,37 @@ pub fn sizes(root: &Path, args: &[&str]) -> Result<(), String> {
     let raft = Side::Synod(synod.clone(), "raft");
     let wanted = |what: &&str| rows.is_empty() || rows.contains(what);
     let by_size = ROWS.iter().filter(|(what, ..)| protocols.is_empty() && wanted(what));
-    for (what, usual, means) in by_size {
-        for size in [*usual, 10 * usual] {
-            let ours = Cost::of(root, &synod, &raft, what, size)?;
-            let theirs = match OWN.contains(what) {
+    for (what, default, description) in by_size {
+        for size in [*default, 10 * default] {
+            let ours = Cost::measure(root, &synod, &raft, what, size)?;
+            let theirs = match SYNOD_ONLY.contains(what) {
                 true => None,
-                false => Some(Cost::of(root, &synod, &etcd, what, size)?),
+                false => Some(Cost::measure(root, &synod, &etcd, what, size)?),
             };
             let both = |of: fn(&Cost) -> String| {
                 format!("{}, {}", of(&ours), theirs.as_ref().map_or("–".into(), of))
             };
             let cells = [
-                both(|c| figure(c.cpu_ms)),
+                both(|c| format_number(c.cpu_ms)),
                 both(|c| format!("{:.0}", c.memory_mib)),
                 ours.waits(),
                 theirs.as_ref().map_or("–".into(), Cost::waits),
                 both(|c| c.lost.to_string()),
                 both(|c| c.elections.to_string()),
             ];
-            tables.note(of_size(means, size), &cells.join(" | "))?;
+            tables.set_row(size_label(description, size), &cells.join(" | "))?;
         }
     }
-    for (what, usual, means) in
-        ROWS.iter().filter(|(what, ..)| AT_ONCE.contains(what) && wanted(what))
+    for (what, default, description) in
+        ROWS.iter().filter(|(what, ..)| SINGLE_REQUEST.contains(what) && wanted(what))
     {
         let chosen = |protocol: &&str| protocols.is_empty() || protocols.contains(protocol);
         for protocol in PROTOCOLS.into_iter().filter(chosen) {
             let side = Side::Synod(synod.clone(), protocol);
-            let cost = Cost::of(root, &synod, &side, what, 10 * usual)?;
+            let cost = Cost::measure(root, &synod, &side, what, 10 * default)?;
             let (waits, elections) = (cost.waits(), cost.elections);
             let rest = format!("{:.1} | {waits} | {elections}", cost.seconds);
-            tables.note(of_protocol(means, protocol), &rest)?;
+            tables.set_row(protocol_label(description, protocol), &rest)?;
         }
     }
     Ok(())
@@ -139,34 +139,34 @@ struct Cost {
     memory_mib: f64,
     lost: u64,
     /// Longest waits of reads, writes and renewals, ms.
-    others: [f64; 3],
+    max_latencies: [f64; 3],
     elections: u64,
 }
 
 impl Cost {
-    fn of(root: &Path, synod: &Path, side: &Side, what: &str, size: u64) -> Result<Cost, String> {
+    fn measure(root: &Path, synod: &Path, side: &Side, what: &str, size: u64) -> Result<Cost, String> {
         let servers = side.start(root, 3)?;
         let before = servers.elections();
         let seen = bench(synod, &["size", what, "--size", &size.to_string()], 3)?;
         let number = |of: &Value, name: &str| of[name].as_f64().unwrap_or(f64::NAN);
-        let others = ["read_ms", "write_ms", "renewal_ms"].map(|n| number(&seen["others"], n));
+        let max_latencies = ["read_ms", "write_ms", "renewal_ms"].map(|n| number(&seen["others"], n));
         Ok(Cost {
             seconds: number(&seen, "seconds"),
             cpu_ms: number(&seen, "cpu_ms"),
             memory_mib: number(&seen, "memory_mib"),
             lost: seen["lost"].as_u64().unwrap_or(0),
-            others,
+            max_latencies,
             elections: servers.elections().saturating_sub(before),
         })
     }
 
     fn waits(&self) -> String {
-        self.others.map(|ms| format!("{ms:.0}")).join(", ")
+        self.max_latencies.map(|ms| format!("{ms:.0}")).join(", ")
     }
 }
 
 /// Formats a value with about three digits.
-fn figure(value: f64) -> String {
+fn format_number(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
         v if v >= 1.0 => format!("{v:.1}"),

@@ -1,8 +1,8 @@
 //! Measures migration from etcd to Synod and back, by snapshot (compared with `etcdutl`) and by a
 //! live follower. After each step, the new server must have etcd's hash, leases and users.
 
-use super::servers::{Running, free, fresh_dir, spawn, status_kib, until};
-use super::{build, machine, write_part};
+use super::servers::{ChildGuard, free_port, fresh_dir, spawn, status_kib, wait_until};
+use super::{build, describe_machine, write_section};
 use crate::peers;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 /// Number of batches of a hundred keys.
-const HUNDREDS: &str = "10000";
+const BATCHES: &str = "10000";
 const LEASES: usize = 100;
 const ROOT: &str = "--user=root:root";
 
@@ -31,7 +31,7 @@ struct Node {
 
 impl Node {
     /// Returns the flags common to all tools that create a data directory.
-    fn made(&self) -> [String; 2] {
+    fn data_dir_flags(&self) -> [String; 2] {
         [format!("--data-dir={}", self.dir), format!("--initial-cluster=default={}", self.peer)]
     }
 }
@@ -48,7 +48,7 @@ fn output(command: &mut Command) -> Result<String, String> {
 /// memory in MiB.
 fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String> {
     let (begun, mut most, mut end) = (Instant::now(), 0f64, None);
-    until("a program's end", || {
+    wait_until("a program's end", || {
         most = most.max(status_kib(child.id(), "VmHWM:") / 1024.0);
         end = child.try_wait().ok().flatten();
         end.is_some() || is_done()
@@ -61,43 +61,43 @@ fn cost(child: &mut Child, is_done: impl Fn() -> bool) -> Result<String, String>
 
 fn timed(command: &mut Command) -> Result<String, String> {
     let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-    let mut child = Running(vec![child.map_err(|e| e.to_string())?]);
-    cost(&mut child.0[0], || false).map_err(|why| format!("{command:?}: {why}"))
+    let mut child = ChildGuard(vec![child.map_err(|e| e.to_string())?]);
+    cost(&mut child.0[0], || false).map_err(|reason| format!("{command:?}: {reason}"))
 }
 
 impl Bench {
     fn node(&self, name: &str) -> Result<Node, String> {
-        let url = || free().map(|port| format!("http://127.0.0.1:{port}"));
+        let url = || free_port().map(|port| format!("http://127.0.0.1:{port}"));
         Ok(Node { dir: self.dir.join(name).display().to_string(), client: url()?, peer: url()? })
     }
 
-    fn ctl(&self, node: &Node, words: &str) -> Command {
+    fn ctl(&self, node: &Node, args: &str) -> Command {
         let mut command = Command::new(self.etcd.join("etcdctl"));
         command.args([ROOT, "--command-timeout=120s", "--endpoints", &node.client]);
-        command.args(words.split(' '));
+        command.args(args.split(' '));
         command
     }
 
     /// Starts either server with etcd's flags. Also returns the seconds until it responds.
-    fn start(&self, node: &Node, is_synod: bool) -> Result<(Running, f64), String> {
+    fn start(&self, node: &Node, is_synod: bool) -> Result<(ChildGuard, f64), String> {
         let Node { dir, client, peer } = node;
         let mut args: Vec<String> = is_synod.then(|| "etcd".into()).into_iter().collect();
-        args.extend(node.made());
+        args.extend(node.data_dir_flags());
         args.extend(["listen", "advertise"].map(|how| format!("--{how}-client-urls={client}")));
         args.extend(["listen", "initial-advertise"].map(|how| format!("--{how}-peer-urls={peer}")));
         args.push("--bcrypt-cost=4".into());
         let program = if is_synod { self.synod.clone() } else { self.etcd.join("etcd") };
         let (begun, log) = (Instant::now(), PathBuf::from(format!("{dir}.log")));
-        let running = Running(vec![spawn(&program, &args, &log)?]);
+        let running = ChildGuard(vec![spawn(&program, &args, &log)?]);
         let ready =
             || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("ready to serve"));
-        until("a server", ready)?;
+        wait_until("a server", ready)?;
         output(&mut self.ctl(node, "get none"))?;
         Ok((running, begun.elapsed().as_secs_f64()))
     }
 
     fn fill(&self, node: &Node) -> Result<(), String> {
-        let batches = ["bench", "batch", "--fill", "--clients", "16", "--keys", HUNDREDS];
+        let batches = ["bench", "batch", "--fill", "--clients", "16", "--keys", BATCHES];
         output(Command::new(&self.synod).args(batches).args(["--endpoints", &node.client]))?;
         for n in 0..LEASES {
             let granted = output(&mut self.ctl(node, "lease grant 3600"))?;
@@ -120,8 +120,8 @@ impl Bench {
     fn state(&self, node: &Node) -> Result<(String, Vec<String>), String> {
         let hash = output(&mut self.ctl(node, "endpoint hashkv"))?;
         let mut lines = Vec::new();
-        for words in ["lease list", "user get ann", "role get app", "get leased/7 --user=ann:ann"] {
-            lines.extend(output(&mut self.ctl(node, words))?.lines().map(str::to_owned));
+        for args in ["lease list", "user get ann", "role get app", "get leased/7 --user=ann:ann"] {
+            lines.extend(output(&mut self.ctl(node, args))?.lines().map(str::to_owned));
         }
         lines.sort();
         Ok((hash.split(',').nth(1).unwrap_or_default().trim().to_owned(), lines))
@@ -129,12 +129,12 @@ impl Bench {
 
     fn etcdutl(&self, file: &str, node: &Node) -> Result<String, String> {
         let mut restore = Command::new(self.etcd.join("etcdutl"));
-        restore.args(["snapshot", "restore", file]).args(node.made());
+        restore.args(["snapshot", "restore", file]).args(node.data_dir_flags());
         timed(restore.arg(format!("--initial-advertise-peer-urls={}", node.peer)))
     }
 
     /// Measures one column of the table.
-    fn there_and_back(&self) -> Result<[String; 9], String> {
+    fn round_trip(&self) -> Result<[String; 9], String> {
         let [first, again, restored, back, following] =
             ["first", "again", "restored", "back", "following"].map(|name| self.node(name));
         let (first, again, restored, back) = (first?, again?, restored?, back?);
@@ -146,15 +146,15 @@ impl Bench {
         let goes_on = |node: &Node, is_synod| {
             let (running, seconds) = self.start(node, is_synod)?;
             let found = self.state(node)?;
-            let why =
+            let reason =
                 || format!("{}: hash {}, not {}, or other leases", node.dir, found.0, state.0);
-            (found == state).then(|| (running, format!("{seconds:.1} s"))).ok_or_else(why)
+            (found == state).then(|| (running, format!("{seconds:.1} s"))).ok_or_else(reason)
         };
         let etcd_saves = timed(&mut self.ctl(&first, &format!("snapshot save {theirs}")))?;
         let etcdutl = self.etcdutl(&theirs, &again)?;
         let (_, etcd_starts) = goes_on(&again, false)?;
         let restore = ["snapshot", "restore", &theirs, "--bump-revision=0"];
-        let restores = timed(Command::new(&self.synod).args(restore).args(restored.made()))?;
+        let restores = timed(Command::new(&self.synod).args(restore).args(restored.data_dir_flags()))?;
         let (synod, starts) = goes_on(&restored, true)?;
         let saves = timed(&mut self.ctl(&restored, &format!("snapshot save {ours}")))?;
         drop(synod);
@@ -171,20 +171,20 @@ impl Bench {
     fn take_over(
         &self,
         etcd: &Node,
-        running: Running,
+        running: ChildGuard,
         new: &Node,
     ) -> Result<(String, String), String> {
         let words =
             |what: &str| ["takeover", what, ROOT, "--endpoints", &etcd.client].map(String::from);
         let (log, args) =
-            (self.dir.join("follow.log"), [&words("follow")[..], &new.made()].concat());
-        let mut copy = Running(vec![spawn(&self.synod, &args, &log)?]);
+            (self.dir.join("follow.log"), [&words("follow")[..], &new.data_dir_flags()].concat());
+        let mut copy = ChildGuard(vec![spawn(&self.synod, &args, &log)?]);
         let is_in_step = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("in step"));
         let in_step = cost(&mut copy.0[0], is_in_step)?;
         let begun = Instant::now();
         output(Command::new(&self.synod).args(words("switch")))?;
         let asks = || std::fs::read_to_string(&log).is_ok_and(|log| log.contains("stop etcd"));
-        until("the copy's request to stop etcd", asks)?;
+        wait_until("the copy's request to stop etcd", asks)?;
         drop(running);
         cost(&mut copy.0[0], || false)?;
         self.start(new, true)?;
@@ -198,14 +198,14 @@ pub fn takeover(root: &Path) -> Result<(), String> {
     let mut columns = Vec::new();
     for etcd in [old.parent().unwrap_or(root).to_owned(), peers::newest_etcd(root)?] {
         let bench = Bench { synod: synod.clone(), etcd, dir: fresh_dir(root, "takeover")? };
-        columns.push(bench.there_and_back()?);
+        columns.push(bench.round_trip()?);
         let _ = std::fs::remove_dir_all(&bench.dir);
     }
     let mut text = format!(
         "Machine: {}. One node with a million keys of 256 bytes, {LEASES} leases and users; one run. Memory is the most that the \
          command had. After each start, `etcdctl endpoint hashkv`, the leases and a user's rights were those of the first etcd.\n\n\
          | | etcd 3.5.1 | etcd {} |\n|---|---|---|\n",
-        machine(),
+        describe_machine(),
         peers::NEWEST_ETCD,
     );
     let rows = [
@@ -223,5 +223,5 @@ pub fn takeover(root: &Path) -> Result<(), String> {
         let _ = writeln!(text, "| {name} | {} | {} |", columns[0][at], columns[1][at]);
     }
     eprint!("{text}");
-    write_part(&root.join("docs/internals/performance.md"), "compare takeover", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare takeover", &text)
 }

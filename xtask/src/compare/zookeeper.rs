@@ -1,7 +1,7 @@
 //! Compares Synod with ZooKeeper over the ZooKeeper protocol.
 
 use super::servers::{Side, ZOOKEEPER_PORTS, cpu_of, fresh_dir, spawn, status_kib};
-use super::{Sample, build, machine, mean, ratio, seconds, write_part};
+use super::{Sample, build, describe_machine, mean, ratio, seconds, write_section};
 use crate::peers;
 use std::fmt::Write;
 use std::io::{Read, Write as _};
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 /// ZooKeeper's ports: clients, peers, elections.
 const PORTS: [[u16; 3]; 3] =
     [[12_181, 12_888, 13_888], [22_181, 22_888, 23_888], [32_181, 32_888, 33_888]];
-const READY_WITHIN: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Warm-up time in seconds, enough for the JVM to compile its hot paths.
 pub(super) const WARM_UP: &str = "5";
 
@@ -28,15 +28,15 @@ const ROWS: [(&str, &[&str]); 5] = [
 
 /// `cargo xtask compare zookeeper [--seconds S]`.
 pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
-    let (seconds, jars, synod) = (seconds(args)?, peers::judge(root)?, build(root)?);
+    let (seconds, jars, synod) = (seconds(args)?, peers::reference_zookeeper(root)?, build(root)?);
     let all_rows = |at: &str, cpu: &dyn Fn() -> f64| {
         let row = |(_, load): &(&str, &[&str])| {
             let run = |seconds: &str| {
-                let how =
+                let flags =
                     ["--warmup", "0", "--seconds", seconds, "--output", "json", "--endpoints", at];
-                answer(Command::new(&synod).args(["bench", "zookeeper"]).args(*load).args(how))
+                run_json(Command::new(&synod).args(["bench", "zookeeper"]).args(*load).args(flags))
             };
-            counted(run, cpu, seconds)
+            measure(run, cpu, seconds)
         };
         ROWS.iter().map(row).collect::<Result<Vec<Sample>, String>>()
     };
@@ -49,7 +49,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
             (all_rows(&at, &|| servers.cpu())?, servers.memory_mib().0)
         } else {
             let servers = Ensemble::start(root, Path::new("java"), &jars)?;
-            (all_rows(&zookeepers(), &|| servers.cpu())?, servers.memory_mib())
+            (all_rows(&ensemble_addresses(), &|| servers.cpu())?, servers.memory_mib())
         };
         samples.iter_mut().zip(rows).for_each(|(row, sample)| row[which].push(sample));
         memory[which] += mib / 2.0;
@@ -61,7 +61,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
          four ratios. Both sides sync their logs before they acknowledge.\n\n\
          | load | Synod /s | ZooKeeper /s | ratio (spread) | p99 ms: Synod, ZooKeeper | server CPU s per 1,000: Synod, ZooKeeper | \
          bar |\n|---|---|---|---|---|---|---|\n",
-        machine()
+        describe_machine()
     );
     for ((name, _), [own, peer]) in ROWS.iter().zip(&samples) {
         let both = |of: fn(&Sample) -> f64| (mean(own, of), mean(peer, of));
@@ -87,7 +87,7 @@ pub fn zookeeper(root: &Path, args: &[&str]) -> Result<(), String> {
         own / peer
     );
     eprint!("{text}");
-    write_part(&root.join("docs/internals/performance.md"), "compare zookeeper", &text)
+    write_section(&root.join("docs/internals/performance.md"), "compare zookeeper", &text)
 }
 
 pub(super) struct Ensemble {
@@ -105,7 +105,7 @@ impl Drop for Ensemble {
     }
 }
 
-pub(super) fn zookeepers() -> String {
+pub(super) fn ensemble_addresses() -> String {
     PORTS.map(|[client, ..]| format!("127.0.0.1:{client}")).join(",")
 }
 
@@ -140,8 +140,8 @@ impl Ensemble {
     fn ready(&self) -> Result<(), String> {
         let begun = Instant::now();
         for [client, ..] in PORTS {
-            while !told(client).contains("\nMode: ") {
-                if begun.elapsed() > READY_WITHIN {
+            while !srvr_output(client).contains("\nMode: ") {
+                if begun.elapsed() > READY_TIMEOUT {
                     return Err(format!(
                         "the ZooKeeper at port {client} is not ready after a minute"
                     ));
@@ -163,7 +163,7 @@ impl Ensemble {
 }
 
 /// Returns a ZooKeeper server's `srvr` output.
-fn told(port: u16) -> String {
+fn srvr_output(port: u16) -> String {
     let mut text = String::new();
     let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)) else { return text };
     let _ = stream.set_read_timeout(Some(Duration::from_secs(5)));
@@ -173,7 +173,7 @@ fn told(port: u16) -> String {
 }
 
 /// Does a warm-up run and then a measured run.
-pub(super) fn counted(
+pub(super) fn measure(
     run: impl Fn(&str) -> Result<serde_json::Value, String>,
     cpu: impl Fn() -> f64,
     seconds: &str,
@@ -194,7 +194,7 @@ pub(super) fn counted(
 }
 
 /// Runs a command and parses its last output line as JSON.
-pub(super) fn answer(command: &mut Command) -> Result<serde_json::Value, String> {
+pub(super) fn run_json(command: &mut Command) -> Result<serde_json::Value, String> {
     let out = command.output().map_err(|e| e.to_string())?;
     let text = String::from_utf8_lossy(&out.stdout);
     let line = text.lines().last().and_then(|l| serde_json::from_str(l).ok());

@@ -1,14 +1,14 @@
 //! Builds the binary for packages. It is static, so it runs on any Linux and in an empty image. It
 //! is stripped, with debug info in a separate file.
 
-use super::{Arch, folder};
-use crate::{forget_xtask, run};
+use super::{Arch, output_dir};
+use crate::{clear_cargo_env, run};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Builds the binary and returns its path.
 pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
-    has_target(root, arch)?;
+    ensure_target(root, arch)?;
     let cargo_home = std::env::var_os("CARGO_HOME").map(PathBuf::from).or_else(|| {
         let home = std::env::var_os("HOME")?;
         Some(Path::new(&home).join(".cargo"))
@@ -30,13 +30,13 @@ pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     let args = ["build", "--profile", "dist", "--locked", "-p", "synod", "--bin", "synod"];
     eprintln!("+ cargo {} --target {}  (the first time takes long)", args.join(" "), arch.target);
     let mut cargo = Command::new("cargo");
-    forget_xtask(&mut cargo);
-    if !arch.is_here() {
+    clear_cargo_env(&mut cargo);
+    if !arch.is_host() {
         let name = arch.target.replace('-', "_").to_uppercase();
         cargo.env(format!("CARGO_TARGET_{name}_LINKER"), arch.tool("gcc"));
         // Rust's bundled linker supports all targets.
-        let folder = linker_folder(root)?;
-        flags.push(format!("-Clink-arg=-B{}", folder.display()));
+        let dir = linker_dir(root)?;
+        flags.push(format!("-Clink-arg=-B{}", dir.display()));
         flags.push("-Clink-arg=-fuse-ld=lld".to_owned());
     }
     let status = cargo
@@ -49,26 +49,26 @@ pub fn build(root: &Path, arch: Arch) -> Result<PathBuf, String> {
     if !status.success() {
         return Err(format!("synod does not build for {}", arch.target));
     }
-    let built = target_folder(root)?.join(arch.target).join("dist/synod");
+    let built = target_dir(root)?.join(arch.target).join("dist/synod");
     strip(root, &built, arch)
 }
 
 /// Returns the directory of the toolchain's bundled linker.
-fn linker_folder(root: &Path) -> Result<PathBuf, String> {
+fn linker_dir(root: &Path) -> Result<PathBuf, String> {
     let rustc = |args: &[&str]| {
         let out = Command::new("rustc").args(args).current_dir(root).output();
         let out = out.map_err(|e| format!("cannot run rustc: {e}"))?;
         Ok::<String, String>(String::from_utf8_lossy(&out.stdout).trim().to_owned())
     };
-    let folder = Path::new(&rustc(&["--print", "target-libdir"])?).join("../bin/gcc-ld");
-    match folder.join("ld.lld").exists() {
-        true => Ok(folder),
-        false => Err(format!("{} is missing: install Rust by rustup", folder.display())),
+    let dir = Path::new(&rustc(&["--print", "target-libdir"])?).join("../bin/gcc-ld");
+    match dir.join("ld.lld").exists() {
+        true => Ok(dir),
+        false => Err(format!("{} is missing: install Rust by rustup", dir.display())),
     }
 }
 
 /// Returns Cargo's target directory.
-fn target_folder(root: &Path) -> Result<PathBuf, String> {
+fn target_dir(root: &Path) -> Result<PathBuf, String> {
     let out = Command::new("cargo")
         .args(["metadata", "--format-version", "1", "--no-deps", "--locked"])
         .current_dir(root)
@@ -80,8 +80,8 @@ fn target_folder(root: &Path) -> Result<PathBuf, String> {
 }
 
 /// When cross-compiling, checks for the C compiler and installs the Rust target.
-pub fn has_target(root: &Path, arch: Arch) -> Result<(), String> {
-    if arch.is_here() {
+pub fn ensure_target(root: &Path, arch: Arch) -> Result<(), String> {
+    if arch.is_host() {
         return Ok(());
     }
     let gcc = arch.tool("gcc");
@@ -94,14 +94,14 @@ pub fn has_target(root: &Path, arch: Arch) -> Result<(), String> {
 }
 
 fn strip(root: &Path, built: &Path, arch: Arch) -> Result<PathBuf, String> {
-    let folder = folder(root)?;
+    let dir = output_dir(root)?;
     let name = format!("synod-linux-{}", arch.name);
-    let (stripped, debug) = (folder.join(&name), folder.join(format!("{name}.debug")));
+    let (stripped, debug) = (dir.join(&name), dir.join(format!("{name}.debug")));
     let path = |p: &Path| p.display().to_string();
     let objcopy = arch.tool("objcopy");
-    run(&folder, &objcopy, &["--only-keep-debug", &path(built), &path(&debug)])?;
+    run(&dir, &objcopy, &["--only-keep-debug", &path(built), &path(&debug)])?;
     let link = format!("--add-gnu-debuglink={}", path(&debug));
-    run(&folder, &objcopy, &["--strip-all", &link, &path(built), &path(&stripped)])?;
+    run(&dir, &objcopy, &["--strip-all", &link, &path(built), &path(&stripped)])?;
     Ok(stripped)
 }
 
@@ -115,9 +115,9 @@ pub fn is_static(program: &[u8], arch: Arch) -> Result<bool, String> {
         let (begin, size, count) = (number(32, 8)?, number(54, 2)?, number(56, 2)?);
         (0..count).map(|i| number(begin + i * size, 4)).collect()
     };
-    const SIXTY_FOUR_BITS: &[u8] = b"\x7fELF\x02\x01";
+    const ELF64_MAGIC: &[u8] = b"\x7fELF\x02\x01";
     const INTERPRETER: usize = 3;
-    let Some(headers) = program.starts_with(SIXTY_FOUR_BITS).then(headers).flatten() else {
+    let Some(headers) = program.starts_with(ELF64_MAGIC).then(headers).flatten() else {
         return Err("this is no program for 64-bit Linux".into());
     };
     if number(18, 2) != Some(arch.machine) {
@@ -135,8 +135,8 @@ mod tests {
     fn a_program_with_libraries_is_told_from_others() {
         let own = std::env::current_exe().expect("this test");
         let own = std::fs::read(own).expect("it can be read");
-        let here = ARCHS.into_iter().find(|a| a.is_here()).expect("a machine that is known");
-        let other = ARCHS.into_iter().find(|a| !a.is_here()).expect("another machine");
+        let here = ARCHS.into_iter().find(|a| a.is_host()).expect("a machine that is known");
+        let other = ARCHS.into_iter().find(|a| !a.is_host()).expect("another machine");
         assert_eq!(is_static(&own, here), Ok(false));
         assert!(is_static(&own, other).expect_err("another machine's").contains(other.name));
         assert!(is_static(b"#!/bin/sh\n", here).expect_err("a script").contains("no program"));

@@ -1,22 +1,22 @@
 //! Builds the Debian package: an `ar` archive with the format version, control files and data.
 
 use super::tar::Tar;
-use super::{Program, Source, gzip, read};
+use super::{Program, SourceRevision, gzip, read};
 use std::path::Path;
 
 /// Files installed with the binary: the destination, and the source in `deploy`.
 const FILES: [(&str, &str); 4] = [
     ("./usr/lib/systemd/system/synod.service", "synod.service"),
     ("./usr/lib/systemd/system/synod-worker.service", "synod-worker.service"),
-    (SETTINGS[0], "synod.toml"),
-    (SETTINGS[1], "worker.env"),
+    (CONFFILES[0], "synod.toml"),
+    (CONFFILES[1], "worker.env"),
 ];
 /// Conffiles, whose local changes survive an upgrade.
-const SETTINGS: [&str; 2] = ["./etc/synod/synod.toml", "./etc/synod/worker.env"];
+const CONFFILES: [&str; 2] = ["./etc/synod/synod.toml", "./etc/synod/worker.env"];
 const SCRIPTS: [&str; 3] = ["postinst", "prerm", "postrm"];
 
 /// Install paths of the shell completion scripts.
-const SCRIPTS_OF_SHELLS: [(&str, &str); 3] = [
+const COMPLETIONS: [(&str, &str); 3] = [
     ("bash", "./usr/share/bash-completion/completions/synod"),
     ("zsh", "./usr/share/zsh/vendor-completions/_synod"),
     ("fish", "./usr/share/fish/vendor_completions.d/synod.fish"),
@@ -27,7 +27,7 @@ pub fn pack(
     root: &Path,
     program: &Program,
     copyright: &str,
-    source: &Source,
+    source: &SourceRevision,
 ) -> Result<Vec<u8>, String> {
     let deploy = root.join("deploy");
     let mut data = Tar::new(source.time);
@@ -36,32 +36,32 @@ pub fn pack(
     for (place, name) in FILES {
         data.file(place, 0o644, &read(&deploy.join(name))?);
     }
-    manual(&mut data, root, program)?;
-    for (shell, place) in SCRIPTS_OF_SHELLS {
+    add_man_pages(&mut data, root, program)?;
+    for (shell, place) in COMPLETIONS {
         data.file(place, 0o644, &program.run(&["completion", shell])?);
     }
     let data = data.finish();
 
     let mut control = Tar::new(source.time);
-    control.file("./control", 0o644, about(program, data.len(), source).as_bytes());
-    let settings = SETTINGS.map(|place| format!("{}\n", place.trim_start_matches('.')));
+    control.file("./control", 0o644, control_file(program, data.len(), source).as_bytes());
+    let settings = CONFFILES.map(|place| format!("{}\n", place.trim_start_matches('.')));
     control.file("./conffiles", 0o644, settings.concat().as_bytes());
     for script in SCRIPTS {
         control.file(&format!("./{script}"), 0o755, &read(&deploy.join("debian").join(script))?);
     }
     let mut archive = b"!<arch>\n".to_vec();
-    add(&mut archive, "debian-binary", source.time, b"2.0\n");
-    add(&mut archive, "control.tar.gz", source.time, &gzip(&control.finish())?);
-    add(&mut archive, "data.tar.gz", source.time, &gzip(&data)?);
+    append_member(&mut archive, "debian-binary", source.time, b"2.0\n");
+    append_member(&mut archive, "control.tar.gz", source.time, &gzip(&control.finish())?);
+    append_member(&mut archive, "data.tar.gz", source.time, &gzip(&data)?);
     Ok(archive)
 }
 
 /// Adds the man pages, which the binary generates.
-fn manual(data: &mut Tar, root: &Path, program: &Program) -> Result<(), String> {
-    let folder = super::folder(root)?.join("manual");
-    let _ = std::fs::remove_dir_all(&folder);
-    program.run(&["manual", &folder.to_string_lossy()])?;
-    let pages = std::fs::read_dir(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+fn add_man_pages(data: &mut Tar, root: &Path, program: &Program) -> Result<(), String> {
+    let dir = super::output_dir(root)?.join("manual");
+    let _ = std::fs::remove_dir_all(&dir);
+    program.run(&["manual", &dir.to_string_lossy()])?;
+    let pages = std::fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let mut pages: Vec<_> = pages.flatten().map(|page| page.path()).collect();
     pages.sort();
     for page in pages {
@@ -71,7 +71,7 @@ fn manual(data: &mut Tar, root: &Path, program: &Program) -> Result<(), String> 
     Ok(())
 }
 
-fn about(program: &Program, bytes: usize, source: &Source) -> String {
+fn control_file(program: &Program, bytes: usize, source: &SourceRevision) -> String {
     let arch = program.arch.name;
     let libraries = if program.is_static { "" } else { ", libc6, libgcc-s1" };
     format!(
@@ -93,7 +93,7 @@ fn about(program: &Program, bytes: usize, source: &Source) -> String {
 }
 
 /// Appends a member to an `ar` archive, padded to an even length.
-fn add(archive: &mut Vec<u8>, name: &str, time: u64, bytes: &[u8]) {
+fn append_member(archive: &mut Vec<u8>, name: &str, time: u64, bytes: &[u8]) {
     let size = bytes.len();
     archive.extend(format!("{name:<16}{time:<12}0     0     100644  {size:<10}`\n").as_bytes());
     archive.extend(bytes);

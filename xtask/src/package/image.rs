@@ -1,7 +1,7 @@
 //! Builds a container image for `docker load`: a tar archive with one layer and two JSON files.
 
 use super::tar::Tar;
-use super::{Program, Source, sha256};
+use super::{Program, SourceRevision, sha256};
 use serde_json::json;
 
 /// The UID that the binary runs as, normally unused on a host.
@@ -13,13 +13,13 @@ const SECOND: u64 = 1_000_000_000;
 
 /// Builds the archive. `authorities` is the CA bundle for outgoing TLS, and `copyright` holds the
 /// licence notices for the binary.
-pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &Source) -> Vec<u8> {
+pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &SourceRevision) -> Vec<u8> {
     let mut layer = Tar::new(source.time);
     layer.file(PROGRAM, 0o755, &program.bytes);
     layer.file("etc/ssl/certs/ca-certificates.crt", 0o644, authorities);
     layer.file("usr/share/doc/synod/copyright", 0o644, copyright.as_bytes());
-    layer.folder("tmp", 0o1777, 0);
-    layer.folder(DATA, 0o700, USER);
+    layer.dir("tmp", 0o1777, 0);
+    layer.dir(DATA, 0o700, USER);
     let layer = layer.finish();
     let config = config(&sha256(&layer), program.arch.name, source).to_string();
 
@@ -35,7 +35,7 @@ pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &Sou
 }
 
 /// Returns the image configuration.
-fn config(layer: &str, arch: &str, source: &Source) -> serde_json::Value {
+fn config(layer: &str, arch: &str, source: &SourceRevision) -> serde_json::Value {
     let program = format!("/{PROGRAM}");
     json!({
         "architecture": arch,

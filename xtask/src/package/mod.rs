@@ -39,18 +39,18 @@ impl Arch {
     }
 
     /// Returns whether this is the host architecture.
-    pub fn is_here(self) -> bool {
+    pub fn is_host(self) -> bool {
         self.gnu == std::env::consts::ARCH
     }
 
     /// Returns the name of a GNU tool for this architecture.
     fn tool(self, name: &str) -> String {
-        if self.is_here() { name.to_owned() } else { format!("{}-linux-gnu-{name}", self.gnu) }
+        if self.is_host() { name.to_owned() } else { format!("{}-linux-gnu-{name}", self.gnu) }
     }
 }
 
 /// The source revision being packaged.
-pub struct Source {
+pub struct SourceRevision {
     pub version: &'static str,
     /// The commit, with a `-dirty` suffix if there are uncommitted changes.
     pub revision: String,
@@ -58,9 +58,9 @@ pub struct Source {
     pub time: u64,
 }
 
-impl Source {
+impl SourceRevision {
     /// Reads the revision from git. `SOURCE_DATE_EPOCH` overrides the time.
-    fn of(root: &Path) -> Result<Source, String> {
+    fn from_git(root: &Path) -> Result<SourceRevision, String> {
         let git = |args: &[&str]| {
             let out = Command::new("git").args(args).current_dir(root).output().ok()?;
             let text = String::from_utf8(out.stdout).ok()?;
@@ -69,7 +69,7 @@ impl Source {
         let given = std::env::var("SOURCE_DATE_EPOCH").ok();
         let time =
             given.or_else(|| git(&["log", "-1", "--format=%ct"])).and_then(|t| t.parse().ok());
-        Ok(Source {
+        Ok(SourceRevision {
             version: env!("CARGO_PKG_VERSION"),
             revision: git(&["describe", "--always", "--abbrev=40", "--exclude=*", "--dirty"])
                 .unwrap_or_default(),
@@ -104,44 +104,44 @@ fn sha256(bytes: &[u8]) -> String {
 }
 
 /// Creates and returns the output directory.
-pub fn folder(root: &Path) -> Result<PathBuf, String> {
-    let folder = root.join("target/package");
-    std::fs::create_dir_all(&folder)
-        .map_err(|e| format!("cannot make {}: {e}", folder.display()))?;
-    Ok(folder)
+pub fn output_dir(root: &Path) -> Result<PathBuf, String> {
+    let dir = root.join("target/package");
+    std::fs::create_dir_all(&dir)
+        .map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    Ok(dir)
 }
 
 /// The package types to build.
 #[derive(Clone, Copy)]
-struct Kinds {
+struct PackageKinds {
     image: bool,
     deb: bool,
     wheel: bool,
 }
 
-impl Kinds {
-    const ALL: Kinds = Kinds { image: true, deb: true, wheel: true };
-    const NONE: Kinds = Kinds { image: false, deb: false, wheel: false };
+impl PackageKinds {
+    const ALL: PackageKinds = PackageKinds { image: true, deb: true, wheel: true };
+    const NONE: PackageKinds = PackageKinds { image: false, deb: false, wheel: false };
 }
 
 /// The parsed arguments of `package`.
-struct Wanted<'a> {
-    kinds: Kinds,
+struct PackageArgs<'a> {
+    kinds: PackageKinds,
     arch: Arch,
     /// A prebuilt binary.
     program: Option<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
-    fn read(words: &[&'a str]) -> Result<Wanted<'a>, String> {
-        let (kinds, options) = match words {
-            ["image", rest @ ..] => (Kinds { image: true, ..Kinds::NONE }, rest),
-            ["deb", rest @ ..] => (Kinds { deb: true, ..Kinds::NONE }, rest),
-            ["wheel", rest @ ..] => (Kinds { wheel: true, ..Kinds::NONE }, rest),
-            rest => (Kinds::ALL, rest),
+impl<'a> PackageArgs<'a> {
+    fn parse(args: &[&'a str]) -> Result<PackageArgs<'a>, String> {
+        let (kinds, options) = match args {
+            ["image", rest @ ..] => (PackageKinds { image: true, ..PackageKinds::NONE }, rest),
+            ["deb", rest @ ..] => (PackageKinds { deb: true, ..PackageKinds::NONE }, rest),
+            ["wheel", rest @ ..] => (PackageKinds { wheel: true, ..PackageKinds::NONE }, rest),
+            rest => (PackageKinds::ALL, rest),
         };
-        let arch = ARCHS.into_iter().find(|arch| arch.is_here()).unwrap_or(ARCHS[0]);
-        let mut wanted = Wanted { kinds, arch, program: None };
+        let arch = ARCHS.into_iter().find(|arch| arch.is_host()).unwrap_or(ARCHS[0]);
+        let mut wanted = PackageArgs { kinds, arch, program: None };
         for pair in options.chunks(2) {
             match pair {
                 ["--arch", name] => wanted.arch = Arch::named(name)?,
@@ -164,7 +164,7 @@ pub struct Program {
 
 impl Program {
     /// Loads a binary for `arch`, or detects the architecture if that is `None`.
-    fn at(path: PathBuf, arch: Option<Arch>) -> Result<Program, String> {
+    fn load(path: PathBuf, arch: Option<Arch>) -> Result<Program, String> {
         let bytes = read(&path)?;
         let fits = |arch: &Arch| binary::is_static(&bytes, *arch).is_ok();
         let arch = arch.or_else(|| ARCHS.into_iter().find(fits)).unwrap_or(ARCHS[0]);
@@ -173,22 +173,22 @@ impl Program {
         Ok(Program { path, bytes, arch, is_static })
     }
 
-    fn must_be_static(&self) -> Result<(), String> {
-        let why = "this program needs shared libraries, which the image does not have";
-        if self.is_static { Ok(()) } else { Err(format!("{}: {why}", self.path.display())) }
+    fn require_static(&self) -> Result<(), String> {
+        let reason = "this program needs shared libraries, which the image does not have";
+        if self.is_static { Ok(()) } else { Err(format!("{}: {reason}", self.path.display())) }
     }
 
     /// Runs the binary and returns its stdout. Other architectures run under QEMU.
     fn run(&self, args: &[&str]) -> Result<Vec<u8>, String> {
         let emulator = format!("qemu-{}-static", self.arch.gnu);
-        let mut command = match self.arch.is_here() {
+        let mut command = match self.arch.is_host() {
             true => Command::new(&self.path),
             false => Command::new(&emulator),
         };
-        if !self.arch.is_here() {
+        if !self.arch.is_host() {
             command.arg(&self.path);
         }
-        let out = command.args(args).output().map_err(|e| match self.arch.is_here() {
+        let out = command.args(args).output().map_err(|e| match self.arch.is_host() {
             true => format!("cannot run {}: {e}", self.path.display()),
             false => format!("cannot run {emulator}: {e} (Debian: qemu-user-static)"),
         })?;
@@ -199,29 +199,29 @@ impl Program {
 
 /// Runs `cargo xtask package`: builds the binary and the requested packages.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
-    let wanted = Wanted::read(words)?;
-    let source = Source::of(root)?;
-    let copyright = notices::collect(root, wanted.arch)?;
-    let path = match wanted.program {
+    let options = PackageArgs::parse(words)?;
+    let source = SourceRevision::from_git(root)?;
+    let copyright = notices::collect(root, options.arch)?;
+    let path = match options.program {
         Some(path) => PathBuf::from(path),
-        None => binary::build(root, wanted.arch)?,
+        None => binary::build(root, options.arch)?,
     };
-    let program = Program::at(path, Some(wanted.arch))?;
-    pack(root, &folder(root)?, wanted.kinds, (&program, &copyright), &source)
+    let program = Program::load(path, Some(options.arch))?;
+    pack(root, &output_dir(root)?, options.kinds, (&program, &copyright), &source)
 }
 
 /// Writes the packages for a binary, with its licence notices, into a directory.
 fn pack(
     root: &Path,
     into: &Path,
-    kinds: Kinds,
+    kinds: PackageKinds,
     (program, copyright): (&Program, &str),
-    source: &Source,
+    source: &SourceRevision,
 ) -> Result<(), String> {
     let arch = program.arch.name;
     if kinds.image {
-        program.must_be_static()?;
-        let image = image::pack(program, &authorities()?, copyright, source);
+        program.require_static()?;
+        let image = image::pack(program, &read_ca_bundle()?, copyright, source);
         write(&into.join(format!("synod-image-{arch}.tar")), &image)?;
     }
     if kinds.deb {
@@ -236,13 +236,13 @@ fn pack(
 }
 
 /// Reads this machine's CA certificate bundle.
-fn authorities() -> Result<Vec<u8>, String> {
-    let places = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
-    let there = places.into_iter().find(|place| Path::new(place).exists());
+fn read_ca_bundle() -> Result<Vec<u8>, String> {
+    let paths = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+    let there = paths.into_iter().find(|place| Path::new(place).exists());
     read(Path::new(there.ok_or_else(|| {
         format!(
             "no certificates for outgoing TLS in {}: install ca-certificates",
-            places.join(", ")
+            paths.join(", ")
         )
     })?))
 }
@@ -281,7 +281,7 @@ fn write(path: &Path, bytes: &[u8]) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Source, date};
+    use super::{SourceRevision, date};
 
     #[test]
     fn dates() {
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(date(11_016), (2000, 2, 29));
         assert_eq!(date(11_017), (2000, 3, 1));
         assert_eq!(date(19_722), (2023, 12, 31));
-        let source = Source { version: "1", revision: String::new(), time: 1_700_000_000 };
+        let source = SourceRevision { version: "1", revision: String::new(), time: 1_700_000_000 };
         assert_eq!(source.created(), "2023-11-14T22:13:20Z");
     }
 }

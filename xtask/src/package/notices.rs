@@ -16,7 +16,7 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
         .map_err(|e| format!("cannot run cargo metadata: {e}"))?;
     let meta: Value = serde_json::from_slice(&out.stdout)
         .map_err(|e| format!("cargo metadata: {e}: {}", String::from_utf8_lossy(&out.stderr)))?;
-    let linked = linked(&meta);
+    let linked = linked_packages(&meta);
     let mut texts: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let packages = meta["packages"].as_array().into_iter().flatten();
     for package in packages.filter(|p| p["id"].as_str().is_some_and(|id| linked.contains(id))) {
@@ -26,8 +26,8 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
         }
         let text = |key: &str| package[key].as_str().unwrap_or_default();
         let title = format!("{} {} ({})", text("name"), text("version"), text("license"));
-        let folder = Path::new(text("manifest_path")).parent().unwrap_or(Path::new("/"));
-        for licence in licences(folder)? {
+        let dir = Path::new(text("manifest_path")).parent().unwrap_or(Path::new("/"));
+        for licence in licences(dir)? {
             texts.entry(licence).or_default().insert(title.clone());
         }
     }
@@ -48,7 +48,7 @@ pub fn collect(root: &Path, arch: Arch) -> Result<String, String> {
 }
 
 /// Returns the packages linked into the binary: `synod` and its transitive runtime dependencies.
-fn linked(meta: &Value) -> BTreeSet<&str> {
+fn linked_packages(meta: &Value) -> BTreeSet<&str> {
     let nodes = meta["resolve"]["nodes"].as_array().into_iter().flatten();
     let nodes: BTreeMap<&str, &Value> =
         nodes.filter_map(|node| Some((node["id"].as_str()?, node))).collect();
@@ -71,15 +71,15 @@ fn linked(meta: &Value) -> BTreeSet<&str> {
 }
 
 /// Reads a crate's licence and notice files.
-fn licences(folder: &Path) -> Result<Vec<String>, String> {
-    let words = |e: std::io::Error| format!("{}: {e}", folder.display());
+fn licences(dir: &Path) -> Result<Vec<String>, String> {
+    let io_error = |e: std::io::Error| format!("{}: {e}", dir.display());
     let mut texts = Vec::new();
-    for entry in std::fs::read_dir(folder).map_err(words)? {
-        let entry = entry.map_err(words)?;
+    for entry in std::fs::read_dir(dir).map_err(io_error)? {
+        let entry = entry.map_err(io_error)?;
         let name = entry.file_name().to_string_lossy().to_uppercase();
         let begins = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
         if begins.iter().any(|begin| name.starts_with(begin)) && entry.path().is_file() {
-            let bytes = std::fs::read(entry.path()).map_err(words)?;
+            let bytes = std::fs::read(entry.path()).map_err(io_error)?;
             texts.push(String::from_utf8_lossy(&bytes).replace("\r\n", "\n").trim().to_owned());
         }
     }

@@ -1,14 +1,14 @@
 //! `cargo xtask release`: builds all release assets into one directory.
 
 use super::{
-    ARCHS, Arch, Kinds, Program, Source, binary, folder, notices, pack, read, sha256, write,
+    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, output_dir, notices, pack, read, sha256, write,
 };
 use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 /// Files shipped with the image for users without a checkout.
-const AS_THEY_ARE: [&str; 2] = ["deploy/compose.yaml", "deploy/kubernetes.yaml"];
+const VERBATIM_FILES: [&str; 2] = ["deploy/compose.yaml", "deploy/kubernetes.yaml"];
 const NOTES: &str = "NOTES.md";
 const CHECKSUMS: &str = "SHA256SUMS";
 /// The `CHANGELOG.md` heading for untagged changes.
@@ -16,7 +16,7 @@ const UNRELEASED: &str = "Unreleased";
 
 /// The parsed arguments of `release`.
 #[derive(Default)]
-struct Wanted<'a> {
+struct ReleaseArgs<'a> {
     tag: Option<&'a str>,
     /// Architectures to build.
     archs: Vec<Arch>,
@@ -24,45 +24,45 @@ struct Wanted<'a> {
     programs: Vec<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
-    fn read(words: &[&'a str]) -> Result<Wanted<'a>, String> {
-        let mut wanted = Wanted::default();
-        for pair in words.chunks(2) {
+impl<'a> ReleaseArgs<'a> {
+    fn parse(args: &[&'a str]) -> Result<ReleaseArgs<'a>, String> {
+        let mut options = ReleaseArgs::default();
+        for pair in args.chunks(2) {
             match pair {
-                ["--tag", tag] => wanted.tag = Some(tag),
-                ["--arch", name] => wanted.archs.push(Arch::named(name)?),
-                ["--binary", file] => wanted.programs.push(file),
+                ["--tag", tag] => options.tag = Some(tag),
+                ["--arch", name] => options.archs.push(Arch::named(name)?),
+                ["--binary", file] => options.programs.push(file),
                 _ => return Err(format!("{}: `cargo xtask` shows what release takes", pair[0])),
             }
         }
-        if wanted.archs.is_empty() && wanted.programs.is_empty() {
-            wanted.archs = ARCHS.to_vec();
+        if options.archs.is_empty() && options.programs.is_empty() {
+            options.archs = ARCHS.to_vec();
         }
-        Ok(wanted)
+        Ok(options)
     }
 }
 
 /// Builds the assets in `target/package/release`, replacing its contents.
 pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
-    let (wanted, source) = (Wanted::read(words)?, Source::of(root)?);
+    let (options, source) = (ReleaseArgs::parse(words)?, SourceRevision::from_git(root)?);
     // Validate as much as possible before the builds, which take an hour.
-    wanted.tag.map(|tag| check_tag(tag, &source)).transpose()?;
+    options.tag.map(|tag| check_tag(tag, &source)).transpose()?;
     let changes = String::from_utf8_lossy(&read(&root.join("CHANGELOG.md"))?).into_owned();
-    let changes = section(&changes, wanted.tag.map_or(UNRELEASED, |_| source.version))?;
-    wanted.archs.iter().try_for_each(|arch| binary::has_target(root, *arch))?;
+    let changes = section(&changes, options.tag.map_or(UNRELEASED, |_| source.version))?;
+    options.archs.iter().try_for_each(|arch| binary::ensure_target(root, *arch))?;
 
     let mut programs = Vec::new();
-    for path in &wanted.programs {
-        programs.push(Program::at(PathBuf::from(path), None)?);
+    for path in &options.programs {
+        programs.push(Program::load(PathBuf::from(path), None)?);
     }
-    for arch in &wanted.archs {
-        programs.push(Program::at(binary::build(root, *arch)?, Some(*arch))?);
+    for arch in &options.archs {
+        programs.push(Program::load(binary::build(root, *arch)?, Some(*arch))?);
     }
     for (number, program) in programs.iter().enumerate() {
         check_program(program, &programs[..number], &source)?;
     }
 
-    let into = folder(root)?.join("release");
+    let into = output_dir(root)?.join("release");
     let words = |e: std::io::Error| format!("{}: {e}", into.display());
     if into.exists() {
         std::fs::remove_dir_all(&into).map_err(words)?;
@@ -70,10 +70,10 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
     std::fs::create_dir(&into).map_err(words)?;
     for program in &programs {
         let copyright = notices::collect(root, program.arch)?;
-        pack(root, &into, Kinds::ALL, (program, &copyright), &source)?;
-        bare(&into, program, &copyright)?;
+        pack(root, &into, PackageKinds::ALL, (program, &copyright), &source)?;
+        write_standalone(&into, program, &copyright)?;
     }
-    for file in AS_THEY_ARE.map(Path::new) {
+    for file in VERBATIM_FILES.map(Path::new) {
         write(&into.join(file.file_name().unwrap_or_default()), &read(&root.join(file))?)?;
     }
     write(&into.join(NOTES), notes(&changes, &source).as_bytes())?;
@@ -81,7 +81,7 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
 }
 
 /// Checks that the tag matches the version and that the checkout is clean.
-fn check_tag(tag: &str, Source { version, revision, .. }: &Source) -> Result<(), String> {
+fn check_tag(tag: &str, SourceRevision { version, revision, .. }: &SourceRevision) -> Result<(), String> {
     if tag.strip_prefix('v') != Some(version) {
         return Err(format!("the tag is {tag}, and Cargo.toml has {version}: make them the same"));
     }
@@ -91,21 +91,21 @@ fn check_tag(tag: &str, Source { version, revision, .. }: &Source) -> Result<(),
     Ok(())
 }
 
-fn check_program(program: &Program, before: &[Program], source: &Source) -> Result<(), String> {
+fn check_program(program: &Program, before: &[Program], source: &SourceRevision) -> Result<(), String> {
     let path = program.path.display();
-    program.must_be_static()?;
+    program.require_static()?;
     if before.iter().any(|other| other.arch.name == program.arch.name) {
         return Err(format!("{path} is the second program for {}", program.arch.name));
     }
-    let said = String::from_utf8_lossy(&program.run(&["--version"])?).trim().to_owned();
-    match said == format!("synod {}", source.version) {
+    let reported = String::from_utf8_lossy(&program.run(&["--version"])?).trim().to_owned();
+    match reported == format!("synod {}", source.version) {
         true => Ok(()),
-        false => Err(format!("{path} is {said:?}, and this release is {}", source.version)),
+        false => Err(format!("{path} is {reported:?}, and this release is {}", source.version)),
     }
 }
 
 /// Writes the standalone binary with its licence notices and debug info.
-fn bare(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
+fn write_standalone(into: &Path, program: &Program, copyright: &str) -> Result<(), String> {
     let path = into.join(format!("synod-linux-{}", program.arch.name));
     write(&path, &program.bytes)?;
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755))
@@ -139,7 +139,7 @@ fn without_local_links(text: &str) -> String {
     plain + rest
 }
 
-fn notes(changes: &str, source: &Source) -> String {
+fn notes(changes: &str, source: &SourceRevision) -> String {
     format!(
         "{}\n\n\
          ## Files\n\n\
@@ -158,12 +158,12 @@ fn notes(changes: &str, source: &Source) -> String {
 }
 
 /// Returns the checksums of all files in a directory, in `sha256sum` format.
-fn checksums(folder: &Path) -> Result<String, String> {
-    let files = std::fs::read_dir(folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+fn checksums(dir: &Path) -> Result<String, String> {
+    let files = std::fs::read_dir(dir).map_err(|e| format!("{}: {e}", dir.display()))?;
     let mut names: Vec<_> = files.flatten().map(|file| file.file_name()).collect();
     names.sort();
     let line = |name: &std::ffi::OsString| {
-        Ok(format!("{}  {}\n", sha256(&read(&folder.join(name))?), name.display()))
+        Ok(format!("{}  {}\n", sha256(&read(&dir.join(name))?), name.display()))
     };
     names.iter().map(line).collect()
 }
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn a_tag_needs_its_version_its_changes_and_a_clean_checkout() {
         let source =
-            |revision: &str| Source { version: "1.2.3", revision: revision.into(), time: 0 };
+            |revision: &str| SourceRevision { version: "1.2.3", revision: revision.into(), time: 0 };
         assert_eq!(check_tag("v1.2.3", &source("abc")), Ok(()));
         assert!(check_tag("v1.2.4", &source("abc")).expect_err("another").contains("Cargo.toml"));
         assert!(check_tag("v1.2.3", &source("abc-dirty")).expect_err("dirty").contains("commit"));
@@ -188,19 +188,19 @@ mod tests {
     #[test]
     fn notes_keep_only_links_that_work_anywhere() {
         let text = "[a] see [jobs](docs/jobs.md#x) and [the RFC](https://example.org/1).";
-        let wanted = "[a] see jobs (`docs/jobs.md#x`) and [the RFC](https://example.org/1).";
-        assert_eq!(without_local_links(text), wanted);
+        let options = "[a] see jobs (`docs/jobs.md#x`) and [the RFC](https://example.org/1).";
+        assert_eq!(without_local_links(text), options);
     }
 
     #[test]
     fn sha256sum_accepts_the_checksums_until_a_file_changes() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let put = |name: &str, text: &str| std::fs::write(folder.path().join(name), text);
+        let dir = tempfile::tempdir().expect("a folder");
+        let put = |name: &str, text: &str| std::fs::write(dir.path().join(name), text);
         put("a", "1").and_then(|()| put("b", "2")).expect("files");
-        put(CHECKSUMS, &checksums(folder.path()).expect("sums")).expect("a file");
+        put(CHECKSUMS, &checksums(dir.path()).expect("sums")).expect("a file");
         let fits = || {
             let mut check = std::process::Command::new("sha256sum");
-            check.args(["--check", "--strict", "--status", CHECKSUMS]).current_dir(folder.path());
+            check.args(["--check", "--strict", "--status", CHECKSUMS]).current_dir(dir.path());
             check.status().expect("sha256sum").success()
         };
         assert!(fits());

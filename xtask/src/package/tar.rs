@@ -3,35 +3,35 @@
 use std::collections::BTreeSet;
 
 const BLOCK: usize = 512;
-const FOLDER: u8 = b'5';
+const DIRECTORY: u8 = b'5';
 const FILE: u8 = b'0';
 
 /// A tar archive being built.
 pub struct Tar {
     bytes: Vec<u8>,
-    folders: BTreeSet<String>,
+    dirs: BTreeSet<String>,
     /// The modification time of all entries, in Unix seconds.
     time: u64,
 }
 
 impl Tar {
     pub fn new(time: u64) -> Tar {
-        Tar { bytes: Vec::new(), folders: BTreeSet::new(), time }
+        Tar { bytes: Vec::new(), dirs: BTreeSet::new(), time }
     }
 
     /// Adds a directory and any missing parents, which are owned by root.
-    pub fn folder(&mut self, path: &str, mode: u32, owner: u32) {
-        if self.folders.contains(path) {
+    pub fn dir(&mut self, path: &str, mode: u32, owner: u32) {
+        if self.dirs.contains(path) {
             return;
         }
-        self.above(path);
-        self.folders.insert(path.to_owned());
-        self.entry(&format!("{path}/"), mode, owner, FOLDER, &[]);
+        self.add_parents(path);
+        self.dirs.insert(path.to_owned());
+        self.entry(&format!("{path}/"), mode, owner, DIRECTORY, &[]);
     }
 
     /// Adds a root-owned file and any missing parent directories.
     pub fn file(&mut self, path: &str, mode: u32, text: &[u8]) {
-        self.above(path);
+        self.add_parents(path);
         self.entry(path, mode, 0, FILE, text);
     }
 
@@ -41,9 +41,9 @@ impl Tar {
         self.bytes
     }
 
-    fn above(&mut self, path: &str) {
+    fn add_parents(&mut self, path: &str) {
         if let Some((above, _)) = path.rsplit_once('/') {
-            self.folder(above, 0o755, 0);
+            self.dir(above, 0o755, 0);
         }
     }
 
@@ -80,7 +80,7 @@ mod tests {
         let mut tar = Tar::new(1_700_000_000);
         tar.file("usr/bin/a", 0o755, b"program");
         tar.file("usr/bin/b", 0o644, &[b'x'; 513]);
-        tar.folder("data", 0o700, 65_532);
+        tar.dir("data", 0o700, 65_532);
         let mut list = Command::new("tar")
             .args(["--utc", "--numeric-owner", "-tvf", "-"])
             .stdin(Stdio::piped())

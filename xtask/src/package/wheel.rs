@@ -1,7 +1,7 @@
 //! Builds a Python wheel with the `synod` command and the Python client.
 
 use super::zip::Zip;
-use super::{Program, Source, read};
+use super::{Program, SourceRevision, read};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use sha2::{Digest, Sha256};
@@ -18,11 +18,11 @@ fn platforms(program: &Program) -> Vec<String> {
 }
 
 /// Returns the wheel's file name, which encodes its platforms.
-pub fn name(program: &Program, source: &Source) -> String {
+pub fn name(program: &Program, source: &SourceRevision) -> String {
     format!("synod-{}-py3-none-{}.whl", source.version, platforms(program).join("."))
 }
 
-/// A zip archive with its `RECORD` file list.
+/// A zip archive with its `RECORD_BYTES` file list.
 struct Wheel {
     zip: Zip,
     record: String,
@@ -37,8 +37,8 @@ impl Wheel {
 
     /// Adds the sources of a Python package and its subpackages.
     fn package(&mut self, python: &Path, package: &str) -> Result<(), String> {
-        let folder = python.join(package);
-        let files = std::fs::read_dir(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+        let dir = python.join(package);
+        let files = std::fs::read_dir(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
         let mut files: Vec<_> = files.flatten().map(|file| file.path()).collect();
         files.sort();
         for file in files {
@@ -60,24 +60,24 @@ pub fn pack(
     python: &Path,
     program: &Program,
     copyright: &str,
-    source: &Source,
+    source: &SourceRevision,
 ) -> Result<Vec<u8>, String> {
     let mut wheel = Wheel { zip: Zip::new(source.time), record: String::new() };
     wheel.package(python, "synod")?;
-    let named = format!("synod-{}", source.version);
-    wheel.file(&format!("{named}.data/scripts/synod"), 0o755, &program.bytes)?;
-    let about = |name: &str| format!("{named}.dist-info/{name}");
+    let dist_name = format!("synod-{}", source.version);
+    wheel.file(&format!("{dist_name}.data/scripts/synod"), 0o755, &program.bytes)?;
+    let about = |name: &str| format!("{dist_name}.dist-info/{name}");
     wheel.file(&about("copyright"), 0o644, copyright.as_bytes())?;
     wheel.file(&about("METADATA"), 0o644, metadata(source).as_bytes())?;
     wheel.file(&about("WHEEL"), 0o644, tags(program).as_bytes())?;
     let record = about("RECORD");
-    // `RECORD` cannot contain its own hash.
+    // `RECORD_BYTES` cannot contain its own hash.
     let list = format!("{}{record},,\n", wheel.record);
     wheel.zip.file(&record, 0o644, list.as_bytes())?;
     wheel.zip.finish()
 }
 
-fn metadata(source: &Source) -> String {
+fn metadata(source: &SourceRevision) -> String {
     format!(
         "Metadata-Version: 2.1\n\
          Name: synod\n\

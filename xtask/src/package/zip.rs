@@ -13,7 +13,7 @@ const GZIP_TAIL: usize = 8;
 pub struct Zip {
     bytes: Vec<u8>,
     /// The central directory.
-    list: Vec<u8>,
+    central_directory: Vec<u8>,
     files: u16,
     /// Time and date in DOS format.
     time: [u16; 2],
@@ -28,7 +28,7 @@ impl Zip {
         let second = time % 86_400;
         let clock = (second / 3_600) << 11 | (second / 60 % 60) << 5 | (second % 60 / 2);
         let day = (year - 1980) << 9 | month << 5 | day;
-        Zip { bytes: Vec::new(), list: Vec::new(), files: 0, time: [clock as u16, day as u16] }
+        Zip { bytes: Vec::new(), central_directory: Vec::new(), files: 0, time: [clock as u16, day as u16] }
     }
 
     /// Adds a file with the given permissions.
@@ -60,14 +60,14 @@ impl Zip {
 
         const UNIX: u16 = 3 << 8;
         const PLAIN_FILE: u32 = 0o100_000;
-        self.list.extend(b"PK\x01\x02");
-        self.list.extend((UNIX | VERSION).to_le_bytes());
-        self.list.extend(&about);
+        self.central_directory.extend(b"PK\x01\x02");
+        self.central_directory.extend((UNIX | VERSION).to_le_bytes());
+        self.central_directory.extend(&about);
         // No comment, disk 0, no internal attributes.
-        self.list.extend([0; 6]);
-        self.list.extend(((PLAIN_FILE | mode) << 16).to_le_bytes());
-        self.list.extend(at.to_le_bytes());
-        self.list.extend(path.as_bytes());
+        self.central_directory.extend([0; 6]);
+        self.central_directory.extend(((PLAIN_FILE | mode) << 16).to_le_bytes());
+        self.central_directory.extend(at.to_le_bytes());
+        self.central_directory.extend(path.as_bytes());
         self.files += 1;
         Ok(())
     }
@@ -75,11 +75,11 @@ impl Zip {
     /// Returns the finished archive.
     pub fn finish(mut self) -> Result<Vec<u8>, String> {
         let at = u32::try_from(self.bytes.len()).map_err(|_| "the archive is larger than 4 GiB")?;
-        self.bytes.extend(&self.list);
+        self.bytes.extend(&self.central_directory);
         self.bytes.extend(b"PK\x05\x06\0\0\0\0");
         self.bytes.extend(self.files.to_le_bytes());
         self.bytes.extend(self.files.to_le_bytes());
-        self.bytes.extend((self.list.len() as u32).to_le_bytes());
+        self.bytes.extend((self.central_directory.len() as u32).to_le_bytes());
         self.bytes.extend(at.to_le_bytes());
         self.bytes.extend([0; 2]);
         Ok(self.bytes)

@@ -1,6 +1,6 @@
 //! Builds the test executables and lists their tests.
 
-use crate::{forget_xtask, tidy};
+use crate::{clear_cargo_env, tidy};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -72,7 +72,7 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
     let args = [&["test", "--locked", "--no-run", "--lib", "--bins", "--test", "*"], selection];
     eprintln!("+ cargo {}", args.concat().join(" "));
     let mut cargo = Command::new("cargo");
-    forget_xtask(&mut cargo);
+    clear_cargo_env(&mut cargo);
     cargo.args(args.concat()).arg("--message-format=json-render-diagnostics").current_dir(root);
     let mut tests = Vec::new();
     for executable in stdout_of(&mut cargo)?.lines().filter_map(parse_artifact) {

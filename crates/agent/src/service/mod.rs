@@ -4,13 +4,13 @@
 mod record;
 
 use crate::Outcome;
-use crate::check::{CheckFlags, Passed};
-use crate::hold::{Held, Holding};
-use crate::reports::{PhiFlags, Reports};
-use crate::say;
-use crate::shell::{self, LeftBehind};
+use crate::health_check::{CheckFlags, CheckPass};
+use crate::guarded::{GuardedCommand, HeldResource};
+use crate::heartbeats::{PhiFlags, HealthReports};
+use crate::print;
+use crate::shell::{self, Leftovers};
 use crate::signals::Signals;
-use record::{Registered, in_vain, publish, register};
+use record::{RegisterOutcome, permanent_error, publish, register};
 use std::convert::Infallible;
 use std::future::Future;
 use std::pin::Pin;
@@ -18,35 +18,35 @@ use std::process::Stdio;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionOptions, SessionState};
 use synod_coord::{
-    Duty, Health, InstanceRecord, Report, Role, ServiceMode, WARNING, handover_key, need_not_wait,
-    office,
+    InstanceAction, HealthTracker, InstanceRecord, HealthReport, InstanceRole, ServiceMode, WARNING_PREFIX, handover_key, can_stop_yielding,
+    leader_lock_name,
 };
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 /// Maximum time that an instance stays out of the election after stepping aside.
-const ASIDE: Duration = Duration::from_secs(5);
+const STEP_ASIDE_MAX: Duration = Duration::from_secs(5);
 /// Timeout for a hook.
-const HOOK_WITHIN: Duration = Duration::from_secs(30);
+const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before campaigning again after an error.
-const AFTER_REFUSAL: Duration = Duration::from_secs(1);
+const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval for a successor during a handover.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time allowed for a command's ports to start responding.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Uptime after which a command counts as stable.
-const STEADY_AFTER: Duration = Duration::from_secs(10);
+const STABLE_AFTER: Duration = Duration::from_secs(10);
 /// Number of exits without a stable run after which a command counts as broken.
-const ENDS_MAX: u32 = 2;
+const CRASHES_MAX: u32 = 2;
 /// Delay before retrying a call to the cluster.
-pub const AFTER_FAILURE: Duration = Duration::from_millis(200);
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Delay before reporting that the cluster does not respond.
-const TELL_AFTER: Duration = Duration::from_secs(2);
+const WARN_AFTER: Duration = Duration::from_secs(2);
 /// Timeout for releasing the lock or closing the session.
-const RELEASE_WITHIN: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An agent's configuration.
-pub struct Plan {
+pub struct InstanceConfig {
     /// The service name.
     pub service: String,
     /// The instance name.
@@ -60,7 +60,7 @@ pub struct Plan {
     /// Tags by which other programs select instances.
     pub tags: Vec<String>,
     /// Services that the instance depends on.
-    pub needs: Vec<String>,
+    pub dependencies: Vec<String>,
     /// Whether one instance is active, or all healthy ones.
     pub mode: ServiceMode,
     /// The health checks.
@@ -68,7 +68,7 @@ pub struct Plan {
     /// Failure detector settings for the instance's reports.
     pub phi: PhiFlags,
     /// A still valid report that was made to an earlier agent.
-    pub reported: Option<Report>,
+    pub reported: Option<HealthReport>,
     /// Hook run by `sh -c` before the instance becomes active.
     pub on_promote: Option<String>,
     /// Hook run by `sh -c` after the instance stops being active.
@@ -81,35 +81,35 @@ pub struct Plan {
     pub command: Vec<String>,
 }
 
-impl Plan {
+impl InstanceConfig {
     /// Logs a message about this instance to stderr.
-    pub fn say(&self, what: &str) {
-        say::note(&format!("{}/{} {what}", self.service, self.instance));
+    pub fn log(&self, message: &str) {
+        print::note(&format!("{}/{} {message}", self.service, self.instance));
     }
 }
 
 /// The reason an agent's session ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum End {
+enum SessionEnd {
     Interrupted,
     Lost,
 }
 
 /// The way to stop the command on demotion.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum StopMode {
     /// Terminate gracefully, while no other instance can be active yet.
-    InOrder,
+    Graceful,
     /// Kill immediately, because another instance may be active.
-    AtOnce,
+    Immediate,
 }
 
 /// The agent's inputs: check results, handover requests (with their target) and the shutdown
 /// signal.
 struct Inbox {
-    checks: mpsc::Receiver<Outcome<Passed>>,
+    checks: mpsc::Receiver<Outcome<CheckPass>>,
     /// Tells the checks whether the command is running.
-    runs: watch::Sender<bool>,
+    is_running: watch::Sender<bool>,
     /// Notifications that the instance has stopped reporting (`ttl` checks).
     silences: mpsc::Receiver<String>,
     handovers: mpsc::Receiver<String>,
@@ -118,105 +118,105 @@ struct Inbox {
 
 /// Runs the agent until it is interrupted. If the session is lost, opens a new one and rejoins as a
 /// passive instance.
-pub async fn run(client: Client, plan: Plan) -> Outcome {
-    run_until(client, plan, interruptions()?).await
+pub async fn run(client: Client, config: InstanceConfig) -> Outcome {
+    run_until(client, config, interruptions()?).await
 }
 
 /// Like `run`, but stops when `interrupt` becomes true or its sender is dropped.
-pub async fn run_until(client: Client, plan: Plan, interrupt: watch::Receiver<bool>) -> Outcome {
-    let reports = Reports::follow(&client, &plan.service, &plan.instance, &plan.phi);
-    reports.take(plan.reported.clone());
+pub async fn run_until(client: Client, config: InstanceConfig, interrupt: watch::Receiver<bool>) -> Outcome {
+    let reports = HealthReports::watch(&client, &config.service, &config.instance, &config.phi);
+    reports.record(config.reported.clone());
     // Without a command, another process serves the ports.
-    let runs = watch::Sender::new(plan.command.is_empty());
+    let is_running = watch::Sender::new(config.command.is_empty());
     let mut inbox = Inbox {
-        silences: reports.silences(plan.checks.ttl()),
-        checks: plan.checks.run(Some(reports), Some(runs.subscribe())),
-        runs,
-        handovers: follow_handovers(client.clone(), &plan),
+        silences: reports.silences(config.checks.ttl()),
+        checks: config.checks.run(Some(reports), Some(is_running.subscribe())),
+        is_running,
+        handovers: follow_handovers(client.clone(), &config),
         interrupt,
     };
-    let mut health = plan.checks.health();
-    let (mut said, mut before) = (String::new(), None);
+    let mut health = config.checks.health();
+    let (mut last_error, mut before) = (String::new(), None);
     loop {
         let options = SessionOptions {
-            ttl: plan.ttl,
-            heartbeat: Some(plan.heartbeat),
+            ttl: config.ttl,
+            heartbeat: Some(config.heartbeat),
             // No grace period: an active instance stops at the deadline anyway.
             grace: Duration::ZERO,
-            ..SessionOptions::named(&format!("{}/{}", plan.service, plan.instance))
+            ..SessionOptions::named(&format!("{}/{}", config.service, config.instance))
         };
         let session = tokio::select! {
             session = client.open_session(options) => session,
-            never = tell_of_silence(&plan, &mut said) => match never {},
+            never = warn_if_unresponsive(&config, &mut last_error) => match never {},
             _ = inbox.interrupt.wait_for(|i| *i) => return Ok(()),
         };
         let session = match session {
             Ok(session) => session,
             Err(e) => {
-                if let Some(why) = in_vain(&e) {
+                if let Some(why) = permanent_error(&e) {
                     return Err(why);
                 }
                 // Log each distinct error once, not on every retry.
                 let why = e.to_string();
-                if why != said {
-                    plan.say(&format!("has no session, and goes on trying: {why}"));
-                    said = why;
+                if why != last_error {
+                    config.log(&format!("has no session, and goes on trying: {why}"));
+                    last_error = why;
                 }
-                tokio::time::sleep(AFTER_FAILURE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         };
-        said.clear();
-        let end = one_life(&client, &plan, &session, before, &mut inbox, &mut health).await;
+        last_error.clear();
+        let end = run_session(&client, &config, &session, before, &mut inbox, &mut health).await;
         before = Some(session.id());
         // The instance has stopped serving, so release anything it still holds.
-        let closing = tokio::time::timeout(RELEASE_WITHIN, session.close());
-        if end != Ok(End::Lost) {
+        let closing = tokio::time::timeout(RELEASE_TIMEOUT, session.close());
+        if end != Ok(SessionEnd::Lost) {
             let _ = closing.await;
             return end.map(drop);
         }
         tokio::spawn(closing);
-        plan.say("lost its session");
+        config.log("lost its session");
     }
 }
 
 /// Logs once that the cluster does not respond. Never returns.
-async fn tell_of_silence(plan: &Plan, said: &mut String) -> Infallible {
-    tokio::time::sleep(TELL_AFTER).await;
+async fn warn_if_unresponsive(config: &InstanceConfig, last_error: &mut String) -> Infallible {
+    tokio::time::sleep(WARN_AFTER).await;
     let why = "the cluster does not answer; has it a quorum?";
-    if why != said {
-        plan.say(&format!("has no session, and goes on trying: {why}"));
-        why.clone_into(said);
+    if why != last_error {
+        config.log(&format!("has no session, and goes on trying: {why}"));
+        why.clone_into(last_error);
     }
     std::future::pending().await
 }
 
 /// Registers and runs the instance for the lifetime of one session.
-async fn one_life(
+async fn run_session(
     client: &Client,
-    plan: &Plan,
+    config: &InstanceConfig,
     session: &Session,
     before: Option<i64>,
     inbox: &mut Inbox,
-    health: &mut Health,
-) -> Outcome<End> {
+    health: &mut HealthTracker,
+) -> Outcome<SessionEnd> {
     let record = InstanceRecord {
-        address: plan.address.clone(),
-        weight: plan.weight,
-        version: plan.version.clone(),
-        tags: plan.tags.clone(),
-        needs: plan.needs.clone(),
-        mode: plan.mode,
+        address: config.address.clone(),
+        weight: config.weight,
+        version: config.version.clone(),
+        tags: config.tags.clone(),
+        needs: config.dependencies.clone(),
+        mode: config.mode,
         healthy: health.healthy(),
         ..InstanceRecord::default()
     };
     let registered = tokio::select! {
-        registered = register(client, plan, session, before, &record) => registered?,
-        _ = inbox.interrupt.wait_for(|i| *i) => return Ok(End::Interrupted),
+        registered = register(client, config, session, before, &record) => registered?,
+        _ = inbox.interrupt.wait_for(|i| *i) => return Ok(SessionEnd::Interrupted),
     };
     match registered {
-        Registered::Yes => Ok(Agent::new(client, plan, session, record).live(inbox, health).await),
-        Registered::Lost => Ok(End::Lost),
+        RegisterOutcome::Done => Ok(Supervisor::new(client, config, session, record).supervise(inbox, health).await),
+        RegisterOutcome::Lost => Ok(SessionEnd::Lost),
     }
 }
 
@@ -224,7 +224,7 @@ fn interruptions() -> Outcome<watch::Receiver<bool>> {
     let mut signals = Signals::listen()?;
     let (tx, rx) = watch::channel(false);
     tokio::spawn(async move {
-        signals.end().await;
+        signals.termination().await;
         let _ = tx.send(true);
         // Keep the sender alive, because dropping it would wake all receivers.
         std::future::pending::<()>().await;
@@ -232,171 +232,171 @@ fn interruptions() -> Outcome<watch::Receiver<bool>> {
     Ok(rx)
 }
 
-fn follow_handovers(client: Client, plan: &Plan) -> mpsc::Receiver<String> {
+fn follow_handovers(client: Client, config: &InstanceConfig) -> mpsc::Receiver<String> {
     let (tx, rx) = mpsc::channel(1);
-    let key = handover_key(&plan.service);
+    let key = handover_key(&config.service);
     tokio::spawn(async move {
-        let mut asked = client.follow(&key);
+        let mut requests = client.follow(&key);
         loop {
-            match asked.next().await {
+            match requests.next().await {
                 Ok(to) => {
                     if tx.send(String::from_utf8_lossy(&to).into_owned()).await.is_err() {
                         return;
                     }
                 }
-                Err(_) => tokio::time::sleep(AFTER_FAILURE).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
         }
     });
     rx
 }
 
-type Contending<'a> = Pin<Box<dyn Future<Output = Result<Lock, Error>> + 'a>>;
+type Campaign<'a> = Pin<Box<dyn Future<Output = Result<Lock, Error>> + 'a>>;
 
 /// An optional future.
-type Awaited<'a> = Option<Pin<Box<dyn Future<Output = ()> + 'a>>>;
+type PendingFuture<'a> = Option<Pin<Box<dyn Future<Output = ()> + 'a>>>;
 
 /// An instance's state during one session.
-struct Agent<'a> {
+struct Supervisor<'a> {
     client: &'a Client,
-    plan: &'a Plan,
+    config: &'a InstanceConfig,
     session: &'a Session,
-    role: Role,
-    begun: Instant,
-    office: Option<Lock>,
+    role: InstanceRole,
+    started: Instant,
+    leadership: Option<Lock>,
     /// Resolves when leadership is revoked externally.
-    deposed: Awaited<'a>,
+    deposed: PendingFuture<'a>,
     /// Resolves when a handover to another instance is over.
-    followed: Awaited<'a>,
+    handover_done: PendingFuture<'a>,
     active: bool,
     /// Whether the instance failed to serve and has not retried yet.
     unfit: bool,
-    child: Option<Held>,
+    child: Option<GuardedCommand>,
     /// The time the command last started.
-    ran: Instant,
+    command_started: Instant,
     /// Whether the command is starting and its ports have not responded yet.
-    begins: bool,
+    starting: bool,
     /// Whether the checked ports are the command's own: they were down when checks first passed.
     own_ports: Option<bool>,
     /// Number of exits since the last stable run.
-    ends: u32,
+    crashes: u32,
     record: watch::Sender<InstanceRecord>,
 }
 
-impl<'a> Agent<'a> {
+impl<'a> Supervisor<'a> {
     fn new(
         client: &'a Client,
-        plan: &'a Plan,
+        config: &'a InstanceConfig,
         session: &'a Session,
         record: InstanceRecord,
-    ) -> Agent<'a> {
+    ) -> Supervisor<'a> {
         let record = watch::Sender::new(record);
-        let name = (plan.service.clone(), plan.instance.clone());
+        let name = (config.service.clone(), config.instance.clone());
         tokio::spawn(publish(client.clone(), name, session.id(), record.subscribe()));
-        Agent {
+        Supervisor {
             client,
-            plan,
+            config,
             session,
-            role: Role::new(plan.mode),
-            begun: Instant::now(),
-            office: None,
+            role: InstanceRole::new(config.mode),
+            started: Instant::now(),
+            leadership: None,
             deposed: None,
-            followed: None,
+            handover_done: None,
             active: false,
             unfit: false,
             child: None,
-            ran: Instant::now(),
-            begins: false,
+            command_started: Instant::now(),
+            starting: false,
             own_ports: None,
-            ends: 0,
+            crashes: 0,
             record,
         }
     }
 
     fn now_ms(&self) -> u64 {
-        self.begun.elapsed().as_millis() as u64
+        self.started.elapsed().as_millis() as u64
     }
 
     /// Updates the record, which is published in the background so the agent never blocks.
-    fn tell(&self, change: impl FnOnce(&mut InstanceRecord)) {
+    fn update_record(&self, change: impl FnOnce(&mut InstanceRecord)) {
         self.record.send_modify(change);
     }
 
-    async fn live(mut self, inbox: &mut Inbox, health: &mut Health) -> End {
+    async fn supervise(mut self, inbox: &mut Inbox, health: &mut HealthTracker) -> SessionEnd {
         if let Some(healthy) = health.healthy() {
-            self.believes(healthy, "");
+            self.set_health(healthy, "");
         }
-        let mut contending: Option<Contending<'a>> = None;
+        let mut campaign: Option<Campaign<'a>> = None;
         loop {
-            self.recover(health);
-            let runs = self.plan.command.is_empty() || self.child.is_some();
-            inbox.runs.send_if_modified(|before| std::mem::replace(before, runs) != runs);
-            let duty = self.role.duty(self.now_ms());
-            if self.active && duty != Duty::Serve {
-                self.demote(Ending::InOrder).await;
+            self.retry_if_due(health);
+            let runs = self.config.command.is_empty() || self.child.is_some();
+            inbox.is_running.send_if_modified(|before| std::mem::replace(before, runs) != runs);
+            let duty = self.role.action(self.now_ms());
+            if self.active && duty != InstanceAction::Serve {
+                self.demote(StopMode::Graceful).await;
                 continue;
             }
-            if !self.active && duty == Duty::Serve {
+            if !self.active && duty == InstanceAction::Serve {
                 self.promote(&inbox.interrupt).await;
                 continue;
             }
             match duty {
-                Duty::Contend if contending.is_none() => {
-                    let (session, name) = (self.session, office(&self.plan.service));
+                InstanceAction::Contend if campaign.is_none() => {
+                    let (session, name) = (self.session, leader_lock_name(&self.config.service));
                     let options = LockOptions {
                         // etcd clients see this value as the election's leader.
-                        value: self.plan.instance.clone().into(),
+                        value: self.config.instance.clone().into(),
                         ..LockOptions::default()
                     };
-                    contending =
+                    campaign =
                         Some(Box::pin(async move { session.lock_with(&name, options).await }));
                 }
-                Duty::Rest => contending = None,
+                InstanceAction::Idle => campaign = None,
                 _ => {}
             }
-            let rested = self.begun + Duration::from_millis(self.role.rests_until_ms());
-            let steady = self.ran + STEADY_AFTER;
+            let rested = self.started + Duration::from_millis(self.role.idle_until_ms());
+            let steady = self.command_started + STABLE_AFTER;
             tokio::select! {
                 biased;
                 () = self.session.closer_than(self.session.kill_margin()) => {
-                    self.demote(Ending::AtOnce).await;
-                    return End::Lost;
+                    self.demote(StopMode::Immediate).await;
+                    return SessionEnd::Lost;
                 }
                 _ = inbox.interrupt.wait_for(|i| *i) => {
-                    self.demote(Ending::InOrder).await;
-                    return End::Interrupted;
+                    self.demote(StopMode::Graceful).await;
+                    return SessionEnd::Interrupted;
                 }
                 Some(to) = inbox.handovers.recv() => self.hand_over(&to),
-                won = maybe(&mut contending) => {
-                    contending = None;
+                won = await_pending(&mut campaign) => {
+                    campaign = None;
                     match won {
-                        Ok(lock) => self.enter(lock),
-                        Err(Error::SessionOver) => return End::Lost,
+                        Ok(lock) => self.become_leader(lock),
+                        Err(Error::SessionOver) => return SessionEnd::Lost,
                         Err(e) => {
-                            self.plan.say(&format!("cannot contend: {e}"));
-                            self.steps_aside(AFTER_REFUSAL);
+                            self.config.log(&format!("cannot contend: {e}"));
+                            self.step_aside(CAMPAIGN_RETRY_DELAY);
                         }
                     }
                 }
-                () = maybe(&mut self.deposed) => {
-                    self.plan.say("has lost the office: it was taken from it");
+                () = await_pending(&mut self.deposed) => {
+                    self.config.log("has lost the office: it was taken from it");
                     // Another instance may already be active.
-                    self.demote(Ending::AtOnce).await;
+                    self.demote(StopMode::Immediate).await;
                 }
-                () = maybe(&mut self.followed) => {
-                    self.followed = None;
-                    self.role.returns();
+                () = await_pending(&mut self.handover_done) => {
+                    self.handover_done = None;
+                    self.role.stop_yielding();
                 }
-                Some(result) = inbox.checks.recv() => self.checked(result, health),
+                Some(result) = inbox.checks.recv() => self.on_check_result(result, health),
                 Some(why) = inbox.silences.recv() => {
-                    if health.fails() {
-                        self.believes(false, &why);
+                    if health.mark_unhealthy() {
+                        self.set_health(false, &why);
                     }
                 }
-                code = ended(&mut self.child, self.session) => self.command_ended(&code).await,
-                () = tokio::time::sleep_until(steady), if self.ends > 0 && self.child.is_some() => {
-                    self.ends = 0;
-                    self.recovers(health);
+                code = wait_for_exit(&mut self.child, self.session) => self.command_ended(&code).await,
+                () = tokio::time::sleep_until(steady), if self.crashes > 0 && self.child.is_some() => {
+                    self.crashes = 0;
+                    self.republish_health(health);
                 }
                 () = tokio::time::sleep_until(rested), if rested > Instant::now() => {}
             }
@@ -405,59 +405,59 @@ impl<'a> Agent<'a> {
 
     async fn command_ended(&mut self, code: &str) {
         self.child = None;
-        self.ends += 1;
-        let why = match self.ends {
+        self.crashes += 1;
+        let why = match self.crashes {
             1 => format!("its command ended ({code})"),
             ends => format!("its command has ended {ends} times soon after its start ({code})"),
         };
-        self.plan.say(&format!("is no longer active: {why}"));
+        self.config.log(&format!("is no longer active: {why}"));
         // Demote now. After a delay the backoff could be over, leaving the instance active without
         // a command.
-        self.demote(Ending::InOrder).await;
+        self.demote(StopMode::Graceful).await;
         // In active/active mode there is no leadership to yield, so restart sooner.
-        self.steps_aside(match self.plan.mode {
-            ServiceMode::ActivePassive => ASIDE,
-            ServiceMode::ActiveActive => AFTER_FAILURE,
+        self.step_aside(match self.config.mode {
+            ServiceMode::ActivePassive => STEP_ASIDE_MAX,
+            ServiceMode::ActiveActive => RETRY_DELAY,
         });
         self.unfit = true;
-        self.tell(|record| (record.healthy, record.why) = (Some(false), short(&why)));
+        self.update_record(|record| (record.healthy, record.why) = (Some(false), truncate_reason(&why)));
     }
 
     /// Takes up leadership.
-    fn enter(&mut self, lock: Lock) {
+    fn become_leader(&mut self, lock: Lock) {
         let (client, sequencer) = (self.client, lock.sequencer().clone());
         self.deposed = Some(Box::pin(async move { client.lost(&sequencer).await }));
-        self.office = Some(lock);
-        self.role.holds(true);
+        self.leadership = Some(lock);
+        self.role.set_holds_lock(true);
     }
 
     /// Handles the result of a round of checks.
-    fn checked(&mut self, result: Outcome<Passed>, health: &mut Health) {
+    fn on_check_result(&mut self, result: Outcome<CheckPass>, health: &mut HealthTracker) {
         if let Ok(passed) = &result {
-            self.own_ports.get_or_insert(*passed == Passed::Others);
+            self.own_ports.get_or_insert(*passed == CheckPass::PortsPending);
         }
-        if self.begins {
+        if self.starting {
             match &result {
-                Ok(Passed::All | Passed::Warns(_)) => {
-                    self.begins = false;
-                    self.recovers(health);
+                Ok(CheckPass::All | CheckPass::Warning(_)) => {
+                    self.starting = false;
+                    self.republish_health(health);
                 }
-                Err(why) if self.ran.elapsed() < ANSWERS_WITHIN => {
-                    return self.tell(|record| record.why = short(why));
+                Err(why) if self.command_started.elapsed() < STARTUP_TIMEOUT => {
+                    return self.update_record(|record| record.why = truncate_reason(why));
                 }
                 _ => {}
             }
         }
         let warning = match &result {
-            Ok(Passed::Warns(words)) => short(&format!("{WARNING}{words}")),
+            Ok(CheckPass::Warning(message)) => truncate_reason(&format!("{WARNING_PREFIX}{message}")),
             _ => String::new(),
         };
         let why = result.err().unwrap_or_default();
-        match health.checked(why.is_empty()) {
-            Some(healthy) => self.believes(healthy, &why),
+        match health.record_check(why.is_empty()) {
+            Some(healthy) => self.set_health(healthy, &why),
             // Still failing, but the reason may have changed.
             None if health.healthy() == Some(false) && !why.is_empty() => {
-                let why = short(&why);
+                let why = truncate_reason(&why);
                 self.record.send_if_modified(|record| {
                     let other = record.why != why;
                     record.why = why;
@@ -477,40 +477,40 @@ impl<'a> Agent<'a> {
         });
     }
 
-    fn believes(&mut self, healthy: bool, why: &str) {
-        self.role.is_healthy(healthy);
-        self.plan.say(if healthy { "is healthy" } else { "is failing" });
+    fn set_health(&mut self, healthy: bool, why: &str) {
+        self.role.set_healthy(healthy);
+        self.config.log(if healthy { "is healthy" } else { "is failing" });
         let fit = self.is_fit();
-        self.tell(|record| {
+        self.update_record(|record| {
             record.healthy = Some(healthy && fit);
             if fit || !healthy {
-                record.why = short(why);
+                record.why = truncate_reason(why);
             }
         });
     }
 
     /// Handles an operator's failover request.
     fn hand_over(&mut self, to: &str) {
-        let may_follow = to == self.plan.instance || (to.is_empty() && self.office.is_none());
+        let may_follow = to == self.config.instance || (to.is_empty() && self.leadership.is_none());
         if may_follow {
             // This request supersedes any earlier handover.
-            if self.followed.take().is_some() {
-                self.role.returns();
+            if self.handover_done.take().is_some() {
+                self.role.stop_yielding();
             }
         } else {
-            self.steps_aside(ASIDE);
-            let (client, plan, to) = (self.client, self.plan, to.to_owned());
-            self.followed = Some(Box::pin(async move { followed(client, plan, &to).await }));
+            self.step_aside(STEP_ASIDE_MAX);
+            let (client, config, to) = (self.client, self.config, to.to_owned());
+            self.handover_done = Some(Box::pin(async move { followed(client, config, &to).await }));
         }
     }
 
     fn environment(&self) -> Vec<(&'static str, String)> {
         let mut all = vec![
-            ("SYNOD_SERVICE", self.plan.service.clone()),
-            ("SYNOD_INSTANCE", self.plan.instance.clone()),
+            ("SYNOD_SERVICE", self.config.service.clone()),
+            ("SYNOD_INSTANCE", self.config.instance.clone()),
             ("SYNOD_SESSION", format!("{:x}", self.session.id())),
         ];
-        if let Some(lock) = &self.office {
+        if let Some(lock) = &self.leadership {
             all.push(("SYNOD_TOKEN", lock.token().to_string()));
             all.push(("SYNOD_SEQUENCER", lock.sequencer().to_string()));
         }
@@ -519,23 +519,23 @@ impl<'a> Agent<'a> {
 
     async fn promote(&mut self, interrupt: &watch::Receiver<bool>) {
         self.active = true;
-        if let Some(hook) = &self.plan.on_promote
+        if let Some(hook) = &self.config.on_promote
             && let Err(e) = self.on_promote(hook, interrupt.clone()).await
         {
-            return self.refuse(&format!("could not be promoted: {e}"));
+            return self.mark_unfit(&format!("could not be promoted: {e}"));
         }
-        if let Some((program, args)) = self.plan.command.split_first() {
-            let holding = Holding { environment: self.environment(), says: String::new() };
-            match Held::spawn(program, args, &holding, Some(self.session)) {
-                Ok(child) => (self.child, self.ran) = (Some(child), Instant::now()),
-                Err(e) => return self.refuse(&e),
+        if let Some((program, args)) = self.config.command.split_first() {
+            let resource = HeldResource { environment: self.environment(), message: String::new() };
+            match GuardedCommand::spawn(program, args, &resource, Some(self.session)) {
+                Ok(child) => (self.child, self.command_started) = (Some(child), Instant::now()),
+                Err(e) => return self.mark_unfit(&e),
             }
-            self.begins = self.plan.checks.ask_a_port() && self.own_ports != Some(false);
+            self.starting = self.config.checks.has_port_check() && self.own_ports != Some(false);
         }
-        let token = self.office.as_ref().map_or(0, Lock::token);
-        self.plan.say(&format!("is active, token {token}"));
-        let unknown = self.begins && self.is_fit();
-        self.tell(|record| {
+        let token = self.leadership.as_ref().map_or(0, Lock::token);
+        self.config.log(&format!("is active, token {token}"));
+        let unknown = self.starting && self.is_fit();
+        self.update_record(|record| {
             (record.active, record.token) = (true, token);
             if unknown {
                 record.healthy = None;
@@ -544,35 +544,35 @@ impl<'a> Agent<'a> {
     }
 
     /// Marks the instance as unable to serve, and steps aside.
-    fn refuse(&mut self, why: &str) {
-        self.plan.say(why);
-        self.steps_aside(ASIDE);
+    fn mark_unfit(&mut self, why: &str) {
+        self.config.log(why);
+        self.step_aside(STEP_ASIDE_MAX);
         // Report it as unhealthy, so that no handover waits for it.
         self.unfit = true;
-        self.followed = None;
-        self.tell(|record| (record.healthy, record.why) = (Some(false), short(why)));
+        self.handover_done = None;
+        self.update_record(|record| (record.healthy, record.why) = (Some(false), truncate_reason(why)));
     }
 
     /// Lets an instance that failed to serve retry once its backoff is over.
-    fn recover(&mut self, health: &Health) {
-        if self.unfit && self.now_ms() >= self.role.rests_until_ms() {
+    fn retry_if_due(&mut self, health: &HealthTracker) {
+        if self.unfit && self.now_ms() >= self.role.idle_until_ms() {
             self.unfit = false;
-            self.recovers(health);
+            self.republish_health(health);
         }
     }
 
     /// Returns whether the instance can serve, disregarding its checks.
     fn is_fit(&self) -> bool {
-        !self.unfit && self.ends < ENDS_MAX
+        !self.unfit && self.crashes < CRASHES_MAX
     }
 
     /// Publishes the checks' health again, unless the instance is still unfit or starting.
-    fn recovers(&self, health: &Health) {
-        if !self.is_fit() || self.begins {
+    fn republish_health(&self, health: &HealthTracker) {
+        if !self.is_fit() || self.starting {
             return;
         }
         let healthy = health.healthy();
-        self.tell(|record| {
+        self.update_record(|record| {
             record.healthy = healthy;
             if healthy == Some(true) {
                 record.why.clear();
@@ -580,58 +580,58 @@ impl<'a> Agent<'a> {
         });
     }
 
-    fn steps_aside(&mut self, time: Duration) {
-        self.role.steps_aside(self.now_ms() + time.as_millis() as u64);
+    fn step_aside(&mut self, time: Duration) {
+        self.role.yield_until(self.now_ms() + time.as_millis() as u64);
     }
 
     /// Stops serving, and only then releases leadership.
-    async fn demote(&mut self, how: Ending) {
+    async fn demote(&mut self, mode: StopMode) {
         if let Some(mut child) = self.child.take() {
-            match how {
-                Ending::InOrder => child.end(self.session, maybe(&mut self.deposed)).await,
-                Ending::AtOnce => child.kill().await,
+            match mode {
+                StopMode::Graceful => child.terminate(self.session, await_pending(&mut self.deposed)).await,
+                StopMode::Immediate => child.kill().await,
             }
         }
         if std::mem::take(&mut self.active) {
-            if let Some(hook) = &self.plan.on_demote
+            if let Some(hook) = &self.config.on_demote
                 && let Err(e) = self.on_demote(hook).await
             {
-                self.plan.say(&format!("on-demote: {e}"));
+                self.config.log(&format!("on-demote: {e}"));
             }
-            self.plan.say("is passive");
+            self.config.log("is passive");
         }
-        self.begins = false;
+        self.starting = false;
         self.deposed = None;
-        self.role.holds(false);
-        self.tell(|record| (record.active, record.token) = (false, 0));
-        if let Some(lock) = self.office.take()
+        self.role.set_holds_lock(false);
+        self.update_record(|record| (record.active, record.token) = (false, 0));
+        if let Some(lock) = self.leadership.take()
             && *self.session.state().borrow() == SessionState::Safe
         {
-            let _ = tokio::time::timeout(RELEASE_WITHIN, lock.release()).await;
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, lock.release()).await;
         }
     }
 
     /// Runs the promote hook under a watchdog, like a held command. Kills the hook and its
     /// descendants unless it succeeds.
     async fn on_promote(&mut self, hook: &str, mut interrupt: watch::Receiver<bool>) -> Outcome {
-        let holding = Holding { environment: self.environment(), says: String::new() };
+        let resource = HeldResource { environment: self.environment(), message: String::new() };
         let args = ["-c".to_owned(), format!("exec </dev/null; {hook}")];
-        let mut held = Held::spawn("sh", &args, &holding, Some(self.session))?;
-        let late = Instant::now() + HOOK_WITHIN;
+        let mut held = GuardedCommand::spawn("sh", &args, &resource, Some(self.session))?;
+        let deadline = Instant::now() + HOOK_TIMEOUT;
         let why = loop {
             tokio::select! {
-                status = held.program.ended() => match status {
+                status = held.program.exited() => match status {
                     Ok(status) if status.success() => return Ok(()),
                     Ok(status) => break format!("{hook}: {status}"),
                     Err(e) => break format!("sh: {e}"),
                 },
-                () = held.watchdog.keep_quiet(Some(self.session)) => {}
+                () = held.watchdog.feed(Some(self.session)) => {}
                 () = self.session.closer_than(self.session.kill_margin()) => {
                     break "the session is in doubt".to_owned();
                 }
-                () = maybe(&mut self.deposed) => break "the office was taken from it".to_owned(),
+                () = await_pending(&mut self.deposed) => break "the office was taken from it".to_owned(),
                 _ = interrupt.wait_for(|i| *i) => break "interrupted".to_owned(),
-                () = tokio::time::sleep_until(late) => break self.late(hook),
+                () = tokio::time::sleep_until(deadline) => break self.timeout_error(hook),
             }
         };
         held.kill().await;
@@ -639,23 +639,23 @@ impl<'a> Agent<'a> {
     }
 
     /// Formats a hook's timeout error.
-    fn late(&self, hook: &str) -> String {
-        format!("{hook}: not done within {} s", HOOK_WITHIN.as_secs())
+    fn timeout_error(&self, hook: &str) -> String {
+        format!("{hook}: not done within {} s", HOOK_TIMEOUT.as_secs())
     }
 
     /// Runs the demote hook without a watchdog. Only its timeout interrupts it.
     async fn on_demote(&self, command: &str) -> Outcome {
         let environment = self.environment();
-        let run = shell::run(command, &environment, Stdio::inherit(), LeftBehind::Stays);
-        match tokio::time::timeout(HOOK_WITHIN, run).await {
+        let run = shell::run(command, &environment, Stdio::inherit(), Leftovers::Keep);
+        match tokio::time::timeout(HOOK_TIMEOUT, run).await {
             Ok(done) => done,
-            Err(_) => Err(self.late(command)),
+            Err(_) => Err(self.timeout_error(command)),
         }
     }
 }
 
 /// Awaits the future, or waits forever if there is none.
-async fn maybe<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
+async fn await_pending<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
     match awaited {
         Some(future) => future.await,
         None => std::future::pending().await,
@@ -663,32 +663,32 @@ async fn maybe<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
 }
 
 /// Waits for the command to exit while feeding its watchdog, or forever if there is none.
-async fn ended(child: &mut Option<Held>, session: &Session) -> String {
+async fn wait_for_exit(child: &mut Option<GuardedCommand>, session: &Session) -> String {
     let Some(held) = child else { return std::future::pending().await };
     loop {
         tokio::select! {
-            status = held.program.ended() => {
-                held.program.end_rest();
+            status = held.program.exited() => {
+                held.program.kill_remaining();
                 return status.map_or_else(|e| e.to_string(), |s| s.to_string());
             }
-            () = held.watchdog.keep_quiet(Some(session)) => {}
+            () = held.watchdog.feed(Some(session)) => {}
         }
     }
 }
 
 /// Waits until a successor has taken over, or none can.
-async fn followed(client: &Client, plan: &Plan, to: &str) {
+async fn followed(client: &Client, config: &InstanceConfig, to: &str) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        let all = client.instances(Some(&plan.service)).await;
-        if all.is_ok_and(|all| need_not_wait(&all, &plan.instance, to)) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let all = client.instances(Some(&config.service)).await;
+        if all.is_ok_and(|all| can_stop_yielding(&all, &config.instance, to)) {
             return;
         }
     }
 }
 
 /// Truncates a failure message to 200 bytes for the record.
-fn short(why: &str) -> String {
+fn truncate_reason(why: &str) -> String {
     let end = (0..=why.len().min(200)).rev().find(|at| why.is_char_boundary(*at));
     why[..end.unwrap_or(0)].to_owned()
 }

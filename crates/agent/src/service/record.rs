@@ -1,7 +1,7 @@
 //! Publishes an instance's record. It is created once per agent session and rewritten on every
 //! change.
 
-use super::{AFTER_FAILURE, Plan};
+use super::{RETRY_DELAY, InstanceConfig};
 use crate::Outcome;
 use crate::words;
 use synod_client::{Client, Error, InstanceRecord, Session};
@@ -9,9 +9,9 @@ use tokio::sync::watch;
 use tonic::Code;
 
 /// The outcome of a registration.
-pub enum Registered {
+pub enum RegisterOutcome {
     /// The instance is registered.
-    Yes,
+    Done,
     /// The session ended first.
     Lost,
 }
@@ -21,50 +21,50 @@ pub enum Registered {
 /// if that session is alive, or if the service's instances use another mode.
 pub async fn register(
     client: &Client,
-    plan: &Plan,
+    config: &InstanceConfig,
     session: &Session,
     before: Option<i64>,
     record: &InstanceRecord,
-) -> Outcome<Registered> {
-    let mut namesake = Namesake::default();
-    let mut said = String::new();
+) -> Outcome<RegisterOutcome> {
+    let mut rival = RivalSession::default();
+    let mut last_message = String::new();
     loop {
         let done = tokio::select! {
-            done = client.register(&plan.service, &plan.instance, session.id(), record) => done,
-            () = session.over() => return Ok(Registered::Lost),
+            done = client.register(&config.service, &config.instance, session.id(), record) => done,
+            () = session.over() => return Ok(RegisterOutcome::Lost),
         };
         match done {
-            Ok(()) => return Ok(Registered::Yes),
-            Err(Error::SessionOver) => return Ok(Registered::Lost),
+            Ok(()) => return Ok(RegisterOutcome::Done),
+            Err(Error::SessionOver) => return Ok(RegisterOutcome::Lost),
             Err(Error::Taken(why)) => {
-                let now = other(client, plan).await;
+                let now = find_rival(client, config).await;
                 let own = now.map(|n| n.0) == before;
-                if namesake.lives(now) && !own {
+                if rival.is_alive(now) && !own {
                     return Err(why);
                 }
                 if !own {
-                    tell(plan, &mut said, format!("waits for the end of another: {why}"));
+                    log_once(config, &mut last_message, format!("waits for the end of another: {why}"));
                 }
             }
-            Err(e) => match in_vain(&e) {
+            Err(e) => match permanent_error(&e) {
                 Some(why) => return Err(why),
-                None => tell(plan, &mut said, format!("is not registered yet: {e}")),
+                None => log_once(config, &mut last_message, format!("is not registered yet: {e}")),
             },
         }
-        tokio::time::sleep(AFTER_FAILURE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
 /// Logs a message unless it repeats the previous one.
-fn tell(plan: &Plan, said: &mut String, what: String) {
-    if what != *said {
-        plan.say(&what);
-        *said = what;
+fn log_once(config: &InstanceConfig, last_message: &mut String, message: String) {
+    if message != *last_message {
+        config.log(&message);
+        *last_message = message;
     }
 }
 
 /// Returns a message if the error is permanent, so that retrying is pointless.
-pub fn in_vain(e: &Error) -> Option<String> {
+pub fn permanent_error(e: &Error) -> Option<String> {
     let Error::Refused(status) = e else { return None };
     match status.code() {
         Code::Unimplemented => Some("this server knows no services: it is not Synod".into()),
@@ -75,16 +75,16 @@ pub fn in_vain(e: &Error) -> Option<String> {
 
 /// Observations of another session that has registered the same instance name.
 #[derive(Default)]
-struct Namesake {
+struct RivalSession {
     /// The session's ID and expiry time.
     seen: Option<(i64, u64)>,
     renewals: u32,
 }
 
-impl Namesake {
+impl RivalSession {
     /// Records an observation, and returns whether the session is provably alive. That takes two
     /// renewals, because one may have been in flight when its agent was killed.
-    fn lives(&mut self, now: Option<(i64, u64)>) -> bool {
+    fn is_alive(&mut self, now: Option<(i64, u64)>) -> bool {
         match (self.seen, now) {
             (_, None) => return false,
             (Some((before, ends)), Some(n)) if before == n.0 => {
@@ -98,9 +98,9 @@ impl Namesake {
 }
 
 /// Returns the ID and expiry time of the session that has this instance name, if known.
-async fn other(client: &Client, plan: &Plan) -> Option<(i64, u64)> {
-    let all = client.instances(Some(&plan.service)).await.ok()?;
-    all.iter().find(|i| i.instance == plan.instance).map(|i| (i.session, i.ends_ms))
+async fn find_rival(client: &Client, config: &InstanceConfig) -> Option<(i64, u64)> {
+    let all = client.instances(Some(&config.service)).await.ok()?;
+    all.iter().find(|i| i.instance == config.instance).map(|i| (i.session, i.ends_ms))
 }
 
 /// Writes the record on every change, until the session ends or the sender is dropped.
@@ -117,7 +117,7 @@ pub async fn publish(
                 Ok(()) => break,
                 Err(Error::SessionOver) => return,
                 // Retry on any error, because the cluster's record is stale until this succeeds.
-                Err(_) => tokio::time::sleep(AFTER_FAILURE).await,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
             }
             if record.has_changed().is_err() {
                 return;
@@ -132,23 +132,23 @@ mod tests {
 
     #[test]
     fn one_renewal_is_no_sign_of_life() {
-        let mut other = Namesake::default();
-        assert!(!other.lives(Some((1, 100))) && !other.lives(Some((1, 100))));
+        let mut other = RivalSession::default();
+        assert!(!other.is_alive(Some((1, 100))) && !other.is_alive(Some((1, 100))));
         // It was under way when the agent was killed; nothing comes after it.
-        assert!(!other.lives(Some((1, 200))) && !other.lives(None));
-        assert!(!other.lives(Some((1, 200))) && other.lives(Some((1, 300))));
+        assert!(!other.is_alive(Some((1, 200))) && !other.is_alive(None));
+        assert!(!other.is_alive(Some((1, 200))) && other.is_alive(Some((1, 300))));
         // Another one begins from nothing.
-        assert!(!other.lives(Some((2, 400))) && !other.lives(Some((2, 500))));
-        assert!(other.lives(Some((2, 600))));
+        assert!(!other.is_alive(Some((2, 400))) && !other.is_alive(Some((2, 500))));
+        assert!(other.is_alive(Some((2, 600))));
     }
 
     #[test]
     fn what_will_never_be_granted_is_not_asked_for_again() {
-        let refused = |code| in_vain(&Error::Refused(tonic::Status::new(code, "why")));
+        let refused = |code| permanent_error(&Error::Refused(tonic::Status::new(code, "why")));
         assert!(refused(Code::Unimplemented).is_some_and(|w| w.contains("not Synod")));
         assert_eq!(refused(Code::InvalidArgument).as_deref(), Some("why"));
         assert_eq!(refused(Code::OutOfRange).as_deref(), Some("why"));
         assert_eq!(refused(Code::Internal), None);
-        assert_eq!(in_vain(&Error::SessionOver), None);
+        assert_eq!(permanent_error(&Error::SessionOver), None);
     }
 }

@@ -2,20 +2,20 @@
 //! (each by itself, with learners that it never hears), one that has nothing.
 
 use super::INSTALL_IDLE_TIMEOUTS;
-use crate::cell::{Cell, CellInput, CellLimits, CellOutput};
-use crate::envelope::Work;
+use crate::cell::{Replica, CellInput, CellLimits, CellOutput};
+use crate::envelope::WriteRequest;
 use crate::event::CellEvent;
 use crate::message::PeerMessage;
 use synod_base::{NodeId, Tick};
 use synod_consensus::{Membership, Protocol, Recovered, Role, SnapshotMeta};
-use synod_mvcc::{Command, MemStore, PutRequest, State, StateLimits};
+use synod_mvcc::{Command, MemStore, PutRequest, StateMachine, StateLimits};
 
 const RECEIVER: NodeId = NodeId(9);
 const VALUE_BYTES: usize = 100 << 10;
 
 /// A cell and what it wants done.
 pub(crate) struct Member {
-    pub(crate) cell: Cell<MemStore>,
+    pub(crate) cell: Replica<MemStore>,
     pub(crate) now: u64,
     out: Vec<PeerMessage>,
     events: Vec<CellEvent>,
@@ -34,10 +34,10 @@ impl Member {
     }
 
     pub(crate) fn with(id: NodeId, membership: Membership, limits: CellLimits) -> Member {
-        let state = State::open(MemStore::new(), StateLimits::default()).unwrap();
+        let state = StateMachine::open(MemStore::new(), StateLimits::default()).unwrap();
         let snapshot = SnapshotMeta { membership, ..SnapshotMeta::default() };
         let recovered = Recovered { snapshot, ..Recovered::default() };
-        let cell = Cell::new(Protocol::Raft, id, limits, state, recovered, id.0 << 20, Tick(0));
+        let cell = Replica::new(Protocol::Raft, id, limits, state, recovered, id.0 << 20, Tick(0));
         let (out, events, done) = (Vec::new(), Vec::new(), Vec::new());
         Member { cell: cell.unwrap(), now: 0, out, events, jobs: 0, sent: 0, done, applies: 0 }
     }
@@ -54,7 +54,7 @@ impl Member {
             let key = format!("k{ticket}").into();
             let value = vec![b'v'; VALUE_BYTES].into();
             let put = Command::Put(PutRequest { key, value, ..PutRequest::default() });
-            member.step(CellInput::Propose { ticket, work: Work::Command(put.encode()) });
+            member.step(CellInput::Propose { ticket, work: WriteRequest::Command(put.encode()) });
         }
         member.out.clear();
         member
@@ -83,8 +83,8 @@ impl Member {
                     self.out.push(message);
                 }
                 CellOutput::Send { .. } => self.sent += 1,
-                CellOutput::Done { ticket, .. } => self.done.push(ticket),
-                CellOutput::Apply => self.applies += 1,
+                CellOutput::Respond { ticket, .. } => self.done.push(ticket),
+                CellOutput::BackgroundApply => self.applies += 1,
                 CellOutput::Event(e) => self.events.push(e),
                 CellOutput::Fatal(why) => panic!("{why}"),
                 _ => {}
@@ -177,7 +177,7 @@ fn a_stream_of_which_nothing_comes_makes_room() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
     one.begin();
     flow(&mut one, &mut to, 9);
-    to.wait(to.cell.living_ms() - 10);
+    to.wait(to.cell.stream_active_ms() - 10);
     two.begin();
     flow(&mut two, &mut to, 100);
     assert_eq!(to.receives_from(), Some(NodeId(1)), "not yet");
@@ -241,7 +241,7 @@ fn a_sender_that_reads_for_long_says_that_it_lives() {
     one.cell.transfers.sending.get_mut(&RECEIVER).unwrap().reading = true;
     flow(&mut one, &mut to, 1_000);
     assert!(one.cell.transfers.sending[&RECEIVER].unacked.is_empty());
-    let (half, idle) = (to.cell.living_ms() / 2, CellLimits::default().snapshot_idle_ms);
+    let (half, idle) = (to.cell.stream_active_ms() / 2, CellLimits::default().snapshot_idle_ms);
     let go_on = |one: &mut Member, to: &mut Member, ms: u64| {
         for _ in 0..ms / half {
             one.wait(half);

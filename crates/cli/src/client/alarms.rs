@@ -1,6 +1,6 @@
 //! `synod alarm`: lists and clears the alarms that make a cluster reject requests.
 
-use super::{Connect, InCell, table};
+use super::{ConnectArgs, CellFlag, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use synod_etcd_proto::etcdserverpb as pb;
@@ -13,9 +13,9 @@ pub struct AlarmArgs {
     #[command(subcommand)]
     what: AlarmCommand,
     #[command(flatten)]
-    cell: InCell,
+    cell: CellFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -36,23 +36,23 @@ impl AlarmArgs {
         let channel = c.open().await?;
         let mut client = MaintenanceClient::new(channel.clone());
         let get = pb::AlarmRequest { action: AlarmAction::Get.into(), ..Default::default() };
-        let get = cell.around(c, &channel, get).await?;
+        let get = cell.wrap_request(c, &channel, get).await?;
         let raised = c.call(client.alarm(get)).await?.alarms;
         if action == AlarmAction::Deactivate {
             for alarm in &raised {
                 let pb::AlarmMember { member_id, alarm } = *alarm;
                 let take_back = pb::AlarmRequest { action: action.into(), member_id, alarm };
-                let take_back = cell.around(c, &channel, take_back).await?;
+                let take_back = cell.wrap_request(c, &channel, take_back).await?;
                 c.call(client.alarm(take_back)).await?;
             }
             return Ok(());
         }
-        let word = |alarm: &pb::AlarmMember| match pb::AlarmType::try_from(alarm.alarm) {
+        let alarm_name = |alarm: &pb::AlarmMember| match pb::AlarmType::try_from(alarm.alarm) {
             Ok(kind) => kind.as_str_name().to_owned(),
             Err(_) => alarm.alarm.to_string(),
         };
-        let row = |a: &pb::AlarmMember| [format!("{:x}", a.member_id), word(a)];
-        if !c.json() {
+        let row = |a: &pb::AlarmMember| [format!("{:x}", a.member_id), alarm_name(a)];
+        if !c.is_json() {
             let rows: Vec<_> = raised.iter().map(row).collect();
             table::print(["MEMBER", "ALARM"], &rows);
             return Ok(());

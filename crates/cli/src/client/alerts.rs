@@ -1,25 +1,25 @@
 //! `synod alerts` and `synod rules`: alerts, a node's rules, and rule files.
 
-use super::query::{ask, word};
-use super::{Connect, table};
+use super::query::{fetch_data, as_text};
+use super::{ConnectArgs, table};
 use crate::{Outcome, rules};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::SystemTime;
 use synod_agent::{line, printable};
-use synod_promql::duration_text;
+use synod_promql::format_duration;
 
 /// Indentation of an alert's description, in columns.
 const INDENT: usize = 4;
 /// Labels that have their own column.
-const SHOWN: [&str; 2] = ["alertname", "severity"];
+const COLUMN_LABELS: [&str; 2] = ["alertname", "severity"];
 
 /// Arguments of `synod alerts`.
 #[derive(Args)]
 pub struct AlertsArgs {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 /// Arguments of `synod rules`.
@@ -28,7 +28,7 @@ pub struct RulesArgs {
     #[command(subcommand)]
     command: RulesCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -55,17 +55,17 @@ enum RulesCommand {
 }
 
 /// Formats the approximate time elapsed since an RFC 3339 timestamp.
-fn ago(time: &str) -> String {
+fn format_age(time: &str) -> String {
     let at = humantime::parse_rfc3339(time).ok();
     let since = at.and_then(|at| SystemTime::now().duration_since(at).ok());
     let seconds = since.map_or(0, |s| s.as_secs() as i64);
-    if seconds == 0 { "0s".into() } else { duration_text(seconds * 1_000) }
+    if seconds == 0 { "0s".into() } else { format_duration(seconds * 1_000) }
 }
 
 impl AlertsArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let data = ask(&self.connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
-        if self.connect.json() {
+        let data = fetch_data(&self.connect, "/api/v1/alerts", &[("nodes", "all".into())]).await?;
+        if self.connect.is_json() {
             println!("{data}");
             return Ok(());
         }
@@ -73,7 +73,7 @@ impl AlertsArgs {
         if alerts.is_empty() {
             line!("no alert is pending or firing");
         }
-        for (line, advice) in told(alerts) {
+        for (line, advice) in sorted_rows(alerts) {
             println!("{line}");
             let advice = table::wrap(&advice, table::width() - INDENT, 0);
             advice.iter().filter(|l| !l.is_empty()).for_each(|l| println!("{:INDENT$}{l}", ""));
@@ -83,7 +83,7 @@ impl AlertsArgs {
 }
 
 /// Ranks common severity names; 0 is the most urgent.
-pub(super) fn urgency(severity: &str) -> u8 {
+pub(super) fn severity_rank(severity: &str) -> u8 {
     match severity {
         "critical" | "page" | "emergency" => 0,
         "error" | "major" | "high" => 1,
@@ -93,16 +93,16 @@ pub(super) fn urgency(severity: &str) -> u8 {
 }
 
 /// Returns each alert's row and description, sorted by severity and then firing first.
-fn told(alerts: &[Value]) -> Vec<(String, String)> {
+fn sorted_rows(alerts: &[Value]) -> Vec<(String, String)> {
     let mut all: Vec<([String; 5], String)> = alerts
         .iter()
         .map(|alert| {
-            let advice = word(&alert["annotations"]["description"]).split_whitespace();
+            let advice = as_text(&alert["annotations"]["description"]).split_whitespace();
             (row(alert), printable(&advice.collect::<Vec<_>>().join(" ")))
         })
         .collect();
     all.sort_by(|(a, _), (b, _)| {
-        let rank = |row: &[String; 5]| (urgency(&row[1]), row[0] != "firing");
+        let rank = |row: &[String; 5]| (severity_rank(&row[1]), row[0] != "firing");
         rank(a).cmp(&rank(b)).then_with(|| a[2..].cmp(&b[2..]))
     });
     let (rows, mut advice): (Vec<_>, Vec<_>) = all.into_iter().unzip();
@@ -118,16 +118,16 @@ fn told(alerts: &[Value]) -> Vec<(String, String)> {
 fn row(alert: &Value) -> [String; 5] {
     let labels = &alert["labels"];
     let rest = labels.as_object().into_iter().flatten();
-    let rest = rest.filter(|(n, _)| !SHOWN.contains(&n.as_str()));
-    let rest = synod_promql::Labels::new(rest.map(|(n, v)| (n.as_str(), word(v))));
-    let summary = word(&alert["annotations"]["summary"]);
+    let rest = rest.filter(|(n, _)| !COLUMN_LABELS.contains(&n.as_str()));
+    let rest = synod_promql::Labels::new(rest.map(|(n, v)| (n.as_str(), as_text(v))));
+    let summary = as_text(&alert["annotations"]["summary"]);
     let what = if summary.is_empty() { rest.to_string() } else { summary.to_owned() };
-    let text = |v: &Value| word(v).to_owned();
+    let text = |v: &Value| as_text(v).to_owned();
     [
         text(&alert["state"]),
         text(&labels["severity"]),
         text(&labels["alertname"]),
-        ago(word(&alert["activeAt"])),
+        format_age(as_text(&alert["activeAt"])),
         what,
     ]
 }
@@ -139,34 +139,34 @@ impl RulesArgs {
             RulesCommand::Check { files, lint_fatal } => rules::check(&files, lint_fatal),
             RulesCommand::Test { files } => rules::test(&files),
             RulesCommand::Shipped => {
-                print!("{}", synod_server::SHIPPED.1);
+                print!("{}", synod_server::BUILTIN_ALERTS.1);
                 Ok(())
             }
         }
     }
 }
 
-async fn list(connect: &Connect) -> Outcome {
-    let data = ask(connect, "/api/v1/rules", &[]).await?;
-    if connect.json() {
+async fn list(connect: &ConnectArgs) -> Outcome {
+    let data = fetch_data(connect, "/api/v1/rules", &[]).await?;
+    if connect.is_json() {
         println!("{data}");
         return Ok(());
     }
     for group in data["groups"].as_array().into_iter().flatten() {
         let every = group["interval"].as_f64().unwrap_or(0.0) * 1_000.0;
-        let every = duration_text(every as i64);
-        line!("{} of {}, every {every}", word(&group["name"]), word(&group["file"]));
+        let every = format_duration(every as i64);
+        line!("{} of {}, every {every}", as_text(&group["name"]), as_text(&group["file"]));
         let rules = group["rules"].as_array().map_or(&[][..], Vec::as_slice);
         let rows: Vec<[String; 4]> = rules
             .iter()
             .map(|r| {
-                let state = match word(&r["type"]) {
-                    "alerting" => word(&r["state"]),
+                let state = match as_text(&r["type"]) {
+                    "alerting" => as_text(&r["state"]),
                     _ => "recording",
                 };
-                let error = word(&r["lastError"]);
-                let what = if error.is_empty() { word(&r["query"]) } else { error };
-                let text = [word(&r["health"]), state, word(&r["name"]), what];
+                let error = as_text(&r["lastError"]);
+                let what = if error.is_empty() { as_text(&r["query"]) } else { error };
+                let text = [as_text(&r["health"]), state, as_text(&r["name"]), what];
                 text.map(|t| t.split_whitespace().collect::<Vec<_>>().join(" "))
             })
             .map(|[health, rest @ ..]| {
@@ -199,7 +199,7 @@ mod tests {
             alert("pending", "critical", "C"),
             alert("firing", "page", "D"),
         ];
-        let told = told(&all);
+        let told = sorted_rows(&all);
         let names: Vec<_> = told.iter().filter_map(|(l, _)| l.split_whitespace().nth(2)).collect();
         assert_eq!(names, ["D", "C", "B", "A", "A"]);
         let advice: Vec<_> = told.iter().map(|(_, advice)| &**advice).collect();

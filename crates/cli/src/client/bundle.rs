@@ -3,10 +3,10 @@
 //! **Invariant**: the bundle contains only numbers, node names and strings that Synod defines. User
 //! data (keys, values, service names, addresses) is excluded.
 
-use super::Connect;
+use super::ConnectArgs;
 use super::diagnosis::{DiagnosisView, IncidentView, NodeView};
-use super::explain::ask;
-use super::page::get;
+use super::explain::fetch_diagnosis;
+use super::node_http::get;
 use crate::Outcome;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -20,12 +20,12 @@ use synod_diagnose::{Cause, ReportedCause};
 use tokio::task::JoinSet;
 
 /// Number of past diagnoses to include, one per minute.
-const MOMENTS: u64 = 60;
+const PAST_DIAGNOSES: u64 = 60;
 const MINUTE_MS: u64 = 60_000;
 /// Timeout for fetching a node's metrics.
-const NODE_WITHIN: Duration = Duration::from_secs(10);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Node report fields that contain no user data.
-const SAFE: [&str; 30] = [
+const SAFE_FIELDS: [&str; 30] = [
     "id",
     "name",
     "signals",
@@ -58,7 +58,7 @@ const SAFE: [&str; 30] = [
     "election_ms",
 ];
 /// Causes whose `node` field names a service, a client or a key.
-const OF_USERS: [Cause; 11] = [
+const USER_DATA_CAUSES: [Cause; 11] = [
     Cause::ServiceDown,
     Cause::InstanceFailsRequests,
     Cause::LargeReads,
@@ -87,14 +87,14 @@ const SAFE_LABELS: [&str; 12] = [
     "protocol",
 ];
 
-/// Recursively removes all fields that are not in `SAFE`.
-fn safe(value: &Value) -> Value {
+/// Recursively removes all fields that are not in `SAFE_FIELDS`.
+fn redact(value: &Value) -> Value {
     match value {
         Value::Object(all) => {
-            let known = all.iter().filter(|(name, _)| SAFE.contains(&name.as_str()));
-            known.map(|(name, value)| (name.clone(), safe(value))).collect()
+            let known = all.iter().filter(|(name, _)| SAFE_FIELDS.contains(&name.as_str()));
+            known.map(|(name, value)| (name.clone(), redact(value))).collect()
         }
-        Value::Array(all) => all.iter().map(safe).collect(),
+        Value::Array(all) => all.iter().map(redact).collect(),
         other => other.clone(),
     }
 }
@@ -115,24 +115,24 @@ fn safe_samples(page: &str) -> Vec<&str> {
 }
 
 /// Collects node reports and metrics and writes them to a new file.
-pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
+pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> Outcome {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
-    let found = ask(connect, "/synod/diagnosis").await?;
+    let found = fetch_diagnosis(connect, "/synod/diagnosis").await?;
     let view = DiagnosisView::parse(&found)?;
     let mut metrics = serde_json::Map::new();
     let mut silent = BTreeSet::new();
     for NodeView { name, url, .. } in &view.nodes {
-        match tokio::time::timeout(NODE_WITHIN, get(url, "/metrics")).await {
+        match tokio::time::timeout(METRICS_TIMEOUT, get(url, "/metrics")).await {
             Ok(Ok((200, page))) => drop(metrics.insert(name.clone(), json!(safe_samples(&page)))),
             _ => drop(silent.insert(name.clone())),
         }
     }
     // Run concurrently, because each request may wait for a hung node.
     let mut moments = JoinSet::new();
-    for minutes in 1..=MOMENTS {
+    for minutes in 1..=PAST_DIAGNOSES {
         let at = now.saturating_sub(minutes * MINUTE_MS);
         let connect = connect.clone();
-        moments.spawn(async move { ask(&connect, &format!("/synod/diagnosis?at={at}")).await });
+        moments.spawn(async move { fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at}")).await });
     }
     let mut past: Vec<Value> = Vec::new();
     while let Some(then) = moments.join_next().await {
@@ -140,14 +140,14 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
         if let Ok(Ok(then)) = then
             && let Ok(view) = DiagnosisView::parse(&then)
         {
-            past.push(json!({"at_ms": view.at_ms, "incidents": causes(&view), "nodes": safe(&then["nodes"])}));
+            past.push(json!({"at_ms": view.at_ms, "incidents": redacted_causes(&view), "nodes": redact(&then["nodes"])}));
         }
     }
     past.sort_by_key(|then| then["at_ms"].as_u64());
     let moments = past.len();
     let bundle = json!({
-        "made_ms": now, "by": env!("CARGO_PKG_VERSION"), "incidents": causes(&view),
-        "nodes": safe(&found["nodes"]), "past": past, "metrics": metrics, "silent": silent,
+        "made_ms": now, "by": env!("CARGO_PKG_VERSION"), "incidents": redacted_causes(&view),
+        "nodes": redact(&found["nodes"]), "past": past, "metrics": metrics, "silent": silent,
     });
     let opened = File::options().write(true).create_new(true).mode(0o600).open(file);
     let written = opened.and_then(|mut file| writeln!(file, "{bundle:#}"));
@@ -165,9 +165,9 @@ pub(super) async fn write(connect: &Connect, file: &Path) -> Outcome {
 }
 
 /// Lists the incidents without any text that may name a service.
-fn causes(found: &DiagnosisView) -> Value {
+fn redacted_causes(found: &DiagnosisView) -> Value {
     let one = |incident: &IncidentView| {
-        let is_of_users = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if OF_USERS.contains(cause));
+        let is_of_users = matches!(&incident.cause, Some(ReportedCause::Known(cause)) if USER_DATA_CAUSES.contains(cause));
         let node = (!is_of_users).then_some(&incident.node);
         json!({"cause": incident.cause, "node": node, "certainty": incident.certainty})
     };
@@ -184,12 +184,12 @@ mod tests {
             {"term": 3, "before": "killed: secret", "peers": [{"id": "a", "silence_ms": 1, "x": "y"}]}});
         let told =
             json!({"name": "n1", "signals": {"term": 3, "peers": [{"id": "a", "silence_ms": 1}]}});
-        assert_eq!(safe(&node), told);
+        assert_eq!(redact(&node), told);
         let page = "# HELP a b\na 1\nb{le=\"1\",grpc_code=\"OK\"} 2\nc{service=\"secret\"} 3\n\
                     d{le=\"1\",x=\"a\",le=\"b\"} 4\n";
         assert_eq!(safe_samples(page), ["a 1", "b{le=\"1\",grpc_code=\"OK\"} 2"]);
         let found = json!({"incidents": [{"cause": "service down", "node": "secret", "certainty": "certain"}]});
         let found = DiagnosisView::parse(&found).expect("a diagnosis");
-        assert!(!causes(&found).to_string().contains("secret"));
+        assert!(!redacted_causes(&found).to_string().contains("secret"));
     }
 }

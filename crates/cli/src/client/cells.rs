@@ -1,6 +1,6 @@
 //! `synod cell`: lists, creates, changes and removes cells.
 
-use super::{Connect, show_in_line, table, text_or_base64};
+use super::{ConnectArgs, display_inline, table, text_or_base64};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use synod_etcd_proto::synod::v1;
@@ -12,7 +12,7 @@ pub struct CellArgs {
     #[command(subcommand)]
     what: CellCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -87,12 +87,12 @@ impl CellArgs {
     }
 }
 
-fn print(c: &Connect, cells: &[v1::Cell]) {
+fn print(c: &ConnectArgs, cells: &[v1::Cell]) {
     let row = |cell: &v1::Cell| {
         let leader = if cell.leader.is_empty() { "no leader" } else { &cell.leader };
         let keys = match cell.number {
             1 => "all other keys".to_owned(),
-            _ => format!("{}...", show_in_line(&cell.prefix)),
+            _ => format!("{}...", display_inline(&cell.prefix)),
         };
         let of =
             if cell.quota_bytes > 0 { format!(" of {}", cell.quota_bytes) } else { String::new() };
@@ -100,7 +100,7 @@ fn print(c: &Connect, cells: &[v1::Cell]) {
         let size = format!("revision {}, {}{of} bytes{alarms}", cell.revision, cell.size);
         [cell.name.clone(), cell.protocol.clone(), leader.to_owned(), size, keys]
     };
-    if !c.json() {
+    if !c.is_json() {
         let rows: Vec<_> = cells.iter().map(row).collect();
         return table::print(["CELL", "PROTOCOL", "LEADER", "SIZE", "KEYS"], &rows);
     }

@@ -92,7 +92,7 @@ pub(super) struct SignalsView {
     pub asks: Vec<RequestPattern>,
 }
 
-/// A [`synod_diagnose::Asks`].
+/// A [`synod_diagnose::ClientPattern`].
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RequestPattern {
@@ -109,15 +109,15 @@ pub(super) struct RequestPattern {
 mod tests {
     use super::*;
     use serde_json::json;
-    use synod_diagnose::{Asks, Node, Signals, judge};
+    use synod_diagnose::{ClientPattern, Node, Signals, diagnosis};
 
     #[test]
     fn reads_what_this_release_writes() {
-        let asks = Asks { client: "ann".into(), rate: 2.5, open: 1.5, ..Asks::default() };
+        let asks = ClientPattern { client: "ann".into(), rate: 2.5, open: 1.5, ..ClientPattern::default() };
         let node = |name: &str| Node { id: name.into(), name: name.into(), ..Node::default() };
         let mut nodes = vec![node("n1"), node("n2"), node("n3")];
         nodes[0].signals = Some(Signals { asks: vec![asks.clone()], ..Signals::default() });
-        let written = judge(nodes, &[]);
+        let written = analyze(nodes, &[]);
         let read = DiagnosisView::parse(&json!(written)).expect("a diagnosis");
         assert_eq!(read.summary, written.summary);
         assert!(read.lacks_quorum(), "{}", read.summary);

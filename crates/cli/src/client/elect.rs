@@ -1,19 +1,19 @@
 //! `synod elect`: campaigns in an election and runs a command while it is the leader.
 
-use super::Connect;
-use super::etcd_locks::{EtcdOffice, EtcdSession};
+use super::ConnectArgs;
+use super::etcd_locks::{EtcdCandidacy, EtcdSession};
 use super::locks::{
-    AFTER_FAILURE, CLOSE_WITHIN, SessionFlags, in_doubt, is_certain, open, open_again,
+    RETRY_DELAY, CLOSE_TIMEOUT, SessionFlags, wait_for_jeopardy, is_session_safe, open, reopen_session,
 };
-use super::office;
+use super::observe;
 use crate::Outcome;
 use clap::Args;
-use synod_agent::check::{Check, CheckFlags, Passed};
-use synod_agent::hold::{Ended, Holding, run_until};
-use synod_agent::signals::{Signals, while_waiting};
-use synod_agent::{say, terminal};
+use synod_agent::health_check::{Check, CheckFlags, CheckPass};
+use synod_agent::guarded::{CommandEnd, HeldResource, run_until};
+use synod_agent::signals::{Signals, interrupted_message};
+use synod_agent::{print, terminal};
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
-use synod_coord::Health;
+use synod_coord::HealthTracker;
 use tokio::sync::mpsc;
 
 /// Arguments of `synod elect`.
@@ -38,7 +38,7 @@ pub struct ElectArgs {
     #[command(flatten)]
     session: SessionFlags,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
     /// What to run while elected (after --); without it, stay until interrupted
     #[arg(last = true)]
     command: Vec<String>,
@@ -46,7 +46,7 @@ pub struct ElectArgs {
 
 impl ElectArgs {
     /// Returns whether this is a candidate rather than an observer.
-    pub fn stands(&self) -> bool {
+    pub fn is_candidate(&self) -> bool {
         self.value.is_some() || !self.command.is_empty()
     }
 
@@ -54,7 +54,7 @@ impl ElectArgs {
         let own = (!self.command.is_empty()).then(|| self.session.owner());
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         let Some(value) = self.value.clone().or(own) else {
-            return office::follow(&self.connect, &client, &self.name, self.show).await;
+            return observe::follow(&self.connect, &client, &self.name, self.show).await;
         };
         if value.is_empty() {
             return Err("a candidate's value must not be empty".into());
@@ -66,24 +66,24 @@ impl ElectArgs {
         let Some(mut session) = open(&self.connect, &client, &self.session).await? else {
             return self.run_on_etcd(value).await;
         };
-        let mut checked = Checked {
+        let mut monitor = HealthMonitor {
             results: (!self.checks.check.is_empty()).then(|| self.checks.run(None, None)),
             health: self.checks.health(),
         };
         loop {
-            let ended = self.stand(&client, &session, &value, &mut checked, &mut signals).await;
-            if !matches!(ended, Err(Unelected::SessionOver)) {
+            let ended = self.run_candidate(&client, &session, &value, &mut monitor, &mut signals).await;
+            if !matches!(ended, Err(CandidacyError::SessionOver)) {
                 // If this fails, the session expires after its TTL.
-                let _ = tokio::time::timeout(CLOSE_WITHIN, session.close()).await;
+                let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
             }
             match ended {
                 Ok(0) => return Ok(()),
                 Ok(code) => terminal::exit(code),
-                Err(Unelected::Why(why)) => return Err(why),
+                Err(CandidacyError::Other(reason)) => return Err(reason),
                 // The candidate was not the leader, so it can campaign again.
-                Err(Unelected::SessionOver) => {
-                    say::note("the session ended while waiting: another begins");
-                    session = open_again(&client, &self.session, &mut signals).await?;
+                Err(CandidacyError::SessionOver) => {
+                    print::note("the session ended while waiting: another begins");
+                    session = reopen_session(&client, &self.session, &mut signals).await?;
                 }
             }
         }
@@ -97,47 +97,47 @@ impl ElectArgs {
             );
         }
         let session = EtcdSession::open(&self.connect, self.session.ttl as i64).await?;
-        session.campaign(EtcdOffice { name: self.name, value }, &self.command).await
+        session.campaign(EtcdCandidacy { name: self.name, value }, &self.command).await
     }
 
     /// Stays in the election until the command exits, and returns its exit code.
-    async fn stand(
+    async fn run_candidate(
         &self,
         client: &Client,
         session: &Session,
         value: &str,
-        checked: &mut Checked,
+        monitor: &mut HealthMonitor,
         signals: &mut Signals,
-    ) -> Result<i32, Unelected> {
+    ) -> Result<i32, CandidacyError> {
         let candidacy = Candidacy {
             priority: self.priority,
             // A candidate with health checks counts as failing until they pass.
-            failing: checked.fails_now(),
+            failing: monitor.is_failing(),
             preempts: self.preempt,
             owner: self.session.owner(),
             value: value.to_owned().into(),
         };
         let candidate = session.stand(&self.name, candidacy).await?;
         let ended = loop {
-            let leads = match win(&candidate, session, checked, signals).await {
-                Ok(leads) => leads,
+            let leadership = match campaign_until_elected(&candidate, session, monitor, signals).await {
+                Ok(leadership) => leadership,
                 Err(e) => break Err(e),
             };
-            match self.lead(client, session, &leads, checked, signals).await {
-                Ok(Ended::Code(code)) => {
-                    give_back(leads, session).await;
+            match self.lead(client, session, &leadership, monitor, signals).await {
+                Ok(CommandEnd::Exited(code)) => {
+                    resign_if_safe(leadership, session).await;
                     break Ok(code);
                 }
-                Ok(Ended::Asked(why)) => {
-                    say::note(&format!("{} resigns: {why}", self.session.owner()));
-                    give_back(leads, session).await;
+                Ok(CommandEnd::Stopped(reason)) => {
+                    print::note(&format!("{} resigns: {reason}", self.session.owner()));
+                    resign_if_safe(leadership, session).await;
                 }
                 // Leadership was revoked but the session is intact, so campaign again.
-                Ok(Ended::Lost(why)) if session.is_safe() => say::note(&why),
-                Ok(Ended::Lost(why)) | Err(why) => break Err(Unelected::Why(why)),
+                Ok(CommandEnd::Lost(reason)) if session.is_safe() => print::note(&reason),
+                Ok(CommandEnd::Lost(reason)) | Err(reason) => break Err(CandidacyError::Other(reason)),
             }
         };
-        let _ = tokio::time::timeout(CLOSE_WITHIN, candidate.withdraw()).await;
+        let _ = tokio::time::timeout(CLOSE_TIMEOUT, candidate.withdraw()).await;
         ended
     }
 
@@ -146,33 +146,33 @@ impl ElectArgs {
         &self,
         client: &Client,
         session: &Session,
-        leads: &Leadership<'_>,
-        checked: &mut Checked,
+        leadership: &Leadership<'_>,
+        monitor: &mut HealthMonitor,
         signals: &mut Signals,
-    ) -> Outcome<Ended> {
-        let sequencer = leads.sequencer().to_string();
-        let holding = Holding {
+    ) -> Outcome<CommandEnd> {
+        let sequencer = leadership.sequencer().to_string();
+        let holding = HeldResource {
             environment: vec![
                 ("SYNOD_LOCK_NAME", self.name.clone()),
                 ("SYNOD_LOCK_KEY", format!("{}/{:x}", self.name, session.id())),
-                ("SYNOD_TOKEN", leads.token().to_string()),
+                ("SYNOD_TOKEN", leadership.token().to_string()),
                 ("SYNOD_SEQUENCER", sequencer.clone()),
                 ("SYNOD_SESSION", format!("{:x}", session.id())),
             ],
-            says: sequencer,
+            message: sequencer,
         };
         let doubt = async {
             tokio::select! {
-                why = in_doubt(session, "lead") => why,
-                () = client.lost(leads.sequencer()) => {
+                reason = wait_for_jeopardy(session, "lead") => reason,
+                () = client.lost(leadership.sequencer()) => {
                     "the office was taken from it, others may lead".to_owned()
                 }
             }
         };
         let leave = async {
             tokio::select! {
-                why = checked.fails() => format!("it is failing: {why}"),
-                stop = leads.must_stop(session.kill_margin()) => match stop {
+                reason = monitor.wait_unhealthy() => format!("it is failing: {reason}"),
+                stop = leadership.must_stop(session.kill_margin()) => match stop {
                     Stop::Outranked(by) => format!("{by} has a greater priority"),
                     // The `doubt` future handles these cases by killing the command.
                     Stop::Deadline | Stop::Deposed => std::future::pending().await,
@@ -184,49 +184,49 @@ impl ElectArgs {
 }
 
 /// The reason a candidacy ended.
-enum Unelected {
+enum CandidacyError {
     /// The session ended while the candidate was not the leader.
     SessionOver,
-    Why(String),
+    Other(String),
 }
 
-impl From<Error> for Unelected {
-    fn from(e: Error) -> Unelected {
+impl From<Error> for CandidacyError {
+    fn from(e: Error) -> CandidacyError {
         match e {
-            Error::SessionOver => Unelected::SessionOver,
-            e => Unelected::Why(e.to_string()),
+            Error::SessionOver => CandidacyError::SessionOver,
+            e => CandidacyError::Other(e.to_string()),
         }
     }
 }
 
 /// The state of the candidate's health checks.
-struct Checked {
+struct HealthMonitor {
     /// `None` if no checks are configured.
-    results: Option<mpsc::Receiver<Outcome<Passed>>>,
-    health: Health,
+    results: Option<mpsc::Receiver<Outcome<CheckPass>>>,
+    health: HealthTracker,
 }
 
-impl Checked {
-    fn fails_now(&self) -> bool {
+impl HealthMonitor {
+    fn is_failing(&self) -> bool {
         self.results.is_some() && self.health.healthy() != Some(true)
     }
 
     /// Waits for a health transition, and returns the new health and any failure message.
-    async fn changes(&mut self) -> (bool, String) {
+    async fn next_change(&mut self) -> (bool, String) {
         let Some(results) = &mut self.results else { return std::future::pending().await };
         loop {
             let Some(result) = results.recv().await else { return std::future::pending().await };
-            if let Some(healthy) = self.health.checked(result.is_ok()) {
+            if let Some(healthy) = self.health.record_check(result.is_ok()) {
                 return (healthy, result.err().unwrap_or_default());
             }
         }
     }
 
     /// Waits until the candidate becomes unhealthy, and returns the failure message.
-    async fn fails(&mut self) -> String {
+    async fn wait_unhealthy(&mut self) -> String {
         loop {
-            if let (false, why) = self.changes().await {
-                return why;
+            if let (false, reason) = self.next_change().await {
+                return reason;
             }
         }
     }
@@ -234,20 +234,20 @@ impl Checked {
 
 /// Campaigns until elected, retrying indefinitely while the cluster is unavailable. Reports health
 /// changes to the cell in the meantime.
-async fn win<'a>(
+async fn campaign_until_elected<'a>(
     candidate: &Candidate<'a>,
     session: &Session,
-    checked: &mut Checked,
+    monitor: &mut HealthMonitor,
     signals: &mut Signals,
-) -> Result<Leadership<'a>, Unelected> {
+) -> Result<Leadership<'a>, CandidacyError> {
     loop {
         let won = tokio::select! {
-            won = campaign(candidate, checked) => won,
+            won = campaign(candidate, monitor) => won,
             () = session.over() => Err(Error::SessionOver),
-            signal = signals.end() => return Err(Unelected::Why(while_waiting(signal))),
+            signal = signals.termination() => return Err(CandidacyError::Other(interrupted_message(signal))),
         };
         match won {
-            Err(Error::Unavailable(_)) => tokio::time::sleep(AFTER_FAILURE).await,
+            Err(Error::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
             done => return Ok(done?),
         }
     }
@@ -255,28 +255,28 @@ async fn win<'a>(
 
 async fn campaign<'a>(
     candidate: &Candidate<'a>,
-    checked: &mut Checked,
+    monitor: &mut HealthMonitor,
 ) -> Result<Leadership<'a>, Error> {
-    candidate.set_failing(checked.fails_now()).await?;
+    candidate.set_failing(monitor.is_failing()).await?;
     let campaign = candidate.campaign();
     tokio::pin!(campaign);
     loop {
         tokio::select! {
             won = &mut campaign => return won,
-            (healthy, _) = checked.changes() => candidate.set_failing(!healthy).await?,
+            (healthy, _) = monitor.next_change() => candidate.set_failing(!healthy).await?,
         }
     }
 }
 
 /// Resigns, unless the session is already in doubt.
-async fn give_back(leads: Leadership<'_>, session: &Session) {
-    if !is_certain(session) {
+async fn resign_if_safe(leadership: Leadership<'_>, session: &Session) {
+    if !is_session_safe(session) {
         return;
     }
-    match tokio::time::timeout(CLOSE_WITHIN, leads.resign()).await {
+    match tokio::time::timeout(CLOSE_TIMEOUT, leadership.resign()).await {
         Ok(Ok(())) => {}
         Ok(Err(Error::Stale(_))) => {}
-        Ok(Err(e)) => say::note(&format!("resigning: {e}")),
-        Err(_) => say::note("it could not resign: the office ends with the session"),
+        Ok(Err(e)) => print::note(&format!("resigning: {e}")),
+        Err(_) => print::note("it could not resign: the office ends with the session"),
     }
 }

@@ -1,6 +1,6 @@
 //! `synod endpoint`: checks the health of each endpoint.
 
-use super::{Connect, endpoint, table};
+use super::{ConnectArgs, endpoint, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use tonic::Code;
 
 /// The key that `etcdctl endpoint health` reads. It need not exist.
-const KEY: &str = "health";
+const HEALTH_KEY: &str = "health";
 
 /// Arguments of `synod endpoint`.
 #[derive(Args)]
@@ -19,7 +19,7 @@ pub struct EndpointArgs {
     #[command(subcommand)]
     what: EndpointCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -33,7 +33,7 @@ enum EndpointCommand {
 }
 
 /// The result and latency of one endpoint's health check.
-struct Answer {
+struct ProbeResult {
     endpoint: String,
     took: Duration,
     error: Option<String>,
@@ -42,7 +42,7 @@ struct Answer {
 impl EndpointArgs {
     pub(crate) async fn run(self) -> Outcome {
         let EndpointCommand::Health { cluster } = self.what;
-        let endpoints = match cluster || !access::named() {
+        let endpoints = match cluster || !access::has_explicit_endpoints() {
             false => self.connect.endpoints.clone(),
             true => {
                 let mut client = ClusterClient::new(self.connect.open().await?);
@@ -51,26 +51,26 @@ impl EndpointArgs {
                 members.into_iter().flat_map(|member| member.client_ur_ls).collect()
             }
         };
-        let within = Duration::from_secs(self.connect.timeout);
-        let asked: Vec<_> = endpoints.into_iter().map(|e| tokio::spawn(ask(e, within))).collect();
-        let mut answers = Vec::new();
-        for answer in asked {
-            answers.push(answer.await.map_err(|e| format!("asking an endpoint failed: {e}"))?);
+        let timeout = Duration::from_secs(self.connect.timeout);
+        let probes: Vec<_> = endpoints.into_iter().map(|e| tokio::spawn(probe(e, timeout))).collect();
+        let mut results = Vec::new();
+        for result in probes {
+            results.push(result.await.map_err(|e| format!("asking an endpoint failed: {e}"))?);
         }
-        if self.connect.json() {
-            answers.iter().for_each(|answer| println!("{}", answer.json()));
+        if self.connect.is_json() {
+            results.iter().for_each(|result| println!("{}", result.json()));
         } else {
-            let rows: Vec<_> = answers.iter().map(Answer::row).collect();
+            let rows: Vec<_> = results.iter().map(ProbeResult::row).collect();
             table::print(["ENDPOINT", "HEALTH", "TOOK"], &rows);
         }
-        match answers.iter().filter(|answer| answer.error.is_some()).count() {
+        match results.iter().filter(|result| result.error.is_some()).count() {
             0 => Ok(()),
-            failed => Err(format!("{failed} of {} endpoints do not serve", answers.len())),
+            failed => Err(format!("{failed} of {} endpoints do not serve", results.len())),
         }
     }
 }
 
-impl Answer {
+impl ProbeResult {
     fn row(&self) -> [String; 3] {
         let (health, took) = match &self.error {
             None => ("healthy".to_owned(), format!("{:.1} ms", self.took.as_secs_f64() * 1e3)),
@@ -93,20 +93,20 @@ impl Answer {
 }
 
 /// Probes an endpoint with a quorum read. "Permission denied" counts as healthy.
-async fn ask(address: String, within: Duration) -> Answer {
+async fn probe(address: String, timeout: Duration) -> ProbeResult {
     let begun = Instant::now();
     let read = async {
-        let request = pb::RangeRequest { key: KEY.into(), ..Default::default() };
+        let request = pb::RangeRequest { key: HEALTH_KEY.into(), ..Default::default() };
         match KvClient::new(endpoint(&address)?).range(request).await {
             Err(e) if e.code() != Code::PermissionDenied => Err(super::words(&e)),
             _ => Ok(()),
         }
     };
-    let error = match tokio::time::timeout(within, read).await {
+    let error = match tokio::time::timeout(timeout, read).await {
         Ok(done) => done.err(),
-        Err(_) => Some(format!("no answer within {} s", within.as_secs())),
+        Err(_) => Some(format!("no answer within {} s", timeout.as_secs())),
     };
-    Answer { endpoint: address, took: begun.elapsed(), error }
+    ProbeResult { endpoint: address, took: begun.elapsed(), error }
 }
 
 #[cfg(test)]
@@ -115,9 +115,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_endpoint_where_nobody_listens_says_so() {
-        let answer = ask("127.0.0.1:1".into(), Duration::from_secs(5)).await;
-        assert!(answer.row()[1].contains("refused"), "{:?}", answer.error);
-        let json = answer.json();
+        let result = probe("127.0.0.1:1".into(), Duration::from_secs(5)).await;
+        assert!(result.row()[1].contains("refused"), "{:?}", result.error);
+        let json = result.json();
         assert_eq!((&json["endpoint"], &json["health"]), (&"127.0.0.1:1".into(), &false.into()));
     }
 }

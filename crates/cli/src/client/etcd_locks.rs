@@ -2,11 +2,11 @@
 //! token.
 
 use super::leases::keep_alive;
-use super::{Connect, show};
+use super::{ConnectArgs, display_bytes};
 use crate::Outcome;
 use std::time::Duration;
-use synod_agent::hold::{Holding, run_held};
-use synod_agent::signals::{Signals, while_waiting};
+use synod_agent::guarded::{HeldResource, run_held};
+use synod_agent::signals::{Signals, interrupted_message};
 use synod_agent::words;
 use synod_client::Connection;
 use synod_etcd_proto::etcdserverpb as pb;
@@ -19,29 +19,29 @@ use synod_etcd_proto::{v3electionpb, v3lockpb};
 pub(crate) struct EtcdSession {
     channel: Connection,
     id: i64,
-    alive: tokio::task::JoinHandle<String>,
+    renew_task: tokio::task::JoinHandle<String>,
 }
 
 /// An election's name and the value to proclaim.
-pub(crate) struct EtcdOffice {
+pub(crate) struct EtcdCandidacy {
     pub name: String,
     pub value: String,
 }
 
 impl EtcdSession {
-    pub async fn open(c: &Connect, ttl: i64) -> Outcome<EtcdSession> {
+    pub async fn open(c: &ConnectArgs, ttl: i64) -> Outcome<EtcdSession> {
         let channel = c.open().await?;
         let mut client = LeaseClient::new(channel.clone());
         let lease = c.call(client.lease_grant(pb::LeaseGrantRequest { ttl, id: 0 })).await?;
         let (id, ttl) = (lease.id, lease.ttl);
-        let alive = tokio::spawn(async move {
+        let renew_task = tokio::spawn(async move {
             let mut since = tokio::time::Instant::now();
             loop {
                 tokio::time::sleep(Duration::from_millis(ttl as u64 * 1_000 / 3)).await;
-                let asked = tokio::time::Instant::now();
+                let sent_at = tokio::time::Instant::now();
                 let left = Duration::from_secs(ttl as u64).saturating_sub(since.elapsed());
                 match tokio::time::timeout(left, keep_alive(&mut client, id)).await {
-                    Ok(Ok(_)) => since = asked,
+                    Ok(Ok(_)) => since = sent_at,
                     Ok(Err(e)) if since.elapsed() >= Duration::from_secs(ttl as u64) => return e,
                     Ok(Err(e)) if e.contains("is gone") => return e,
                     Ok(Err(_)) => {}
@@ -49,7 +49,7 @@ impl EtcdSession {
                 }
             }
         });
-        Ok(EtcdSession { channel, id, alive })
+        Ok(EtcdSession { channel, id, renew_task })
     }
 
     /// Runs the command while holding the lock.
@@ -58,15 +58,15 @@ impl EtcdSession {
         let request = v3lockpb::LockRequest { name: name.to_owned().into(), lease: self.id };
         let locked = async move {
             let held = client.lock(request).await.map_err(|e| words(&e))?.into_inner();
-            Ok(show(&held.key))
+            Ok(display_bytes(&held.key))
         };
         self.hold(locked, command).await
     }
 
     /// Runs the command while elected.
-    pub async fn campaign(self, office: EtcdOffice, command: &[String]) -> Outcome {
+    pub async fn campaign(self, candidacy: EtcdCandidacy, command: &[String]) -> Outcome {
         let mut client = ElectionClient::new(self.channel.clone());
-        let EtcdOffice { name, value } = office;
+        let EtcdCandidacy { name, value } = candidacy;
         let request = v3electionpb::CampaignRequest {
             name: name.into(),
             lease: self.id,
@@ -74,32 +74,32 @@ impl EtcdSession {
         };
         let elected = async move {
             let won = client.campaign(request).await.map_err(|e| words(&e))?.into_inner();
-            Ok(won.leader.map(|l| show(&l.key)).unwrap_or_default())
+            Ok(won.leader.map(|l| display_bytes(&l.key)).unwrap_or_default())
         };
         self.hold(elected, command).await
     }
 
     async fn hold(
         mut self,
-        taking: impl Future<Output = Outcome<String>>,
+        acquire: impl Future<Output = Outcome<String>>,
         command: &[String],
     ) -> Outcome {
         let mut signals = Signals::listen()?;
-        let taken = tokio::select! {
-            key = taking => key,
-            lost = &mut self.alive => return Err(lost.unwrap_or_default()),
-            signal = signals.end() => Err(while_waiting(signal)),
+        let acquired = tokio::select! {
+            key = acquire => key,
+            lost = &mut self.renew_task => return Err(lost.unwrap_or_default()),
+            signal = signals.termination() => Err(interrupted_message(signal)),
         };
-        let ended = match taken {
+        let ended = match acquired {
             Ok(key) => {
                 let environment = vec![("SYNOD_LOCK_KEY", key.clone())];
-                let holding = Holding { environment, says: key };
-                let doubt = async { (&mut self.alive).await.unwrap_or_default() };
+                let holding = HeldResource { environment, message: key };
+                let doubt = async { (&mut self.renew_task).await.unwrap_or_default() };
                 run_held(command, &holding, None, &mut signals, doubt).await
             }
             Err(e) => Err(e),
         };
-        self.alive.abort();
+        self.renew_task.abort();
         let revoke = pb::LeaseRevokeRequest { id: self.id };
         // If this fails, the lease expires after its TTL.
         let _ = LeaseClient::new(self.channel).lease_revoke(revoke).await;

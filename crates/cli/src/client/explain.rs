@@ -1,8 +1,8 @@
 //! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
 use super::diagnosis::{ChangeView, DiagnosisView};
-use super::page::{first, page, refusal};
-use super::{Connect, Format};
+use super::node_http::{get_hedged, get_body, rejection_message};
+use super::{ConnectArgs, OutputFormat};
 use crate::Outcome;
 use clap::Args;
 use serde_json::Value;
@@ -10,21 +10,21 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_agent::printable;
-use synod_diagnose::{Record, ReportedCause, judge};
-use synod_server::kept_timeline;
+use synod_diagnose::{ClusterRecord, ReportedCause, diagnosis};
+use synod_server::load_timeline;
 use tokio::task::JoinSet;
 
 /// Number of preceding events to show.
 const EVENTS_SHOWN: usize = 12;
 /// Limit on incidents per cause, and on warnings, so the first lines stay on screen.
-const ALIKE_SHOWN: usize = 5;
+const SHOWN_PER_CAUSE: usize = 5;
 /// Exit codes of `synod doctor`: problems found, no response, permission denied. The last two
 /// follow sysexits.h.
-const FINDINGS: i32 = 1;
-const NO_ANSWER: i32 = 69;
-const REFUSED: i32 = 77;
+const EXIT_FINDINGS: i32 = 1;
+const EXIT_UNAVAILABLE: i32 = 69;
+const EXIT_DENIED: i32 = 77;
 /// The key a user needs read permission on.
-const RIGHT: &str = "synod/api/metrics";
+const PERMISSION_KEY: &str = "synod/api/metrics";
 
 /// Arguments of `synod explain`.
 #[derive(Args)]
@@ -34,7 +34,7 @@ pub struct ExplainArgs {
     #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir", "changes"])]
     about: Vec<String>,
     /// How it was then: a time such as 2026-01-31T14:00:00Z, or how long ago, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = moment)]
+    #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<u64>,
     /// List what was changed instead: members, settings, restarts, deployments, certificates and more
     #[arg(long, conflicts_with = "at")]
@@ -46,7 +46,7 @@ pub struct ExplainArgs {
     #[arg(long, default_value = "127.0.0.1:8404", value_name = "HOST:PORT")]
     proxy: String,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 /// Arguments of `synod doctor`.
@@ -57,7 +57,7 @@ pub struct DoctorArgs {
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 fn unix_ms(at: SystemTime) -> u64 {
@@ -67,17 +67,17 @@ fn unix_ms(at: SystemTime) -> u64 {
 /// A running node records every second, so a longer gap means it was down.
 const GAP_MS: u64 = 10_000;
 /// Maximum amount by which a node's clock may be ahead of the local clock.
-const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
+const MAX_CLOCK_SKEW: Duration = Duration::from_secs(60);
 
 /// Parses a timestamp, or a duration before now, into Unix milliseconds.
-fn moment(text: &str) -> Result<u64, String> {
+fn parse_time(text: &str) -> Result<u64, String> {
     let now = SystemTime::now();
     let at = match humantime::parse_duration(text) {
         Ok(ago) => now.checked_sub(ago),
         // Also accept the format that this command prints.
         Err(_) => humantime::parse_rfc3339_weak(text.trim_end_matches(" UTC")).ok(),
     };
-    if at.is_some_and(|at| at > now + CLOCKS_DIFFER) {
+    if at.is_some_and(|at| at > now + MAX_CLOCK_SKEW) {
         return Err(format!("{text:?} is still to come"));
     }
     let bad =
@@ -86,59 +86,59 @@ fn moment(text: &str) -> Result<u64, String> {
 }
 
 /// Formats Unix milliseconds as a UTC date and time.
-fn date(ms: u64) -> String {
+fn format_date(ms: u64) -> String {
     let at = UNIX_EPOCH + Duration::from_millis(ms);
     humantime::format_rfc3339_seconds(at).to_string().replace('T', " ").replace('Z', "")
 }
 
 /// Fetches a diagnosis with hedged requests: any live node can answer, and one may hang.
-pub(super) async fn ask(connect: &Connect, path: &str) -> Outcome<Value> {
-    judged(connect, path).await.map_err(|(_, why)| why)
+pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> Outcome<Value> {
+    fetch_with_exit_code(connect, path).await.map_err(|(_, reason)| reason)
 }
 
 /// Like `ask`, but errors carry an exit code.
-async fn judged(connect: &Connect, path: &str) -> Result<Value, (i32, String)> {
-    let take = |status, text: String| match (status, refusal(status, &text, RIGHT)) {
+async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value, (i32, String)> {
+    let take = |status, text: String| match (status, rejection_message(status, &text, PERMISSION_KEY)) {
         (200, _) => Ok(Ok(text)),
-        (_, Some(why)) => Ok(Err(why)),
+        (_, Some(reason)) => Ok(Err(reason)),
         _ => Err(format!("HTTP status {status}: {}", text.trim())),
     };
-    let silent = match first(connect, path, take).await {
+    let silent = match get_hedged(connect, path, take).await {
         Ok((_, Ok(text))) => {
-            let no_json = |_| (FINDINGS, "this is no Synod: it has no diagnosis".into());
-            let found = serde_json::from_str(&text).map_err(no_json)?;
-            return Ok(who_sees_most(connect, path, found).await);
+            let no_json = |_| (EXIT_FINDINGS, "this is no Synod: it has no diagnosis".into());
+            let diagnosis = serde_json::from_str(&text).map_err(no_json)?;
+            return Ok(widest_diagnosis(connect, path, diagnosis).await);
         }
-        Ok((_, Err(why))) => return Err((REFUSED, why)),
-        Err(silent) => silent.into_iter().map(|why| format!("  {why}")).collect::<Vec<_>>(),
+        Ok((_, Err(reason))) => return Err((EXIT_DENIED, reason)),
+        Err(silent) => silent.into_iter().map(|reason| format!("  {reason}")).collect::<Vec<_>>(),
     };
-    if !silent.is_empty() && silent.iter().all(|why| why.contains("HTTP status")) {
-        return Err((NO_ANSWER, format!("no node can say that:\n{}", silent.join("\n"))));
+    if !silent.is_empty() && silent.iter().all(|reason| reason.contains("HTTP status")) {
+        return Err((EXIT_UNAVAILABLE, format!("no node can say that:\n{}", silent.join("\n"))));
     }
-    let why = format!(
+    let reason = format!(
         "no node answers, so none can say what is wrong:\n{}\nstart one of them, name others with \
          --endpoints, or read what a node noted with `synod explain --data-dir DIR`",
         silent.join("\n")
     );
-    Err((NO_ANSWER, why))
+    Err((EXIT_UNAVAILABLE, reason))
 }
 
 /// Returns the diagnosis that covers the most nodes. A partitioned node sees its peers as down, so
 /// "no quorum" is cross-checked against all endpoints.
-async fn who_sees_most(connect: &Connect, path: &str, first: Value) -> Value {
-    if !DiagnosisView::parse(&first).is_ok_and(|found| found.lacks_quorum()) {
+async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Value {
+    if !DiagnosisView::parse(&first).is_ok_and(|diagnosis| diagnosis.lacks_quorum()) {
         return first;
     }
-    let mut asked = JoinSet::new();
+    let mut requests = JoinSet::new();
     for endpoint in connect.endpoints.clone() {
         let path = path.to_owned();
-        asked.spawn(async move { page(&endpoint, &path).await });
+        requests.spawn(async move { get_body(&endpoint, &path).await });
     }
-    let seen = |found: &Value| DiagnosisView::parse(found).map_or(0, |view| view.reporting_nodes());
+    let seen = |diagnosis: &Value| DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes());
     let mut best = first;
-    while let Some(answer) = asked.join_next().await {
-        let found = answer.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
-        best = found.into_iter().chain([best]).max_by_key(seen).unwrap_or_default();
+    while let Some(response) = requests.join_next().await {
+        let diagnosis = response.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
+        best = diagnosis.into_iter().chain([best]).max_by_key(seen).unwrap_or_default();
     }
     best
 }
@@ -156,24 +156,24 @@ impl ExplainArgs {
             return match kind.as_str() {
                 "job" => crate::job::explain(connect, name("NAME")?).await,
                 "object" => crate::object::explain(connect, name("BUCKET/KEY")?).await,
-                "request" => super::request::explain(connect, &self.proxy, name("ID")?).await,
+                "request" => super::explain_request::explain(connect, &self.proxy, name("ID")?).await,
                 "txn" => super::txn::explain(connect, name("ID")?).await,
                 _ => Err(format!("{kind:?} cannot be explained: say job, object, request or txn")),
             };
         }
-        let found = match (&self.data_dir, self.at) {
+        let diagnosis = match (&self.data_dir, self.at) {
             (Some(dir), _) if self.changes => {
-                serde_json::json!(kept_timeline(&record_in(dir)?).all())
+                serde_json::json!(load_timeline(&recorder_dir(dir)?).all())
             }
-            (None, _) if self.changes => ask(&self.connect, "/synod/changes").await?,
-            (Some(dir), at) => recorded(dir, at.unwrap_or(u64::MAX))?,
-            (None, Some(at)) => ask(&self.connect, &format!("/synod/diagnosis?at={at}")).await?,
-            (None, None) => ask(&self.connect, "/synod/diagnosis").await?,
+            (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
+            (Some(dir), at) => diagnose_records(dir, at.unwrap_or(u64::MAX))?,
+            (None, Some(at)) => fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={at}")).await?,
+            (None, None) => fetch_diagnosis(&self.connect, "/synod/diagnosis").await?,
         };
         match self.connect.output {
-            Format::Json => println!("{found}"),
-            Format::Text if self.changes => print!("{}", changes(found)?),
-            Format::Text => print!("{}", words(&DiagnosisView::parse(&found)?, ALIKE_SHOWN)),
+            OutputFormat::Json => println!("{diagnosis}"),
+            OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
+            OutputFormat::Text => print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE)),
         }
         Ok(())
     }
@@ -185,27 +185,27 @@ impl DoctorArgs {
         if let Some(file) = &self.bundle {
             return super::bundle::write(&self.connect, file).await;
         }
-        let found = match judged(&self.connect, "/synod/diagnosis").await {
-            Ok(found) => found,
-            Err((code, why)) => {
-                synod_agent::note(&why);
+        let diagnosis = match fetch_with_exit_code(&self.connect, "/synod/diagnosis").await {
+            Ok(diagnosis) => diagnosis,
+            Err((code, reason)) => {
+                synod_agent::note(&reason);
                 std::process::exit(code);
             }
         };
-        let view = DiagnosisView::parse(&found)?;
+        let view = DiagnosisView::parse(&diagnosis)?;
         match self.connect.output {
-            Format::Json => println!("{found}"),
-            Format::Text => print!("{}", words(&view, usize::MAX)),
+            OutputFormat::Json => println!("{diagnosis}"),
+            OutputFormat::Text => print!("{}", format_diagnosis(&view, usize::MAX)),
         }
         if !view.incidents.is_empty() || !view.warnings.is_empty() {
-            std::process::exit(FINDINGS);
+            std::process::exit(EXIT_FINDINGS);
         }
         Ok(())
     }
 }
 
 /// Returns the recorder directory within a node's data directory.
-fn record_in(dir: &Path) -> Outcome<PathBuf> {
+fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
     let folder = dir.join("recorder");
     match folder.metadata() {
         Ok(_) => Ok(folder),
@@ -218,64 +218,64 @@ fn record_in(dir: &Path) -> Outcome<PathBuf> {
 }
 
 /// Diagnoses a node's records up to `until_ms`. Adds the exit reason if they are the last.
-fn recorded(dir: &Path, until_ms: u64) -> Outcome<Value> {
-    let folder = record_in(dir)?;
+fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
+    let folder = recorder_dir(dir)?;
     let all = synod_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
     let until = all.iter().take_while(|record| record.at_ms <= until_ms);
-    let read = |bytes: &[u8]| serde_json::from_slice::<Record>(bytes).map_err(|e| e.to_string());
+    let read = |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<Outcome<Vec<_>>>()?;
     let Some(last) = records.last() else {
         return Err(format!("{} has no record of that time", folder.display()));
     };
     let is_end = records.len() == all.len();
     if !is_end && until_ms.saturating_sub(last.at_ms) > GAP_MS {
-        let last = date(last.at_ms);
+        let last = format_date(last.at_ms);
         return Err(format!(
             "the node noted nothing then: it did not run. --at '{last}' is before that"
         ));
     }
-    let told = records.iter().rev().find(|record| !record.nodes.is_empty());
-    let (nodes, services) = told
+    let last_report = records.iter().rev().find(|record| !record.nodes.is_empty());
+    let (nodes, services) = last_report
         .map_or((Vec::new(), Vec::new()), |record| (record.nodes.clone(), record.services.clone()));
     let mut events: Vec<_> = records.iter().rev().flat_map(|r| r.events.iter().rev()).collect();
     // Collapse repeated events, such as retries.
     events.dedup_by(|before, event| before.1 == event.1);
     events.truncate(EVENTS_SHOWN);
     events.reverse();
-    let mut found = judge(nodes, &services);
-    kept_timeline(&folder).blame(&mut found, last.at_ms);
-    let mut found = serde_json::json!(found);
-    found["by"] = last.by.clone().into();
-    found["at_ms"] = last.at_ms.into();
-    found["events"] = serde_json::json!(events);
+    let mut diagnosis = analyze(nodes, &services);
+    load_timeline(&folder).attach_suspects(&mut diagnosis, last.at_ms);
+    let mut diagnosis = serde_json::json!(diagnosis);
+    diagnosis["by"] = last.by.clone().into();
+    diagnosis["at_ms"] = last.at_ms.into();
+    diagnosis["events"] = serde_json::json!(events);
     if is_end {
-        found["end"] = match &last.end[..] {
+        diagnosis["end"] = match &last.end[..] {
             "" => "nothing: it still runs, or was killed, or lost power".into(),
             end => end.into(),
         };
     }
-    Ok(found)
+    Ok(diagnosis)
 }
 
 /// Formats a change as one line.
-fn change(one: &ChangeView) -> Option<String> {
-    Some(format!("{} UTC  {}", date(one.at_ms?), printable(one.what.as_deref()?)))
+fn format_change(one: &ChangeView) -> Option<String> {
+    Some(format!("{} UTC  {}", format_date(one.at_ms?), printable(one.what.as_deref()?)))
 }
 
 /// Formats the timeline with the newest change last, so it stays visible in a terminal.
-fn changes(all: Value) -> Outcome<String> {
+fn format_timeline(all: Value) -> Outcome<String> {
     let all: Vec<ChangeView> =
         serde_json::from_value(all).map_err(|e| format!("cannot read the changes: {e}"))?;
-    let lines: String = all.iter().rev().filter_map(change).map(|line| line + "\n").collect();
+    let lines: String = all.iter().rev().filter_map(format_change).map(|line| line + "\n").collect();
     Ok(if lines.is_empty() { "no change was seen\n".into() } else { lines })
 }
 
 /// Formats a diagnosis as text. Names and reasons are untrusted, so they are escaped.
-fn words(found: &DiagnosisView, alike_shown: usize) -> String {
+fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
     let mut out = String::new();
-    if let Some(at) = found.at_ms {
-        out += &format!("At {} UTC", date(at));
-        match (&found.by, &found.end) {
+    if let Some(at) = diagnosis.at_ms {
+        out += &format!("At {} UTC", format_date(at));
+        match (&diagnosis.by, &diagnosis.end) {
             (Some(by), Some(end)) => {
                 out += &format!(
                     ", the last that {} noted. Why it ended: {}",
@@ -288,43 +288,43 @@ fn words(found: &DiagnosisView, alike_shown: usize) -> String {
         }
         out += "\n\n";
     }
-    out += &format!("{}\n", printable(&found.summary));
+    out += &format!("{}\n", printable(&diagnosis.summary));
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     let mut is_shown = |kind: String| {
-        *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= alike_shown
+        *counts.entry(kind).and_modify(|count| *count += 1).or_insert(1) <= per_cause
     };
-    for incident in &found.incidents {
+    for incident in &diagnosis.incidents {
         let cause = incident.cause.as_ref().map_or("", ReportedCause::as_str);
         if !is_shown(format!("incidents ({})", printable(cause))) {
             continue;
         }
         let since = match incident.since_ms {
-            Some(since) => format!(", since {} UTC", date(since)),
+            Some(since) => format!(", since {} UTC", format_date(since)),
             None => String::new(),
         };
         let (what, certainty) = (printable(&incident.what), printable(&incident.certainty));
         out += &format!("\n{what} ({certainty}{since})\n");
         out += &format!("  harm  {}\n", printable(&incident.harm));
-        for (i, why) in incident.evidence.iter().enumerate() {
-            out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, printable(why));
+        for (i, reason) in incident.evidence.iter().enumerate() {
+            out += &format!("  {:4}  {}\n", if i == 0 { "why" } else { "" }, printable(reason));
         }
-        if let Some(change) = incident.change.as_ref().and_then(change) {
+        if let Some(change) = incident.change.as_ref().and_then(format_change) {
             out += &format!("  after {change}\n");
         }
         out += &format!("  do    {}\n", printable(&incident.remedy));
     }
-    for warning in found.warnings.iter().filter(|_| is_shown("warnings".into())) {
+    for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
         let (what, remedy) = (printable(&warning.what), printable(&warning.remedy));
         out += &format!("\n{what} (warning)\n  do    {remedy}\n");
     }
-    for (kind, count) in counts.into_iter().filter(|(_, count)| *count > alike_shown) {
-        out += &format!("\nThese are {alike_shown} of {count} {kind}. `--output json` has all.\n");
+    for (kind, count) in counts.into_iter().filter(|(_, count)| *count > per_cause) {
+        out += &format!("\nThese are {per_cause} of {count} {kind}. `--output json` has all.\n");
     }
-    for (i, (at, event)) in found.events.iter().enumerate() {
+    for (i, (at, event)) in diagnosis.events.iter().enumerate() {
         if i == 0 {
             out += "\nBefore that:\n";
         }
-        out += &format!("  {}  {}\n", date(*at), printable(event));
+        out += &format!("  {}  {}\n", format_date(*at), printable(event));
     }
     out
 }
@@ -341,51 +341,51 @@ mod tests {
     fn a_crowd_of_incidents_hides_no_other() {
         let mut all = vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
         all.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
-        let found = view(serde_json::json!({"incidents": all}));
-        let told = words(&found, ALIKE_SHOWN);
-        assert_eq!((told.matches("a service").count(), told.matches("jobs wait").count()), (5, 1));
-        assert!(told.ends_with("5 of 300 incidents (service down). `--output json` has all.\n"));
-        assert_eq!(words(&found, usize::MAX).matches("a service").count(), 300);
+        let diagnosis = view(serde_json::json!({"incidents": all}));
+        let last_report = format_diagnosis(&diagnosis, SHOWN_PER_CAUSE);
+        assert_eq!((last_report.matches("a service").count(), last_report.matches("jobs wait").count()), (5, 1));
+        assert!(last_report.ends_with("5 of 300 incidents (service down). `--output json` has all.\n"));
+        assert_eq!(format_diagnosis(&diagnosis, usize::MAX).matches("a service").count(), 300);
     }
 
     #[test]
     fn a_name_cannot_write_on_the_terminal() {
-        let found = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
+        let diagnosis = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
             {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]}));
         assert_eq!(
-            words(&found, ALIKE_SHOWN),
+            format_diagnosis(&diagnosis, SHOWN_PER_CAUSE),
             "n\\u{1b}[31m1 is down\n\na (likely)\n  harm  b\n  why   c\n        d\n  do    e\n"
         );
     }
 
     #[test]
     fn a_moment_is_a_time_or_how_long_ago() {
-        assert_eq!(moment("2026-01-31T14:00:00Z"), Ok(1_769_868_000_000));
-        assert_eq!(moment("2026-01-31 14:00:00 UTC"), Ok(1_769_868_000_000));
-        assert!(moment("9999-01-01 00:00:00").expect_err("later").contains("still to come"));
-        let ago = unix_ms(SystemTime::now()) - moment("10m").expect("a time");
+        assert_eq!(parse_time("2026-01-31T14:00:00Z"), Ok(1_769_868_000_000));
+        assert_eq!(parse_time("2026-01-31 14:00:00 UTC"), Ok(1_769_868_000_000));
+        assert!(parse_time("9999-01-01 00:00:00").expect_err("later").contains("still to come"));
+        let ago = unix_ms(SystemTime::now()) - parse_time("10m").expect("a time");
         assert!((600_000..660_000).contains(&ago));
-        assert!(moment("yesterday").is_err());
-        assert_eq!(date(1_769_868_000_123), "2026-01-31 14:00:00");
+        assert!(parse_time("yesterday").is_err());
+        assert_eq!(format_date(1_769_868_000_123), "2026-01-31 14:00:00");
     }
 
     #[test]
     fn a_node_that_is_gone_is_explained_from_its_files() {
         let dir = tempfile::tempdir().expect("a folder");
-        assert!(recorded(dir.path(), u64::MAX).expect_err("none").contains("data directory"));
+        assert!(diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory"));
         let folder = dir.path().join("recorder");
         let mut recorder = synod_recorder::Recorder::open(&folder, 0).expect("a record");
-        let mut note = |record: Record| {
+        let mut note = |record: ClusterRecord| {
             let text = serde_json::to_vec(&record).expect("JSON");
             recorder.write(record.at_ms, &text).expect("written");
         };
         let events = vec![(900, "became leader".to_owned())];
-        note(Record { at_ms: 1_000, by: "n1".into(), events, ..Record::default() });
+        note(ClusterRecord { at_ms: 1_000, by: "n1".into(), events, ..ClusterRecord::default() });
         let end = "its disk failed a sync".to_owned();
-        note(Record { at_ms: 2_000, by: "n1".into(), end, ..Record::default() });
-        let all = words(&view(recorded(dir.path(), u64::MAX).expect("a record")), ALIKE_SHOWN);
+        note(ClusterRecord { at_ms: 2_000, by: "n1".into(), end, ..ClusterRecord::default() });
+        let all = format_diagnosis(&view(diagnose_records(dir.path(), u64::MAX).expect("a record")), SHOWN_PER_CAUSE);
         assert!(all.contains("failed a sync") && all.contains("became leader"), "{all}");
-        let before = words(&view(recorded(dir.path(), 1_500).expect("a record")), ALIKE_SHOWN);
+        let before = format_diagnosis(&view(diagnose_records(dir.path(), 1_500).expect("a record")), SHOWN_PER_CAUSE);
         assert!(before.contains("as n1 noted") && !before.contains("sync"), "{before}");
     }
 }

@@ -1,7 +1,7 @@
 //! `synod file`: reads, writes, lists and watches small files.
 
 use super::leases::parse_id;
-use super::{Connect, show};
+use super::{ConnectArgs, display_bytes};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::io::{Read, Write};
@@ -15,7 +15,7 @@ use tonic::metadata::MetadataValue;
 /// Longest wait for cache invalidation that a server accepts, in milliseconds.
 const WAIT_MS_MAX: u64 = 60_000;
 /// Page size for listings.
-const LIST_AT_ONCE: i64 = 1_000;
+const LIST_PAGE_SIZE: i64 = 1_000;
 
 /// Arguments of `synod file`.
 #[derive(Args)]
@@ -23,7 +23,7 @@ pub struct FileArgs {
     #[command(subcommand)]
     what: FileCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -97,8 +97,8 @@ struct SetArgs {
 }
 
 /// Strips leading and trailing slashes, which paths in the cluster do not have.
-fn path(typed: &str) -> Result<String, std::convert::Infallible> {
-    Ok(typed.trim_matches('/').to_owned())
+fn path(input: &str) -> Result<String, std::convert::Infallible> {
+    Ok(input.trim_matches('/').to_owned())
 }
 
 impl FileArgs {
@@ -110,26 +110,26 @@ impl FileArgs {
         let within = Duration::from_secs(self.connect.timeout);
         // For reads, the timeout also covers finding a member.
         match reads {
-            false => self.done().await,
-            true => tokio::time::timeout(within, self.done()).await.unwrap_or_else(|_| {
+            false => self.execute().await,
+            true => tokio::time::timeout(within, self.execute()).await.unwrap_or_else(|_| {
                 let seconds = within.as_secs();
                 Err(format!("no answer within {seconds} s; has the cluster a quorum?"))
             }),
         }
     }
 
-    async fn done(&self) -> Outcome {
+    async fn execute(&self) -> Outcome {
         let files = FileClient::new(self.connect.open().await?).max_decoding_message_size(8 << 20);
         match &self.what {
             FileCommand::Get { path, stat } => self.get(files, path, *stat).await,
             FileCommand::Set(set) => self.set(files, set).await,
             FileCommand::Del { path, generation, sequencer } => {
-                let (path, sequencer) = (path.clone(), text(sequencer));
+                let (path, sequencer) = (path.clone(), sequencer_text(sequencer));
                 let (generation, wait_ms) = (*generation, self.wait_ms());
                 let delete = v1::FileDeleteRequest { path, generation, sequencer, wait_ms };
-                let answer = self.patient().call(written(files, delete)).await?;
-                let revision = answer.header.map_or(0, |h| h.revision);
-                self.say(serde_json::json!({ "revision": revision }), "deleted".into());
+                let response = self.with_longer_timeout().call(send_delete(files, delete)).await?;
+                let revision = response.header.map_or(0, |h| h.revision);
+                self.print_result(serde_json::json!({ "revision": revision }), "deleted".into());
                 Ok(())
             }
             FileCommand::List { path } => self.list(files, path).await,
@@ -143,12 +143,12 @@ impl FileArgs {
     }
 
     /// Extends the timeout, so that the server's own timeout error can still arrive.
-    fn patient(&self) -> Connect {
-        Connect { timeout: self.connect.timeout.saturating_add(3), ..self.connect.clone() }
+    fn with_longer_timeout(&self) -> ConnectArgs {
+        ConnectArgs { timeout: self.connect.timeout.saturating_add(3), ..self.connect.clone() }
     }
 
-    fn say(&self, json: serde_json::Value, text: String) {
-        if self.connect.json() {
+    fn print_result(&self, json: serde_json::Value, text: String) {
+        if self.connect.is_json() {
             println!("{json}");
         } else {
             println!("{text}");
@@ -161,7 +161,7 @@ impl FileArgs {
         let Some(n) = node else { return Err(format!("there is no file {path:?}")) };
         let session = format!("{:x}", n.session);
         let ends = if n.session == 0 { "never".into() } else { format!("with session {session}") };
-        if self.connect.json() {
+        if self.connect.is_json() {
             let session = if n.session == 0 { serde_json::Value::Null } else { session.into() };
             let mut about = serde_json::json!({
                 "path": path, "bytes": n.contents.len(), "instance": n.instance,
@@ -170,7 +170,7 @@ impl FileArgs {
                 "checksum": format!("{:08x}", n.checksum), "session": session,
             });
             if !stat {
-                about["contents"] = show(&n.contents).into();
+                about["contents"] = display_bytes(&n.contents).into();
             }
             println!("{about}");
         } else if stat {
@@ -208,7 +208,7 @@ impl FileArgs {
             absent: args.new,
             generation: args.generation,
             session: args.session.as_deref().map_or(Ok(0), parse_id)?,
-            sequencer: text(&args.sequencer),
+            sequencer: sequencer_text(&args.sequencer),
             parents: args.parents,
             wait_ms: self.wait_ms(),
         };
@@ -217,21 +217,21 @@ impl FileArgs {
             super::secrets::require_sealed(&self.connect).await?;
             set.metadata_mut().insert(SECRET_HEADER, MetadataValue::from_static("1"));
         }
-        let answer = self.patient().call(files.set(set)).await;
-        let answer = answer.map_err(|why| match why.strip_suffix("ask for parents") {
+        let response = self.with_longer_timeout().call(files.set(set)).await;
+        let response = response.map_err(|why| match why.strip_suffix("ask for parents") {
             Some(why) => format!("{why}add --parents"),
             None => why,
         })?;
-        let (generation, created) = (answer.generation, answer.created);
+        let (generation, created) = (response.generation, response.created);
         let json = serde_json::json!({ "generation": generation, "created": created });
-        self.say(json, format!("generation {generation}"));
+        self.print_result(json, format!("generation {generation}"));
         Ok(())
     }
 
     async fn list(&self, mut files: FileClient<Connection>, path: &str) -> Outcome {
         let mut after = String::new();
         loop {
-            let limit = LIST_AT_ONCE;
+            let limit = LIST_PAGE_SIZE;
             let list = v1::FileListRequest { path: path.into(), cache_for: 0, limit, after };
             let found = self.connect.call(files.list(list)).await?;
             after = found.children.last().map(|c| c.name.clone()).unwrap_or_default();
@@ -243,7 +243,7 @@ impl FileArgs {
                 let json = serde_json::json!({
                     "name": child.name, "instance": child.instance, "session": session,
                 });
-                self.say(json, child.name);
+                self.print_result(json, child.name);
             }
             if !found.more {
                 return Ok(());
@@ -252,32 +252,32 @@ impl FileArgs {
     }
 
     /// Watches a path, surviving member failures.
-    async fn watch(&self, path: &str, most: u64) -> Outcome {
+    async fn watch(&self, path: &str, limit: u64) -> Outcome {
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         let mut events = client.file_events(path);
         let mut seen = 0;
         loop {
             match events.next().await {
-                Ok(event) => self.tell(&event),
+                Ok(event) => self.print_event(&event),
                 // The cluster was reachable before, so retry.
                 Err(Error::Unavailable(_)) if seen > 0 => continue,
                 Err(e) => return Err(e.to_string()),
             }
             seen += 1;
-            if most > 0 && seen >= most {
+            if limit > 0 && seen >= limit {
                 return Ok(());
             }
         }
     }
 
-    fn tell(&self, e: &FileEvent) {
+    fn print_event(&self, e: &FileEvent) {
         let revision = e.header.map_or(0, |h| h.revision);
-        let kind = name_of(e.kind());
+        let kind = event_name(e.kind());
         let about = match e.kind() {
             FileEventKind::LockAcquired => {
-                format!("{} {}", show(e.owner.as_bytes()), e.sequencer)
+                format!("{} {}", display_bytes(e.owner.as_bytes()), e.sequencer)
             }
-            FileEventKind::LockConflict => show(e.owner.as_bytes()),
+            FileEventKind::LockConflict => display_bytes(e.owner.as_bytes()),
             FileEventKind::FailedOver => String::new(),
             _ if e.generation == 0 => e.name.clone(),
             _ => format!("{} generation {}", e.name, e.generation),
@@ -286,22 +286,22 @@ impl FileArgs {
             "revision": revision, "event": kind, "name": e.name, "generation": e.generation,
             "sequencer": e.sequencer, "owner": e.owner,
         });
-        self.say(json, format!("{revision} {kind} {}", about.trim()).trim().to_owned());
+        self.print_result(json, format!("{revision} {kind} {}", about.trim()).trim().to_owned());
     }
 }
 
-async fn written(
+async fn send_delete(
     mut files: FileClient<Connection>,
     delete: v1::FileDeleteRequest,
 ) -> Result<tonic::Response<v1::FileDeleteResponse>, tonic::Status> {
     files.delete(delete).await
 }
 
-fn text(sequencer: &Option<Sequencer>) -> String {
+fn sequencer_text(sequencer: &Option<Sequencer>) -> String {
     sequencer.as_ref().map_or(String::new(), |s| s.to_string())
 }
 
-fn name_of(kind: FileEventKind) -> &'static str {
+fn event_name(kind: FileEventKind) -> &'static str {
     match kind {
         FileEventKind::Unspecified => "unknown",
         FileEventKind::Begun => "begun",

@@ -1,6 +1,6 @@
 //! Commands that read, write, delete and watch keys.
 
-use super::{Connect, Fence, bounds, kv_json, show};
+use super::{ConnectArgs, FenceFlag, key_range, kv_json, display_bytes};
 use crate::Outcome;
 use clap::Args;
 use std::io::IsTerminal;
@@ -41,12 +41,12 @@ pub struct GetArgs {
     #[arg(long)]
     serializable: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl GetArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let (key, range_end) = bounds(&self.key, self.prefix, self.end.as_deref());
+        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let request = pb::RangeRequest {
             key: key.into(),
             range_end: range_end.into(),
@@ -59,23 +59,23 @@ impl GetArgs {
         };
         let mut client =
             KvClient::new(self.connect.open().await?).max_decoding_message_size(usize::MAX);
-        let answer = self.connect.call(client.range(request)).await?;
+        let response = self.connect.call(client.range(request)).await?;
         if self.count {
-            println!("{}", answer.count);
+            println!("{}", response.count);
             return Ok(());
         }
-        for kv in &answer.kvs {
-            if self.connect.json() {
+        for kv in &response.kvs {
+            if self.connect.is_json() {
                 println!("{}", kv_json(kv));
             } else if self.keys_only {
-                println!("{}", show(&kv.key));
+                println!("{}", display_bytes(&kv.key));
             } else if (self.prefix || self.end.is_some()) && !self.print_value_only {
-                println!("{}\t{}", show(&kv.key), show(&kv.value));
+                println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value));
             } else {
-                println!("{}", show(&kv.value));
+                println!("{}", display_bytes(&kv.value));
             }
         }
-        if answer.kvs.is_empty() && !self.prefix && self.end.is_none() {
+        if response.kvs.is_empty() && !self.prefix && self.end.is_none() {
             return Err(format!("there is no key {:?}", self.key));
         }
         Ok(())
@@ -91,31 +91,31 @@ pub struct ListArgs {
     #[arg(long, default_value_t = 0)]
     limit: i64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl ListArgs {
     pub(crate) async fn run(self) -> Outcome {
         let ranges = match &self.prefix {
-            Some(prefix) => vec![bounds(prefix, true, None)],
-            None => vec![bounds("\0", false, Some("synod/")), bounds("synod0", false, Some("\0"))],
+            Some(prefix) => vec![key_range(prefix, true, None)],
+            None => vec![key_range("\0", false, Some("synod/")), key_range("synod0", false, Some("\0"))],
         };
         let mut client =
             KvClient::new(self.connect.open().await?).max_decoding_message_size(usize::MAX);
-        let mut asked =
+        let mut request =
             pb::RangeRequest { limit: self.limit, keys_only: true, ..Default::default() };
         for (key, range_end) in ranges {
-            (asked.key, asked.range_end) = (key.into(), range_end.into());
-            let answer = self.connect.call(client.range(asked.clone())).await?;
-            for kv in &answer.kvs {
-                match self.connect.json() {
+            (request.key, request.range_end) = (key.into(), range_end.into());
+            let response = self.connect.call(client.range(request.clone())).await?;
+            for kv in &response.kvs {
+                match self.connect.is_json() {
                     true => println!("{}", kv_json(kv)),
-                    false => println!("{}", show(&kv.key)),
+                    false => println!("{}", display_bytes(&kv.key)),
                 }
             }
             if self.limit > 0 {
-                asked.limit -= answer.kvs.len() as i64;
-                if asked.limit == 0 {
+                request.limit -= response.kvs.len() as i64;
+                if request.limit == 0 {
                     break;
                 }
             }
@@ -135,9 +135,9 @@ pub struct PutArgs {
     #[arg(long)]
     lease: Option<String>,
     #[command(flatten)]
-    fence: Fence,
+    fence: FenceFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl PutArgs {
@@ -150,10 +150,10 @@ impl PutArgs {
             ..Default::default()
         };
         let channel = self.connect.open().await?;
-        let request = self.fence.around(&self.connect, &channel, request).await?;
-        let answer = self.connect.call(KvClient::new(channel).put(request)).await?;
-        let revision = answer.header.map_or(0, |h| h.revision);
-        if self.connect.json() {
+        let request = self.fence.wrap_request(&self.connect, &channel, request).await?;
+        let response = self.connect.call(KvClient::new(channel).put(request)).await?;
+        let revision = response.header.map_or(0, |h| h.revision);
+        if self.connect.is_json() {
             println!("{}", serde_json::json!({ "revision": revision }));
         } else {
             println!("revision {revision}");
@@ -173,48 +173,48 @@ pub struct DelArgs {
     #[arg(long)]
     prefix: bool,
     #[command(flatten)]
-    fence: Fence,
+    fence: FenceFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl DelArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let (key, range_end) = bounds(&self.key, self.prefix, self.end.as_deref());
+        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let request = pb::DeleteRangeRequest {
             key: key.into(),
             range_end: range_end.into(),
             ..Default::default()
         };
         let channel = self.connect.open().await?;
-        let request = self.fence.around(&self.connect, &channel, request).await?;
-        let answer = self.connect.call(KvClient::new(channel).delete_range(request)).await?;
-        if self.connect.json() {
-            println!("{}", serde_json::json!({ "deleted": answer.deleted }));
+        let request = self.fence.wrap_request(&self.connect, &channel, request).await?;
+        let response = self.connect.call(KvClient::new(channel).delete_range(request)).await?;
+        if self.connect.is_json() {
+            println!("{}", serde_json::json!({ "deleted": response.deleted }));
         } else {
-            println!("{} deleted", answer.deleted);
+            println!("{} deleted", response.deleted);
         }
         Ok(())
     }
 }
 
 /// Delay before resuming a watch.
-const AGAIN: Duration = Duration::from_millis(200);
+const RESUME_DELAY: Duration = Duration::from_millis(200);
 
 /// The reason a watch ended.
-enum Ended {
+enum WatchError {
     /// The member or the connection was lost.
     Lost(String),
     /// A permanent error; a retry would fail too.
-    ForGood(String),
+    Fatal(String),
 }
 
-impl Ended {
-    fn of(status: tonic::Status) -> Ended {
+impl WatchError {
+    fn from_status(status: tonic::Status) -> WatchError {
         use tonic::Code::{Cancelled, Internal, Unavailable, Unknown};
         match status.code() {
-            Cancelled | Internal | Unavailable | Unknown => Ended::Lost(words(&status)),
-            _ => Ended::ForGood(words(&status)),
+            Cancelled | Internal | Unavailable | Unknown => WatchError::Lost(words(&status)),
+            _ => WatchError::Fatal(words(&status)),
         }
     }
 }
@@ -236,7 +236,7 @@ pub struct WatchArgs {
     #[arg(long, default_value_t = 0)]
     events: u64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl WatchArgs {
@@ -246,11 +246,11 @@ impl WatchArgs {
             let channel = self.connect.open().await?;
             match self.follow(channel, &mut next, &mut seen).await {
                 Ok(()) => return Ok(()),
-                Err(Ended::ForGood(why)) => return Err(why),
+                Err(WatchError::Fatal(reason)) => return Err(reason),
                 // The member may be down: resume on another, after the last printed event.
-                Err(Ended::Lost(why)) => eprintln!("{why}; going on from revision {next}"),
+                Err(WatchError::Lost(reason)) => eprintln!("{reason}; going on from revision {next}"),
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RESUME_DELAY).await;
         }
     }
 
@@ -260,8 +260,8 @@ impl WatchArgs {
         channel: Connection,
         next: &mut i64,
         seen: &mut u64,
-    ) -> Result<(), Ended> {
-        let (key, range_end) = bounds(&self.key, self.prefix, self.end.as_deref());
+    ) -> Result<(), WatchError> {
+        let (key, range_end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let create = pb::WatchCreateRequest {
             key: key.into(),
             range_end: range_end.into(),
@@ -273,19 +273,19 @@ impl WatchArgs {
         };
         let stream = tokio_stream::once(request).chain(tokio_stream::pending());
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut answers = client.watch(stream).await.map_err(Ended::of)?.into_inner();
-        while let Some(answer) = answers.message().await.map_err(Ended::of)? {
-            if answer.canceled {
-                return Err(Ended::ForGood(match answer.compact_revision {
-                    0 => format!("the watch was ended: {}", answer.cancel_reason),
+        let mut responses = client.watch(stream).await.map_err(WatchError::from_status)?.into_inner();
+        while let Some(response) = responses.message().await.map_err(WatchError::from_status)? {
+            if response.canceled {
+                return Err(WatchError::Fatal(match response.compact_revision {
+                    0 => format!("the watch was ended: {}", response.cancel_reason),
                     r => format!("revisions up to {r} were compacted: watch from {r} on"),
                 }));
             }
             if *next == 0 {
-                *next = answer.header.as_ref().map_or(0, |header| header.revision + 1);
-                self.hint();
+                *next = response.header.as_ref().map_or(0, |header| header.revision + 1);
+                self.print_hint();
             }
-            for event in &answer.events {
+            for event in &response.events {
                 self.print(event);
                 *next = event.kv.as_ref().map_or(*next, |kv| kv.mod_revision + 1);
                 *seen += 1;
@@ -294,11 +294,11 @@ impl WatchArgs {
                 }
             }
         }
-        Err(Ended::Lost("the server ended the watch".into()))
+        Err(WatchError::Lost("the server ended the watch".into()))
     }
 
     /// Tells an interactive user why there is no output yet.
-    fn hint(&self) {
+    fn print_hint(&self) {
         if std::io::stderr().is_terminal() {
             let key = &self.key;
             note(&format!("waiting for changes of {key}; --from 1 shows those that there were"));
@@ -308,10 +308,10 @@ impl WatchArgs {
     fn print(&self, event: &synod_etcd_proto::mvccpb::Event) {
         let Some(kv) = &event.kv else { return };
         let kind = if event.r#type == 1 { "delete" } else { "put" };
-        if self.connect.json() {
+        if self.connect.is_json() {
             println!("{}", serde_json::json!({ "event": kind, "kv": kv_json(kv) }));
         } else {
-            println!("{} {kind} {}\t{}", kv.mod_revision, show(&kv.key), show(&kv.value));
+            println!("{} {kind} {}\t{}", kv.mod_revision, display_bytes(&kv.key), display_bytes(&kv.value));
         }
     }
 }

@@ -1,10 +1,10 @@
 //! `synod lease`: grants, renews, inspects and revokes leases.
 
-use super::{Connect, InCell, show};
+use super::{ConnectArgs, CellFlag, display_bytes};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use synod_agent::{say, words};
+use synod_agent::{print, words};
 use synod_client::Connection;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
@@ -22,9 +22,9 @@ pub struct LeaseArgs {
     #[command(subcommand)]
     what: LeaseCommand,
     #[command(flatten)]
-    cell: InCell,
+    cell: CellFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -58,7 +58,7 @@ enum LeaseCommand {
 
 impl LeaseArgs {
     /// Returns whether this is a keep-alive, which must continue if stdout is closed.
-    pub fn keeps_alive(&self) -> bool {
+    pub fn is_keep_alive(&self) -> bool {
         matches!(self.what, LeaseCommand::KeepAlive { .. })
     }
 
@@ -69,20 +69,20 @@ impl LeaseArgs {
         match self.what {
             LeaseCommand::Grant { seconds } => {
                 let request = pb::LeaseGrantRequest { ttl: seconds, id: 0 };
-                let request = cell.around(c, &channel, request).await?;
+                let request = cell.wrap_request(c, &channel, request).await?;
                 let lease = c.call(client.lease_grant(request)).await?;
                 print_lease(c, lease.id, lease.ttl);
             }
             LeaseCommand::Revoke { id } => {
                 let id = parse_id(&id)?;
-                let request = cell.around(c, &channel, pb::LeaseRevokeRequest { id }).await?;
+                let request = cell.wrap_request(c, &channel, pb::LeaseRevokeRequest { id }).await?;
                 c.call(client.lease_revoke(request)).await?;
             }
             LeaseCommand::KeepAlive { id, once } => {
                 let id = parse_id(&id)?;
                 loop {
                     let once_more = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-                    let once_more = cell.around(c, &channel, once_more).await?;
+                    let once_more = cell.wrap_request(c, &channel, once_more).await?;
                     let ttl = renew(&mut client, id, once_more).await?;
                     print_lease(c, id, ttl);
                     if once {
@@ -93,13 +93,13 @@ impl LeaseArgs {
             }
             LeaseCommand::Show { id } => {
                 let request = pb::LeaseTimeToLiveRequest { id: parse_id(&id)?, keys: true };
-                let request = cell.around(c, &channel, request).await?;
+                let request = cell.wrap_request(c, &channel, request).await?;
                 let lease = c.call(client.lease_time_to_live(request)).await?;
                 if lease.ttl < 0 {
                     return Err(format!("there is no lease {id}"));
                 }
-                let keys: Vec<String> = lease.keys.iter().map(|k| show(k)).collect();
-                if c.json() {
+                let keys: Vec<String> = lease.keys.iter().map(|k| display_bytes(k)).collect();
+                if c.is_json() {
                     let (left, granted) = (lease.ttl, lease.granted_ttl);
                     println!(
                         "{}",
@@ -115,7 +115,7 @@ impl LeaseArgs {
                 }
             }
             LeaseCommand::List => {
-                let request = cell.around(c, &channel, pb::LeaseLeasesRequest {}).await?;
+                let request = cell.wrap_request(c, &channel, pb::LeaseLeasesRequest {}).await?;
                 let all = c.call(client.lease_leases(request)).await?;
                 all.leases.iter().for_each(|l| println!("{:x}", l.id));
             }
@@ -124,10 +124,10 @@ impl LeaseArgs {
     }
 }
 
-fn print_lease(c: &Connect, id: i64, ttl: i64) {
-    match c.json() {
-        true => say::out(&serde_json::json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string()),
-        false => say::out(&format!("{id:x}  {ttl} s")),
+fn print_lease(c: &ConnectArgs, id: i64, ttl: i64) {
+    match c.is_json() {
+        true => print::out(&serde_json::json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string()),
+        false => print::out(&format!("{id:x}  {ttl} s")),
     }
 }
 
@@ -141,9 +141,9 @@ async fn renew(
     id: i64,
     request: tonic::Request<tokio_stream::Once<pb::LeaseKeepAliveRequest>>,
 ) -> Outcome<i64> {
-    let mut answers = client.lease_keep_alive(request).await.map_err(|e| words(&e))?.into_inner();
-    let answer = answers.message().await.map_err(|e| words(&e))?;
-    match answer.map_or(0, |a| a.ttl) {
+    let mut responses = client.lease_keep_alive(request).await.map_err(|e| words(&e))?.into_inner();
+    let response = responses.message().await.map_err(|e| words(&e))?;
+    match response.map_or(0, |a| a.ttl) {
         0 => Err(format!("lease {id:x} is gone")),
         ttl => Ok(ttl),
     }

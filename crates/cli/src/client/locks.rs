@@ -4,14 +4,14 @@
 //! sequencer and no shared mode.
 
 use super::etcd_locks::EtcdSession;
-use super::{Connect, TRY_AGAIN, show_in_line as show, table};
+use super::{ConnectArgs, EXIT_TEMPFAIL, display_inline as show, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::convert::Infallible;
 use std::time::Duration;
-use synod_agent::hold::{Holding, run_held};
-use synod_agent::signals::{Signals, while_waiting};
-use synod_agent::{say, terminal};
+use synod_agent::guarded::{HeldResource, run_held};
+use synod_agent::signals::{Signals, interrupted_message};
+use synod_agent::{print, terminal};
 use synod_client::{
     Client, Error, Lock, LockOptions, Mode, Session, SessionOptions, SessionState, Wait,
 };
@@ -20,18 +20,18 @@ use tokio::time::Instant;
 use tonic::Code;
 
 /// Timeout for releasing a lock, resigning or closing a session.
-pub(crate) const CLOSE_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before retrying to open a session.
-pub(crate) const AFTER_FAILURE: Duration = Duration::from_millis(200);
+pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Time to wait for a lock before checking whether a stray key blocks it.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const BLOCKER_CHECK_DELAY: Duration = Duration::from_secs(1);
 
 /// Exit code for usage errors.
-const WRONG_ARGUMENTS: i32 = 2;
+const EXIT_USAGE: i32 = 2;
 
 /// Environment variable that passes the holder's session ID to the command.
-const SESSION: &str = "SYNOD_SESSION";
+const SESSION_ENV: &str = "SYNOD_SESSION";
 
 /// How a session is opened for a command.
 #[derive(Args, Clone)]
@@ -57,7 +57,7 @@ pub struct SessionFlags {
 
 impl SessionFlags {
     pub fn owner(&self) -> String {
-        self.owner.clone().unwrap_or_else(own_name)
+        self.owner.clone().unwrap_or_else(default_owner)
     }
 
     fn options(&self) -> SessionOptions {
@@ -70,15 +70,15 @@ impl SessionFlags {
         }
     }
 
-    async fn begin(&self, client: &Client) -> Result<Session, Error> {
+    async fn open_session(&self, client: &Client) -> Result<Session, Error> {
         // This process may be the child of another holder, which waits for it.
-        let within = std::env::var(SESSION).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
+        let within = std::env::var(SESSION_ENV).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
         client.open_session_within(self.options(), within.unwrap_or(0)).await
     }
 }
 
-/// Returns `hostname:pid`.
-pub(crate) fn own_name() -> String {
+/// Returns `hostname::pid`.
+pub(crate) fn default_owner() -> String {
     let name = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{name}:{}", std::process::id())
 }
@@ -103,7 +103,7 @@ pub struct LockArgs {
     #[command(flatten)]
     session: SessionFlags,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
     /// What to run while it is held, with all that follows; without it, hold it until interrupted
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
@@ -111,7 +111,7 @@ pub struct LockArgs {
 
 impl LockArgs {
     /// Returns whether the command acquires the lock.
-    pub fn holds(&self) -> bool {
+    pub fn acquires_lock(&self) -> bool {
         !self.show
     }
 
@@ -119,8 +119,8 @@ impl LockArgs {
         // `--wait 5` would treat 5 as the program, and fail only after an unbounded wait.
         let seconds = self.command.first().filter(|word| word.parse::<u64>().is_ok());
         if let (Some(None), Some(seconds)) = (self.wait, seconds) {
-            say::note(&format!("to wait for {seconds} s at most, write --wait={seconds}"));
-            terminal::exit(WRONG_ARGUMENTS);
+            print::note(&format!("to wait for {seconds} s at most, write --wait={seconds}"));
+            terminal::exit(EXIT_USAGE);
         }
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
         if self.show {
@@ -134,39 +134,39 @@ impl LockArgs {
             return self.run_on_etcd().await;
         };
         loop {
-            match self.take(&client, &session, until, &mut signals).await {
+            match self.acquire(&client, &session, until, &mut signals).await {
                 Ok(lock) => {
                     return hold(session, lock, (&self.name, &self.command), &mut signals).await;
                 }
                 // Only the queue position was lost, so queue again with a new session.
-                Err(Untaken::Not(Error::SessionOver)) if !self.try_only => {
-                    say::note("the session ended while waiting: another begins");
-                    let again = open_again(&client, &self.session, &mut signals);
+                Err(AcquireError::Failed(Error::SessionOver)) if !self.try_only => {
+                    print::note("the session ended while waiting: another begins");
+                    let reopen = reopen_session(&client, &self.session, &mut signals);
                     session = tokio::select! {
-                        session = again => session?,
-                        () = at(until) => return Err("the cluster did not answer in time".into()),
+                        session = reopen => session?,
+                        () = sleep_until_deadline(until) => return Err("the cluster did not answer in time".into()),
                     };
                 }
-                Err(why) => {
+                Err(reason) => {
                     // If this fails, the session expires after its TTL.
-                    let _ = tokio::time::timeout(CLOSE_WITHIN, session.close()).await;
-                    if let Untaken::Not(Error::Held(why)) = &why {
-                        say::note(why);
-                        std::process::exit(TRY_AGAIN);
+                    let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+                    if let AcquireError::Failed(Error::Held(reason)) = &reason {
+                        print::note(reason);
+                        std::process::exit(EXIT_TEMPFAIL);
                     }
-                    return Err(why.words());
+                    return Err(reason.into_message());
                 }
             }
         }
     }
 
-    async fn take(
+    async fn acquire(
         &self,
         client: &Client,
         session: &Session,
         until: Option<Instant>,
         signals: &mut Signals,
-    ) -> Result<Lock, Untaken> {
+    ) -> Result<Lock, AcquireError> {
         let wait = match until {
             _ if self.try_only => Wait::Never,
             Some(until) => Wait::AtMost(until.saturating_duration_since(Instant::now())),
@@ -175,9 +175,9 @@ impl LockArgs {
         let mode = if self.shared { Mode::Shared } else { Mode::Exclusive };
         let options = LockOptions { mode, wait, ..LockOptions::default() };
         tokio::select! {
-            lock = session.lock_with(&self.name, options) => lock.map_err(Untaken::Not),
-            never = tell_obstacle(client, &self.name) => match never {},
-            signal = signals.end() => Err(Untaken::Asked(while_waiting(signal))),
+            lock = session.lock_with(&self.name, options) => lock.map_err(AcquireError::Failed),
+            never = warn_if_blocked(client, &self.name) => match never {},
+            signal = signals.termination() => Err(AcquireError::Interrupted(interrupted_message(signal))),
         }
     }
 
@@ -194,28 +194,28 @@ impl LockArgs {
 }
 
 /// The reason a lock was not acquired.
-enum Untaken {
-    Not(Error),
+enum AcquireError {
+    Failed(Error),
     /// A signal interrupted the wait.
-    Asked(String),
+    Interrupted(String),
 }
 
-impl Untaken {
-    fn words(self) -> String {
+impl AcquireError {
+    fn into_message(self) -> String {
         match self {
-            Untaken::Not(e) => e.to_string(),
-            Untaken::Asked(why) => why,
+            AcquireError::Failed(e) => e.to_string(),
+            AcquireError::Interrupted(reason) => reason,
         }
     }
 }
 
 /// Warns if the lock is blocked by a key without a session, which will never expire.
-async fn tell_obstacle(client: &Client, name: &str) -> Infallible {
-    tokio::time::sleep(TELL_AFTER).await;
+async fn warn_if_blocked(client: &Client, name: &str) -> Infallible {
+    tokio::time::sleep(BLOCKER_CHECK_DELAY).await;
     if let Ok(seen) = client.describe(name).await
         && let Some(key) = seen.holders.iter().find(|h| h.session == 0).map(|h| show(&h.key))
     {
-        say::note(&format!(
+        print::note(&format!(
             "waiting for lock {name:?}: key {key:?} is in the way, and no session ends it \
              (`synod del {key}` does)"
         ));
@@ -224,7 +224,7 @@ async fn tell_obstacle(client: &Client, name: &str) -> Infallible {
 }
 
 /// Sleeps until `time`, or forever if it is `None`.
-async fn at(time: Option<Instant>) {
+async fn sleep_until_deadline(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
@@ -232,32 +232,32 @@ async fn at(time: Option<Instant>) {
 }
 
 /// Opens a new session for a waiter, retrying indefinitely while the cluster is unavailable.
-pub(crate) async fn open_again(
+pub(crate) async fn reopen_session(
     client: &Client,
     flags: &SessionFlags,
     signals: &mut Signals,
 ) -> Outcome<Session> {
     let opening = async {
         loop {
-            match flags.begin(client).await {
-                Err(Error::Unavailable(_)) => tokio::time::sleep(AFTER_FAILURE).await,
+            match flags.open_session(client).await {
+                Err(Error::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
                 done => return done.map_err(|e| e.to_string()),
             }
         }
     };
     tokio::select! {
         session = opening => session,
-        signal = signals.end() => Err(while_waiting(signal)),
+        signal = signals.termination() => Err(interrupted_message(signal)),
     }
 }
 
 /// Opens a session. Returns `None` if the server does not support sessions.
 pub(crate) async fn open(
-    connect: &Connect,
+    connect: &ConnectArgs,
     client: &Client,
     flags: &SessionFlags,
 ) -> Outcome<Option<Session>> {
-    let opening = flags.begin(client);
+    let opening = flags.open_session(client);
     match tokio::time::timeout(Duration::from_secs(connect.timeout), opening).await {
         Ok(Ok(session)) => Ok(Some(session)),
         Ok(Err(Error::Refused(status))) if status.code() == Code::Unimplemented => Ok(None),
@@ -276,25 +276,25 @@ async fn hold(
     signals: &mut Signals,
 ) -> Outcome {
     let key = format!("{name}/{:x}", session.id());
-    let holding = Holding {
+    let holding = HeldResource {
         environment: vec![
             ("SYNOD_LOCK_NAME", name.to_owned()),
             ("SYNOD_LOCK_KEY", key),
             ("SYNOD_TOKEN", lock.token().to_string()),
             ("SYNOD_SEQUENCER", lock.sequencer().to_string()),
-            (SESSION, format!("{:x}", session.id())),
+            (SESSION_ENV, format!("{:x}", session.id())),
         ],
-        says: lock.sequencer().to_string(),
+        message: lock.sequencer().to_string(),
     };
     let doubt = async {
         tokio::select! {
-            why = in_doubt(&session, "have the lock") => why,
+            reason = wait_for_jeopardy(&session, "have the lock") => reason,
             () = lock.lost() => "the lock was taken from it, others may have it".to_owned(),
         }
     };
     let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
     // Skip the release if the session is in doubt.
-    if is_certain(&session) {
+    if is_session_safe(&session) {
         let back = async {
             match lock.release().await {
                 // `Stale` means the lock was revoked, which has already been reported.
@@ -302,11 +302,11 @@ async fn hold(
                 _ => session.close().await,
             }
         };
-        match tokio::time::timeout(CLOSE_WITHIN, back).await {
+        match tokio::time::timeout(CLOSE_TIMEOUT, back).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => say::note(&format!("giving {name} back: {e}")),
+            Ok(Err(e)) => print::note(&format!("giving {name} back: {e}")),
             Err(_) => {
-                say::note(&format!("{name} could not be given back: it ends with its session"))
+                print::note(&format!("{name} could not be given back: it ends with its session"))
             }
         }
     }
@@ -319,7 +319,7 @@ async fn hold(
 }
 
 /// Waits until a command can no longer rely on its session, and returns the reason.
-pub(crate) async fn in_doubt(session: &Session, others: &str) -> String {
+pub(crate) async fn wait_for_jeopardy(session: &Session, others: &str) -> String {
     session.closer_than(session.kill_margin()).await;
     match *session.state().borrow() {
         SessionState::Expired => format!("the session is over, others may {others}"),
@@ -328,18 +328,18 @@ pub(crate) async fn in_doubt(session: &Session, others: &str) -> String {
 }
 
 /// Returns whether a command can still rely on its session.
-pub(crate) fn is_certain(session: &Session) -> bool {
+pub(crate) fn is_session_safe(session: &Session) -> bool {
     let left = session.deadline().saturating_duration_since(Instant::now());
     session.is_safe() && left > session.kill_margin()
 }
 
 /// Applies the timeout to a call and converts its error to a message.
-pub(crate) async fn bounded<T>(
-    connect: &Connect,
+pub(crate) async fn with_timeout<T>(
+    connect: &ConnectArgs,
     call: impl Future<Output = Result<T, Error>>,
 ) -> Outcome<T> {
     match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(response)) => Ok(response),
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
             Err("this server has no sessions: it is not Synod".into())
         }
@@ -348,13 +348,13 @@ pub(crate) async fn bounded<T>(
     }
 }
 
-async fn describe(connect: &Connect, client: &Client, name: &str) -> Outcome {
-    let seen = bounded(connect, client.describe(name)).await?;
+async fn describe(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome {
+    let seen = with_timeout(connect, client.describe(name)).await?;
     let now = unix_ms();
     let mode = |p: &v1::LockParty| {
         if p.mode() == v1::LockMode::Shared { "shared" } else { "exclusive" }
     };
-    if connect.json() {
+    if connect.is_json() {
         let party = |p: &v1::LockParty| {
             serde_json::json!({
                 "sequencer": p.sequencer, "token": p.token, "session": format!("{:x}", p.session),
@@ -402,7 +402,7 @@ pub struct SessionArgs {
     #[command(subcommand)]
     what: SessionCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -415,12 +415,12 @@ impl SessionArgs {
     pub(crate) async fn run(self) -> Outcome {
         let SessionCommand::List = self.what;
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
-        let sessions = bounded(&self.connect, client.sessions()).await?;
+        let sessions = with_timeout(&self.connect, client.sessions()).await?;
         let mut rows = Vec::new();
         for s in &sessions {
             let (id, keys) = (format!("{:x}", s.session), s.keys.iter().map(|k| show(k)));
             let keys: Vec<String> = keys.collect();
-            if self.connect.json() {
+            if self.connect.is_json() {
                 println!(
                     "{}",
                     serde_json::json!({

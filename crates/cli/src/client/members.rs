@@ -1,8 +1,8 @@
 //! `synod member` and `synod compact`.
 
-use super::{Connect, InCell, endpoint, table};
+use super::{ConnectArgs, CellFlag, endpoint, table};
 use crate::Outcome;
-use crate::up::quoted;
+use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use synod_agent::note;
 use synod_client::Connection;
@@ -17,7 +17,7 @@ pub struct MemberArgs {
     #[command(subcommand)]
     what: MemberCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -27,7 +27,7 @@ enum MemberCommand {
     /// Add a member; then start it with --initial-cluster-state existing
     Add {
         /// Where peers will reach it
-        #[arg(value_parser = url)]
+        #[arg(value_parser = parse_peer_url)]
         peer_url: String,
         /// As a learner, to be promoted once it is in sync (safer)
         #[arg(long)]
@@ -43,7 +43,7 @@ enum MemberCommand {
         /// Its ID or name
         id: String,
         /// The new address
-        #[arg(value_parser = url)]
+        #[arg(value_parser = parse_peer_url)]
         peer_url: String,
     },
     /// Hand the leadership to a member, for example before you stop the leader
@@ -59,14 +59,14 @@ enum MemberCommand {
 }
 
 /// Validates a peer URL. The member's name is set later, when it starts.
-fn url(text: &str) -> Result<String, String> {
+fn parse_peer_url(text: &str) -> Result<String, String> {
     let is_one = text.starts_with("http://") || text.starts_with("https://");
-    let why = "an address for peers is expected, such as http://10.0.0.4:2380";
-    if is_one { Ok(text.to_owned()) } else { Err(why.into()) }
+    let reason = "an address for peers is expected, such as http://10.0.0.4:2380";
+    if is_one { Ok(text.to_owned()) } else { Err(reason.into()) }
 }
 
 /// Resolves a member ID or name. Accepts IDs that are not in `members`.
-fn find(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
+fn resolve_member(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
     let id = u64::from_str_radix(wanted.trim_start_matches("0x"), 16).ok();
     let named: Vec<u64> = members.iter().filter(|m| m.name == wanted).map(|m| m.id).collect();
     match (id, &named[..]) {
@@ -74,16 +74,16 @@ fn find(members: &[pb::Member], wanted: &str) -> Outcome<u64> {
         (_, [one]) => Ok(*one),
         (Some(id), []) => Ok(id),
         (_, several) => {
-            let why = if several.is_empty() { "no member" } else { "more than one member" };
+            let reason = if several.is_empty() { "no member" } else { "more than one member" };
             let all = members.iter().map(|m| format!("{:x} {}", m.id, m.name).trim().to_owned());
             let all = all.collect::<Vec<_>>().join(", ");
-            Err(format!("{why} has the name {wanted:?}; the members are {all}"))
+            Err(format!("{reason} has the name {wanted:?}; the members are {all}"))
         }
     }
 }
 
 /// Returns the flags for starting a new member.
-fn start_with(members: &[pb::Member], peer_url: &str) -> String {
+fn join_flags(members: &[pb::Member], peer_url: &str) -> String {
     let names: Vec<&str> = members.iter().map(|m| &*m.name).collect();
     let free = (1..).map(|n| format!("n{n}")).find(|name| !names.contains(&&**name));
     let name = free.unwrap_or_default();
@@ -92,7 +92,7 @@ fn start_with(members: &[pb::Member], peer_url: &str) -> String {
     let all: Vec<String> = others.chain([format!("{name}={peer_url}")]).collect();
     format!(
         "--name {name} --initial-cluster {} --initial-cluster-state existing",
-        quoted(&all.join(","))
+        shell_quote(&all.join(","))
     )
 }
 
@@ -112,22 +112,22 @@ impl MemberArgs {
                 print(c, added.member.as_slice());
                 note(&format!(
                     "start it with {}, and the other settings as the members have them",
-                    start_with(&added.members, &peer_url)
+                    join_flags(&added.members, &peer_url)
                 ));
             }
             MemberCommand::Promote { id } => {
-                let id = find(&known(c, &mut client).await?, &id)?;
+                let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
                 let request = pb::MemberPromoteRequest { id };
                 c.call(client.member_promote(request)).await?;
             }
             MemberCommand::Update { id, peer_url } => {
-                let id = find(&known(c, &mut client).await?, &id)?;
+                let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![peer_url] };
                 c.call(client.member_update(request)).await?;
             }
-            MemberCommand::Lead { id } => lead(c, &known(c, &mut client).await?, &id).await?,
+            MemberCommand::Lead { id } => transfer_leadership(c, &local_members(c, &mut client).await?, &id).await?,
             MemberCommand::Remove { id } => {
-                let id = find(&known(c, &mut client).await?, &id)?;
+                let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
                 let request = pb::MemberRemoveRequest { id };
                 c.call(client.member_remove(request)).await?;
             }
@@ -137,17 +137,17 @@ impl MemberArgs {
 }
 
 /// Transfers leadership to `wanted`. The request must go to the current leader.
-async fn lead(c: &Connect, members: &[pb::Member], wanted: &str) -> Outcome {
-    let target = find(members, wanted)?;
-    let mut asked = MaintenanceClient::new(c.open().await?);
-    let leader = c.call(asked.status(pb::StatusRequest {})).await?.leader;
+async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &str) -> Outcome {
+    let target = resolve_member(members, wanted)?;
+    let mut maintenance = MaintenanceClient::new(c.open().await?);
+    let leader = c.call(maintenance.status(pb::StatusRequest {})).await?.leader;
     if leader == target {
         note(&format!("{wanted} leads already"));
         return Ok(());
     }
     let known = members.iter().find(|member| member.id == leader);
     let known = known.ok_or("no member leads: see synod explain")?;
-    let mut why = format!("{}, which leads, has said no address", known.name);
+    let mut reason = format!("{}, which leads, has said no address", known.name);
     for url in &known.client_ur_ls {
         let mut server = MaintenanceClient::new(endpoint(url)?);
         let request = pb::MoveLeaderRequest { target_id: target };
@@ -156,18 +156,18 @@ async fn lead(c: &Connect, members: &[pb::Member], wanted: &str) -> Outcome {
                 note(&format!("{wanted} leads now instead of {}", known.name));
                 return Ok(());
             }
-            Err(e) => why = format!("{}, which leads: {e}", known.name),
+            Err(e) => reason = format!("{}, which leads: {e}", known.name),
         }
     }
-    Err(why)
+    Err(reason)
 }
 
 /// Lists members from the server's local state, so that names resolve without a quorum.
-async fn known(c: &Connect, client: &mut ClusterClient<Connection>) -> Outcome<Vec<pb::Member>> {
+async fn local_members(c: &ConnectArgs, client: &mut ClusterClient<Connection>) -> Outcome<Vec<pb::Member>> {
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }
 
-fn print(c: &Connect, members: &[pb::Member]) {
+fn print(c: &ConnectArgs, members: &[pb::Member]) {
     let row = |m: &pb::Member| {
         let state = match (m.is_learner, !m.client_ur_ls.is_empty()) {
             (true, _) => "learner",
@@ -177,7 +177,7 @@ fn print(c: &Connect, members: &[pb::Member]) {
         let (peers, clients) = (m.peer_ur_ls.join(","), m.client_ur_ls.join(","));
         [format!("{:x}", m.id), m.name.clone(), state.to_owned(), peers, clients]
     };
-    if !c.json() {
+    if !c.is_json() {
         let rows: Vec<_> = members.iter().map(row).collect();
         return table::print(["ID", "NAME", "STATE", "PEER URLS", "CLIENT URLS"], &rows);
     }
@@ -197,16 +197,16 @@ pub struct CompactArgs {
     /// Forget superseded versions at and below this revision
     revision: i64,
     #[command(flatten)]
-    cell: InCell,
+    cell: CellFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl CompactArgs {
     pub(crate) async fn run(self) -> Outcome {
         let channel = self.connect.open().await?;
         let request = pb::CompactionRequest { revision: self.revision, physical: false };
-        let request = self.cell.around(&self.connect, &channel, request).await?;
+        let request = self.cell.wrap_request(&self.connect, &channel, request).await?;
         self.connect.call(KvClient::new(channel).compact(request)).await.map(drop)
     }
 }
@@ -223,14 +223,14 @@ mod tests {
     #[test]
     fn a_member_is_found_by_its_id_or_its_name() {
         let all = [member(0xa1, "n1"), member(0xb2, "n2"), member(0xc3, "a1"), member(4, "n2")];
-        assert_eq!((find(&all, "a1"), find(&all, "0xb2")), (Ok(0xa1), Ok(0xb2)));
-        assert_eq!((find(&all, "n1"), find(&all, "ff")), (Ok(0xa1), Ok(0xff)));
-        let none = find(&all, "n9").expect_err("there is none");
+        assert_eq!((resolve_member(&all, "a1"), resolve_member(&all, "0xb2")), (Ok(0xa1), Ok(0xb2)));
+        assert_eq!((resolve_member(&all, "n1"), resolve_member(&all, "ff")), (Ok(0xa1), Ok(0xff)));
+        let none = resolve_member(&all, "n9").expect_err("there is none");
         assert!(
             none.contains("no member has the name \"n9\"; the members are a1 n1, b2"),
             "{none}"
         );
-        assert!(find(&all, "n2").is_err_and(|why| why.starts_with("more than one")));
+        assert!(resolve_member(&all, "n2").is_err_and(|reason| reason.starts_with("more than one")));
     }
 
     #[test]
@@ -238,7 +238,7 @@ mod tests {
         let all = [member(1, "n1"), member(2, "n3"), member(3, "")];
         let urls = "n1=http://10.0.0.1:2380,n3=http://10.0.0.2:2380,n2=http://10.0.0.3:2380";
         assert_eq!(
-            start_with(&all, "http://10.0.0.3:2380"),
+            join_flags(&all, "http://10.0.0.3:2380"),
             format!("--name n2 --initial-cluster {urls} --initial-cluster-state existing")
         );
     }

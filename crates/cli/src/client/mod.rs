@@ -16,13 +16,13 @@ mod keys;
 mod leases;
 pub(crate) mod locks;
 mod members;
-mod office;
-mod outside;
-pub(crate) mod page;
+mod observe;
+mod txn_resolve;
+pub(crate) mod node_http;
 mod password;
 mod query;
 mod ready;
-mod request;
+mod explain_request;
 pub(crate) mod routes;
 mod secrets;
 mod service;
@@ -30,7 +30,7 @@ mod status;
 pub(crate) mod table;
 mod top;
 mod txn;
-mod txn_text;
+mod txn_parser;
 mod users;
 
 pub use alarms::AlarmArgs;
@@ -59,7 +59,7 @@ use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
 use std::time::Duration;
 use synod_agent::watchdog::WatchdogArgs;
-use synod_agent::{access, note, processes, signals, terminal, words};
+use synod_agent::{access, note, process_tree, signals, terminal, words};
 use synod_client::{Connection, NO_GRPC, Sequencer};
 use synod_coord::prefix_range;
 use synod_etcd_proto::etcdserverpb as pb;
@@ -73,10 +73,10 @@ use tonic::transport::Endpoint;
 
 /// Delay before also trying the next endpoint (a hedged request).
 const HEDGE_AFTER: Duration = Duration::from_millis(300);
-const DIAL_WITHIN: Duration = Duration::from_secs(2);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Exit code for contention, such as a lock that is already held (`EX_TEMPFAIL`).
-const TRY_AGAIN: i32 = 75;
+const EXIT_TEMPFAIL: i32 = 75;
 
 /// The client's commands.
 #[derive(Subcommand)]
@@ -148,12 +148,12 @@ pub enum ClientCommand {
 
 impl ClientCommand {
     /// Returns whether the command holds a resource that must survive a closed stdout.
-    pub fn holds(&self) -> bool {
+    pub fn holds_resource(&self) -> bool {
         match self {
-            ClientCommand::Lock(a) => a.holds(),
-            ClientCommand::Elect(a) => a.stands(),
-            ClientCommand::Service(a) => a.registers(),
-            ClientCommand::Lease(a) => a.keeps_alive(),
+            ClientCommand::Lock(a) => a.acquires_lock(),
+            ClientCommand::Elect(a) => a.is_candidate(),
+            ClientCommand::Service(a) => a.is_register(),
+            ClientCommand::Lease(a) => a.is_keep_alive(),
             _ => false,
         }
     }
@@ -165,7 +165,7 @@ impl ClientCommand {
             .build()
             .map_err(|e| format!("cannot start a runtime: {e}"))?;
         let done = runtime.block_on(async {
-            tokio::spawn(processes::look_after_orphans());
+            tokio::spawn(process_tree::reap_if_init());
             match self {
                 ClientCommand::Get(a) => a.run().await,
                 ClientCommand::List(a) => a.run().await,
@@ -200,11 +200,11 @@ impl ClientCommand {
                 ClientCommand::Rules(a) => a.run().await,
             }
         });
-        let interrupted = signals::while_waiting(Signal::INT);
+        let interrupted = signals::interrupted_message(Signal::INT);
         let typed = signals::came_from_terminal(Signal::INT);
-        if typed && done.as_ref().is_err_and(|why| *why == interrupted) {
+        if typed && done.as_ref().is_err_and(|reason| *reason == interrupted) {
             note(&interrupted);
-            terminal::exit(terminal::INTERRUPTED);
+            terminal::exit(terminal::EXIT_INTERRUPTED);
         }
         done
     }
@@ -212,20 +212,20 @@ impl ClientCommand {
 
 /// Where to connect and how to print.
 #[derive(Args, Clone)]
-pub struct Connect {
+pub struct ConnectArgs {
     /// Endpoints, separated by commas; the first that answers is used
     #[arg(
         long,
         global = true,
         env = "SYNOD_ENDPOINTS",
-        default_value = access::ENDPOINTS,
+        default_value = access::DEFAULT_ENDPOINTS,
         value_delimiter = ',',
         value_name = "HOST:PORT"
     )]
     pub endpoints: Vec<String>,
     /// How to print the answer
-    #[arg(short, long, global = true, value_enum, default_value_t = Format::Text)]
-    pub output: Format,
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Text)]
+    pub output: OutputFormat,
     /// Give up after so many seconds
     #[arg(long, global = true, default_value_t = 10, value_name = "SECONDS")]
     pub timeout: u64,
@@ -235,7 +235,7 @@ pub struct Connect {
 
 /// How an answer is printed.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Format {
+pub enum OutputFormat {
     /// For people
     Text,
     /// JSON, one value a line
@@ -244,41 +244,41 @@ pub enum Format {
 
 /// Returns a connection that dials on first use.
 pub(crate) fn endpoint(address: &str) -> Outcome<Connection> {
-    let settings = |e: Endpoint| e.connect_timeout(DIAL_WITHIN).tcp_nodelay(true);
+    let settings = |e: Endpoint| e.connect_timeout(DIAL_TIMEOUT).tcp_nodelay(true);
     access::access().lazily(address, settings).map_err(|e| e.to_string())
 }
 
 /// Checks that the server replies with an HTTP/2 SETTINGS frame. Later on, a server that requires
 /// TLS is indistinguishable from one that went down: both close the connection.
-async fn greets(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
-    const GREETING: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+async fn speaks_http2(mut stream: impl AsyncRead + AsyncWrite + Unpin) -> bool {
+    const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
     const SETTINGS: u8 = 4;
     let mut head = [0; 9];
-    let told = async {
-        stream.write_all(GREETING).await?;
+    let reply = async {
+        stream.write_all(PREFACE).await?;
         stream.read_exact(&mut head).await
     };
-    told.await.is_ok() && head[3] == SETTINGS
+    reply.await.is_ok() && head[3] == SETTINGS
 }
 
 /// Connects, and returns whether the server can serve all calls: it knows a leader and is not a
 /// learner. A TCP connection alone proves little, because the kernel accepts it. The status call is
 /// skipped if there is only one endpoint.
-async fn reach(
+async fn probe_endpoint(
     address: String,
     channel: Connection,
-    within: Duration,
+    timeout: Duration,
     alone: bool,
 ) -> Outcome<(Connection, bool)> {
     // Dial separately, because the gRPC transport's errors have no detail.
-    let dialled = tokio::time::timeout(DIAL_WITHIN, access::access().dial(&address, "h2")).await;
-    let dialled = dialled.map_err(|_| format!("{address}: no answer within {DIAL_WITHIN:?}"))?;
+    let dialled = tokio::time::timeout(DIAL_TIMEOUT, access::access().dial(&address, "h2")).await;
+    let dialled = dialled.map_err(|_| format!("{address}: no answer within {DIAL_TIMEOUT:?}"))?;
     let stream = dialled.map_err(|e| match e.kind() {
         std::io::ErrorKind::InvalidInput => format!("{address} has no port: say HOST:PORT"),
         _ => format!("{address}: {e}"),
     })?;
     // A stalled server sends nothing; the user's timeout applies to it.
-    if tokio::time::timeout(DIAL_WITHIN, greets(stream)).await == Ok(false) {
+    if tokio::time::timeout(DIAL_TIMEOUT, speaks_http2(stream)).await == Ok(false) {
         return Err(format!("{address}: {NO_GRPC}"));
     }
     if alone {
@@ -286,7 +286,7 @@ async fn reach(
     }
     let mut server = MaintenanceClient::new(channel.clone());
     let status = server.status(pb::StatusRequest {});
-    match tokio::time::timeout(within, status).await {
+    match tokio::time::timeout(timeout, status).await {
         Ok(Ok(status)) => {
             let status = status.into_inner();
             Ok((channel, status.leader != 0 && !status.is_learner))
@@ -294,19 +294,19 @@ async fn reach(
         // The server is up but refused the status call, perhaps because of permissions.
         Ok(Err(e)) if std::error::Error::source(&e).is_none() => Ok((channel, true)),
         Ok(Err(e)) => Err(format!("{address}: {}", words(&e))),
-        Err(_) => Err(format!("{address}: no answer within {} s", within.as_secs())),
+        Err(_) => Err(format!("{address}: no answer within {} s", timeout.as_secs())),
     }
 }
 
 /// Formats the error for when all endpoints fail. Prefers any error over "Connection refused",
 /// because another node may have rejected the client.
-pub(crate) fn silent(failed: &[String]) -> String {
-    let telling = failed.iter().find(|why| !why.contains("Connection refused")).or(failed.last());
-    let why = telling.map_or("no endpoint was given", |why| why);
-    format!("no endpoint answers ({why})")
+pub(crate) fn unreachable_message(failed: &[String]) -> String {
+    let informative = failed.iter().find(|reason| !reason.contains("Connection refused")).or(failed.last());
+    let reason = informative.map_or("no endpoint was given", |reason| reason);
+    format!("no endpoint answers ({reason})")
 }
 
-impl Connect {
+impl ConnectArgs {
     /// Connects to the first endpoint that responds, preferring one that can serve every call. If
     /// an endpoint is slow or stalled, the next is tried in parallel.
     pub async fn open(&self) -> Outcome<Connection> {
@@ -317,8 +317,8 @@ impl Connect {
         loop {
             let next = others.next();
             if let Some(address) = next {
-                let (within, endpoint) = (Duration::from_secs(self.timeout), endpoint(address)?);
-                asked.spawn(reach(address.clone(), endpoint, within, alone));
+                let (timeout, endpoint) = (Duration::from_secs(self.timeout), endpoint(address)?);
+                asked.spawn(probe_endpoint(address.clone(), endpoint, timeout, alone));
             }
             tokio::select! {
                 done = asked.join_next() => match done {
@@ -331,11 +331,11 @@ impl Connect {
                 () = tokio::time::sleep(HEDGE_AFTER), if next.is_some() => {}
             }
         }
-        second_best.ok_or_else(|| silent(&failed))
+        second_best.ok_or_else(|| unreachable_message(&failed))
     }
 
-    pub(crate) fn json(&self) -> bool {
-        self.output == Format::Json
+    pub(crate) fn is_json(&self) -> bool {
+        self.output == OutputFormat::Json
     }
 
     /// Applies the timeout to a call and converts its error to a message.
@@ -344,7 +344,7 @@ impl Connect {
         call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
     ) -> Outcome<T> {
         match tokio::time::timeout(Duration::from_secs(self.timeout), call).await {
-            Ok(Ok(answer)) => Ok(answer.into_inner()),
+            Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(words(&status)),
             Err(_) => {
                 Err(format!("no answer within {} s; has the cluster a quorum?", self.timeout))
@@ -355,15 +355,15 @@ impl Connect {
 
 /// For which cell a command is.
 #[derive(Args, Clone)]
-pub struct InCell {
+pub struct CellFlag {
     /// Do it in this cell instead of main
     #[arg(long, global = true, value_name = "NAME")]
     cell: Option<String>,
 }
 
-impl InCell {
+impl CellFlag {
     /// Timeout for listing cells. A server without cell support fails immediately.
-    const LISTED_WITHIN: Duration = Duration::from_secs(2);
+    const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
     /// Returns whether a cell other than `main` is selected.
     pub fn is_named(&self) -> bool {
@@ -373,16 +373,16 @@ impl InCell {
     /// Wraps `message` in a request for the selected cell. An older server would apply it to
     /// `main`, so the cells are listed first. Listing needs a quorum; without one, the server
     /// validates the name.
-    pub async fn around<T>(
+    pub async fn wrap_request<T>(
         &self,
-        connect: &Connect,
+        connect: &ConnectArgs,
         channel: &Connection,
         message: T,
     ) -> Outcome<tonic::Request<T>> {
         let mut request = tonic::Request::new(message);
         let Some(name) = &self.cell else { return Ok(request) };
         let mut client = CellsClient::new(channel.clone());
-        let list = tokio::time::timeout(Self::LISTED_WITHIN, client.list(v1::CellListRequest {}));
+        let list = tokio::time::timeout(Self::LIST_TIMEOUT, client.list(v1::CellListRequest {}));
         let cells = match list.await {
             Err(_) => None,
             Ok(Err(e)) if e.code() == tonic::Code::Unavailable => None,
@@ -400,19 +400,19 @@ impl InCell {
 
 /// The proof that a lock is held, for a command that writes.
 #[derive(Args, Clone)]
-pub struct Fence {
+pub struct FenceFlag {
     /// Write only while the lock of this sequencer is held (as `lock` passes it in
     /// SYNOD_SEQUENCER)
     #[arg(long, value_name = "TOKEN:MODE:SESSION:NAME")]
     sequencer: Option<Sequencer>,
 }
 
-impl Fence {
+impl FenceFlag {
     /// Wraps `message` in a request with the sequencer, if any. First checks that the server
     /// supports sequencers, because otherwise it would ignore the fence.
-    pub async fn around<T>(
+    pub async fn wrap_request<T>(
         &self,
-        connect: &Connect,
+        connect: &ConnectArgs,
         channel: &Connection,
         message: T,
     ) -> Outcome<tonic::Request<T>> {
@@ -434,7 +434,7 @@ impl Fence {
 }
 
 /// Formats a key or value for display, escaping it unless it is printable text.
-pub(crate) fn show(bytes: &[u8]) -> String {
+pub(crate) fn display_bytes(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(|c| c.is_control() && c != '\n' && c != '\t') => {
             text.to_owned()
@@ -444,7 +444,7 @@ pub(crate) fn show(bytes: &[u8]) -> String {
 }
 
 /// Like `show`, but also escapes newlines and tabs, so a value cannot forge another row.
-pub(crate) fn show_in_line(bytes: &[u8]) -> String {
+pub(crate) fn display_inline(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),
         _ => bytes.escape_ascii().to_string(),
@@ -452,7 +452,7 @@ pub(crate) fn show_in_line(bytes: &[u8]) -> String {
 }
 
 /// Returns the key and range end for a single key, a prefix or an explicit range.
-pub(crate) fn bounds(key: &str, prefix: bool, end: Option<&str>) -> (Vec<u8>, Vec<u8>) {
+pub(crate) fn key_range(key: &str, prefix: bool, end: Option<&str>) -> (Vec<u8>, Vec<u8>) {
     match (prefix, end) {
         (true, _) if key.is_empty() => (vec![0], vec![0]),
         (true, _) => (key.into(), prefix_range(key.as_bytes()).end.to_vec()),

@@ -10,17 +10,17 @@ const BYTES_MAX: u64 = 4_096;
 /// Prompts twice on a terminal; otherwise reads the first line of stdin.
 pub(super) fn read(user: &str) -> Outcome<String> {
     let password = match tcgetattr(stdin()) {
-        Err(_) => line()?,
-        Ok(usual) => {
-            let mut hidden = usual.clone();
+        Err(_) => read_stdin_line()?,
+        Ok(original) => {
+            let mut hidden = original.clone();
             // Make Ctrl-C end the line. Killing the process would leave echo disabled.
             hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ISIG);
             hidden.special_codes[SpecialCodeIndex::VEOL] =
-                usual.special_codes[SpecialCodeIndex::VINTR];
+                original.special_codes[SpecialCodeIndex::VINTR];
             let set = |modes| tcsetattr(stdin(), OptionalActions::Now, modes);
             set(&hidden).map_err(|e| format!("cannot hide what you type: {e}"))?;
-            let typed = twice(user, usual.special_codes[SpecialCodeIndex::VINTR]);
-            let _ = set(&usual);
+            let typed = prompt_twice(user, original.special_codes[SpecialCodeIndex::VINTR]);
+            let _ = set(&original);
             typed?
         }
     };
@@ -30,35 +30,35 @@ pub(super) fn read(user: &str) -> Outcome<String> {
     }
 }
 
-fn twice(user: &str, interrupt: u8) -> Outcome<String> {
-    let ask = |question: &str| {
+fn prompt_twice(user: &str, interrupt: u8) -> Outcome<String> {
+    let prompt = |question: &str| {
         eprint!("{question}: ");
         let mut typed = [0; BYTES_MAX as usize];
         // A terminal returns one line per read.
-        let length = stdin().read(&mut typed).map_err(unreadable)?;
+        let length = stdin().read(&mut typed).map_err(read_error)?;
         eprintln!();
         match typed[..length].strip_suffix(b"\n") {
-            Some(line) if !line.contains(&interrupt) => text(line),
+            Some(line) if !line.contains(&interrupt) => decode_password(line),
             _ => Err("interrupted; nothing was changed".to_owned()),
         }
     };
-    let first = ask(&format!("password of {user}"))?;
-    match ask("once more")? == first {
+    let first = prompt(&format!("password of {user}"))?;
+    match prompt("once more")? == first {
         true => Ok(first),
         false => Err("the two passwords differ; nothing was changed".into()),
     }
 }
 
-fn line() -> Outcome<String> {
+fn read_stdin_line() -> Outcome<String> {
     let mut line = Vec::new();
-    stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line).map_err(unreadable)?;
-    Ok(text(&line)?.trim_end_matches(['\r', '\n']).to_owned())
+    stdin().lock().take(BYTES_MAX).read_until(b'\n', &mut line).map_err(read_error)?;
+    Ok(decode_password(&line)?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-fn text(bytes: &[u8]) -> Outcome<String> {
+fn decode_password(bytes: &[u8]) -> Outcome<String> {
     String::from_utf8(bytes.to_vec()).map_err(|_| "a password must be UTF-8".into())
 }
 
-fn unreadable(e: std::io::Error) -> String {
+fn read_error(e: std::io::Error) -> String {
     format!("cannot read the password: {e}")
 }

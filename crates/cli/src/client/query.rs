@@ -1,6 +1,6 @@
 //! `synod query` and `synod targets`: PromQL queries and scrape targets.
 
-use super::{Connect, page, silent, table};
+use super::{ConnectArgs, node_http, unreachable_message, table};
 use crate::Outcome;
 use clap::Args;
 use serde_json::Value;
@@ -9,7 +9,7 @@ use synod_agent::line;
 use synod_door_prom::NODE;
 
 /// Default number of steps in a range query, chosen to fit one line.
-const STEPS: f64 = 60.0;
+const DEFAULT_STEPS: f64 = 60.0;
 /// Maximum number of points drawn per series.
 const STEPS_MAX: usize = 11_001;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
@@ -21,39 +21,39 @@ pub struct QueryArgs {
     #[arg(value_name = "PROMQL")]
     query: String,
     /// Not only now, but over so long until now (such as 10m)
-    #[arg(long, value_parser = length, value_name = "DURATION")]
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION")]
     range: Option<f64>,
     /// Between two values of a range (such as 15s) [default: a sixtieth of the range]
-    #[arg(long, value_parser = length, value_name = "DURATION", requires = "range")]
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", requires = "range")]
     step: Option<f64>,
     /// At this time instead of now: Unix seconds, or RFC 3339
     #[arg(long, value_name = "TIME", conflicts_with = "range")]
     time: Option<String>,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 /// Arguments of `synod targets`.
 #[derive(Args)]
 pub struct TargetsArgs {
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 /// Parses a PromQL duration into seconds.
-fn length(text: &str) -> Result<f64, String> {
-    let ms = synod_promql::duration(text).filter(|ms| *ms > 0);
+fn parse_seconds(text: &str) -> Result<f64, String> {
+    let ms = synod_promql::parse_duration(text).filter(|ms| *ms > 0);
     ms.map(|ms| ms as f64 / 1_000.0)
         .ok_or_else(|| format!("{text:?} is no duration such as 15s or 1h30m"))
 }
 
 /// Returns `data` from the first endpoint that responds, and prints any warnings.
-pub(super) async fn ask(
-    connect: &Connect,
+pub(super) async fn fetch_data(
+    connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
 ) -> Outcome<Value> {
-    let (data, warnings) = ask_noted(connect, path, params).await?;
+    let (data, warnings) = fetch_with_warnings(connect, path, params).await?;
     for warning in warnings {
         synod_agent::note(&warning);
     }
@@ -61,8 +61,8 @@ pub(super) async fn ask(
 }
 
 /// Like `ask`, but returns the warnings.
-pub(super) async fn ask_noted(
-    connect: &Connect,
+pub(super) async fn fetch_with_warnings(
+    connect: &ConnectArgs,
     path: &str,
     params: &[(&str, String)],
 ) -> Outcome<(Value, Vec<String>)> {
@@ -76,18 +76,18 @@ pub(super) async fn ask_noted(
         503 => Err(text.trim_end().to_owned()),
         _ => Ok((status, text)),
     };
-    let found = page::first(connect, &path, take).await;
-    let (endpoint, (status, body)) = found.map_err(|failed| silent(&failed))?;
-    if let Some(why) = page::refusal(status, &body, "synod/api/series") {
+    let found = node_http::get_hedged(connect, &path, take).await;
+    let (endpoint, (status, body)) = found.map_err(|failed| unreachable_message(&failed))?;
+    if let Some(why) = node_http::rejection_message(status, &body, "synod/api/series") {
         return Err(why);
     }
-    let answer: Value = serde_json::from_str(&body)
+    let response: Value = serde_json::from_str(&body)
         .map_err(|_| format!("{endpoint} keeps no series (monitor = false?): {body}"))?;
-    let warnings = answer["warnings"].as_array().into_iter().flatten();
-    let warnings = warnings.map(|w| word(w).to_owned()).collect();
-    match answer["error"].as_str() {
+    let warnings = response["warnings"].as_array().into_iter().flatten();
+    let warnings = warnings.map(|w| as_text(w).to_owned()).collect();
+    match response["error"].as_str() {
         Some(why) => Err(why.to_owned()),
-        None => Ok((answer["data"].clone(), warnings)),
+        None => Ok((response["data"].clone(), warnings)),
     }
 }
 
@@ -96,12 +96,12 @@ impl QueryArgs {
         let mut params = vec![("query", self.query.clone())];
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         let range = self.range.unwrap_or_default();
-        let steps = Steps { start: now - range, each: self.step.unwrap_or(range / STEPS) };
+        let steps = Steps { start: now - range, step: self.step.unwrap_or(range / DEFAULT_STEPS) };
         let path = match self.range {
             Some(_) => {
                 params.push(("start", steps.start.to_string()));
                 params.push(("end", now.to_string()));
-                params.push(("step", steps.each.to_string()));
+                params.push(("step", steps.step.to_string()));
                 "/api/v1/query_range"
             }
             None => {
@@ -109,14 +109,14 @@ impl QueryArgs {
                 "/api/v1/query"
             }
         };
-        let data = ask(&self.connect, path, &params).await?;
-        if self.connect.json() {
+        let data = fetch_data(&self.connect, path, &params).await?;
+        if self.connect.is_json() {
             println!("{data}");
             return Ok(());
         }
         let found = data["result"].as_array().map_or(&[][..], Vec::as_slice);
         match data["resultType"].as_str() {
-            Some("scalar" | "string") => line!("{}", word(&data["result"][1])),
+            Some("scalar" | "string") => line!("{}", as_text(&data["result"][1])),
             _ if found.is_empty() => line!("nothing matches"),
             Some("matrix") => found.iter().for_each(|series| print_range(series, &steps)),
             _ => print_table(found),
@@ -125,22 +125,22 @@ impl QueryArgs {
     }
 }
 
-pub(super) fn word(value: &Value) -> &str {
+pub(super) fn as_text(value: &Value) -> &str {
     value.as_str().unwrap_or_default()
 }
 
 /// Formats a series' labels in PromQL notation.
-fn name_of(series: &Value) -> String {
+fn format_labels(series: &Value) -> String {
     let labels = series["metric"].as_object().into_iter().flatten();
-    synod_promql::Labels::new(labels.map(|(n, v)| (&**n, word(v)))).to_string()
+    synod_promql::Labels::new(labels.map(|(n, v)| (&**n, as_text(v)))).to_string()
 }
 
 fn print_table(found: &[Value]) {
     let value = |s: &Value| match s.get("histogram") {
         Some(histogram) => histogram_text(&histogram[1]),
-        None => word(&s["value"][1]).to_owned(),
+        None => as_text(&s["value"][1]).to_owned(),
     };
-    let rows: Vec<(String, String)> = found.iter().map(|s| (name_of(s), value(s))).collect();
+    let rows: Vec<(String, String)> = found.iter().map(|s| (format_labels(s), value(s))).collect();
     let width = rows.iter().map(|(name, _)| name.chars().count()).max().unwrap_or(0);
     for (name, value) in rows {
         line!("{name:<width$}  {value}");
@@ -149,7 +149,7 @@ fn print_table(found: &[Value]) {
 
 /// Formats a native histogram as the PromQL docs do, with each bucket's bounds.
 fn histogram_text(histogram: &Value) -> String {
-    let (count, sum) = (word(&histogram["count"]), word(&histogram["sum"]));
+    let (count, sum) = (as_text(&histogram["count"]), as_text(&histogram["sum"]));
     let mut text = format!("{{count:{count}, sum:{sum}");
     for bucket in histogram["buckets"].as_array().into_iter().flatten() {
         // The boundary rule says which bounds are inclusive.
@@ -159,7 +159,7 @@ fn histogram_text(histogram: &Value) -> String {
             Some(2) => ('(', ')'),
             _ => ('[', ']'),
         };
-        let (lower, upper, count) = (word(&bucket[1]), word(&bucket[2]), word(&bucket[3]));
+        let (lower, upper, count) = (as_text(&bucket[1]), as_text(&bucket[2]), as_text(&bucket[3]));
         text += &format!(", {open}{lower},{upper}{close}:{count}");
     }
     text + "}"
@@ -168,20 +168,20 @@ fn histogram_text(histogram: &Value) -> String {
 /// The start and step of a range query, in seconds.
 struct Steps {
     start: f64,
-    each: f64,
+    step: f64,
 }
 
 impl Steps {
     /// Aligns samples to steps, filling gaps with NaN.
-    fn place(&self, found: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
+    fn align(&self, found: impl Iterator<Item = (f64, f64)>) -> Vec<f64> {
         let mut values = Vec::new();
         for (at, value) in found {
-            let place = ((at - self.start) / self.each).round().max(0.0) as usize;
+            let index = ((at - self.start) / self.step).round().max(0.0) as usize;
             // A response cannot exceed the server's step limit.
-            if place >= values.len() && place < STEPS_MAX {
-                values.resize(place + 1, f64::NAN);
+            if index >= values.len() && index < STEPS_MAX {
+                values.resize(index + 1, f64::NAN);
             }
-            if let Some(slot) = values.get_mut(place) {
+            if let Some(slot) = values.get_mut(index) {
                 *slot = value;
             }
         }
@@ -192,8 +192,8 @@ impl Steps {
 fn print_range(series: &Value, steps: &Steps) {
     let each = |name: &str, value: fn(&Value) -> &Value| {
         let all = series[name].as_array().into_iter().flatten();
-        let found = all.filter_map(|v| Some((v[0].as_f64()?, word(value(&v[1])).parse().ok()?)));
-        steps.place(found)
+        let found = all.filter_map(|v| Some((v[0].as_f64()?, as_text(value(&v[1])).parse().ok()?)));
+        steps.align(found)
     };
     let values = match series["histograms"].is_array() {
         // Plot the number of observations.
@@ -201,18 +201,18 @@ fn print_range(series: &Value, steps: &Steps) {
         false => each("values", |value| value),
     };
     let finite = || values.iter().copied().filter(|v| v.is_finite());
-    let (least, most) =
+    let (min, max) =
         finite().fold((f64::INFINITY, f64::NEG_INFINITY), |(l, m), v| (l.min(v), m.max(v)));
-    line!("{}", name_of(series));
+    line!("{}", format_labels(series));
     let last = values.last().copied().unwrap_or(f64::NAN);
     // Start the scale at 0 for positive values, so bar heights are proportional.
-    let bars = spark(&values, least.min(0.0), most);
+    let bars = sparkline(&values, min.min(0.0), max);
     let what = if series["histograms"].is_array() { "counts of histograms: " } else { "" };
-    line!("  {bars}  {what}{} to {}, last {}", short(least), short(most), short(last));
+    line!("  {bars}  {what}{} to {}, last {}", format_number(min), format_number(max), format_number(last));
 }
 
 /// Formats a number with about four significant digits.
-fn short(v: f64) -> String {
+fn format_number(v: f64) -> String {
     if v == v.trunc() || !v.is_finite() {
         return v.to_string();
     }
@@ -221,12 +221,12 @@ fn short(v: f64) -> String {
 }
 
 /// Renders a sparkline with one bar per value.
-pub(super) fn spark(values: &[f64], least: f64, most: f64) -> String {
+pub(super) fn sparkline(values: &[f64], min: f64, max: f64) -> String {
     let bar = |v: &f64| {
         if !v.is_finite() {
             return ' ';
         }
-        let share = if most > least { (v - least) / (most - least) } else { 0.0 };
+        let share = if max > min { (v - min) / (max - min) } else { 0.0 };
         BARS[((share * 7.0).round() as usize).min(7)]
     };
     values.iter().map(bar).collect()
@@ -234,17 +234,17 @@ pub(super) fn spark(values: &[f64], least: f64, most: f64) -> String {
 
 impl TargetsArgs {
     pub(crate) async fn run(self) -> Outcome {
-        let data = ask(&self.connect, "/api/v1/targets", &[]).await?;
-        if self.connect.json() {
+        let data = fetch_data(&self.connect, "/api/v1/targets", &[]).await?;
+        if self.connect.is_json() {
             println!("{data}");
             return Ok(());
         }
         let row = |t: &Value| {
             let took = t["lastScrapeDuration"].as_f64().unwrap_or(0.0) * 1_000.0;
-            let (labels, error) = (&t["labels"], word(&t["lastError"]));
+            let (labels, error) = (&t["labels"], as_text(&t["lastError"]));
             let colon = if error.is_empty() { "" } else { ": " };
-            let last = format!("every {}, took {took:.1} ms", word(&t["scrapeInterval"]));
-            let text = |value: &Value| word(value).to_owned();
+            let last = format!("every {}, took {took:.1} ms", as_text(&t["scrapeInterval"]));
+            let text = |value: &Value| as_text(value).to_owned();
             [
                 text(&t["health"]),
                 text(&labels["instance"]),
@@ -266,18 +266,18 @@ mod tests {
 
     #[test]
     fn bars_go_from_least_to_most() {
-        assert_eq!(spark(&[0.0, 3.5, f64::NAN, 7.0], 0.0, 7.0), "▁▅ █");
-        assert_eq!(spark(&[2.0, 2.0], 2.0, 2.0), "▁▁");
-        let all = [3.0, 0.0288888, 1234.56, -1.5, f64::NAN].map(short);
+        assert_eq!(sparkline(&[0.0, 3.5, f64::NAN, 7.0], 0.0, 7.0), "▁▅ █");
+        assert_eq!(sparkline(&[2.0, 2.0], 2.0, 2.0), "▁▁");
+        let all = [3.0, 0.0288888, 1234.56, -1.5, f64::NAN].map(format_number);
         assert_eq!(all, ["3", "0.02889", "1235", "-1.500", "NaN"]);
     }
 
     #[test]
     fn gaps_stay_and_a_constant_is_no_zero() {
-        let steps = Steps { start: 100.0, each: 5.0 };
-        let values = steps.place([(100.0, 1.0), (105.0, 1.0), (120.0, 1.0)].into_iter());
-        assert_eq!(spark(&values, 0.0, 1.0), "██  █");
-        assert_eq!(steps.place([(1e300, 1.0)].into_iter()), [0.0; 0]);
+        let steps = Steps { start: 100.0, step: 5.0 };
+        let values = steps.align([(100.0, 1.0), (105.0, 1.0), (120.0, 1.0)].into_iter());
+        assert_eq!(sparkline(&values, 0.0, 1.0), "██  █");
+        assert_eq!(steps.align([(1e300, 1.0)].into_iter()), [0.0; 0]);
     }
 
     #[test]

@@ -1,16 +1,16 @@
 //! `synod status --ready`: a readiness probe for images and units that have no other tools.
 
-use super::{Connect, page, silent};
+use super::{ConnectArgs, node_http, unreachable_message};
 use crate::Outcome;
 use std::time::Duration;
 
 /// Probes only the first reachable endpoint, so a ready node cannot mask an unready one.
-pub(super) async fn check(connect: &Connect) -> Outcome {
+pub(super) async fn check(connect: &ConnectArgs) -> Outcome {
     let within = Duration::from_secs(connect.timeout);
     let mut failed = Vec::new();
     for address in &connect.endpoints {
-        match tokio::time::timeout(within, page::get(address, "/readyz")).await {
-            Ok(Ok((200, _))) if connect.json() => {
+        match tokio::time::timeout(within, node_http::get(address, "/readyz")).await {
+            Ok(Ok((200, _))) if connect.is_json() => {
                 println!("{}", serde_json::json!({ "endpoint": address, "ready": true }));
                 return Ok(());
             }
@@ -18,16 +18,16 @@ pub(super) async fn check(connect: &Connect) -> Outcome {
                 println!("{address} is ready");
                 return Ok(());
             }
-            Ok(Ok((_, checks))) => return Err(format!("{address} is not ready: {}", why(&checks))),
+            Ok(Ok((_, checks))) => return Err(format!("{address} is not ready: {}", failed_checks(&checks))),
             Ok(Err(e)) => failed.push(format!("{address}: {e}")),
             Err(_) => return Err(format!("{address}: no answer within {} s", connect.timeout)),
         }
     }
-    Err(silent(&failed))
+    Err(unreachable_message(&failed))
 }
 
 /// Extracts the failed checks from a `/readyz` response.
-fn why(checks: &str) -> String {
+fn failed_checks(checks: &str) -> String {
     let failed: Vec<_> = checks.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
     if failed.is_empty() { checks.trim().to_owned() } else { failed.join("; ") }
 }
@@ -37,7 +37,7 @@ mod tests {
     #[test]
     fn only_what_failed_is_told() {
         let checks = "[+]a ok\n[-]b failed: no leader\n[+]c ok\n[-]d failed: it learns\n";
-        assert_eq!(super::why(checks), "b failed: no leader; d failed: it learns");
-        assert_eq!(super::why("404 page not found\n"), "404 page not found");
+        assert_eq!(super::failed_checks(checks), "b failed: no leader; d failed: it learns");
+        assert_eq!(super::failed_checks("404 page not found\n"), "404 page not found");
     }
 }

@@ -1,12 +1,12 @@
 //! `synod route`: manages the load balancer's routes from hosts and paths to services.
 
-use super::{Connect, table};
+use super::{ConnectArgs, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::Duration;
 use synod_agent::{access, note};
 use synod_client::{Client, Error};
-use synod_proxy::{Goal, ROUTES, route_key};
+use synod_proxy::{RouteTarget, ROUTES, route_key};
 
 /// Arguments of `synod route`.
 #[derive(Args)]
@@ -14,7 +14,7 @@ pub struct RouteArgs {
     #[command(subcommand)]
     what: RouteCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -50,12 +50,12 @@ impl RouteArgs {
 }
 
 impl RouteCommand {
-    async fn run(&self, client: &Client, connect: &Connect) -> Outcome {
-        let words = |e: Error| e.to_string();
+    async fn run(&self, client: &Client, connect: &ConnectArgs) -> Outcome {
+        let to_message = |e: Error| e.to_string();
         match self {
-            RouteCommand::List => print(connect, &client.list(ROUTES).await.map_err(words)?),
-            RouteCommand::Set { place, service, strip } => {
-                set(client, place, service, *strip).await?;
+            RouteCommand::List => print(connect, &client.list(ROUTES).await.map_err(to_message)?),
+            RouteCommand::Set { place: route, service, strip } => {
+                set(client, route, service, *strip).await?;
                 let instances = client.instances(Some(service)).await;
                 if instances.is_ok_and(|instances| instances.is_empty()) {
                     note(&format!(
@@ -63,15 +63,15 @@ impl RouteCommand {
                     ));
                 }
             }
-            RouteCommand::Remove { place } => {
-                let key = route_key(place)?;
-                if client.get(&key).await.map_err(words)?.is_none() {
+            RouteCommand::Remove { place: route } => {
+                let key = route_key(route)?;
+                if client.get(&key).await.map_err(to_message)?.is_none() {
                     return Err(format!(
-                        "there is no route for {place}; `synod route list` has all"
+                        "there is no route for {route}; `synod route list` has all"
                     ));
                 }
                 let delete = vec![synod_client::Change::Delete(key)];
-                client.write_if(Vec::new(), delete, None).await.map_err(words)?;
+                client.write_if(Vec::new(), delete, None).await.map_err(to_message)?;
             }
         }
         Ok(())
@@ -79,32 +79,32 @@ impl RouteCommand {
 }
 
 /// Creates a route if it is missing. Fails if it points to another service.
-pub(crate) async fn take(client: &Client, place: &str, service: &str) -> Outcome {
-    let goal = client.get(&route_key(place)?).await.map_err(|e| e.to_string())?;
-    match goal.and_then(|goal| serde_json::from_slice::<Goal>(&goal).ok()) {
+pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> Outcome {
+    let goal = client.get(&route_key(route)?).await.map_err(|e| e.to_string())?;
+    match goal.and_then(|goal| serde_json::from_slice::<RouteTarget>(&goal).ok()) {
         Some(goal) if goal.service == service => Ok(()),
-        Some(Goal { service: other, .. }) => Err(format!(
-            "the requests for {place} go to service {other:?}; `synod route set {place} {service}` changes that"
+        Some(RouteTarget { service: other, .. }) => Err(format!(
+            "the requests for {route} go to service {other:?}; `synod route set {route} {service}` changes that"
         )),
-        None => set(client, place, service, false).await,
+        None => set(client, route, service, false).await,
     }
 }
 
 /// Routes a host, or a path prefix on it, to a service.
-async fn set(client: &Client, place: &str, service: &str, strip: bool) -> Outcome {
+async fn set(client: &Client, route: &str, service: &str, strip: bool) -> Outcome {
     synod_coord::check_service_name("service", service)?;
-    let value = serde_json::to_vec(&Goal { service: service.into(), strip });
+    let value = serde_json::to_vec(&RouteTarget { service: service.into(), strip });
     let value = value.map_err(|e| e.to_string())?;
-    client.put(&route_key(place)?, value, 0).await.map(drop).map_err(|e| e.to_string())
+    client.put(&route_key(route)?, value, 0).await.map(drop).map_err(|e| e.to_string())
 }
 
-fn print(connect: &Connect, routes: &[(bytes::Bytes, bytes::Bytes)]) {
+fn print(connect: &ConnectArgs, routes: &[(bytes::Bytes, bytes::Bytes)]) {
     let read = |(key, value): &(bytes::Bytes, bytes::Bytes)| {
         let place = String::from_utf8_lossy(&key[ROUTES.len()..]).into_owned();
-        (place, serde_json::from_slice::<Goal>(value).ok())
+        (place, serde_json::from_slice::<RouteTarget>(value).ok())
     };
-    let all: Vec<(String, Option<Goal>)> = routes.iter().map(read).collect();
-    if connect.json() {
+    let all: Vec<(String, Option<RouteTarget>)> = routes.iter().map(read).collect();
+    if connect.is_json() {
         for (route, goal) in &all {
             let (service, strip) =
                 goal.as_ref().map_or((None, false), |g| (Some(&g.service), g.strip));
@@ -112,7 +112,7 @@ fn print(connect: &Connect, routes: &[(bytes::Bytes, bytes::Bytes)]) {
         }
         return;
     }
-    let row = |(route, goal): &(String, Option<Goal>)| {
+    let row = |(route, goal): &(String, Option<RouteTarget>)| {
         let path = route.find('/').map_or("", |at| &route[at..]);
         let (service, how) = match goal {
             None => (String::new(), "cannot be read: set it again".to_owned()),

@@ -1,7 +1,7 @@
 //! `synod secrets`: seals and rotates the cluster's own secrets.
 
-use super::Connect;
-use super::page::first;
+use super::ConnectArgs;
+use super::node_http::get_hedged;
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use http_body_util::{BodyExt, Empty, Limited};
@@ -9,9 +9,9 @@ use hyper_util::rt::TokioIo;
 use std::time::Duration;
 use synod_agent::access::access;
 use synod_client::address_of;
-use synod_server::sealing::{CONFIRM_HEADER, LOST_KEY, PAGE, SEALED};
+use synod_server::security::sealing::{CONFIRM_HEADER, LOST_KEY, SECRETS_PATH, SEALED};
 
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
 /// Arguments of `synod secrets`.
 #[derive(Args)]
@@ -19,7 +19,7 @@ pub struct SecretsArgs {
     #[command(subcommand)]
     what: SecretsCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -50,7 +50,7 @@ impl SecretsArgs {
                  `synod object key` prints the new pair",
             );
         }
-        if self.connect.json() {
+        if self.connect.is_json() {
             println!("{}", serde_json::json!({ "state": state }));
         } else {
             println!("{state}");
@@ -60,18 +60,18 @@ impl SecretsArgs {
 }
 
 /// Returns the first endpoint that answers, and its answer.
-async fn status(connect: &Connect) -> Outcome<(String, String)> {
+async fn status(connect: &ConnectArgs) -> Outcome<(String, String)> {
     let take = |status: u16, text: String| match status {
         200 => Ok(text.trim_end().to_owned()),
         404 => Err("its version is too old to seal secrets: upgrade it first".to_owned()),
         _ => Err(text.trim_end().to_owned()),
     };
-    first(connect, PAGE, take).await.map_err(|why| why.join("\n"))
+    get_hedged(connect, SECRETS_PATH, take).await.map_err(|why| why.join("\n"))
 }
 
 /// Fails unless the cluster is sealed. An older node would store a secret file in clear text, and
 /// a sealed cluster has none.
-pub(super) async fn require_sealed(connect: &Connect) -> Outcome {
+pub(super) async fn require_sealed(connect: &ConnectArgs) -> Outcome {
     let (endpoint, state) = status(connect).await?;
     if state == SEALED {
         return Ok(());
@@ -87,23 +87,23 @@ async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
-    let path = if lost_key { format!("{PAGE}?{LOST_KEY}") } else { PAGE.to_owned() };
+    let path = if lost_key { format!("{SECRETS_PATH}?{LOST_KEY}") } else { SECRETS_PATH.to_owned() };
     let mut request =
         hyper::Request::post(path).header("host", address_of(endpoint)).header(CONFIRM_HEADER, "1");
     if let Some(credentials) = access().header_at(endpoint) {
         request = request.header("authorization", credentials);
     }
     let request = request.body(Empty::<bytes::Bytes>::new()).map_err(|e| e.to_string())?;
-    let answer = sender.send_request(request).await.map_err(|e| e.to_string())?;
-    let succeeded = answer.status().is_success();
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
+    let succeeded = response.status().is_success();
+    let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await;
     let body = body.map_err(|e| e.to_string())?.to_bytes();
     let text = String::from_utf8_lossy(&body).trim_end().to_owned();
     if succeeded { Ok(text) } else { Err(text) }
 }
 
 /// Makes the object storage nodes catch up. Fails in a cluster without object storage.
-async fn confirm(connect: &Connect) -> Outcome {
+async fn confirm(connect: &ConnectArgs) -> Outcome {
     let client = synod_agent::access::connect(&connect.endpoints).await?;
     crate::object::confirm_rotation(&client).await.map(drop)
 }

@@ -1,21 +1,21 @@
 //! `synod service`: service registration, health and failover.
 
-use super::locks::bounded;
-use super::{Connect, show_in_line, table};
+use super::locks::with_timeout;
+use super::{ConnectArgs, display_inline, table};
 use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
 use std::io::IsTerminal;
 use std::time::Duration;
-use synod_agent::check::CheckFlags;
-use synod_agent::reports::PhiFlags;
-use synod_agent::service::{self as agent, Plan};
-use synod_agent::{access, say};
+use synod_agent::health_check::CheckFlags;
+use synod_agent::heartbeats::PhiFlags;
+use synod_agent::service::{self as agent, InstanceConfig};
+use synod_agent::{access, print};
 use synod_client::{Client, Error, Instance};
 use synod_coord::{ServiceMode, check_service_name};
 use tonic::Code;
 
 /// Exit code when the cluster does not respond (`EX_UNAVAILABLE`).
-const NO_ANSWER: i32 = 69;
+const EXIT_UNAVAILABLE: i32 = 69;
 
 /// Arguments of `synod service`.
 #[derive(Args)]
@@ -23,14 +23,14 @@ pub struct ServiceArgs {
     #[command(subcommand)]
     what: ServiceCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
 enum ServiceCommand {
     /// Be the agent of one instance: register it, check its health, and make it
     /// active or passive, until interrupted
-    Register(Box<Register>),
+    Register(Box<RegisterArgs>),
     /// All instances, or those of one service
     List {
         /// The service
@@ -51,7 +51,7 @@ enum ServiceCommand {
         instance: String,
         /// How it is
         #[arg(value_enum)]
-        health: Reported,
+        health: ReportedHealth,
         /// What is wrong, for people who look
         #[arg(long, default_value = "")]
         why: String,
@@ -82,7 +82,7 @@ enum Mode {
 
 /// What an instance says of itself.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Reported {
+enum ReportedHealth {
     /// It is well
     Healthy,
     /// It is not
@@ -91,7 +91,7 @@ enum Reported {
 
 /// Arguments of `synod service register`.
 #[derive(Args)]
-struct Register {
+struct RegisterArgs {
     /// The service
     name: String,
     /// What to call this instance [default: host and process id]
@@ -146,7 +146,7 @@ struct Register {
 
 impl ServiceArgs {
     /// Returns whether this runs an instance's agent, which must continue if stdout is closed.
-    pub(crate) fn registers(&self) -> bool {
+    pub(crate) fn is_register(&self) -> bool {
         matches!(self.what, ServiceCommand::Register(_))
     }
 
@@ -155,17 +155,17 @@ impl ServiceArgs {
         match self.what {
             ServiceCommand::Register(r) => {
                 let r = *r;
-                let instance = r.instance.unwrap_or_else(super::locks::own_name);
+                let instance = r.instance.unwrap_or_else(super::locks::default_owner);
                 check_service_name("service", &r.name)?;
                 check_service_name("instance", &instance)?;
-                let plan = Plan {
+                let plan = InstanceConfig {
                     service: r.name,
                     instance,
                     address: r.address,
                     weight: r.weight,
                     version: r.release,
                     tags: r.tag,
-                    needs: r.needs,
+                    dependencies: r.needs,
                     mode: match r.mode {
                         Mode::ActivePassive => ServiceMode::ActivePassive,
                         Mode::ActiveActive => ServiceMode::ActiveActive,
@@ -183,46 +183,46 @@ impl ServiceArgs {
             }
             ServiceCommand::List { name } => list(&self.connect, &client, name.as_deref()).await,
             ServiceCommand::Health { name } => health(&self.connect, &client, &name).await,
-            ServiceCommand::Report { name, instance, health, why } => {
-                let health = if health == Reported::Healthy { Ok(()) } else { Err(why.as_str()) };
+            ServiceCommand::Report { name, instance, health, why: reason } => {
+                let health = if health == ReportedHealth::Healthy { Ok(()) } else { Err(reason.as_str()) };
                 let report = client.report(&name, &instance, health);
-                bounded(&self.connect, report).await
+                with_timeout(&self.connect, report).await
             }
-            ServiceCommand::Failover { name, to, within } => {
-                failover(&self.connect, &client, &name, to.as_deref(), Duration::from_secs(within))
+            ServiceCommand::Failover { name, to, within: timeout } => {
+                failover(&self.connect, &client, &name, to.as_deref(), Duration::from_secs(timeout))
                     .await
             }
         }
     }
 }
 
-/// Makes a call. If the cluster does not respond, exits with `NO_ANSWER`, so that scripts can tell
+/// Makes a call. If the cluster does not respond, exits with `EXIT_UNAVAILABLE`, so that scripts can tell
 /// an outage from a negative result.
-async fn answered<T>(within: Duration, call: impl Future<Output = Result<T, Error>>) -> Outcome<T> {
-    let why = match tokio::time::timeout(within, call).await {
+async fn call_or_exit<T>(timeout: Duration, call: impl Future<Output = Result<T, Error>>) -> Outcome<T> {
+    let reason = match tokio::time::timeout(timeout, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
-        Err(_) => format!("no answer within {} s; has the cluster a quorum?", within.as_secs()),
+        Err(_) => format!("no answer within {} s; has the cluster a quorum?", timeout.as_secs()),
         Ok(Err(Error::Refused(s))) if s.code() == Code::Unimplemented => {
             return Err("this server knows no services: it is not Synod".into());
         }
         Ok(done) => return done.map_err(|e| e.to_string()),
     };
-    say::note(&why);
-    access::advice(&why).into_iter().for_each(say::note);
-    std::process::exit(NO_ANSWER)
+    print::note(&reason);
+    access::hint_for(&reason).into_iter().for_each(print::note);
+    std::process::exit(EXIT_UNAVAILABLE)
 }
 
-impl Connect {
-    fn within(&self) -> Duration {
+impl ConnectArgs {
+    fn request_timeout(&self) -> Duration {
         Duration::from_secs(self.timeout)
     }
 }
 
-async fn list(connect: &Connect, client: &Client, name: Option<&str>) -> Outcome {
+async fn list(connect: &ConnectArgs, client: &Client, name: Option<&str>) -> Outcome {
     let mut rows = Vec::new();
-    for i in answered(connect.within(), client.instances(name)).await? {
+    for i in call_or_exit(connect.request_timeout(), client.instances(name)).await? {
         let Instance { service, instance, record: r, silent, .. } = &i;
-        if connect.json() {
+        if connect.is_json() {
             println!(
                 "{}",
                 serde_json::json!({
@@ -237,9 +237,9 @@ async fn list(connect: &Connect, client: &Client, name: Option<&str>) -> Outcome
         }
         let role = if i.is_active() { "active" } else { "passive" };
         let (service, instance, address) = (service.clone(), instance.clone(), r.address.clone());
-        rows.push([service, instance, address, role.to_owned(), in_words(&i)]);
+        rows.push([service, instance, address, role.to_owned(), format_health(&i)]);
     }
-    if rows.is_empty() && !connect.json() && std::io::stdout().is_terminal() {
+    if rows.is_empty() && !connect.is_json() && std::io::stdout().is_terminal() {
         println!("no instance is registered");
     }
     table::print(["SERVICE", "INSTANCE", "ADDRESS", "ROLE", "HEALTH"], &rows);
@@ -247,18 +247,18 @@ async fn list(connect: &Connect, client: &Client, name: Option<&str>) -> Outcome
 }
 
 /// Formats an instance's health.
-fn in_words(i: &Instance) -> String {
+fn format_health(i: &Instance) -> String {
     match (&i.silent, i.record.healthy) {
-        (Some(why), _) => format!("silent: {}", show_in_line(why.as_bytes())),
+        (Some(reason), _) => format!("silent: {}", display_inline(reason.as_bytes())),
         (None, None) => "unknown".to_owned(),
         (None, Some(true)) => "healthy".to_owned(),
-        (None, Some(false)) => format!("failing: {}", show_in_line(i.record.why.as_bytes())),
+        (None, Some(false)) => format!("failing: {}", display_inline(i.record.why.as_bytes())),
     }
 }
 
-async fn health(connect: &Connect, client: &Client, name: &str) -> Outcome {
-    let h = answered(connect.within(), client.service_health(name)).await?;
-    if connect.json() {
+async fn health(connect: &ConnectArgs, client: &Client, name: &str) -> Outcome {
+    let h = call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
+    if connect.is_json() {
         println!(
             "{}",
             serde_json::json!({
@@ -275,17 +275,17 @@ async fn health(connect: &Connect, client: &Client, name: &str) -> Outcome {
 }
 
 async fn failover(
-    connect: &Connect,
+    connect: &ConnectArgs,
     client: &Client,
     name: &str,
     to: Option<&str>,
-    within: Duration,
+    timeout: Duration,
 ) -> Outcome {
     // Check that the cluster responds before starting the longer wait.
-    answered(connect.within(), client.service_health(name)).await?;
-    let at_most = within.saturating_add(connect.within());
-    let (after, token) = answered(at_most, client.failover(name, to, within)).await?;
-    if connect.json() {
+    call_or_exit(connect.request_timeout(), client.service_health(name)).await?;
+    let at_most = timeout.saturating_add(connect.request_timeout());
+    let (after, token) = call_or_exit(at_most, client.failover(name, to, timeout)).await?;
+    if connect.is_json() {
         println!("{}", serde_json::json!({ "instance": after, "token": token }));
     } else {
         println!("{after} is active by token {token}");

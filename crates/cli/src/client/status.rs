@@ -1,8 +1,8 @@
 //! `synod status`: prints the status of each member.
 
 use super::diagnosis::DiagnosisView;
-use super::page::page;
-use super::{Connect, Format, endpoint, explain};
+use super::node_http::get_body;
+use super::{ConnectArgs, OutputFormat, endpoint, explain};
 use crate::Outcome;
 use clap::Args;
 use serde_json::{Value, json};
@@ -20,14 +20,14 @@ pub struct StatusArgs {
     #[arg(long)]
     ready: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
-struct Line {
+struct MemberStatus {
     member: pb::Member,
     status: Option<pb::StatusResponse>,
     /// For the leader: when it was elected, and why it started the election.
-    why: Option<String>,
+    election_reason: Option<String>,
     protocol: Option<String>,
     /// The member's view of its peers, from `/synod/cell`.
     peers: Vec<Value>,
@@ -41,26 +41,26 @@ impl StatusArgs {
         let mut client = ClusterClient::new(self.connect.open().await?);
         // Not linearizable, so that it works without a quorum.
         let list = self.connect.call(client.member_list(pb::MemberListRequest::default())).await?;
-        let looks: Vec<_> = list.members.into_iter().map(|m| tokio::spawn(look(m))).collect();
+        let fetches: Vec<_> = list.members.into_iter().map(|m| tokio::spawn(fetch_status(m))).collect();
         // A plain etcd server has no diagnosis.
         let found = match self.connect.output {
-            Format::Text => explain::ask(&self.connect, "/synod/diagnosis").await.ok(),
-            Format::Json => None,
+            OutputFormat::Text => explain::fetch_diagnosis(&self.connect, "/synod/diagnosis").await.ok(),
+            OutputFormat::Json => None,
         };
         let found = found.and_then(|json| DiagnosisView::parse(&json).ok());
         let mut lines = Vec::new();
-        for look in looks {
-            lines.push(look.await.map_err(|e| format!("asking a member failed: {e}"))?);
+        for fetch in fetches {
+            lines.push(fetch.await.map_err(|e| format!("asking a member failed: {e}"))?);
         }
         let last = lines.iter().filter_map(|l| Some(l.status.as_ref()?.raft_index)).max();
-        if self.connect.output == Format::Text {
-            verdict(found.as_ref(), &lines).iter().for_each(|said| line!("{said}"));
+        if self.connect.output == OutputFormat::Text {
+            summary_lines(found.as_ref(), &lines).iter().for_each(|said| line!("{said}"));
         }
         for line in &lines {
             print(line, last.unwrap_or(0), self.connect.output);
         }
-        if self.connect.output == Format::Text {
-            tell_peers(&lines);
+        if self.connect.output == OutputFormat::Text {
+            print_peers(&lines);
         }
         match lines.iter().any(|line| line.status.as_ref().is_some_and(|s| s.leader != 0)) {
             true => Ok(()),
@@ -70,10 +70,10 @@ impl StatusArgs {
 }
 
 /// Returns the diagnosis's summary and warnings, or else a count of responding nodes.
-fn verdict(found: Option<&DiagnosisView>, lines: &[Line]) -> Vec<String> {
+fn summary_lines(found: Option<&DiagnosisView>, lines: &[MemberStatus]) -> Vec<String> {
     let Some(found) = found else {
         let up: Vec<&pb::StatusResponse> = lines.iter().filter_map(|l| l.status.as_ref()).collect();
-        let leads = |line: &&Line| up.iter().any(|s| s.leader == line.member.id);
+        let leads = |line: &&MemberStatus| up.iter().any(|s| s.leader == line.member.id);
         let leader = lines.iter().find(leads);
         let leader = leader.map_or("no node leads".into(), |l| format!("{} leads", l.member.name));
         return vec![format!("{} of {} nodes answer, {leader}.", up.len(), lines.len())];
@@ -82,23 +82,23 @@ fn verdict(found: Option<&DiagnosisView>, lines: &[Line]) -> Vec<String> {
     [found.summary.clone()].into_iter().chain(warnings).collect()
 }
 
-async fn look(member: pb::Member) -> Line {
-    let mut line = Line { member, status: None, why: None, protocol: None, peers: Vec::new() };
+async fn fetch_status(member: pb::Member) -> MemberStatus {
+    let mut line = MemberStatus { member, status: None, election_reason: None, protocol: None, peers: Vec::new() };
     for url in &line.member.client_ur_ls {
         let Ok(channel) = endpoint(url) else { continue };
         let mut client = MaintenanceClient::new(channel);
-        let asked = client.status(pb::StatusRequest {});
-        if let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(2), asked).await {
+        let request = client.status(pb::StatusRequest {});
+        if let Ok(Ok(status)) = tokio::time::timeout(Duration::from_secs(2), request).await {
             let status = status.into_inner();
             // An address such as localhost may reach a different member.
             if status.header.as_ref().is_some_and(|h| ![0, line.member.id].contains(&h.member_id)) {
                 continue;
             }
             if status.leader == line.member.id {
-                line.why = leadership_reason(url, status.raft_term).await;
+                line.election_reason = leadership_reason(url, status.raft_term).await;
             }
             line.status = Some(status);
-            if let Some(cell) = cell(url).await {
+            if let Some(cell) = fetch_cell_info(url).await {
                 line.protocol = cell["protocol"].as_str().map(str::to_owned);
                 line.peers = cell["peers"].as_array().cloned().unwrap_or_default();
             }
@@ -110,25 +110,25 @@ async fn look(member: pb::Member) -> Line {
 
 /// Fetches the reason for the last election. Returns `None` for plain etcd members.
 async fn leadership_reason(url: &str, term: u64) -> Option<String> {
-    reason_of(&page(url, "/synod/leadership").await?, term)
+    find_election_reason(&get_body(url, "/synod/leadership").await?, term)
 }
 
 /// Finds when and why the leader won `term`. The events are ordered newest first.
-fn reason_of(events: &str, term: u64) -> Option<String> {
+fn find_election_reason(events: &str, term: u64) -> Option<String> {
     let won = events.lines().find(|l| l.contains(&format!(": leads term {term} ")))?;
     let (ago, won) = won.split_once(": ")?;
     let asked = |kind: &str| {
         let asks = format!("asks for a {kind} of term {term}: ");
         events.lines().find_map(|l| Some(l.split_once(&asks)?.1.to_owned()))
     };
-    let why = asked("pre-vote").or_else(|| asked("vote"));
-    let why = why.map_or(String::new(), |why| format!(": {why}"));
-    Some(format!("{won} since {}{why}", ago.trim_end_matches(" ago")))
+    let reason = asked("pre-vote").or_else(|| asked("vote"));
+    let reason = reason.map_or(String::new(), |reason| format!(": {reason}"));
+    Some(format!("{won} since {}{reason}", ago.trim_end_matches(" ago")))
 }
 
 /// Fetches the member's protocol and view of its peers. Returns `None` for plain etcd.
-async fn cell(url: &str) -> Option<Value> {
-    serde_json::from_str(&page(url, "/synod/cell").await?).ok()
+async fn fetch_cell_info(url: &str) -> Option<Value> {
+    serde_json::from_str(&get_body(url, "/synod/cell").await?).ok()
 }
 
 fn role(status: &pb::StatusResponse, id: u64) -> &'static str {
@@ -141,9 +141,9 @@ fn role(status: &pb::StatusResponse, id: u64) -> &'static str {
     }
 }
 
-fn print(line: &Line, last: u64, output: Format) {
+fn print(line: &MemberStatus, last: u64, output: OutputFormat) {
     let m = &line.member;
-    if output == Format::Json {
+    if output == OutputFormat::Json {
         let status = line.status.as_ref().map(|s| {
             json!({
                 "role": role(s, m.id), "term": s.raft_term, "index": s.raft_index,
@@ -154,7 +154,7 @@ fn print(line: &Line, last: u64, output: Format) {
         });
         let value = json!({
             "id": format!("{:x}", m.id), "name": m.name, "client_urls": m.client_ur_ls,
-            "protocol": line.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": line.why,
+            "protocol": line.protocol, "reachable": status.is_some(), "status": status, "last_change_of_leader": line.election_reason,
             "peers": line.peers,
         });
         println!("{value}");
@@ -179,10 +179,10 @@ fn print(line: &Line, last: u64, output: Format) {
     );
 }
 
-fn tell_peers(lines: &[Line]) {
+fn print_peers(lines: &[MemberStatus]) {
     for line in lines {
-        if let Some(why) = &line.why {
-            line!("{:<8}  {why}", line.member.name);
+        if let Some(reason) = &line.election_reason {
+            line!("{:<8}  {reason}", line.member.name);
         }
         for peer in line.peers.iter().filter(|p| p["suspected"] == true) {
             let name = peer["name"].as_str().filter(|n| !n.is_empty());
@@ -204,22 +204,22 @@ mod tests {
 
     #[test]
     fn the_first_line_says_whether_all_is_well() {
-        let line = |id: u64, leader: Option<u64>| Line {
+        let line = |id: u64, leader: Option<u64>| MemberStatus {
             member: pb::Member { id, name: format!("n{id}"), ..Default::default() },
             status: leader.map(|leader| pb::StatusResponse { leader, ..Default::default() }),
-            why: None,
+            election_reason: None,
             protocol: None,
             peers: Vec::new(),
         };
         let lines = [line(1, Some(2)), line(2, Some(2)), line(3, None)];
-        assert_eq!(verdict(None, &lines), ["2 of 3 nodes answer, n2 leads."]);
-        assert_eq!(verdict(None, &[line(1, Some(0))]), ["1 of 1 nodes answer, no node leads."]);
+        assert_eq!(summary_lines(None, &lines), ["2 of 3 nodes answer, n2 leads."]);
+        assert_eq!(summary_lines(None, &[line(1, Some(0))]), ["1 of 1 nodes answer, no node leads."]);
         let found = json!({
             "summary": "The keyspace has reached its quota (3 of 3 nodes answer, n1 leads).",
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],
         });
         let found = DiagnosisView::parse(&found).expect("a diagnosis");
-        let said = verdict(Some(&found), &lines);
+        let said = summary_lines(Some(&found), &lines);
         assert!(said[0].contains("quota") && said[1] == "Warning: n2 ended 3 min ago, killed.");
     }
 
@@ -232,9 +232,9 @@ mod tests {
                       9.0 s ago: leads term 5 from index 80\n\
                       9.1 s ago: asks for a vote of term 5: the leader hands over\n";
         let six = "leads term 6 from index 93 since 3.2 s: the connection to the leader dropped";
-        assert_eq!(reason_of(events, 6).as_deref(), Some(six));
+        assert_eq!(find_election_reason(events, 6).as_deref(), Some(six));
         let five = "leads term 5 from index 80 since 9.0 s: the leader hands over";
-        assert_eq!(reason_of(events, 5).as_deref(), Some(five));
-        assert_eq!(reason_of(events, 4), None);
+        assert_eq!(find_election_reason(events, 5).as_deref(), Some(five));
+        assert_eq!(find_election_reason(events, 4), None);
     }
 }

@@ -4,12 +4,12 @@ use std::io::IsTerminal;
 use synod_agent::printable;
 
 /// Default width when the terminal's is unknown.
-const WIDTH: usize = 100;
+const DEFAULT_WIDTH: usize = 100;
 
 /// Returns the terminal's width in columns.
 pub(super) fn width() -> usize {
     let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok();
-    size.map(|s| usize::from(s.ws_col)).filter(|w| *w >= 40).unwrap_or(WIDTH)
+    size.map(|s| usize::from(s.ws_col)).filter(|w| *w >= 40).unwrap_or(DEFAULT_WIDTH)
 }
 
 /// Returns the number of usable terminal rows.

@@ -1,11 +1,11 @@
 //! `synod top`: a live view of the cluster, from the metrics of any node that responds. It needs no
 //! quorum, and shows missing data as unknown.
 
-use super::alerts::urgency;
+use super::alerts::severity_rank;
 use super::diagnosis::{DiagnosisView, RequestPattern};
-use super::explain::ask;
-use super::query::{ask_noted, spark, word};
-use super::{Connect, table};
+use super::explain::fetch_diagnosis;
+use super::query::{fetch_with_warnings, sparkline, as_text};
+use super::{ConnectArgs, table};
 use crate::Outcome;
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcsetattr};
@@ -18,18 +18,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::{Receiver, channel};
 
 /// Time span of a sparkline, in seconds.
-const PAST: f64 = 60.0;
+const HISTORY_SECS: f64 = 60.0;
 /// Query for the per-node metrics that are shown as raw values.
-const NOW: &str = "{__name__=~\"node_status|etcd_server_(is_leader|id|proposals_(committed|applied)_total)|\
+const GAUGES_QUERY: &str = "{__name__=~\"node_status|etcd_server_(is_leader|id|proposals_(committed|applied)_total)|\
     synod_(consensus_(term|role|peer_lag_entries)|peer_connected)|process_resident_memory_bytes|\
     etcd_debugging_mvcc_(watcher_total|current_revision)\",job=\"synod-etcd\"}";
-const PUTS: &str =
+const PUTS_QUERY: &str =
     "sum by (node) (rate(grpc_server_handled_total{grpc_method=\"Put\",grpc_code=\"OK\"}[10s]))";
-const READS: &str = "sum by (node) (rate(etcd_mvcc_range_total[10s]))";
-const CPU: &str = "sum by (node) (rate(process_cpu_seconds_total{job=\"synod-etcd\"}[10s]))";
+const READS_QUERY: &str = "sum by (node) (rate(etcd_mvcc_range_total[10s]))";
+const CPU_QUERY: &str = "sum by (node) (rate(process_cpu_seconds_total{job=\"synod-etcd\"}[10s]))";
 /// Number of top request sources shown per node.
-const ASKS: usize = 3;
-const SYNC: &str = "histogram_quantile(0.99, sum by (node, le) \
+const TOP_CLIENTS: usize = 3;
+const FSYNC_QUERY: &str = "histogram_quantile(0.99, sum by (node, le) \
     (rate(etcd_disk_wal_fsync_duration_seconds_bucket[30s])))";
 
 /// Arguments of `synod top`.
@@ -42,7 +42,7 @@ pub struct TopArgs {
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
     every: f64,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 impl TopArgs {
@@ -50,52 +50,52 @@ impl TopArgs {
         if !(0.1..=3_600.0).contains(&self.every) {
             return Err("--every must be from 0.1 to 3600 seconds".into());
         }
-        if self.connect.json() {
-            println!("{}", Seen::look(&self.connect).await?.json());
+        if self.connect.is_json() {
+            println!("{}", ClusterMetrics::poll(&self.connect).await?.json());
             return Ok(());
         }
         if self.once || !std::io::stdout().is_terminal() {
-            let seen = Seen::look(&self.connect).await?;
-            print!("{}", frame(&seen, table::width()));
+            let metrics = ClusterMetrics::poll(&self.connect).await?;
+            print!("{}", render_frame(&metrics, table::width()));
             return Ok(());
         }
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
         let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
-        let _screen = Screen::open();
-        let mut quit = typed_q();
+        let _screen = ScreenGuard::open();
+        let mut quit = watch_quit_key();
         let mut ticker = tokio::time::interval(Duration::from_secs_f64(self.every));
         loop {
-            let look = async {
+            let poll = async {
                 ticker.tick().await;
-                Seen::look(&self.connect).await
+                ClusterMetrics::poll(&self.connect).await
             };
-            let seen = tokio::select! {
-                seen = look => seen,
+            let metrics = tokio::select! {
+                metrics = poll => metrics,
                 _ = interrupt.recv() => return Ok(()),
                 _ = terminate.recv() => return Ok(()),
                 Some(()) = quit.recv() => return Ok(()),
             };
-            draw(&seen.map_or_else(|why| format!("{why}\n"), |seen| frame(&seen, table::width())));
+            draw(&metrics.map_or_else(|why| format!("{why}\n"), |metrics| render_frame(&metrics, table::width())));
         }
     }
 }
 
 /// Guard for the terminal's alternate screen and unbuffered key input.
-struct Screen(Option<Termios>);
+struct ScreenGuard(Option<Termios>);
 
-impl Screen {
-    fn open() -> Screen {
+impl ScreenGuard {
+    fn open() -> ScreenGuard {
         print!("\x1b[?1049h\x1b[?25l");
         let before = tcgetattr(std::io::stdin()).ok();
         if let Some(mut keys) = before.clone() {
             keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO);
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, &keys);
         }
-        Screen(before)
+        ScreenGuard(before)
     }
 }
 
-impl Drop for Screen {
+impl Drop for ScreenGuard {
     fn drop(&mut self) {
         if let Some(before) = &self.0 {
             let _ = tcsetattr(std::io::stdin(), OptionalActions::Now, before);
@@ -107,7 +107,7 @@ impl Drop for Screen {
 }
 
 /// Returns a channel that fires when the user types `q`. Its thread may block until exit.
-fn typed_q() -> Receiver<()> {
+fn watch_quit_key() -> Receiver<()> {
     let (tell, told) = channel(1);
     std::thread::spawn(move || {
         let mut keys = std::io::stdin().lock().bytes();
@@ -132,7 +132,7 @@ fn draw(text: &str) {
 
 /// One node's metrics.
 #[derive(Default)]
-struct Node {
+struct NodeMetrics {
     up: Option<f64>,
     id: String,
     role: String,
@@ -153,14 +153,14 @@ struct Alert {
     urgency: u8,
     state: String,
     name: String,
-    says: String,
+    summary: String,
 }
 
 /// The result of one poll.
 #[derive(Default)]
-struct Seen {
+struct ClusterMetrics {
     cluster: String,
-    nodes: BTreeMap<String, Node>,
+    nodes: BTreeMap<String, NodeMetrics>,
     leader: Option<String>,
     /// Replication lag in entries by member ID, as the leader reports it.
     lags: BTreeMap<String, f64>,
@@ -169,39 +169,39 @@ struct Seen {
     puts: Vec<f64>,
     reads: Vec<f64>,
     /// The busiest clients, as pairs of node name and request statistics.
-    asks: Vec<(String, RequestPattern)>,
+    top_clients: Vec<(String, RequestPattern)>,
     alerts: Vec<Alert>,
     warnings: BTreeSet<String>,
 }
 
-impl Seen {
-    async fn look(connect: &Connect) -> Outcome<Seen> {
-        let mut seen = Seen::default();
+impl ClusterMetrics {
+    async fn poll(connect: &ConnectArgs) -> Outcome<ClusterMetrics> {
+        let mut metrics = ClusterMetrics::default();
         let (now, (puts, reads, cpu, sync), puts_past, reads_past, alerts, told) = tokio::try_join!(
-            instant(connect, NOW),
+            query_instant(connect, GAUGES_QUERY),
             async {
                 tokio::try_join!(
-                    instant(connect, PUTS),
-                    instant(connect, READS),
-                    instant(connect, CPU),
-                    instant(connect, SYNC)
+                    query_instant(connect, PUTS_QUERY),
+                    query_instant(connect, READS_QUERY),
+                    query_instant(connect, CPU_QUERY),
+                    query_instant(connect, FSYNC_QUERY)
                 )
             },
-            past(connect, PUTS),
-            past(connect, READS),
-            ask_noted(connect, "/api/v1/alerts", &[]),
-            async { Ok(ask(connect, "/synod/diagnosis").await.unwrap_or_default()) },
+            query_history(connect, PUTS_QUERY),
+            query_history(connect, READS_QUERY),
+            fetch_with_warnings(connect, "/api/v1/alerts", &[]),
+            async { Ok(fetch_diagnosis(connect, "/synod/diagnosis").await.unwrap_or_default()) },
         )?;
         for node in DiagnosisView::parse(&told).unwrap_or_default().nodes {
-            let asks = node.signals.unwrap_or_default().asks.into_iter().take(ASKS);
-            seen.asks.extend(asks.map(|asks| (node.name.clone(), asks)));
+            let asks = node.signals.unwrap_or_default().asks.into_iter().take(TOP_CLIENTS);
+            metrics.top_clients.extend(asks.map(|asks| (node.name.clone(), asks)));
         }
-        for (labels, value) in seen.note(now) {
-            seen.take(&labels, value);
+        for (labels, value) in metrics.keep_warnings(now) {
+            metrics.add_sample(&labels, value);
         }
         for (which, found) in [puts, reads, cpu, sync].into_iter().enumerate() {
-            for (labels, value) in seen.note(found) {
-                let node = seen.nodes.entry(word(&labels["node"]).to_owned()).or_default();
+            for (labels, value) in metrics.keep_warnings(found) {
+                let node = metrics.nodes.entry(as_text(&labels["node"]).to_owned()).or_default();
                 let field = match which {
                     0 => &mut node.puts,
                     1 => &mut node.reads,
@@ -211,25 +211,25 @@ impl Seen {
                 *field = Some(value).filter(|v| v.is_finite());
             }
         }
-        seen.puts = seen.note(puts_past);
-        seen.reads = seen.note(reads_past);
-        let alerts = seen.note(alerts);
+        metrics.puts = metrics.keep_warnings(puts_past);
+        metrics.reads = metrics.keep_warnings(reads_past);
+        let alerts = metrics.keep_warnings(alerts);
         for alert in alerts["alerts"].as_array().into_iter().flatten() {
-            let (labels, text) = (&alert["labels"], |value: &Value| word(value).to_owned());
-            seen.alerts.push(Alert {
-                urgency: urgency(word(&labels["severity"])),
+            let (labels, text) = (&alert["labels"], |value: &Value| as_text(value).to_owned());
+            metrics.alerts.push(Alert {
+                urgency: severity_rank(as_text(&labels["severity"])),
                 state: text(&alert["state"]),
                 name: text(&labels["alertname"]),
-                says: text(&alert["annotations"]["summary"]),
+                summary: text(&alert["annotations"]["summary"]),
             });
         }
-        seen.alerts.sort();
-        seen.alerts.dedup();
-        Ok(seen)
+        metrics.alerts.sort();
+        metrics.alerts.dedup();
+        Ok(metrics)
     }
 
     /// Returns the number of entries that a node has not received or not applied.
-    fn behind(&self, node: &Node) -> Option<f64> {
+    fn lag(&self, node: &NodeMetrics) -> Option<f64> {
         let waiting = node.committed.zip(node.applied).map(|(c, a)| (c - a).max(0.0));
         let lacks = self.lags.get(&node.id).copied();
         lacks.map(|l| l + waiting.unwrap_or(0.0)).or(waiting)
@@ -237,7 +237,7 @@ impl Seen {
 
     /// Converts to JSON in base units. Missing values are null.
     fn json(&self) -> Value {
-        let of = |(name, node): (&String, &Node)| {
+        let of = |(name, node): (&String, &NodeMetrics)| {
             let links: BTreeMap<&str, bool> =
                 node.links.iter().map(|(to, is)| (&**to, *is)).collect();
             json!({
@@ -248,13 +248,13 @@ impl Seen {
                 "reads_per_second": node.reads,
                 "cpu_cores": node.cpu,
                 "memory_bytes": node.memory,
-                "behind_entries": self.behind(node),
+                "behind_entries": self.lag(node),
                 "sync_p99_seconds": node.sync,
                 "watches": node.watches,
                 "reaches": links,
             })
         };
-        let alert = |Alert { state, name, says, .. }: &Alert| json!({"state": state, "name": name, "summary": says});
+        let alert = |Alert { state, name, summary, .. }: &Alert| json!({"state": state, "name": name, "summary": summary});
         json!({
             "cluster": self.cluster,
             "leader": self.leader,
@@ -263,7 +263,7 @@ impl Seen {
             "nodes": self.nodes.iter().map(of).collect::<Vec<_>>(),
             "puts_per_second": self.puts.last(),
             "reads_per_second": self.reads.last(),
-            "asks": self.asks.iter().map(|(node, asks)| {
+            "asks": self.top_clients.iter().map(|(node, asks)| {
                 let mut asks = json!(asks);
                 asks["node"] = node.as_str().into();
                 asks
@@ -274,31 +274,31 @@ impl Seen {
     }
 
     /// Records a response's warnings and returns its data.
-    fn note<T>(&mut self, (data, warnings): Noted<T>) -> T {
+    fn keep_warnings<T>(&mut self, (data, warnings): WithWarnings<T>) -> T {
         self.warnings.extend(warnings);
         data
     }
 
-    fn take(&mut self, labels: &Value, value: f64) {
-        let name = word(&labels["node"]).to_owned();
+    fn add_sample(&mut self, labels: &Value, value: f64) {
+        let name = as_text(&labels["node"]).to_owned();
         if name.is_empty() {
             return;
         }
-        self.cluster = word(&labels["cluster"]).to_owned();
+        self.cluster = as_text(&labels["cluster"]).to_owned();
         let node = self.nodes.entry(name.clone()).or_default();
-        match word(&labels["__name__"]) {
+        match as_text(&labels["__name__"]) {
             "node_status" => node.up = Some(value),
             "etcd_server_is_leader" if value == 1.0 => self.leader = Some(name),
-            "etcd_server_id" => node.id = word(&labels["server_id"]).to_owned(),
+            "etcd_server_id" => node.id = as_text(&labels["server_id"]).to_owned(),
             "synod_consensus_peer_lag_entries" => {
-                self.lags.insert(word(&labels["peer"]).trim_start_matches('n').to_owned(), value);
+                self.lags.insert(as_text(&labels["peer"]).trim_start_matches('n').to_owned(), value);
             }
             "etcd_server_proposals_committed_total" => node.committed = Some(value),
             "etcd_server_proposals_applied_total" => node.applied = Some(value),
             "synod_consensus_term" => self.term = self.term.max(value),
-            "synod_consensus_role" if value == 1.0 => node.role = word(&labels["role"]).to_owned(),
+            "synod_consensus_role" if value == 1.0 => node.role = as_text(&labels["role"]).to_owned(),
             "synod_peer_connected" => {
-                node.links.push((word(&labels["name"]).to_owned(), value == 1.0));
+                node.links.push((as_text(&labels["name"]).to_owned(), value == 1.0));
             }
             "process_resident_memory_bytes" => node.memory = Some(value),
             "etcd_debugging_mvcc_watcher_total" => node.watches = Some(value),
@@ -309,29 +309,29 @@ impl Seen {
 }
 
 /// A response and its warnings.
-type Noted<T> = (T, Vec<String>);
+type WithWarnings<T> = (T, Vec<String>);
 
 /// Runs an instant query and returns each series' labels and value.
-async fn instant(connect: &Connect, query: &str) -> Outcome<Noted<Vec<(Value, f64)>>> {
+async fn query_instant(connect: &ConnectArgs, query: &str) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {
     let params = [("query", query.to_owned())];
-    let (data, warnings) = ask_noted(connect, "/api/v1/query", &params).await?;
+    let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query", &params).await?;
     let found = data["result"].as_array().cloned().unwrap_or_default();
-    let one = |s: &Value| Some((s["metric"].clone(), word(&s["value"][1]).parse().ok()?));
+    let one = |s: &Value| Some((s["metric"].clone(), as_text(&s["value"][1]).parse().ok()?));
     Ok((found.iter().filter_map(one).collect(), warnings))
 }
 
 /// Returns the sum across nodes for each second of the last minute.
-async fn past(connect: &Connect, query: &str) -> Outcome<Noted<Vec<f64>>> {
+async fn query_history(connect: &ConnectArgs, query: &str) -> Outcome<WithWarnings<Vec<f64>>> {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     let params = [
         ("query", format!("sum({query})")),
-        ("start", (now - PAST).to_string()),
+        ("start", (now - HISTORY_SECS).to_string()),
         ("end", now.to_string()),
         ("step", "1".to_owned()),
     ];
-    let (data, warnings) = ask_noted(connect, "/api/v1/query_range", &params).await?;
+    let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query_range", &params).await?;
     let values = data["result"][0]["values"].as_array().cloned().unwrap_or_default();
-    Ok((values.iter().filter_map(|v| word(&v[1]).parse().ok()).collect(), warnings))
+    Ok((values.iter().filter_map(|v| as_text(&v[1]).parse().ok()).collect(), warnings))
 }
 
 /// Column titles and widths. Numbers are right-aligned.
@@ -348,26 +348,26 @@ const COLUMNS: [(&str, usize); 10] = [
     (" reaches", 8),
 ];
 /// Indexes of the left-aligned text columns.
-const NAMES: [usize; 3] = [0, 1, 9];
+const TEXT_COLUMNS: [usize; 3] = [0, 1, 9];
 
 /// Renders a frame at most `width` columns wide. Content is wrapped or dropped whole, because a
 /// truncated number would be misleading.
-fn frame(seen: &Seen, width: usize) -> String {
-    let up = seen.nodes.values().filter(|n| n.up == Some(1.0)).count();
-    let leader = seen.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
+fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
+    let up = metrics.nodes.values().filter(|n| n.up == Some(1.0)).count();
+    let leader = metrics.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
     let title = format!(
         "cluster {}: {up} of {} nodes up, {leader}, term {}, revision {}",
-        seen.cluster,
-        seen.nodes.len(),
-        seen.term,
-        seen.revision
+        metrics.cluster,
+        metrics.nodes.len(),
+        metrics.term,
+        metrics.revision
     );
     let mut lines = table::wrap(&title, width, 2);
     lines.push(String::new());
-    lines.push(columns(&COLUMNS.map(|(title, _)| title.to_owned()), width));
-    for (name, node) in &seen.nodes {
-        let cells = cells(name, node, seen.behind(node));
-        let row = columns(&cells, width);
+    lines.push(format_row(&COLUMNS.map(|(title, _)| title.to_owned()), width));
+    for (name, node) in &metrics.nodes {
+        let cells = node_cells(name, node, metrics.lag(node));
+        let row = format_row(&cells, width);
         let lost: Vec<&str> =
             node.links.iter().filter(|(_, is)| !is).map(|(to, _)| to.as_str()).collect();
         let untold = !lost.is_empty() && !row.ends_with(&*cells[9]);
@@ -381,26 +381,26 @@ fn frame(seen: &Seen, width: usize) -> String {
         }
     }
     lines.push(String::new());
-    for (name, values) in [("puts", &seen.puts), ("reads", &seen.reads)] {
+    for (name, values) in [("puts", &metrics.puts), ("reads", &metrics.reads)] {
         let most = values.iter().copied().fold(0.0, f64::max);
         let last = values.last().map_or("?".to_owned(), |v| format!("{v:.0}"));
         let room = width.saturating_sub(30).clamp(10, values.len().max(10));
         let shown = &values[values.len().saturating_sub(room)..];
-        lines.push(format!("{name:<6} {} {last}/s", spark(shown, 0.0, most)));
+        lines.push(format!("{name:<6} {} {last}/s", sparkline(shown, 0.0, most)));
     }
-    for (node, asks) in &seen.asks {
+    for (node, asks) in &metrics.top_clients {
         let RequestPattern { client, call, keys, rate, .. } = asks;
         let rate = rate.unwrap_or_default();
         lines.push(format!("{node:<10} {client}: {rate:.0}/s {call} {keys}").trim_end().to_owned());
     }
     lines.push(String::new());
-    if seen.alerts.is_empty() {
+    if metrics.alerts.is_empty() {
         lines.push("no alert is pending or firing".into());
     }
-    for Alert { state, name, says, .. } in &seen.alerts {
-        lines.extend(table::wrap(&format!("{state:<8} {name}: {says}"), width, 9));
+    for Alert { state, name, summary, .. } in &metrics.alerts {
+        lines.extend(table::wrap(&format!("{state:<8} {name}: {summary}"), width, 9));
     }
-    lines.extend(seen.warnings.iter().flat_map(|warning| table::wrap(warning, width, 2)));
+    lines.extend(metrics.warnings.iter().flat_map(|warning| table::wrap(warning, width, 2)));
     // Replace control characters, so that untrusted names cannot control the terminal.
     let shown = |c: char| if c.is_control() { '?' } else { c };
     let cut = |line: String| line.chars().take(width).map(shown).collect::<String>() + "\n";
@@ -408,11 +408,11 @@ fn frame(seen: &Seen, width: usize) -> String {
 }
 
 /// Formats as many of a row's cells as fit.
-fn columns(cells: &[String; COLUMNS.len()], width: usize) -> String {
+fn format_row(cells: &[String; COLUMNS.len()], width: usize) -> String {
     let mut line = String::new();
     for (i, (cell, (_, wide))) in cells.iter().zip(COLUMNS).enumerate() {
         let gap = if i == 0 { "" } else { " " };
-        let cell = match NAMES.contains(&i) {
+        let cell = match TEXT_COLUMNS.contains(&i) {
             true => format!("{gap}{cell:<wide$}"),
             false => format!("{gap}{cell:>wide$}"),
         };
@@ -424,7 +424,7 @@ fn columns(cells: &[String; COLUMNS.len()], width: usize) -> String {
     line.trim_end().to_owned()
 }
 
-fn cells(name: &str, node: &Node, behind: Option<f64>) -> [String; COLUMNS.len()] {
+fn node_cells(name: &str, node: &NodeMetrics, lag: Option<f64>) -> [String; COLUMNS.len()] {
     let show = |v: Option<f64>, how: fn(f64) -> String| v.map_or("?".to_owned(), how);
     let whole = |v: f64| format!("{v:.0}");
     let role = match node.up {
@@ -444,7 +444,7 @@ fn cells(name: &str, node: &Node, behind: Option<f64>) -> [String; COLUMNS.len()
         show(node.reads, whole),
         show(node.cpu, |v| format!("{:.1} %", v * 100.0)),
         show(node.memory, |v| format!("{:.0} MiB", v / f64::from(1 << 20))),
-        show(behind, whole),
+        show(lag, whole),
         show(node.sync, |v| format!("{:.1} ms", v * 1e3)),
         show(node.watches, whole),
         format!(" {}", links.join(" ")),
@@ -457,11 +457,11 @@ mod tests {
 
     #[test]
     fn a_frame_shows_who_leads_who_is_down_and_fits() {
-        let mut seen = Seen::default();
+        let mut metrics = ClusterMetrics::default();
         let mut take = |node: &str, name: &str, more: (&str, &str), value: f64| {
             let mut labels = json!({"__name__": name, "node": node, "cluster": "c1"});
             labels[more.0] = json!(more.1);
-            seen.take(&labels, value);
+            metrics.add_sample(&labels, value);
         };
         take("n1", "node_status", ("", ""), 1.0);
         take("n1", "etcd_server_is_leader", ("", ""), 1.0);
@@ -471,18 +471,18 @@ mod tests {
         take("n1", "etcd_server_proposals_applied_total", ("", ""), 118.0);
         take("n1", "synod_peer_connected", ("name", "n2"), 0.0);
         take("n2", "node_status", ("", ""), 0.0);
-        seen.puts = vec![1.0, 2.0, 4.0];
-        seen.alerts = vec![Alert {
+        metrics.puts = vec![1.0, 2.0, 4.0];
+        metrics.alerts = vec![Alert {
             urgency: 0,
             state: "firing".into(),
             name: "NodeDown".into(),
-            says: "n2 is \x1bgone".into(),
+            summary: "n2 is \x1bgone".into(),
         }];
-        seen.warnings.insert("node n2 did not answer".into());
+        metrics.warnings.insert("node n2 did not answer".into());
         let asks =
             json!({"client": "10.0.0.7", "call": "KV/Range", "keys": "/jobs/", "rate": 41.7});
-        seen.asks = vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
-        let text = frame(&seen, 120);
+        metrics.top_clients = vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
+        let text = render_frame(&metrics, 120);
         assert!(text.contains("cluster c1: 1 of 2 nodes up, leader n1"), "{text}");
         let line = |name: &str| text.lines().find(|l| l.starts_with(name)).expect("a line");
         assert!(line("n1").contains("leader") && line("n1").ends_with("not n2"), "{text}");
@@ -492,7 +492,7 @@ mod tests {
         assert!(text.contains("firing   NodeDown: n2 is ?gone"), "{text}");
         assert!(text.contains("\nn1         10.0.0.7: 42/s KV/Range /jobs/\n"), "{text}");
         assert!(text.ends_with("node n2 did not answer\n"), "{text}");
-        let json = seen.json();
+        let json = metrics.json();
         assert_eq!((&json["leader"], &json["puts_per_second"]), (&json!("n1"), &json!(4.0)));
         let (n1, n2) = (&json["nodes"][0], &json["nodes"][1]);
         assert_eq!((&n1["role"], &n1["behind_entries"]), (&json!("leader"), &json!(2.0)));
@@ -501,11 +501,11 @@ mod tests {
         assert_eq!((&n2["up"], unseen), (&json!(false), [&Value::Null; 3]));
         assert_eq!(json["alerts"][0]["name"], "NodeDown");
         assert_eq!(json["warnings"], json!(["node n2 did not answer"]));
-        assert!(frame(&seen, 40).lines().all(|l| l.chars().count() <= 40));
+        assert!(render_frame(&metrics, 40).lines().all(|l| l.chars().count() <= 40));
         // Numbers are whole or not there.
-        (seen.cluster, seen.revision) = ("b31e5b4372037162".into(), 1_000_016_971.0);
-        seen.nodes.values_mut().for_each(|node| node.watches = Some(1_234.0));
-        let narrow = frame(&seen, 80);
+        (metrics.cluster, metrics.revision) = ("b31e5b4372037162".into(), 1_000_016_971.0);
+        metrics.nodes.values_mut().for_each(|node| node.watches = Some(1_234.0));
+        let narrow = render_frame(&metrics, 80);
         assert!(narrow.contains(" 1000016971\n"), "{narrow}");
         let row = narrow.lines().find(|l| l.starts_with("n1 ")).expect("a row");
         assert!(!row.contains("123"), "{row}");

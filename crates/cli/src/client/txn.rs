@@ -1,7 +1,7 @@
 //! `synod txn`: runs, lists and explains transactions.
 
-use super::{Connect, Fence, TRY_AGAIN, kv_json, show, show_in_line};
-use super::{outside, txn_text};
+use super::{ConnectArgs, FenceFlag, EXIT_TEMPFAIL, kv_json, display_bytes, display_inline};
+use super::{txn_resolve, txn_parser};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use serde_json::json;
@@ -10,7 +10,7 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::transaction_client::TransactionClient;
-use synod_txn::OVER_CELLS_HEADER;
+use synod_txn::CROSS_CELL_HEADER;
 
 /// Arguments of `synod txn`.
 ///
@@ -36,9 +36,9 @@ pub struct TxnArgs {
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
-    fence: Fence,
+    fence: FenceFlag,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 /// Number of hex digits in a transaction ID.
@@ -49,16 +49,16 @@ enum TxnCommand {
     /// Transactions over several cells that wait for a decision, with the keys they hold
     List,
     /// Commit or roll back what a PostgreSQL database has prepared, as the cluster has decided
-    Resolve(outside::ResolveArgs),
+    Resolve(txn_resolve::ResolveArgs),
 }
 
 /// Prints the pending cross-cell transactions known to the contacted member.
-async fn list(c: &Connect) -> Outcome {
+async fn list(c: &ConnectArgs) -> Outcome {
     let mut client = TransactionClient::new(c.open().await?);
     let all = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
     for txn in all {
-        let keys: Vec<String> = txn.keys.iter().map(|key| show_in_line(key)).collect();
-        if c.json() {
+        let keys: Vec<String> = txn.keys.iter().map(|key| display_inline(key)).collect();
+        if c.is_json() {
             let (id, cell, home) = (&txn.id, &txn.cell, &txn.home);
             println!("{}", json!({ "id": id, "cell": cell, "home": home, "keys": keys }));
         } else {
@@ -69,17 +69,17 @@ async fn list(c: &Connect) -> Outcome {
 }
 
 /// Runs `synod explain txn`, which shows what a cross-cell transaction is waiting for.
-pub(super) async fn explain(c: &Connect, id: &str) -> Outcome {
+pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
     let mut client = TransactionClient::new(c.open().await?);
     let all = c.call(client.list(v1::TransactionListRequest {})).await?.transactions;
     let own: Vec<_> = all.into_iter().filter(|txn| txn.id == id).collect();
     if own.is_empty() && (id.len() != ID_DIGITS || !id.bytes().all(|b| b.is_ascii_hexdigit())) {
-        let id = show_in_line(id.as_bytes());
+        let id = display_inline(id.as_bytes());
         return Err(format!(
             "{id} is no id of a transaction: `synod txn list` has those that wait"
         ));
     }
-    if c.json() {
+    if c.is_json() {
         let cell = |txn: &v1::PendingTransaction| json!({"cell": txn.cell, "home": txn.home});
         println!("{}", json!({"id": id, "pending": own.iter().map(cell).collect::<Vec<_>>()}));
         return Ok(());
@@ -87,11 +87,11 @@ pub(super) async fn explain(c: &Connect, id: &str) -> Outcome {
     if own.is_empty() {
         println!(
             "no transaction {} holds keys: it was decided, or never was",
-            show_in_line(id.as_bytes())
+            display_inline(id.as_bytes())
         );
     }
     for txn in own {
-        let keys: Vec<String> = txn.keys.iter().map(|key| show_in_line(key)).collect();
+        let keys: Vec<String> = txn.keys.iter().map(|key| display_inline(key)).collect();
         println!("in cell {} it holds {}", txn.cell, keys.join(" "));
         println!(
             "  until cell {} has decided: a second after its driver died at the latest, if {} has a leader \
@@ -105,9 +105,9 @@ pub(super) async fn explain(c: &Connect, id: &str) -> Outcome {
 impl TxnArgs {
     /// Builds the request from the flags, or else from stdin.
     fn request(&self) -> Outcome<pb::TxnRequest> {
-        let ops = |list: &[String]| list.iter().map(|t| operation(t)).collect::<Outcome<Vec<_>>>();
+        let ops = |list: &[String]| list.iter().map(|t| parse_operation(t)).collect::<Outcome<Vec<_>>>();
         let mut request = pb::TxnRequest {
-            compare: self.conditions.iter().map(|t| condition(t)).collect::<Outcome<_>>()?,
+            compare: self.conditions.iter().map(|t| parse_condition(t)).collect::<Outcome<_>>()?,
             success: ops(&self.success)?,
             failure: ops(&self.failure)?,
         };
@@ -117,7 +117,7 @@ impl TxnArgs {
             let mut text = String::new();
             input.read_to_string(&mut text).map_err(|e| format!("standard input: {e}"))?;
             if !text.is_empty() {
-                request = txn_text::read(&text)?;
+                request = txn_parser::parse_txn(&text)?;
             }
         }
         match is_empty(&request) {
@@ -138,7 +138,7 @@ impl TxnArgs {
         }
         let request = self.request()?;
         let channel = self.connect.open().await?;
-        let request = self.fence.around(&self.connect, &channel, request).await?;
+        let request = self.fence.wrap_request(&self.connect, &channel, request).await?;
         let mut again =
             tonic::Request::new(v1::TransactionRequest { txn: Some(request.get_ref().clone()) });
         // The metadata carries the sequencer.
@@ -146,7 +146,7 @@ impl TxnArgs {
         let done = async {
             match KvClient::new(channel.clone()).txn(request).await {
                 // The keys span several cells, which etcd's Txn call does not support.
-                Err(status) if status.metadata().contains_key(OVER_CELLS_HEADER) => {
+                Err(status) if status.metadata().contains_key(CROSS_CELL_HEADER) => {
                     let done = TransactionClient::new(channel.clone()).run(again).await?;
                     Ok(done.map(|done| (done.succeeded, done.responses)))
                 }
@@ -161,21 +161,21 @@ impl TxnArgs {
                 read.extend(r.kvs);
             }
         }
-        if self.connect.json() {
+        if self.connect.is_json() {
             let kvs: Vec<_> = read.iter().map(kv_json).collect();
             println!("{}", serde_json::json!({ "branch": branch, "kvs": kvs }));
         } else {
             println!("{branch}");
-            read.iter().for_each(|kv| println!("{}\t{}", show(&kv.key), show(&kv.value)));
+            read.iter().for_each(|kv| println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value)));
         }
         if self.exit_code && !succeeded {
-            std::process::exit(TRY_AGAIN);
+            std::process::exit(EXIT_TEMPFAIL);
         }
         Ok(())
     }
 }
 
-fn condition(text: &str) -> Outcome<pb::Compare> {
+fn parse_condition(text: &str) -> Outcome<pb::Compare> {
     use pb::compare::{CompareResult, CompareTarget, TargetUnion};
     let bad = || format!("{text:?} is not a condition such as mod(KEY)=0 or value(KEY)!=x");
     let (target, rest) = text.split_once('(').ok_or_else(bad)?;
@@ -208,11 +208,11 @@ fn condition(text: &str) -> Outcome<pb::Compare> {
     })
 }
 
-fn operation(text: &str) -> Outcome<pb::RequestOp> {
+fn parse_operation(text: &str) -> Outcome<pb::RequestOp> {
     use pb::request_op::Request;
-    let mut words = text.splitn(3, ' ');
+    let mut args = text.splitn(3, ' ');
     let key = |w: Option<&str>| w.map(|k| k.to_owned().into());
-    let request = match (words.next(), key(words.next()), words.next()) {
+    let request = match (args.next(), key(args.next()), args.next()) {
         (Some("put"), Some(key), Some(value)) => Request::RequestPut(pb::PutRequest {
             key,
             value: value.to_owned().into(),

@@ -1,6 +1,6 @@
 //! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
-use super::{Connect, bounds, password, show_in_line, table, text_or_base64};
+use super::{ConnectArgs, key_range, password, display_inline, table, text_or_base64};
 use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
@@ -15,7 +15,7 @@ pub struct UserArgs {
     #[command(subcommand)]
     what: UserCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -62,7 +62,7 @@ enum UserCommand {
     },
 }
 
-/// Rejects etcdctl's `NAME:PASSWORD` form, which would put the password in the user name.
+/// Rejects etcdctl's `NAME::PASSWORD_VARIABLE` form, which would put the password in the user name.
 fn without_password(name: &str) -> Result<String, String> {
     match name.contains(':') {
         true => Err("give the name alone, and the password on standard input".into()),
@@ -76,38 +76,38 @@ impl UserArgs {
         let mut auth = AuthClient::new(c.open().await?);
         match self.what {
             UserCommand::List => {
-                names(c, "user", &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users);
+                print_names(c, "user", &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users);
             }
             UserCommand::Get { name } => {
                 let user = c.call(auth.user_get(pb::AuthUserGetRequest { name })).await?;
-                names(c, "role", &user.roles);
+                print_names(c, "role", &user.roles);
             }
             UserCommand::Add { name, no_password } => {
-                let said = format!("user {name} was added");
+                let message = format!("user {name} was added");
                 let password = if no_password { String::new() } else { password::read(&name)? };
                 let add = pb::AuthUserAddRequest { name, password, ..Default::default() };
-                done(c, c.call(auth.user_add(add)).await, &said)?;
+                print_result(c, c.call(auth.user_add(add)).await, &message)?;
             }
             UserCommand::Passwd { name } => {
-                let said = format!("user {name} has a new password");
+                let message = format!("user {name} has a new password");
                 let password = password::read(&name)?;
                 let new =
                     pb::AuthUserChangePasswordRequest { name, password, ..Default::default() };
-                done(c, c.call(auth.user_change_password(new)).await, &said)?;
+                print_result(c, c.call(auth.user_change_password(new)).await, &message)?;
             }
             UserCommand::Delete { name } => {
-                let said = format!("user {name} was deleted");
-                done(c, c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await, &said)?;
+                let message = format!("user {name} was deleted");
+                print_result(c, c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await, &message)?;
             }
             UserCommand::GrantRole { name, role } => {
-                let said = format!("user {name} has the role {role}");
+                let message = format!("user {name} has the role {role}");
                 let grant = pb::AuthUserGrantRoleRequest { user: name, role };
-                done(c, c.call(auth.user_grant_role(grant)).await, &said)?;
+                print_result(c, c.call(auth.user_grant_role(grant)).await, &message)?;
             }
             UserCommand::RevokeRole { name, role } => {
-                let said = format!("user {name} no longer has the role {role}");
+                let message = format!("user {name} no longer has the role {role}");
                 let revoke = pb::AuthUserRevokeRoleRequest { name, role };
-                done(c, c.call(auth.user_revoke_role(revoke)).await, &said)?;
+                print_result(c, c.call(auth.user_revoke_role(revoke)).await, &message)?;
             }
         }
         Ok(())
@@ -120,7 +120,7 @@ pub struct RoleArgs {
     #[command(subcommand)]
     what: RoleCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -147,28 +147,28 @@ enum RoleCommand {
         /// The role
         role: String,
         /// What its users may do
-        right: Right,
+        right: PermissionKind,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyRangeArgs,
     },
     /// Take a right on keys from a role
     RevokePermission {
         /// The role
         role: String,
         #[command(flatten)]
-        keys: Keys,
+        keys: KeyRangeArgs,
     },
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Right {
+enum PermissionKind {
     Read,
     Write,
     Readwrite,
 }
 
 #[derive(Args)]
-struct Keys {
+struct KeyRangeArgs {
     /// The key, or the start of a range
     key: String,
     /// The end of the range (not included)
@@ -179,30 +179,30 @@ struct Keys {
     prefix: bool,
 }
 
-impl Keys {
-    fn permission(&self, right: Right) -> Permission {
-        let (key, end) = bounds(&self.key, self.prefix, self.end.as_deref());
+impl KeyRangeArgs {
+    fn permission(&self, right: PermissionKind) -> Permission {
+        let (key, end) = key_range(&self.key, self.prefix, self.end.as_deref());
         let kind = match right {
-            Right::Read => permission::Type::Read,
-            Right::Write => permission::Type::Write,
-            Right::Readwrite => permission::Type::Readwrite,
+            PermissionKind::Read => permission::Type::Read,
+            PermissionKind::Write => permission::Type::Write,
+            PermissionKind::Readwrite => permission::Type::Readwrite,
         };
         Permission { perm_type: kind.into(), key: key.into(), range_end: end.into() }
     }
 }
 
-fn right_of(permission: &Permission) -> String {
+fn format_access(permission: &Permission) -> String {
     permission.perm_type().as_str_name().to_lowercase()
 }
 
-fn keys_of(Permission { key, range_end, .. }: &Permission) -> String {
-    let first = show_in_line(key);
+fn format_key_range(Permission { key, range_end, .. }: &Permission) -> String {
+    let first = display_inline(key);
     match &range_end[..] {
         [] => first,
         [0] if key[..] == [0] => "all keys".into(),
         end if *end == prefix_range(key).end[..] => format!("{first}..."),
         [0] => format!("{first} and all keys after it"),
-        end => format!("{first} up to {}", show_in_line(end)),
+        end => format!("{first} up to {}", display_inline(end)),
     }
 }
 
@@ -212,31 +212,31 @@ impl RoleArgs {
         let mut auth = AuthClient::new(c.open().await?);
         match self.what {
             RoleCommand::List => {
-                names(c, "role", &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles);
+                print_names(c, "role", &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles);
             }
             RoleCommand::Get { role } => {
-                rights(c, &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm);
+                print_permissions(c, &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm);
             }
             RoleCommand::Add { role } => {
-                let said = format!("role {role} was added");
-                done(c, c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await, &said)?;
+                let message = format!("role {role} was added");
+                print_result(c, c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await, &message)?;
             }
             RoleCommand::Delete { role } => {
-                let said = format!("role {role} was deleted");
-                done(c, c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await, &said)?;
+                let message = format!("role {role} was deleted");
+                print_result(c, c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await, &message)?;
             }
-            RoleCommand::GrantPermission { role, right, keys } => {
-                let perm = keys.permission(right);
-                let said = format!("role {role} has {} on {}", right_of(&perm), keys_of(&perm));
+            RoleCommand::GrantPermission { role, right: kind, keys } => {
+                let perm = keys.permission(kind);
+                let message = format!("role {role} has {} on {}", format_access(&perm), format_key_range(&perm));
                 let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
-                done(c, c.call(auth.role_grant_permission(grant)).await, &said)?;
+                print_result(c, c.call(auth.role_grant_permission(grant)).await, &message)?;
             }
             RoleCommand::RevokePermission { role, keys } => {
-                let perm = keys.permission(Right::Read);
-                let said = format!("role {role} no longer has its right on {}", keys_of(&perm));
+                let perm = keys.permission(PermissionKind::Read);
+                let message = format!("role {role} no longer has its right on {}", format_key_range(&perm));
                 let Permission { key, range_end, .. } = perm;
                 let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
-                done(c, c.call(auth.role_revoke_permission(revoke)).await, &said)?;
+                print_result(c, c.call(auth.role_revoke_permission(revoke)).await, &message)?;
             }
         }
         Ok(())
@@ -249,7 +249,7 @@ pub struct AuthArgs {
     #[command(subcommand)]
     what: AuthCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -273,7 +273,7 @@ impl AuthArgs {
             AuthCommand::Enable => {
                 let mut enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
                 // Like etcdctl, grant the `root` user the `root` role that it needs.
-                if enabled.as_ref().is_err_and(|why| why.ends_with("does not have root role")) {
+                if enabled.as_ref().is_err_and(|reason| reason.ends_with("does not have root role")) {
                     let root = || "root".to_owned();
                     // The role may already exist. If it is still missing, the next call fails.
                     let _ = c.call(auth.role_add(pb::AuthRoleAddRequest { name: root() })).await;
@@ -281,13 +281,13 @@ impl AuthArgs {
                     c.call(auth.user_grant_role(grant)).await?;
                     enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
                 }
-                enabled.map(|_| true).map_err(advised)?
+                enabled.map(|_| true).map_err(with_hint)?
             }
             AuthCommand::Disable => {
                 c.call(auth.auth_disable(pb::AuthDisableRequest {})).await.map(|_| false)?
             }
         };
-        match (c.json(), enabled) {
+        match (c.is_json(), enabled) {
             (true, _) => println!("{}", json!({ "enabled": enabled })),
             (false, true) => println!("users are on: every request needs one"),
             (false, false) => println!("users are off: requests need none"),
@@ -297,43 +297,43 @@ impl AuthArgs {
 }
 
 /// Appends a suggested command to an etcd error message.
-fn advised(why: String) -> String {
-    let advice = match why.strip_prefix("etcdserver: ") {
+fn with_hint(reason: String) -> String {
+    let advice = match reason.strip_prefix("etcdserver: ") {
         Some("root user does not exist") => "add it with `synod user add root`",
         Some("user name not found") => "`synod user list` shows all users",
         Some("role name not found") => {
             "`synod role list` shows all roles, `synod role add` adds one"
         }
-        _ => return why,
+        _ => return reason,
     };
-    format!("{why}; {advice}")
+    format!("{reason}; {advice}")
 }
 
-fn done<T>(connect: &Connect, answer: Outcome<T>, said: &str) -> Outcome {
-    answer.map_err(advised)?;
-    match connect.json() {
-        true => println!("{}", json!({ "done": said })),
-        false => println!("{}", show_in_line(said.as_bytes())),
+fn print_result<T>(connect: &ConnectArgs, response: Outcome<T>, message: &str) -> Outcome {
+    response.map_err(with_hint)?;
+    match connect.is_json() {
+        true => println!("{}", json!({ "done": message })),
+        false => println!("{}", display_inline(message.as_bytes())),
     }
     Ok(())
 }
 
-fn names(connect: &Connect, kind: &str, all: &[String]) {
+fn print_names(connect: &ConnectArgs, kind: &str, all: &[String]) {
     for name in all {
-        match connect.json() {
+        match connect.is_json() {
             true => println!("{}", json!({ kind: name })),
-            false => println!("{}", show_in_line(name.as_bytes())),
+            false => println!("{}", display_inline(name.as_bytes())),
         }
     }
 }
 
-fn rights(connect: &Connect, all: &[Permission]) {
-    if !connect.json() {
-        let rows: Vec<_> = all.iter().map(|one| [right_of(one), keys_of(one)]).collect();
+fn print_permissions(connect: &ConnectArgs, all: &[Permission]) {
+    if !connect.is_json() {
+        let rows: Vec<_> = all.iter().map(|one| [format_access(one), format_key_range(one)]).collect();
         return table::print(["RIGHT", "KEYS"], &rows);
     }
     for one in all {
         let (key, end) = (text_or_base64(&one.key), text_or_base64(&one.range_end));
-        println!("{}", json!({ "right": right_of(one), "key": key, "range_end": end }));
+        println!("{}", json!({ "right": format_access(one), "key": key, "range_end": end }));
     }
 }

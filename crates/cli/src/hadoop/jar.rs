@@ -1,19 +1,19 @@
 //! `hadoop jar hadoop-streaming.jar ...`: translates Hadoop Streaming's flags and settings into a
 //! `synod mapreduce` job.
 
-use super::{local, paths, root};
+use super::{resolve_path, expand_paths, hdfs_root};
 use crate::Outcome;
-use crate::client::Connect;
-use crate::mapreduce::{Back, Voice, end, job_name, log_line, start};
+use crate::client::ConnectArgs;
+use crate::mapreduce::{Backend, OutputStyle, exit_with, job_name, log_line, run_job};
 use clap::{Args, FromArgMatches};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
-use synod_mapreduce::{Job, words};
-use synod_streaming::{Refused, Wanted};
+use synod_mapreduce::{Job, split_command};
+use synod_streaming::{JobError, JobRequest};
 
 /// Unsupported settings that would change a job's input or output, each with its accepted values:
 /// Hadoop's defaults.
-const FIXED: [(&str, &[&str]); 39] = [
+const FIXED_SETTINGS: [(&str, &[&str]); 39] = [
     ("stream.map.input", &["text"]),
     ("stream.map.output", &["text"]),
     ("stream.reduce.input", &["text"]),
@@ -56,88 +56,88 @@ const FIXED: [(&str, &[&str]); 39] = [
     ("mapred.max.reduce.failures.percent", &["0"]),
 ];
 /// The input format that passes keys and values to mappers.
-const KEY_VALUE: &str = "KeyValueTextInputFormat";
+const KEY_VALUE_FORMAT: &str = "KeyValueTextInputFormat";
 /// The input format that gives each mapper a fixed number of lines.
-const LINES: &str = "NLineInputFormat";
+const NLINE_FORMAT: &str = "NLineInputFormat";
 /// The default input format, which passes only the lines.
-const TEXT: &str = "TextInputFormat";
+const TEXT_FORMAT: &str = "TextInputFormat";
 /// The setting that omits keys from the mapper's input.
-const NO_KEYS: &str = "stream.map.input.ignoreKey";
+const IGNORE_KEY: &str = "stream.map.input.ignoreKey";
 /// Java classes that have built-in equivalents.
-const USUAL: [&str; 9] = [
+const BUILTIN_CLASSES: [&str; 9] = [
     "IdentityMapper",
     "IdentityReducer",
-    TEXT,
-    LINES,
+    TEXT_FORMAT,
+    NLINE_FORMAT,
     "CombineTextInputFormat",
-    KEY_VALUE,
+    KEY_VALUE_FORMAT,
     "TextOutputFormat",
     "HashPartitioner",
     "KeyFieldBasedPartitioner",
 ];
 
-/// Names of the key separator setting for [`KEY_VALUE`].
-const PAIRS: [&str; 2] = [
+/// Names of the key separator setting for [`KEY_VALUE_FORMAT`].
+const SEPARATOR_SETTINGS: [&str; 2] = [
     "mapreduce.input.keyvaluelinerecordreader.key.value.separator",
     "key.value.separator.in.input.line",
 ];
 
 /// The parsed command line.
 #[derive(Default)]
-struct Typed {
+struct StreamingArgs {
     settings: BTreeMap<String, String>,
     /// Values by flag name, without the `-`. Some flags can repeat.
     flags: BTreeMap<String, Vec<String>>,
 }
 
 /// Runs `hadoop jar` with the arguments after `jar`.
-pub fn run(words: &[String]) -> Outcome {
-    let refused = |why| Refused::Settings(why);
+pub fn run(args: &[String]) -> Outcome {
+    let refused = |reason| JobError::Settings(reason);
     let run = || {
-        let typed = read(words).map_err(refused)?;
-        let on = typed.setting(&["synod.on"]).unwrap_or("local").parse::<Back>();
-        let (mut wanted, on) = (typed.job().map_err(refused)?, on.map_err(refused)?);
-        wanted.elsewhere = on != Back::Local;
-        let connect = Connect::augment_args(clap::Command::new("hadoop"));
-        let connect = Connect::from_arg_matches(&connect.get_matches_from(["hadoop"]));
+        let parsed = parse_args(args).map_err(refused)?;
+        let on = parsed.setting(&["synod.on"]).unwrap_or("local").parse::<Backend>();
+        let (mut wanted, on) = (parsed.job().map_err(refused)?, on.map_err(refused)?);
+        wanted.remote = on != Backend::Local;
+        let connect = ConnectArgs::augment_args(clap::Command::new("hadoop"));
+        let connect = ConnectArgs::from_arg_matches(&connect.get_matches_from(["hadoop"]));
         let connect = connect.map_err(|e| refused(e.to_string()))?;
-        let code = start(&connect, &wanted, &on, None, Voice::Hadoop)?;
+        let code = run_job(&connect, &wanted, &on, None, OutputStyle::Hadoop)?;
         if code == 0 {
-            let output = typed.last("output").unwrap_or_default();
+            let output = parsed.last("output").unwrap_or_default();
             log_line("streaming.StreamJob", &format!("Output directory: {output}"));
         }
         Ok(code)
     };
-    end(run())
+    exit_with(run())
 }
 
 /// Parses Hadoop's generic options and the streaming options.
-fn read(words: &[String]) -> Result<Typed, String> {
-    let mut typed = Typed::default();
-    let mut words = words.iter().peekable();
-    words.next().ok_or("hadoop jar: name a jar; any will do, as its streaming is built in")?;
-    while let Some(word) = words.next() {
-        let name = word.strip_prefix('-').ok_or_else(|| {
-            format!("{word:?}: a flag is expected here; programs in a jar are not run")
+fn parse_args(args: &[String]) -> Result<StreamingArgs, String> {
+    let mut parsed = StreamingArgs::default();
+    let mut args = args.iter().peekable();
+    args.next().ok_or("hadoop jar: name a jar; any will do, as its streaming is built in")?;
+    while let Some(arg) = args.next() {
+        let name = arg.strip_prefix('-').ok_or_else(|| {
+            format!("{arg:?}: a flag is expected here; programs in a jar are not run")
         })?;
         let name = name.strip_prefix('-').unwrap_or(name);
-        let mut value = || words.next().cloned().ok_or_else(|| format!("{word} has no value"));
+        let mut value = || args.next().cloned().ok_or_else(|| format!("{arg} has no value"));
         match name {
             "verbose" | "debug" => {}
             "lazyOutput" => {
-                return Err(format!("{word} is not built: a part without lines is a file, too"));
+                return Err(format!("{arg} is not built: a part without lines is a file, too"));
             }
-            "D" | "jobconf" => typed.set(&value()?)?,
-            _ if name.starts_with('D') => typed.set(&name[1..])?,
+            "D" | "jobconf" => parsed.set(&value()?)?,
+            _ if name.starts_with('D') => parsed.set(&name[1..])?,
             "files" | "file" | "cacheFile" | "input" | "output" | "mapper" | "reducer"
             | "combiner" | "cmdenv" | "numReduceTasks" | "partitioner" | "inputformat"
             | "outputformat" => {
                 let value = value()?;
-                let values = typed.flags.entry(name.into()).or_default();
+                let values = parsed.flags.entry(name.into()).or_default();
                 values.push(value);
                 // These flags take all values up to the next flag.
                 while ["input", "file"].contains(&name)
-                    && let Some(more) = words.next_if(|word| !word.starts_with('-'))
+                    && let Some(more) = args.next_if(|arg| !arg.starts_with('-'))
                 {
                     values.push(more.clone());
                 }
@@ -148,27 +148,27 @@ fn read(words: &[String]) -> Result<Typed, String> {
             },
             _ => {
                 return Err(format!(
-                    "{word} is not known here; docs/use/mapreduce.md lists the flags"
+                    "{arg} is not known here; docs/use/mapreduce.md lists the flags"
                 ));
             }
         }
     }
-    Ok(typed)
+    Ok(parsed)
 }
 
-impl Typed {
+impl StreamingArgs {
     fn set(&mut self, setting: &str) -> Result<(), String> {
         let (name, value) =
             setting.split_once('=').ok_or_else(|| format!("-D {setting}: say NAME=VALUE"))?;
         let name = name.trim();
-        let fixed = FIXED.iter().find(|(known, _)| *known == name);
+        let fixed = FIXED_SETTINGS.iter().find(|(known, _)| *known == name);
         // Like Hadoop, ignore case and padding, unless the value is a whitespace separator.
-        let is_usual = |usual: &&str| {
-            value == *usual || !usual.trim().is_empty() && value.trim().eq_ignore_ascii_case(usual)
+        let is_usual = |default: &&str| {
+            value == *default || !default.trim().is_empty() && value.trim().eq_ignore_ascii_case(default)
         };
         if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(is_usual)) {
             return Err(match same.first() {
-                Some(usual) => format!("-D {name}={value:?} is not built: it is {usual:?} here"),
+                Some(default) => format!("-D {name}={value:?} is not built: it is {default:?} here"),
                 None => format!("-D {name} is not built"),
             });
         }
@@ -189,19 +189,19 @@ impl Typed {
         names.iter().find_map(|name| self.settings.get(*name)).map(String::as_str)
     }
 
-    fn number<T: std::str::FromStr>(&self, names: &[&str], usual: T) -> Result<T, String> {
+    fn number<T: std::str::FromStr>(&self, names: &[&str], default: T) -> Result<T, String> {
         match self.setting(names) {
             Some(text) => {
                 text.trim().parse().map_err(|_| format!("-D {}: {text:?} is no number", names[0]))
             }
-            None => Ok(usual),
+            None => Ok(default),
         }
     }
 
     /// Returns a class's simple name, or an error if it has no built-in equivalent.
     fn class(&self, name: &str) -> Result<String, String> {
         let short = name.rsplit('.').next().unwrap_or(name);
-        match USUAL.contains(&short) {
+        match BUILTIN_CLASSES.contains(&short) {
             true => Ok(short.into()),
             false => Err(format!("{name}: Java's classes are not run here")),
         }
@@ -214,7 +214,7 @@ impl Typed {
         if command == "aggregate" || is_class {
             return self.class(command).map(|_| Vec::new());
         }
-        Ok(words(command))
+        Ok(split_command(command))
     }
 
     fn separator(&self, names: &[&str]) -> Result<u8, String> {
@@ -225,7 +225,7 @@ impl Typed {
         }
     }
 
-    fn keys(&self, job: &mut Job) -> Result<(), String> {
+    fn apply_key_settings(&self, job: &mut Job) -> Result<(), String> {
         job.keys.separator = self.separator(&["stream.map.output.field.separator"])?;
         job.keys.inner = self.separator(&[
             "mapreduce.map.output.key.field.separator",
@@ -265,27 +265,27 @@ impl Typed {
     }
 
     /// Returns the boolean value of the first of `names` that is set.
-    fn is(&self, names: &[&str]) -> Option<bool> {
+    fn bool_setting(&self, names: &[&str]) -> Option<bool> {
         self.setting(names).map(|value| value.trim().eq_ignore_ascii_case("true"))
     }
 
-    /// Configures the mapper's input. Except in `KEY_VALUE`, a line's key is its byte offset.
-    fn format(&self, job: &mut Job) -> Result<(), String> {
+    /// Configures the mapper's input. Except in `KEY_VALUE_FORMAT`, a line's key is its byte offset.
+    fn apply_input_format(&self, job: &mut Job) -> Result<(), String> {
         self.last("outputformat").map(|class| self.class(class)).transpose()?;
-        let format = self.class(self.last("inputformat").unwrap_or(TEXT))?;
-        let with_keys = !self.is(&[NO_KEYS]).unwrap_or(format == TEXT);
-        if format == LINES {
+        let format = self.class(self.last("inputformat").unwrap_or(TEXT_FORMAT))?;
+        let with_keys = !self.bool_setting(&[IGNORE_KEY]).unwrap_or(format == TEXT_FORMAT);
+        if format == NLINE_FORMAT {
             let each = [
                 "mapreduce.input.lineinputformat.linespermap",
                 "mapred.line.input.format.linespermap",
             ];
             job.lines_each = self.number::<NonZeroU32>(&each, NonZeroU32::MIN)?.get();
         }
-        if format == KEY_VALUE {
+        if format == KEY_VALUE_FORMAT {
             if !with_keys && !job.mapper.is_empty() {
-                return Err(format!("-D {NO_KEYS}=true is not built for {KEY_VALUE}"));
+                return Err(format!("-D {IGNORE_KEY}=true is not built for {KEY_VALUE_FORMAT}"));
             }
-            job.pairs = Some(self.separator(&PAIRS)?);
+            job.pairs = Some(self.separator(&SEPARATOR_SETTINGS)?);
         } else if !job.mapper.is_empty() {
             job.offsets = with_keys;
         } else if job.reducer.is_empty() {
@@ -299,7 +299,7 @@ impl Typed {
     }
 
     /// Returns the larger of the maximum and minimum split sizes, or 0 if neither is set.
-    fn split(&self) -> Result<u64, String> {
+    fn split_bytes(&self) -> Result<u64, String> {
         let most = ["mapreduce.input.fileinputformat.split.maxsize", "mapred.max.split.size"];
         let least = ["mapreduce.input.fileinputformat.split.minsize", "mapred.min.split.size"];
         // Hadoop's default minimum is 0 or 1, so treat both as unset.
@@ -307,12 +307,12 @@ impl Typed {
         Ok(self.number(&most, 0)?.max(if least > 1 { least } else { 0 }))
     }
 
-    fn job(&self) -> Result<Wanted, String> {
-        let usual = Job::default();
+    fn job(&self) -> Result<JobRequest, String> {
+        let default = Job::default();
         let name = self.setting(&["mapreduce.job.name", "mapred.job.name"]).unwrap_or("streamjob");
         let ms =
-            self.number(&["mapreduce.task.timeout", "mapred.task.timeout"], usual.quiet_s * 1_000)?;
-        let mib = self.number(&["mapreduce.map.memory.mb"], usual.memory >> 20)?;
+            self.number(&["mapreduce.task.timeout", "mapred.task.timeout"], default.quiet_s * 1_000)?;
+        let mib = self.number(&["mapreduce.map.memory.mb"], default.memory >> 20)?;
         let mut job = Job {
             name: job_name(name),
             mapper: self.program("mapper")?,
@@ -321,9 +321,9 @@ impl Typed {
             attempts: self.number(&["mapreduce.map.maxattempts", "mapred.map.max.attempts"], 2)?,
             quiet_s: ms.div_ceil(1_000),
             memory: mib.max(128) << 20,
-            split: self.split()?,
+            split: self.split_bytes()?,
             per_file: self.setting(&["synod.per.file"]) == Some("true"),
-            ..usual
+            ..default
         };
         if let Some(count) = self.last("numReduceTasks") {
             job.reduces =
@@ -334,14 +334,14 @@ impl Typed {
             _ if job.reduces == 0 => job.combiner.clear(),
             _ => job.reducer = self.program("reducer")?,
         }
-        self.keys(&mut job)?;
+        self.apply_key_settings(&mut job)?;
         // Export every setting as an environment variable.
         let plain = |c: char| if c.is_ascii_alphanumeric() { c } else { '_' };
         let settings = self.settings.iter();
         job.env =
             settings.map(|(n, value)| (n.chars().map(plain).collect(), value.clone())).collect();
         // A task that calls `hadoop fs` has a different home directory than the submitter.
-        job.env.extend(root().to_str().map(|root| ("SYNOD_HDFS".into(), root.into())));
+        job.env.extend(hdfs_root().to_str().map(|root| ("SYNOD_HDFS".into(), root.into())));
         for variable in self.all("cmdenv") {
             let (name, value) = variable.split_once('=').unwrap_or((variable, ""));
             job.env.insert(name.into(), value.into());
@@ -351,25 +351,25 @@ impl Typed {
         let files = files.chain(self.all("cacheFile").iter().map(|file| &**file));
         let mut input = Vec::new();
         for list in self.all("input") {
-            for path in paths(list)? {
-                input.push(local(&path)?);
+            for path in expand_paths(list)? {
+                input.push(resolve_path(&path)?);
             }
         }
         let output = self.last("output");
         if input.is_empty() {
             return Err("-input is missing".into());
         }
-        self.format(&mut job)?;
+        self.apply_input_format(&mut job)?;
         let recursive =
             ["mapreduce.input.fileinputformat.input.dir.recursive", "mapred.input.dir.recursive"];
-        Ok(Wanted {
+        Ok(JobRequest {
             job,
             input,
-            recursive: self.is(&recursive) == Some(true),
-            output: local(output.ok_or("-output is missing")?)?,
-            files: files.map(local).collect::<Result<_, _>>()?,
+            recursive: self.bool_setting(&recursive) == Some(true),
+            output: resolve_path(output.ok_or("-output is missing")?)?,
+            files: files.map(resolve_path).collect::<Result<_, _>>()?,
             base: std::env::current_dir().map_err(|e| format!("this folder: {e}"))?,
-            elsewhere: false,
+            remote: false,
         })
     }
 }
@@ -378,8 +378,8 @@ impl Typed {
 mod tests {
     use super::*;
 
-    fn typed(line: &str) -> Result<Wanted, String> {
-        read(&words(line)).and_then(|typed| typed.job())
+    fn typed(line: &str) -> Result<JobRequest, String> {
+        parse_args(&split_command(line)).and_then(|parsed| parsed.job())
     }
 
     #[test]
@@ -425,8 +425,8 @@ mod tests {
         let wanted = typed(several).expect("a job");
         assert_eq!((wanted.input.join(" "), wanted.job.pairs), ("a b1 b2 c d".into(), Some(b',')));
         for (line, wanted) in bad {
-            let why = typed(line).expect_err(wanted);
-            assert!(why.contains(wanted), "{line}: {why}");
+            let reason = typed(line).expect_err(wanted);
+            assert!(reason.contains(wanted), "{line}: {reason}");
         }
     }
 }

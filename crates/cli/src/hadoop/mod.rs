@@ -1,7 +1,7 @@
 //! `synod hadoop`: a Hadoop-compatible command line for scripts and programs that use Hadoop
 //! Streaming. It also runs through a link to this binary named `hadoop`.
 
-mod files;
+mod fs;
 mod jar;
 
 use crate::Outcome;
@@ -9,7 +9,7 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 /// The Hadoop version that is emulated.
-const HADOOP: &str = "3.4.1";
+const HADOOP_VERSION: &str = "3.4.1";
 const USAGE: &str =
     "hadoop jar ANY.jar -input PATH -output PATH -mapper COMMAND -reducer COMMAND ...
 hadoop fs -ls | -cat | -put | -get | -mkdir | -rm | -test | -du ...
@@ -18,21 +18,21 @@ hadoop version
 docs/use/mapreduce.md lists the flags. Paths are this machine's; hdfs:// is the folder SYNOD_HDFS. Jobs also know s3://.";
 
 /// Inserts the `hadoop` subcommand if the binary was invoked as `hadoop`, `hdfs` or `mapred`.
-pub fn called_as(words: impl Iterator<Item = OsString>) -> Vec<OsString> {
-    let mut words: Vec<OsString> = words.collect();
-    let name = words.first().and_then(|name| Path::new(name).file_name());
+pub fn expand_alias(args: impl Iterator<Item = OsString>) -> Vec<OsString> {
+    let mut args: Vec<OsString> = args.collect();
+    let name = args.first().and_then(|name| Path::new(name).file_name());
     if name.is_some_and(|name| ["hadoop", "hdfs", "mapred"].iter().any(|known| name == *known)) {
-        words.insert(1, "hadoop".into());
+        args.insert(1, "hadoop".into());
     }
-    words
+    args
 }
 
 /// Runs `synod hadoop`.
-pub fn run(words: &[String]) -> Outcome {
-    let (command, rest) = words.split_first().map_or(("help", &[][..]), |(c, rest)| (&**c, rest));
+pub fn run(args: &[String]) -> Outcome {
+    let (command, rest) = args.split_first().map_or(("help", &[][..]), |(c, rest)| (&**c, rest));
     match command {
         "version" | "-version" | "--version" => {
-            println!("Hadoop {HADOOP} (its streaming, by synod {})", env!("CARGO_PKG_VERSION"));
+            println!("Hadoop {HADOOP_VERSION} (its streaming, by synod {})", env!("CARGO_PKG_VERSION"));
             Ok(())
         }
         "help" | "-h" | "-help" | "--help" => {
@@ -41,7 +41,7 @@ pub fn run(words: &[String]) -> Outcome {
         }
         "jar" => jar::run(rest),
         "streaming" => jar::run(&[&["streaming".to_owned()], rest].concat()),
-        "fs" | "dfs" => files::run(rest),
+        "fs" | "dfs" => fs::run(rest),
         other => Err(format!("hadoop {other} is not known here\n{USAGE}")),
     }
 }
@@ -50,7 +50,7 @@ pub fn run(words: &[String]) -> Outcome {
 const PATHS_MAX: usize = 10_000;
 
 /// Splits a list at commas outside braces.
-fn cut(list: &str) -> Vec<&str> {
+fn split_commas(list: &str) -> Vec<&str> {
     let mut depth = 0;
     let parts = list.split(|sign| {
         depth += i32::from(sign == '{') - i32::from(sign == '}');
@@ -60,9 +60,9 @@ fn cut(list: &str) -> Vec<&str> {
 }
 
 /// Splits a comma-separated list of paths and expands braces such as `x{1,2}`.
-fn paths(list: &str) -> Result<Vec<String>, String> {
+fn expand_paths(list: &str) -> Result<Vec<String>, String> {
     let mut all = Vec::new();
-    let mut open: Vec<String> = cut(list).into_iter().rev().map(str::to_owned).collect();
+    let mut open: Vec<String> = split_commas(list).into_iter().rev().map(str::to_owned).collect();
     while let Some(path) = open.pop() {
         let Some(begin) = path.find('{') else {
             all.push(path);
@@ -76,7 +76,7 @@ fn paths(list: &str) -> Result<Vec<String>, String> {
         });
         let end = end.ok_or_else(|| format!("{list}: there is no }} for its {{"))?;
         let one = |word: &str| format!("{before}{word}{}", &rest[end + 1..]);
-        open.extend(cut(&rest[..end]).into_iter().rev().map(one));
+        open.extend(split_commas(&rest[..end]).into_iter().rev().map(one));
         if all.len() + open.len() > PATHS_MAX {
             return Err(format!("{list} stands for more than {PATHS_MAX} paths"));
         }
@@ -85,14 +85,14 @@ fn paths(list: &str) -> Result<Vec<String>, String> {
 }
 
 /// Returns the local directory that backs `hdfs://`.
-fn root() -> PathBuf {
+fn hdfs_root() -> PathBuf {
     let home = || PathBuf::from(std::env::var_os("HOME").unwrap_or_else(|| "/".into()));
     let given = std::env::var_os("SYNOD_HDFS").map(PathBuf::from);
     given.unwrap_or_else(|| home().join(".local/share/synod/hdfs"))
 }
 
 /// Converts a Hadoop path or URI to a local path or `s3://` URI.
-fn local(path: &str) -> Result<String, String> {
+fn resolve_path(path: &str) -> Result<String, String> {
     let Some((scheme, rest)) = path.split_once(':').filter(|(scheme, rest)| {
         rest.starts_with('/') && scheme.chars().all(|c| c.is_ascii_alphanumeric())
     }) else {
@@ -109,7 +109,7 @@ fn local(path: &str) -> Result<String, String> {
             Err(format!("{path}: .. is not taken here"))
         }
         "hdfs" => {
-            let path = root().join(inner.trim_start_matches('/'));
+            let path = hdfs_root().join(inner.trim_start_matches('/'));
             path.to_str().map(str::to_owned).ok_or_else(|| "SYNOD_HDFS is not UTF-8".into())
         }
         "s3" | "s3a" | "s3n" => Ok(format!("s3:{rest}")),
@@ -125,7 +125,7 @@ mod tests {
 
     #[test]
     fn paths_as_hadoop_has_them() {
-        let root = root().display().to_string();
+        let root = hdfs_root().display().to_string();
         let cases = [
             ("a/b*", "a/b*".to_owned()),
             ("file:///x/y", "/x/y".into()),
@@ -136,20 +136,20 @@ mod tests {
             ("s3a://bucket/x", "s3://bucket/x".into()),
         ];
         for (path, wanted) in cases {
-            assert_eq!(local(path), Ok(wanted), "{path}");
+            assert_eq!(resolve_path(path), Ok(wanted), "{path}");
         }
         assert_eq!(
-            paths("a{b{1,2},c}d,e"),
+            expand_paths("a{b{1,2},c}d,e"),
             Ok(["ab1d", "ab2d", "acd", "e"].map(String::from).into())
         );
-        assert!(local("gs://bucket/x").is_err() && local("hdfs:///a/../../x").is_err());
+        assert!(resolve_path("gs://bucket/x").is_err() && resolve_path("hdfs:///a/../../x").is_err());
     }
 
     #[test]
     fn a_link_with_its_name_takes_its_words() {
-        let words = |all: &[&str]| called_as(all.iter().map(OsString::from));
-        assert_eq!(words(&["/opt/hadoop", "version"]), ["/opt/hadoop", "hadoop", "version"]);
-        assert_eq!(words(&["hdfs", "dfs"]), ["hdfs", "hadoop", "dfs"]);
-        assert_eq!(words(&["synod", "status"]), ["synod", "status"]);
+        let args = |all: &[&str]| expand_alias(all.iter().map(OsString::from));
+        assert_eq!(args(&["/opt/hadoop", "version"]), ["/opt/hadoop", "hadoop", "version"]);
+        assert_eq!(args(&["hdfs", "dfs"]), ["hdfs", "hadoop", "dfs"]);
+        assert_eq!(args(&["synod", "status"]), ["synod", "status"]);
     }
 }

@@ -1,28 +1,28 @@
 //! `synod deploy`: creates or updates a long-running service.
 
-use super::follow::views;
-use super::reach::measure;
-use super::size::{self, By, Count, sized};
-use super::what::{Resources, variable};
-use super::{file, show, volumes, within};
+use super::logs::watch_views;
+use super::jobspec_blocks::scaling_metric;
+use super::scaling::{self, ScalingTargets, InstanceCount, apply_scaling};
+use super::spec_args::{ResourceArgs, parse_variable};
+use super::{jobspec, show, volumes, with_timeout};
 use crate::Outcome;
-use crate::client::{Connect, routes};
+use crate::client::{ConnectArgs, routes};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_agent::{line, note};
-use synod_jobs::{Failed, Job, JobRecord, Jobs, Known, Port, Resolved, TaskState, View, now_ms};
+use synod_jobs::{RolloutFailure, Job, JobRecord, JobClient, Stored, Port, PinnedImage, TaskState, JobSnapshot, now_ms};
 
 /// Default CPU request. It is small because most servers are idle most of the time.
-const CORES_MILLI: u64 = 100;
-const MEMORY: u64 = 256 << 20;
+const DEFAULT_CORES_MILLI: u64 = 100;
+const DEFAULT_MEMORY: u64 = 256 << 20;
 const MEMORY_MIN: u64 = 1 << 20;
 /// Polling interval for time-based conditions.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Delay before reporting why an instance is not healthy yet.
-const QUIET: Duration = Duration::from_secs(5);
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// Arguments of `synod deploy`.
 #[derive(Args)]
@@ -33,14 +33,14 @@ pub struct DeployArgs {
     name: String,
     /// How many instances it has, or between how many by its load: 5, or 2..10 [default: 1, or as many
     /// as it has]
-    #[arg(long, value_parser = size::count, value_name = "INSTANCES")]
-    count: Option<Count>,
+    #[arg(long, value_parser = scaling::parse_count, value_name = "INSTANCES")]
+    count: Option<InstanceCount>,
     /// With --count MIN..MAX: open requests that an instance is to have [default: 20]
     #[arg(long, value_name = "NUMBER")]
     requests: Option<u32>,
     /// With --count MIN..MAX: 95 of 100 answers are to begin within this time, such as 200ms; 0s: the size
     /// does not follow the latency
-    #[arg(long, value_parser = size::latency, value_name = "DURATION")]
+    #[arg(long, value_parser = scaling::parse_latency, value_name = "DURATION")]
     latency: Option<u32>,
     /// With --count MIN..MAX: a query in PromQL for one number that the size is to follow, too
     #[arg(long, value_name = "PROMQL", requires = "target")]
@@ -63,13 +63,13 @@ pub struct DeployArgs {
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     #[command(flatten)]
-    resources: Resources,
+    resources: ResourceArgs,
     /// A variable of its environment
-    #[arg(long, value_parser = variable, value_name = "NAME=VALUE")]
+    #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE")]
     env: Vec<(String, String)>,
     /// A variable of its environment whose value is in a file of the cluster (`synod file set`): no record of
     /// the job has it
-    #[arg(long, value_parser = variable, value_name = "NAME=FILE")]
+    #[arg(long, value_parser = parse_variable, value_name = "NAME=FILE")]
     env_from: Vec<(String, String)>,
     /// A variable that it is to have no more
     #[arg(long, value_name = "NAME")]
@@ -81,14 +81,14 @@ pub struct DeployArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
     /// The program and its arguments: all that follows. It listens on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
     command: Vec<String>,
 }
 
 /// Overrides the help of options shared with `synod job run`: services have lower defaults.
-pub fn of_service(argument: clap::Arg) -> clap::Arg {
+pub fn service_help(argument: clap::Arg) -> clap::Arg {
     match argument.get_id().as_str() {
         "cores" => argument.help("Cores that each instance needs, such as 0.5 [default: 0.1]"),
         "memory" => argument
@@ -108,77 +108,77 @@ pub fn run(args: DeployArgs) -> Outcome {
 
 impl DeployArgs {
     async fn run(mut self) -> Outcome {
-        let file = is_file(&self.name).then(|| file::read(Path::new(&self.name), true));
+        let file = is_file(&self.name).then(|| jobspec::read(Path::new(&self.name), true));
         let file = file.transpose()?.map(|file| {
             self.name.clone_from(&file.job.name);
             self.hosts.extend(file.hosts);
             file.job
         });
         let client = synod_agent::access::connect(&self.connect.endpoints).await?;
-        let jobs = Jobs::new(client.clone());
-        let change = |was: Option<&Job>| self.job(file.as_ref(), was);
-        let view = within(&self.connect, jobs.view()).await?;
-        let was = view.jobs.get(&self.name).map(|known| &known.record.job);
-        let job = change(was.filter(|job| job.stays))?;
+        let jobs = JobClient::new(client.clone());
+        let change = |current: Option<&Job>| self.job(file.as_ref(), current);
+        let view = with_timeout(&self.connect, jobs.view()).await?;
+        let current = view.jobs.get(&self.name).map(|known| &known.record.job);
+        let job = change(current.filter(|job| job.stays))?;
         if !self.anyway
-            && let Some(why) = view.why_not(&job).filter(|why| !why.ever)
+            && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
         {
-            return Err(show::too_large(&job, &why));
+            return Err(show::unplaceable_message(&job, &reason));
         }
         volumes::warn(&self.connect, &jobs, &job).await;
-        for word in self.swallowed() {
+        for arg in self.misplaced_options() {
             note(&format!(
-                "{word} belongs to the program, as all that follows --command: if it is meant for the service, \
+                "{arg} belongs to the program, as all that follows --command: if it is meant for the service, \
                  put it before"
             ));
         }
         for host in &self.hosts {
-            routes::take(&client, host, &self.name).await?;
+            routes::claim_route(&client, host, &self.name).await?;
         }
-        let version = within(&self.connect, jobs.deploy(&self.name, false, change)).await?;
+        let version = with_timeout(&self.connect, jobs.deploy(&self.name, false, change)).await?;
         match self.detach {
-            true => told(&self.connect, &self.name, version, &[]),
-            false => until_well(&self.connect, &jobs, &self.name, version).await?,
+            true => print_deployed(&self.connect, &self.name, version, &[]),
+            false => wait_healthy(&self.connect, &jobs, &self.name, version).await?,
         }
         Ok(())
     }
 
     /// Returns the program's arguments that match an option of `synod deploy`.
-    fn swallowed(&self) -> Vec<&String> {
+    fn misplaced_options(&self) -> Vec<&String> {
         let own = DeployArgs::augment_args(clap::Command::new("deploy"));
         let own: Vec<String> = own
             .get_arguments()
             .filter_map(|argument| Some(format!("--{}", argument.get_long()?)))
             .collect();
-        let is_own = |word: &&String| own.iter().any(|own| word.split('=').next() == Some(own));
+        let is_own = |arg: &&String| own.iter().any(|own| arg.split('=').next() == Some(own));
         self.command.iter().skip(1).filter(is_own).collect()
     }
 
     /// Builds the job by applying the flags to the job file, or else to the current job.
-    fn job(&self, file: Option<&Job>, was: Option<&Job>) -> Outcome<Job> {
+    fn job(&self, file: Option<&Job>, current: Option<&Job>) -> Outcome<Job> {
         let begun = match file {
             // Keep the count that the autoscaler chose.
             Some(file) if file.scaling.is_some() => {
-                Job { count: was.map_or(file.count, |was| was.count), ..file.clone() }
+                Job { count: current.map_or(file.count, |current| current.count), ..file.clone() }
             }
             Some(file) => file.clone(),
-            None => was.cloned().unwrap_or_else(|| usual(&self.name)),
+            None => current.cloned().unwrap_or_else(|| default_service(&self.name)),
         };
-        let mut job = self.resources.change(begun);
+        let mut job = self.resources.apply(begun);
         if job.more.ports.is_empty() {
             job.more.ports.push(Port { name: "http".into(), number: None });
         }
-        let measure = measure(self.query.clone(), self.target)?;
-        job = sized(
+        let measure = scaling_metric(self.query.clone(), self.target)?;
+        job = apply_scaling(
             job,
             self.count,
-            By { requests: self.requests, latency_ms: self.latency, measure },
+            ScalingTargets { requests: self.requests, latency_ms: self.latency, measure },
         )?;
         job.once = self.once.unwrap_or(job.once);
         job.check_path = self.check_path.clone().or(job.check_path);
         // A variable may be in `env` or `env_from`, but not both.
-        let said = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
-        for name in said.chain(&self.unset) {
+        let given = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
+        for name in given.chain(&self.unset) {
             job.env.remove(name);
             job.env_from.remove(name);
         }
@@ -192,11 +192,11 @@ impl DeployArgs {
                 // The previous command was a host program, which is not in the image.
                 job.command.clear();
             }
-            job.image = Some(Resolved { name: name.clone(), digest: None });
+            job.image = Some(PinnedImage { name: name.clone(), digest: None });
         }
         if !self.command.is_empty() {
             let in_image = job.image.is_some();
-            job.command = if in_image { self.command.clone() } else { from_here(&self.command)? };
+            job.command = if in_image { self.command.clone() } else { absolute_command(&self.command)? };
         }
         match job.command.is_empty() && job.image.is_none() {
             true => Err(format!(
@@ -210,8 +210,8 @@ impl DeployArgs {
 }
 
 /// Returns a service with default settings.
-pub(super) fn usual(name: &str) -> Job {
-    let (cores_milli, memory) = (CORES_MILLI, MEMORY);
+pub(super) fn default_service(name: &str) -> Job {
+    let (cores_milli, memory) = (DEFAULT_CORES_MILLI, DEFAULT_MEMORY);
     Job { name: name.into(), cores_milli, memory, stays: true, ..Job::default() }
 }
 
@@ -221,47 +221,47 @@ fn is_file(name: &str) -> bool {
 }
 
 /// Runs `synod job scale`, which sets the instance count.
-pub(super) async fn scale(connect: &Connect, jobs: &Jobs, name: &str, count: Count) -> Outcome {
-    if count == Count::Fixed(0) {
+pub(super) async fn scale(connect: &ConnectArgs, jobs: &JobClient, name: &str, count: InstanceCount) -> Outcome {
+    if count == InstanceCount::Fixed(0) {
         return Err(format!(
             "`synod job stop {name}` ends it; `synod deploy {name}` begins it again"
         ));
     }
-    let change = |was: Option<&Job>| sized(service(name, was)?, Some(count), By::default());
-    let version = within(connect, jobs.deploy(name, false, change)).await?;
-    until_well(connect, jobs, name, version).await
+    let change = |current: Option<&Job>| apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default());
+    let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
+    wait_healthy(connect, jobs, name, version).await
 }
 
 /// Runs `synod job restart`: a rolling restart for a service, or a rerun for a batch job.
-pub(super) async fn restart(connect: &Connect, jobs: &Jobs, name: &str) -> Outcome {
-    let Some(version) = within(connect, jobs.restart(name)).await? else {
-        show::submitted(connect, name);
+pub(super) async fn restart(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+    let Some(version) = with_timeout(connect, jobs.restart(name)).await? else {
+        show::print_submitted(connect, name);
         return Ok(());
     };
-    until_well(connect, jobs, name, version).await
+    wait_healthy(connect, jobs, name, version).await
 }
 
 /// Runs `synod job revert`, which redeploys an earlier version at the current count.
 pub(super) async fn revert(
-    connect: &Connect,
-    jobs: &Jobs,
+    connect: &ConnectArgs,
+    jobs: &JobClient,
     name: &str,
     wanted: Option<u64>,
 ) -> Outcome {
-    let version = within(connect, jobs.revert(name, wanted)).await?;
-    until_well(connect, jobs, name, version).await
+    let version = with_timeout(connect, jobs.revert(name, wanted)).await?;
+    wait_healthy(connect, jobs, name, version).await
 }
 
-pub(super) fn no_service(name: &str) -> String {
+pub(super) fn not_a_service(name: &str) -> String {
     format!("there is no service {name:?}: `synod deploy` makes one")
 }
 
-fn service(name: &str, was: Option<&Job>) -> Outcome<Job> {
-    was.cloned().ok_or_else(|| no_service(name))
+fn require_service(name: &str, current: Option<&Job>) -> Outcome<Job> {
+    current.cloned().ok_or_else(|| not_a_service(name))
 }
 
 /// Makes a relative program path absolute, because an instance starts in an empty directory.
-fn from_here(command: &[String]) -> Outcome<Vec<String>> {
+fn absolute_command(command: &[String]) -> Outcome<Vec<String>> {
     let mut command = command.to_vec();
     if let Some(program) = command.first_mut().filter(|program| program.contains('/')) {
         let whole: PathBuf = std::path::absolute(Path::new(program))
@@ -273,8 +273,8 @@ fn from_here(command: &[String]) -> Outcome<Vec<String>> {
     Ok(command)
 }
 
-fn told(connect: &Connect, name: &str, version: u64, nodes: &[String]) {
-    match (connect.json(), nodes.len()) {
+fn print_deployed(connect: &ConnectArgs, name: &str, version: u64, nodes: &[String]) {
+    match (connect.is_json(), nodes.len()) {
         (true, _) => println!("{}", json!({ "job": name, "version": version, "nodes": nodes })),
         (false, 0) => println!("{name}"),
         (false, 1) => line!("{name}: 1 instance is well, at {}", nodes[0]),
@@ -285,14 +285,14 @@ fn told(connect: &Connect, name: &str, version: u64, nodes: &[String]) {
 }
 
 /// Waits until all instances run `version` and are healthy. Fails if the rollout does.
-pub(super) async fn until_well(
-    connect: &Connect,
-    jobs: &Jobs,
+pub(super) async fn wait_healthy(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
     name: &str,
     version: u64,
 ) -> Outcome {
-    let mut views = views(connect, jobs).await?;
-    let mut progress = Progress { begun: Instant::now(), said: BTreeSet::new(), well: 0 };
+    let mut views = watch_views(connect, jobs).await?;
+    let mut progress = RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
     loop {
         let view = views.borrow_and_update().clone();
         let known = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
@@ -303,7 +303,7 @@ pub(super) async fn until_well(
         }
         if let Some(failed) = rollout.failed.as_ref().filter(|failed| failed.version == version) {
             let next = format!("what ran before goes on (version {})", rollout.version);
-            return Err(in_words(name, failed, &next));
+            return Err(format_failure(name, failed, &next));
         }
         if rollout.version != version {
             return Err(format!(
@@ -311,8 +311,8 @@ pub(super) async fn until_well(
                 rollout.version
             ));
         }
-        if !rollout.open && view.well(record) == record.job.count as usize {
-            told(connect, name, version, &nodes(&view, record));
+        if !rollout.open && view.healthy_count(record) == record.job.count as usize {
+            print_deployed(connect, name, version, &instance_nodes(&view, record));
             return Ok(());
         }
         // If there is a previous version, the scheduler decides whether to roll back.
@@ -320,27 +320,27 @@ pub(super) async fn until_well(
             && let Some(failed) = view.failure(record, now_ms())
         {
             let next = format!("it is tried again until you stop it: `synod job stop {name}`");
-            return Err(in_words(name, &failed, &next));
+            return Err(format_failure(name, &failed, &next));
         }
-        progress.tell(&view, known);
+        progress.report(&view, known);
         tokio::select! {
             _ = views.changed() => {}
-            () = tokio::time::sleep(LOOK_EVERY) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
-fn in_words(name: &str, failed: &Failed, next: &str) -> String {
-    let Failed { version, stderr, .. } = failed;
-    let mut words = format!("version {version} of {name} is not well: {}\n", failed.words(name));
+fn format_failure(name: &str, failed: &RolloutFailure, next: &str) -> String {
+    let RolloutFailure { version, stderr, .. } = failed;
+    let mut message = format!("version {version} of {name} is not well: {}\n", failed.describe(name));
     if !stderr.is_empty() {
-        words += &format!("  its last words:\n{}\n", show::printable_lines(stderr, "    "));
+        message += &format!("  its last words:\n{}\n", show::printable_lines(stderr, "    "));
     }
-    words + next
+    message + next
 }
 
 /// Returns the nodes that run a service's instances.
-fn nodes(view: &View, record: &JobRecord) -> Vec<String> {
+fn instance_nodes(view: &JobSnapshot, record: &JobRecord) -> Vec<String> {
     let node = |number| match &view.task(&record.job.name, number)?.state {
         TaskState::Running { node, .. } => Some(node.clone()),
         _ => None,
@@ -349,43 +349,43 @@ fn nodes(view: &View, record: &JobRecord) -> Vec<String> {
 }
 
 /// The rollout progress reported so far.
-struct Progress {
-    begun: Instant,
-    said: BTreeSet<String>,
-    well: usize,
+struct RolloutProgress {
+    started: Instant,
+    reported: BTreeSet<String>,
+    healthy: usize,
 }
 
-impl Progress {
+impl RolloutProgress {
     /// Reports how many instances are healthy and what blocks the rest, without repeats.
-    fn tell(&mut self, view: &View, known: &Known<JobRecord>) {
+    fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
         let (record, name) = (&known.record, &known.record.job.name);
-        let well = view.well(record);
-        if std::mem::replace(&mut self.well, well) != well && well > 0 {
-            note(&format!("{well} of {} instances are well", record.job.count));
-            self.begun = Instant::now();
+        let healthy = view.healthy_count(record);
+        if std::mem::replace(&mut self.healthy, healthy) != healthy && healthy > 0 {
+            note(&format!("{healthy} of {} instances are well", record.job.count));
+            self.started = Instant::now();
         }
-        if self.begun.elapsed() < QUIET {
+        if self.started.elapsed() < REPORT_DELAY {
             return;
         }
-        let mut words = Vec::new();
-        if let Some(why) = view.why(known).or_else(|| view.why_not_moved(name, now_ms())) {
-            words.push(format!("{name} waits\n{}", show::indented(&why.to_string(), "  ")));
+        let mut message = Vec::new();
+        if let Some(reason) = view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms())) {
+            message.push(format!("{name} waits\n{}", show::indented(&reason.to_string(), "  ")));
         }
         for number in 0..=record.job.count {
             if let Some(task) = view.task(name, number).filter(|task| !task.unwell.is_empty()) {
-                words.push(format!("{name}/{number} is not well yet: {}", task.unwell));
+                message.push(format!("{name}/{number} is not well yet: {}", task.unwell));
             }
         }
-        if well == record.job.count as usize && record.rollout.before.is_none() {
-            words.push(format!(
+        if healthy == record.job.count as usize && record.rollout.before.is_none() {
+            message.push(format!(
                 "all instances of {name} are well, and the node that places jobs does not say so: it may be \
                  of an older release"
             ));
         }
-        for words in words {
-            if !self.said.contains(&words) {
-                note(&words);
-                self.said.insert(words);
+        for message in message {
+            if !self.reported.contains(&message) {
+                note(&message);
+                self.reported.insert(message);
             }
         }
     }
@@ -397,14 +397,14 @@ mod tests {
 
     #[test]
     fn a_program_is_found_from_an_empty_folder() {
-        let words = |all: &[&str]| all.iter().map(|word| (*word).to_owned()).collect::<Vec<_>>();
+        let message = |all: &[&str]| all.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
         let here = std::env::current_dir().expect("a folder").display().to_string();
         assert_eq!(
-            from_here(&words(&["./web", "./a"])),
+            absolute_command(&message(&["./web", "./a"])),
             Ok(vec![format!("{here}/web"), "./a".into()])
         );
-        for plain in [words(&["sh", "-c", "x/y"]), words(&["/srv/web"]), Vec::new()] {
-            assert_eq!(from_here(&plain), Ok(plain.clone()));
+        for plain in [message(&["sh", "-c", "x/y"]), message(&["/srv/web"]), Vec::new()] {
+            assert_eq!(absolute_command(&plain), Ok(plain.clone()));
         }
     }
 }

@@ -1,30 +1,30 @@
 //! `synod job hold`: reserves a node's resources, without a job, while a local command runs.
 
-use super::what::Resources;
-use super::{show, within};
+use super::spec_args::ResourceArgs;
+use super::{show, with_timeout};
 use crate::Outcome;
-use crate::client::{Connect, locks, table};
+use crate::client::{ConnectArgs, locks, table};
 use clap::Args;
 use std::time::Duration;
-use synod_agent::hold::{Holding, run_held};
-use synod_agent::signals::{Signals, while_waiting};
+use synod_agent::guarded::{HeldResource, run_held};
+use synod_agent::signals::{Signals, interrupted_message};
 use synod_agent::{note, terminal};
 use synod_client::{
     Client, GpuNeeds, Grant, NodeConstraint, ResourceGrant, ResourceNeeds, ResourceOptions,
     Session, SessionOptions,
 };
-use synod_jobs::{Job, Jobs, now_ms};
+use synod_jobs::{Job, JobClient, now_ms};
 
 /// Delay before explaining why the request is waiting.
-const TELL_AFTER: Duration = Duration::from_secs(1);
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 
 /// Arguments of `synod job hold`.
 #[derive(Args)]
 pub(super) struct HoldArgs {
     #[command(flatten)]
-    resources: Resources,
+    resources: ResourceArgs,
     /// Give up after so long [default: wait until there is room]
-    #[arg(long, value_parser = super::seconds, value_name = "DURATION")]
+    #[arg(long, value_parser = super::parse_seconds, value_name = "DURATION")]
     wait: Option<u64>,
     /// Ask for it though no node has so much at all: one that does may come
     #[arg(long)]
@@ -44,7 +44,7 @@ pub(super) struct HoldArgs {
 }
 
 /// Converts a job's resources to the API's type.
-fn needs(job: &Job) -> ResourceNeeds {
+fn resource_needs(job: &Job) -> ResourceNeeds {
     let more = &job.more;
     let gpus = more.gpus.as_ref().map(|gpus| GpuNeeds {
         count: gpus.count,
@@ -52,7 +52,7 @@ fn needs(job: &Job) -> ResourceNeeds {
         model: gpus.model.clone(),
         memory: gpus.memory,
     });
-    let constraint = |like: &synod_jobs::Like| NodeConstraint {
+    let constraint = |like: &synod_jobs::JobConstraint| NodeConstraint {
         attribute: like.attribute.clone(),
         value: like.value.clone(),
         unlike: !like.is,
@@ -89,42 +89,42 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
 }
 
 impl HoldArgs {
-    pub async fn run(self, connect: &Connect, client: Client) -> Outcome {
+    pub async fn run(self, connect: &ConnectArgs, client: Client) -> Outcome {
         let job = self.resources.job();
-        let owner = self.owner.unwrap_or_else(locks::own_name);
-        let jobs = Jobs::new(client.clone());
+        let owner = self.owner.unwrap_or_else(locks::default_owner);
+        let jobs = JobClient::new(client.clone());
         // The user may be allowed to acquire resources but not to view jobs.
         if !self.anyway
-            && let Ok(view) = within(connect, jobs.view()).await
-            && let Some(why) = view.why_not(&job).filter(|why| !why.ever)
+            && let Ok(view) = with_timeout(connect, jobs.view()).await
+            && let Some(why) = view.explain_unplaceable(&job).filter(|why| !why.fits_empty)
         {
             return Err(format!(
                 "no node has {}\n{}\nnothing was asked for; --anyway waits for a node that has",
-                job.needs(),
+                job.resources(),
                 show::indented(&why.to_string(), "  ")
             ));
         }
         let mut signals = Signals::listen()?;
         let options =
             SessionOptions { ttl: Duration::from_secs(self.ttl), ..SessionOptions::named(&owner) };
-        let session = locks::bounded(connect, client.open_session(options)).await?;
+        let session = locks::with_timeout(connect, client.open_session(options)).await?;
         let options = ResourceOptions {
-            needs: needs(&job),
+            needs: resource_needs(&job),
             wait: self.wait.map(Duration::from_secs),
             queue: job.queue.clone(),
             priority: Some(job.priority.into()),
             owner,
         };
-        let taken = tokio::select! {
+        let acquired = tokio::select! {
             grant = session.acquire_resources(options) => grant.map_err(|e| e.to_string()),
-            () = tell_why(&jobs, &job) => Err("nobody says why it waits".into()),
-            signal = signals.end() => Err(while_waiting(signal)),
+            () = report_shortage(&jobs, &job) => Err("nobody says why it waits".into()),
+            signal = signals.termination() => Err(interrupted_message(signal)),
         };
-        let grant = match taken {
+        let grant = match acquired {
             Ok(grant) => grant,
             Err(why) => {
                 // If this fails, the session expires after its TTL.
-                let _ = tokio::time::timeout(locks::CLOSE_WITHIN, session.close()).await;
+                let _ = tokio::time::timeout(locks::CLOSE_TIMEOUT, session.close()).await;
                 return Err(why);
             }
         };
@@ -133,11 +133,11 @@ impl HoldArgs {
 }
 
 /// Reports once which resources are missing. Never returns.
-async fn tell_why(jobs: &Jobs, job: &Job) {
-    tokio::time::sleep(TELL_AFTER).await;
+async fn report_shortage(jobs: &JobClient, job: &Job) {
+    tokio::time::sleep(REPORT_DELAY).await;
     // Keep waiting even without permission to view jobs.
     if let Ok(view) = jobs.view().await
-        && let Some(why) = view.why_not(job)
+        && let Some(why) = view.explain_unplaceable(job)
     {
         note(&format!("waiting for room\n{}", show::indented(&why.to_string(), "  ")));
     }
@@ -152,22 +152,22 @@ async fn hold(
     signals: &mut Signals,
 ) -> Outcome {
     let environment = environment(&session, job, &grant);
-    let words = environment.iter().filter(|(name, _)| *name != "SYNOD_SESSION");
-    let says = words.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
-    let holding = Holding { environment, says };
+    let variables = environment.iter().filter(|(name, _)| *name != "SYNOD_SESSION");
+    let message = variables.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
+    let holding = HeldResource { environment, message };
     let doubt = async {
         tokio::select! {
-            why = locks::in_doubt(&session, "have the resources") => why,
+            why = locks::wait_for_jeopardy(&session, "have the resources") => why,
             () = grant.lost() => "they were taken from it, others may have them".to_owned(),
         }
     };
     let ended = run_held(command, &holding, Some(&session), signals, doubt).await;
-    if locks::is_certain(&session) {
+    if locks::is_session_safe(&session) {
         let back = async {
             grant.release().await?;
             session.close().await
         };
-        match tokio::time::timeout(locks::CLOSE_WITHIN, back).await {
+        match tokio::time::timeout(locks::CLOSE_TIMEOUT, back).await {
             Ok(Ok(())) => {}
             Ok(Err(e)) => note(&format!("giving the resources back: {e}")),
             Err(_) => note("the resources could not be given back: they end with their session"),
@@ -180,10 +180,10 @@ async fn hold(
 }
 
 /// Prints all grants and pending requests.
-pub(super) async fn list(connect: &Connect, client: &Client) -> Outcome {
-    let all = locks::bounded::<Vec<ResourceGrant>>(connect, client.grants()).await?;
+pub(super) async fn list(connect: &ConnectArgs, client: &Client) -> Outcome {
+    let all = locks::with_timeout::<Vec<ResourceGrant>>(connect, client.grants()).await?;
     let ports = |grant: &ResourceGrant| grant.ports.iter().map(u32::to_string).collect::<Vec<_>>();
-    if connect.json() {
+    if connect.is_json() {
         for grant in &all {
             let gpu = |gpu: &synod_client::GpuShare| serde_json::json!({ "id": gpu.id, "milli": gpu.share_milli });
             println!(

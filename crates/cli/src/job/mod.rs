@@ -2,30 +2,30 @@
 
 mod deploy;
 mod drain;
-mod file;
-mod follow;
+mod jobspec;
+mod logs;
 mod hold;
-mod near;
+mod locality;
 mod nodes;
 pub(crate) mod output;
-mod reach;
+mod jobspec_blocks;
 mod show;
-mod size;
-mod trial;
+mod scaling;
+mod placement_bench;
 mod volumes;
-mod what;
+mod spec_args;
 
 use crate::Outcome;
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
-pub use deploy::{DeployArgs, of_service, run as run_deploy};
+pub use deploy::{DeployArgs, service_help, run as run_deploy};
 use std::path::PathBuf;
 use std::time::Duration;
 use synod_agent::{note, terminal};
-pub(crate) use synod_jobs::units::bytes;
-use synod_jobs::{Job, Jobs, QueueShare, Refused, keeper};
-use what::What;
-pub(crate) use what::seconds;
+pub(crate) use synod_jobs::model::units::parse_bytes;
+use synod_jobs::{Job, JobClient, QueueShare, JobError, agent::shim};
+use spec_args::JobSpecArgs;
+pub(crate) use spec_args::parse_seconds;
 
 /// Arguments of `synod job`.
 #[derive(Args)]
@@ -33,7 +33,7 @@ pub struct JobArgs {
     #[command(subcommand)]
     command: JobCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -41,7 +41,7 @@ enum JobCommand {
     /// Run a job and show what it writes, until it has ended
     Run {
         #[command(flatten)]
-        what: Box<What>,
+        what: Box<JobSpecArgs>,
         /// Do not wait for its end
         #[arg(long)]
         detach: bool,
@@ -50,7 +50,7 @@ enum JobCommand {
         anyway: bool,
     },
     /// Where a job would run, and what it would have to wait for; nothing is started
-    Plan(Box<What>),
+    Plan(Box<JobSpecArgs>),
     /// How a job is, each of its tasks, and why it waits
     Status {
         /// The job's name
@@ -83,8 +83,8 @@ enum JobCommand {
         /// The service's name (`synod deploy`)
         job: String,
         /// How many, or between how many by its load: 5, or 2..10
-        #[arg(value_parser = size::count)]
-        count: size::Count,
+        #[arg(value_parser = scaling::parse_count)]
+        count: scaling::InstanceCount,
     },
     /// Have a service run an earlier version again, as a new one, and wait until it is well
     Revert {
@@ -125,14 +125,14 @@ enum JobCommand {
         #[arg(long, requires = "name", value_name = "NUMBER")]
         weight: Option<u32>,
         /// So much of the cluster is its own when it wants it, such as 20% [default: 0%]
-        #[arg(long, requires = "name", value_parser = what::percent, value_name = "PERCENT")]
+        #[arg(long, requires = "name", value_parser = spec_args::parse_percent, value_name = "PERCENT")]
         min: Option<u32>,
         /// It never has more, such as 50% [default: 100%]
-        #[arg(long, requires = "name", value_parser = what::percent, value_name = "PERCENT")]
+        #[arg(long, requires = "name", value_parser = spec_args::parse_percent, value_name = "PERCENT")]
         max: Option<u32>,
     },
     /// Place a generated load in this process: how fast that is, and how full the cluster gets
-    Trial(trial::TrialArgs),
+    Trial(placement_bench::TrialArgs),
     /// Keeps a task of this node
     #[command(hide = true)]
     Keep,
@@ -156,7 +156,7 @@ enum JobCommand {
 impl JobArgs {
     /// Returns whether the command supervises a task or holds resources, and so must survive a
     /// closed stdout.
-    pub fn keeps(&self) -> bool {
+    pub fn holds_resource(&self) -> bool {
         matches!(self.command, JobCommand::Keep | JobCommand::Hold(_))
     }
 }
@@ -164,14 +164,14 @@ impl JobArgs {
 /// Runs `synod job`.
 pub fn run(args: JobArgs) -> Outcome {
     let failed = match &args.command {
-        JobCommand::Enter { entrances, command } => Some(keeper::enter(entrances, command)),
+        JobCommand::Enter { entrances, command } => Some(shim::exec_task(entrances, command)),
         JobCommand::Contain { image, bundle, command } => {
-            Some(synod_containers::contain(image, bundle, command))
+            Some(synod_containers::exec_in_rootfs(image, bundle, command))
         }
         _ => None,
     };
-    if let Some((code, why)) = failed {
-        note(&why);
+    if let Some((code, reason)) = failed {
+        note(&reason);
         std::process::exit(code);
     }
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -185,44 +185,44 @@ impl JobArgs {
     async fn run(self) -> Outcome {
         if let JobCommand::Keep = self.command {
             let start = ["job".to_owned(), "enter".to_owned()];
-            return keeper::keep(&start).await;
+            return shim::run_shim(&start).await;
         }
         let connect = self.connect;
         if let JobCommand::Trial(trial) = &self.command {
             trial.run(&connect);
             return Ok(());
         }
-        let jobs = Jobs::new(synod_agent::access::connect(&connect.endpoints).await?);
+        let jobs = JobClient::new(synod_agent::access::connect(&connect.endpoints).await?);
         match self.command {
-            JobCommand::Run { what, detach, anyway } => {
-                let job = submit(&connect, &jobs, *what, anyway).await?;
+            JobCommand::Run { what: spec, detach, anyway: force } => {
+                let job = submit(&connect, &jobs, *spec, force).await?;
                 if detach {
-                    show::submitted(&connect, &job.name);
+                    show::print_submitted(&connect, &job.name);
                     return Ok(());
                 }
-                match follow::to_the_end(&connect, &jobs, &job.name).await? {
+                match logs::follow_until_done(&connect, &jobs, &job.name).await? {
                     0 => Ok(()),
                     code => terminal::exit(code),
                 }
             }
-            JobCommand::Plan(what) => {
-                let view = within(&connect, jobs.view()).await?;
-                show::plan(&connect, &view, &near::found(what.job(&view)?).await);
+            JobCommand::Plan(spec) => {
+                let view = with_timeout(&connect, jobs.view()).await?;
+                show::print_plan(&connect, &view, &locality::add_hints(spec.job(&view)?).await);
                 Ok(())
             }
             JobCommand::Status { job } => {
-                show::job(&connect, &within(&connect, jobs.view()).await?, &job)
+                show::print_job(&connect, &with_timeout(&connect, jobs.view()).await?, &job)
             }
             JobCommand::Logs { job, task, stderr, earlier: true, .. } => {
-                let view = within(&connect, jobs.view()).await?;
-                follow::earlier(&connect, &view, &job, (task, stderr)).await
+                let view = with_timeout(&connect, jobs.view()).await?;
+                logs::print_earlier_runs(&connect, &view, &job, (task, stderr)).await
             }
             JobCommand::Logs { job, task, stderr, follow, .. } => {
-                follow::logs(&connect, &jobs, &job, (task, stderr), follow).await
+                logs::print_logs(&connect, &jobs, &job, (task, stderr), follow).await
             }
             JobCommand::Stop { job } => {
-                within(&connect, jobs.stop(&job)).await?;
-                follow::until_ended(&connect, &jobs, &job).await
+                with_timeout(&connect, jobs.stop(&job)).await?;
+                logs::wait_ended(&connect, &jobs, &job).await
             }
             JobCommand::Scale { job, count } => deploy::scale(&connect, &jobs, &job, count).await,
             JobCommand::Revert { job, number: to } => {
@@ -231,35 +231,35 @@ impl JobArgs {
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,
             JobCommand::List => {
-                show::list(&connect, &within(&connect, jobs.view()).await?);
+                show::list(&connect, &with_timeout(&connect, jobs.view()).await?);
                 Ok(())
             }
             JobCommand::Hold(args) => args.run(&connect, jobs.client()).await,
             JobCommand::Grants => hold::list(&connect, &jobs.client()).await,
             JobCommand::Nodes => {
-                nodes::list(&connect, &within(&connect, jobs.view()).await?);
+                nodes::list(&connect, &with_timeout(&connect, jobs.view()).await?);
                 Ok(())
             }
             JobCommand::Licence { name: Some(name), count } => {
-                within(&connect, jobs.set_licences(&name, count.unwrap_or(0))).await
+                with_timeout(&connect, jobs.set_licences(&name, count.unwrap_or(0))).await
             }
             JobCommand::Licence { .. } => {
-                nodes::licences(&connect, &within(&connect, jobs.view()).await?);
+                nodes::print_licences(&connect, &with_timeout(&connect, jobs.view()).await?);
                 Ok(())
             }
             JobCommand::Queue { name: Some(name), weight, min, max } => {
                 // Omitted flags keep their current values.
-                let known = within(&connect, jobs.view()).await?.queues.get(&name).copied();
+                let known = with_timeout(&connect, jobs.view()).await?.queues.get(&name).copied();
                 let known = known.unwrap_or_default();
                 let share = QueueShare {
                     weight: weight.unwrap_or(known.weight),
                     min: min.unwrap_or(known.min),
                     max: max.unwrap_or(known.max),
                 };
-                within(&connect, jobs.set_queue(&name, share)).await
+                with_timeout(&connect, jobs.set_queue(&name, share)).await
             }
             JobCommand::Queue { .. } => {
-                nodes::queues(&connect, &within(&connect, jobs.view()).await?);
+                nodes::print_queues(&connect, &with_timeout(&connect, jobs.view()).await?);
                 Ok(())
             }
             JobCommand::Keep
@@ -271,27 +271,27 @@ impl JobArgs {
 }
 
 /// Submits a job. Unless `anyway` is set, rejects a job that no node could run.
-async fn submit(connect: &Connect, jobs: &Jobs, what: What, anyway: bool) -> Outcome<Job> {
-    let view = within(connect, jobs.view()).await?;
-    let job = near::found(what.job(&view)?).await;
-    if !anyway && let Some(why) = view.why_not(&job).filter(|why| !why.ever) {
-        return Err(show::too_large(&job, &why));
+async fn submit(connect: &ConnectArgs, jobs: &JobClient, spec: JobSpecArgs, force: bool) -> Outcome<Job> {
+    let view = with_timeout(connect, jobs.view()).await?;
+    let job = locality::add_hints(spec.job(&view)?).await;
+    if !force && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty) {
+        return Err(show::unplaceable_message(&job, &reason));
     }
     volumes::warn(connect, jobs, &job).await;
-    within(connect, jobs.submit(&job)).await?;
+    with_timeout(connect, jobs.submit(&job)).await?;
     Ok(job)
 }
 
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
-pub(crate) async fn explain(connect: &Connect, name: &str) -> Outcome {
-    let jobs = Jobs::new(synod_agent::access::connect(&connect.endpoints).await?);
-    show::job(connect, &within(connect, jobs.view()).await?, name)
+pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
+    let jobs = JobClient::new(synod_agent::access::connect(&connect.endpoints).await?);
+    show::print_job(connect, &with_timeout(connect, jobs.view()).await?, name)
 }
 
 /// Applies the timeout to a call and converts its error to a message.
-async fn within<T>(
-    connect: &Connect,
-    call: impl Future<Output = Result<T, Refused>>,
+async fn with_timeout<T>(
+    connect: &ConnectArgs,
+    call: impl Future<Output = Result<T, JobError>>,
 ) -> Outcome<T> {
     match tokio::time::timeout(Duration::from_secs(connect.timeout), call).await {
         Ok(done) => done.map_err(|e| e.to_string()),

@@ -1,16 +1,16 @@
 //! Prints the cluster's total and free resources for jobs.
 
-use crate::client::{Connect, table};
+use crate::client::{ConnectArgs, table};
 use serde_json::{Value, json};
 use synod_agent::line;
-use synod_jobs::{Offer, View, now_ms};
-use synod_schedule::{Amounts, KINDS, Kind, NodeLeft, left};
+use synod_jobs::{NodeOffer, JobSnapshot, now_ms};
+use synod_schedule::{Resources, RESOURCE_KINDS, ResourceKind, NodeCapacity, capacity};
 
 /// Prints one line per node. Nodes on the same machine share resources and show equal values.
-pub(super) fn list(connect: &Connect, view: &View) {
-    let left = left(&view.state(now_ms())).nodes;
+pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
+    let left = free_capacity(&view.cluster_state(now_ms())).nodes;
     let nodes = || view.offers.iter().zip(&left).map(|((name, known), left)| (name, known, left));
-    if connect.json() {
+    if connect.is_json() {
         nodes().for_each(|(name, known, left)| {
             let mut node = node_json(name, &known.record, left);
             node["drained"] = view.drains.contains_key(name).into();
@@ -23,32 +23,32 @@ pub(super) fn list(connect: &Connect, view: &View) {
             "no node takes jobs; `synod server --jobs` or `synod worker` starts one that does"
         );
     }
-    let row = |(name, known, left): (&String, &synod_jobs::Known<Offer>, &NodeLeft)| {
+    let row = |(name, known, left): (&String, &synod_jobs::Stored<NodeOffer>, &NodeCapacity)| {
         let drained = if view.drains.contains_key(name) { "to be empty  " } else { "" };
-        [name.clone(), free(left), format!("{drained}{}", attributes(&known.record))]
+        [name.clone(), format_free(left), format!("{drained}{}", format_attributes(&known.record))]
     };
     let rows: Vec<[String; 3]> = nodes().map(row).collect();
     table::print(["node", "free", "attributes"], &rows);
 }
 
 /// Formats a node's nonzero resources: `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`.
-fn free(left: &NodeLeft) -> String {
-    let number = |kind: Kind, amount: u64| match kind {
-        Kind::Cores | Kind::Gpus => format!("{}", amount as f64 / 1_000.0),
-        Kind::Memory | Kind::Disk => synod_schedule::bytes_text(amount),
-        Kind::Bandwidth => synod_schedule::bits_text(amount),
+fn format_free(left: &NodeCapacity) -> String {
+    let number = |kind: ResourceKind, amount: u64| match kind {
+        ResourceKind::Cores | ResourceKind::Gpus => format!("{}", amount as f64 / 1_000.0),
+        ResourceKind::Memory | ResourceKind::Disk => synod_schedule::format_bytes(amount),
+        ResourceKind::Bandwidth => synod_schedule::format_bits(amount),
     };
-    let told = |kind: Kind| {
-        let (free, whole) = (left.free.get(kind), left.whole.get(kind));
-        let all = kind.text(whole);
+    let describe = |kind: ResourceKind| {
+        let (free, whole) = (left.free.get(kind), left.total.get(kind));
+        let all = kind.format(whole);
         (whole > 0)
             .then(|| if free == whole { all } else { format!("{} of {all}", number(kind, free)) })
     };
-    KINDS.into_iter().filter_map(told).collect::<Vec<_>>().join(", ")
+    RESOURCE_KINDS.into_iter().filter_map(describe).collect::<Vec<_>>().join(", ")
 }
 
 /// Formats a node's GPU models and attributes, omitting its name.
-fn attributes(offer: &Offer) -> String {
+fn format_attributes(offer: &NodeOffer) -> String {
     // Hide the internal `synod.` attributes.
     let attributes = offer.attributes.iter();
     let attributes = attributes.filter(|(name, _)| *name != "node" && !name.starts_with("synod."));
@@ -59,34 +59,34 @@ fn attributes(offer: &Offer) -> String {
     all.join(" ")
 }
 
-fn amounts_json(amounts: &Amounts) -> Value {
-    let Amounts { cores, memory, disk, bandwidth, gpus } = amounts;
+fn amounts_json(amounts: &Resources) -> Value {
+    let Resources { cores, memory, disk, bandwidth, gpus } = amounts;
     json!({
         "cores_milli": cores, "memory": memory, "disk": disk, "bandwidth": bandwidth,
         "gpus_milli": gpus,
     })
 }
 
-fn node_json(name: &str, offer: &Offer, left: &NodeLeft) -> Value {
+fn node_json(name: &str, offer: &NodeOffer, left: &NodeCapacity) -> Value {
     let gpu = |(gpu, free): (&synod_jobs::Gpu, &u32)| json!({ "id": gpu.id, "model": gpu.model, "memory": gpu.memory, "free_milli": free });
     json!({
         "node": name, "machine": offer.machine, "attributes": offer.attributes,
-        "offers": amounts_json(&left.whole), "free": amounts_json(&left.free),
+        "offers": amounts_json(&left.total), "free": amounts_json(&left.free),
         "gpus": offer.gpus.iter().zip(&left.gpus).map(gpu).collect::<Vec<_>>(),
     })
 }
 
 /// Prints one line per queue that has allocations or settings.
-pub(super) fn queues(connect: &Connect, view: &View) {
-    let left = left(&view.state(now_ms()));
-    if left.queues.is_empty() && !connect.json() {
+pub(super) fn print_queues(connect: &ConnectArgs, view: &JobSnapshot) {
+    let left = free_capacity(&view.cluster_state(now_ms()));
+    if left.queues.is_empty() && !connect.is_json() {
         println!("no queue has anything; `synod job run --queue NAME` names one");
     }
     let percent = |milli: u32| format!("{} %", f64::from(milli) / 10.0);
     let mut rows = Vec::new();
     for (name, has) in left.queues {
         let share = view.queues.get(&name).copied().unwrap_or_default();
-        if connect.json() {
+        if connect.is_json() {
             println!(
                 "{}",
                 json!({
@@ -105,13 +105,13 @@ pub(super) fn queues(connect: &Connect, view: &View) {
 }
 
 /// Prints one line per licence.
-pub(super) fn licences(connect: &Connect, view: &View) {
-    let left = left(&view.state(now_ms())).licences;
-    if view.licences.is_empty() && !connect.json() {
+pub(super) fn print_licences(connect: &ConnectArgs, view: &JobSnapshot) {
+    let left = free_capacity(&view.cluster_state(now_ms())).licences;
+    if view.licences.is_empty() && !connect.is_json() {
         println!("the cluster has no licences; `synod job licence NAME COUNT` gives it some");
     }
     for ((name, licences), free) in view.licences.iter().zip(left) {
-        match connect.json() {
+        match connect.is_json() {
             true => {
                 println!("{}", json!({ "licence": name, "count": licences.count, "free": free }))
             }

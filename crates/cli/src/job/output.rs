@@ -1,27 +1,27 @@
 //! Fetches a task's output from the node or worker that keeps it, with a ticket if one is required.
 
-use crate::client::{Connect, page};
+use crate::client::{ConnectArgs, node_http};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_client::Page;
-use synod_jobs::output::Stream;
-use synod_server::job_tickets::ISSUE;
-use synod_server::jobs::OUTPUT;
+use synod_jobs::agent::output::OutputStream;
+use synod_server::job_api::tickets::ISSUE_PATH;
+use synod_server::job_agent::OUTPUT_PATH;
 
 /// Bound on the ticket cache, because a command may follow a service for months.
 const TICKETS_MAX: usize = 20_000;
 
 /// A client for task output. Clones share the ticket cache.
 #[derive(Clone)]
-pub(crate) struct Outputs {
-    connect: Arc<Connect>,
+pub(crate) struct OutputClient {
+    connect: Arc<ConnectArgs>,
     /// Keyed by run ID.
     tickets: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
-impl Outputs {
-    pub(crate) fn new(connect: &Connect) -> Outputs {
-        Outputs { connect: Arc::new(connect.clone()), tickets: Arc::default() }
+impl OutputClient {
+    pub(crate) fn new(connect: &ConnectArgs) -> OutputClient {
+        OutputClient { connect: Arc::new(connect.clone()), tickets: Arc::default() }
     }
 
     fn tickets(&self) -> MutexGuard<'_, BTreeMap<String, String>> {
@@ -33,23 +33,23 @@ impl Outputs {
         &self,
         address: &str,
         run: &str,
-        stream: Stream,
+        stream: OutputStream,
         from: u64,
     ) -> std::io::Result<Page> {
-        let path = format!("{OUTPUT}?task={run}&stream={}&from={from}&ticket=", stream.name());
-        let known = self.tickets().get(run).cloned().unwrap_or_default();
-        let response = page::get_bytes(address, &format!("{path}{known}")).await?;
+        let path = format!("{OUTPUT_PATH}?task={run}&stream={}&from={from}&ticket=", stream.name());
+        let cached = self.tickets().get(run).cloned().unwrap_or_default();
+        let response = node_http::get_bytes(address, &format!("{path}{cached}")).await?;
         if response.0 != 401 {
             return Ok(response);
         }
         let accept = |status: u16, body: String| if status == 200 { Ok(body) } else { Err(body) };
-        let issued = page::first(&self.connect, &format!("{ISSUE}?task={run}"), accept).await;
+        let issued = node_http::get_hedged(&self.connect, &format!("{ISSUE_PATH}?task={run}"), accept).await;
         let Ok((_, ticket)) = issued else { return Ok(response) };
-        self.remember(run, &ticket);
-        page::get_bytes(address, &format!("{path}{ticket}")).await
+        self.cache_ticket(run, &ticket);
+        node_http::get_bytes(address, &format!("{path}{ticket}")).await
     }
 
-    fn remember(&self, run: &str, ticket: &str) {
+    fn cache_ticket(&self, run: &str, ticket: &str) {
         let mut tickets = self.tickets();
         if tickets.len() >= TICKETS_MAX {
             tickets.clear();

@@ -1,13 +1,13 @@
 //! Formats jobs as text and JSON.
 
 use crate::Outcome;
-use crate::client::{Connect, show_in_line};
+use crate::client::{ConnectArgs, display_inline};
 use serde_json::{Value, json};
 use synod_agent::{line, printable};
 use synod_jobs::{
-    Attempt, Job, JobRecord, Known, Measure, Rollout, Scaling, TaskRecord, View, now_ms,
+    Attempt, Job, JobRecord, Stored, CustomMetric, Rollout, ScalingPolicy, TaskRecord, JobSnapshot, now_ms,
 };
-use synod_schedule::Why;
+use synod_schedule::Explanation;
 
 /// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;
@@ -22,46 +22,46 @@ pub(super) fn indented(text: &str, by: &str) -> String {
 
 /// Indents a program's output and escapes it for the terminal.
 pub(super) fn printable_lines(text: &str, by: &str) -> String {
-    let lines: Vec<String> = text.lines().map(|line| show_in_line(line.as_bytes())).collect();
+    let lines: Vec<String> = text.lines().map(|line| display_inline(line.as_bytes())).collect();
     indented(&lines.join("\n"), by)
 }
 
 /// Formats the error for a job that no node can run.
-pub(super) fn too_large(job: &Job, why: &Why) -> String {
+pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
     let tasks =
         if job.together { format!("{} tasks that need", job.count) } else { "it needs".into() };
     format!(
         "no node can run job {:?}: {tasks} {}\n{}\nnothing was submitted; --anyway has it wait for \
          a node that can",
         job.name,
-        job.needs(),
-        indented(&why.to_string(), "  ")
+        job.resources(),
+        indented(&reason.to_string(), "  ")
     )
 }
 
-pub(super) fn submitted(connect: &Connect, name: &str) {
-    match connect.json() {
+pub(super) fn print_submitted(connect: &ConnectArgs, name: &str) {
+    match connect.is_json() {
         true => println!("{}", json!({ "job": name })),
         false => line!("{name}"),
     }
 }
 
-pub(super) fn why_json(why: &Why) -> Value {
-    let lack = |lack: &synod_schedule::Lack| {
-        let (of, missing) = (lack.of.name(), lack.missing());
-        json!({ "of": of, "needs": lack.needs, "has": lack.has, "missing": missing })
+pub(super) fn reason_json(why: &Explanation) -> Value {
+    let lack = |lack: &synod_schedule::Shortfall| {
+        let (of, missing) = (lack.resource.name(), lack.missing());
+        json!({ "of": of, "needs": lack.needed, "has": lack.available, "missing": missing })
     };
     let holder = |holder: &synod_schedule::Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
     let nearest = why.nearest.as_ref().map(|nearest| {
         json!({
             "node": nearest.node,
-            "lacks": nearest.lacks.iter().map(lack).collect::<Vec<_>>(),
+            "lacks": nearest.shortfalls.iter().map(lack).collect::<Vec<_>>(),
             "held_by": nearest.holders.iter().map(holder).collect::<Vec<_>>(),
         })
     });
-    let reason = |(reason, count): &(synod_schedule::Reason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
+    let reason = |(reason, count): &(synod_schedule::RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
     json!({
-        "ever": why.ever, "nearest": nearest, "free_ms": why.free_ms,
+        "ever": why.fits_empty, "nearest": nearest, "free_ms": why.free_ms,
         "nodes": why.reasons.iter().map(reason).collect::<Vec<_>>(),
         "licences": why.licences.iter().map(lack).collect::<Vec<_>>(),
         "licences_held_by": why.licence_holders.iter().map(holder).collect::<Vec<_>>(),
@@ -69,77 +69,77 @@ pub(super) fn why_json(why: &Why) -> Value {
 }
 
 /// Prints where a job would be placed.
-pub(super) fn plan(connect: &Connect, view: &View, job: &Job) {
-    let forecast = view.forecast(job);
-    if connect.json() {
-        let place = |(task, node): &(u32, String)| json!({ "task": task, "node": node });
+pub(super) fn print_plan(connect: &ConnectArgs, view: &JobSnapshot, job: &Job) {
+    let forecast = view.dry_run(job);
+    if connect.is_json() {
+        let placement_json = |(task, node): &(u32, String)| json!({ "task": task, "node": node });
         let victim = |(job, task, node): &(String, u32, String)| json!({ "job": job, "task": task, "node": node });
         println!(
             "{}",
             json!({
                 "job": job.name,
-                "places": forecast.places.iter().map(place).collect::<Vec<_>>(),
+                "places": forecast.placements.iter().map(placement_json).collect::<Vec<_>>(),
                 "victims": forecast.victims.iter().map(victim).collect::<Vec<_>>(),
-                "why": forecast.why.as_ref().map(why_json),
+                "why": forecast.pending_reason.as_ref().map(reason_json),
             })
         );
         return;
     }
-    for (task, node) in forecast.places.iter().take(TASKS_SHOWN as usize) {
-        line!("{}/{task} would begin now at {}", job.name, show_in_line(node.as_bytes()));
+    for (task, node) in forecast.placements.iter().take(TASKS_SHOWN as usize) {
+        line!("{}/{task} would begin now at {}", job.name, display_inline(node.as_bytes()));
     }
     for (victim, task, node) in &forecast.victims {
-        line!("{victim}/{task} at {} would make room", show_in_line(node.as_bytes()));
+        line!("{victim}/{task} at {} would make room", display_inline(node.as_bytes()));
     }
-    let waiting = job.count as usize - forecast.places.len();
+    let waiting = job.count as usize - forecast.placements.len();
     if waiting > 0 {
-        line!("{waiting} of {} would wait", tasks(job.count));
+        line!("{waiting} of {} would wait", format_task_count(job.count));
     }
-    if let (Some(why), true) = (&forecast.why, forecast.victims.is_empty()) {
-        println!("{}", indented(&why.to_string(), "  "));
+    if let (Some(reason), true) = (&forecast.pending_reason, forecast.victims.is_empty()) {
+        println!("{}", indented(&reason.to_string(), "  "));
     }
 }
 
-fn tasks(count: u32) -> String {
+fn format_task_count(count: u32) -> String {
     if count == 1 { "1 task".into() } else { format!("{count} tasks") }
 }
 
 /// Formats a task's state.
-pub(super) fn state_of(view: &View, job: &JobRecord, number: u32) -> String {
-    show_in_line(view.words_of(job, number, now_ms()).as_bytes())
+pub(super) fn format_task_state(view: &JobSnapshot, job: &JobRecord, number: u32) -> String {
+    display_inline(view.task_status(job, number, now_ms()).as_bytes())
 }
 
 /// Formats an earlier run's node, outcome and age, and its version if that is not current.
-pub(super) fn earlier_run(job: &JobRecord, run: &Attempt) -> String {
+pub(super) fn format_earlier_run(job: &JobRecord, run: &Attempt) -> String {
     let version = match run.version {
         version if version == 0 || version == job.rollout.version => String::new(),
         version => format!(", as version {version}"),
     };
     let ago = now_ms().saturating_sub(run.at_ms) / 1_000;
-    show_in_line(format!("before, at {}{version}: {run} ({ago} s ago)", run.node).as_bytes())
+    display_inline(format!("before, at {}{version}: {run} ({ago} s ago)", run.node).as_bytes())
 }
 
-fn job_json(view: &View, known: &Known<JobRecord>) -> Value {
+fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
     let job = &known.record;
-    let counts = view.counts(job);
+    let counts = view.task_counts(job);
     let [waiting, running, done, failed] = counts;
     let task = |number: u32| {
         let record: Option<&TaskRecord> = view.task(&job.job.name, number);
         json!({ "task": number, "record": record })
     };
     json!({
-        "job": job.job, "state": View::word(job, counts), "submitted_ms": job.submitted_ms,
+        "job": job.job, "state": JobSnapshot::status_word(job, counts), "submitted_ms": job.submitted_ms,
         "waiting": waiting, "running": running, "done": done, "failed": failed,
         "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
-        "why": view.why(known).as_ref().map(why_json),
+        "why": view.explain_pending(known).as_ref().map(reason_json),
         "rollout": job.job.stays.then_some(&job.rollout),
-        "open_requests": job.job.scaling.as_ref().and_then(|_| view.open_requests(&job.job.name)),
+        "open_requests": job.job.scaling.as_ref().and_then(|_| view.in_flight(&job.job.name)),
         "latency": job.job.scaling.as_ref().and_then(|_| view.latency(&job.job.name)),
     })
 }
 
 /// Prints a service's current version and the versions it can revert to.
-fn versions(name: &str, Rollout { version, open, before, failed, past }: &Rollout) {
+fn print_versions(name: &str, Rollout { version, open, before, failed, past }: &Rollout) {
     let before = before.as_ref().filter(|_| *open);
     match before {
         Some(before) => line!(
@@ -154,26 +154,26 @@ fn versions(name: &str, Rollout { version, open, before, failed, past }: &Rollou
         line!("  earlier versions: {}", earlier.join(", "));
     }
     if let Some(failed) = failed {
-        line!("  version {} was given up: {}", failed.version, show_in_line(failed.why.as_bytes()));
+        line!("  version {} was given up: {}", failed.version, display_inline(failed.why.as_bytes()));
     }
 }
 
 /// Prints a job's full status.
-pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
+pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -> Outcome {
     let known = view.jobs.get(name);
-    let known = known.ok_or_else(|| synod_jobs::Refused::Unknown(name.into()).to_string())?;
-    if connect.json() {
+    let known = known.ok_or_else(|| synod_jobs::JobError::NotFound(name.into()).to_string())?;
+    if connect.is_json() {
         println!("{}", job_json(view, known));
         return Ok(());
     }
     let job = &known.record;
-    line!("{name}  {}", View::word(job, view.counts(job)));
+    line!("{name}  {}", JobSnapshot::status_word(job, view.task_counts(job)));
     match job.job.count {
-        1 => line!("  it needs {}", job.job.needs()),
-        count => line!("  each of its {count} tasks needs {}", job.job.needs()),
+        1 => line!("  it needs {}", job.job.resources()),
+        count => line!("  each of its {count} tasks needs {}", job.job.resources()),
     }
-    if let Some(Scaling { min, max, requests, latency_ms, measure }) = &job.job.scaling {
-        let open = match view.open_requests(name) {
+    if let Some(ScalingPolicy { min, max, requests, latency_ms, measure }) = &job.job.scaling {
+        let open = match view.in_flight(name) {
             Some(open) => format!("{} are open", open.round()),
             None => "no balancer tells of any, so it does not shrink".into(),
         };
@@ -185,40 +185,40 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
             };
             line!("  95 of 100 answers are to take {target} ms at most: {is}");
         }
-        if let Some(Measure { query, target }) = measure {
-            let gives = match view.measured.get(name) {
+        if let Some(CustomMetric { query, target }) = measure {
+            let gives = match view.query_results.get(name) {
                 Some(value) => format!("gives {value}"),
                 None => "gives no number, so it does not shrink".into(),
             };
             line!(
                 "  each is also for {target} of {}, which {gives}",
-                show_in_line(query.as_bytes())
+                display_inline(query.as_bytes())
             );
         }
     }
     if let Some(image) = &job.job.image {
         let digest = image.digest.as_ref().map_or("", |digest| digest.as_str());
-        line!("  image {} {digest}", show_in_line(image.name.as_bytes()));
+        line!("  image {} {digest}", display_inline(image.name.as_bytes()));
     }
     if job.job.stays {
-        versions(name, &job.rollout);
+        print_versions(name, &job.rollout);
     }
     // For a long-running service, only recent runs are relevant.
     let runs_shown = if job.job.stays { RUNS_SHOWN } else { usize::MAX };
-    for number in 0..view.shown(job).min(TASKS_SHOWN) {
+    for number in 0..view.shown_tasks(job).min(TASKS_SHOWN) {
         let version = view.version_of(name, number).filter(|_| job.rollout.open);
         let version = version.map_or(String::new(), |version| format!(", version {version}"));
         let extra =
             if number < job.job.count { "" } else { " (an extra one, only for the update)" };
-        line!("  task {number}  {}{version}{extra}", state_of(view, job, number));
+        line!("  task {number}  {}{version}{extra}", format_task_state(view, job, number));
         let Some(task) = view.task(name, number) else { continue };
         if !task.unwell.is_empty() {
-            line!("    its checks fail: {}", show_in_line(task.unwell.as_bytes()));
+            line!("    its checks fail: {}", display_inline(task.unwell.as_bytes()));
         }
         for before in &task.before[task.before.len().saturating_sub(runs_shown)..] {
-            line!("    {}", earlier_run(job, before));
+            line!("    {}", format_earlier_run(job, before));
         }
-        let stderr = view.last_words(name, number);
+        let stderr = view.stderr_tail(name, number);
         if !stderr.is_empty() {
             println!("    its last words:\n{}", printable_lines(stderr, "      "));
         }
@@ -226,21 +226,21 @@ pub(super) fn job(connect: &Connect, view: &View, name: &str) -> Outcome {
     if job.job.count > TASKS_SHOWN {
         line!("  ({} more; --output json has all)", job.job.count - TASKS_SHOWN);
     }
-    if let Some(why) = view.why(known) {
-        println!("  it waits:\n{}", indented(&why.to_string(), "    "));
+    if let Some(reason) = view.explain_pending(known) {
+        println!("  it waits:\n{}", indented(&reason.to_string(), "    "));
     }
-    if let Some(why) = view.why_not_moved(name, now_ms()) {
-        let why = indented(&why.to_string(), "    ");
-        println!("  it stays on a drained node until there is room elsewhere:\n{why}");
+    if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
+        let reason = indented(&reason.to_string(), "    ");
+        println!("  it stays on a drained node until there is room elsewhere:\n{reason}");
     }
     Ok(())
 }
 
 /// Prints one line per job, newest last.
-pub(super) fn list(connect: &Connect, view: &View) {
+pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
     let mut all: Vec<_> = view.jobs.iter().collect();
     all.sort_by_key(|(_, known)| known.record.submitted_ms);
-    if connect.json() {
+    if connect.is_json() {
         all.iter().for_each(|(_, known)| println!("{}", job_json(view, known)));
         return;
     }
@@ -248,11 +248,11 @@ pub(super) fn list(connect: &Connect, view: &View) {
         line!("there are no jobs; `synod job run --command PROGRAM` runs one");
     }
     for (name, known) in all {
-        let counts = view.counts(&known.record);
+        let counts = view.task_counts(&known.record);
         let [waiting, running, done, failed] = counts;
         line!(
             "{name:<24} {:<9} {waiting} wait, {running} run, {done} done, {failed} failed",
-            View::word(&known.record, counts)
+            JobSnapshot::status_word(&known.record, counts)
         );
     }
 }
@@ -263,8 +263,8 @@ mod tests {
 
     #[test]
     fn a_reason_cannot_control_the_terminal() {
-        let why = "2 nodes lack rack = \x1b[2J\x07\nnearest: n1\u{202e}\n";
+        let reason = "2 nodes lack rack = \x1b[2J\x07\nnearest: n1\u{202e}\n";
         let shown = "  2 nodes lack rack = \\u{1b}[2J\\u{7}\n  nearest: n1\\u{202e}";
-        assert_eq!(indented(why, "  "), shown);
+        assert_eq!(indented(reason, "  "), shown);
     }
 }

@@ -1,20 +1,20 @@
 //! Warns about images that expect persistent volumes, which Synod does not have.
 
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use std::time::Duration;
 use synod_agent::{note, printable};
 use synod_containers::Registry;
-use synod_jobs::{Job, Jobs};
+use synod_jobs::{Job, JobClient};
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;
 
 /// Warns if the job's image declares a `VOLUME`. It never fails: an image that cannot be read is
 /// reported when the job is submitted or started.
-pub(super) async fn warn(connect: &Connect, jobs: &Jobs, job: &Job) {
+pub(super) async fn warn(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
     let Some(image) = &job.image else { return };
     let read = async {
-        let registry = Registry::find(&jobs.client(), "").await.ok()?;
+        let registry = Registry::discover(&jobs.client(), "").await.ok()?;
         let image = image.clone();
         tokio::task::spawn_blocking(move || registry.volumes(&image)).await.ok()?.ok()
     };

@@ -1,37 +1,37 @@
 //! Runs a MapReduce job on the cluster. Attempts that can start together are submitted as one
 //! scheduler job (a round), with one task per attempt.
 
-use super::near::Store;
-use super::node::{FOLDER, NOT_HERE};
-use super::progress::Progress;
+use super::locality::StoreLayout;
+use super::task::{JOB_DIR_ENV, EXIT_CANNOT_RUN};
+use super::progress::ProgressPoller;
 use super::screen::Screen;
-use super::{Done, interrupted};
-use crate::client::Connect;
+use super::{JobOutcome, interrupted};
+use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_agent::note;
 use synod_client::Mirror;
-use synod_jobs::{End, Jobs, Like, TaskState, View};
-use synod_mapreduce::{Attempt, Cause, Failure, Kind, Report, Tasks, Verdict};
-use synod_s3::client::VARIABLES;
-use synod_streaming::{Prepared, Refused, Round as Together, Shared, Watch};
+use synod_jobs::{RunEnd, JobClient, JobConstraint, TaskState, JobSnapshot};
+use synod_mapreduce::{Attempt, FailureCause, TaskFailure, Phase, TaskReport, TaskTracker, JobStatus};
+use synod_s3::client::ENV_VARIABLES;
+use synod_streaming::{PreparedJob, JobError, AttemptBatch as Together, SharedStore, ProgressObserver};
 use tokio::task::JoinSet;
 
 /// Polling interval for task state.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Delay before explaining why a job is waiting.
-const QUIET: Duration = Duration::from_secs(1);
+const REPORT_DELAY: Duration = Duration::from_secs(1);
 /// Time to wait for nodes to offer resources.
-const OFFERS_WITHIN: Duration = Duration::from_secs(3);
+const OFFERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of reports read concurrently.
-const HEARD_AT_ONCE: usize = 16;
+const CONCURRENT_READS: usize = 16;
 /// Maximum priority boost for later rounds. A boost of ten would preempt other jobs.
-const LATER_MAX: usize = 9;
+const MAX_PRIORITY_BOOST: usize = 9;
 /// Polling interval for task progress, which triggers no notifications.
-const TICK: Duration = Duration::from_secs(1);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a finished job waits for redundant speculative attempts to stop.
-const END_WITHIN: Duration = Duration::from_secs(10);
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each task has one core.
 const CORES_MILLI: u64 = 1_000;
 
@@ -39,78 +39,78 @@ const CORES_MILLI: u64 = 1_000;
 struct Round {
     job: String,
     /// Unfinished attempts, keyed by task number in the scheduler job.
-    open: BTreeMap<u32, Attempt>,
+    unfinished: BTreeMap<u32, Attempt>,
     /// Whether a stop was requested.
     stopped: bool,
 }
 
 /// The state of a running MapReduce job.
-struct Run<'a> {
-    jobs: Jobs,
-    job: &'a Prepared,
-    store: Store,
-    tasks: Tasks,
+struct ClusterRun<'a> {
+    jobs: JobClient,
+    job: &'a PreparedJob,
+    store: StoreLayout,
+    tasks: TaskTracker,
     rounds: Vec<Round>,
     screen: &'a Screen,
-    progress: Progress,
-    begun: Instant,
+    progress: ProgressPoller,
+    started: Instant,
 }
 
 /// Executes the plan.
-pub async fn run(connect: &Connect, job: &Prepared, screen: &Arc<Screen>) -> Result<Done, Refused> {
+pub async fn run(connect: &ConnectArgs, job: &PreparedJob, screen: &Arc<Screen>) -> Result<JobOutcome, JobError> {
     let within = Duration::from_secs(connect.timeout);
-    let late = || Refused::Io(format!("no endpoint answers within {} s", connect.timeout));
-    let client = synod_agent::access::connect(&connect.endpoints).await.map_err(Refused::Io)?;
-    let (jobs, plan) = (Jobs::new(client), &job.plan);
+    let late = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
+    let client = synod_agent::access::connect(&connect.endpoints).await.map_err(JobError::Io)?;
+    let (jobs, plan) = (JobClient::new(client), &job.plan);
     // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
-        job.folder.let_in().map_err(|e| Refused::Io(e.to_string()))?;
+        job.work_dir.grant_access().map_err(|e| JobError::Io(e.to_string()))?;
     }
-    let store = job.buckets.as_ref().map(|buckets| Store::ask(plan, buckets)).unwrap_or_default();
-    let tasks = Tasks::of(plan);
-    let (progress, begun) = (Progress::new(connect), Instant::now());
-    let mut run = Run { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, begun };
+    let store = job.s3.as_ref().map(|buckets| StoreLayout::fetch(plan, buckets)).unwrap_or_default();
+    let tasks = TaskTracker::from_plan(plan);
+    let (progress, started) = (ProgressPoller::new(connect), Instant::now());
+    let mut run = ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
-        let view = view.map_err(|e| Refused::Io(e.to_string()))?;
+        let view = view.map_err(|e| JobError::Io(e.to_string()))?;
         // In a cluster that has just started, node offers arrive slightly later.
-        if !view.offers.is_empty() || begun.elapsed() > OFFERS_WITHIN {
+        if !view.offers.is_empty() || started.elapsed() > OFFERS_TIMEOUT {
             break view;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     if view.offers.is_empty() {
-        let why = "no node of the cluster runs jobs: start its nodes with --jobs";
-        return Err(Refused::Settings(why.into()));
+        let reason = "no node of the cluster runs jobs: start its nodes with --jobs";
+        return Err(JobError::Settings(reason.into()));
     }
-    if let Some(why) = view.why_not(&run.scheduled(0, 1)).filter(|why| !why.ever) {
-        return Err(Refused::Settings(format!("no node can run a task of this job\n{why}")));
+    if let Some(reason) = view.explain_unplaceable(&run.round_job(0, 1)).filter(|reason| !reason.fits_empty) {
+        return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
     let done = run.finish().await;
-    if !matches!(done, Ok(Done::Well(..))) {
+    if !matches!(done, Ok(JobOutcome::Succeeded(..))) {
         run.stop().await;
     }
     done
 }
 
-impl Run<'_> {
+impl ClusterRun<'_> {
     /// Builds the scheduler job for a round.
-    fn scheduled(&self, round: usize, count: u32) -> synod_jobs::Job {
+    fn round_job(&self, round: usize, count: u32) -> synod_jobs::Job {
         let plan = &self.job.plan;
         // The ID's timestamp distinguishes runs of the same job.
         let run = plan.id.trim_start_matches("job_").split('_').next().unwrap_or_default();
         // Any user on a node can see a command line, but not its environment. Pass the directory's
         // secret name in the environment.
-        let folder = self.job.folder.path();
-        let (place, secret) = match (&plan.shared, folder.parent(), folder.file_name()) {
+        let dir = self.job.work_dir.path();
+        let (place, secret) = match (&plan.shared, dir.parent(), dir.file_name()) {
             (None, Some(place), Some(name)) => (place.display().to_string(), Some(name)),
             (shared, ..) => (shared.clone().unwrap_or_default(), None),
         };
-        let secret = secret.map(|name| (FOLDER.to_owned(), name.to_string_lossy().into_owned()));
-        let usual = synod_jobs::Job::default();
+        let secret = secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
+        let default = synod_jobs::Job::default();
         // Tasks access buckets with the submitter's credentials.
         let own = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
-        let names = VARIABLES.iter().filter(|_| self.job.buckets.is_some());
+        let names = ENV_VARIABLES.iter().filter(|_| self.job.s3.is_some());
         // The node's own binary, wherever it is installed.
         let command = ["/proc/self/exe", "mapreduce", "task"].map(str::to_owned);
         synod_jobs::Job {
@@ -119,55 +119,55 @@ impl Run<'_> {
             env: names
                 .filter_map(|name| own(name))
                 .chain(secret)
-                .chain(self.store.variable())
+                .chain(self.store.env_var())
                 .collect(),
             count,
             // Run retries first, so that a job that always fails ends early.
-            priority: usual.priority + round.min(LATER_MAX) as u8,
+            priority: default.priority + round.min(MAX_PRIORITY_BOOST) as u8,
             cores_milli: CORES_MILLI,
             memory: plan.job.memory,
-            ..usual
+            ..default
         }
     }
 
-    async fn finish(&mut self) -> Result<Done, Refused> {
+    async fn finish(&mut self) -> Result<JobOutcome, JobError> {
         let mut known = self.jobs.follow();
         let stopped = interrupted();
         tokio::pin!(stopped);
         let (mut busy, mut said, mut done) = (Instant::now(), false, None);
         loop {
-            let attempts: Vec<Attempt> = std::iter::from_fn(|| self.tasks.begin()).collect();
-            self.begin(attempts, Vec::new()).await?;
-            match self.tasks.verdict() {
-                Verdict::Done => {
+            let attempts: Vec<Attempt> = std::iter::from_fn(|| self.tasks.start_next()).collect();
+            self.submit_round(attempts, Vec::new()).await?;
+            match self.tasks.status() {
+                JobStatus::Done => {
                     // Wait for redundant attempts, whose writes could interfere with the output.
-                    let late = done.get_or_insert_with(Instant::now).elapsed() > END_WITHIN;
-                    if late || self.rounds.iter().all(|round| round.open.is_empty()) {
+                    let late = done.get_or_insert_with(Instant::now).elapsed() > STOP_TIMEOUT;
+                    if late || self.rounds.iter().all(|round| round.unfinished.is_empty()) {
                         let reports = self.tasks.reports().clone();
-                        return Ok(Done::Well(Box::new(self.tasks.totals()), reports));
+                        return Ok(JobOutcome::Succeeded(Box::new(self.tasks.totals()), reports));
                     }
                 }
-                Verdict::Failed(failure) => return Ok(Done::Failed(*failure)),
-                Verdict::Goes => {}
+                JobStatus::Failed(failure) => return Ok(JobOutcome::Failed(*failure)),
+                JobStatus::Running => {}
             }
             tokio::select! {
-                _ = known.changed() => gather(&mut known).await,
-                () = tokio::time::sleep(TICK) => {}
-                () = &mut stopped => return Ok(Done::Interrupted),
+                _ = known.changed() => batch_updates(&mut known).await,
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
+                () = &mut stopped => return Ok(JobOutcome::Interrupted),
             }
-            let view = View::of(known.entries());
-            self.look(&view).await;
-            self.copy(&view).await?;
+            let view = JobSnapshot::from_entries(known.entries());
+            self.collect_outcomes(&view).await;
+            self.speculate(&view).await?;
             // While some tasks run, it is normal for the others to wait.
             let own = |job: &String| self.rounds.iter().any(|round| round.job == *job);
             if view.grants.keys().any(|(_, job, _)| own(job)) {
                 busy = Instant::now();
             }
-            if !said && busy.elapsed() > QUIET {
+            if !said && busy.elapsed() > REPORT_DELAY {
                 let waits = self.rounds.iter().find_map(|round| view.jobs.get(&round.job));
-                if let Some(why) = waits.and_then(|job| view.why(job)) {
+                if let Some(reason) = waits.and_then(|job| view.explain_pending(job)) {
                     self.screen.end();
-                    note(&format!("its tasks wait\n{why}"));
+                    note(&format!("its tasks wait\n{reason}"));
                     said = true;
                 }
             }
@@ -176,15 +176,15 @@ impl Run<'_> {
 
     /// Updates progress and stops redundant attempts. If no task is waiting, speculatively reruns a
     /// straggler on another node.
-    async fn copy(&mut self, view: &View) -> Result<(), Refused> {
-        let now_ms = self.begun.elapsed().as_millis() as u64;
+    async fn speculate(&mut self, view: &JobSnapshot) -> Result<(), JobError> {
+        let now_ms = self.started.elapsed().as_millis() as u64;
         let (mut waits, mut running, mut nodes) = (false, Vec::new(), BTreeMap::new());
         for round in &self.rounds {
-            for (number, attempt) in &round.open {
+            for (number, attempt) in &round.unfinished {
                 match view.task(&round.job, *number).map(|task| &task.state) {
                     Some(TaskState::Running { node, address, token, .. }) => {
                         let run = format!("{}.{number}.{token}", round.job);
-                        self.tasks.seen(attempt, now_ms, self.progress.of(&run));
+                        self.tasks.record_progress(attempt, now_ms, self.progress.bytes_read(&run));
                         running.push((address.clone(), run));
                         nodes.insert(attempt.task, node.clone());
                     }
@@ -193,10 +193,10 @@ impl Run<'_> {
                 }
             }
         }
-        self.progress.ask(running);
+        self.progress.poll(running);
         for round in &mut self.rounds {
-            let needless = |attempt| self.tasks.is_needless(attempt);
-            if !round.open.is_empty() && !round.stopped && round.open.values().all(needless) {
+            let needless = |attempt| self.tasks.is_superseded(attempt);
+            if !round.unfinished.is_empty() && !round.stopped && round.unfinished.values().all(needless) {
                 round.stopped = true;
                 // If this fails, the round ends on its own or with the job.
                 let _ = self.jobs.stop(&round.job).await;
@@ -205,83 +205,83 @@ impl Run<'_> {
         if waits || view.offers.len() < 2 {
             return Ok(());
         }
-        let Some(copy) = self.tasks.second(now_ms) else { return Ok(()) };
+        let Some(copy) = self.tasks.start_backup(now_ms) else { return Ok(()) };
         let node = nodes.remove(&copy.task).into_iter();
-        let elsewhere = node.map(|value| Like { attribute: "node".into(), is: false, value });
-        self.begin(vec![copy], elsewhere.collect()).await
+        let elsewhere = node.map(|value| JobConstraint { attribute: "node".into(), is: false, value });
+        self.submit_round(vec![copy], elsewhere.collect()).await
     }
 
     /// Submits the attempts as a new round with the given placement constraints.
-    async fn begin(
+    async fn submit_round(
         &mut self,
         attempts: Vec<Attempt>,
-        constraints: Vec<Like>,
-    ) -> Result<(), Refused> {
+        constraints: Vec<JobConstraint>,
+    ) -> Result<(), JobError> {
         if attempts.is_empty() {
             return Ok(());
         }
         let round = self.rounds.len();
-        let job = self.scheduled(round, attempts.len() as u32);
-        let near = self.store.near(&self.job.plan, &attempts);
+        let job = self.round_job(round, attempts.len() as u32);
+        let near = self.store.locality_hints(&self.job.plan, &attempts);
         let job = synod_jobs::Job { constraints, near, ..job };
-        let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Kind::Reduce);
-        let maps = if is_reduce { self.tasks.sorted() } else { Vec::new() };
+        let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Phase::Reduce);
+        let maps = if is_reduce { self.tasks.map_outputs() } else { Vec::new() };
         let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });
         let written = tokio::task::spawn_blocking(move || {
             let written = shared.write_round(round as u32, &together);
             written.map(|()| together.attempts)
         });
-        let written = written.await.map_err(|e| Refused::Io(e.to_string()))?;
-        let attempts = written.map_err(|e| Refused::Io(format!("the tasks' list: {e}")))?;
-        self.jobs.submit(&job).await.map_err(|e| Refused::Io(e.to_string()))?;
-        let open = (0..).zip(attempts).collect();
-        self.rounds.push(Round { job: job.name, open, stopped: false });
+        let written = written.await.map_err(|e| JobError::Io(e.to_string()))?;
+        let attempts = written.map_err(|e| JobError::Io(format!("the tasks' list: {e}")))?;
+        self.jobs.submit(&job).await.map_err(|e| JobError::Io(e.to_string()))?;
+        let unfinished = (0..).zip(attempts).collect();
+        self.rounds.push(Round { job: job.name, unfinished, stopped: false });
         Ok(())
     }
 
     /// Records the outcomes of attempts that have ended.
-    async fn look(&mut self, view: &View) {
+    async fn collect_outcomes(&mut self, view: &JobSnapshot) {
         let mut over = Vec::new();
         for round in &mut self.rounds {
             let Some(known) = view.jobs.get(&round.job) else { continue };
             let stopped = view.has_ended(&known.record);
-            for (number, attempt) in std::mem::take(&mut round.open) {
+            for (number, attempt) in std::mem::take(&mut round.unfinished) {
                 let state = view.task(&round.job, number).map(|task| &task.state);
                 match state {
                     Some(TaskState::Ended { end, stderr, node, .. }) => {
                         over.push((attempt, Some((node.clone(), end.clone(), stderr.clone()))));
                     }
                     _ if stopped => over.push((attempt, None)),
-                    _ => drop(round.open.insert(number, attempt)),
+                    _ => drop(round.unfinished.insert(number, attempt)),
                 }
             }
         }
         // Reading a report from a bucket is slow, so read several concurrently.
         while !over.is_empty() {
-            let mut heard = JoinSet::new();
-            for (attempt, end) in over.drain(over.len().saturating_sub(HEARD_AT_ONCE)..) {
+            let mut reports = JoinSet::new();
+            for (attempt, end) in over.drain(over.len().saturating_sub(CONCURRENT_READS)..) {
                 let shared = self.job.shared.clone();
-                heard.spawn_blocking(move || {
+                reports.spawn_blocking(move || {
                     let outcome = match end {
-                        Some((node, end, stderr)) => ended(&shared, &attempt, &node, &end, &stderr),
-                        None => Err(other(&attempt, "it was stopped".into())),
+                        Some((node, end, stderr)) => attempt_result(&shared, &attempt, &node, &end, &stderr),
+                        None => Err(other_failure(&attempt, "it was stopped".into())),
                     };
                     (attempt, outcome)
                 });
             }
-            while let Some(Ok((attempt, outcome))) = heard.join_next().await {
-                let needed = !self.tasks.is_needless(&attempt);
+            while let Some(Ok((attempt, outcome))) = reports.join_next().await {
+                let needed = !self.tasks.is_superseded(&attempt);
                 let failure = outcome.as_ref().err().filter(|_| needed).cloned();
-                self.tasks.ended(&attempt, outcome);
-                Watch::tasks(self.screen, &self.tasks, failure.as_ref());
+                self.tasks.record_outcome(&attempt, outcome);
+                ProgressObserver::on_attempt_end(self.screen, &self.tasks, failure.as_ref());
             }
         }
-        Watch::tasks(self.screen, &self.tasks, None);
+        ProgressObserver::on_attempt_end(self.screen, &self.tasks, None);
     }
 
     /// Stops all unfinished rounds.
     async fn stop(&self) {
-        for round in self.rounds.iter().filter(|round| !round.open.is_empty()) {
+        for round in self.rounds.iter().filter(|round| !round.unfinished.is_empty()) {
             if let Err(e) = self.jobs.stop(&round.job).await {
                 note(&e.to_string());
             }
@@ -290,42 +290,42 @@ impl Run<'_> {
 }
 
 /// Batches updates until the next poll, because each task changes state several times.
-async fn gather(known: &mut Mirror) {
-    let next = Instant::now() + LOOK_EVERY;
+async fn batch_updates(known: &mut Mirror) {
+    let next = Instant::now() + POLL_INTERVAL;
     // After an error, such as a lost node, retry at the next poll.
     while let Ok(Ok(())) = tokio::time::timeout_at(next.into(), known.changed()).await {}
     tokio::time::sleep_until(next.into()).await;
 }
 
-fn other(attempt: &Attempt, error: String) -> Failure {
-    Failure { task: attempt.task, attempt: attempt.number, cause: Cause::Other { error } }
+fn other_failure(attempt: &Attempt, error: String) -> TaskFailure {
+    TaskFailure { task: attempt.task, attempt: attempt.number, cause: FailureCause::Other { error } }
 }
 
 /// Returns a finished attempt's report or failure.
-fn ended(
-    shared: &Shared,
+fn attempt_result(
+    shared: &SharedStore,
     attempt: &Attempt,
     node: &str,
-    end: &End,
+    end: &RunEnd,
     stderr: &str,
-) -> Result<Report, Failure> {
+) -> Result<TaskReport, TaskFailure> {
     if end.is_success() {
-        return shared.hear(attempt.task, false).map_err(|e| {
-            other(attempt, format!("{node} has run it, and its report cannot be read: {e}"))
+        return shared.take_outcome(attempt.task, false).map_err(|e| {
+            other_failure(attempt, format!("{node} has run it, and its report cannot be read: {e}"))
         });
     }
-    if let Ok(failure) = shared.hear::<Failure>(attempt.task, true) {
+    if let Ok(failure) = shared.take_outcome::<TaskFailure>(attempt.task, true) {
         return Err(failure);
     }
-    let words = stderr.trim_end();
+    let message = stderr.trim_end();
     let cause = match end {
-        End::Exited { code: NOT_HERE } => Cause::Final { error: format!("{node}: {words}") },
-        End::OutOfMemory { limit } => {
+        RunEnd::Exited { code: EXIT_CANNOT_RUN } => FailureCause::Final { error: format!("{node}: {message}") },
+        RunEnd::OutOfMemory { limit } => {
             let limit = limit >> 20;
             let error = format!("{node}: it used more than {limit} MiB: give it more `memory`");
-            Cause::Other { error }
+            FailureCause::Other { error }
         }
-        end => Cause::Other { error: format!("{node}: {end} {words}") },
+        end => FailureCause::Other { error: format!("{node}: {end} {message}") },
     };
-    Err(Failure { task: attempt.task, attempt: attempt.number, cause })
+    Err(TaskFailure { task: attempt.task, attempt: attempt.number, cause })
 }

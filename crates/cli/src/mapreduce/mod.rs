@@ -1,33 +1,33 @@
 //! `synod mapreduce`: runs two programs as mapper and reducer, as Hadoop Streaming does.
 
 mod cluster;
-mod file;
-mod near;
-mod node;
+mod job_file;
+mod locality;
+mod task;
 mod progress;
 mod replay;
 mod screen;
-mod slow;
+mod explain_slow;
 mod spark;
 
 use crate::Outcome;
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
-pub use file::job_name;
+pub use job_file::job_name;
 use screen::Screen;
-pub use screen::{Voice, log_line};
+pub use screen::{OutputStyle, log_line};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
 use synod_agent::note;
-use synod_mapreduce::{Failure, Report, TaskId, Totals};
-use synod_streaming::{Local, Prepared, Refused, Stop, Wanted, prepare};
+use synod_mapreduce::{TaskFailure, TaskReport, TaskId, JobTotals};
+use synod_streaming::{LocalRunner, PreparedJob, JobError, CancelHandle, JobRequest, prepare};
 
 /// The Synod version recorded in plans. Nodes must run the same version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Exit code of an interrupted job.
-const INTERRUPTED: i32 = 130;
+const EXIT_INTERRUPTED: i32 = 130;
 
 /// Arguments of `synod mapreduce`.
 #[derive(Args)]
@@ -35,7 +35,7 @@ pub struct MapreduceArgs {
     #[command(subcommand)]
     command: MapreduceCommand,
     #[command(flatten)]
-    connect: Connect,
+    connect: ConnectArgs,
 }
 
 #[derive(Subcommand)]
@@ -47,7 +47,7 @@ enum MapreduceCommand {
         /// Where: local, cluster (its nodes run with --jobs), spark://HOST:PORT, or spark:MASTER
         /// with any master that Spark knows, such as spark:local[2]
         #[arg(long, value_name = "WHERE", default_value = "local")]
-        on: Back,
+        on: Backend,
         /// Tasks that run at once on this machine [default: one a core]
         #[arg(long, value_name = "COUNT")]
         tasks: Option<usize>,
@@ -66,7 +66,7 @@ enum MapreduceCommand {
     /// Find out about a job that is done, or runs
     Explain {
         #[command(subcommand)]
-        what: Explain,
+        what: ExplainCommand,
     },
     /// Runs one task of a job on a node of the cluster
     #[command(hide = true)]
@@ -74,7 +74,7 @@ enum MapreduceCommand {
 }
 
 #[derive(Subcommand)]
-enum Explain {
+enum ExplainCommand {
     /// What has cost the most time, and what to do about it
     Slow {
         /// The job's file, or its output: a folder, or s3://BUCKET/PREFIX
@@ -85,7 +85,7 @@ enum Explain {
 
 /// The backend that runs the tasks.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Back {
+pub enum Backend {
     /// This machine.
     Local,
     /// The cluster's job scheduler.
@@ -94,16 +94,16 @@ pub enum Back {
     Spark(Option<String>),
 }
 
-impl FromStr for Back {
+impl FromStr for Backend {
     type Err = String;
-    fn from_str(text: &str) -> Result<Back, String> {
+    fn from_str(text: &str) -> Result<Backend, String> {
         match text {
-            "local" => Ok(Back::Local),
-            "cluster" => Ok(Back::Cluster),
-            "spark" => Ok(Back::Spark(None)),
-            _ if text.starts_with("spark://") => Ok(Back::Spark(Some(text.into()))),
+            "local" => Ok(Backend::Local),
+            "cluster" => Ok(Backend::Cluster),
+            "spark" => Ok(Backend::Spark(None)),
+            _ if text.starts_with("spark://") => Ok(Backend::Spark(Some(text.into()))),
             _ => match text.strip_prefix("spark:") {
-                Some(master) if !master.is_empty() => Ok(Back::Spark(Some(master.into()))),
+                Some(master) if !master.is_empty() => Ok(Backend::Spark(Some(master.into()))),
                 _ => Err("it is local, cluster, spark, spark://HOST:PORT or spark:MASTER".into()),
             },
         }
@@ -114,30 +114,30 @@ impl FromStr for Back {
 pub fn run(args: MapreduceArgs) -> Outcome {
     match args.command {
         MapreduceCommand::Run { file, on, tasks } => {
-            let voice = if args.connect.json() { Voice::Json } else { Voice::Text };
-            let wanted = file::read(&file, &on);
-            end(wanted.and_then(|wanted| start(&args.connect, &wanted, &on, tasks, voice)))
+            let style = if args.connect.is_json() { OutputStyle::Json } else { OutputStyle::Text };
+            let spec = job_file::read(&file, &on);
+            exit_with(spec.and_then(|spec| run_job(&args.connect, &spec, &on, tasks, style)))
         }
         MapreduceCommand::Replay { output, task, input } => replay::run(&output, task, input),
-        MapreduceCommand::Explain { what: Explain::Slow { output } } => {
-            slow::run(&output, args.connect.json())
+        MapreduceCommand::Explain { what: ExplainCommand::Slow { output } } => {
+            explain_slow::run(&output, args.connect.is_json())
         }
-        MapreduceCommand::Task { place, round } => node::run(&place, round),
+        MapreduceCommand::Task { place, round } => task::run(&place, round),
     }
 }
 
 /// A job's outcome.
-enum Done {
-    Well(Box<Totals>, BTreeMap<TaskId, Report>),
-    Failed(Failure),
+enum JobOutcome {
+    Succeeded(Box<JobTotals>, BTreeMap<TaskId, TaskReport>),
+    Failed(TaskFailure),
     Interrupted,
 }
 
 /// Exits with a job's exit code, or returns if that is 0.
-pub fn end(code: Result<i32, Refused>) -> Outcome {
+pub fn exit_with(code: Result<i32, JobError>) -> Outcome {
     let code = code.unwrap_or_else(|refused| {
         note(&refused.to_string());
-        refused.code()
+        refused.exit_code()
     });
     match code {
         0 => Ok(()),
@@ -146,67 +146,67 @@ pub fn end(code: Result<i32, Refused>) -> Outcome {
 }
 
 /// Runs a job to completion and returns its exit code.
-pub fn start(
-    connect: &Connect,
-    wanted: &Wanted,
-    on: &Back,
+pub fn run_job(
+    connect: &ConnectArgs,
+    spec: &JobRequest,
+    on: &Backend,
     tasks: Option<usize>,
-    voice: Voice,
-) -> Result<i32, Refused> {
+    style: OutputStyle,
+) -> Result<i32, JobError> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|e| Refused::Io(format!("cannot start a runtime: {e}")))?;
-    let job = prepare(wanted, VERSION)?;
-    let screen = Arc::new(Screen::new(&job.plan, voice));
+    let runtime = runtime.map_err(|e| JobError::Io(format!("cannot start a runtime: {e}")))?;
+    let job = prepare(spec, VERSION)?;
+    let screen = Arc::new(Screen::new(&job.plan, style));
     let done = match on {
-        Back::Local => runtime.block_on(local(&job, &screen, tasks))?,
-        Back::Cluster => runtime.block_on(cluster::run(connect, &job, &screen))?,
-        Back::Spark(master) => runtime.block_on(spark::run(master.as_deref(), &job, &screen))?,
+        Backend::Local => runtime.block_on(run_local(&job, &screen, tasks))?,
+        Backend::Cluster => runtime.block_on(cluster::run(connect, &job, &screen))?,
+        Backend::Spark(master) => runtime.block_on(spark::run(master.as_deref(), &job, &screen))?,
     };
     match done {
-        Done::Well(totals, reports) => {
-            let output = job.finish(&reports, &screen.notes.summary(&reports))?;
-            screen.done(&totals, &output);
+        JobOutcome::Succeeded(totals, reports) => {
+            let output = job.commit(&reports, &screen.notes.summary(&reports))?;
+            screen.report_success(&totals, &output);
             Ok(0)
         }
-        Done::Failed(failure) => {
-            job.give_up(&failure);
-            screen.failed(&job.plan, &failure);
+        JobOutcome::Failed(failure) => {
+            job.abort(&failure);
+            screen.report_failure(&job.plan, &failure);
             Ok(1)
         }
-        Done::Interrupted => {
+        JobOutcome::Interrupted => {
             screen.end();
             note("interrupted; the output is not complete");
-            Ok(INTERRUPTED)
+            Ok(EXIT_INTERRUPTED)
         }
     }
 }
 
 /// Runs a job on this machine.
-async fn local(
-    job: &Prepared,
+async fn run_local(
+    job: &PreparedJob,
     screen: &Arc<Screen>,
     tasks: Option<usize>,
-) -> Result<Done, Refused> {
+) -> Result<JobOutcome, JobError> {
     let slots = tasks.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
-    let (stop, screen, plan) = (Arc::new(Stop::default()), screen.clone(), job.plan.clone());
-    let (stopped, buckets) = (stop.clone(), job.buckets.clone());
+    let (stop, screen, plan) = (Arc::new(CancelHandle::default()), screen.clone(), job.plan.clone());
+    let (stopped, s3) = (stop.clone(), job.s3.clone());
     let work = tokio::task::spawn_blocking(move || {
-        let (slots, buckets) = (slots.unwrap_or(1), buckets.as_ref());
-        Local { slots, stop: &stopped, watch: &*screen, buckets }.run(&plan)
+        let (slots, s3) = (slots.unwrap_or(1), s3.as_ref());
+        LocalRunner { slots, cancel: &stopped, observer: &*screen, s3 }.run(&plan)
     });
     tokio::pin!(work);
     let (done, interrupted) = tokio::select! {
         done = &mut work => (done, false),
         () = interrupted() => {
-            stop.stop();
+            stop.cancel();
             (work.await, true)
         }
     };
     match done {
-        _ if interrupted => Ok(Done::Interrupted),
-        Ok(Ok(tasks)) => Ok(Done::Well(Box::new(tasks.totals()), tasks.reports().clone())),
-        Ok(Err(failure)) => Ok(Done::Failed(failure)),
-        Err(e) => Err(Refused::Io(format!("a task cannot be run: {e}"))),
+        _ if interrupted => Ok(JobOutcome::Interrupted),
+        Ok(Ok(tasks)) => Ok(JobOutcome::Succeeded(Box::new(tasks.totals()), tasks.reports().clone())),
+        Ok(Err(failure)) => Ok(JobOutcome::Failed(failure)),
+        Err(e) => Err(JobError::Io(format!("a task cannot be run: {e}"))),
     }
 }
 
@@ -230,10 +230,10 @@ mod tests {
 
     #[test]
     fn back_ends_as_people_name_them() {
-        let spark = |master: &str| Ok(Back::Spark(Some(master.into())));
+        let spark = |master: &str| Ok(Backend::Spark(Some(master.into())));
         assert_eq!("spark://h:7077".parse(), spark("spark://h:7077"));
         assert_eq!("spark:local[2]".parse(), spark("local[2]"));
-        assert_eq!("spark".parse(), Ok(Back::Spark(None)));
-        assert!("spark:".parse::<Back>().is_err() && "hadoop".parse::<Back>().is_err());
+        assert_eq!("spark".parse(), Ok(Backend::Spark(None)));
+        assert!("spark:".parse::<Backend>().is_err() && "hadoop".parse::<Backend>().is_err());
     }
 }

@@ -1,74 +1,74 @@
 //! Tracks how many bytes each task has read. Tasks print the count to stdout, which their nodes
 //! serve.
 
-use crate::client::Connect;
-use crate::job::output::Outputs;
+use crate::client::ConnectArgs;
+use crate::job::output::OutputClient;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_jobs::output::Stream;
+use synod_jobs::agent::output::OutputStream;
 use tokio::task::JoinSet;
 
 /// Polling interval.
-const ASK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for a node's response. The next poll retries.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of tasks polled at once.
-const ASKED_AT_ONCE: usize = 64;
+const CONCURRENT_POLLS: usize = 64;
 
 /// The progress of one task run.
 #[derive(Clone, Copy, Default)]
-struct Told {
+struct RunProgress {
     /// Offset up to which its output has been fetched.
-    at: u64,
+    offset: u64,
     /// Input bytes that it has read.
     read: u64,
 }
 
 /// A poller for the progress of running tasks.
-pub struct Progress {
-    outputs: Outputs,
-    told: Arc<Mutex<BTreeMap<String, Told>>>,
-    asked: JoinSet<()>,
+pub struct ProgressPoller {
+    outputs: OutputClient,
+    runs: Arc<Mutex<BTreeMap<String, RunProgress>>>,
+    requests: JoinSet<()>,
     last: Option<Instant>,
 }
 
-impl Progress {
+impl ProgressPoller {
     /// Creates a poller with no known runs.
-    pub fn new(connect: &Connect) -> Progress {
-        let outputs = Outputs::new(connect);
-        Progress { outputs, told: Arc::default(), asked: JoinSet::new(), last: None }
+    pub fn new(connect: &ConnectArgs) -> ProgressPoller {
+        let outputs = OutputClient::new(connect);
+        ProgressPoller { outputs, runs: Arc::default(), requests: JoinSet::new(), last: None }
     }
 
     /// Returns the last known number of bytes that a run has read.
-    pub fn of(&self, run: &str) -> u64 {
-        let told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.get(run).map_or(0, |told| told.read)
+    pub fn bytes_read(&self, run: &str) -> u64 {
+        let progress = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.get(run).map_or(0, |progress| progress.read)
     }
 
     /// Polls the given `(node address, run)` pairs, if a poll is due.
-    pub fn ask(&mut self, running: Vec<(String, String)>) {
-        while self.asked.try_join_next().is_some() {}
-        if !self.asked.is_empty() || self.last.is_some_and(|last| last.elapsed() < ASK_EVERY) {
+    pub fn poll(&mut self, running: Vec<(String, String)>) {
+        while self.requests.try_join_next().is_some() {}
+        if !self.requests.is_empty() || self.last.is_some_and(|last| last.elapsed() < POLL_INTERVAL) {
             return;
         }
         self.last = Some(Instant::now());
-        let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner);
-        told.retain(|run, _| running.iter().any(|(_, running)| running == run));
+        let mut progress = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
+        progress.retain(|run, _| running.iter().any(|(_, running)| running == run));
         // Poll the runs with the least fetched output first.
-        let mut running: Vec<_> = running.into_iter().filter(|(at, _)| !at.is_empty()).collect();
-        running.sort_by_key(|(_, run)| told.get(run).map_or(0, |told| told.at));
-        drop(told);
-        for (address, run) in running.into_iter().take(ASKED_AT_ONCE) {
-            let (told, outputs) = (self.told.clone(), self.outputs.clone());
-            self.asked.spawn(async move {
-                let before = told.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
-                let Told { at, read } = before.unwrap_or_default();
-                let request = outputs.read(&address, &run, Stream::Stdout, at);
-                let asked = tokio::time::timeout(ANSWER_WITHIN, request);
-                let Ok(Ok((200, _, text))) = asked.await else { return };
-                let now = Told { at: at + text.len() as u64, read: last(&text).unwrap_or(read) };
-                told.lock().unwrap_or_else(PoisonError::into_inner).insert(run, now);
+        let mut running: Vec<_> = running.into_iter().filter(|(offset, _)| !offset.is_empty()).collect();
+        running.sort_by_key(|(_, run)| progress.get(run).map_or(0, |progress| progress.offset));
+        drop(progress);
+        for (address, run) in running.into_iter().take(CONCURRENT_POLLS) {
+            let (progress, outputs) = (self.runs.clone(), self.outputs.clone());
+            self.requests.spawn(async move {
+                let before = progress.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
+                let RunProgress { offset, read } = before.unwrap_or_default();
+                let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
+                let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);
+                let Ok(Ok((200, _, text))) = pending.await else { return };
+                let now = RunProgress { offset: offset + text.len() as u64, read: last(&text).unwrap_or(read) };
+                progress.lock().unwrap_or_else(PoisonError::into_inner).insert(run, now);
             });
         }
     }

@@ -1,24 +1,24 @@
 //! Displays a job's progress and result.
 
-use crate::up::quoted;
+use crate::up::shell_quote;
 use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use synod_agent::{note, printable};
-use synod_mapreduce::{Cause, Failure, Kind, Plan, Record, Split, TaskId, Tasks, Totals};
-use synod_streaming::{Folder, Notes, Watch, place_of};
+use synod_mapreduce::{FailureCause, TaskFailure, Phase, Plan, BadRecord, InputSplit, TaskId, TaskTracker, JobTotals};
+use synod_streaming::{WorkDir, StatsWriter, ProgressObserver, locate_line};
 
 /// Refresh interval of the progress line.
-const SHOW_EVERY: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of failed attempts reported individually.
-const AGAIN_SHOWN: u32 = 5;
+const RETRIES_SHOWN: u32 = 5;
 /// Interval between progress lines in Hadoop-style logs.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Voice {
+pub enum OutputStyle {
     /// Human-readable text.
     Text,
     /// JSON for programs.
@@ -30,10 +30,10 @@ pub enum Voice {
 /// A job's progress display.
 pub struct Screen {
     /// The job's summary, saved for later analysis.
-    pub notes: Notes,
+    pub notes: StatsWriter,
     input: u64,
     counts: (u32, u32),
-    voice: Voice,
+    style: OutputStyle,
     job: String,
     /// Whether to draw a live progress line.
     terminal: bool,
@@ -42,30 +42,30 @@ pub struct Screen {
 
 #[derive(Default)]
 struct State {
-    totals: Totals,
+    totals: JobTotals,
     /// Bytes read by mappers and by reducers.
     read: [u64; 2],
     /// Number of running speculative attempts.
-    copies: usize,
-    shown: Option<Instant>,
+    speculative: usize,
+    drawn_at: Option<Instant>,
     percent: Option<[u64; 2]>,
     /// Number of failed attempts.
-    again: u32,
-    told: Option<Instant>,
+    retries: u32,
+    logged_at: Option<Instant>,
     /// Whether a progress line is on screen.
     line: bool,
 }
 
 impl Screen {
-    pub fn new(plan: &Plan, voice: Voice) -> Screen {
-        let input = plan.splits.iter().map(Split::bytes).sum();
-        let (notes, counts) = (Notes::new(plan), (plan.maps(), plan.job.reduces));
-        let terminal = std::io::stderr().is_terminal() && voice != Voice::Hadoop;
+    pub fn new(plan: &Plan, style: OutputStyle) -> Screen {
+        let input = plan.splits.iter().map(InputSplit::bytes).sum();
+        let (notes, counts) = (StatsWriter::new(plan), (plan.maps(), plan.job.reduces));
+        let terminal = std::io::stderr().is_terminal() && style != OutputStyle::Hadoop;
         let job = plan.id.clone();
-        if voice == Voice::Hadoop {
+        if style == OutputStyle::Hadoop {
             log_line("mapreduce.Job", &format!("Running job: {job}"));
         }
-        Screen { notes, input, counts, voice, job, terminal, state: Mutex::default() }
+        Screen { notes, input, counts, style, job, terminal, state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -74,10 +74,10 @@ impl Screen {
 
     /// Redraws the progress line if a refresh is due.
     fn show(&self, state: &mut State) {
-        if self.terminal && state.shown.is_none_or(|at| at.elapsed() > SHOW_EVERY) {
-            state.shown = Some(Instant::now());
+        if self.terminal && state.drawn_at.is_none_or(|at| at.elapsed() > REFRESH_INTERVAL) {
+            state.drawn_at = Some(Instant::now());
             state.line = true;
-            let line = progress(state, self.input, self.counts, self.notes.took());
+            let line = format_progress(state, self.input, self.counts, self.notes.elapsed());
             let _ = write!(std::io::stderr(), "\r\x1b[K{line}");
         }
     }
@@ -94,57 +94,57 @@ impl Screen {
     }
 
     /// Updates the display with the totals of finished tasks and the bytes read by running ones.
-    pub fn totals(&self, totals: Totals, running: [u64; 2], copies: usize) {
+    pub fn totals(&self, totals: JobTotals, running: [u64; 2], speculative: usize) {
         let mut state = self.state();
         let read = [totals.map.read + running[0], totals.reduce.read + running[1]];
         state.read = [state.read[0].max(read[0]), state.read[1].max(read[1])];
-        state.copies = copies;
+        state.speculative = speculative;
         state.totals = totals;
-        if self.voice == Voice::Hadoop {
-            self.percent(&mut state);
+        if self.style == OutputStyle::Hadoop {
+            self.log_percent(&mut state);
         }
         self.show(&mut state);
     }
 
     /// Logs progress in Hadoop's format if it has changed.
-    fn percent(&self, state: &mut State) {
+    fn log_percent(&self, state: &mut State) {
         let of = |done: u32, all: u32| u64::from(done) * 100 / u64::from(all.max(1));
         let (totals, (maps, reduces)) = (&state.totals, self.counts);
         let now = [of(totals.maps, maps), of(totals.reduces, reduces)];
-        let due = state.told.is_none_or(|at| at.elapsed() > TELL_EVERY);
+        let due = state.logged_at.is_none_or(|at| at.elapsed() > LOG_INTERVAL);
         if (due || now.contains(&100)) && state.percent.replace(now) != Some(now) {
-            state.told = Some(Instant::now());
+            state.logged_at = Some(Instant::now());
             log_line("mapreduce.Job", &format!(" map {}% reduce {}%", now[0], now[1]));
         }
     }
 
     /// Reports a failed attempt that will be retried.
-    pub fn again(&self, failure: &Failure) {
-        if self.voice == Voice::Hadoop {
-            return self.failed_attempt(failure, &short(&failure.cause));
+    pub fn report_retry(&self, failure: &TaskFailure) {
+        if self.style == OutputStyle::Hadoop {
+            return self.failed_attempt(failure, &format_cause(&failure.cause));
         }
         let mut state = self.state();
         Screen::clear(&mut state);
-        state.again += 1;
-        match state.again {
-            ..=AGAIN_SHOWN => {
-                let why = short(&failure.cause);
-                note(&format!("{} failed and runs again: {why}", failure.task));
+        state.retries += 1;
+        match state.retries {
+            ..=RETRIES_SHOWN => {
+                let reason = format_cause(&failure.cause);
+                note(&format!("{} failed and runs again: {reason}", failure.task));
             }
-            count if count == AGAIN_SHOWN + 1 => note("more tasks failed and run again"),
+            count if count == RETRIES_SHOWN + 1 => note("more tasks failed and run again"),
             _ => {}
         }
     }
 
-    fn failed_attempt(&self, failure: &Failure, why: &str) {
-        let letter = if failure.task.kind == Kind::Map { 'm' } else { 'r' };
+    fn failed_attempt(&self, failure: &TaskFailure, reason: &str) {
+        let letter = if failure.task.kind == Phase::Map { 'm' } else { 'r' };
         let (run, number) = (self.job.trim_start_matches("job_"), failure.task.number);
         let attempt = format!("attempt_{run}_{letter}_{number:06}_{}", failure.attempt);
-        log_line("mapreduce.Job", &format!("Task Id : {attempt}, Status : FAILED\nError: {why}"));
+        log_line("mapreduce.Job", &format!("Task Id : {attempt}, Status : FAILED\nError: {reason}"));
     }
 
     /// Logs the counters in Hadoop's format.
-    fn counters(&self, totals: &Totals) {
+    fn log_counters(&self, totals: &JobTotals) {
         let mut sum = totals.map.clone();
         sum.add(&totals.reduce);
         let own = [
@@ -163,15 +163,15 @@ impl Screen {
     }
 
     /// Reports the job's success.
-    pub fn done(&self, totals: &Totals, output: &str) {
+    pub fn report_success(&self, totals: &JobTotals, output: &str) {
         self.end();
-        let took = self.notes.took();
+        let took = self.notes.elapsed();
         let last = if self.counts.1 == 0 { &totals.map } else { &totals.reduce };
-        if self.voice == Voice::Hadoop {
+        if self.style == OutputStyle::Hadoop {
             log_line("mapreduce.Job", &format!("Job {} completed successfully", self.job));
-            return self.counters(totals);
+            return self.log_counters(totals);
         }
-        if self.voice == Voice::Json {
+        if self.style == OutputStyle::Json {
             let took_ms = took.as_millis() as u64;
             println!("{}", json!({ "output": output, "took_ms": took_ms, "totals": totals }));
             return;
@@ -181,7 +181,7 @@ impl Screen {
             "{}: {}, {}; {} and {} in {:.1} s",
             printable(output),
             count(last.lines, "line"),
-            amount(last.written),
+            format_bytes(last.written),
             count(maps.into(), "map"),
             count(reduces.into(), "reducer"),
             took.as_secs_f64()
@@ -195,33 +195,33 @@ impl Screen {
     }
 
     /// Reports the job's failure.
-    pub fn failed(&self, plan: &Plan, failure: &Failure) {
+    pub fn report_failure(&self, plan: &Plan, failure: &TaskFailure) {
         self.end();
-        if self.voice == Voice::Hadoop {
-            self.failed_attempt(failure, &explain(plan, failure));
+        if self.style == OutputStyle::Hadoop {
+            self.failed_attempt(failure, &format_failure(plan, failure));
             log_line("mapreduce.Job", &format!("Job {} failed", self.job));
         }
-        if self.voice == Voice::Json {
+        if self.style == OutputStyle::Json {
             println!("{}", json!({ "failed": failure }));
         }
         let task = failure.task;
-        let folder = Folder::of_plan(plan);
+        let dir = WorkDir::for_plan(plan);
         let output = plan.bucket.clone();
-        let output = output.unwrap_or_else(|| folder.output().display().to_string());
-        let output = quoted(&output);
-        if self.voice != Voice::Hadoop {
-            note(&format!("the job has failed at {}", explain(plan, failure)));
+        let output = output.unwrap_or_else(|| dir.output().display().to_string());
+        let output = shell_quote(&output);
+        if self.style != OutputStyle::Hadoop {
+            note(&format!("the job has failed at {}", format_failure(plan, failure)));
         }
-        if let Cause::Program(_) = failure.cause {
+        if let FailureCause::Program(_) = failure.cause {
             note(&format!("to run that piece again:  synod mapreduce replay {output} {task}"));
         }
     }
 }
 
-impl Watch for Screen {
-    fn log(&self, task: TaskId, line: &[u8]) {
+impl ProgressObserver for Screen {
+    fn on_log(&self, task: TaskId, line: &[u8]) {
         // Programs that parse Hadoop's log expect no task output in it.
-        if self.voice == Voice::Hadoop {
+        if self.style == OutputStyle::Hadoop {
             return;
         }
         let mut state = self.state();
@@ -230,31 +230,31 @@ impl Watch for Screen {
             writeln!(std::io::stderr(), "{task}| {}", printable(&String::from_utf8_lossy(line)));
     }
 
-    fn read(&self, task: TaskId, bytes: u64) {
+    fn on_read(&self, task: TaskId, bytes: u64) {
         let mut state = self.state();
-        state.read[usize::from(task.kind == Kind::Reduce)] += bytes;
+        state.read[usize::from(task.kind == Phase::Reduce)] += bytes;
         self.show(&mut state);
     }
 
-    fn tasks(&self, tasks: &Tasks, failure: Option<&Failure>) {
+    fn on_attempt_end(&self, tasks: &TaskTracker, failure: Option<&TaskFailure>) {
         if let Some(failure) = failure.filter(|_| !tasks.has_failed()) {
-            self.again(failure);
+            self.report_retry(failure);
         }
         self.notes.write(tasks.reports());
-        self.totals(tasks.totals(), tasks.reading(), tasks.copies());
+        self.totals(tasks.totals(), tasks.bytes_in_progress(), tasks.backup_count());
     }
 }
 
-fn line_text(record: &Record) -> String {
+fn line_text(record: &BadRecord) -> String {
     if record.text.is_empty() { "(an empty line)".into() } else { printable(&record.text) }
 }
 
 /// Writes a line in Hadoop's log format.
-pub fn log_line(who: &str, words: &str) {
+pub fn log_line(logger: &str, message: &str) {
     let now = humantime::format_rfc3339_seconds(std::time::SystemTime::now()).to_string();
     let (date, time) = now.trim_end_matches('Z').split_once('T').unwrap_or_default();
     let date = date.get(2..).unwrap_or_default().replace('-', "/");
-    let _ = writeln!(std::io::stderr(), "{date} {time} INFO {who}: {words}");
+    let _ = writeln!(std::io::stderr(), "{date} {time} INFO {logger}: {message}");
 }
 
 pub fn count(count: u64, what: &str) -> String {
@@ -262,7 +262,7 @@ pub fn count(count: u64, what: &str) -> String {
 }
 
 /// Formats a byte count.
-fn amount(bytes: u64) -> String {
+fn format_bytes(bytes: u64) -> String {
     match bytes {
         0..10_000 => format!("{bytes} bytes"),
         10_000..10_000_000 => format!("{} kB", bytes / 1_000),
@@ -271,12 +271,12 @@ fn amount(bytes: u64) -> String {
 }
 
 /// Formats a line like `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
-fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Duration) -> String {
+fn format_progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Duration) -> String {
     let totals = &state.totals;
     let [mapped, reduced] = state.read;
     let mut line = format!("map {}/{maps}, reduce {}/{reduces}", totals.maps, totals.reduces);
-    if state.copies > 0 {
-        line += &format!(", {} twice", count(state.copies as u64, "task"));
+    if state.speculative > 0 {
+        line += &format!(", {} twice", count(state.speculative as u64, "task"));
     }
     // Estimate the reducers' input from the mappers' output ratio so far.
     let per_byte = totals.map.written as f64 / totals.map.read.max(1) as f64;
@@ -285,7 +285,7 @@ fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Durati
     let left = (input as f64 + to_reduce - done).max(0.0);
     if took.as_secs() > 0 && done > 0.0 {
         let rate = done / took.as_secs_f64();
-        line += &format!(", {}/s", amount(rate as u64));
+        line += &format!(", {}/s", format_bytes(rate as u64));
         if totals.maps > 0 {
             let seconds = (left / rate).round() as u64;
             let minutes =
@@ -297,16 +297,16 @@ fn progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Durati
 }
 
 /// Formats a failure cause as one line.
-fn short(cause: &Cause) -> String {
+fn format_cause(cause: &FailureCause) -> String {
     match cause {
-        Cause::Program(broken) => format!("the {}: {}", broken.role, broken.end),
-        Cause::Lost { map, error } => format!("the output of m-{map:05}: {error}"),
-        Cause::Final { error } | Cause::Other { error } => printable(error),
+        FailureCause::Program(broken) => format!("the {}: {}", broken.role, broken.end),
+        FailureCause::Lost { map, error } => format!("the output of m-{map:05}: {error}"),
+        FailureCause::Final { error } | FailureCause::Other { error } => printable(error),
     }
 }
 
 /// Describes a map task's input.
-fn input_of(split: &Split) -> String {
+fn describe_input(split: &InputSplit) -> String {
     match &split.0[..] {
         [] => "nothing".into(),
         [one] => printable(&one.path),
@@ -318,30 +318,30 @@ fn input_of(split: &Split) -> String {
 }
 
 /// Formats a failure in full detail.
-pub fn explain(plan: &Plan, failure: &Failure) -> String {
+pub fn format_failure(plan: &Plan, failure: &TaskFailure) -> String {
     let task = failure.task;
-    let mut text = format!("{task}: {}", short(&failure.cause));
-    let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Kind::Map);
-    let Cause::Program(broken) = &failure.cause else { return text };
+    let mut text = format!("{task}: {}", format_cause(&failure.cause));
+    let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map);
+    let FailureCause::Program(broken) = &failure.cause else { return text };
     text += &format!("\n  command: {}", printable(&broken.command.join(" ")));
     match (&broken.record, split) {
         (Some(record), Some(split)) => {
-            let place = match (place_of(split, record.line), split.only()) {
+            let location = match (locate_line(split, record.line), split.single_range()) {
                 (Some((piece, line)), _) => format!("line {line} of {}", printable(&piece.path)),
                 (None, Some(piece)) => {
                     let path = printable(&piece.path);
                     format!("line {} behind byte {} of {path}", record.line, piece.start)
                 }
-                (None, None) => format!("line {} of {}", record.line, input_of(split)),
+                (None, None) => format!("line {} of {}", record.line, describe_input(split)),
             };
-            text += &format!("\n  it had read up to {place}:");
+            text += &format!("\n  it had read up to {location}:");
             text += &format!("\n    {}", line_text(record));
         }
         (Some(record), None) => {
             text += &format!("\n  it had read up to line {} of its sorted input:", record.line);
             text += &format!("\n    {}", line_text(record));
         }
-        (None, Some(split)) => text += &format!("\n  input: {}", input_of(split)),
+        (None, Some(split)) => text += &format!("\n  input: {}", describe_input(split)),
         (None, None) => {}
     }
     if !broken.stderr.is_empty() {
@@ -354,14 +354,14 @@ pub fn explain(plan: &Plan, failure: &Failure) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_mapreduce::Report;
+    use synod_mapreduce::TaskReport;
 
     #[test]
     fn progress_guesses_what_is_left() {
-        let map = Report { read: 50_000_000, written: 25_000_000, ..Report::default() };
-        let totals = Totals { maps: 1, map, ..Totals::default() };
+        let map = TaskReport { read: 50_000_000, written: 25_000_000, ..TaskReport::default() };
+        let totals = JobTotals { maps: 1, map, ..JobTotals::default() };
         let state = State { totals, read: [50_000_000, 0], ..State::default() };
-        let line = progress(&state, 400_000_000, (8, 2), Duration::from_secs(10));
+        let line = format_progress(&state, 400_000_000, (8, 2), Duration::from_secs(10));
         // 350 MB of the input are left, and 200 MB for the reducers.
         assert_eq!(line, "map 1/8, reduce 0/2, 5000 kB/s, 1 min 50 s left");
     }

@@ -1,36 +1,36 @@
 //! Runs a job on Spark. A Python driver executes the same plan with the same semantics.
 
 use super::screen::Screen;
-use super::{Done, interrupted};
+use super::{JobOutcome, interrupted};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_mapreduce::{Cause, Failure, Report, TaskId, Totals};
-use synod_streaming::{Prepared, Refused, Shared};
+use synod_mapreduce::{FailureCause, TaskFailure, TaskReport, TaskId, JobTotals};
+use synod_streaming::{PreparedJob, JobError, SharedStore};
 
 /// Reports of finished tasks.
-type Reports = BTreeMap<TaskId, Report>;
+type Reports = BTreeMap<TaskId, TaskReport>;
 
 /// The driver script, which needs only PySpark and Python's standard library.
-const DRIVER: &str = include_str!("spark.py");
+const DRIVER_SCRIPT: &str = include_str!("spark.py");
 /// The driver's S3 client, which Spark ships to the workers.
-const BUCKETS: &str = include_str!("buckets.py");
+const BUCKETS_SCRIPT: &str = include_str!("buckets.py");
 /// Polling interval for progress.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of Spark log lines shown if Spark fails without a task failure.
-const LOG_SHOWN: usize = 20;
+const LOG_LINES_SHOWN: usize = 20;
 
 /// Finds `spark-submit` in `SPARK_HOME`, or else in `PATH`.
-fn submit() -> Result<PathBuf, Refused> {
+fn find_spark_submit() -> Result<PathBuf, JobError> {
     let home = std::env::var_os("SPARK_HOME").map(|home| Path::new(&home).join("bin"));
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let folders = home.into_iter().chain(std::env::split_paths(&path));
-    let mut programs = folders.map(|folder| folder.join("spark-submit"));
+    let dirs = home.into_iter().chain(std::env::split_paths(&path));
+    let mut programs = dirs.map(|dir| dir.join("spark-submit"));
     programs.find(|program| program.is_file()).ok_or_else(|| {
-        Refused::Settings(
+        JobError::Settings(
             "spark-submit is neither in SPARK_HOME nor in PATH; `pip install pyspark` brings it \
              (it needs Java 17)"
                 .into(),
@@ -41,19 +41,19 @@ fn submit() -> Result<PathBuf, Refused> {
 /// Executes the plan.
 pub async fn run(
     master: Option<&str>,
-    job: &Prepared,
+    job: &PreparedJob,
     screen: &Arc<Screen>,
-) -> Result<Done, Refused> {
-    let submit = submit()?;
-    let folder = job.folder.path();
-    let told = |path: &Path, e: std::io::Error| Refused::Io(format!("{}: {e}", path.display()));
-    let (driver, log) = (folder.join("spark.py"), folder.join("spark.log"));
-    let buckets = folder.join("buckets.py");
-    for (path, text) in [(&driver, DRIVER), (&buckets, BUCKETS)] {
-        std::fs::write(path, text).map_err(|e| told(path, e))?;
+) -> Result<JobOutcome, JobError> {
+    let submit = find_spark_submit()?;
+    let dir = job.work_dir.path();
+    let io_error = |path: &Path, e: std::io::Error| JobError::Io(format!("{}: {e}", path.display()));
+    let (driver, log) = (dir.join("spark.py"), dir.join("spark.log"));
+    let buckets = dir.join("buckets.py");
+    for (path, text) in [(&driver, DRIVER_SCRIPT), (&buckets, BUCKETS_SCRIPT)] {
+        std::fs::write(path, text).map_err(|e| io_error(path, e))?;
     }
-    let out = File::create(&log).map_err(|e| told(&log, e))?;
-    let err = out.try_clone().map_err(|e| told(&log, e))?;
+    let out = File::create(&log).map_err(|e| io_error(&log, e))?;
+    let err = out.try_clone().map_err(|e| io_error(&log, e))?;
     let mut command = tokio::process::Command::new(&submit);
     if let Some(master) = master {
         command.args(["--master", master]);
@@ -70,67 +70,67 @@ pub async fn run(
     if std::env::var_os("PYSPARK_PYTHON").is_none() && python.exists() {
         command.env("PYSPARK_PYTHON", python);
     }
-    command.arg("--py-files").arg(&buckets).arg(&driver).arg(folder);
+    command.arg("--py-files").arg(&buckets).arg(&driver).arg(dir);
     command.stdin(Stdio::null()).stdout(out).stderr(err).process_group(0).kill_on_drop(true);
-    let mut child = command.spawn().map_err(|e| told(&submit, e))?;
+    let mut child = command.spawn().map_err(|e| io_error(&submit, e))?;
     let stopped = interrupted();
     tokio::pin!(stopped);
     let mut reports = Reports::new();
     let status = loop {
         tokio::select! {
-            status = child.wait() => break status.map_err(|e| told(&submit, e))?,
+            status = child.wait() => break status.map_err(|e| io_error(&submit, e))?,
             () = &mut stopped => {
                 // Spark stops its tasks when the driver is terminated.
                 if let Some(group) = child.id().and_then(|id| rustix::process::Pid::from_raw(id as i32)) {
                     let _ = rustix::process::kill_process_group(group, rustix::process::Signal::TERM);
                 }
                 let _ = child.wait().await;
-                return Ok(Done::Interrupted);
+                return Ok(JobOutcome::Interrupted);
             }
-            () = tokio::time::sleep(LOOK_EVERY) => {
-                reports = heard(job, reports).await;
+            () = tokio::time::sleep(POLL_INTERVAL) => {
+                reports = read_reports(job, reports).await;
                 screen.notes.write(&reports);
                 screen.totals(totals(&reports), [0, 0], 0);
             }
         }
     };
-    reports = heard(job, reports).await;
+    reports = read_reports(job, reports).await;
     if status.success() {
-        return Ok(Done::Well(Box::new(totals(&reports)), reports));
+        return Ok(JobOutcome::Succeeded(Box::new(totals(&reports)), reports));
     }
     let shared = job.shared.clone();
     let failure = tokio::task::spawn_blocking(move || failure(&shared, &reports)).await;
     match failure.unwrap_or_default() {
-        Some(failure) => Ok(Done::Failed(failure)),
-        None => Err(Refused::Io(format!("Spark has failed ({status}):\n{}", last_lines(&log)))),
+        Some(failure) => Ok(JobOutcome::Failed(failure)),
+        None => Err(JobError::Io(format!("Spark has failed ({status}):\n{}", last_lines(&log)))),
     }
 }
 
 /// Reads the tasks' reports. A rerun replaces the task's earlier report.
-async fn heard(job: &Prepared, mut reports: Reports) -> Reports {
+async fn read_reports(job: &PreparedJob, mut reports: Reports) -> Reports {
     let shared = job.shared.clone();
-    let heard = tokio::task::spawn_blocking(move || {
+    let loaded = tokio::task::spawn_blocking(move || {
         // Reports that cannot be read now are retried at the next poll.
-        for task in shared.told(false).unwrap_or_default() {
-            reports.extend(shared.hear(task, false).ok().map(|report| (task, report)));
+        for task in shared.list_outcomes(false).unwrap_or_default() {
+            reports.extend(shared.take_outcome(task, false).ok().map(|report| (task, report)));
         }
         reports
     });
-    heard.await.unwrap_or_default()
+    loaded.await.unwrap_or_default()
 }
 
-fn totals(reports: &Reports) -> Totals {
-    let mut totals = Totals::default();
+fn totals(reports: &Reports) -> JobTotals {
+    let mut totals = JobTotals::default();
     reports.iter().for_each(|(task, report)| totals.add(*task, report));
     totals
 }
 
 /// Returns the failure of a task that did not succeed later.
-fn failure(shared: &Shared, reports: &Reports) -> Option<Failure> {
-    let failed = shared.told(true).unwrap_or_default();
+fn failure(shared: &SharedStore, reports: &Reports) -> Option<TaskFailure> {
+    let failed = shared.list_outcomes(true).unwrap_or_default();
     let failed = failed.iter().filter(|task| !reports.contains_key(task));
-    let failures: Vec<Failure> = failed.filter_map(|task| shared.look(*task, true).ok()).collect();
-    let by_program = |f: &&Failure| !matches!(f.cause, Cause::Other { .. });
+    let failures: Vec<TaskFailure> = failed.filter_map(|task| shared.read_outcome(*task, true).ok()).collect();
+    let by_program = |f: &&TaskFailure| !matches!(f.cause, FailureCause::Other { .. });
     failures.iter().find(by_program).or(failures.first()).cloned()
 }
 
@@ -138,6 +138,6 @@ fn last_lines(log: &Path) -> String {
     let text = std::fs::read(log).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(LOG_SHOWN)..];
+    let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
     shown.iter().map(|line| format!("  {}\n", synod_agent::printable(line))).collect()
 }

@@ -1,77 +1,77 @@
 //! `synod object key`: prints S3 key pairs, and rotates the secrets behind them.
 
-use super::{access, ask, ask_node, of_user, variables};
+use super::{access, call, call_node, user_key_pair, shell_variables};
 use crate::Outcome;
-use crate::client::page::first;
-use crate::client::{Connect, Format};
+use crate::client::node_http::get_hedged;
+use crate::client::{ConnectArgs, OutputFormat};
 use hyper::Method;
 use std::time::Duration;
 use synod_client::Client;
-use synod_s3::{Access, NODES, Node};
+use synod_s3::{KeyPair, NODES, NodeRecord};
 
 /// Prefix of every user's access key.
-const USER_KEY: &str = "user-";
+const USER_KEY_PREFIX: &str = "user-";
 /// How long a rotation waits for one node to confirm it.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(2);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Returns the cluster's pair to a caller who may read it, and their own pair to any other user.
-pub(super) async fn credentials(connect: &Connect, client: &Client) -> Outcome<Access> {
+pub(super) async fn credentials(connect: &ConnectArgs, client: &Client) -> Outcome<KeyPair> {
     match access(client).await {
-        Err(why) if why.contains("permission denied") => own(connect).await,
+        Err(why) if why.contains("permission denied") => own_key_pair(connect).await,
         found => found,
     }
 }
 
-async fn own(connect: &Connect) -> Outcome<Access> {
+async fn own_key_pair(connect: &ConnectArgs) -> Outcome<KeyPair> {
     let take = |status: u16, text: String| match status {
         200 => serde_json::from_str(&text).map_err(|e| e.to_string()),
         _ => Err(text.trim_end().to_owned()),
     };
-    let found = first(connect, "/synod/objects/key", take).await;
+    let found = get_hedged(connect, "/synod/objects/key", take).await;
     found.map(|(_, pair)| pair).map_err(|why| why.join("\n"))
 }
 
 /// Runs the command. `caller` is the result of [`credentials`].
 pub(super) async fn run(
-    connect: &Connect,
+    connect: &ConnectArgs,
     client: &Client,
-    caller: Access,
+    caller: KeyPair,
     name: Option<&str>,
     rotates: bool,
 ) -> Outcome {
     let pair = match name {
         _ if rotates => rotate(client, &caller).await?,
-        Some(name) if !is_pair_of(&caller, name) => of_user(client, &caller, name).await?,
+        Some(name) if !is_pair_of(&caller, name) => user_key_pair(client, &caller, name).await?,
         _ => caller,
     };
     match connect.output {
-        Format::Json => println!("{}", serde_json::json!(pair)),
-        Format::Text => println!("{}", variables(&pair)),
+        OutputFormat::Json => println!("{}", serde_json::json!(pair)),
+        OutputFormat::Text => println!("{}", shell_variables(&pair)),
     }
     Ok(())
 }
 
-fn is_pair_of(pair: &Access, user: &str) -> bool {
-    pair.access_key.strip_prefix(USER_KEY) == Some(&synod_s3::encode_name(user))
+fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
+    pair.access_key.strip_prefix(USER_KEY_PREFIX) == Some(&synod_s3::encode_name(user))
 }
 
 /// Replaces the secrets, and returns the cluster's new pair.
-async fn rotate(client: &Client, caller: &Access) -> Outcome<Access> {
-    let () = ask(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
+async fn rotate(client: &Client, caller: &KeyPair) -> Outcome<KeyPair> {
+    let () = call(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
     let new = confirm_rotation(client).await?;
     synod_agent::note("all earlier key pairs and presigned URLs are invalid now");
     Ok(new)
 }
 
 /// Presents the cluster's new key pair to every node, and returns the pair.
-pub(crate) async fn confirm_rotation(client: &Client) -> Outcome<Access> {
+pub(crate) async fn confirm_rotation(client: &Client) -> Outcome<KeyPair> {
     let new = access(client).await?;
     // A node catches up when it sees an unknown access key, and then rejects the old pair. An
     // unresponsive node must catch up anyway before it serves objects again.
     for (_, node) in client.list(NODES).await.map_err(|e| e.to_string())? {
-        if let Ok(node) = serde_json::from_slice::<Node>(&node) {
-            let confirm = ask_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
-            let _ = tokio::time::timeout(CONFIRM_WITHIN, confirm).await;
+        if let Ok(node) = serde_json::from_slice::<NodeRecord>(&node) {
+            let confirm = call_node(&new, &node.url, &Method::GET, "/", ("max-buckets", "1"), &[]);
+            let _ = tokio::time::timeout(CONFIRM_TIMEOUT, confirm).await;
         }
     }
     Ok(new)

@@ -3,9 +3,9 @@
 //! Lease renewals bypass etcd's log and its alarms. While etcd runs, a client can therefore keep a
 //! lock there whose copy would expire in Synod and go to a second holder.
 
-use super::{LOOK_EVERY, last_revision, log_in};
+use super::{POLL_INTERVAL, last_revision, log_in};
 use crate::Outcome;
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use std::io::ErrorKind;
 use synod_agent::note;
 use synod_client::Connection;
@@ -18,7 +18,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 
 /// Lists etcd's members.
-pub(super) async fn members(connect: &Connect, etcd: &Connection) -> Outcome<Vec<pb::Member>> {
+pub(super) async fn members(connect: &ConnectArgs, etcd: &Connection) -> Outcome<Vec<pb::Member>> {
     let mut cluster = ClusterClient::new(etcd.clone());
     let request = pb::MemberListRequest { linearizable: true };
     Ok(connect.call(cluster.member_list(request)).await?.members)
@@ -27,7 +27,7 @@ pub(super) async fn members(connect: &Connect, etcd: &Connection) -> Outcome<Vec
 /// Returns when every member has stopped, or the operator confirms that by `SIGUSR1`. Fails if the
 /// switch at `revision` is undone first.
 pub(super) async fn wait(
-    connect: &Connect,
+    connect: &ConnectArgs,
     etcd: &Connection,
     members: &[pb::Member],
     revision: i64,
@@ -36,8 +36,8 @@ pub(super) async fn wait(
     let mut confirmation = confirmation.map_err(|e| format!("cannot listen for SIGUSR1: {e}"))?;
     let (mut running, mut sees_all) = (JoinSet::new(), !members.is_empty());
     for member in members {
-        if let Some((url, connection)) = reach(connect, member).await {
-            running.spawn(until_stopped(url, connection));
+        if let Some((url, connection)) = connect_member(connect, member).await {
+            running.spawn(wait_stopped(url, connection));
         } else {
             sees_all = false;
             note(&format!(
@@ -55,7 +55,7 @@ pub(super) async fn wait(
     tokio::select! {
         _ = running.join_all(), if sees_all => note("every member of etcd has stopped"),
         _ = confirmation.recv() => note("the operator confirms that etcd has stopped"),
-        () = until_undone(connect, etcd, revision) => {
+        () = wait_undone(connect, etcd, revision) => {
             return Err("the switch was undone, so this copy is out of date: run this again".into());
         }
     }
@@ -64,7 +64,7 @@ pub(super) async fn wait(
 
 /// Connects to an advertised URL at which this very member answers. A refused connection at any
 /// other address, such as `localhost` on the wrong machine, would prove nothing.
-async fn reach(connect: &Connect, member: &pb::Member) -> Option<(String, Connection)> {
+async fn connect_member(connect: &ConnectArgs, member: &pb::Member) -> Option<(String, Connection)> {
     for url in &member.client_ur_ls {
         let Ok(connection) = log_in(connect, url).await else { continue };
         let mut maintenance = MaintenanceClient::new(connection.clone());
@@ -78,7 +78,7 @@ async fn reach(connect: &Connect, member: &pb::Member) -> Option<(String, Connec
 
 /// Returns when the member has ended its renewal streams and refuses connections. Silence is no
 /// proof: a member that is cut off from this machine may still serve others.
-async fn until_stopped(url: String, connection: Connection) {
+async fn wait_stopped(url: String, connection: Connection) {
     let address = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
     let address = address.trim_end_matches('/');
     let mut leases = LeaseClient::new(connection);
@@ -96,13 +96,13 @@ async fn until_stopped(url: String, connection: Connection) {
         {
             return;
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until etcd reports that `revision` is no longer its final revision.
-async fn until_undone(connect: &Connect, etcd: &Connection, revision: i64) {
+async fn wait_undone(connect: &ConnectArgs, etcd: &Connection, revision: i64) {
     while !last_revision(connect, etcd).await.is_ok_and(|last| last != Some(revision)) {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

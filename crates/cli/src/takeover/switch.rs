@@ -1,8 +1,8 @@
 //! `synod takeover switch`: raises the alarm that makes etcd refuse writes, or leaves etcd as it was.
 
-use super::{alarm, users_mark};
+use super::{alarm, auth_fingerprint};
 use crate::Outcome;
-use crate::client::Connect;
+use crate::client::ConnectArgs;
 use synod_agent::note;
 use synod_client::Connection;
 use synod_etcd_proto::etcdserverpb::{
@@ -12,11 +12,11 @@ use synod_etcd_proto::etcdserverpb::{
 /// Major and minor version of the oldest etcd that can be taken over.
 const OLDEST_ETCD: (u32, u32) = (3, 5);
 
-pub(super) async fn run(connect: &Connect, etcd: &Connection) -> Outcome {
+pub(super) async fn run(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
     let checked = check(connect, etcd).await;
-    checked.map_err(|why| format!("{why}; nothing was changed in etcd"))?;
-    let revision = raise(async |action| alarm(connect, etcd, action).await).await?;
-    match connect.json() {
+    checked.map_err(|reason| format!("{reason}; nothing was changed in etcd"))?;
+    let revision = raise_alarm(async |action| alarm(connect, etcd, action).await).await?;
+    match connect.is_json() {
         true => println!("{}", serde_json::json!({ "revision": revision })),
         false => println!("etcd refuses writes from now on; its last revision is {revision}"),
     }
@@ -25,10 +25,10 @@ pub(super) async fn run(connect: &Connect, etcd: &Connection) -> Outcome {
 }
 
 /// Checks that copies can finish against this etcd.
-async fn check(connect: &Connect, etcd: &Connection) -> Outcome {
+async fn check(connect: &ConnectArgs, etcd: &Connection) -> Outcome {
     let mut maintenance = MaintenanceClient::new(etcd.clone());
     check_version(&connect.call(maintenance.status(pb::StatusRequest {})).await?.version)?;
-    users_mark(connect, etcd).await.map(drop)
+    auth_fingerprint(connect, etcd).await.map(drop)
 }
 
 fn check_version(version: &str) -> Outcome {
@@ -45,7 +45,7 @@ fn check_version(version: &str) -> Outcome {
 }
 
 /// Raises the alarm and returns etcd's last revision. `send` behaves like [`alarm`].
-async fn raise(mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>) -> Outcome<i64> {
+async fn raise_alarm(mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>) -> Outcome<i64> {
     // An earlier switch must never be undone: Synod may have taken writes since.
     if let Some(revision) = send(AlarmAction::Get).await? {
         return Ok(revision);
@@ -53,19 +53,19 @@ async fn raise(mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>) -
     let confirmed = match send(AlarmAction::Activate).await {
         Ok(_) => send(AlarmAction::Get).await,
         // A request without an answer may still have been applied.
-        Err(why) => Err(why),
+        Err(reason) => Err(reason),
     };
-    let why = match confirmed {
+    let reason = match confirmed {
         Ok(Some(revision)) => return Ok(revision),
         Ok(None) => "etcd does not confirm the alarm".to_owned(),
-        Err(why) => why,
+        Err(reason) => reason,
     };
     Err(match send(AlarmAction::Deactivate).await {
         Ok(_) => format!(
-            "{why}; the switch is undone and etcd takes writes: remove any copy that has finished"
+            "{reason}; the switch is undone and etcd takes writes: remove any copy that has finished"
         ),
         Err(also) => format!(
-            "{why}; undoing the switch failed too ({also}), so etcd may refuse writes: switch \
+            "{reason}; undoing the switch failed too ({also}), so etcd may refuse writes: switch \
              again, or run `etcdctl alarm disarm`"
         ),
     })
@@ -77,12 +77,12 @@ mod tests {
     use AlarmAction::{Activate, Deactivate, Get};
 
     /// Runs the switch against scripted answers; returns its result and the requests that it sent.
-    fn switch(answers: Vec<Outcome<Option<i64>>>) -> (Outcome<i64>, Vec<AlarmAction>) {
-        let (mut answers, mut sent) = (answers.into_iter(), Vec::new());
+    fn switch(responses: Vec<Outcome<Option<i64>>>) -> (Outcome<i64>, Vec<AlarmAction>) {
+        let (mut responses, mut sent) = (responses.into_iter(), Vec::new());
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-        let result = runtime.block_on(raise(async |action| {
+        let result = runtime.block_on(raise_alarm(async |action| {
             sent.push(action);
-            answers.next().expect("an answer")
+            responses.next().expect("an answer")
         }));
         (result, sent)
     }
@@ -108,16 +108,16 @@ mod tests {
     #[test]
     fn a_failed_switch_is_undone() {
         let timeout = || -> Outcome<Option<i64>> { Err("timeout".into()) };
-        for answers in [
+        for responses in [
             vec![Ok(None), timeout(), Ok(None)],
             vec![Ok(None), Ok(None), Ok(None), Ok(None)],
             vec![Ok(None), Ok(Some(7)), timeout(), Ok(None)],
         ] {
-            let (result, sent) = switch(answers);
-            assert!(result.is_err_and(|why| why.contains("is undone")));
+            let (result, sent) = switch(responses);
+            assert!(result.is_err_and(|reason| reason.contains("is undone")));
             assert_eq!(sent.last(), Some(&Deactivate));
         }
         let (result, _) = switch(vec![Ok(None), timeout(), timeout()]);
-        assert!(result.is_err_and(|why| why.contains("etcdctl alarm disarm")));
+        assert!(result.is_err_and(|reason| reason.contains("etcdctl alarm disarm")));
     }
 }

@@ -11,7 +11,7 @@ const SET_DATA_OVERHEAD: usize = 20;
 pub struct AclMap(Vec<(AuthId, AuthId)>);
 
 impl AclMap {
-    /// Parses the values of `--map-acl`: pairs of `SCHEME:ID`.
+    /// Parses the values of `--map-acl`: pairs of `SCHEME::ID`.
     pub fn parse(values: &[String]) -> Result<AclMap, String> {
         let mut rules = Vec::new();
         for pair in values.chunks(2) {
@@ -33,16 +33,16 @@ impl AclMap {
         let mut entries = Vec::new();
         for mut entry in acl.0 {
             let rule = self.0.iter().find(|(from, _)| {
-                from.scheme == entry.to.scheme && (from.id == "*" || from.id == entry.to.id)
+                from.scheme == entry.grantee.scheme && (from.id == "*" || from.id == entry.grantee.id)
             });
             if let Some((_, to)) = rule {
-                entry.to = to.clone();
+                entry.grantee = to.clone();
             }
             if !entries.contains(&entry) {
                 entries.push(entry);
             }
         }
-        let is_open = entries == [AclEntry { perms: perms::ALL, to: AuthId::ANYONE }];
+        let is_open = entries == [AclEntry { perms: perms::ALL, grantee: AuthId::ANYONE }];
         if is_open { Acl::default() } else { Acl(entries) }
     }
 }
@@ -65,11 +65,11 @@ fn is_supported(to: &AuthId) -> bool {
 /// Returns a warning for each reason why a client could write this znode only in ZooKeeper.
 pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
     let shown = String::from_utf8_lossy(path);
-    let for_all = acl.0.iter().filter(|entry| entry.to == AuthId::ANYONE);
+    let for_all = acl.0.iter().filter(|entry| entry.grantee == AuthId::ANYONE);
     let for_all = for_all.fold(0, |all, entry| all | entry.perms);
-    let lost = acl.0.iter().filter(|entry| !is_supported(&entry.to) && entry.perms & !for_all != 0);
+    let lost = acl.0.iter().filter(|entry| !is_supported(&entry.grantee) && entry.perms & !for_all != 0);
     let describe = |entry: &AclEntry| {
-        let id = [&entry.to.scheme[..], &b":"[..], &entry.to.id[..]].concat();
+        let id = [&entry.grantee.scheme[..], &b":"[..], &entry.grantee.id[..]].concat();
         let id = String::from_utf8_lossy(&id);
         format!("{shown:?}: no client can use the rights of {id:?}: replace it with --map-acl")
     };
@@ -90,7 +90,7 @@ mod tests {
 
     fn acl(entries: &[(i32, &str)]) -> Acl {
         let entries = entries.iter();
-        let entries = entries.map(|&(perms, id)| AclEntry { perms, to: parse_id(id).expect(id) });
+        let entries = entries.map(|&(perms, id)| AclEntry { perms, grantee: parse_id(id).expect(id) });
         Acl(entries.collect())
     }
 

@@ -1,5 +1,5 @@
 //! Protocol-independent logic of a cell member: timers, disk stalls, leader tracking, reads,
-//! proposals and leadership transfer. Each protocol implements [`Rules`].
+//! proposals and leadership transfer. Each protocol implements [`ProtocolRules`].
 //!
 //! **Invariants**
 //! - `role` is [`Role::Leader`] exactly while this node may propose and serve reads. `lead` is then
@@ -23,27 +23,27 @@ mod lead;
 mod read;
 mod transfer;
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{
     Consensus, Input, Limits, Output, Outputs, Refusal, Role, SnapshotMeta, Status, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
-use crate::parts::catching_up::CatchingUp;
-use crate::parts::reads::{AskedReads, LeaderReads};
-use crate::parts::streams::Streams;
-use crate::parts::watch::Watch;
-use crate::parts::writes::Writes;
+use crate::parts::backlog::Backlogs;
+use crate::parts::reads::{FollowerReads, LeaderReads};
+use crate::parts::snapshot_throttle::SnapshotThrottle;
+use crate::parts::failure_detector::LeaderDetector;
+use crate::parts::writes::WriteTracker;
 use crate::pledge::Pledge;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::Arc;
 use synod_base::{NodeId, Rng, Tick};
-use transfer::Handover;
+use transfer::LeaderTransfer;
 
 /// A cell member. `own` is the protocol-specific state.
 #[derive(Debug)]
-pub(crate) struct Member<R: Rules> {
+pub(crate) struct Member<R: ProtocolRules> {
     pub id: NodeId,
     pub limits: Limits,
     pub rng: Rng,
@@ -51,7 +51,7 @@ pub(crate) struct Member<R: Rules> {
     last_tick: Tick,
 
     // The journal.
-    pub writes: Writes,
+    pub writes: WriteTracker,
     /// Whether the ballot or vote has changed since the last record.
     pub hard_dirty: bool,
     /// The write that makes the current ballot and vote durable.
@@ -66,14 +66,14 @@ pub(crate) struct Member<R: Rules> {
 
     // Role and leadership.
     pub role: Role,
-    pub watch: Watch,
+    pub detector: LeaderDetector,
     pub lead: Option<Box<Lead<R>>>,
-    asked: AskedReads,
-    pub handover: Option<Handover>,
+    follower_reads: FollowerReads,
+    pub transfer_state: Option<LeaderTransfer>,
     overloaded: bool,
     /// Snapshot transfers to peers that requested compacted entries.
-    pub snapshots: Streams,
-    pub catching_up: CatchingUp,
+    pub snapshots: SnapshotThrottle,
+    pub catching_up: Backlogs,
 
     pub out: Outputs,
     pub own: R,
@@ -81,12 +81,12 @@ pub(crate) struct Member<R: Rules> {
 
 /// The state of a leader or prospective leader. `own` is the protocol-specific part.
 #[derive(Debug)]
-pub(crate) struct Lead<R: Rules> {
+pub(crate) struct Lead<R: ProtocolRules> {
     pub peers: BTreeMap<NodeId, R::Peer>,
     pub reads: LeaderReads,
     pub next_heartbeat: Tick,
     /// Whether the commit index needs to be recomputed.
-    pub moved: bool,
+    pub commit_dirty: bool,
     /// The earliest time from which the quorum check measures silence. Postponed after a process
     /// pause.
     pub quorum_since: Tick,
@@ -96,27 +96,27 @@ pub(crate) struct Lead<R: Rules> {
 /// The leader's protocol-independent view of a peer.
 pub(crate) trait Peer: Debug + Send {
     /// Returns the time of the peer's last message in this ballot.
-    fn heard(&self) -> Tick;
+    fn last_heard(&self) -> Tick;
     /// Returns the highest heartbeat round that the peer acknowledged.
     fn round(&self) -> u64;
     /// Returns the index up to which the peer has the log.
-    fn holds(&self) -> u64;
+    fn match_index(&self) -> u64;
 }
 
 /// Constructors for the messages that all protocols have.
 pub(crate) trait Body: Sized {
     /// Wraps the body in a message of `ballot`.
-    fn at(self, ballot: u64) -> crate::Message;
+    fn with_ballot(self, ballot: u64) -> crate::Message;
     /// Creates a read index request for a batch of reads.
-    fn read_ask(batch: u64) -> Self;
+    fn read_index_request(batch: u64) -> Self;
     /// Creates a read index response. `None` means that the sender is not the leader.
-    fn read_answer(batch: u64, index: Option<u64>) -> Self;
+    fn read_index_response(batch: u64, index: Option<u64>) -> Self;
     /// Creates a request to take over leadership.
     fn take_over() -> Self;
 }
 
 /// The protocol-specific behaviour. Functions that take a `&mut Member` may modify any part of it.
-pub(crate) trait Rules: Debug + Send + Sized {
+pub(crate) trait ProtocolRules: Debug + Send + Sized {
     type Peer: Peer;
     type Lead: Debug + Send;
     type Body: Body;
@@ -139,7 +139,7 @@ pub(crate) trait Rules: Debug + Send + Sized {
     fn boundary(&self, index: u64) -> Option<SnapshotMeta>;
 
     /// Handles the inputs that [`Member`] does not handle.
-    fn take(m: &mut Member<Self>, input: Input);
+    fn handle_input(m: &mut Member<Self>, input: Input);
     /// Does the follow-up work after the step's input.
     fn settle(m: &mut Member<Self>);
     /// Writes this step's changes as one record, ahead of the pending outputs.
@@ -148,17 +148,17 @@ pub(crate) trait Rules: Debug + Send + Sized {
     /// Starts an election, or a pre-vote if `pre` is set.
     fn campaign(m: &mut Member<Self>, why: CampaignReason, pre: bool);
     /// Steps down to follower from any role.
-    fn stand_down(m: &mut Member<Self>, why: Option<StandDownReason>);
+    fn step_down(m: &mut Member<Self>, why: Option<StandDownReason>);
     /// Recounts the votes after a local write became durable.
-    fn count(m: &mut Member<Self>);
+    fn recount_votes(m: &mut Member<Self>);
     /// Drops entries that are durable in the state machine and exceed the retention limits.
     fn compact(m: &mut Member<Self>);
     /// Handles a tick on a leader or prospective leader.
     fn tick_leader(m: &mut Member<Self>);
     /// Handles a tick on a non-leader that is not yet due to campaign.
-    fn wait(_: &mut Member<Self>) {}
+    fn tick_idle(_: &mut Member<Self>) {}
     /// The journal was read for a peer that wanted entries from an index on. A protocol that
-    /// pushes entries sends them in [`Rules::settle`] and needs nothing here.
+    /// pushes entries sends them in [`ProtocolRules::settle`] and needs nothing here.
     fn backlog_read(_: &mut Member<Self>, _to: NodeId, _next: u64) {}
 
     /// Returns whether the leader has committed an entry in its ballot, which reads must wait for.
@@ -167,26 +167,26 @@ pub(crate) trait Rules: Debug + Send + Sized {
     /// followed this leader after the round began.
     fn heartbeat(m: &mut Member<Self>, commit: u64) -> u64;
     /// Returns whether `to` has caught up and can take over.
-    fn has_all(m: &Member<Self>, to: NodeId) -> bool;
+    fn is_caught_up(m: &Member<Self>, to: NodeId) -> bool;
 
     /// Returns the index of the next proposal.
-    fn coming(m: &Member<Self>) -> u64 {
+    fn next_index(m: &Member<Self>) -> u64 {
         m.own.last() + 1
     }
     /// Returns the accounted size of the uncommitted entries.
-    fn open_bytes(m: &Member<Self>) -> u64;
+    fn uncommitted_bytes(m: &Member<Self>) -> u64;
     /// Proposes entries at the next indexes.
     fn append(m: &mut Member<Self>, entries: Entries);
     /// Returns the membership to propose for a change.
-    fn plan(m: &Member<Self>, change: &Change, has_context: bool) -> Result<Membership, Refusal>;
+    fn plan_change(m: &Member<Self>, change: &Change, has_context: bool) -> Result<Membership, Refusal>;
 
     /// Returns the leader, if known.
     fn leader(m: &Member<Self>) -> Option<NodeId> {
-        m.watch.leader
+        m.detector.leader
     }
     /// Handles a change or loss of the known leader.
     fn leader_changed(m: &mut Member<Self>, leader: Option<NodeId>) {
-        m.refuse_asked_reads(match leader {
+        m.refuse_follower_reads(match leader {
             Some(_) => Refusal::LeaderChanged,
             None => Refusal::NoLeader,
         });
@@ -198,7 +198,7 @@ pub(crate) trait Rules: Debug + Send + Sized {
         m.settle_transfer(id);
     }
     /// Returns whether this node is a voter and may campaign.
-    fn counts(m: &Member<Self>) -> bool {
+    fn is_voter(m: &Member<Self>) -> bool {
         m.own.members().is_voter(m.id)
     }
     /// Returns the durable log index after the writes of entries up to `last` have completed.
@@ -209,10 +209,10 @@ pub(crate) trait Rules: Debug + Send + Sized {
 
 /// Builds a message of `ballot` to send once `after` is durable.
 pub(crate) fn message_to(ballot: u64, to: NodeId, body: impl Body, after: WriteSeq) -> Output {
-    Output::Send { to, message: body.at(ballot), after }
+    Output::Send { to, message: body.with_ballot(ballot), after }
 }
 
-impl<R: Rules> Member<R> {
+impl<R: ProtocolRules> Member<R> {
     /// Creates a member from recovered state. The log begins after `start`, is durable up to
     /// `persisted`, and is applied up to `applied`.
     pub fn new(
@@ -228,7 +228,7 @@ impl<R: Rules> Member<R> {
             id,
             now,
             last_tick: now,
-            writes: Writes::default(),
+            writes: WriteTracker::default(),
             hard_dirty: false,
             hard_seq: WriteSeq(0),
             persisted,
@@ -236,19 +236,19 @@ impl<R: Rules> Member<R> {
             applied,
             durable: start,
             role: Role::Follower,
-            watch: Watch::new(now),
+            detector: LeaderDetector::new(now),
             lead: None,
-            asked: AskedReads::new(rng.next_u64() >> 1),
-            handover: None,
+            follower_reads: FollowerReads::new(rng.next_u64() >> 1),
+            transfer_state: None,
             overloaded: false,
-            snapshots: Streams::default(),
-            catching_up: CatchingUp::default(),
+            snapshots: SnapshotThrottle::default(),
+            catching_up: Backlogs::default(),
             out: Vec::new(),
             rng,
             limits,
             own,
         };
-        member.draw_deadline();
+        member.reset_election_deadline();
         member
     }
 
@@ -264,10 +264,10 @@ impl<R: Rules> Member<R> {
     /// Marks the ballot and vote for inclusion in this step's record.
     pub fn hard_changed(&mut self) {
         self.hard_dirty = true;
-        self.hard_seq = self.writes.coming();
+        self.hard_seq = self.writes.next_seq();
     }
 
-    pub fn refused(&mut self, ticket: u64, why: Refusal) {
+    pub fn reject(&mut self, ticket: u64, why: Refusal) {
         let leader = R::leader(self);
         self.out.push(Output::Refused { ticket, why, leader });
     }
@@ -278,8 +278,8 @@ impl<R: Rules> Member<R> {
     }
 
     /// Returns whether this node alone is a quorum.
-    pub fn alone(&self) -> bool {
-        self.own.members().quorum(|id| id == self.id)
+    pub fn is_sole_voter(&self) -> bool {
+        self.own.members().is_quorum(|id| id == self.id)
     }
 
     /// Returns the age of the oldest pending write, in milliseconds.
@@ -288,7 +288,7 @@ impl<R: Rules> Member<R> {
     }
 
     /// Reports a message that belongs to another protocol.
-    pub fn foreign(&mut self, input: &Input) {
+    pub fn report_foreign(&mut self, input: &Input) {
         if let Input::Receive { from, .. } = input {
             self.event(Event::BadMessage { from: *from, what: "of another protocol" });
         }
@@ -305,7 +305,7 @@ impl<R: Rules> Member<R> {
         match input {
             Input::Tick => {
                 let lead = self.lead.as_deref();
-                let holds = |id: NodeId| lead?.peers.get(&id).map(Peer::holds);
+                let holds = |id: NodeId| lead?.peers.get(&id).map(Peer::match_index);
                 self.catching_up.tick(self.now, self.limits.election_ms, self.applied, holds);
             }
             Input::SnapshotSent { to, installed } => {
@@ -320,17 +320,17 @@ impl<R: Rules> Member<R> {
         let last = self.writes.finished(seq);
         self.persisted = R::persisted(self, last);
         if let Some(lead) = &mut self.lead {
-            lead.moved = true;
+            lead.commit_dirty = true;
         }
         if self.writes.stalled && self.write_age() <= self.limits.disk_stall_ms {
             self.writes.stalled = false;
             self.event(Event::DiskRecovered);
         }
-        R::count(self);
+        R::recount_votes(self);
     }
 }
 
-impl<R: Rules> Consensus for Member<R> {
+impl<R: ProtocolRules> Consensus for Member<R> {
     fn step(&mut self, now: Tick, input: Input, out: &mut Outputs) {
         self.now = self.now.max(now);
         self.track_backlogs(&input);
@@ -349,7 +349,7 @@ impl<R: Rules> Consensus for Member<R> {
                     R::backlog_read(self, to, next);
                 }
             }
-            other => R::take(self, other),
+            other => R::handle_input(self, other),
         }
         R::settle(self);
         R::write(self, out);
@@ -363,7 +363,7 @@ impl<R: Rules> Consensus for Member<R> {
             role => role,
         };
         let lead = self.lead.as_deref().filter(|_| self.role == Role::Leader);
-        let matched = |l: &Lead<R>| l.peers.iter().map(|(&id, p)| (id, p.holds())).collect();
+        let matched = |l: &Lead<R>| l.peers.iter().map(|(&id, p)| (id, p.match_index())).collect();
         Status {
             id: self.id,
             role,
@@ -375,7 +375,7 @@ impl<R: Rules> Consensus for Member<R> {
             persisted: self.persisted,
             first: self.own.first(),
             matched: lead.map(matched).unwrap_or_default(),
-            reads_alone: lead.is_some() && R::is_ready(self) && self.alone(),
+            reads_alone: lead.is_some() && R::is_ready(self) && self.is_sole_voter(),
             membership,
         }
     }

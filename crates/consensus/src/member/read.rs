@@ -9,23 +9,23 @@
 //!   was told to take over: that message exempts the target from the lease and may still be in
 //!   flight.
 
-use super::{Body, Member, Peer, Rules};
+use super::{Body, Member, Peer, ProtocolRules};
 use crate::contract::{Output, Refusal, WriteSeq};
 use crate::event::Event;
-use crate::parts::reads::{Batch, LeaderReads};
+use crate::parts::reads::{ReadBatch, LeaderReads};
 use synod_base::{NodeId, planted};
 
-impl<R: Rules> Member<R> {
+impl<R: ProtocolRules> Member<R> {
     pub(super) fn read(&mut self, ticket: u64) {
         let max = self.limits.reads_waiting_max;
         let has_leader = R::leader(self).is_some();
         let taken = match &mut self.lead {
             Some(lead) => lead.reads.push(ticket, max),
-            None if !has_leader => return self.refused(ticket, Refusal::NoLeader),
-            None => self.asked.push(ticket, max),
+            None if !has_leader => return self.reject(ticket, Refusal::NoLeader),
+            None => self.follower_reads.push(ticket, max),
         };
         if !taken {
-            self.refused(ticket, Refusal::Overloaded);
+            self.reject(ticket, Refusal::Overloaded);
         }
     }
 
@@ -33,19 +33,19 @@ impl<R: Rules> Member<R> {
         if self.lead.as_ref().is_none_or(|l| l.reads.is_idle()) {
             return;
         }
-        let (answered, ready) = (self.answered_round(), R::is_ready(self));
+        let (answered, ready) = (self.acked_round(), R::is_ready(self));
         let Some(lead) = &mut self.lead else { return };
         let confirmed = lead.reads.confirmed(|round| answered >= round);
         let batch = ready.then(|| lead.reads.take()).flatten();
         let leased =
-            self.handover.is_none() && lead.reads.lease_holds(answered, self.now, &self.limits);
+            self.transfer_state.is_none() && lead.reads.lease_holds(answered, self.now, &self.limits);
         if let Some((batch, index)) = confirmed {
-            self.answer(batch, index);
+            self.complete_reads(batch, index);
         }
         let Some(batch) = batch else { return };
         let index = self.own.commit();
-        if self.alone() || leased || planted(R::READS_UNGUARDED) {
-            return self.answer(batch, index);
+        if self.is_sole_voter() || leased || planted(R::READS_UNGUARDED) {
+            return self.complete_reads(batch, index);
         }
         let round = R::heartbeat(self, index);
         let next = self.now.plus(self.limits.heartbeat_ms);
@@ -56,7 +56,7 @@ impl<R: Rules> Member<R> {
     }
 
     /// Returns the newest round that a quorum has acknowledged.
-    fn answered_round(&self) -> u64 {
+    fn acked_round(&self) -> u64 {
         let Some(lead) = &self.lead else { return 0 };
         self.own.members().quorum_value(|id| match id == self.id {
             true => u64::MAX,
@@ -64,27 +64,27 @@ impl<R: Rules> Member<R> {
         })
     }
 
-    fn answer(&mut self, batch: Batch, index: u64) {
+    fn complete_reads(&mut self, batch: ReadBatch, index: u64) {
         if !batch.tickets.is_empty() {
             self.out.push(Output::ReadReady { tickets: batch.tickets, index });
         }
         for (to, batch) in batch.peers {
-            self.send(to, R::Body::read_answer(batch, Some(index)), WriteSeq(0));
+            self.send(to, R::Body::read_index_response(batch, Some(index)), WriteSeq(0));
         }
     }
 
-    pub fn on_read_ask(&mut self, from: NodeId, batch: u64) {
+    pub fn on_read_index_request(&mut self, from: NodeId, batch: u64) {
         match &mut self.lead {
             Some(lead) => lead.reads.push_peer(from, batch),
-            None => self.send(from, R::Body::read_answer(batch, None), WriteSeq(0)),
+            None => self.send(from, R::Body::read_index_response(batch, None), WriteSeq(0)),
         }
     }
 
-    pub fn on_read_answer(&mut self, from: NodeId, batch: u64, index: Option<u64>) {
-        if self.watch.leader != Some(from) {
+    pub fn on_read_index_response(&mut self, from: NodeId, batch: u64, index: Option<u64>) {
+        if self.detector.leader != Some(from) {
             return;
         }
-        let Some(tickets) = self.asked.answered(batch) else { return };
+        let Some(tickets) = self.follower_reads.complete(batch) else { return };
         match index {
             Some(index) => self.out.push(Output::ReadReady { tickets, index }),
             None => self.refuse_reads(tickets, Refusal::LeaderChanged),
@@ -92,17 +92,17 @@ impl<R: Rules> Member<R> {
     }
 
     /// Requests a read index from the leader for the locally waiting reads.
-    pub fn ask_reads(&mut self) {
+    pub fn request_read_index(&mut self) {
         let Some(leader) = R::leader(self).filter(|&l| l != self.id) else { return };
-        if let Some(batch) = self.asked.ask(self.now) {
-            self.send(leader, R::Body::read_ask(batch), WriteSeq(0));
+        if let Some(batch) = self.follower_reads.start_batch(self.now) {
+            self.send(leader, R::Body::read_index_request(batch), WriteSeq(0));
         }
     }
 
     pub(super) fn retry_reads(&mut self) {
         let Some(leader) = R::leader(self).filter(|&l| l != self.id) else { return };
-        if let Some(batch) = self.asked.retry(self.now, self.limits.election_ms / 2) {
-            self.send(leader, R::Body::read_ask(batch), WriteSeq(0));
+        if let Some(batch) = self.follower_reads.retry(self.now, self.limits.election_ms / 2) {
+            self.send(leader, R::Body::read_index_request(batch), WriteSeq(0));
         }
     }
 
@@ -110,11 +110,11 @@ impl<R: Rules> Member<R> {
         if !tickets.is_empty() {
             self.event(Event::ReadsRefused { count: tickets.len(), why });
         }
-        tickets.into_iter().for_each(|ticket| self.refused(ticket, why));
+        tickets.into_iter().for_each(|ticket| self.reject(ticket, why));
     }
 
-    pub fn refuse_asked_reads(&mut self, why: Refusal) {
-        let tickets = self.asked.take();
+    pub fn refuse_follower_reads(&mut self, why: Refusal) {
+        let tickets = self.follower_reads.take();
         self.refuse_reads(tickets, why);
     }
 
@@ -122,7 +122,7 @@ impl<R: Rules> Member<R> {
         for batch in reads.into_batches() {
             self.refuse_reads(batch.tickets, Refusal::LeaderChanged);
             for (to, batch) in batch.peers {
-                self.send(to, R::Body::read_answer(batch, None), WriteSeq(0));
+                self.send(to, R::Body::read_index_response(batch, None), WriteSeq(0));
             }
         }
     }

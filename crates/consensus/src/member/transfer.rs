@@ -7,28 +7,28 @@
 //! - Once the target is told to take over, leases are invalid for the rest of the ballot.
 //! - Entries replicated to the target count even if the leader's stalled journal lacks them.
 
-use super::{Body, Member, Peer, Rules};
+use super::{Body, Member, Peer, ProtocolRules};
 use crate::contract::{Output, Refusal, Role, WriteSeq};
 use crate::event::{Event, StandDownReason, TransferReason};
 use std::cmp::Reverse;
 use synod_base::{NodeId, Tick};
 
 #[derive(Debug)]
-pub(crate) struct Handover {
+pub(crate) struct LeaderTransfer {
     ticket: Option<u64>,
     to: NodeId,
     why: TransferReason,
     deadline: Tick,
-    told: bool,
+    notified: bool,
 }
 
-impl<R: Rules> Member<R> {
+impl<R: ProtocolRules> Member<R> {
     pub(super) fn transfer(&mut self, ticket: u64, to: Option<NodeId>) {
         if self.role != Role::Leader {
-            return self.refused(ticket, self.not_leader());
+            return self.reject(ticket, self.not_leader());
         }
-        if self.handover.is_some() {
-            return self.refused(ticket, Refusal::Transferring);
+        if self.transfer_state.is_some() {
+            return self.reject(ticket, Refusal::Transferring);
         }
         if to == Some(self.id) {
             return self.transferred(ticket);
@@ -38,8 +38,8 @@ impl<R: Rules> Member<R> {
             None => self.best_successor(),
         };
         match target {
-            Some(to) => self.begin_handover(Some(ticket), to, TransferReason::Asked),
-            None => self.refused(ticket, Refusal::UnknownMember),
+            Some(to) => self.begin_transfer(Some(ticket), to, TransferReason::Asked),
+            None => self.reject(ticket, Refusal::UnknownMember),
         }
     }
 
@@ -48,13 +48,13 @@ impl<R: Rules> Member<R> {
         self.out.push(Output::Accepted { tickets: vec![ticket], index, term });
     }
 
-    fn begin_handover(&mut self, ticket: Option<u64>, to: NodeId, why: TransferReason) {
-        let patience = match why {
+    fn begin_transfer(&mut self, ticket: Option<u64>, to: NodeId, why: TransferReason) {
+        let timeout_ms = match why {
             TransferReason::Asked => 2 * self.limits.election_ms,
             TransferReason::DiskStalled => self.limits.election_ms,
         };
-        let deadline = self.now.plus(patience);
-        self.handover = Some(Handover { ticket, to, why, deadline, told: false });
+        let deadline = self.now.plus(timeout_ms);
+        self.transfer_state = Some(LeaderTransfer { ticket, to, why, deadline, notified: false });
         self.event(Event::TransferStarted { to, why });
     }
 
@@ -63,47 +63,47 @@ impl<R: Rules> Member<R> {
         let lead = self.lead.as_ref()?;
         let voters = &self.own.members().voters;
         let heard = |t: Tick| self.now.since(t) < self.limits.election_ms;
-        let fit = lead.peers.iter().filter(|(id, p)| voters.contains(id) && heard(p.heard()));
-        fit.max_by_key(|(id, p)| (p.holds(), Reverse(**id))).map(|(&id, _)| id)
+        let fit = lead.peers.iter().filter(|(id, p)| voters.contains(id) && heard(p.last_heard()));
+        fit.max_by_key(|(id, p)| (p.match_index(), Reverse(**id))).map(|(&id, _)| id)
     }
 
     /// Gives up leadership because the local journal is stalled.
-    pub(super) fn flee_disk(&mut self) {
-        if self.handover.is_some() {
+    pub(super) fn yield_on_disk_stall(&mut self) {
+        if self.transfer_state.is_some() {
             return;
         }
         match self.best_successor().filter(|_| self.role == Role::Leader) {
-            Some(to) => self.begin_handover(None, to, TransferReason::DiskStalled),
-            None => R::stand_down(self, Some(StandDownReason::DiskStalled)),
+            Some(to) => self.begin_transfer(None, to, TransferReason::DiskStalled),
+            None => R::step_down(self, Some(StandDownReason::DiskStalled)),
         }
     }
 
     /// Tells the target to take over once it has caught up.
     pub fn drive_transfer(&mut self) {
-        let Some(to) = self.handover.as_ref().filter(|h| !h.told).map(|h| h.to) else { return };
-        if self.role != Role::Leader || !R::has_all(self, to) {
+        let Some(to) = self.transfer_state.as_ref().filter(|h| !h.notified).map(|h| h.to) else { return };
+        if self.role != Role::Leader || !R::is_caught_up(self, to) {
             return;
         }
-        if let (Some(h), Some(lead)) = (&mut self.handover, &mut self.lead) {
-            h.told = true;
+        if let (Some(h), Some(lead)) = (&mut self.transfer_state, &mut self.lead) {
+            h.notified = true;
             lead.reads.lease_void = true;
         }
         self.send(to, R::Body::take_over(), WriteSeq(0));
     }
 
     pub(super) fn tick_transfer(&mut self) {
-        let Some(h) = self.handover.take_if(|h| self.now >= h.deadline) else { return };
-        let held = self.lead.as_ref().and_then(|l| l.peers.get(&h.to)).map(R::Peer::holds);
+        let Some(h) = self.transfer_state.take_if(|h| self.now >= h.deadline) else { return };
+        let held = self.lead.as_ref().and_then(|l| l.peers.get(&h.to)).map(R::Peer::match_index);
         let behind = held.map_or(0, |held| self.own.last().saturating_sub(held));
         self.event(Event::TransferAborted { to: h.to, behind });
         if let Some(ticket) = h.ticket {
-            self.refused(ticket, Refusal::TransferTimedOut);
+            self.reject(ticket, Refusal::TransferTimedOut);
         }
-        if self.writes.stalled && self.lead.is_some() && !self.alone() {
+        if self.writes.stalled && self.lead.is_some() && !self.is_sole_voter() {
             match h.why {
-                TransferReason::Asked => self.flee_disk(),
+                TransferReason::Asked => self.yield_on_disk_stall(),
                 TransferReason::DiskStalled => {
-                    R::stand_down(self, Some(StandDownReason::DiskStalled));
+                    R::step_down(self, Some(StandDownReason::DiskStalled));
                 }
             }
         }
@@ -111,13 +111,13 @@ impl<R: Rules> Member<R> {
 
     /// Completes or fails a pending transfer now that the new leader is known.
     pub fn settle_transfer(&mut self, leader: NodeId) {
-        let Some(h) = self.handover.take() else { return };
+        let Some(h) = self.transfer_state.take() else { return };
         if leader == h.to {
             self.event(Event::TransferDone { to: h.to });
         }
         match h.ticket {
             Some(ticket) if leader == h.to => self.transferred(ticket),
-            Some(ticket) => self.refused(ticket, Refusal::LeaderChanged),
+            Some(ticket) => self.reject(ticket, Refusal::LeaderChanged),
             None => {}
         }
     }

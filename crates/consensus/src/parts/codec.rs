@@ -4,17 +4,17 @@ use crate::contract::{Entry, EntryKind};
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
 use std::fmt;
-use synod_base::codec::{Malformed, Reader, put_bytes, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 
 pub fn put_all(out: &mut Vec<u8>, values: &[u64]) {
     values.iter().for_each(|&v| put_varint(out, v));
 }
 
-pub fn read_bool(r: &mut Reader, what: &'static str) -> Result<bool, Malformed> {
+pub fn read_bool(r: &mut Reader, what: &'static str) -> Result<bool, DecodeError> {
     match r.u8(what)? {
         0 => Ok(false),
         1 => Ok(true),
-        _ => Err(Malformed { what, at: 0 }),
+        _ => Err(DecodeError { what, at: 0 }),
     }
 }
 
@@ -23,7 +23,7 @@ pub fn put_option(out: &mut Vec<u8>, value: Option<u64>) {
     put_varint(out, value.unwrap_or(0));
 }
 
-pub fn read_option(r: &mut Reader, what: &'static str) -> Result<Option<u64>, Malformed> {
+pub fn read_option(r: &mut Reader, what: &'static str) -> Result<Option<u64>, DecodeError> {
     let some = r.u8(what)? != 0;
     let value = r.varint(what)?;
     Ok(some.then_some(value))
@@ -64,26 +64,26 @@ fn varint_len(v: u64) -> usize {
 }
 
 /// Decodes an entry whose index is known.
-pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, Malformed> {
+pub fn read_entry(r: &mut Reader, index: u64) -> Result<Entry, DecodeError> {
     let term = r.varint("entry term")?;
     let kind = match r.u8("entry kind")? {
         0 => EntryKind::Command,
         1 => EntryKind::Noop,
         2 => EntryKind::Config,
-        _ => return Err(Malformed { what: "entry kind", at: 0 }),
+        _ => return Err(DecodeError { what: "entry kind", at: 0 }),
     };
     Ok(Entry { index, term, kind, data: r.bytes("entry data")? })
 }
 
 /// Decodes count-prefixed entries that start at index `first`.
-pub fn read_entries(r: &mut Reader, first: u64) -> Result<Entries, Malformed> {
+pub fn read_entries(r: &mut Reader, first: u64) -> Result<Entries, DecodeError> {
     let n = r.count("entry count")?;
     // An entry is at least three bytes, so a count cannot make this allocate
     // more than a small multiple of what was given.
     let mut entries = Vec::with_capacity(n.min(r.remaining() / 3));
     for i in 0..n as u64 {
         let Some(index) = first.checked_add(i) else {
-            return Err(Malformed { what: "entry index", at: 0 });
+            return Err(DecodeError { what: "entry index", at: 0 });
         };
         entries.push(read_entry(r, index)?);
     }
@@ -100,21 +100,21 @@ pub fn put_refusal(out: &mut Vec<u8>, refused: Option<VoteRefusal>) {
     });
 }
 
-pub fn read_refusal(r: &mut Reader) -> Result<Option<VoteRefusal>, Malformed> {
+pub fn read_refusal(r: &mut Reader) -> Result<Option<VoteRefusal>, DecodeError> {
     Ok(match r.u8("vote")? {
         0 => None,
         1 => Some(VoteRefusal::LeaderAlive),
         2 => Some(VoteRefusal::LogBehind),
         3 => Some(VoteRefusal::AlreadyVoted),
         4 => Some(VoteRefusal::OldTerm),
-        _ => return Err(Malformed { what: "vote", at: 0 }),
+        _ => return Err(DecodeError { what: "vote", at: 0 }),
     })
 }
 
-/// Displays entries as `index:term`.
-pub struct Places<'a>(pub &'a [Entry]);
+/// Displays entries as `index::term`.
+pub struct EntryIds<'a>(pub &'a [Entry]);
 
-impl fmt::Display for Places<'_> {
+impl fmt::Display for EntryIds<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for (i, e) in self.0.iter().enumerate() {
             let gap = if i > 0 { " " } else { "" };

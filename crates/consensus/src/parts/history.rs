@@ -1,29 +1,29 @@
 //! The membership history of the retained log, and validation of membership changes.
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{Entry, EntryKind, Refusal};
 use crate::event::Event;
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use synod_base::NodeId;
-use synod_base::codec::Malformed;
+use synod_base::codec::DecodeError;
 
 /// Memberships with the index from which each is in force. Never empty; the
 /// first is the one at the log's start.
 #[derive(Debug)]
-pub struct History(VecDeque<(u64, Arc<Membership>)>);
+pub struct MembershipHistory(VecDeque<(u64, Arc<Membership>)>);
 
-impl History {
-    pub fn new(start: u64, membership: Membership) -> History {
-        History(VecDeque::from([(start, Arc::new(membership))]))
+impl MembershipHistory {
+    pub fn new(start: u64, membership: Membership) -> MembershipHistory {
+        MembershipHistory(VecDeque::from([(start, Arc::new(membership))]))
     }
 
     pub fn reset(&mut self, start: u64, membership: Membership) {
-        *self = History::new(start, membership);
+        *self = MembershipHistory::new(start, membership);
     }
 
     /// Records an entry if it is a configuration, and returns whether it was.
-    pub fn note(&mut self, entry: &Entry) -> Result<bool, Malformed> {
+    pub fn record(&mut self, entry: &Entry) -> Result<bool, DecodeError> {
         if entry.kind != EntryKind::Config {
             return Ok(false);
         }
@@ -72,7 +72,7 @@ impl History {
 impl Membership {
     /// Returns the final membership after `change`. An empty change is valid only with a context,
     /// such as a new address.
-    pub(crate) fn with(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    pub(crate) fn apply_change(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         self.check(change)?;
         let mut next = self.clone();
         for id in &change.remove {
@@ -113,7 +113,7 @@ impl Membership {
     }
 
     /// Returns the event that announces this membership.
-    pub(crate) fn shown(&self, index: u64, fell_back: bool) -> Event {
+    pub(crate) fn changed_event(&self, index: u64, fell_back: bool) -> Event {
         let list = |set: &BTreeSet<NodeId>| set.iter().copied().collect();
         Event::MembersChanged {
             index,
@@ -125,7 +125,7 @@ impl Membership {
     }
 
     /// Returns all voters except `id`.
-    pub(crate) fn voters_but(&self, id: NodeId) -> Vec<NodeId> {
+    pub(crate) fn voters_except(&self, id: NodeId) -> Vec<NodeId> {
         self.voters.union(&self.outgoing).copied().filter(|&other| other != id).collect()
     }
 }

@@ -44,13 +44,13 @@ impl Run {
 
     /// Returns the entries with indexes `from..=to`.
     fn part(&self, from: u64, to: u64) -> Entries {
-        self.entries.part((from - self.first) as usize..(to + 1 - self.first) as usize)
+        self.entries.subrange((from - self.first) as usize..(to + 1 - self.first) as usize)
     }
 }
 
 /// Returns the first position in `0..count` from which `later` holds. Searches exponentially from
 /// the end, because most lookups are for recent entries.
-pub fn first_later(count: usize, later: impl Fn(usize) -> bool) -> usize {
+pub fn search_from_end(count: usize, later: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high, mut step) = (0, count, 1);
     while low < high {
         let at = high.saturating_sub(step).max(low);
@@ -74,7 +74,7 @@ pub fn first_later(count: usize, later: impl Fn(usize) -> bool) -> usize {
 
 /// Returns how many proposals fit within `max`, given `open` uncommitted bytes. The first always
 /// fits if nothing is uncommitted.
-pub fn fitting(batch: &[Proposal], mut open: u64, max: u64) -> usize {
+pub fn count_fitting(batch: &[Proposal], mut open: u64, max: u64) -> usize {
     let fits = |p: &&Proposal| {
         let (before, cost) = (open, cost(p.data.len()));
         open += cost;
@@ -110,15 +110,15 @@ impl Log {
     }
 
     /// Returns the position of the run that contains `index`.
-    fn place(&self, index: u64) -> Option<usize> {
+    fn run_position(&self, index: u64) -> Option<usize> {
         if index <= self.start || index > self.last {
             return None;
         }
-        first_later(self.runs.len(), |at| self.runs[at].first > index).checked_sub(1)
+        search_from_end(self.runs.len(), |at| self.runs[at].first > index).checked_sub(1)
     }
 
     fn run(&self, index: u64) -> Option<&Run> {
-        self.place(index).map(|place| &self.runs[place])
+        self.run_position(index).map(|position| &self.runs[position])
     }
 
     /// Returns the term at `index`, if it is within the log.
@@ -192,16 +192,16 @@ impl Log {
     /// Returns the entries in `from..=to`, limited to `max` bytes but at least one.
     pub fn entries(&self, from: u64, to: u64, max: u64) -> Entries {
         let to = to.min(self.last);
-        let Some(place) = self.place(from).filter(|_| from <= to) else {
+        let Some(position) = self.run_position(from).filter(|_| from <= to) else {
             return Entries::default();
         };
         let whole = max == u64::MAX || self.bytes(from - 1, to) <= max;
-        let end = if whole { to } else { self.end_of(place, from, max) };
-        let run = &self.runs[place];
+        let end = if whole { to } else { self.end_of(position, from, max) };
+        let run = &self.runs[position];
         if end <= run.last() {
             return run.part(from, end);
         }
-        let runs = self.runs.range(place..).flat_map(|r| &r.entries);
+        let runs = self.runs.range(position..).flat_map(|r| &r.entries);
         runs.skip((from - run.first) as usize).take((end - from + 1) as usize).cloned().collect()
     }
 
@@ -214,9 +214,9 @@ impl Log {
     }
 
     /// Returns the last index within `max` bytes from `from`, and at least `from`.
-    fn end_of(&self, place: usize, from: u64, max: u64) -> u64 {
-        let skipped = (from - self.runs[place].first) as usize;
-        let rest = self.runs.range(place..).flat_map(|r| &r.entries).skip(skipped);
+    fn end_of(&self, position: usize, from: u64, max: u64) -> u64 {
+        let skipped = (from - self.runs[position].first) as usize;
+        let rest = self.runs.range(position..).flat_map(|r| &r.entries).skip(skipped);
         let mut bytes = 0;
         let within = rest.take_while(|e| {
             bytes += cost(e.data.len());
@@ -228,7 +228,7 @@ impl Log {
     /// Returns the highest index at or below `index` whose term is at most `term`, and its term.
     /// This is the last position at which two logs can match, found by binary search. Never below
     /// the start.
-    pub fn agree(&self, index: u64, term: u64) -> (u64, u64) {
+    pub fn find_match_point(&self, index: u64, term: u64) -> (u64, u64) {
         let runs = self.runs.partition_point(|r| r.entries[0].term <= term);
         let within = runs.checked_sub(1).map_or(self.start, |i| {
             let run = &self.runs[i];
@@ -240,7 +240,7 @@ impl Log {
 
     /// Returns the index to compact to, if compaction is due. Compacts in steps, because each costs
     /// a journal record.
-    pub fn spare(&self, durable: u64, limits: &Limits) -> Option<u64> {
+    pub fn compaction_target(&self, durable: u64, limits: &Limits) -> Option<u64> {
         let (bytes, entries) =
             (limits.retained_bytes_max as u64, limits.retained_entries_max as u64);
         let durable = durable.min(self.last);
@@ -257,14 +257,14 @@ impl Log {
             return self.start;
         }
         let floor = self.sum(durable).saturating_sub(bytes_max);
-        let by_bytes = if floor <= self.start_sum { self.start } else { self.reaching(floor) };
+        let by_bytes = if floor <= self.start_sum { self.start } else { self.index_at_size(floor) };
         by_bytes.max(durable.saturating_sub(entries_max)).clamp(self.start, durable)
     }
 
     /// Returns the first index at which the cumulative size reaches `floor`.
-    fn reaching(&self, floor: u64) -> u64 {
-        let place = self.runs.partition_point(|r| r.sum < floor);
-        let Some(run) = self.runs.get(place) else { return self.last };
+    fn index_at_size(&self, floor: u64) -> u64 {
+        let position = self.runs.partition_point(|r| r.sum < floor);
+        let Some(run) = self.runs.get(position) else { return self.last };
         let mut sum = run.sum - run.entries.cost();
         let below = run.entries.iter().take_while(|e| {
             sum += cost(e.data.len());
@@ -300,7 +300,7 @@ mod tests {
     fn the_first_later_place_is_found_wherever_it_is() {
         for count in 0..40 {
             for first in 0..=count {
-                assert_eq!(first_later(count, |at| at >= first), first);
+                assert_eq!(search_from_end(count, |at| at >= first), first);
             }
         }
     }
@@ -308,11 +308,11 @@ mod tests {
     #[test]
     fn places_where_logs_may_agree() {
         let log = log(&[1, 1, 1, 4, 4, 5, 5, 6, 6, 6]);
-        assert_eq!(log.agree(10, 6), (10, 6));
-        assert_eq!(log.agree(10, 4), (5, 4));
-        assert_eq!(log.agree(10, 3), (3, 1));
-        assert_eq!(log.agree(2, 9), (2, 1));
-        assert_eq!(log.agree(10, 0), (0, 0));
+        assert_eq!(log.find_match_point(10, 6), (10, 6));
+        assert_eq!(log.find_match_point(10, 4), (5, 4));
+        assert_eq!(log.find_match_point(10, 3), (3, 1));
+        assert_eq!(log.find_match_point(2, 9), (2, 1));
+        assert_eq!(log.find_match_point(10, 0), (0, 0));
     }
 
     #[test]
@@ -351,7 +351,7 @@ mod tests {
                 for (a, b) in (0..22).flat_map(|a| (0..22).map(move |b| (a, b))) {
                     assert_eq!(one.term(a), runs.term(a));
                     assert_eq!(one.bytes(a, b), runs.bytes(a, b));
-                    assert_eq!(one.agree(a, b), runs.agree(a, b));
+                    assert_eq!(one.find_match_point(a, b), runs.find_match_point(a, b));
                     let kept = |log: &Log| log.droppable(a, b * 20, 20 - b.min(20));
                     assert_eq!(kept(one), kept(runs));
                     for max in [0, 40, 200, u64::MAX] {

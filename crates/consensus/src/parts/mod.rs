@@ -2,14 +2,14 @@
 //!
 //! **Must not know**: ballots, epochs, quorum rules, or any protocol.
 
-pub mod catching_up;
+pub mod backlog;
 pub mod codec;
 pub mod history;
 pub mod log;
-pub mod poll;
+pub mod tally;
 pub mod progress;
 pub mod reads;
 pub mod recover;
-pub mod streams;
-pub mod watch;
+pub mod snapshot_throttle;
+pub mod failure_detector;
 pub mod writes;

@@ -20,7 +20,7 @@ pub enum Phase {
 }
 
 #[derive(Debug)]
-struct Flight {
+struct Inflight {
     last: u64,
     bytes: u64,
     sent: Tick,
@@ -31,8 +31,8 @@ pub struct Progress {
     matched: u64,
     next: u64,
     phase: Phase,
-    flights: VecDeque<Flight>,
-    flight_bytes: u64,
+    inflights: VecDeque<Inflight>,
+    inflight_bytes: u64,
     /// The peer reported that its log ends or diverges before the retained log.
     behind: bool,
     /// The time of the peer's last message in this term.
@@ -50,8 +50,8 @@ impl Progress {
             matched: 0,
             next: last + 1,
             phase: Phase::Probe { quiet_until: Tick(0) },
-            flights: VecDeque::new(),
-            flight_bytes: 0,
+            inflights: VecDeque::new(),
+            inflight_bytes: 0,
             behind: false,
             heard: now,
             round: 0,
@@ -71,8 +71,8 @@ impl Progress {
         self.phase
     }
 
-    pub fn idle(&self) -> bool {
-        self.flights.is_empty()
+    pub fn is_idle(&self) -> bool {
+        self.inflights.is_empty()
     }
 
     fn check(&self) {
@@ -83,8 +83,8 @@ impl Progress {
         match self.phase {
             Phase::Probe { quiet_until } => now >= quiet_until,
             Phase::Replicate => {
-                self.flights.len() < messages_max.max(1)
-                    && (self.flights.is_empty() || self.flight_bytes < bytes_max as u64)
+                self.inflights.len() < messages_max.max(1)
+                    && (self.inflights.is_empty() || self.inflight_bytes < bytes_max as u64)
             }
             Phase::Snapshot => false,
         }
@@ -95,8 +95,8 @@ impl Progress {
         match &mut self.phase {
             Phase::Probe { quiet_until } => *quiet_until = now.plus(probe_ms),
             Phase::Replicate => {
-                self.flights.push_back(Flight { last, bytes, sent: now });
-                self.flight_bytes += bytes;
+                self.inflights.push_back(Inflight { last, bytes, sent: now });
+                self.inflight_bytes += bytes;
                 self.next = last + 1;
             }
             Phase::Snapshot => {}
@@ -105,12 +105,12 @@ impl Progress {
     }
 
     /// Records an acknowledgement up to `index`. Returns whether `matched` advanced.
-    pub fn acknowledged(&mut self, index: u64, log_start: u64) -> bool {
+    pub fn on_ack(&mut self, index: u64, log_start: u64) -> bool {
         let news = index > self.matched;
         self.matched = self.matched.max(index);
-        while let Some(f) = self.flights.front().filter(|f| f.last <= index) {
-            self.flight_bytes -= f.bytes;
-            self.flights.pop_front();
+        while let Some(f) = self.inflights.front().filter(|f| f.last <= index) {
+            self.inflight_bytes -= f.bytes;
+            self.inflights.pop_front();
         }
         match self.phase {
             Phase::Replicate => self.next = self.next.max(self.matched + 1),
@@ -143,7 +143,7 @@ impl Progress {
 
     /// Handles the rejection of an append after `rejected`, with the hint that the logs may match
     /// at `agree`. Returns false if the rejection is stale.
-    pub fn refused(&mut self, rejected: u64, agree: u64, log_start: u64) -> bool {
+    pub fn on_rejected(&mut self, rejected: u64, agree: u64, log_start: u64) -> bool {
         if rejected <= self.matched {
             return false;
         }
@@ -180,13 +180,13 @@ impl Progress {
     }
 
     fn clear(&mut self) {
-        self.flights.clear();
-        self.flight_bytes = 0;
+        self.inflights.clear();
+        self.inflight_bytes = 0;
     }
 
     /// Returns whether the oldest in-flight append is older than `ms`.
-    pub fn overdue(&self, now: Tick, ms: u64) -> bool {
-        self.flights.front().is_some_and(|f| now.since(f.sent) > ms)
+    pub fn is_overdue(&self, now: Tick, ms: u64) -> bool {
+        self.inflights.front().is_some_and(|f| now.since(f.sent) > ms)
     }
 }
 
@@ -200,12 +200,12 @@ mod tests {
     #[test]
     fn a_late_refusal_does_not_lead_below_what_matches() {
         let mut peer = Progress::new(2, Tick(0));
-        assert!(peer.acknowledged(2, 0));
+        assert!(peer.on_ack(2, 0));
         peer.probe(Tick(0));
-        assert!(!peer.refused(2, 0, 0), "it is known to hold that");
+        assert!(!peer.on_rejected(2, 0, 0), "it is known to hold that");
         assert_eq!((peer.matched(), peer.next()), (2, 3));
         peer.probe_after(6);
-        assert!(peer.refused(6, 0, 0));
+        assert!(peer.on_rejected(6, 0, 0));
         assert_eq!((peer.matched(), peer.next()), (2, 3));
     }
 
@@ -219,8 +219,8 @@ mod tests {
                 let (a, b, matched) = (rng.below(12), rng.below(12), peer.matched());
                 match rng.below(8) {
                     0 => peer.sent(a.max(peer.next()), 1, Tick(0), 1),
-                    1 => _ = peer.acknowledged(a, b),
-                    2 | 3 => _ = peer.refused(a, b, rng.below(4)),
+                    1 => _ = peer.on_ack(a, b),
+                    2 | 3 => _ = peer.on_rejected(a, b, rng.below(4)),
                     4 => peer.probe(Tick(0)),
                     5 => peer.probe_after(a),
                     6 => peer.snapshot(),

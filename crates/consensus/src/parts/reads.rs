@@ -16,31 +16,31 @@ const ROUNDS_REMEMBERED_MAX: usize = 64;
 
 /// Reads that share a barrier.
 #[derive(Debug, Default)]
-pub struct Batch {
+pub struct ReadBatch {
     /// Local reads.
     pub tickets: Vec<u64>,
     /// Followers' batches, the newest of each.
     pub peers: BTreeMap<NodeId, u64>,
 }
 
-impl Batch {
+impl ReadBatch {
     fn is_empty(&self) -> bool {
         self.tickets.is_empty() && self.peers.is_empty()
     }
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenRound {
     round: u64,
     index: u64,
-    batch: Batch,
+    batch: ReadBatch,
 }
 
 /// Reads on a leader.
 #[derive(Debug, Default)]
 pub struct LeaderReads {
-    waiting: Batch,
-    open: Option<Open>,
+    waiting: ReadBatch,
+    open: Option<OpenRound>,
     round: u64,
     sent: VecDeque<(u64, Tick)>,
     /// Disables the lease for the rest of this ballot.
@@ -84,18 +84,18 @@ impl LeaderReads {
     }
 
     /// Takes the waiting reads, unless a round is already open.
-    pub fn take(&mut self) -> Option<Batch> {
+    pub fn take(&mut self) -> Option<ReadBatch> {
         let ready = self.open.is_none() && !self.waiting.is_empty();
         ready.then(|| std::mem::take(&mut self.waiting))
     }
 
     /// Opens `round` for `batch` at commit index `index`.
-    pub fn begin(&mut self, round: u64, index: u64, batch: Batch) {
-        self.open = Some(Open { round, index, batch });
+    pub fn begin(&mut self, round: u64, index: u64, batch: ReadBatch) {
+        self.open = Some(OpenRound { round, index, batch });
     }
 
     /// Takes the open round's batch and read index if `confirmed` holds for the round.
-    pub fn confirmed(&mut self, confirmed: impl Fn(u64) -> bool) -> Option<(Batch, u64)> {
+    pub fn confirmed(&mut self, confirmed: impl Fn(u64) -> bool) -> Option<(ReadBatch, u64)> {
         let open = self.open.take_if(|o| confirmed(o.round))?;
         Some((open.batch, open.index))
     }
@@ -109,36 +109,36 @@ impl LeaderReads {
     }
 
     /// Returns all pending batches.
-    pub fn into_batches(self) -> impl Iterator<Item = Batch> {
+    pub fn into_batches(self) -> impl Iterator<Item = ReadBatch> {
         self.open.map(|o| o.batch).into_iter().chain([self.waiting])
     }
 }
 
 /// Reads on a follower, which requests the read index from the leader.
 #[derive(Debug, Default)]
-pub struct AskedReads {
+pub struct FollowerReads {
     waiting: Vec<u64>,
-    asked: Option<Asked>,
+    pending: Option<PendingBatch>,
     batch: u64,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct PendingBatch {
     batch: u64,
     tickets: Vec<u64>,
     at: Tick,
 }
 
-impl AskedReads {
+impl FollowerReads {
     /// Creates a queue whose batch numbers count from `first`.
-    pub fn new(first: u64) -> AskedReads {
-        AskedReads { batch: first, ..AskedReads::default() }
+    pub fn new(first: u64) -> FollowerReads {
+        FollowerReads { batch: first, ..FollowerReads::default() }
     }
 
     /// Queues a read. Returns false if `max` reads are already waiting.
     pub fn push(&mut self, ticket: u64, max: usize) -> bool {
-        let asked = self.asked.as_ref().map_or(0, |a| a.tickets.len());
-        let room = self.waiting.len() + asked < max;
+        let pending = self.pending.as_ref().map_or(0, |a| a.tickets.len());
+        let room = self.waiting.len() + pending < max;
         if room {
             self.waiting.push(ticket);
         }
@@ -146,31 +146,31 @@ impl AskedReads {
     }
 
     /// Starts a batch and returns its number, if reads are waiting and no batch is outstanding.
-    pub fn ask(&mut self, now: Tick) -> Option<u64> {
-        if self.asked.is_some() || self.waiting.is_empty() {
+    pub fn start_batch(&mut self, now: Tick) -> Option<u64> {
+        if self.pending.is_some() || self.waiting.is_empty() {
             return None;
         }
         let tickets = std::mem::take(&mut self.waiting);
         self.batch += 1;
-        self.asked = Some(Asked { batch: self.batch, tickets, at: now });
+        self.pending = Some(PendingBatch { batch: self.batch, tickets, at: now });
         Some(self.batch)
     }
 
     /// Returns the outstanding batch if its response is overdue.
-    pub fn retry(&mut self, now: Tick, patience_ms: u64) -> Option<u64> {
-        let asked = self.asked.as_mut().filter(|a| now.since(a.at) >= patience_ms)?;
-        asked.at = now;
-        Some(asked.batch)
+    pub fn retry(&mut self, now: Tick, timeout_ms: u64) -> Option<u64> {
+        let pending = self.pending.as_mut().filter(|a| now.since(a.at) >= timeout_ms)?;
+        pending.at = now;
+        Some(pending.batch)
     }
 
     /// Takes the reads of `batch` if it is the outstanding batch.
-    pub fn answered(&mut self, batch: u64) -> Option<Vec<u64>> {
-        Some(self.asked.take_if(|a| a.batch == batch)?.tickets)
+    pub fn complete(&mut self, batch: u64) -> Option<Vec<u64>> {
+        Some(self.pending.take_if(|a| a.batch == batch)?.tickets)
     }
 
     /// Takes all pending reads.
     pub fn take(&mut self) -> Vec<u64> {
-        let mut tickets = self.asked.take().map_or(Vec::new(), |a| a.tickets);
+        let mut tickets = self.pending.take().map_or(Vec::new(), |a| a.tickets);
         tickets.append(&mut self.waiting);
         tickets
     }

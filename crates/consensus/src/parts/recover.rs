@@ -1,10 +1,10 @@
 //! Log recovery at startup, and its errors.
 
 use crate::contract::{Entry, SnapshotMeta};
-use crate::parts::history::History;
+use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
 use std::fmt;
-use synod_base::codec::Malformed;
+use synod_base::codec::DecodeError;
 
 /// The reason why a node cannot start from its stored data.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -14,7 +14,7 @@ pub enum RecoverError {
         /// Its position among the records, from 0.
         record: usize,
         /// The decoding error.
-        error: Malformed,
+        error: DecodeError,
     },
     /// Entries between the boundary and the first one found are missing.
     Gap {
@@ -52,14 +52,14 @@ impl fmt::Display for RecoverError {
 impl std::error::Error for RecoverError {}
 
 /// Rebuilds the log and the membership history from the entries after `start`.
-pub(crate) fn restored(
+pub(crate) fn restore_log(
     start: SnapshotMeta,
     entries: Vec<Entry>,
-) -> Result<(Log, History), RecoverError> {
+) -> Result<(Log, MembershipHistory), RecoverError> {
     let mut log = Log::new(start.index, start.term);
-    let mut history = History::new(start.index, start.membership);
+    let mut history = MembershipHistory::new(start.index, start.membership);
     for (i, entry) in entries.iter().enumerate() {
-        history.note(entry).map_err(|error| RecoverError::Malformed { record: i, error })?;
+        history.record(entry).map_err(|error| RecoverError::Malformed { record: i, error })?;
     }
     log.append(entries.into());
     Ok((log, history))

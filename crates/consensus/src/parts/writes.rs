@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use synod_base::Tick;
 
 #[derive(Debug)]
-struct Unfinished {
+struct PendingWrite {
     seq: WriteSeq,
     /// The last log index that this write makes durable. Truncation lowers it.
     last: u64,
@@ -14,18 +14,18 @@ struct Unfinished {
 
 /// Assigns sequence numbers to writes and tracks which are durable.
 #[derive(Debug, Default)]
-pub struct Writes {
-    minted: WriteSeq,
+pub struct WriteTracker {
+    last_issued: WriteSeq,
     done: WriteSeq,
-    unfinished: VecDeque<Unfinished>,
+    pending: VecDeque<PendingWrite>,
     /// Whether the oldest write is stalled. Maintained by the protocol.
     pub stalled: bool,
 }
 
-impl Writes {
+impl WriteTracker {
     /// Returns the sequence number that this step's record will get.
-    pub fn coming(&self) -> WriteSeq {
-        WriteSeq(self.minted.0 + 1)
+    pub fn next_seq(&self) -> WriteSeq {
+        WriteSeq(self.last_issued.0 + 1)
     }
 
     /// Returns the sequence number up to which all writes are durable.
@@ -34,33 +34,33 @@ impl Writes {
     }
 
     /// Registers a write of entries up to `last` and returns its sequence number.
-    pub fn mint(&mut self, last: u64, now: Tick) -> WriteSeq {
-        self.minted = self.coming();
-        self.unfinished.push_back(Unfinished { seq: self.minted, last, since: now });
-        self.minted
+    pub fn issue(&mut self, last: u64, now: Tick) -> WriteSeq {
+        self.last_issued = self.next_seq();
+        self.pending.push_back(PendingWrite { seq: self.last_issued, last, since: now });
+        self.last_issued
     }
 
     /// Caps all pending writes at index `last`, after a truncation.
-    pub fn cut(&mut self, last: u64) {
-        for write in &mut self.unfinished {
+    pub fn cap_at(&mut self, last: u64) {
+        for write in &mut self.pending {
             write.last = write.last.min(last);
         }
     }
 
     /// Marks writes up to `seq` as durable and returns the last log index that they covered.
     pub fn finished(&mut self, seq: WriteSeq) -> u64 {
-        self.done = self.done.max(seq.min(self.minted));
+        self.done = self.done.max(seq.min(self.last_issued));
         let mut last = 0;
-        while let Some(write) = self.unfinished.front().filter(|w| w.seq <= seq) {
+        while let Some(write) = self.pending.front().filter(|w| w.seq <= seq) {
             last = last.max(write.last);
-            self.unfinished.pop_front();
+            self.pending.pop_front();
         }
         last
     }
 
     /// Returns the age of the oldest pending write, in milliseconds.
     pub fn age(&self, now: Tick) -> u64 {
-        self.unfinished.front().map_or(0, |w| now.since(w.since))
+        self.pending.front().map_or(0, |w| now.since(w.since))
     }
 }
 
@@ -72,10 +72,10 @@ mod tests {
     /// in their place, makes none of the others durable.
     #[test]
     fn the_end_of_a_write_before_a_reversion_says_nothing_about_what_came_after() {
-        let mut writes = Writes::default();
-        let first = writes.mint(7, Tick(0));
-        writes.cut(3);
-        let second = writes.mint(9, Tick(1));
+        let mut writes = WriteTracker::default();
+        let first = writes.issue(7, Tick(0));
+        writes.cap_at(3);
+        let second = writes.issue(9, Tick(1));
         assert_eq!(writes.finished(first), 3);
         assert_eq!(writes.finished(second), 9);
     }
@@ -84,8 +84,8 @@ mod tests {
     /// goes back.
     #[test]
     fn ends_that_come_together_late_or_again_do_not_stall() {
-        let mut writes = Writes::default();
-        let all: Vec<WriteSeq> = (1..=5).map(|last| writes.mint(last, Tick(last))).collect();
+        let mut writes = WriteTracker::default();
+        let all: Vec<WriteSeq> = (1..=5).map(|last| writes.issue(last, Tick(last))).collect();
         assert_eq!(writes.finished(all[3]), 4);
         assert_eq!((writes.done(), writes.age(Tick(10))), (all[3], 5));
         assert_eq!(writes.finished(all[1]), 0, "that is known");

@@ -11,24 +11,24 @@
 //! - Chosen values that the candidate learns may add members. The candidate then also needs a
 //!   quorum of the new membership.
 
-use super::lead::Reign;
-use super::message::{Answer, Ask, Body, CHOSEN, Report};
+use super::lead::PaxosLeader;
+use super::message::{PrepareResponse, PrepareRequest, Body, CHOSEN, Report};
 use super::recover::Recovery;
-use super::slots::Held;
+use super::slots::SlotValue;
 use super::{Paxos, check};
 use crate::contract::{Role, WriteSeq};
 use crate::event::{CampaignReason, Event, SnapshotReason, StandDownReason, VoteRefusal};
 use crate::member::Member;
-use crate::parts::poll::Poll;
+use crate::parts::tally::VoteTally;
 use synod_base::{NodeId, planted};
 
 impl Member<Paxos> {
     /// Requests promises, or pre-votes if `pre` is set.
     pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
-        self.draw_deadline();
+        self.reset_election_deadline();
         let round = self.own.round + 1;
         self.event(Event::Campaigned { term: round, pre, why });
-        self.own.poll = Some(Poll::new(round, self.id));
+        self.own.tally = Some(VoteTally::new(round, self.id));
         self.own.recovery = Recovery::default();
         if pre {
             self.role = Role::PreCandidate;
@@ -39,32 +39,32 @@ impl Member<Paxos> {
             self.hard_changed();
         }
         let transfer = why == CampaignReason::Transfer;
-        for to in self.own.members.voters_but(self.id) {
-            self.ask(to, transfer);
+        for to in self.own.members.voters_except(self.id) {
+            self.request_promise(to, transfer);
         }
         self.count_promises();
     }
 
-    pub(super) fn ask(&mut self, to: NodeId, transfer: bool) {
+    pub(super) fn request_promise(&mut self, to: NodeId, transfer: bool) {
         let round = self.own.round + u64::from(self.role == Role::PreCandidate);
-        let ask = Ask { round, commit: self.own.slots.commit(), transfer };
+        let request = PrepareRequest { round, commit: self.own.slots.commit(), transfer };
         match self.role {
-            Role::PreCandidate => self.send(to, Body::Canvass(ask), WriteSeq(0)),
+            Role::PreCandidate => self.send(to, Body::Canvass(request), WriteSeq(0)),
             // Wait until the local promise is durable, so that a ballot is never reused.
-            _ => self.send(to, Body::Prepare(ask), self.hard_seq),
+            _ => self.send(to, Body::Prepare(request), self.hard_seq),
         }
     }
 
     /// Checks whether this node would promise `from`, ignoring promises already made.
-    fn judge(&mut self, from: NodeId, ask: &Ask) -> Result<(), VoteRefusal> {
-        if !ask.transfer && self.leader_alive() && self.watch.leader != Some(from) {
+    fn check_candidate(&mut self, from: NodeId, request: &PrepareRequest) -> Result<(), VoteRefusal> {
+        if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
         }
-        self.judge_place(from, ask.commit + 1)
+        self.check_retained(from, request.commit + 1)
     }
 
     /// Checks that the slots from `next` on are retained. If not, sends `from` a snapshot.
-    fn judge_place(&mut self, from: NodeId, next: u64) -> Result<(), VoteRefusal> {
+    fn check_retained(&mut self, from: NodeId, next: u64) -> Result<(), VoteRefusal> {
         let first = self.own.slots.start() + 1;
         if next >= first {
             return Ok(());
@@ -73,46 +73,46 @@ impl Member<Paxos> {
         Err(VoteRefusal::LogBehind)
     }
 
-    pub(super) fn on_canvass(&mut self, from: NodeId, ask: Ask) {
-        let verdict = match ask.round <= self.own.round {
+    pub(super) fn on_canvass(&mut self, from: NodeId, request: PrepareRequest) {
+        let verdict = match request.round <= self.own.round {
             true => Err(VoteRefusal::OldTerm),
-            false => self.judge(from, &ask),
+            false => self.check_candidate(from, &request),
         };
         if let Err(why) = verdict {
-            self.event(Event::VoteRefused { to: from, term: ask.round, pre: true, why });
+            self.event(Event::VoteRefused { to: from, term: request.round, pre: true, why });
         }
-        let answer = Answer { round: ask.round, refused: verdict.err() };
-        self.send(from, Body::CanvassAnswer(answer), self.hard_seq);
+        let response = PrepareResponse { round: request.round, refused: verdict.err() };
+        self.send(from, Body::CanvassAnswer(response), self.hard_seq);
     }
 
-    pub(super) fn on_prepare(&mut self, from: NodeId, round: u64, ask: Ask) {
-        if ask.round != round {
+    pub(super) fn on_prepare(&mut self, from: NodeId, round: u64, request: PrepareRequest) {
+        if request.round != round {
             return self.event(Event::BadMessage { from, what: "prepare for another round" });
         }
         let verdict = match round < self.own.round {
             true => Err(VoteRefusal::OldTerm),
-            false => self.judge(from, &ask),
+            false => self.check_candidate(from, &request),
         };
         let verdict = verdict.and_then(|()| {
             if round > self.own.round {
-                self.follow(round, None, Some(StandDownReason::LaterTerm { from }));
+                self.become_follower(round, None, Some(StandDownReason::LaterTerm { from }));
             }
             let other = self.own.promised.is_some_and(|p| p != from);
-            let led = self.watch.leader.is_some_and(|l| l != from);
+            let led = self.detector.leader.is_some_and(|l| l != from);
             if other || led { Err(VoteRefusal::AlreadyVoted) } else { Ok(()) }
         });
         if let Err(why) = verdict {
             self.event(Event::VoteRefused { to: from, term: round, pre: false, why });
-            let answer = Answer { round, refused: Some(why) };
-            return self.send(from, Body::NoPromise(answer), self.hard_seq);
+            let response = PrepareResponse { round, refused: Some(why) };
+            return self.send(from, Body::NoPromise(response), self.hard_seq);
         }
         if self.own.promised.is_none() {
             self.own.promised = Some(from);
             self.hard_changed();
-            self.draw_deadline();
+            self.reset_election_deadline();
             self.event(Event::VoteGranted { to: from, term: round });
         }
-        let report = self.report(ask.commit + 1);
+        let report = self.report(request.commit + 1);
         self.send(from, Body::Promise(report), self.hard_seq);
     }
 
@@ -120,7 +120,7 @@ impl Member<Paxos> {
     fn report(&self, from: u64) -> Report {
         let max = self.limits.append_bytes_max as u64;
         let (held, next) = self.own.slots.range(from, self.own.slots.last(), max);
-        let one = |s: Held| (if s.chosen { CHOSEN } else { s.ballot }, s.entry.clone());
+        let one = |s: SlotValue| (if s.chosen { CHOSEN } else { s.ballot }, s.entry.clone());
         Report { accepted: held.into_iter().map(one).collect(), next }
     }
 
@@ -128,44 +128,44 @@ impl Member<Paxos> {
         if self.own.promised != Some(from) {
             return;
         }
-        if let Err(why) = self.judge_place(from, slot) {
+        if let Err(why) = self.check_retained(from, slot) {
             // Slots were compacted since the report began, so it cannot be completed.
             let round = self.own.round;
             self.event(Event::VoteRefused { to: from, term: round, pre: false, why });
-            let answer = Answer { round, refused: Some(why) };
-            return self.send(from, Body::NoPromise(answer), self.hard_seq);
+            let response = PrepareResponse { round, refused: Some(why) };
+            return self.send(from, Body::NoPromise(response), self.hard_seq);
         }
         let report = self.report(slot);
         self.send(from, Body::Report(report), self.hard_seq);
     }
 
-    pub(super) fn on_canvass_answer(&mut self, from: NodeId, answer: Answer) {
-        let wanted = |p: &&mut Poll| p.term == answer.round;
+    pub(super) fn on_canvass_response(&mut self, from: NodeId, response: PrepareResponse) {
+        let wanted = |p: &&mut VoteTally| p.term == response.round;
         if self.role != Role::PreCandidate {
             return;
         }
-        let Some(poll) = self.own.poll.as_mut().filter(wanted) else { return };
-        poll.note(from, answer.refused);
+        let Some(poll) = self.own.tally.as_mut().filter(wanted) else { return };
+        poll.record(from, response.refused);
         self.count_promises();
     }
 
-    pub(super) fn on_no_promise(&mut self, from: NodeId, answer: Answer) {
-        let Some(why) = answer.refused.filter(|_| answer.round == self.own.round) else { return };
+    pub(super) fn on_no_promise(&mut self, from: NodeId, response: PrepareResponse) {
+        let Some(why) = response.refused.filter(|_| response.round == self.own.round) else { return };
         self.own.recovery.reporting.remove(&from);
         if let Some(lead) = self.lead.as_mut().filter(|l| l.own.first.is_none()) {
             // This round cannot continue without a quorum of the newly discovered members. The next
             // round may succeed.
             lead.own.refused.insert(from);
-            let Reign { promised, refused, .. } = &lead.own;
-            if !self.own.members.quorum(|id| promised.contains(&id) || !refused.contains(&id)) {
+            let PaxosLeader { promised, refused, .. } = &lead.own;
+            if !self.own.members.is_quorum(|id| promised.contains(&id) || !refused.contains(&id)) {
                 let refused = refused.iter().copied().collect();
-                self.follow(self.own.round, None, Some(StandDownReason::NoPromise { refused }));
+                self.become_follower(self.own.round, None, Some(StandDownReason::NoPromise { refused }));
             }
             return;
         }
         if self.role == Role::Candidate {
-            if let Some(poll) = &mut self.own.poll {
-                poll.note(from, Some(why));
+            if let Some(poll) = &mut self.own.tally {
+                poll.record(from, Some(why));
             }
             self.count_promises();
         }
@@ -174,7 +174,7 @@ impl Member<Paxos> {
     /// Handles one part of a promise's report.
     pub(super) fn on_report(&mut self, from: NodeId, report: Report, promise: bool) {
         let recovering = self.lead.as_ref().is_some_and(|l| l.own.first.is_none());
-        if self.own.poll.is_none() && !recovering {
+        if self.own.tally.is_none() && !recovering {
             return;
         }
         // A continuation without the promise would leave a gap, and a duplicate promise would
@@ -192,19 +192,19 @@ impl Member<Paxos> {
                 self.learn(entry);
                 self.advance();
             } else if entry.index > self.own.slots.commit() {
-                self.own.recovery.note(ballot, entry);
+                self.own.recovery.record(ballot, entry);
             }
         }
         match report.next.filter(|_| !planted("paxos: a report is taken for whole too early")) {
             Some(slot) => {
                 self.own.recovery.reporting.insert(from, slot);
-                self.draw_deadline();
+                self.reset_election_deadline();
                 self.send(from, Body::More { from: slot }, WriteSeq(0));
             }
             None => {
                 self.own.recovery.reporting.remove(&from);
-                if let Some(poll) = &mut self.own.poll {
-                    poll.note(from, None);
+                if let Some(poll) = &mut self.own.tally {
+                    poll.record(from, None);
                 }
                 if let Some(lead) = &mut self.lead {
                     lead.own.promised.insert(from);
@@ -213,13 +213,13 @@ impl Member<Paxos> {
             }
         }
         if let Some(lead) = &mut self.lead {
-            lead.own.went_on = self.now;
+            lead.own.last_progress = self.now;
         }
         self.count_promises();
     }
 
     pub(super) fn count_promises(&mut self) {
-        let Some(poll) = &self.own.poll else { return };
+        let Some(poll) = &self.own.tally else { return };
         if planted("paxos: leads without a quorum of promises")
             && self.role == Role::Candidate
             && poll.granted.len() * 2 + 2 > self.own.members.all().len()
@@ -227,31 +227,31 @@ impl Member<Paxos> {
             return self.recover();
         }
         let own_durable = self.role == Role::PreCandidate || self.writes.done() >= self.hard_seq;
-        if own_durable && poll.won(&self.own.members) {
+        if own_durable && poll.is_won(&self.own.members) {
             return match self.role {
                 Role::PreCandidate => self.campaign(CampaignReason::PreVoteWon, false),
                 _ => self.recover(),
             };
         }
-        if poll.lost(&self.own.members, self.watch.gone) {
-            self.lose();
+        if poll.is_lost(&self.own.members, self.detector.gone) {
+            self.abandon_campaign();
         }
     }
 
     /// Abandons a campaign that cannot win and schedules the next.
-    fn lose(&mut self) {
-        let Some(poll) = self.own.poll.take() else { return };
+    fn abandon_campaign(&mut self) {
+        let Some(poll) = self.own.tally.take() else { return };
         let pre = self.role == Role::PreCandidate;
         self.role = Role::Follower;
         self.own.recovery = Recovery::default();
-        self.watch.lost(pre, self.now, &self.limits, &mut self.rng);
+        self.detector.on_campaign_lost(pre, self.now, &self.limits, &mut self.rng);
         let refused = poll.refused.into_iter().collect();
         self.event(Event::CampaignLost { term: poll.term, pre, refused });
     }
 
     /// Becomes a follower in `round`, of `leader` if known. Reports `why` if this node was a leader
     /// or candidate.
-    pub(super) fn follow(
+    pub(super) fn become_follower(
         &mut self,
         round: u64,
         leader: Option<NodeId>,
@@ -261,12 +261,12 @@ impl Member<Paxos> {
         if let (Role::Leader | Role::Candidate, Some(why)) = (was, why) {
             self.event(Event::StoodDown { term: self.own.round, why });
         }
-        self.own.poll = None;
+        self.own.tally = None;
         self.own.recovery = Recovery::default();
         self.role = Role::Follower;
         if round > self.own.round {
             (self.own.round, self.own.promised) = (round, None);
-            self.own.fetching.told = 0;
+            self.own.fetching.leader_commit = 0;
             self.hard_changed();
             self.set_leader(None);
         }
@@ -279,7 +279,7 @@ impl Member<Paxos> {
             self.set_leader(leader);
         }
         if was != Role::Follower {
-            self.draw_deadline();
+            self.reset_election_deadline();
         }
     }
 }

@@ -8,10 +8,10 @@
 //!   is skipped and fetches the missed values.
 
 use super::message::Body;
-use super::ranges::Ranges;
+use super::ranges::SlotRanges;
 use super::slots::{Run, Slots};
 use super::{Paxos, WINDOW};
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Output, WriteSeq};
 use crate::entries::Entries;
 use crate::event::Event;
@@ -23,7 +23,7 @@ use synod_base::{NodeId, Tick, planted};
 
 /// Multi-Paxos leader state, created at the end of phase 1.
 #[derive(Debug)]
-pub(crate) struct Reign {
+pub(crate) struct PaxosLeader {
     /// The leader's first new slot, or `None` during recovery.
     pub first: Option<u64>,
     /// The next slot to propose.
@@ -37,9 +37,9 @@ pub(crate) struct Reign {
     /// The members that refused to promise.
     pub refused: BTreeSet<NodeId>,
     /// When recovery last made progress.
-    pub went_on: Tick,
+    pub last_progress: Tick,
     /// The slots from the commit index up to this one are durably accepted locally.
-    here: u64,
+    local_accepted: u64,
     /// The accounted size of proposed values not yet known to be chosen.
     open_bytes: u64,
     waiting_bytes: u64,
@@ -49,7 +49,7 @@ pub(crate) struct Reign {
 
 /// An unacknowledged `Accept` message.
 #[derive(Debug)]
-struct Flight {
+struct Inflight {
     last: u64,
     bytes: u64,
     sent: Tick,
@@ -67,9 +67,9 @@ pub(crate) struct Peer {
     /// The next slot to send.
     next: u64,
     /// The slots beyond the commit index that the peer has accepted in this round.
-    accepted: Ranges,
-    flights: VecDeque<Flight>,
-    flight_bytes: u64,
+    accepted: SlotRanges,
+    inflights: VecDeque<Inflight>,
+    inflight_bytes: u64,
     commit_sent: u64,
 }
 
@@ -80,31 +80,31 @@ impl Peer {
             beat: 0,
             reached: 0,
             next: 0,
-            accepted: Ranges::default(),
-            flights: VecDeque::new(),
-            flight_bytes: 0,
+            accepted: SlotRanges::default(),
+            inflights: VecDeque::new(),
+            inflight_bytes: 0,
             commit_sent: 0,
         }
     }
 
     /// Removes the in-flight messages whose slots are committed, or accepted contiguously after
     /// `commit`. The rest are resent when the oldest times out.
-    fn land(&mut self, commit: u64) {
+    fn release_inflights(&mut self, commit: u64) {
         let upto = self.accepted.reach(commit + 1);
-        while let Some(flight) = self.flights.pop_front_if(|f| f.last <= upto) {
-            self.flight_bytes -= flight.bytes;
+        while let Some(flight) = self.inflights.pop_front_if(|f| f.last <= upto) {
+            self.inflight_bytes -= flight.bytes;
         }
     }
 
     /// Treats all in-flight messages as lost.
-    fn send_again(&mut self) {
-        self.flights.clear();
-        (self.flight_bytes, self.next) = (0, 0);
+    fn reset_inflights(&mut self) {
+        self.inflights.clear();
+        (self.inflight_bytes, self.next) = (0, 0);
     }
 }
 
 impl member::Peer for Peer {
-    fn heard(&self) -> Tick {
+    fn last_heard(&self) -> Tick {
         self.heard
     }
 
@@ -112,22 +112,22 @@ impl member::Peer for Peer {
         self.beat
     }
 
-    fn holds(&self) -> u64 {
+    fn match_index(&self) -> u64 {
         self.reached
     }
 }
 
-impl Reign {
-    pub fn new(next: u64, promised: BTreeSet<NodeId>, now: Tick) -> Reign {
-        Reign {
+impl PaxosLeader {
+    pub fn new(next: u64, promised: BTreeSet<NodeId>, now: Tick) -> PaxosLeader {
+        PaxosLeader {
             first: None,
             next,
             fill_to: 0,
             barrier: 0,
             promised,
             refused: BTreeSet::new(),
-            went_on: now,
-            here: 0,
+            last_progress: now,
+            local_accepted: 0,
             open_bytes: 0,
             waiting_bytes: 0,
             waiting: VecDeque::new(),
@@ -137,7 +137,7 @@ impl Reign {
     /// Returns whether a quorum of `members` has promised.
     pub fn is_promised(&self, members: &Membership) -> bool {
         planted("paxos: leads without a quorum of promises")
-            || members.quorum(|id| self.promised.contains(&id))
+            || members.is_quorum(|id| self.promised.contains(&id))
     }
 
     /// Returns whether all proposals are chosen and none are queued.
@@ -151,8 +151,8 @@ impl Reign {
     }
 
     /// Returns the slot of the next new proposal.
-    pub fn coming(&self) -> u64 {
-        self.waiting.back().and_then(|row| row.last()).map_or(self.next, |e| e.index + 1)
+    pub fn next_slot(&self) -> u64 {
+        self.waiting.back().and_then(|batch| batch.last()).map_or(self.next, |e| e.index + 1)
     }
 
     /// Returns the accounted size of the queued and unchosen proposals.
@@ -172,13 +172,13 @@ impl Lead<Paxos> {
         for &peer in all.iter().filter(|&&peer| peer != id) {
             self.peers.entry(peer).or_insert_with(|| Peer::new(now));
         }
-        self.moved = true;
+        self.commit_dirty = true;
     }
 
     /// Schedules the peer's in-flight messages for resending.
     pub fn disconnected(&mut self, peer: NodeId) {
         if let Some(p) = self.peers.get_mut(&peer) {
-            p.send_again();
+            p.reset_inflights();
         }
     }
 
@@ -201,29 +201,29 @@ fn changes_voters(entry: &Entry, voters: &BTreeSet<NodeId>) -> bool {
 
 impl Member<Paxos> {
     /// Queues a batch until the window has room. A configuration entry is always its own batch.
-    pub(super) fn queue(&mut self, row: Entries) {
-        let bytes = row.cost();
+    pub(super) fn queue(&mut self, batch: Entries) {
+        let bytes = batch.cost();
         if let Some(lead) = &mut self.lead {
             lead.own.waiting_bytes += bytes;
-            lead.own.waiting.push_back(row);
+            lead.own.waiting.push_back(batch);
         }
     }
 
     /// Accepts values locally and opens their slots. `send_accepts` sends them to the peers.
-    pub(super) fn put_forward(&mut self, row: Entries) {
-        let Some(first) = row.first().map(|e| e.index) else { return };
+    pub(super) fn propose_slots(&mut self, batch: Entries) {
+        let Some(first) = batch.first().map(|e| e.index) else { return };
         let chosen = first <= self.own.slots.commit();
         if chosen || self.own.slots.get(first).is_some_and(|s| s.chosen) {
             // A report showed that this slot is already chosen. Recovery re-proposes one slot at a
             // time, and no later slot is chosen.
-            assert_eq!(row.len(), 1, "nobody knows an own value to be chosen yet");
+            assert_eq!(batch.len(), 1, "nobody knows an own value to be chosen yet");
             return self.advance();
         }
-        let bytes = row.cost();
-        self.accept(row, false);
+        let bytes = batch.cost();
+        self.accept(batch, false);
         let Some(lead) = &mut self.lead else { return };
         lead.own.open_bytes += bytes;
-        lead.moved = true;
+        lead.commit_dirty = true;
     }
 
     /// Subtracts newly chosen slots from the uncommitted bytes.
@@ -239,11 +239,11 @@ impl Member<Paxos> {
         let (round, commit) = (self.own.round, self.own.slots.commit());
         let Some(lead) = &mut self.lead else { return };
         lead.own.next = lead.own.next.max(index + 1);
-        lead.own.went_on = self.now;
+        lead.own.last_progress = self.now;
         let slots = commit + 1..=lead.own.next - 1;
         let open = self.own.slots.runs(slots.clone()).filter(|r| r.is_open(round));
         lead.own.open_bytes = open.map(|r| r.cost(&slots)).sum();
-        lead.moved = true;
+        lead.commit_dirty = true;
     }
 
     pub(super) fn drive_proposals(&mut self) {
@@ -268,23 +268,23 @@ impl Member<Paxos> {
                 Entry { index, term, kind, data: Bytes::new() }
             };
             let Some(lead) = &mut self.lead else { return };
-            let row = match lead.own.waiting.pop_front() {
+            let batch = match lead.own.waiting.pop_front() {
                 None => (slot..=end.min(fill_to)).map(noop).collect(),
-                Some(row) => {
-                    let fit = row.len().min((end + 1 - slot) as usize);
-                    if fit < row.len() {
-                        lead.own.waiting.push_front(row.skip(fit));
+                Some(batch) => {
+                    let fit = batch.len().min((end + 1 - slot) as usize);
+                    if fit < batch.len() {
+                        lead.own.waiting.push_front(batch.skip(fit));
                     }
-                    let row = row.part(0..fit);
-                    lead.own.waiting_bytes -= row.cost();
-                    row
+                    let batch = batch.subrange(0..fit);
+                    lead.own.waiting_bytes -= batch.cost();
+                    batch
                 }
             };
-            if row.configs().any(|e| changes_voters(e, &voters.voters)) {
+            if batch.configs().any(|e| changes_voters(e, &voters.voters)) {
                 lead.own.fill_to = slot + WINDOW;
             }
-            lead.own.next += row.len() as u64;
-            self.put_forward(row);
+            lead.own.next += batch.len() as u64;
+            self.propose_slots(batch);
         }
     }
 
@@ -297,8 +297,8 @@ impl Member<Paxos> {
         let end = lead.own.next - 1;
         for (&to, p) in &mut lead.peers {
             while let Some(first) = next_open(&self.own.slots, p, end, round) {
-                let full = p.flights.len() >= messages_max || p.flight_bytes >= bytes_max;
-                if full && !p.flights.is_empty() {
+                let full = p.inflights.len() >= messages_max || p.inflight_bytes >= bytes_max;
+                if full && !p.inflights.is_empty() {
                     break;
                 }
                 // A message names only its first slot, so the batch must be contiguous.
@@ -306,8 +306,8 @@ impl Member<Paxos> {
                 let max = self.limits.append_bytes_max as u64;
                 let entries = self.own.slots.row(first, row_end, max);
                 let (last, bytes) = (first + entries.len() as u64 - 1, entries.cost());
-                p.flights.push_back(Flight { last, bytes, sent: self.now });
-                p.flight_bytes += bytes;
+                p.inflights.push_back(Inflight { last, bytes, sent: self.now });
+                p.inflight_bytes += bytes;
                 p.next = last + 1;
                 p.commit_sent = p.commit_sent.max(commit);
                 let body = Body::Accept { commit, first, entries };
@@ -319,8 +319,8 @@ impl Member<Paxos> {
     pub(super) fn tick_leader(&mut self) {
         self.check_quorum();
         self.check_recovery();
-        self.ask_again();
-        self.repeat_accepts();
+        self.resend_prepares();
+        self.resend_accepts();
         let (now, commit, round) = (self.now, self.own.slots.commit(), self.own.round);
         let Some(lead) = &mut self.lead else { return };
         if now >= lead.next_heartbeat {
@@ -330,17 +330,17 @@ impl Member<Paxos> {
     }
 
     /// Schedules open slots for resending to peers that have not acknowledged them in time.
-    fn repeat_accepts(&mut self) {
-        let (now, patience) = (self.now, self.limits.election_ms / 2);
+    fn resend_accepts(&mut self) {
+        let (now, timeout) = (self.now, self.limits.election_ms / 2);
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
-            if p.flights.front().is_some_and(|f| now.since(f.sent) > patience) {
-                p.send_again();
+            if p.inflights.front().is_some_and(|f| now.since(f.sent) > timeout) {
+                p.reset_inflights();
             }
         }
     }
 
-    pub(super) fn on_heartbeat_answer(&mut self, from: NodeId, beat: u64, reached: u64) {
+    pub(super) fn on_heartbeat_response(&mut self, from: NodeId, beat: u64, reached: u64) {
         let commit = self.own.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         if beat > lead.reads.round() {
@@ -366,11 +366,11 @@ impl Member<Paxos> {
         if last > commit {
             p.accepted.insert(first, last);
         }
-        p.land(commit);
+        p.release_inflights(commit);
         if lead.own.first.is_some() {
             lead.own.promised.insert(from);
         }
-        lead.moved = true;
+        lead.commit_dirty = true;
     }
 
     /// Advances the commit index over the slots that a quorum of their voters has accepted.
@@ -379,7 +379,7 @@ impl Member<Paxos> {
     /// range of a quorum are chosen. Acceptances beyond a hole count once any quorum has chosen the
     /// hole, so the loop recomputes the ranges from the new commit index.
     pub(super) fn choose(&mut self) {
-        let moved = self.lead.as_mut().is_some_and(|l| std::mem::take(&mut l.moved));
+        let moved = self.lead.as_mut().is_some_and(|l| std::mem::take(&mut l.commit_dirty));
         if !moved {
             return;
         }
@@ -389,10 +389,10 @@ impl Member<Paxos> {
         self.advance();
         while let Some(lead) = &mut self.lead {
             let from = self.own.slots.commit() + 1;
-            lead.own.here =
-                self.own.slots.reach(from.max(lead.own.here + 1), lead.own.next - 1, own);
+            lead.own.local_accepted =
+                self.own.slots.reach(from.max(lead.own.local_accepted + 1), lead.own.next - 1, own);
             let reached = self.own.eras.at(from).quorum_value(|id| match id == self.id {
-                true => lead.own.here,
+                true => lead.own.local_accepted,
                 false => lead.peers.get(&id).map_or(0, |p| p.accepted.reach(from)),
             });
             // Later slots have different voters.
@@ -400,23 +400,23 @@ impl Member<Paxos> {
             if reached < from {
                 break;
             }
-            self.pass(reached);
+            self.commit_to(reached);
             self.advance();
         }
         let commit = self.own.slots.commit();
         for p in self.lead.iter_mut().flat_map(|l| l.peers.values_mut()) {
-            p.land(commit);
+            p.release_inflights(commit);
             p.accepted.drop_to(commit);
         }
     }
 
     /// Sends a new commit watermark separately if no message is in flight, so that followers apply
     /// promptly. Follower reads wait for it.
-    pub(super) fn tell_commit(&mut self) {
+    pub(super) fn send_commit(&mut self) {
         let commit = self.own.slots.commit();
         let Some(lead) = &mut self.lead else { return };
         for (&to, p) in &mut lead.peers {
-            if p.flights.is_empty() && commit > p.commit_sent {
+            if p.inflights.is_empty() && commit > p.commit_sent {
                 p.commit_sent = commit;
                 self.out.push(message_to(
                     self.own.round,

@@ -9,22 +9,22 @@
 //! - At most one fetch is in progress.
 
 use super::message::Body;
-use super::slots::{Held, Run};
+use super::slots::{SlotValue, Run};
 use super::{AHEAD_MAX, Paxos, check};
 use crate::contract::{Entry, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
-use crate::parts::catching_up::Source;
+use crate::parts::backlog::EntrySource;
 use synod_base::{NodeId, Tick, planted};
 
 /// The state of fetching missing chosen values.
 #[derive(Debug, Default)]
-pub(super) struct Fetching {
+pub(super) struct FetchState {
     /// The highest watermark received from the leader of this round.
-    pub told: u64,
+    pub leader_commit: u64,
     /// The time of the last fetch attempt.
-    asked: Option<Tick>,
+    requested_at: Option<Tick>,
     /// The local commit index at the last check.
     seen: u64,
 }
@@ -33,11 +33,11 @@ impl Member<Paxos> {
     pub(super) fn on_accept(&mut self, from: NodeId, commit: u64, entries: &Entries) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
         let room = (self.own.slots.commit() + AHEAD_MAX + 1).saturating_sub(first);
-        let taken = entries.part(0..entries.len().min(room as usize));
+        let taken = entries.subrange(0..entries.len().min(room as usize));
         if let Some(what) = taken.iter().find_map(|e| check(e, self.own.round).err()) {
             return self.event(Event::BadMessage { from, what });
         }
-        let mut after = self.take(&taken);
+        let mut after = self.accept_new(&taken);
         self.learn_commit(commit);
         self.refresh_members();
         if let Some(last) = taken.last().map(|e| e.index) {
@@ -51,23 +51,23 @@ impl Member<Paxos> {
 
     /// Accepts the values not yet accepted in this round. Returns the write that makes all of them
     /// durable.
-    fn take(&mut self, entries: &Entries) -> WriteSeq {
+    fn accept_new(&mut self, entries: &Entries) -> WriteSeq {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else {
             return WriteSeq(0);
         };
         let (first, last) = (first.index, last.index);
         if first > self.own.slots.last() {
             self.accept(entries.clone(), false);
-            return self.writes.coming();
+            return self.writes.next_seq();
         }
         let held = |this: &Member<Paxos>, e: &Entry| {
-            let known = |s: Held| s.chosen || s.ballot == this.own.round;
+            let known = |s: SlotValue| s.chosen || s.ballot == this.own.round;
             e.index <= this.own.slots.start() || this.own.slots.get(e.index).is_some_and(known)
         };
         let mut at = 0;
         while at < entries.len() {
             let new = entries[at..].iter().take_while(|e| !held(self, e)).count();
-            self.accept(entries.part(at..at + new), false);
+            self.accept(entries.subrange(at..at + new), false);
             at += new.max(1);
         }
         self.own.slots.runs(first..=last).map(|run| run.seq).max().unwrap_or(WriteSeq(0))
@@ -80,14 +80,14 @@ impl Member<Paxos> {
 
     /// Handles the leader's commit watermark.
     pub(super) fn learn_commit(&mut self, commit: u64) {
-        self.own.fetching.told = self.own.fetching.told.max(commit);
+        self.own.fetching.leader_commit = self.own.fetching.leader_commit.max(commit);
         let any = planted("paxos: a watermark covers what an earlier ballot accepted");
-        while !self.own.eras.is_blank() && self.own.slots.commit() < self.own.fetching.told {
+        while !self.own.eras.is_blank() && self.own.slots.commit() < self.own.fetching.leader_commit {
             let covers = |run: &&Run| run.chosen || run.ballot == self.own.round || any;
             let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(covers) else {
                 return;
             };
-            self.pass(run.last().min(self.own.fetching.told));
+            self.commit_to(run.last().min(self.own.fetching.leader_commit));
             self.advance();
         }
     }
@@ -112,21 +112,21 @@ impl Member<Paxos> {
     /// Advances the commit index over contiguous chosen slots.
     pub(super) fn advance(&mut self) {
         while let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(|r| r.chosen) {
-            self.pass(run.last());
+            self.commit_to(run.last());
         }
         self.refresh_members();
     }
 
     /// Commits all slots up to `upto`.
-    pub(super) fn pass(&mut self, upto: u64) {
+    pub(super) fn commit_to(&mut self, upto: u64) {
         let slots = self.own.slots.commit() + 1..=upto;
         self.close(slots.clone());
         for run in self.own.slots.runs(slots.clone()) {
-            run.part(&slots).configs().for_each(|entry| self.own.eras.note(entry));
+            run.part(&slots).configs().for_each(|entry| self.own.eras.record(entry));
         }
         self.own.slots.set_commit(upto);
         if let Some(lead) = &mut self.lead {
-            lead.own.went_on = self.now;
+            lead.own.last_progress = self.now;
         }
     }
 
@@ -138,16 +138,16 @@ impl Member<Paxos> {
 
     /// Fetches missing values if the commit index has not advanced since the last check.
     pub(super) fn tick_fetch(&mut self) {
-        let Some(leader) = self.watch.leader.filter(|&l| l != self.id) else { return };
+        let Some(leader) = self.detector.leader.filter(|&l| l != self.id) else { return };
         let commit = self.own.slots.commit();
-        let patience = self.limits.heartbeat_ms;
-        let recent = self.own.fetching.asked.is_some_and(|at| self.now.since(at) < patience);
-        if self.own.fetching.told <= commit || recent || self.role != Role::Follower {
+        let interval_ms = self.limits.heartbeat_ms;
+        let recent = self.own.fetching.requested_at.is_some_and(|at| self.now.since(at) < interval_ms);
+        if self.own.fetching.leader_commit <= commit || recent || self.role != Role::Follower {
             return;
         }
         let stuck = self.own.fetching.seen == commit;
         self.own.fetching.seen = commit;
-        self.own.fetching.asked = Some(self.now);
+        self.own.fetching.requested_at = Some(self.now);
         if stuck {
             let from = if self.own.eras.is_blank() { 0 } else { commit + 1 };
             self.send(leader, Body::Fetch { from }, WriteSeq(0));
@@ -163,17 +163,17 @@ impl Member<Paxos> {
         // Slot 0 requests a snapshot.
         let source = match slot.checked_sub(1) {
             Some(prev) => self.catching_up.source(from, prev, start, &mut self.out),
-            None => Source::Memory,
+            None => EntrySource::Memory,
         };
         let entries = match source {
-            Source::Journal(window) => window.entries(slot, window.last(), max),
+            EntrySource::Journal(window) => window.entries(slot, window.last(), max),
             // The response is sent when the journal read completes.
-            Source::Reading => return,
-            Source::Memory if slot <= start => {
+            EntrySource::Reading => return,
+            EntrySource::Memory if slot <= start => {
                 let why = SnapshotReason::BelowLog { next: slot, first: start + 1 };
                 return self.send_snapshot(from, why);
             }
-            Source::Memory => self.own.slots.row(slot, commit, max),
+            EntrySource::Memory => self.own.slots.row(slot, commit, max),
         };
         if !entries.is_empty() {
             self.send(from, Body::Chosen { commit, first: slot, entries }, WriteSeq(0));
@@ -197,8 +197,8 @@ impl Member<Paxos> {
         }
         self.learn_commit(commit);
         let now = self.own.slots.commit();
-        if now > before && now < self.own.fetching.told {
-            self.own.fetching.asked = Some(self.now);
+        if now > before && now < self.own.fetching.leader_commit {
+            self.own.fetching.requested_at = Some(self.now);
             self.send(from, Body::Fetch { from: now + 1 }, WriteSeq(0));
         }
     }

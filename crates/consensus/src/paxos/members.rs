@@ -16,7 +16,7 @@
 
 use super::message::Body;
 use super::{Paxos, WINDOW};
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{Entry, EntryKind, Output, Refusal, SnapshotMeta, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::Member;
@@ -26,7 +26,7 @@ use synod_base::NodeId;
 
 /// The memberships of the retained slots, oldest first. Never empty.
 #[derive(Debug)]
-pub(super) struct Eras(VecDeque<Era>);
+pub(super) struct MembershipEras(VecDeque<Era>);
 
 #[derive(Debug)]
 struct Era {
@@ -37,22 +37,22 @@ struct Era {
     membership: Membership,
 }
 
-impl Eras {
+impl MembershipEras {
     /// Creates the history from snapshot metadata.
-    pub fn new(meta: &SnapshotMeta) -> Eras {
+    pub fn new(meta: &SnapshotMeta) -> MembershipEras {
         let mut first = Era { slot: 0, from: 0, membership: meta.membership.clone() };
         if meta.joint_until == 0 {
-            return Eras(VecDeque::from([first]));
+            return MembershipEras(VecDeque::from([first]));
         }
         let mut membership = meta.membership.clone();
         first.membership.voters = std::mem::take(&mut membership.outgoing);
         first.membership.outgoing.clear();
         let second = Era { slot: meta.index, from: meta.joint_until + 1, membership };
-        Eras(VecDeque::from([first, second]))
+        MembershipEras(VecDeque::from([first, second]))
     }
 
     /// Records a configuration entry. The entry and all earlier ones must be chosen.
-    pub fn note(&mut self, entry: &Entry) {
+    pub fn record(&mut self, entry: &Entry) {
         if entry.kind != EntryKind::Config {
             return;
         }
@@ -116,7 +116,7 @@ impl Eras {
 impl Member<Paxos> {
     /// Recomputes the effective membership from the chosen entries.
     pub(super) fn refresh_members(&mut self) {
-        if !self.own.members.is_joint() && self.own.members_of == self.own.eras.last_slot() {
+        if !self.own.members.is_joint() && self.own.members_slot == self.own.eras.last_slot() {
             return;
         }
         // Holding a slot of the new voters proves that all slots of the old voters are chosen, and
@@ -128,7 +128,7 @@ impl Member<Paxos> {
             index = index.max(from);
         }
         let (members, _) = self.own.eras.after(index);
-        self.own.members_of = self.own.eras.last_slot();
+        self.own.members_slot = self.own.eras.last_slot();
         if members == *self.own.members {
             return;
         }
@@ -136,12 +136,12 @@ impl Member<Paxos> {
         if let Some(lead) = &mut self.lead {
             lead.set_peers(&self.own.members.all(), self.id, self.now);
         }
-        self.show_members();
+        self.emit_members();
         self.out.push(Output::Members((*self.own.members).clone()));
     }
 
-    pub(super) fn show_members(&mut self) {
-        let event = self.own.members.shown(self.own.eras.last_slot(), false);
+    pub(super) fn emit_members(&mut self) {
+        let event = self.own.members.changed_event(self.own.eras.last_slot(), false);
         self.event(event);
     }
 
@@ -150,7 +150,7 @@ impl Member<Paxos> {
         let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_some()) else {
             return Err(self.not_leader());
         };
-        if self.handover.is_some() {
+        if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
         if !self.own_chosen() {
@@ -162,7 +162,7 @@ impl Member<Paxos> {
         if self.own.members.is_joint() || open || lead.own.waiting().any(config) {
             return Err(Refusal::ChangeInProgress);
         }
-        let next = self.own.members.with(change, has_context)?;
+        let next = self.own.members.apply_change(change, has_context)?;
         if change.promote.iter().any(|&id| !self.in_sync(id)) {
             return Err(Refusal::LearnerBehind);
         }
@@ -187,7 +187,7 @@ impl Member<Paxos> {
         let from = self.own.eras.last_from();
         slot < from
             || !self.own.members.is_joint()
-            || self.own.eras.at(slot).quorum(|id| self.reached_by(id) >= from - 1)
+            || self.own.eras.at(slot).is_quorum(|id| self.reached_by(id) >= from - 1)
     }
 
     /// Returns whether a learner is active and at most one window behind.
@@ -202,7 +202,7 @@ impl Member<Paxos> {
     /// Steps down once this leader's removal has taken effect. Tells the best successor to campaign
     /// immediately, which avoids an election timeout.
     pub(super) fn leave_if_removed(&mut self) {
-        let counted = |from| self.own.members.quorum(|id| self.reached_by(id) >= from);
+        let counted = |from| self.own.members.is_quorum(|id| self.reached_by(id) >= from);
         if self.lead.is_none()
             || self.own.members.is_voter(self.id)
             || !counted(self.own.eras.last_from())
@@ -212,6 +212,6 @@ impl Member<Paxos> {
         if let Some(to) = self.best_successor() {
             self.send(to, Body::TimeoutNow, WriteSeq(0));
         }
-        self.follow(self.own.round, None, Some(StandDownReason::Removed));
+        self.become_follower(self.own.round, None, Some(StandDownReason::Removed));
     }
 }

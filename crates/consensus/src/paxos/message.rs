@@ -11,12 +11,12 @@ use crate::contract::Entry;
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
 use crate::parts::codec::{
-    Places, put_all, put_entries, put_entry, put_option, put_refusal, read_bool, read_entries,
+    EntryIds, put_all, put_entries, put_entry, put_option, put_refusal, read_bool, read_entries,
     read_entry, read_option, read_refusal,
 };
 use bytes::Bytes;
 use std::fmt;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 
 /// The ballot of a value that is known to be chosen, in reports.
 pub const CHOSEN: u64 = u64::MAX;
@@ -34,13 +34,13 @@ pub struct Message {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
     /// A pre-vote request. Changes no state.
-    Canvass(Ask),
+    Canvass(PrepareRequest),
     /// The response to a pre-vote request.
-    CanvassAnswer(Answer),
+    CanvassAnswer(PrepareResponse),
     /// Requests a promise to reject earlier ballots, and a report of accepted values (phase 1a).
-    Prepare(Ask),
+    Prepare(PrepareRequest),
     /// Refuses a promise.
-    NoPromise(Answer),
+    NoPromise(PrepareResponse),
     /// The promise, with the first part of the report (phase 1b).
     Promise(Report),
     /// Requests the next part of a report.
@@ -121,7 +121,7 @@ pub enum Body {
 
 /// A candidate's request for a promise or pre-vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ask {
+pub struct PrepareRequest {
     /// The requested round.
     pub round: u64,
     /// The candidate's commit watermark.
@@ -132,7 +132,7 @@ pub struct Ask {
 
 /// An acceptor's response to a candidate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Answer {
+pub struct PrepareResponse {
     /// The requested round.
     pub round: u64,
     /// The reason for refusing, or `None` if granted.
@@ -163,7 +163,7 @@ fn put_accepted(out: &mut Vec<u8>, accepted: &[(u64, Entry)]) {
     }
 }
 
-fn read_accepted(r: &mut Reader) -> Result<Vec<(u64, Entry)>, Malformed> {
+fn read_accepted(r: &mut Reader) -> Result<Vec<(u64, Entry)>, DecodeError> {
     let n = r.count("value count")?;
     // A value takes at least five bytes, which bounds the allocation for a bogus count.
     let mut accepted = Vec::with_capacity(n.min(r.remaining() / 5));
@@ -174,24 +174,24 @@ fn read_accepted(r: &mut Reader) -> Result<Vec<(u64, Entry)>, Malformed> {
     Ok(accepted)
 }
 
-fn read_report(r: &mut Reader) -> Result<Report, Malformed> {
+fn read_report(r: &mut Reader) -> Result<Report, DecodeError> {
     Ok(Report { next: read_option(r, "next slot")?, accepted: read_accepted(r)? })
 }
 
-fn read_ask(r: &mut Reader) -> Result<Ask, Malformed> {
-    Ok(Ask {
+fn read_request(r: &mut Reader) -> Result<PrepareRequest, DecodeError> {
+    Ok(PrepareRequest {
         round: r.varint("asked round")?,
         commit: r.varint("commit")?,
         transfer: read_bool(r, "transfer flag")?,
     })
 }
 
-fn read_answer(r: &mut Reader) -> Result<Answer, Malformed> {
-    Ok(Answer { round: r.varint("asked round")?, refused: read_refusal(r)? })
+fn read_response(r: &mut Reader) -> Result<PrepareResponse, DecodeError> {
+    Ok(PrepareResponse { round: r.varint("asked round")?, refused: read_refusal(r)? })
 }
 
 /// Decodes the commit watermark, the first slot and the entries.
-fn read_batch(r: &mut Reader) -> Result<(u64, u64, Entries), Malformed> {
+fn read_batch(r: &mut Reader) -> Result<(u64, u64, Entries), DecodeError> {
     let (commit, first) = (r.varint("commit")?, r.varint("first slot")?);
     Ok((commit, first, read_entries(r, first)?))
 }
@@ -230,14 +230,14 @@ impl Message {
     }
 
     /// Reads an encoded message; the entries' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
         let r = &mut Reader::new(bytes);
         let round = r.varint("round")?;
         let body = match r.u8("message kind")? {
-            0 => Body::Canvass(read_ask(r)?),
-            1 => Body::CanvassAnswer(read_answer(r)?),
-            2 => Body::Prepare(read_ask(r)?),
-            3 => Body::NoPromise(read_answer(r)?),
+            0 => Body::Canvass(read_request(r)?),
+            1 => Body::CanvassAnswer(read_response(r)?),
+            2 => Body::Prepare(read_request(r)?),
+            3 => Body::NoPromise(read_response(r)?),
             4 => Body::Promise(read_report(r)?),
             5 => Body::More { from: r.varint("slot")? },
             6 => Body::Report(read_report(r)?),
@@ -268,7 +268,7 @@ impl Message {
             }
             16 => Body::TimeoutNow,
             17 => Body::OldRound,
-            _ => return Err(Malformed { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { what: "message kind", at: 0 }),
         };
         r.clone().end("end of the message")?;
         Ok(Message { round, body })
@@ -326,23 +326,23 @@ impl fmt::Display for Message {
                 let transfer = if a.transfer { " (transfer)" } else { "" };
                 write!(f, "prepare {} above {}{transfer}", a.round, a.commit)
             }
-            Body::CanvassAnswer(Answer { round, refused: None }) => {
+            Body::CanvassAnswer(PrepareResponse { round, refused: None }) => {
                 write!(f, "canvass for {round}: yes")
             }
-            Body::CanvassAnswer(Answer { round, refused: Some(why) }) => {
+            Body::CanvassAnswer(PrepareResponse { round, refused: Some(why) }) => {
                 write!(f, "canvass for {round}: no, {why}")
             }
-            Body::NoPromise(Answer { round, refused }) => {
+            Body::NoPromise(PrepareResponse { round, refused }) => {
                 write!(f, "no promise for {round}")?;
                 refused.map_or(Ok(()), |why| write!(f, ": {why}"))
             }
             Body::Promise(report) => write!(f, "promise, accepted {report}"),
             Body::Report(report) => write!(f, "accepted {report}"),
             Body::Accept { commit, entries, .. } => {
-                write!(f, "accept [{}] commit {commit}", Places(entries))
+                write!(f, "accept [{}] commit {commit}", EntryIds(entries))
             }
             Body::Chosen { commit, entries, .. } => {
-                write!(f, "chosen [{}] commit {commit}", Places(entries))
+                write!(f, "chosen [{}] commit {commit}", EntryIds(entries))
             }
             other => f.write_str(&format!("{other:?}").to_lowercase()),
         }

@@ -37,23 +37,23 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use message::{Answer, Ask, Body, CHOSEN, Message, Report};
+pub use message::{PrepareResponse, PrepareRequest, Body, CHOSEN, Message, Report};
 pub use record::Record;
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{
     Entry, EntryKind, Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta,
     WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
-use crate::member::{self, Member, Rules};
-use crate::parts::poll::Poll;
+use crate::member::{self, Member, ProtocolRules};
+use crate::parts::tally::VoteTally;
 use crate::pledge;
-use lead::{Peer, Reign};
-use learn::Fetching;
-use members::Eras;
-use ranges::Ranges;
+use lead::{Peer, PaxosLeader};
+use learn::FetchState;
+use members::MembershipEras;
+use ranges::SlotRanges;
 use recover::Recovery;
 use slots::{Run, Slots};
 use std::sync::Arc;
@@ -74,24 +74,24 @@ pub(crate) struct Paxos {
     promised: Option<NodeId>,
     slots: Slots,
     /// The chosen memberships, each with the slot at which it takes effect.
-    eras: Eras,
+    eras: MembershipEras,
     /// The effective membership for unchosen slots (`members.rs`).
     members: Arc<Membership>,
     /// The slot of its configuration entry.
-    members_of: u64,
+    members_slot: u64,
 
     dirty: Dirty,
-    poll: Option<Poll>,
-    fetching: Fetching,
+    tally: Option<VoteTally>,
+    fetching: FetchState,
     recovery: Recovery,
     /// The time at which promise requests were last resent.
-    asked_again: Tick,
+    resent_at: Tick,
 }
 
 /// The changes to include in this step's record, besides the round and promise.
 #[derive(Debug, Default)]
 struct Dirty {
-    slots: Ranges,
+    slots: SlotRanges,
     boundary: bool,
 }
 
@@ -122,16 +122,16 @@ impl Paxos {
             promised: replayed.promised,
             slots: Slots::new(start.index, start.term),
             members: Arc::new(start.membership.clone()),
-            members_of: u64::MAX,
-            eras: Eras::new(&start),
+            members_slot: u64::MAX,
+            eras: MembershipEras::new(&start),
             dirty: Dirty::default(),
-            poll: None,
-            fetching: Fetching::default(),
+            tally: None,
+            fetching: FetchState::default(),
             recovery: Recovery::default(),
-            asked_again: now,
+            resent_at: now,
         };
-        let places = [start.index, applied.max(start.index), start.index];
-        let mut member = Member::new(id, limits, seed, now, places, paxos);
+        let indexes = [start.index, applied.max(start.index), start.index];
+        let mut member = Member::new(id, limits, seed, now, indexes, paxos);
         for (slot, (ballot, entry)) in replayed.accepted {
             let chosen = slot <= replayed.commit;
             let entries = entry.into();
@@ -139,7 +139,7 @@ impl Paxos {
             member.own.slots.put(run);
         }
         member.advance();
-        member.show_members();
+        member.emit_members();
         Ok(member)
     }
 }
@@ -150,7 +150,7 @@ impl Member<Paxos> {
         let (Some(first), Some(last)) = (entries.first(), entries.last()) else { return };
         let (first, last) = (first.index, last.index);
         self.own.dirty.slots.insert(first, last);
-        let (ballot, seq) = (self.own.round, self.writes.coming());
+        let (ballot, seq) = (self.own.round, self.writes.next_seq());
         self.own.slots.put(Run { first, entries, ballot, seq, chosen });
     }
 
@@ -182,7 +182,7 @@ impl Member<Paxos> {
                 boundary: start.map(Box::new),
                 accepted,
             };
-            let seq = self.writes.mint(0, self.now);
+            let seq = self.writes.issue(0, self.now);
             out.push(Output::Write { seq, record: crate::Record::Paxos(record) });
             if boundary {
                 self.out.push(Output::Forget { upto: self.own.slots.start() });
@@ -213,16 +213,16 @@ impl Member<Paxos> {
                 | Body::TimeoutNow
         );
         let known = self.own.members.contains(from);
-        if !known && !from_leader && self.watch.leader != Some(from) && self.own.poll.is_none() {
+        if !known && !from_leader && self.detector.leader != Some(from) && self.own.tally.is_none() {
             return;
         }
-        if let Body::CanvassAnswer(answer) = body
-            && (answer.refused.is_none() || round <= self.own.round)
+        if let Body::CanvassAnswer(response) = body
+            && (response.refused.is_none() || round <= self.own.round)
         {
-            return self.on_canvass_answer(from, answer);
+            return self.on_canvass_response(from, response);
         }
         if round > self.own.round {
-            self.follow(round, None, Some(StandDownReason::LaterTerm { from }));
+            self.become_follower(round, None, Some(StandDownReason::LaterTerm { from }));
         }
         if round < self.own.round {
             // The sender may be a stale leader that was partitioned.
@@ -237,10 +237,10 @@ impl Member<Paxos> {
     /// Handles a message of the current round.
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
-            if self.lead.is_some() || self.watch.leader.is_some_and(|l| l != from) {
+            if self.lead.is_some() || self.detector.leader.is_some_and(|l| l != from) {
                 return self.event(Event::BadMessage { from, what: "two leaders in one round" });
             }
-            self.hear_leader(from);
+            self.on_leader_message(from);
         } else if let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
             p.heard = self.now;
         }
@@ -250,16 +250,16 @@ impl Member<Paxos> {
             Body::Promise(report) => self.on_report(from, report, true),
             Body::Report(report) => self.on_report(from, report, false),
             Body::More { from: slot } => self.on_more(from, slot),
-            Body::NoPromise(answer) => self.on_no_promise(from, answer),
+            Body::NoPromise(response) => self.on_no_promise(from, response),
             Body::Fetch { from: slot } => self.on_fetch(from, slot),
             Body::Chosen { commit, entries, .. } => self.on_chosen(from, commit, &entries),
             Body::Heartbeat { commit, beat } => self.on_heartbeat(from, commit, beat),
             Body::HeartbeatAnswer { beat, reached } => {
-                self.on_heartbeat_answer(from, beat, reached);
+                self.on_heartbeat_response(from, beat, reached);
             }
             Body::Committed { commit } => self.learn_commit(commit),
-            Body::ReadAsk { batch } => self.on_read_ask(from, batch),
-            Body::ReadAnswer { batch, index } => self.on_read_answer(from, batch, index),
+            Body::ReadAsk { batch } => self.on_read_index_request(from, batch),
+            Body::ReadAnswer { batch, index } => self.on_read_index_response(from, batch, index),
             Body::TimeoutNow => self.on_take_over(),
             Body::OldRound | Body::Canvass(_) | Body::CanvassAnswer(_) | Body::Prepare(_) => {}
         }
@@ -268,7 +268,7 @@ impl Member<Paxos> {
     fn on_disconnected(&mut self, peer: NodeId) {
         match self.lead.as_mut() {
             Some(lead) => lead.disconnected(peer),
-            None => self.watch.disconnected(peer, self.now, &self.limits, &mut self.rng),
+            None => self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng),
         }
     }
 
@@ -280,11 +280,11 @@ impl Member<Paxos> {
             self.drive_proposals();
             self.send_accepts();
             self.drive_transfer();
-            self.tell_commit();
+            self.send_commit();
             self.drive_reads();
             self.leave_if_removed();
         }
-        self.ask_reads();
+        self.request_read_index();
         self.emit_commits();
     }
 
@@ -313,9 +313,9 @@ fn check(entry: &Entry, round: u64) -> Result<(), &'static str> {
     Ok(())
 }
 
-impl Rules for Paxos {
+impl ProtocolRules for Paxos {
     type Peer = Peer;
-    type Lead = Reign;
+    type Lead = PaxosLeader;
     type Body = Body;
     const READS_UNGUARDED: &'static str = "paxos: a read without a barrier";
 
@@ -349,7 +349,7 @@ impl Rules for Paxos {
         Some(SnapshotMeta { index, term, membership, joint_until })
     }
 
-    fn take(m: &mut Member<Paxos>, input: Input) {
+    fn handle_input(m: &mut Member<Paxos>, input: Input) {
         match input {
             Input::Receive { from, message: crate::Message::Paxos(message) } => {
                 m.receive(from, message);
@@ -357,7 +357,7 @@ impl Rules for Paxos {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.foreign(&other),
+            other => m.report_foreign(&other),
         }
     }
 
@@ -373,11 +373,11 @@ impl Rules for Paxos {
         m.campaign(why, pre);
     }
 
-    fn stand_down(m: &mut Member<Paxos>, why: Option<StandDownReason>) {
-        m.follow(m.own.round, None, why);
+    fn step_down(m: &mut Member<Paxos>, why: Option<StandDownReason>) {
+        m.become_follower(m.own.round, None, why);
     }
 
-    fn count(m: &mut Member<Paxos>) {
+    fn recount_votes(m: &mut Member<Paxos>) {
         m.count_promises();
     }
 
@@ -389,9 +389,9 @@ impl Rules for Paxos {
         m.tick_leader();
     }
 
-    fn wait(m: &mut Member<Paxos>) {
+    fn tick_idle(m: &mut Member<Paxos>) {
         m.tick_fetch();
-        m.ask_again();
+        m.resend_prepares();
     }
 
     fn backlog_read(m: &mut Member<Paxos>, to: NodeId, next: u64) {
@@ -409,16 +409,16 @@ impl Rules for Paxos {
     }
 
     /// Multi-Paxos does not require an up-to-date target, but one shortens recovery.
-    fn has_all(m: &Member<Paxos>, to: NodeId) -> bool {
+    fn is_caught_up(m: &Member<Paxos>, to: NodeId) -> bool {
         let (commit, Some(lead)) = (m.own.slots.commit(), &m.lead) else { return false };
         lead.own.is_idle(commit) && lead.peers.get(&to).is_some_and(|p| p.reached >= commit)
     }
 
-    fn coming(m: &Member<Paxos>) -> u64 {
-        m.lead.as_ref().map_or(0, |l| l.own.coming())
+    fn next_index(m: &Member<Paxos>) -> u64 {
+        m.lead.as_ref().map_or(0, |l| l.own.next_slot())
     }
 
-    fn open_bytes(m: &Member<Paxos>) -> u64 {
+    fn uncommitted_bytes(m: &Member<Paxos>) -> u64 {
         m.lead.as_ref().map_or(0, |l| l.own.open_bytes())
     }
 
@@ -427,7 +427,7 @@ impl Rules for Paxos {
         m.queue(entries);
     }
 
-    fn plan(m: &Member<Paxos>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(m: &Member<Paxos>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 
@@ -438,15 +438,15 @@ impl Rules for Paxos {
 }
 
 impl member::Body for Body {
-    fn at(self, ballot: u64) -> crate::Message {
+    fn with_ballot(self, ballot: u64) -> crate::Message {
         crate::Message::Paxos(Message { round: ballot, body: self })
     }
 
-    fn read_ask(batch: u64) -> Body {
+    fn read_index_request(batch: u64) -> Body {
         Body::ReadAsk { batch }
     }
 
-    fn read_answer(batch: u64, index: Option<u64>) -> Body {
+    fn read_index_response(batch: u64, index: Option<u64>) -> Body {
         Body::ReadAnswer { batch, index }
     }
 

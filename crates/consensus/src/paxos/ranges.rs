@@ -3,9 +3,9 @@
 /// Sorted, disjoint, non-adjacent slot ranges. There is only one range as long as messages arrive
 /// in order.
 #[derive(Debug, Default)]
-pub(super) struct Ranges(Vec<(u64, u64)>);
+pub(super) struct SlotRanges(Vec<(u64, u64)>);
 
-impl Ranges {
+impl SlotRanges {
     /// Adds the slots from `first` to `last`.
     pub fn insert(&mut self, first: u64, last: u64) {
         let from = self.0.partition_point(|r| r.1 + 1 < first);
@@ -47,7 +47,7 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_are_a_set(parts: Vec<(u8, u8)>, upto in 0..64u64) {
-            let (mut ranges, mut set) = (Ranges::default(), BTreeSet::new());
+            let (mut ranges, mut set) = (SlotRanges::default(), BTreeSet::new());
             for (first, more) in parts {
                 let (first, last) = (u64::from(first % 64) + 1, u64::from(first % 64 + more % 8) + 1);
                 ranges.insert(first, last);

@@ -10,7 +10,7 @@
 //! - The boundary of a [`crate::Output::Forget`] is in a record written in the same step (see
 //!   `raft/record.rs` for the driver's obligations).
 
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
@@ -18,14 +18,14 @@ use crate::protocol::{Protocol, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader};
+use synod_base::codec::{DecodeError, Reader};
 
 /// The top bits of the first byte identify the protocol.
-const MARK: u8 = 0b0100_0000;
+const PROTOCOL_TAG: u8 = 0b0100_0000;
 const HAS_BOUNDARY: u8 = 1;
 /// Bytes reserved for the record header and for each batch header.
 const HEAD_LEN: usize = 64;
-const ROW_HEAD_LEN: usize = 20;
+const BATCH_HEAD_LEN: usize = 20;
 
 /// One journal record.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -46,7 +46,7 @@ impl Record {
     /// Returns the encoded record.
     pub fn to_bytes(&self) -> Bytes {
         let rows: usize =
-            self.accepted.iter().map(|(_, row)| ROW_HEAD_LEN + entries_len(row)).sum();
+            self.accepted.iter().map(|(_, row)| BATCH_HEAD_LEN + entries_len(row)).sum();
         let mut out = Vec::with_capacity(HEAD_LEN + rows);
         self.encode(&mut out);
         out.into()
@@ -54,7 +54,7 @@ impl Record {
 
     /// Appends the encoded record.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(MARK | if self.boundary.is_some() { HAS_BOUNDARY } else { 0 });
+        out.push(PROTOCOL_TAG | if self.boundary.is_some() { HAS_BOUNDARY } else { 0 });
         put_all(out, &[self.round, self.promised.map_or(0, |id| id.0), self.commit]);
         if let Some(meta) = &self.boundary {
             put_all(out, &[meta.index, meta.term, meta.joint_until]);
@@ -68,11 +68,11 @@ impl Record {
     }
 
     /// Reads a record; the values' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Record, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Record, DecodeError> {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
-        if flags & !HAS_BOUNDARY != MARK {
-            return Err(Malformed { what: "record flags", at: 0 });
+        if flags & !HAS_BOUNDARY != PROTOCOL_TAG {
+            return Err(DecodeError { what: "record flags", at: 0 });
         }
         let round = r.varint("round")?;
         let promised = Some(NodeId(r.varint("promised")?)).filter(|id| id.is_some());
@@ -84,7 +84,7 @@ impl Record {
             let membership = Membership::decode(&mut r)?;
             boundary = Some(Box::new(SnapshotMeta { index, term, membership, joint_until }));
         }
-        let accepted = read_rows(&mut r)?;
+        let accepted = read_batches(&mut r)?;
         r.end("end of the record")?;
         Ok(Record { round, promised, commit, boundary, accepted })
     }
@@ -106,7 +106,7 @@ impl Record {
     }
 }
 
-fn read_rows(r: &mut Reader) -> Result<Vec<(u64, Entries)>, Malformed> {
+fn read_batches(r: &mut Reader) -> Result<Vec<(u64, Entries)>, DecodeError> {
     let n = r.count("row count")?;
     // A batch takes at least six bytes, which bounds the allocation for a bogus count.
     let mut rows = Vec::with_capacity(n.min(r.remaining() / 6));
@@ -114,7 +114,7 @@ fn read_rows(r: &mut Reader) -> Result<Vec<(u64, Entries)>, Malformed> {
         let (first, ballot) = (r.varint("first slot")?, r.varint("ballot")?);
         let row = read_entries(r, first)?;
         if row.is_empty() {
-            return Err(Malformed { what: "row of values", at: 0 });
+            return Err(DecodeError { what: "row of values", at: 0 });
         }
         rows.push((ballot, row));
     }

@@ -15,7 +15,7 @@
 //! - A stalled recovery is abandoned, because its heartbeats prevent other nodes from campaigning.
 
 use super::Paxos;
-use super::lead::{Peer, Reign};
+use super::lead::{Peer, PaxosLeader};
 use super::message::Body;
 use crate::contract::{Entry, EntryKind, Role, WriteSeq};
 use crate::event::{Event, StandDownReason};
@@ -35,7 +35,7 @@ pub(super) struct Recovery {
 }
 
 impl Recovery {
-    pub fn note(&mut self, ballot: u64, entry: Entry) {
+    pub fn record(&mut self, ballot: u64, entry: Entry) {
         let keep = match planted("paxos: a value of a lower ballot is proposed again") {
             true => |old: u64, new: u64| old <= new,
             false => |old: u64, new: u64| old >= new,
@@ -52,7 +52,7 @@ impl Recovery {
 
     /// Drops the values below `next` and those that cannot have been chosen, and returns the number
     /// of the latter. `term` is the ballot of slot `next - 1`.
-    fn sort_out(&mut self, next: u64, term: u64) -> usize {
+    fn prune(&mut self, next: u64, term: u64) -> usize {
         self.values = self.values.split_off(&next);
         if planted("paxos: values of earlier ballots keep no order") {
             return 0;
@@ -80,7 +80,7 @@ impl Member<Paxos> {
     /// Starts recovery after a quorum has promised. The node becomes the leader when recovery
     /// completes.
     pub(super) fn recover(&mut self) {
-        let Some(poll) = self.own.poll.take() else { return };
+        let Some(poll) = self.own.tally.take() else { return };
         let commit = self.own.slots.commit();
         // Include the local acceptor's values.
         let own = self.own.slots.range(commit + 1, self.own.slots.last(), u64::MAX).0;
@@ -88,29 +88,29 @@ impl Member<Paxos> {
             .into_iter()
             .map(|s| (if s.chosen { u64::MAX } else { s.ballot }, s.entry.clone()))
             .collect();
-        own.into_iter().for_each(|(ballot, entry)| self.own.recovery.note(ballot, entry));
+        own.into_iter().for_each(|(ballot, entry)| self.own.recovery.record(ballot, entry));
         self.role = Role::Candidate;
         let others = self.own.members.all().into_iter().filter(|&id| id != self.id);
         let peers = others.map(|id| (id, Peer::new(self.now)));
-        let reign = Reign::new(commit + 1, poll.granted, self.now);
+        let reign = PaxosLeader::new(commit + 1, poll.granted, self.now);
         self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
     }
 
     /// Resends requests to voters that have not promised. Messages may be lost, and recovery may
     /// discover new members.
-    pub(super) fn ask_again(&mut self) {
-        if self.now < self.own.asked_again.plus(self.limits.heartbeat_ms) {
+    pub(super) fn resend_prepares(&mut self) {
+        if self.now < self.own.resent_at.plus(self.limits.heartbeat_ms) {
             return;
         }
-        self.own.asked_again = self.now;
-        let voters = self.own.members.voters_but(self.id).into_iter();
-        let silent: Vec<NodeId> = match (&self.lead, &self.own.poll) {
+        self.own.resent_at = self.now;
+        let voters = self.own.members.voters_except(self.id).into_iter();
+        let silent: Vec<NodeId> = match (&self.lead, &self.own.tally) {
             (Some(lead), _) if lead.own.first.is_none() => {
                 voters.filter(|id| !lead.own.promised.contains(id)).collect()
             }
             (None, Some(poll)) if self.role == Role::Candidate => {
-                let told = |id: &NodeId| poll.granted.contains(id) || poll.refused.contains_key(id);
-                voters.filter(|id| !told(id)).collect()
+                let responded = |id: &NodeId| poll.granted.contains(id) || poll.refused.contains_key(id);
+                voters.filter(|id| !responded(id)).collect()
             }
             _ => return,
         };
@@ -118,7 +118,7 @@ impl Member<Paxos> {
             match self.own.recovery.reporting.get(&to) {
                 // Resume an incomplete report instead of restarting it.
                 Some(&from) => self.send(to, Body::More { from }, WriteSeq(0)),
-                None => self.ask(to, false),
+                None => self.request_promise(to, false),
             }
         }
     }
@@ -126,21 +126,21 @@ impl Member<Paxos> {
     /// Abandons a recovery that has made no progress for longer than a disk may stall. Another
     /// candidate may not need the unresponsive voters.
     pub(super) fn check_recovery(&mut self) {
-        let patience = self.limits.disk_stall_ms.max(4 * self.limits.election_ms);
+        let timeout_ms = self.limits.disk_stall_ms.max(4 * self.limits.election_ms);
         let now = self.now;
         let Some(lead) = self.lead.as_ref().filter(|l| l.own.first.is_none()) else { return };
-        if now.since(lead.own.went_on.max(lead.quorum_since)) < patience {
+        if now.since(lead.own.last_progress.max(lead.quorum_since)) < timeout_ms {
             return;
         }
         let slot = self.own.slots.commit() + 1;
-        let promised = self.own.members.quorum(|id| lead.own.promised.contains(&id));
+        let promised = self.own.members.is_quorum(|id| lead.own.promised.contains(&id));
         let answered = |id: &NodeId| match promised {
             false => lead.own.promised.contains(id),
             true => lead.has_accepted(*id, slot),
         };
-        let voters = self.own.members.voters_but(self.id).into_iter();
+        let voters = self.own.members.voters_except(self.id).into_iter();
         let missing = voters.filter(|id| !answered(id)).collect();
-        self.follow(self.own.round, None, Some(StandDownReason::RecoveryStuck { slot, missing }));
+        self.become_follower(self.own.round, None, Some(StandDownReason::RecoveryStuck { slot, missing }));
     }
 
     /// Re-proposes as many recovered values as allowed, and becomes the leader when done.
@@ -153,7 +153,7 @@ impl Member<Paxos> {
             (lead.own.next.max(self.own.slots.commit() + 1), self.own.slots.commit());
         let mut barrier = lead.own.barrier;
         let mut term = self.term_before(from);
-        let dropped = self.own.recovery.sort_out(from, term);
+        let dropped = self.own.recovery.prune(from, term);
         let (mut next, last, mut holes) = (from, self.own.recovery.last(), 0);
         let hole_is_skipped = planted("paxos: a hole is not filled");
         while next <= last && next <= commit + super::WINDOW && barrier <= commit {
@@ -167,7 +167,7 @@ impl Member<Paxos> {
             }
             holes += u64::from(hole);
             if !(hole && hole_is_skipped) {
-                self.put_forward(entry.into());
+                self.propose_slots(entry.into());
             }
             next += 1;
         }
@@ -183,7 +183,7 @@ impl Member<Paxos> {
         let Some(lead) = &mut self.lead else { return };
         (lead.own.next, lead.own.barrier) = (next, barrier);
         if next > last && barrier <= commit {
-            self.take_the_lead(next);
+            self.start_leading(next);
         }
     }
 
@@ -192,7 +192,7 @@ impl Member<Paxos> {
         self.own.slots.term(next - 1).unwrap_or(0)
     }
 
-    fn take_the_lead(&mut self, first: u64) {
+    fn start_leading(&mut self, first: u64) {
         let Some(lead) = &mut self.lead else { return };
         lead.own.first = Some(first);
         self.role = Role::Leader;

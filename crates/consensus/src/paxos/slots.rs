@@ -7,7 +7,7 @@
 
 use crate::contract::{Entry, WriteSeq};
 use crate::entries::{Entries, cost};
-use crate::parts::log::{BATCH_MIN, first_later};
+use crate::parts::log::{BATCH_MIN, search_from_end};
 use std::collections::VecDeque;
 use std::fmt;
 use std::ops::{Range, RangeInclusive};
@@ -34,19 +34,19 @@ impl Run {
     }
 
     /// Returns the positions of `slots` within this run. The two must overlap.
-    fn places(&self, slots: &RangeInclusive<u64>) -> Range<usize> {
+    fn positions(&self, slots: &RangeInclusive<u64>) -> Range<usize> {
         let (from, to) = (self.first.max(*slots.start()), self.last().min(*slots.end()));
         (from - self.first) as usize..(to + 1 - self.first) as usize
     }
 
     /// Returns this run's values within `slots`. The two must overlap.
     pub fn part(&self, slots: &RangeInclusive<u64>) -> Entries {
-        self.entries.part(self.places(slots))
+        self.entries.subrange(self.positions(slots))
     }
 
     /// Returns the accounted size of this run's values within `slots`.
     pub fn cost(&self, slots: &RangeInclusive<u64>) -> u64 {
-        self.entries.cost_of(self.places(slots))
+        self.entries.cost_of(self.positions(slots))
     }
 
     /// Returns whether the values were proposed in `round` and are not marked as chosen. Meaningful
@@ -62,7 +62,7 @@ impl Run {
 
 /// The value of one slot.
 #[derive(Debug)]
-pub struct Held<'a> {
+pub struct SlotValue<'a> {
     /// The ballot in which this node accepted the value.
     pub ballot: u64,
     /// The value.
@@ -105,28 +105,28 @@ impl Slots {
     }
 
     /// Returns the position of the first run that ends at or after `slot`.
-    fn place(&self, slot: u64) -> usize {
-        first_later(self.runs.len(), |at| self.runs[at].last() >= slot)
+    fn run_position(&self, slot: u64) -> usize {
+        search_from_end(self.runs.len(), |at| self.runs[at].last() >= slot)
     }
 
     /// Returns the run that contains `slot`.
     pub fn run(&self, slot: u64) -> Option<&Run> {
-        self.runs.get(self.place(slot)).filter(|r| r.first <= slot)
+        self.runs.get(self.run_position(slot)).filter(|r| r.first <= slot)
     }
 
     /// Returns the runs that overlap `slots`.
     pub fn runs(&self, slots: RangeInclusive<u64>) -> impl Iterator<Item = &Run> + Clone {
         let end = *slots.end();
-        self.runs.range(self.place(*slots.start())..).take_while(move |r| r.first <= end)
+        self.runs.range(self.run_position(*slots.start())..).take_while(move |r| r.first <= end)
     }
 
-    pub fn get(&self, slot: u64) -> Option<Held<'_>> {
+    pub fn get(&self, slot: u64) -> Option<SlotValue<'_>> {
         self.run(slot).map(|run| self.held(run, slot))
     }
 
-    fn held<'a>(&self, run: &'a Run, slot: u64) -> Held<'a> {
+    fn held<'a>(&self, run: &'a Run, slot: u64) -> SlotValue<'a> {
         let chosen = run.chosen || slot <= self.commit;
-        Held { ballot: run.ballot, entry: run.at(slot), chosen }
+        SlotValue { ballot: run.ballot, entry: run.at(slot), chosen }
     }
 
     /// Returns the ballot in which the slot's value was first proposed.
@@ -149,7 +149,7 @@ impl Slots {
         }
         self.split(first);
         self.split(last + 1);
-        let (from, to) = (self.place(first), self.place(last + 1));
+        let (from, to) = (self.run_position(first), self.run_position(last + 1));
         for old in self.runs.drain(from..to) {
             assert!(!old.chosen && old.first > self.commit, "what is chosen stays");
             self.bytes -= old.entries.cost();
@@ -159,19 +159,19 @@ impl Slots {
 
     /// Splits the run that contains `slot`, if any, so that a run starts at `slot`.
     fn split(&mut self, slot: u64) {
-        let place = self.place(slot);
-        let Some(run) = self.runs.get_mut(place).filter(|r| r.first < slot) else { return };
+        let position = self.run_position(slot);
+        let Some(run) = self.runs.get_mut(position).filter(|r| r.first < slot) else { return };
         let later = Run { first: slot, entries: run.part(&(slot..=run.last())), ..run.clone() };
         run.entries = run.part(&(run.first..=slot - 1));
-        self.runs.insert(place + 1, later);
+        self.runs.insert(position + 1, later);
     }
 
     /// Marks `slot` as chosen.
     pub fn set_chosen(&mut self, slot: u64) {
         self.split(slot);
         self.split(slot + 1);
-        let place = self.place(slot);
-        self.runs[place].chosen = true;
+        let position = self.run_position(slot);
+        self.runs[position].chosen = true;
     }
 
     /// Advances the commit index. All slots up to `upto` must be chosen and present.
@@ -198,7 +198,7 @@ impl Slots {
         let Some(first) = self.run(from).filter(|_| from <= to) else { return Entries::default() };
         let (mut end, mut left) = (from - 1, max);
         for run in self.runs(from..=to) {
-            let places = run.places(&(from..=to));
+            let places = run.positions(&(from..=to));
             let cost_all = run.entries.cost_of(places.clone());
             if cost_all <= left {
                 (end, left) = (end + places.len() as u64, left - cost_all);
@@ -235,7 +235,7 @@ impl Slots {
 
     /// Returns the accepted values in `from..=upto`, limited to `max` bytes but at least one, and
     /// the slot to continue from.
-    pub fn range(&self, from: u64, upto: u64, max: u64) -> (Vec<Held<'_>>, Option<u64>) {
+    pub fn range(&self, from: u64, upto: u64, max: u64) -> (Vec<SlotValue<'_>>, Option<u64>) {
         let (mut found, mut bytes) = (Vec::new(), 0);
         for run in self.runs(from..=upto) {
             for slot in from.max(run.first)..=upto.min(run.last()) {

@@ -9,7 +9,7 @@
 //!   that lacks compacted slots.
 
 use super::Paxos;
-use super::members::Eras;
+use super::members::MembershipEras;
 use crate::contract::{Output, SnapshotMeta};
 use crate::event::{Event, SnapshotReason};
 use crate::member::Member;
@@ -44,10 +44,10 @@ impl Member<Paxos> {
         let later: Vec<_> = (index + 1..=commit)
             .filter_map(|slot| self.own.slots.get(slot).map(|s| s.entry.clone()))
             .collect();
-        self.own.eras = Eras::new(&meta);
-        self.own.members_of = u64::MAX;
+        self.own.eras = MembershipEras::new(&meta);
+        self.own.members_slot = u64::MAX;
         self.own.slots.reset(index, meta.term);
-        later.iter().for_each(|entry| self.own.eras.note(entry));
+        later.iter().for_each(|entry| self.own.eras.record(entry));
         (self.emitted, self.durable) = (index, index);
         self.applied = self.applied.max(index);
         self.persisted = self.persisted.max(index);
@@ -55,8 +55,8 @@ impl Member<Paxos> {
         self.own.dirty.boundary = true;
         self.event(Event::SnapshotAdopted { index, kept_log: true });
         self.advance();
-        let told = self.own.fetching.told;
-        self.learn_commit(told);
+        let leader_commit = self.own.fetching.leader_commit;
+        self.learn_commit(leader_commit);
     }
 
     /// Sends a snapshot to a peer, unless a transfer is in progress or in backoff.

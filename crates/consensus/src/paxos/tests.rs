@@ -1,9 +1,9 @@
 //! Tests of the codecs, of recovery, and of what makes this Paxos.
 
-use super::message::{Answer, Ask, Body, Message, Report};
+use super::message::{PrepareResponse, PrepareRequest, Body, Message, Report};
 use super::record::{Record, replay};
 use super::{Paxos, WINDOW};
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{
     Consensus, Entry, EntryKind, Input, Limits, Output, Recovered, SnapshotMeta,
 };
@@ -57,7 +57,7 @@ fn reports() -> impl Strategy<Value = Report> {
 
 fn bodies() -> impl Strategy<Value = Body> {
     let ask = || {
-        (any::<[u64; 2]>(), any::<bool>()).prop_map(|([round, commit], transfer)| Ask {
+        (any::<[u64; 2]>(), any::<bool>()).prop_map(|([round, commit], transfer)| PrepareRequest {
             round,
             commit,
             transfer,
@@ -71,7 +71,7 @@ fn bodies() -> impl Strategy<Value = Body> {
             Just(Some(VoteRefusal::AlreadyVoted)),
             Just(Some(VoteRefusal::OldTerm)),
         ];
-        (any::<u64>(), refused).prop_map(|(round, refused)| Answer { round, refused })
+        (any::<u64>(), refused).prop_map(|(round, refused)| PrepareResponse { round, refused })
     };
     let batch = || {
         (any::<u64>(), 0..u64::MAX / 2).prop_flat_map(|(commit, first)| {

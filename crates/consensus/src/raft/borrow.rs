@@ -38,12 +38,12 @@ impl Member<Raft> {
     /// Starts fetching entries from `from`, which refused a pre-vote because the local log is
     /// behind.
     pub(super) fn borrow_from(&mut self, from: NodeId) {
-        if self.watch.leader.is_none() && self.own.lender.replace(from) != Some(from) {
-            self.ask_loan(from, self.own.log.last(), self.own.log.last_term());
+        if self.detector.leader.is_none() && self.own.lender.replace(from) != Some(from) {
+            self.request_loan(from, self.own.log.last(), self.own.log.last_term());
         }
     }
 
-    fn ask_loan(&mut self, from: NodeId, last_index: u64, last_term: u64) {
+    fn request_loan(&mut self, from: NodeId, last_index: u64, last_term: u64) {
         self.send(from, Body::Borrow { last_index, last_term }, WriteSeq(0));
     }
 
@@ -61,7 +61,7 @@ impl Member<Raft> {
             self.catching_up.begin(from, self.own.log.start(), self.own.log.start_term());
             return self.out.push(Output::NeedSnapshot { to: from });
         }
-        let (prev_index, prev_term) = self.own.log.agree(last_index, last_term);
+        let (prev_index, prev_term) = self.own.log.find_match_point(last_index, last_term);
         let max = self.limits.append_bytes_max as u64;
         let entries = self.own.log.entries(prev_index + 1, self.own.log.last(), max);
         let (last_index, last_term) = (self.own.log.last(), self.own.log.last_term());
@@ -72,7 +72,7 @@ impl Member<Raft> {
     pub(super) fn on_lend(&mut self, from: NodeId, loan: Loan) {
         let newer =
             (loan.last_term, loan.last_index) > (self.own.log.last_term(), self.own.log.last());
-        let wanted = self.watch.leader.is_none() && self.own.lender == Some(from);
+        let wanted = self.detector.leader.is_none() && self.own.lender == Some(from);
         if !wanted || !newer || loan.prev_index < self.own.log.start() {
             return;
         }
@@ -81,14 +81,14 @@ impl Member<Raft> {
         }
         if self.own.log.term(loan.prev_index) != Some(loan.prev_term) {
             let at = loan.prev_index.saturating_sub(1).min(self.own.log.last());
-            let (index, term) = self.own.log.agree(at, loan.prev_term);
-            return self.ask_loan(from, index, term);
+            let (index, term) = self.own.log.find_match_point(at, loan.prev_term);
+            return self.request_loan(from, index, term);
         }
         let Some(last) = loan.entries.last().map(|e| e.index) else { return };
-        self.take(from, &loan.entries);
+        self.append_missing(from, &loan.entries);
         self.event(Event::Borrowed { from, upto: last });
         if last < loan.last_index {
-            self.ask_loan(from, self.own.log.last(), self.own.log.last_term());
+            self.request_loan(from, self.own.log.last(), self.own.log.last_term());
         }
     }
 }

@@ -11,12 +11,12 @@
 //! - Every node responds to vote requests regardless of its role, because its configuration may be
 //!   older than the candidate's.
 
-use super::message::{Answer, Ask, Body};
-use super::{Raft, Reign};
+use super::message::{VoteResponse, VoteRequest, Body};
+use super::{Raft, RaftLeader};
 use crate::contract::{EntryKind, Role, WriteSeq};
 use crate::event::{CampaignReason, Event, StandDownReason, VoteRefusal};
 use crate::member::{Lead, Member};
-use crate::parts::poll::Poll;
+use crate::parts::tally::VoteTally;
 use crate::parts::progress::Progress;
 use bytes::Bytes;
 use synod_base::{NodeId, planted};
@@ -24,10 +24,10 @@ use synod_base::{NodeId, planted};
 impl Member<Raft> {
     /// Requests votes, or pre-votes if `pre` is set.
     pub(super) fn campaign(&mut self, why: CampaignReason, pre: bool) {
-        self.draw_deadline();
+        self.reset_election_deadline();
         let term = self.own.term + 1;
         self.event(Event::Campaigned { term, pre, why });
-        self.own.poll = Some(Poll::new(term, self.id));
+        self.own.tally = Some(VoteTally::new(term, self.id));
         self.own.lender = None;
         if pre {
             self.role = Role::PreCandidate;
@@ -37,7 +37,7 @@ impl Member<Raft> {
             self.set_leader(None);
             self.hard_changed();
         }
-        let ask = Ask {
+        let request = VoteRequest {
             term,
             last_index: self.own.log.last(),
             last_term: self.own.log.last_term(),
@@ -46,128 +46,128 @@ impl Member<Raft> {
         // Wait until the local vote is durable, so that a restarted node cannot campaign twice in
         // one term with different logs.
         let after = if pre { WriteSeq(0) } else { self.hard_seq };
-        for to in self.own.history.current().voters_but(self.id) {
-            let body = if pre { Body::PreVote(ask) } else { Body::Vote(ask) };
+        for to in self.own.history.current().voters_except(self.id) {
+            let body = if pre { Body::PreVote(request) } else { Body::Vote(request) };
             self.send(to, body, after);
         }
         self.count_votes();
     }
 
     /// Checks whether this node would vote for `from`, ignoring any vote already cast.
-    fn judge(&self, from: NodeId, ask: &Ask) -> Result<(), VoteRefusal> {
-        if !ask.transfer && self.leader_alive() && self.watch.leader != Some(from) {
+    fn check_candidate(&self, from: NodeId, request: &VoteRequest) -> Result<(), VoteRefusal> {
+        if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
         }
-        if (ask.last_term, ask.last_index) < (self.own.log.last_term(), self.own.log.last()) {
+        if (request.last_term, request.last_index) < (self.own.log.last_term(), self.own.log.last()) {
             return Err(VoteRefusal::LogBehind);
         }
         Ok(())
     }
 
-    pub(super) fn on_pre_vote(&mut self, from: NodeId, _term: u64, ask: Ask) {
-        let verdict = if ask.term <= self.own.term {
+    pub(super) fn on_pre_vote(&mut self, from: NodeId, _term: u64, request: VoteRequest) {
+        let verdict = if request.term <= self.own.term {
             Err(VoteRefusal::OldTerm)
         } else {
-            self.judge(from, &ask)
+            self.check_candidate(from, &request)
         };
         if let Err(why) = verdict {
-            self.event(Event::VoteRefused { to: from, term: ask.term, pre: true, why });
+            self.event(Event::VoteRefused { to: from, term: request.term, pre: true, why });
         }
         // The response carries our term, from which a stale candidate catches up.
-        let answer = Answer { term: ask.term, refused: verdict.err() };
-        self.send(from, Body::PreVoteAnswer(answer), self.hard_seq);
+        let response = VoteResponse { term: request.term, refused: verdict.err() };
+        self.send(from, Body::PreVoteAnswer(response), self.hard_seq);
     }
 
-    pub(super) fn on_vote(&mut self, from: NodeId, term: u64, ask: Ask) {
-        if ask.term != term {
+    pub(super) fn on_vote(&mut self, from: NodeId, term: u64, request: VoteRequest) {
+        if request.term != term {
             return self.event(Event::BadMessage { from, what: "vote for another term" });
         }
         let mut verdict = Ok(());
         if term < self.own.term {
             verdict = Err(VoteRefusal::OldTerm);
-        } else if !ask.transfer && self.leader_alive() && self.watch.leader != Some(from) {
+        } else if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             verdict = Err(VoteRefusal::LeaderAlive);
         } else {
             if term > self.own.term {
-                self.follow(term, None, Some(StandDownReason::LaterTerm { from }));
+                self.become_follower(term, None, Some(StandDownReason::LaterTerm { from }));
             }
-            let taken = self.own.vote.is_some_and(|v| v != from) || self.watch.leader.is_some();
+            let taken = self.own.vote.is_some_and(|v| v != from) || self.detector.leader.is_some();
             if taken {
                 verdict = Err(VoteRefusal::AlreadyVoted);
             } else if self.own.vote.is_none() && !planted("raft: any log gets a vote") {
-                verdict = self.judge(from, &ask);
+                verdict = self.check_candidate(from, &request);
             }
         }
         match verdict {
             Ok(()) if self.own.vote.is_none() => {
                 self.own.vote = Some(from);
                 self.hard_changed();
-                self.draw_deadline();
+                self.reset_election_deadline();
                 self.event(Event::VoteGranted { to: from, term });
             }
             Ok(()) => {}
             Err(why) => self.event(Event::VoteRefused { to: from, term, pre: false, why }),
         }
-        self.send(from, Body::VoteAnswer(Answer { term, refused: verdict.err() }), self.hard_seq);
+        self.send(from, Body::VoteAnswer(VoteResponse { term, refused: verdict.err() }), self.hard_seq);
     }
 
-    pub(super) fn on_pre_vote_answer(&mut self, from: NodeId, answer: Answer) {
-        let behind = answer.refused == Some(VoteRefusal::LogBehind);
-        if behind && self.own.poll.as_ref().is_some_and(|p| p.term == answer.term) {
+    pub(super) fn on_pre_vote_response(&mut self, from: NodeId, response: VoteResponse) {
+        let behind = response.refused == Some(VoteRefusal::LogBehind);
+        if behind && self.own.tally.as_ref().is_some_and(|p| p.term == response.term) {
             self.borrow_from(from);
         }
-        self.note_answer(Role::PreCandidate, from, answer);
+        self.record_vote(Role::PreCandidate, from, response);
     }
 
-    pub(super) fn on_vote_answer(&mut self, from: NodeId, answer: Answer) {
-        self.note_answer(Role::Candidate, from, answer);
+    pub(super) fn on_vote_response(&mut self, from: NodeId, response: VoteResponse) {
+        self.record_vote(Role::Candidate, from, response);
     }
 
-    fn note_answer(&mut self, role: Role, from: NodeId, answer: Answer) {
-        let wanted = self.own.poll.as_mut().filter(|p| p.term == answer.term && self.role == role);
+    fn record_vote(&mut self, role: Role, from: NodeId, response: VoteResponse) {
+        let wanted = self.own.tally.as_mut().filter(|p| p.term == response.term && self.role == role);
         let Some(poll) = wanted else { return };
-        poll.note(from, answer.refused);
+        poll.record(from, response.refused);
         self.count_votes();
     }
 
     pub(super) fn count_votes(&mut self) {
-        let Some(poll) = &self.own.poll else { return };
+        let Some(poll) = &self.own.tally else { return };
         let members = self.own.history.current();
         if planted("raft: leads without a quorum of votes")
             && poll.granted.len() * 2 + 2 > members.all().len()
             && self.role == Role::Candidate
         {
-            return self.lead();
+            return self.become_leader();
         }
         let own_durable = self.role == Role::PreCandidate || self.writes.done() >= self.hard_seq;
-        if own_durable && poll.won(members) {
+        if own_durable && poll.is_won(members) {
             return match self.role {
                 Role::PreCandidate => self.campaign(CampaignReason::PreVoteWon, false),
-                _ => self.lead(),
+                _ => self.become_leader(),
             };
         }
-        if poll.lost(members, self.watch.gone) {
-            self.lose();
+        if poll.is_lost(members, self.detector.gone) {
+            self.abandon_campaign();
         }
     }
 
     /// Abandons a campaign that cannot win and schedules the next.
-    fn lose(&mut self) {
-        let Some(poll) = self.own.poll.take() else { return };
+    fn abandon_campaign(&mut self) {
+        let Some(poll) = self.own.tally.take() else { return };
         let pre = self.role == Role::PreCandidate;
         self.role = Role::Follower;
-        self.watch.lost(pre, self.now, &self.limits, &mut self.rng);
+        self.detector.on_campaign_lost(pre, self.now, &self.limits, &mut self.rng);
         let refused = poll.refused.into_iter().collect();
         self.event(Event::CampaignLost { term: poll.term, pre, refused });
     }
 
-    fn lead(&mut self) {
-        self.own.poll = None;
+    fn become_leader(&mut self) {
+        self.own.tally = None;
         self.role = Role::Leader;
         let last = self.own.log.last();
         let others = self.own.history.current().all().into_iter().filter(|&id| id != self.id);
         let peers = others.map(|id| (id, Progress::new(last, self.now)));
-        let reign = Reign { first: last + 1 };
+        let reign = RaftLeader { first: last + 1 };
         self.lead = Some(Box::new(Lead::new(peers, self.now, self.limits.heartbeat_ms, reign)));
         self.set_leader(Some(self.id));
         self.event(Event::BecameLeader { term: self.own.term, index: last + 1 });
@@ -176,7 +176,7 @@ impl Member<Raft> {
 
     /// Becomes a follower in `term`, of `leader` if known. Reports `why` if this node was a leader
     /// or candidate.
-    pub(super) fn follow(
+    pub(super) fn become_follower(
         &mut self,
         term: u64,
         leader: Option<NodeId>,
@@ -186,7 +186,7 @@ impl Member<Raft> {
         if let (Role::Leader | Role::Candidate, Some(why)) = (was, why) {
             self.event(Event::StoodDown { term: self.own.term, why });
         }
-        self.own.poll = None;
+        self.own.tally = None;
         self.role = Role::Follower;
         if term > self.own.term {
             (self.own.term, self.own.vote) = (term, None);
@@ -201,7 +201,7 @@ impl Member<Raft> {
             self.set_leader(leader);
         }
         if was != Role::Follower {
-            self.draw_deadline();
+            self.reset_election_deadline();
         }
     }
 }

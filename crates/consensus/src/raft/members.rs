@@ -11,7 +11,7 @@
 
 use super::Raft;
 use super::message::Body;
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{EntryKind, Output, Refusal, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::{Lead, Member};
@@ -28,21 +28,21 @@ impl Member<Raft> {
             for id in all.into_iter().filter(|&id| id != self.id) {
                 lead.peers.entry(id).or_insert_with(|| Progress::new(last, now));
             }
-            lead.moved = true;
+            lead.commit_dirty = true;
         }
-        self.show_members(fell_back);
+        self.emit_members(fell_back);
         self.out.push(Output::Members((**self.own.history.current()).clone()));
     }
 
-    pub(super) fn show_members(&mut self, fell_back: bool) {
-        let event = self.own.history.current().shown(self.own.history.index(), fell_back);
+    pub(super) fn emit_members(&mut self, fell_back: bool) {
+        let event = self.own.history.current().changed_event(self.own.history.index(), fell_back);
         self.event(event);
     }
 
     /// Returns the membership to append for `change`.
     pub(super) fn plan(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         let Some(lead) = &self.lead else { return Err(self.not_leader()) };
-        if self.handover.is_some() {
+        if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
         if self.own.commit < lead.own.first {
@@ -52,7 +52,7 @@ impl Member<Raft> {
         if now.is_joint() || self.own.history.index() > self.own.commit {
             return Err(Refusal::ChangeInProgress);
         }
-        let mut next = now.with(change, has_context)?;
+        let mut next = now.apply_change(change, has_context)?;
         for &id in &change.promote {
             if !self.in_sync(lead, id) {
                 return Err(Refusal::LearnerBehind);
@@ -98,6 +98,6 @@ impl Member<Raft> {
         if let Some(to) = self.best_successor() {
             self.send(to, Body::TimeoutNow, WriteSeq(0));
         }
-        self.follow(self.own.term, None, Some(StandDownReason::Removed));
+        self.become_follower(self.own.term, None, Some(StandDownReason::Removed));
     }
 }

@@ -10,12 +10,12 @@
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
 use crate::parts::codec::{
-    Places, put_all, put_entries, put_option, put_refusal, read_bool, read_entries, read_option,
+    EntryIds, put_all, put_entries, put_option, put_refusal, read_bool, read_entries, read_option,
     read_refusal,
 };
 use bytes::Bytes;
 use std::fmt;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 
 /// A message from one member to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -30,13 +30,13 @@ pub struct Message {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Body {
     /// A pre-vote request (thesis 9.6).
-    PreVote(Ask),
+    PreVote(VoteRequest),
     /// A RequestVote request (5.2).
-    Vote(Ask),
+    Vote(VoteRequest),
     /// The response to a pre-vote request.
-    PreVoteAnswer(Answer),
+    PreVoteAnswer(VoteResponse),
     /// The response to a vote request.
-    VoteAnswer(Answer),
+    VoteAnswer(VoteResponse),
     /// An AppendEntries request (5.3).
     Append {
         /// Index before the first entry.
@@ -119,7 +119,7 @@ pub enum Body {
 
 /// A vote or pre-vote request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Ask {
+pub struct VoteRequest {
     /// The requested term.
     pub term: u64,
     /// The candidate's last index.
@@ -132,19 +132,19 @@ pub struct Ask {
 
 /// A vote or pre-vote response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Answer {
+pub struct VoteResponse {
     /// The requested term.
     pub term: u64,
     /// The reason for refusing, or `None` if granted.
     pub refused: Option<VoteRefusal>,
 }
 
-fn put_ask(out: &mut Vec<u8>, a: &Ask) {
+fn put_request(out: &mut Vec<u8>, a: &VoteRequest) {
     put_all(out, &[a.term, a.last_index, a.last_term, u64::from(a.transfer)]);
 }
 
-fn read_ask(r: &mut Reader) -> Result<Ask, Malformed> {
-    Ok(Ask {
+fn read_request(r: &mut Reader) -> Result<VoteRequest, DecodeError> {
+    Ok(VoteRequest {
         term: r.varint("asked term")?,
         last_index: r.varint("last index")?,
         last_term: r.varint("last term")?,
@@ -152,14 +152,14 @@ fn read_ask(r: &mut Reader) -> Result<Ask, Malformed> {
     })
 }
 
-fn put_answer(out: &mut Vec<u8>, a: &Answer) {
+fn put_response(out: &mut Vec<u8>, a: &VoteResponse) {
     put_varint(out, a.term);
     put_refusal(out, a.refused);
 }
 
-fn read_answer(r: &mut Reader) -> Result<Answer, Malformed> {
+fn read_response(r: &mut Reader) -> Result<VoteResponse, DecodeError> {
     let term = r.varint("asked term")?;
-    Ok(Answer { term, refused: read_refusal(r)? })
+    Ok(VoteResponse { term, refused: read_refusal(r)? })
 }
 
 impl Message {
@@ -168,8 +168,8 @@ impl Message {
         put_varint(out, self.term);
         out.push(self.body.tag());
         match &self.body {
-            Body::PreVote(a) | Body::Vote(a) => put_ask(out, a),
-            Body::PreVoteAnswer(a) | Body::VoteAnswer(a) => put_answer(out, a),
+            Body::PreVote(a) | Body::Vote(a) => put_request(out, a),
+            Body::PreVoteAnswer(a) | Body::VoteAnswer(a) => put_response(out, a),
             Body::Append { prev_index, prev_term, commit, entries } => {
                 put_all(out, &[*prev_index, *prev_term, *commit]);
                 put_entries(out, entries);
@@ -196,14 +196,14 @@ impl Message {
     }
 
     /// Reads an encoded message; the entries' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
         let r = &mut Reader::new(bytes);
         let term = r.varint("term")?;
         let body = match r.u8("message kind")? {
-            0 => Body::PreVote(read_ask(r)?),
-            1 => Body::Vote(read_ask(r)?),
-            2 => Body::PreVoteAnswer(read_answer(r)?),
-            3 => Body::VoteAnswer(read_answer(r)?),
+            0 => Body::PreVote(read_request(r)?),
+            1 => Body::Vote(read_request(r)?),
+            2 => Body::PreVoteAnswer(read_response(r)?),
+            3 => Body::VoteAnswer(read_response(r)?),
             4 => {
                 let prev_index = r.varint("previous index")?;
                 let prev_term = r.varint("previous term")?;
@@ -238,7 +238,7 @@ impl Message {
                 let entries = read_entries(r, prev_index.saturating_add(1))?;
                 Body::Lend { last_index, last_term, prev_index, prev_term, entries }
             }
-            _ => return Err(Malformed { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { what: "message kind", at: 0 }),
         };
         r.clone().end("end of the message")?;
         Ok(Message { term, body })
@@ -253,7 +253,7 @@ impl fmt::Display for Message {
 
 impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verdict = |f: &mut fmt::Formatter<'_>, what: &str, a: &Answer| match a.refused {
+        let verdict = |f: &mut fmt::Formatter<'_>, what: &str, a: &VoteResponse| match a.refused {
             None => write!(f, "{what} for {}: yes", a.term),
             Some(why) => write!(f, "{what} for {}: no, {why}", a.term),
         };
@@ -268,14 +268,14 @@ impl fmt::Display for Body {
             Body::PreVoteAnswer(a) => verdict(f, "pre-vote", a),
             Body::VoteAnswer(a) => verdict(f, "vote", a),
             Body::Append { prev_index, prev_term, commit, entries } => {
-                write!(f, "append after {prev_index}:{prev_term} [{}]", Places(entries))?;
+                write!(f, "append after {prev_index}:{prev_term} [{}]", EntryIds(entries))?;
                 write!(f, " commit {commit}")
             }
             Body::Borrow { last_index, last_term } => {
                 write!(f, "what follows {last_index}:{last_term}?")
             }
             Body::Lend { last_index, last_term, prev_index, prev_term, entries } => {
-                write!(f, "lends after {prev_index}:{prev_term} [{}]", Places(entries))?;
+                write!(f, "lends after {prev_index}:{prev_term} [{}]", EntryIds(entries))?;
                 write!(f, " of {last_index}:{last_term}")
             }
             Body::Conflict { rejected, hint_index, hint_term } => {

@@ -28,21 +28,21 @@ mod snapshot;
 mod tests;
 
 pub use crate::parts::recover::RecoverError;
-pub use message::{Answer, Ask, Body, Message};
+pub use message::{VoteResponse, VoteRequest, Body, Message};
 pub use record::{Boundary, HardState, Record};
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
-use crate::member::{self, Member, Rules};
-use crate::parts::history::History;
+use crate::member::{self, Member, ProtocolRules};
+use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
-use crate::parts::poll::Poll;
+use crate::parts::tally::VoteTally;
 use crate::parts::progress::{Phase, Progress};
-use crate::parts::recover::restored;
+use crate::parts::recover::restore_log;
 use crate::pledge;
 use borrow::Loan;
 use std::sync::Arc;
@@ -56,19 +56,19 @@ pub(crate) struct Raft {
     vote: Option<NodeId>,
     commit: u64,
     log: Log,
-    history: History,
+    history: MembershipHistory,
 
     /// The write that makes the newest entry durable.
     log_seq: WriteSeq,
     dirty: Dirty,
-    poll: Option<Poll>,
+    tally: Option<VoteTally>,
     /// The voter from which this node is fetching missing entries.
     lender: Option<NodeId>,
 }
 
 /// Raft-specific leader state.
 #[derive(Debug)]
-pub(crate) struct Reign {
+pub(crate) struct RaftLeader {
     /// The index of the leader's first entry. Reads and membership changes wait until it commits.
     first: u64,
 }
@@ -93,9 +93,9 @@ impl Raft {
     ) -> Result<Member<Raft>, RecoverError> {
         let applied = recovered.applied.max(recovered.snapshot.index);
         let replayed = record::replay(recovered)?;
-        let (log, history) = restored(replayed.start, replayed.entries)?;
+        let (log, history) = restore_log(replayed.start, replayed.entries)?;
         let applied = applied.max(log.start());
-        let places = [log.start(), applied, log.last()];
+        let indexes = [log.start(), applied, log.last()];
         let raft = Raft {
             term: replayed.hard.term,
             vote: replayed.hard.vote,
@@ -104,11 +104,11 @@ impl Raft {
             history,
             log_seq: WriteSeq(0),
             dirty: Dirty::default(),
-            poll: None,
+            tally: None,
             lender: None,
         };
-        let mut member = Member::new(id, limits, seed, now, places, raft);
-        member.show_members(false);
+        let mut member = Member::new(id, limits, seed, now, indexes, raft);
+        member.emit_members(false);
         Ok(member)
     }
 }
@@ -120,9 +120,9 @@ impl Member<Raft> {
         self.own.log.append(entries.clone());
         let from = self.own.dirty.entries_from.map_or(index, |from| from.min(index));
         self.own.dirty.entries_from = Some(from);
-        self.own.log_seq = self.writes.coming();
+        self.own.log_seq = self.writes.next_seq();
         for config in entries.configs() {
-            if self.own.history.note(config).is_ok() {
+            if self.own.history.record(config).is_ok() {
                 self.members_changed(false);
             }
         }
@@ -133,7 +133,7 @@ impl Member<Raft> {
         assert!(from > self.own.commit, "what is committed stays");
         self.own.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
-        self.writes.cut(from - 1);
+        self.writes.cap_at(from - 1);
         self.own.dirty.entries_from = self.own.dirty.entries_from.filter(|&first| first < from);
         if self.own.history.truncate(from) {
             self.members_changed(true);
@@ -153,7 +153,7 @@ impl Member<Raft> {
                 self.out.push(Output::Forget { upto: b.meta.index });
             }
             let record = Record { hard, boundary: dirty.boundary, first, entries };
-            let seq = self.writes.mint(self.own.log.last(), self.now);
+            let seq = self.writes.issue(self.own.log.last(), self.now);
             out.push(Output::Write { seq, record: crate::Record::Raft(record) });
         }
         out.append(&mut self.out);
@@ -181,16 +181,16 @@ impl Member<Raft> {
                 | Body::TimeoutNow
         );
         let known = self.own.history.current().contains(from);
-        if !known && !from_leader && self.watch.leader != Some(from) {
+        if !known && !from_leader && self.detector.leader != Some(from) {
             return;
         }
-        if let Body::PreVoteAnswer(answer) = body
-            && (answer.refused.is_none() || term <= self.own.term)
+        if let Body::PreVoteAnswer(response) = body
+            && (response.refused.is_none() || term <= self.own.term)
         {
-            return self.on_pre_vote_answer(from, answer);
+            return self.on_pre_vote_response(from, response);
         }
         if term > self.own.term {
-            self.follow(term, None, Some(StandDownReason::LaterTerm { from }));
+            self.become_follower(term, None, Some(StandDownReason::LaterTerm { from }));
         }
         if term < self.own.term {
             // The sender may be a stale leader that was partitioned. With pre-vote, it would never
@@ -206,10 +206,10 @@ impl Member<Raft> {
     /// Handles a message of the current term.
     fn receive_current(&mut self, from: NodeId, body: Body, from_leader: bool) {
         if from_leader {
-            if self.role == Role::Leader || self.watch.leader.is_some_and(|l| l != from) {
+            if self.role == Role::Leader || self.detector.leader.is_some_and(|l| l != from) {
                 return self.event(Event::BadMessage { from, what: "two leaders in one term" });
             }
-            self.hear_leader(from);
+            self.on_leader_message(from);
         } else if let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
             p.heard = self.now;
         }
@@ -225,11 +225,11 @@ impl Member<Raft> {
                 self.learn_commit(commit);
                 self.send(from, Body::HeartbeatAnswer { round }, self.hard_seq);
             }
-            Body::HeartbeatAnswer { round } => self.on_heartbeat_answer(from, round),
+            Body::HeartbeatAnswer { round } => self.on_heartbeat_response(from, round),
             Body::Committed { commit } => self.learn_commit(commit),
-            Body::ReadAsk { batch } => self.on_read_ask(from, batch),
-            Body::ReadAnswer { batch, index } => self.on_read_answer(from, batch, index),
-            Body::VoteAnswer(answer) => self.on_vote_answer(from, answer),
+            Body::ReadAsk { batch } => self.on_read_index_request(from, batch),
+            Body::ReadAnswer { batch, index } => self.on_read_index_response(from, batch, index),
+            Body::VoteAnswer(response) => self.on_vote_response(from, response),
             Body::Borrow { last_index, last_term } => self.on_borrow(from, last_index, last_term),
             Body::Lend { last_index, last_term, prev_index, prev_term, entries } => {
                 self.on_lend(from, Loan { last_index, last_term, prev_index, prev_term, entries });
@@ -246,7 +246,7 @@ impl Member<Raft> {
                 p.probe(Tick(0));
             }
         } else {
-            self.watch.disconnected(peer, self.now, &self.limits, &mut self.rng);
+            self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng);
         }
     }
 
@@ -260,7 +260,7 @@ impl Member<Raft> {
             self.drive_reads();
             self.leave_if_removed();
         }
-        self.ask_reads();
+        self.request_read_index();
         self.emit_commits();
     }
 
@@ -275,9 +275,9 @@ impl Member<Raft> {
     }
 }
 
-impl Rules for Raft {
+impl ProtocolRules for Raft {
     type Peer = Progress;
-    type Lead = Reign;
+    type Lead = RaftLeader;
     type Body = Body;
     const READS_UNGUARDED: &'static str = "raft: a read without a barrier";
 
@@ -311,7 +311,7 @@ impl Rules for Raft {
         Some(SnapshotMeta { index, term, membership, joint_until: 0 })
     }
 
-    fn take(m: &mut Member<Raft>, input: Input) {
+    fn handle_input(m: &mut Member<Raft>, input: Input) {
         match input {
             Input::Receive { from, message: crate::Message::Raft(message) } => {
                 m.receive(from, message);
@@ -319,7 +319,7 @@ impl Rules for Raft {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.foreign(&other),
+            other => m.report_foreign(&other),
         }
     }
 
@@ -335,11 +335,11 @@ impl Rules for Raft {
         m.campaign(why, pre);
     }
 
-    fn stand_down(m: &mut Member<Raft>, why: Option<StandDownReason>) {
-        m.follow(m.own.term, None, why);
+    fn step_down(m: &mut Member<Raft>, why: Option<StandDownReason>) {
+        m.become_follower(m.own.term, None, why);
     }
 
-    fn count(m: &mut Member<Raft>) {
+    fn recount_votes(m: &mut Member<Raft>) {
         m.count_votes();
     }
 
@@ -361,12 +361,12 @@ impl Rules for Raft {
         lead.heartbeat(m.own.term, m.now, commit, &mut m.out)
     }
 
-    fn has_all(m: &Member<Raft>, to: NodeId) -> bool {
+    fn is_caught_up(m: &Member<Raft>, to: NodeId) -> bool {
         let peer = m.lead.as_ref().and_then(|l| l.peers.get(&to));
         peer.is_some_and(|p| p.matched() == m.own.log.last())
     }
 
-    fn open_bytes(m: &Member<Raft>) -> u64 {
+    fn uncommitted_bytes(m: &Member<Raft>) -> u64 {
         m.own.log.bytes(m.own.commit, m.own.log.last())
     }
 
@@ -374,20 +374,20 @@ impl Rules for Raft {
         m.append(entries);
     }
 
-    fn plan(m: &Member<Raft>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(m: &Member<Raft>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 
     /// A node whose removal is not known to be committed still campaigns. It may hold the only copy
     /// of that entry, and then nodes with shorter logs can never win (thesis 4.2.2).
-    fn counts(m: &Member<Raft>) -> bool {
+    fn is_voter(m: &Member<Raft>) -> bool {
         let Raft { history, commit, .. } = &m.own;
         history.current().is_voter(m.id) || history.at(*commit).is_voter(m.id)
     }
 }
 
 impl member::Peer for Progress {
-    fn heard(&self) -> Tick {
+    fn last_heard(&self) -> Tick {
         self.heard
     }
 
@@ -395,21 +395,21 @@ impl member::Peer for Progress {
         self.round
     }
 
-    fn holds(&self) -> u64 {
+    fn match_index(&self) -> u64 {
         self.matched()
     }
 }
 
 impl member::Body for Body {
-    fn at(self, ballot: u64) -> crate::Message {
+    fn with_ballot(self, ballot: u64) -> crate::Message {
         crate::Message::Raft(Message { term: ballot, body: self })
     }
 
-    fn read_ask(batch: u64) -> Body {
+    fn read_index_request(batch: u64) -> Body {
         Body::ReadAsk { batch }
     }
 
-    fn read_answer(batch: u64, index: Option<u64>) -> Body {
+    fn read_index_response(batch: u64, index: Option<u64>) -> Body {
         Body::ReadAnswer { batch, index }
     }
 

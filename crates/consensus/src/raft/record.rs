@@ -10,7 +10,7 @@
 //!   once the record is durable.
 //! - The stored commit index is a hint: replay caps it at the last entry found.
 
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
@@ -19,7 +19,7 @@ use crate::protocol::{Protocol, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 
 /// The persistent state other than the log.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -95,11 +95,11 @@ impl Record {
     }
 
     /// Reads a record; the entries' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Record, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Record, DecodeError> {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
         if flags & !(HAS_BOUNDARY | HAS_RESET | HAS_ENTRIES) != 0 {
-            return Err(Malformed { what: "record flags", at: 0 });
+            return Err(DecodeError { what: "record flags", at: 0 });
         }
         let term = r.varint("term")?;
         let vote = Some(NodeId(r.varint("vote")?)).filter(|id| id.is_some());

@@ -11,12 +11,12 @@
 
 use super::Raft;
 use super::message::Body;
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Output, Outputs, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::{Lead, Member, message_to};
-use crate::parts::catching_up::Source;
+use crate::parts::backlog::EntrySource;
 use crate::parts::progress::{Phase, Progress};
 use synod_base::{NodeId, planted};
 
@@ -27,7 +27,7 @@ impl Member<Raft> {
         let Some(lead) = &mut self.lead else { return };
         for p in lead.peers.values_mut() {
             // Only a timeout detects a lost append that no other append follows.
-            if p.overdue(now, self.limits.election_ms) {
+            if p.is_overdue(now, self.limits.election_ms) {
                 p.probe(now);
             }
         }
@@ -53,9 +53,9 @@ impl Member<Raft> {
                 }
                 let start = self.own.log.start();
                 let log = match self.catching_up.source(to, prev_index, start, &mut self.out) {
-                    Source::Memory => &self.own.log,
-                    Source::Journal(window) => window,
-                    Source::Reading => break,
+                    EntrySource::Memory => &self.own.log,
+                    EntrySource::Journal(window) => window,
+                    EntrySource::Reading => break,
                 };
                 let Some(prev_term) = log.term(prev_index) else {
                     if p.try_start(start) {
@@ -78,11 +78,11 @@ impl Member<Raft> {
                 let body = Body::Append { prev_index, prev_term, commit: self.own.commit, entries };
                 self.out.push(message_to(self.own.term, to, body, WriteSeq(0)));
             }
-            tell_commit(to, p, self.own.term, self.own.commit, &mut self.out);
+            send_commit(to, p, self.own.term, self.own.commit, &mut self.out);
         }
     }
 
-    pub(super) fn on_heartbeat_answer(&mut self, from: NodeId, round: u64) {
+    pub(super) fn on_heartbeat_response(&mut self, from: NodeId, round: u64) {
         let Some(lead) = &mut self.lead else { return };
         if round > lead.reads.round() {
             return self.event(Event::BadMessage { from, what: "answers a round to come" });
@@ -94,7 +94,7 @@ impl Member<Raft> {
 
     pub(super) fn advance_commit(&mut self) {
         let Some(lead) = &mut self.lead else { return };
-        if !std::mem::take(&mut lead.moved) {
+        if !std::mem::take(&mut lead.commit_dirty) {
             return;
         }
         let early = planted("raft: a leader counts itself before its own write");
@@ -139,11 +139,11 @@ impl Member<Raft> {
         // Below the start everything is committed, hence equal.
         if prev_index >= self.own.log.start() && self.own.log.term(prev_index) != Some(prev_term) {
             let (hint_index, hint_term) =
-                self.own.log.agree(prev_index.min(self.own.log.last()), prev_term);
+                self.own.log.find_match_point(prev_index.min(self.own.log.last()), prev_term);
             let body = Body::Conflict { rejected: prev_index, hint_index, hint_term };
             return self.send(from, body, self.hard_seq);
         }
-        self.take(from, &entries);
+        self.append_missing(from, &entries);
         self.learn_commit(commit.min(end));
         self.acknowledge(from, end);
     }
@@ -167,7 +167,7 @@ impl Member<Raft> {
     }
 
     /// Appends the entries that the log lacks, truncating any conflicting suffix.
-    pub(super) fn take(&mut self, leader: NodeId, entries: &Entries) {
+    pub(super) fn append_missing(&mut self, leader: NodeId, entries: &Entries) {
         let held = |e: &&Entry| {
             let same = |term| term == e.term || planted("raft: a conflict is not cut off");
             e.index <= self.own.log.start() || self.own.log.term(e.index).is_some_and(same)
@@ -195,27 +195,27 @@ impl Member<Raft> {
         if matched > last {
             return self.event(Event::BadMessage { from, what: "acknowledges what is not there" });
         }
-        let news = p.acknowledged(matched, start);
+        let news = p.on_ack(matched, start);
         if let Some(lead) = &mut self.lead {
-            lead.moved |= news;
+            lead.commit_dirty |= news;
         }
     }
 
     pub(super) fn on_conflict(&mut self, from: NodeId, rejected: u64, hint: u64, hint_term: u64) {
-        let agree = self.own.log.agree(hint, hint_term);
+        let agree = self.own.log.find_match_point(hint, hint_term);
         let Some(p) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) else { return };
         // Terms below the retained log are unknown, so use the hint as is. The peer probably needs
         // a snapshot.
         let agree = if hint < self.own.log.start() { hint } else { agree.0 };
-        p.refused(rejected, agree, self.own.log.start());
+        p.on_rejected(rejected, agree, self.own.log.start());
     }
 }
 
 /// Sends a new commit index separately if no append is in flight, so that followers apply promptly.
 /// Follower reads wait for it.
-fn tell_commit(to: NodeId, p: &mut Progress, term: u64, commit: u64, out: &mut Outputs) {
+fn send_commit(to: NodeId, p: &mut Progress, term: u64, commit: u64, out: &mut Outputs) {
     let known = commit.min(p.matched());
-    if p.phase() == Phase::Replicate && p.idle() && known > p.commit_sent {
+    if p.phase() == Phase::Replicate && p.is_idle() && known > p.commit_sent {
         p.commit_sent = known;
         out.push(message_to(term, to, Body::Committed { commit: known }, WriteSeq(0)));
     }

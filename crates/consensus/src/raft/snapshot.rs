@@ -17,7 +17,7 @@ use synod_base::NodeId;
 
 impl Member<Raft> {
     pub(super) fn compact(&mut self) {
-        if let Some(upto) = self.own.log.spare(self.durable, &self.limits) {
+        if let Some(upto) = self.own.log.compaction_target(self.durable, &self.limits) {
             self.drop_to(upto);
         }
     }
@@ -49,8 +49,8 @@ impl Member<Raft> {
             return self.event(Event::SnapshotStale { index: meta.index, held: self.emitted });
         }
         if meta.term > self.own.term {
-            let from = self.watch.leader.unwrap_or_default();
-            self.follow(meta.term, None, Some(StandDownReason::LaterTerm { from }));
+            let from = self.detector.leader.unwrap_or_default();
+            self.become_follower(meta.term, None, Some(StandDownReason::LaterTerm { from }));
         }
         let index = meta.index;
         (self.emitted, self.durable) = (index, index);
@@ -62,7 +62,7 @@ impl Member<Raft> {
         } else {
             self.own.log.reset(index, meta.term);
             self.persisted = index;
-            self.writes.cut(0);
+            self.writes.cap_at(0);
             let changed = **self.own.history.current() != meta.membership;
             self.own.history.reset(index, meta.membership);
             self.write_boundary(true);
@@ -70,9 +70,9 @@ impl Member<Raft> {
                 self.members_changed(false);
             }
         }
-        self.own.log_seq = self.writes.coming();
+        self.own.log_seq = self.writes.next_seq();
         self.event(Event::SnapshotAdopted { index, kept_log });
-        if let Some(leader) = self.watch.leader.filter(|&l| l != self.id) {
+        if let Some(leader) = self.detector.leader.filter(|&l| l != self.id) {
             let body = super::Body::Appended { matched: index };
             self.send(leader, body, self.own.log_seq);
         }

@@ -1,9 +1,9 @@
 //! Tests of the codecs and of recovery.
 
 use super::RecoverError;
-use super::message::{Answer, Ask, Body, Message};
+use super::message::{VoteResponse, VoteRequest, Body, Message};
 use super::record::{Boundary, HardState, Record, replay};
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
@@ -38,10 +38,10 @@ fn refusals() -> impl Strategy<Value = Option<VoteRefusal>> {
 fn bodies() -> impl Strategy<Value = Body> {
     let ask = || {
         (any::<[u64; 3]>(), any::<bool>()).prop_map(|([term, last_index, last_term], transfer)| {
-            Ask { term, last_index, last_term, transfer }
+            VoteRequest { term, last_index, last_term, transfer }
         })
     };
-    let answer = || (any::<u64>(), refusals()).prop_map(|(term, refused)| Answer { term, refused });
+    let answer = || (any::<u64>(), refusals()).prop_map(|(term, refused)| VoteResponse { term, refused });
     let append = (0..u64::MAX / 2, any::<[u64; 2]>()).prop_flat_map(|(prev_index, [t, c])| {
         entries(prev_index).prop_map(move |entries| Body::Append {
             prev_index,

@@ -25,7 +25,7 @@ impl Member<Zab> {
         for peer in lead.peers.values_mut() {
             // Only a timeout detects a lost proposal that no other proposal follows.
             if let Some(s) = &mut peer.session
-                && s.overdue(now, self.limits.election_ms)
+                && s.is_overdue(now, self.limits.election_ms)
             {
                 s.probe(now);
             }
@@ -43,7 +43,7 @@ impl Member<Zab> {
         }
         if repeats {
             self.invite_idle(now);
-            self.repeat_new_leader();
+            self.resend_new_leader();
         }
     }
 
@@ -75,9 +75,9 @@ impl Member<Zab> {
     pub(super) fn on_propose(&mut self, from: NodeId, prev: u64, commit: u64, entries: Entries) {
         let gap = prev > self.own.log.last() && !planted("zab: a gap in the proposals is taken");
         if !self.own.following.in_sync || gap {
-            return self.ask_resync(from);
+            return self.request_resync(from);
         }
-        self.take_and_answer(from, prev, entries);
+        self.append_and_ack(from, prev, entries);
         self.learn_commit(commit);
     }
 
@@ -91,17 +91,17 @@ impl Member<Zab> {
             return self.event(Event::BadMessage { from, what: "acknowledges what is not there" });
         }
         if let Some(s) = &mut peer.session {
-            s.acknowledged(matched, start);
+            s.on_ack(matched, start);
         }
         if counts {
-            lead.moved |= matched > peer.acked;
+            lead.commit_dirty |= matched > peer.acked;
             peer.acked = peer.acked.max(matched);
         }
     }
 
     pub(super) fn advance_commit(&mut self) {
         let Some(lead) = &mut self.lead else { return };
-        if lead.own.stage != Stage::Broadcast || !std::mem::take(&mut lead.moved) {
+        if lead.own.stage != Stage::Broadcast || !std::mem::take(&mut lead.commit_dirty) {
             return;
         }
         let (own, id) = (self.persisted, self.id);
@@ -119,7 +119,7 @@ impl Member<Zab> {
         if reached > self.own.commit {
             self.own.commit = reached;
             // Committing a membership may relax the quorum, so recompute the commit index.
-            lead.moved = true;
+            lead.commit_dirty = true;
             self.refresh_members(false);
         }
     }

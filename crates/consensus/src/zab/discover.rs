@@ -32,7 +32,7 @@ pub(crate) enum Stage {
 
 /// Zab-specific leader state, created when discovery starts.
 #[derive(Debug)]
-pub(crate) struct Reign {
+pub(crate) struct ZabLeader {
     pub stage: Stage,
     why: CampaignReason,
     /// The members that promised the epoch, with the rank of their history.
@@ -61,9 +61,9 @@ pub(crate) struct Peer {
     /// The last index that the peer acknowledged with this epoch as its current epoch.
     pub acked: u64,
     /// The earliest time to request a promise again.
-    pub ask_at: Tick,
+    pub invite_at: Tick,
     /// When NEWLEADER was last sent.
-    pub told: Option<Tick>,
+    pub new_leader_sent: Option<Tick>,
     pub heard: Tick,
     /// The highest ping round that the peer acknowledged.
     pub round: u64,
@@ -79,7 +79,7 @@ struct Fetch {
     /// The rank of the history being fetched.
     goal: Rank,
     /// The last requested position (index, epoch).
-    asked: (u64, u64),
+    requested: (u64, u64),
     /// Whether a common position has been found, so that further entries can be appended.
     joined: bool,
 }
@@ -99,8 +99,8 @@ impl Peer {
             trunc: false,
             settled: false,
             acked: 0,
-            ask_at: Tick(0),
-            told: None,
+            invite_at: Tick(0),
+            new_leader_sent: None,
             heard: now,
             round: 0,
             active: 0,
@@ -110,7 +110,7 @@ impl Peer {
 }
 
 impl member::Peer for Peer {
-    fn heard(&self) -> Tick {
+    fn last_heard(&self) -> Tick {
         self.heard
     }
 
@@ -118,7 +118,7 @@ impl member::Peer for Peer {
         self.round
     }
 
-    fn holds(&self) -> u64 {
+    fn match_index(&self) -> u64 {
         self.acked
     }
 }
@@ -135,9 +135,9 @@ impl Member<Zab> {
         self.set_leader(None);
         (self.own.accepted, self.own.accepted_from) = (epoch, Some(self.id));
         self.hard_changed();
-        self.draw_deadline();
+        self.reset_election_deadline();
         let peers = self.voters().all().into_iter().filter(|&id| id != self.id);
-        let reign = Reign {
+        let reign = ZabLeader {
             stage: Stage::Discovery,
             why,
             promised: BTreeMap::new(),
@@ -177,8 +177,8 @@ impl Member<Zab> {
         if epoch == self.own.accepted && !mine && !won && self.own.accepted_from.is_some() {
             return self.refuse_epoch(from, epoch, VoteRefusal::AlreadyVoted);
         }
-        let known = self.watch.leader == Some(from) && self.lead.is_none();
-        if !mine && !won && !transfer && !known && self.leader_alive() {
+        let known = self.detector.leader == Some(from) && self.lead.is_none();
+        if !mine && !won && !transfer && !known && self.is_leader_alive() {
             return self.refuse_epoch(from, epoch, VoteRefusal::LeaderAlive);
         }
         if self.lead.is_some() {
@@ -190,22 +190,22 @@ impl Member<Zab> {
             self.set_leader(None);
             self.event(Event::VoteGranted { to: from, term: epoch });
         }
-        self.hear_leader(from);
+        self.on_leader_message(from);
         // A repeated LEADERINFO means that the leader has no session with this node.
         self.own.following.in_sync = false;
-        self.ask_resync(from);
+        self.request_resync(from);
     }
 
     /// Reports the local history to the leader to request synchronisation.
-    pub(super) fn ask_resync(&mut self, leader: NodeId) {
+    pub(super) fn request_resync(&mut self, leader: NodeId) {
         let (last, pause) = (self.own.log.last(), self.limits.heartbeat_ms);
         let again = self
             .own
             .following
-            .asked
+            .sync_requested
             .is_none_or(|(at, from)| from != last || self.now.since(at) >= pause);
         if again {
-            self.own.following.asked = Some((self.now, last));
+            self.own.following.sync_requested = Some((self.now, last));
             self.send(leader, Body::AckEpoch(self.rank()), self.all_seq());
         }
     }
@@ -259,11 +259,11 @@ impl Member<Zab> {
         let own = self.writes.done() >= self.hard_seq;
         let members = &self.own.members.now;
         let has = |id| if id == self.id { own } else { lead.own.promised.contains_key(&id) };
-        if !members.quorum(has) {
-            let gone = self.watch.gone;
+        if !members.is_quorum(has) {
+            let gone = self.detector.gone;
             let may_come = |id| !lead.own.refused.contains_key(&id) && gone != Some(id);
-            if !lead.own.refused.is_empty() && !members.quorum(may_come) {
-                self.lose_discovery();
+            if !lead.own.refused.is_empty() && !members.is_quorum(may_come) {
+                self.abandon_discovery();
             }
             return;
         }
@@ -278,33 +278,33 @@ impl Member<Zab> {
         }
     }
 
-    fn lose_discovery(&mut self) {
+    fn abandon_discovery(&mut self) {
         let Some(lead) = &self.lead else { return };
         let refused = lead.own.refused.clone().into_iter().collect();
         let term = self.own.accepted;
         self.abandon(None);
-        self.watch.lost(false, self.now, &self.limits, &mut self.rng);
+        self.detector.on_campaign_lost(false, self.now, &self.limits, &mut self.rng);
         self.event(Event::CampaignLost { term, pre: false, refused });
     }
 
     fn fetch(&mut self, from: NodeId, goal: Rank) {
-        let asked = (self.own.log.last(), self.own.log.last_term());
+        let requested = (self.own.log.last(), self.own.log.last_term());
         self.event(Event::HistoryBehind { newest: from, last: goal.index, term: goal.term });
         if let Some(lead) = &mut self.lead {
-            lead.own.fetch = Some(Fetch { from, goal, asked, joined: false });
+            lead.own.fetch = Some(Fetch { from, goal, requested, joined: false });
         }
         self.send_fetch();
     }
 
     fn send_fetch(&mut self) {
         let Some(fetch) = self.lead.as_ref().and_then(|l| l.own.fetch.as_ref()) else { return };
-        let (to, (index, term)) = (fetch.from, fetch.asked);
+        let (to, (index, term)) = (fetch.from, fetch.requested);
         self.send(to, Body::Fetch { index, term }, self.hard_seq);
     }
 
     /// Sends the prospective leader the history that it lacks.
     pub(super) fn on_fetch(&mut self, from: NodeId, index: u64, term: u64) {
-        let (prev_index, prev_term) = self.own.log.agree(index.min(self.own.log.last()), term);
+        let (prev_index, prev_term) = self.own.log.find_match_point(index.min(self.own.log.last()), term);
         let start = (self.own.log.start(), self.own.log.start_term());
         if index < start.0 || (index == start.0 && term != start.1) {
             // The common position has been compacted. The leader abandons the epoch, and fetches
@@ -324,21 +324,21 @@ impl Member<Zab> {
 
     pub(super) fn on_history(&mut self, from: NodeId, prev: u64, term: u64, entries: Entries) {
         let held = self.own.log.term(prev) == Some(term) && prev >= self.own.commit;
-        let below = self.own.log.agree(prev.min(self.own.log.last()), term);
+        let below = self.own.log.find_match_point(prev.min(self.own.log.last()), term);
         let Some(fetch) = self.lead.as_mut().and_then(|l| l.own.fetch.as_mut()) else { return };
         if fetch.from != from {
             return;
         }
         // The peer's log may not reach back far enough, and compaction keeps shortening it.
-        if prev > fetch.asked.0 || (!fetch.joined && !held && below >= fetch.asked) {
+        if prev > fetch.requested.0 || (!fetch.joined && !held && below >= fetch.requested) {
             if let Some(lead) = &mut self.lead {
                 lead.own.refused.insert(from, VoteRefusal::LogBehind);
             }
-            return self.lose_discovery();
+            return self.abandon_discovery();
         }
         if !fetch.joined {
             if !held {
-                fetch.asked = below;
+                fetch.requested = below;
                 return self.send_fetch();
             }
             fetch.joined = true;
@@ -346,16 +346,16 @@ impl Member<Zab> {
                 self.truncate(prev + 1, from);
             }
         }
-        self.draw_deadline();
-        if let Err(what) = self.take(prev, entries) {
+        self.reset_election_deadline();
+        if let Err(what) = self.append_missing(prev, entries) {
             return self.event(Event::BadMessage { from, what });
         }
         self.refresh_members(false);
-        self.go_on_fetching();
+        self.continue_fetch();
     }
 
     /// Completes the fetch or requests the next part.
-    fn go_on_fetching(&mut self) {
+    fn continue_fetch(&mut self) {
         let end = (self.own.log.last(), self.own.log.last_term());
         let Some(lead) = &mut self.lead else { return };
         let Some(fetch) = &mut lead.own.fetch else { return };
@@ -365,8 +365,8 @@ impl Member<Zab> {
             self.event(Event::HistoryTaken { upto: end.0 });
             return self.count_promises();
         }
-        if fetch.asked != end {
-            fetch.asked = end;
+        if fetch.requested != end {
+            fetch.requested = end;
             self.send_fetch();
         }
     }
@@ -375,10 +375,10 @@ impl Member<Zab> {
         let (now, pause) = (self.now, self.limits.heartbeat_ms);
         if self.writes.done() < self.hard_seq {
             // The local disk is slow. Restarting discovery would only wait for it again.
-            return self.draw_deadline();
+            return self.reset_election_deadline();
         }
-        if now >= self.watch.deadline {
-            return self.lose_discovery();
+        if now >= self.detector.deadline {
+            return self.abandon_discovery();
         }
         let Some(lead) = self.lead.as_mut().filter(|l| now >= l.next_heartbeat) else { return };
         lead.next_heartbeat = now.plus(pause);

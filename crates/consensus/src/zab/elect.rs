@@ -34,7 +34,7 @@ pub(super) struct Looking {
     seq: u64,
     joined: bool,
     /// Each peer's newest notification in this round.
-    heard: BTreeMap<NodeId, Look>,
+    notifications: BTreeMap<NodeId, Look>,
     refused: BTreeMap<NodeId, VoteRefusal>,
     /// Whether this node has two-way connectivity to a quorum.
     reach: bool,
@@ -44,13 +44,13 @@ pub(super) struct Looking {
 
 impl Member<Zab> {
     /// Starts an election in `round`.
-    pub(super) fn look(&mut self, why: CampaignReason, round: u64) {
-        self.draw_deadline();
+    pub(super) fn start_election(&mut self, why: CampaignReason, round: u64) {
+        self.reset_election_deadline();
         self.role = Role::PreCandidate;
         self.event(Event::Campaigned { term: self.next_epoch(), pre: true, why });
         self.enter_round(round, why == CampaignReason::PeerLooks);
         self.notify_all();
-        self.count_looks();
+        self.tally_notifications();
     }
 
     fn notify_all(&mut self) {
@@ -62,8 +62,8 @@ impl Member<Zab> {
     /// Returns the other known voters and all election participants. A participant's membership may
     /// be newer and need this node's vote.
     fn electors(&self) -> Vec<NodeId> {
-        let mut known = self.voters().voters_but(self.id);
-        let heard = self.own.looking.iter().flat_map(|l| l.heard.keys().copied());
+        let mut known = self.voters().voters_except(self.id);
+        let heard = self.own.looking.iter().flat_map(|l| l.notifications.keys().copied());
         known.extend(heard);
         known.sort_unstable();
         known.dedup();
@@ -76,7 +76,7 @@ impl Member<Zab> {
             round,
             seq: 0,
             joined,
-            heard: BTreeMap::new(),
+            notifications: BTreeMap::new(),
             refused: BTreeMap::new(),
             reach: false,
             vote: None,
@@ -93,16 +93,16 @@ impl Member<Zab> {
         let rank = self.rank();
         let Some(l) = &mut self.own.looking else { return };
         l.seq += 1;
-        let look = Look {
+        let notification = Look {
             round: l.round,
             seq: l.seq,
             rank,
             joined: l.joined,
             reach: l.reach,
-            hears_you: l.heard.contains_key(&to),
+            hears_you: l.notifications.contains_key(&to),
             vote: l.vote,
         };
-        self.send(to, Body::Look(look), WriteSeq(0));
+        self.send(to, Body::Look(notification), WriteSeq(0));
     }
 
     /// Resends notifications that may have been lost.
@@ -112,7 +112,7 @@ impl Member<Zab> {
         l.next_send = now.plus(pause);
         let vote = l.vote;
         let silent = |l: &Looking, id: &NodeId| {
-            let said = l.heard.get(id);
+            let said = l.notifications.get(id);
             // Also notify the preferred candidate, which may have missed the vote.
             !l.refused.contains_key(id) && (said.is_none_or(|s| !s.hears_you) || vote == Some(*id))
         };
@@ -122,15 +122,15 @@ impl Member<Zab> {
         to.into_iter().for_each(|id| self.notify(id));
     }
 
-    pub(super) fn on_look(&mut self, from: NodeId, accepted: u64, look: Look) {
+    pub(super) fn on_notification(&mut self, from: NodeId, accepted: u64, notification: Look) {
         self.own.seen = self.own.seen.max(accepted);
-        let led = self.watch.leader == Some(from) && self.lead.is_none();
+        let led = self.detector.leader == Some(from) && self.lead.is_none();
         if led && accepted >= self.own.accepted {
             // The leader is itself looking for a leader, so stop waiting for it.
             self.set_leader(None);
         }
-        if self.leader_alive() {
-            return self.refuse_look(from, look.round);
+        if self.is_leader_alive() {
+            return self.refuse_notification(from, notification.round);
         }
         if self.lead.is_some() {
             // The peer has already been asked for a promise, and is asked again on each heartbeat.
@@ -139,47 +139,47 @@ impl Member<Zab> {
         let begins = self.own.looking.is_none();
         if begins {
             if !self.may_campaign() {
-                return self.support(from, look);
+                return self.support(from, notification);
             }
             let (term, why) = (self.next_epoch(), CampaignReason::PeerLooks);
             self.event(Event::Campaigned { term, pre: true, why });
-            self.draw_deadline();
+            self.reset_election_deadline();
             self.role = Role::PreCandidate;
-            self.enter_round(look.round.max(self.own.round), true);
+            self.enter_round(notification.round.max(self.own.round), true);
         }
         let Some(l) = &mut self.own.looking else { return };
-        if look.round > l.round {
-            self.enter_round(look.round, true);
+        if notification.round > l.round {
+            self.enter_round(notification.round, true);
         }
         let Some(l) = &mut self.own.looking else { return };
-        if look.round == l.round {
-            self.note_look(from, look);
+        if notification.round == l.round {
+            self.record_notification(from, notification);
         } else {
             self.notify(from);
         }
         if begins {
             self.notify_all();
         }
-        self.count_looks();
+        self.tally_notifications();
     }
 
     /// Records a notification of the current round.
-    fn note_look(&mut self, from: NodeId, look: Look) {
+    fn record_notification(&mut self, from: NodeId, notification: Look) {
         let Some(l) = &mut self.own.looking else { return };
-        let before = l.heard.get(&from).map(|known| known.seq);
-        if before.is_some_and(|seq| seq >= look.seq) {
+        let before = l.notifications.get(&from).map(|known| known.seq);
+        if before.is_some_and(|seq| seq >= notification.seq) {
             return;
         }
-        l.heard.insert(from, look);
+        l.notifications.insert(from, notification);
         l.refused.remove(&from);
         // The first notification of a round triggers a broadcast anyway.
-        if l.seq > 0 && (before.is_none() || !look.hears_you) {
+        if l.seq > 0 && (before.is_none() || !notification.hears_you) {
             self.notify(from);
         }
     }
 
     /// Refuses a notification because a leader is alive.
-    fn refuse_look(&mut self, from: NodeId, round: u64) {
+    fn refuse_notification(&mut self, from: NodeId, round: u64) {
         let (term, why) = (self.next_epoch(), VoteRefusal::LeaderAlive);
         self.event(Event::VoteRefused { to: from, term, pre: true, why });
         self.send(from, Body::LookRefused { round }, WriteSeq(0));
@@ -197,7 +197,7 @@ impl Member<Zab> {
             // This is already a response. Responding to it would loop forever.
             return;
         }
-        let look = Look {
+        let notification = Look {
             rank: self.rank(),
             joined: true,
             reach: false,
@@ -205,39 +205,39 @@ impl Member<Zab> {
             vote: Some(from),
             ..asked
         };
-        self.send(from, Body::Look(look), WriteSeq(0));
+        self.send(from, Body::Look(notification), WriteSeq(0));
     }
 
-    pub(super) fn on_look_refused(&mut self, from: NodeId, accepted: u64, round: u64) {
+    pub(super) fn on_notification_refused(&mut self, from: NodeId, accepted: u64, round: u64) {
         self.own.seen = self.own.seen.max(accepted);
         let Some(l) = self.own.looking.as_mut().filter(|l| l.round == round) else { return };
         l.refused.insert(from, VoteRefusal::LeaderAlive);
-        let (refused, gone) = (&l.refused, self.watch.gone);
+        let (refused, gone) = (&l.refused, self.detector.gone);
         let may_come = |id| !refused.contains_key(&id) && gone != Some(id);
-        if self.own.members.now.quorum(may_come) {
+        if self.own.members.now.is_quorum(may_come) {
             return;
         }
         let refused = l.refused.clone().into_iter().collect();
         self.own.looking = None;
         self.role = Role::Follower;
-        self.watch.lost(true, self.now, &self.limits, &mut self.rng);
+        self.detector.on_campaign_lost(true, self.now, &self.limits, &mut self.rng);
         self.event(Event::CampaignLost { term: self.next_epoch(), pre: true, refused });
     }
 
     /// Updates this node's vote, and starts discovery if it has won.
-    fn count_looks(&mut self) {
+    fn tally_notifications(&mut self) {
         let (id, own) = (self.id, self.rank());
         let able = self.may_campaign();
         let Some(l) = &mut self.own.looking else { return };
-        let (heard, members) = (&l.heard, &self.own.members.now);
+        let (heard, members) = (&l.notifications, &self.own.members.now);
         let reach = able
-            && members.quorum(|of| of == id || heard.get(&of).is_some_and(|look| look.hears_you));
-        let others = heard.iter().filter(|(_, look)| look.reach);
-        let others = others.map(|(&of, look)| (look.rank, Reverse(look.joined), of));
+            && members.is_quorum(|of| of == id || heard.get(&of).is_some_and(|notification| notification.hears_you));
+        let others = heard.iter().filter(|(_, notification)| notification.reach);
+        let others = others.map(|(&of, notification)| (notification.rank, Reverse(notification.joined), of));
         let mine = reach.then_some((own, Reverse(l.joined), id));
         let vote = others.chain(mine).max().map(|(_, _, best)| best);
         let won = vote == Some(id)
-            && members.quorum(|of| of == id || heard.get(&of).is_some_and(|k| k.vote == Some(id)));
+            && members.is_quorum(|of| of == id || heard.get(&of).is_some_and(|k| k.vote == Some(id)));
         if won {
             return self.discover(CampaignReason::PreVoteWon);
         }
@@ -256,12 +256,12 @@ impl Member<Zab> {
             if let Some(why) = why {
                 self.event(Event::StoodDown { term: self.own.accepted, why });
             }
-            self.watch.set(None, self.now);
+            self.detector.set(None, self.now);
             self.own.following = Following::default();
             self.refuse_leader_reads(lead.reads);
         }
         if was != Role::Follower {
-            self.draw_deadline();
+            self.reset_election_deadline();
         }
     }
 

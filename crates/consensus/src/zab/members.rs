@@ -25,7 +25,7 @@
 use super::Zab;
 use super::discover::Peer;
 use super::message::Body;
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{Output, Refusal, Role, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::{Member, message_to};
@@ -35,10 +35,10 @@ use synod_base::NodeId;
 
 /// The effective membership for quorums, and its log position.
 #[derive(Debug, Default)]
-pub(super) struct Effective {
+pub(super) struct EffectiveMembers {
     pub now: Arc<Membership>,
     /// Index of its entry, that entry's epoch, and whether it is committed.
-    place: (u64, u64, bool),
+    position: (u64, u64, bool),
     /// Index of the last membership that is known to be active.
     pub active: u64,
     /// The write that makes that knowledge durable.
@@ -53,11 +53,11 @@ pub(super) fn activated(membership: &Membership) -> Membership {
 impl Member<Zab> {
     /// Initializes the effective membership at startup.
     pub(super) fn start_members(&mut self) {
-        let place = self.members_place();
+        let position = self.members_position();
         let now = self.effective();
-        self.event(now.shown(place.0, false));
-        let active = if place.2 { place.0 } else { 0 };
-        self.own.members = Effective { now: Arc::new(now), place, active, active_seq: WriteSeq(0) };
+        self.event(now.changed_event(position.0, false));
+        let active = if position.2 { position.0 } else { 0 };
+        self.own.members = EffectiveMembers { now: Arc::new(now), position, active, active_seq: WriteSeq(0) };
     }
 
     /// Returns the newest membership, which is joint until it is committed.
@@ -68,20 +68,20 @@ impl Member<Zab> {
         }
     }
 
-    fn members_place(&self) -> (u64, u64, bool) {
+    fn members_position(&self) -> (u64, u64, bool) {
         let index = self.own.history.index();
         (index, self.own.log.term(index).unwrap_or(0), index <= self.own.commit)
     }
 
     /// Recomputes the effective membership from the history and the commit index.
     pub(super) fn refresh_members(&mut self, fell_back: bool) {
-        let place @ (index, _, committed) = self.members_place();
-        if place == self.own.members.place && !fell_back {
+        let position @ (index, _, committed) = self.members_position();
+        if position == self.own.members.position && !fell_back {
             return;
         }
         let now = self.effective();
         let changed = now != *self.own.members.now;
-        (self.own.members.now, self.own.members.place) = (Arc::new(now), place);
+        (self.own.members.now, self.own.members.position) = (Arc::new(now), position);
         if committed && index > self.own.members.active {
             self.own.members.active = index;
             // The log's boundary already records memberships up to its start.
@@ -92,7 +92,7 @@ impl Member<Zab> {
         }
         if changed || fell_back {
             self.follow_members();
-            self.event(self.own.members.now.shown(index, fell_back));
+            self.event(self.own.members.now.changed_event(index, fell_back));
             self.out.push(Output::Members((*self.own.members.now).clone()));
         }
     }
@@ -109,7 +109,7 @@ impl Member<Zab> {
         for id in all.into_iter().filter(|&id| id != self.id) {
             lead.peers.entry(id).or_insert_with(|| Peer::new(now));
         }
-        lead.moved = true;
+        lead.commit_dirty = true;
         for to in left {
             self.out.push(message_to(epoch, to, Body::Commit { commit }, WriteSeq(0)));
         }
@@ -121,7 +121,7 @@ impl Member<Zab> {
         let Some(lead) = self.lead.as_ref().filter(|_| self.role == Role::Leader) else {
             return Err(self.not_leader());
         };
-        if self.handover.is_some() {
+        if self.transfer_state.is_some() {
             return Err(Refusal::Transferring);
         }
         if !lead.opened(self.own.commit) {
@@ -131,7 +131,7 @@ impl Member<Zab> {
             return Err(Refusal::ChangeInProgress);
         }
         let now = activated(self.own.history.current());
-        let mut next = now.with(change, has_context)?;
+        let mut next = now.apply_change(change, has_context)?;
         if change.promote.iter().any(|&id| !self.in_sync(id)) {
             return Err(Refusal::LearnerBehind);
         }
@@ -158,7 +158,7 @@ impl Member<Zab> {
         let active = self.own.members.active;
         let out = active == self.own.history.index() && !self.own.members.now.is_voter(self.id);
         let knows = |id: NodeId| lead.peers.get(&id).is_some_and(|p| p.active >= active);
-        if !out || !self.own.members.now.quorum(knows) {
+        if !out || !self.own.members.now.is_quorum(knows) {
             return;
         }
         if let Some(to) = self.best_successor() {

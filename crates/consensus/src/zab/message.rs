@@ -11,13 +11,13 @@ use crate::contract::Entry;
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
 use crate::parts::codec::{
-    Places, put_all, put_entries, put_option, put_refusal, read_bool, read_entries, read_option,
+    EntryIds, put_all, put_entries, put_option, put_refusal, read_bool, read_entries, read_option,
     read_refusal,
 };
 use bytes::Bytes;
 use std::fmt;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 
 /// A message from one member to another.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -195,7 +195,7 @@ fn put_rank(out: &mut Vec<u8>, r: &Rank) {
     put_all(out, &[r.current, r.term, r.index]);
 }
 
-fn read_rank(r: &mut Reader) -> Result<Rank, Malformed> {
+fn read_rank(r: &mut Reader) -> Result<Rank, DecodeError> {
     let current = r.varint("current epoch")?;
     let term = r.varint("last epoch")?;
     Ok(Rank { current, term, index: r.varint("last index")? })
@@ -208,7 +208,7 @@ fn put_look(out: &mut Vec<u8>, l: &Look) {
     put_varint(out, l.vote.map_or(0, |id| id.0));
 }
 
-fn read_look(r: &mut Reader) -> Result<Look, Malformed> {
+fn read_look(r: &mut Reader) -> Result<Look, DecodeError> {
     Ok(Look {
         round: r.varint("round")?,
         seq: r.varint("notification number")?,
@@ -225,7 +225,7 @@ fn put_part(out: &mut Vec<u8>, head: &[u64], entries: &[Entry]) {
     put_entries(out, entries);
 }
 
-fn read_part(r: &mut Reader) -> Result<(u64, u64, Entries), Malformed> {
+fn read_part(r: &mut Reader) -> Result<(u64, u64, Entries), DecodeError> {
     let prev_index = r.varint("previous index")?;
     let second = r.varint("previous epoch or commit index")?;
     let entries = read_entries(r, prev_index.saturating_add(1))?;
@@ -280,7 +280,7 @@ impl Message {
     }
 
     /// Reads an encoded message; the entries' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Message, DecodeError> {
         let r = &mut Reader::new(bytes);
         let epoch = r.varint("epoch")?;
         let tag = r.u8("message kind")?;
@@ -291,7 +291,7 @@ impl Message {
 }
 
 impl Body {
-    fn decode(tag: u8, r: &mut Reader) -> Result<Body, Malformed> {
+    fn decode(tag: u8, r: &mut Reader) -> Result<Body, DecodeError> {
         Ok(match tag {
             0 => Body::Look(read_look(r)?),
             1 => Body::LookRefused { round: r.varint("round")? },
@@ -301,7 +301,7 @@ impl Body {
             }
             3 => {
                 let asked = r.varint("asked epoch")?;
-                let why = read_refusal(r)?.ok_or(Malformed { what: "refusal", at: 0 })?;
+                let why = read_refusal(r)?.ok_or(DecodeError { what: "refusal", at: 0 })?;
                 Body::Refused { asked, why }
             }
             4 => Body::AckEpoch(read_rank(r)?),
@@ -337,7 +337,7 @@ impl Body {
                 Body::ReadAnswer { batch, index: read_option(r, "read index")? }
             }
             20 => Body::TakeOver,
-            _ => return Err(Malformed { what: "message kind", at: 0 }),
+            _ => return Err(DecodeError { what: "message kind", at: 0 }),
         })
     }
 
@@ -368,7 +368,7 @@ impl Body {
     }
 
     /// Returns whether only a leader sends this message, to members that promised its epoch.
-    pub(super) fn of_leader(&self) -> bool {
+    pub(super) fn is_from_leader(&self) -> bool {
         matches!(
             self,
             Body::Fetch { .. }
@@ -426,15 +426,15 @@ impl fmt::Display for Body {
             Body::AckEpoch(rank) => write!(f, "ack epoch, {rank}"),
             Body::Fetch { index, term } => write!(f, "fetch after {index}:{term}"),
             Body::History { prev_index, prev_term, entries } => {
-                write!(f, "history after {prev_index}:{prev_term} [{}]", Places(entries))
+                write!(f, "history after {prev_index}:{prev_term} [{}]", EntryIds(entries))
             }
             Body::Sync { trunc, prev_index, prev_term, entries } => {
                 let how = if *trunc { "trunc to" } else { "diff after" };
-                write!(f, "{how} {prev_index}:{prev_term} [{}]", Places(entries))
+                write!(f, "{how} {prev_index}:{prev_term} [{}]", EntryIds(entries))
             }
             Body::Diverged { index, term } => write!(f, "diverged, may agree at {index}:{term}"),
             Body::Propose { prev_index, commit, entries } => {
-                write!(f, "propose after {prev_index} [{}] commit {commit}", Places(entries))
+                write!(f, "propose after {prev_index} [{}] commit {commit}", EntryIds(entries))
             }
             other => f.write_str(&format!("{other:?}").to_lowercase()),
         }

@@ -43,19 +43,19 @@ pub use crate::parts::recover::RecoverError;
 pub use message::{Body, Look, Message, Rank};
 pub use record::{Boundary, HardState, Record};
 
-use crate::config::{Change, Membership};
+use crate::membership::{Change, Membership};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
-use crate::member::{self, Member, Rules};
-use crate::parts::history::History;
+use crate::member::{self, Member, ProtocolRules};
+use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
 use crate::parts::progress::Phase;
-use crate::parts::recover::restored;
+use crate::parts::recover::restore_log;
 use crate::pledge;
-use discover::{Peer, Reign, Stage};
+use discover::{Peer, ZabLeader, Stage};
 use elect::Looking;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
@@ -69,8 +69,8 @@ pub(crate) struct Zab {
     current: u64,
     commit: u64,
     log: Log,
-    history: History,
-    members: members::Effective,
+    history: MembershipHistory,
+    members: members::EffectiveMembers,
 
     /// The write that makes the newest entry durable.
     log_seq: WriteSeq,
@@ -91,7 +91,7 @@ struct Following {
     /// The history is known to be a prefix of the leader's, in this session.
     in_sync: bool,
     /// The time and index of the last synchronisation request.
-    asked: Option<(Tick, u64)>,
+    sync_requested: Option<(Tick, u64)>,
 }
 
 /// The changes to include in this step's record, besides the epochs.
@@ -114,9 +114,9 @@ impl Zab {
     ) -> Result<Member<Zab>, RecoverError> {
         let applied = recovered.applied.max(recovered.snapshot.index);
         let replayed = record::replay(recovered)?;
-        let (log, history) = restored(replayed.start, replayed.entries)?;
+        let (log, history) = restore_log(replayed.start, replayed.entries)?;
         let applied = applied.max(log.start());
-        let places = [log.start(), applied, log.last()];
+        let indexes = [log.start(), applied, log.last()];
         let zab = Zab {
             accepted: replayed.hard.accepted,
             accepted_from: replayed.hard.leader,
@@ -124,7 +124,7 @@ impl Zab {
             commit: replayed.hard.commit.max(applied),
             log,
             history,
-            members: members::Effective::default(),
+            members: members::EffectiveMembers::default(),
             log_seq: WriteSeq(0),
             dirty: Dirty::default(),
             following: Following::default(),
@@ -132,7 +132,7 @@ impl Zab {
             round: 0,
             looking: None,
         };
-        let mut member = Member::new(id, limits, seed, now, places, zab);
+        let mut member = Member::new(id, limits, seed, now, indexes, zab);
         member.start_members();
         Ok(member)
     }
@@ -162,12 +162,12 @@ impl Member<Zab> {
         let Some(index) = entries.first().map(|e| e.index) else { return };
         for config in entries.configs() {
             // Checked by the caller; an unreadable one would change nothing.
-            let _ = self.own.history.note(config);
+            let _ = self.own.history.record(config);
         }
         self.own.log.append(entries);
         let from = self.own.dirty.entries_from.map_or(index, |from| from.min(index));
         self.own.dirty.entries_from = Some(from);
-        self.own.log_seq = self.writes.coming();
+        self.own.log_seq = self.writes.next_seq();
     }
 
     /// Removes the entries from `from` on, which conflict with `leader`'s history.
@@ -177,10 +177,10 @@ impl Member<Zab> {
         self.event(Event::LogTruncated { from, to: self.own.log.last(), leader });
         self.own.log.truncate(from);
         self.persisted = self.persisted.min(from - 1);
-        self.writes.cut(from - 1);
+        self.writes.cap_at(from - 1);
         self.own.dirty.entries_from = self.own.dirty.entries_from.filter(|&first| first < from);
         self.own.dirty.cut = Some(self.own.dirty.cut.map_or(from, |cut| cut.min(from)));
-        self.own.log_seq = self.writes.coming();
+        self.own.log_seq = self.writes.next_seq();
         let fell_back = self.own.history.truncate(from);
         self.refresh_members(fell_back);
     }
@@ -201,7 +201,7 @@ impl Member<Zab> {
                 self.out.push(Output::Forget { upto: b.meta.index });
             }
             let record = Record { hard, boundary, cut, first, entries };
-            let seq = self.writes.mint(self.own.log.last(), self.now);
+            let seq = self.writes.issue(self.own.log.last(), self.now);
             out.push(Output::Write { seq, record: crate::Record::Zab(record) });
         }
         out.append(&mut self.out);
@@ -217,10 +217,10 @@ impl Member<Zab> {
                 }
             }
             None => {
-                if self.watch.leader == Some(peer) {
+                if self.detector.leader == Some(peer) {
                     self.own.following.in_sync = false;
                 }
-                self.watch.disconnected(peer, self.now, &self.limits, &mut self.rng);
+                self.detector.disconnected(peer, self.now, &self.limits, &mut self.rng);
             }
         }
     }
@@ -235,7 +235,7 @@ impl Member<Zab> {
             self.drive_reads();
             self.leave_if_removed();
         }
-        self.ask_reads();
+        self.request_read_index();
         self.emit_commits();
     }
 
@@ -254,9 +254,9 @@ impl Member<Zab> {
     }
 }
 
-impl Rules for Zab {
+impl ProtocolRules for Zab {
     type Peer = Peer;
-    type Lead = Reign;
+    type Lead = ZabLeader;
     type Body = Body;
     const READS_UNGUARDED: &'static str = "zab: a read without a barrier";
 
@@ -294,7 +294,7 @@ impl Rules for Zab {
         Some(SnapshotMeta { index, term, membership, joint_until: 0 })
     }
 
-    fn take(m: &mut Member<Zab>, input: Input) {
+    fn handle_input(m: &mut Member<Zab>, input: Input) {
         match input {
             Input::Receive { from, message: crate::Message::Zab(message) } => {
                 m.receive(from, message);
@@ -302,7 +302,7 @@ impl Rules for Zab {
             Input::SnapshotInstalled(meta) => m.on_snapshot_installed(meta),
             Input::SnapshotSent { to, installed } => m.on_snapshot_sent(to, installed),
             Input::Disconnected(peer) => m.on_disconnected(peer),
-            other => m.foreign(&other),
+            other => m.report_foreign(&other),
         }
     }
 
@@ -316,16 +316,16 @@ impl Rules for Zab {
 
     fn campaign(m: &mut Member<Zab>, why: CampaignReason, pre: bool) {
         match pre {
-            true => m.look(why, m.own.round + 1),
+            true => m.start_election(why, m.own.round + 1),
             false => m.discover(why),
         }
     }
 
-    fn stand_down(m: &mut Member<Zab>, why: Option<StandDownReason>) {
+    fn step_down(m: &mut Member<Zab>, why: Option<StandDownReason>) {
         m.abandon(why);
     }
 
-    fn count(m: &mut Member<Zab>) {
+    fn recount_votes(m: &mut Member<Zab>) {
         m.count_promises();
         m.count_settled();
     }
@@ -341,7 +341,7 @@ impl Rules for Zab {
         }
     }
 
-    fn wait(m: &mut Member<Zab>) {
+    fn tick_idle(m: &mut Member<Zab>) {
         m.tick_looking();
     }
 
@@ -353,12 +353,12 @@ impl Rules for Zab {
         m.ping()
     }
 
-    fn has_all(m: &Member<Zab>, to: NodeId) -> bool {
+    fn is_caught_up(m: &Member<Zab>, to: NodeId) -> bool {
         let peer = m.lead.as_ref().and_then(|l| l.peers.get(&to));
         peer.is_some_and(|p| p.settled && p.acked == m.own.log.last())
     }
 
-    fn open_bytes(m: &Member<Zab>) -> u64 {
+    fn uncommitted_bytes(m: &Member<Zab>) -> u64 {
         m.own.log.bytes(m.own.commit, m.own.log.last())
     }
 
@@ -366,7 +366,7 @@ impl Rules for Zab {
         m.append(entries);
     }
 
-    fn plan(m: &Member<Zab>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(m: &Member<Zab>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 
@@ -374,14 +374,14 @@ impl Rules for Zab {
     fn leader(m: &Member<Zab>) -> Option<NodeId> {
         match &m.lead {
             Some(_) => (m.role == Role::Leader).then_some(m.id),
-            None => m.watch.leader.filter(|_| m.own.following.established),
+            None => m.detector.leader.filter(|_| m.own.following.established),
         }
     }
 
     /// Resets the follower state. The new leader is not yet known to have a quorum.
     fn leader_changed(m: &mut Member<Zab>, leader: Option<NodeId>) {
         m.own.following = Following::default();
-        m.refuse_asked_reads(match leader {
+        m.refuse_follower_reads(match leader {
             Some(_) => Refusal::LeaderChanged,
             None => Refusal::NoLeader,
         });
@@ -389,15 +389,15 @@ impl Rules for Zab {
 }
 
 impl member::Body for Body {
-    fn at(self, ballot: u64) -> crate::Message {
+    fn with_ballot(self, ballot: u64) -> crate::Message {
         crate::Message::Zab(Message { epoch: ballot, body: self })
     }
 
-    fn read_ask(batch: u64) -> Body {
+    fn read_index_request(batch: u64) -> Body {
         Body::ReadAsk { batch }
     }
 
-    fn read_answer(batch: u64, index: Option<u64>) -> Body {
+    fn read_index_response(batch: u64, index: Option<u64>) -> Body {
         Body::ReadAnswer { batch, index }
     }
 

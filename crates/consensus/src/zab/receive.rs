@@ -20,15 +20,15 @@ impl Member<Zab> {
         }
         let Message { epoch, body } = message;
         match body {
-            Body::Look(look) => self.on_look(from, epoch, look),
-            Body::LookRefused { round } => self.on_look_refused(from, epoch, round),
+            Body::Look(look) => self.on_notification(from, epoch, look),
+            Body::LookRefused { round } => self.on_notification_refused(from, epoch, round),
             Body::LeaderInfo { won, transfer } => self.on_leader_info(from, epoch, won, transfer),
             Body::Refused { asked, why } => self.on_refused(from, epoch, asked, why),
-            _ if body.of_leader() => {
+            _ if body.is_from_leader() => {
                 if self.lead.is_none()
                     && (epoch, Some(from)) == (self.own.accepted, self.own.accepted_from)
                 {
-                    self.hear_leader(from);
+                    self.on_leader_message(from);
                     self.receive_from_leader(from, body);
                 } else if epoch <= self.own.accepted {
                     // The sender may be a stale leader that was partitioned. The leader of a later
@@ -61,7 +61,7 @@ impl Member<Zab> {
             Body::Ping { round, commit, established } => {
                 self.on_ping(from, round, commit, established);
             }
-            Body::ReadAnswer { batch, index } => self.on_read_answer(from, batch, index),
+            Body::ReadAnswer { batch, index } => self.on_read_index_response(from, batch, index),
             Body::TakeOver => self.on_take_over(),
             _ => {}
         }
@@ -92,7 +92,7 @@ impl Member<Zab> {
             Body::NewLeaderAck { matched } => self.on_new_leader_ack(from, matched),
             Body::Ack { matched } => self.on_ack(from, matched, true),
             Body::Pong { round, active } => self.on_pong(from, round, active),
-            Body::ReadAsk { batch } => self.on_read_ask(from, batch),
+            Body::ReadAsk { batch } => self.on_read_index_request(from, batch),
             _ => {}
         }
     }

@@ -14,7 +14,7 @@
 //! - The stored commit index is a hint: replay caps it at the last entry found.
 //! - The first byte's upper two bits are `10`, which identifies the protocol.
 
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
@@ -23,7 +23,7 @@ use crate::protocol::{Protocol, RecordView};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::NodeId;
-use synod_base::codec::{Malformed, Reader, put_varint};
+use synod_base::codec::{DecodeError, Reader, put_varint};
 
 /// The persistent state other than the history.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ pub struct Record {
 }
 
 /// The upper two bits of the first byte.
-const ZAB: u8 = 0b1000_0000;
+const PROTOCOL_TAG: u8 = 0b1000_0000;
 /// Bytes reserved for the record header.
 const HEAD_LEN: usize = 64;
 
@@ -85,7 +85,7 @@ impl Record {
     /// Appends the encoded record.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let Record { hard, boundary, cut, first, entries } = self;
-        let mut flags = ZAB;
+        let mut flags = PROTOCOL_TAG;
         if let Some(b) = boundary {
             flags |= HAS_BOUNDARY | if b.reset { HAS_RESET } else { 0 };
         }
@@ -112,11 +112,11 @@ impl Record {
     }
 
     /// Reads a record; the entries' data share `bytes`.
-    pub fn decode(bytes: Bytes) -> Result<Record, Malformed> {
+    pub fn decode(bytes: Bytes) -> Result<Record, DecodeError> {
         let mut r = Reader::new(bytes);
         let flags = r.u8("record flags")?;
-        if flags & !(HAS_BOUNDARY | HAS_RESET | HAS_ENTRIES | HAS_CUT) != ZAB {
-            return Err(Malformed { what: "record flags", at: 0 });
+        if flags & !(HAS_BOUNDARY | HAS_RESET | HAS_ENTRIES | HAS_CUT) != PROTOCOL_TAG {
+            return Err(DecodeError { what: "record flags", at: 0 });
         }
         let accepted = r.varint("accepted epoch")?;
         let leader = Some(NodeId(r.varint("leader")?)).filter(|id| id.is_some());
@@ -166,14 +166,14 @@ pub(super) struct Replayed {
 }
 
 /// Boundary and history as the records left them.
-struct Found {
+struct RawReplay {
     hard: HardState,
     start: Option<SnapshotMeta>,
     log: BTreeMap<u64, Entry>,
 }
 
-fn read_all(records: Vec<Bytes>) -> Result<Found, RecoverError> {
-    let mut found = Found { hard: HardState::default(), start: None, log: BTreeMap::new() };
+fn read_all(records: Vec<Bytes>) -> Result<RawReplay, RecoverError> {
+    let mut found = RawReplay { hard: HardState::default(), start: None, log: BTreeMap::new() };
     for (i, bytes) in records.into_iter().enumerate() {
         let record =
             Record::decode(bytes).map_err(|error| RecoverError::Malformed { record: i, error })?;
@@ -196,7 +196,7 @@ fn read_all(records: Vec<Bytes>) -> Result<Found, RecoverError> {
 }
 
 pub(super) fn replay(recovered: Recovered) -> Result<Replayed, RecoverError> {
-    let Found { mut hard, start, mut log } = read_all(recovered.records)?;
+    let RawReplay { mut hard, start, mut log } = read_all(recovered.records)?;
     let snapshot = recovered.snapshot;
     let start = match start {
         Some(boundary) if boundary.index >= snapshot.index => boundary,

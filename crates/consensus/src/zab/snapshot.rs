@@ -22,7 +22,7 @@ use synod_base::NodeId;
 
 impl Member<Zab> {
     pub(super) fn compact(&mut self) {
-        if let Some(upto) = self.own.log.spare(self.durable, &self.limits) {
+        if let Some(upto) = self.own.log.compaction_target(self.durable, &self.limits) {
             self.drop_to(upto);
         }
     }
@@ -77,19 +77,19 @@ impl Member<Zab> {
         } else {
             self.own.log.reset(index, meta.term);
             self.persisted = index;
-            self.writes.cut(0);
+            self.writes.cap_at(0);
             self.own.history.reset(index, meta.membership);
             self.write_boundary(true);
             self.own.dirty.cut = None;
             self.own.dirty.entries_from = None;
             self.own.following.in_sync = false;
         }
-        self.own.log_seq = self.writes.coming();
+        self.own.log_seq = self.writes.next_seq();
         self.event(Event::SnapshotAdopted { index, kept_log });
         self.refresh_members(false);
-        if let Some(leader) = self.watch.leader.filter(|_| self.lead.is_none()) {
-            self.own.following.asked = None;
-            self.ask_resync(leader);
+        if let Some(leader) = self.detector.leader.filter(|_| self.lead.is_none()) {
+            self.own.following.sync_requested = None;
+            self.request_resync(leader);
         }
     }
 
@@ -106,7 +106,7 @@ impl Member<Zab> {
             None => {
                 // Back off, because the cause of the failure probably persists.
                 peer.session = None;
-                peer.ask_at = now.plus(pause);
+                peer.invite_at = now.plus(pause);
             }
         }
     }

@@ -15,12 +15,12 @@
 use super::Zab;
 use super::discover::Stage;
 use super::message::{Body, Rank};
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Output, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason, SyncMethod};
 use crate::member::{Member, message_to};
-use crate::parts::catching_up::Source;
+use crate::parts::backlog::EntrySource;
 use crate::parts::progress::{Phase, Progress};
 use bytes::Bytes;
 use synod_base::{NodeId, Tick, planted};
@@ -30,7 +30,7 @@ impl Member<Zab> {
     pub(super) fn begin_session(&mut self, to: NodeId, rank: Rank) {
         let (start, now) = (self.own.log.start(), self.now);
         let settled = rank.current == self.own.accepted;
-        let agree = self.own.log.agree(rank.index, rank.term).0;
+        let agree = self.own.log.find_match_point(rank.index, rank.term).0;
         // The peer verifies the epoch at that position, as it does for any other.
         let in_journal = rank.index < start && self.catching_up.covers(to, rank.index);
         let too_old = rank.index < start && !in_journal;
@@ -47,7 +47,7 @@ impl Member<Zab> {
             }
         }
         let mut session = Progress::new(at, now);
-        peer.told = None;
+        peer.new_leader_sent = None;
         peer.trunc = at < rank.index;
         if too_old {
             session.snapshot();
@@ -83,9 +83,9 @@ impl Member<Zab> {
                 }
                 let start = self.own.log.start();
                 let log = match self.catching_up.source(to, prev_index, start, &mut self.out) {
-                    Source::Memory => &self.own.log,
-                    Source::Journal(window) => window,
-                    Source::Reading => break,
+                    EntrySource::Memory => &self.own.log,
+                    EntrySource::Journal(window) => window,
+                    EntrySource::Reading => break,
                 };
                 let Some(prev_term) = log.term(prev_index) else {
                     too_old.push((to, s.next()));
@@ -104,28 +104,28 @@ impl Member<Zab> {
                 };
                 self.out.push(message_to(self.own.accepted, to, body, WriteSeq(0)));
                 // Send NEWLEADER with the last part of the initial history.
-                let ends = last >= lead.own.begins_after && peer.told.is_none();
+                let ends = last >= lead.own.begins_after && peer.new_leader_sent.is_none();
                 if !peer.settled && ends {
-                    peer.told = Some(self.now);
+                    peer.new_leader_sent = Some(self.now);
                     let body = Body::NewLeader { last: lead.own.begins_after };
                     self.out.push(message_to(self.own.accepted, to, body, WriteSeq(0)));
                 }
             }
-            tell_commit(to, peer, self.own.accepted, commit, &mut self.out);
+            send_commit(to, peer, self.own.accepted, commit, &mut self.out);
         }
         too_old.into_iter().for_each(|(to, next)| self.need_snapshot(to, next));
     }
 
     /// Resends NEWLEADER if it or its acknowledgement may have been lost.
-    pub(super) fn repeat_new_leader(&mut self) {
-        let (now, patience) = (self.now, 2 * self.limits.heartbeat_ms);
+    pub(super) fn resend_new_leader(&mut self) {
+        let (now, timeout) = (self.now, 2 * self.limits.heartbeat_ms);
         let Some(lead) = &mut self.lead else { return };
         let last = lead.own.begins_after;
         for (&to, peer) in &mut lead.peers {
             let Some(s) = peer.session.as_ref().filter(|_| !peer.settled) else { continue };
-            let due = peer.told.is_none_or(|at| now.since(at) >= patience);
+            let due = peer.new_leader_sent.is_none_or(|at| now.since(at) >= timeout);
             if s.phase() == Phase::Replicate && s.matched() >= last && due {
-                peer.told = Some(now);
+                peer.new_leader_sent = Some(now);
                 let body = Body::NewLeader { last };
                 self.out.push(message_to(self.own.accepted, to, body, WriteSeq(0)));
             }
@@ -139,7 +139,7 @@ impl Member<Zab> {
             if prev < self.own.commit || self.own.log.term(prev) != Some(term) {
                 let (index, term) = match prev < self.own.commit {
                     true => (self.own.commit, self.own.log.term(self.own.commit).unwrap_or(term)),
-                    false => self.own.log.agree(prev.min(last), term),
+                    false => self.own.log.find_match_point(prev.min(last), term),
                 };
                 return self.send(from, Body::Diverged { index, term }, self.all_seq());
             }
@@ -147,16 +147,16 @@ impl Member<Zab> {
                 self.truncate(prev + 1, from);
             }
         } else if prev > last {
-            return self.ask_resync(from);
+            return self.request_resync(from);
         }
         self.own.following.in_sync = true;
-        self.own.following.asked = None;
-        self.take_and_answer(from, prev, entries);
+        self.own.following.sync_requested = None;
+        self.append_and_ack(from, prev, entries);
     }
 
     /// Appends the entries after `prev` and acknowledges them.
-    pub(super) fn take_and_answer(&mut self, from: NodeId, prev: u64, entries: Entries) {
-        if let Err(what) = self.take(prev, entries) {
+    pub(super) fn append_and_ack(&mut self, from: NodeId, prev: u64, entries: Entries) {
+        if let Err(what) = self.append_missing(prev, entries) {
             return self.event(Event::BadMessage { from, what });
         }
         let matched = self.own.log.last();
@@ -171,7 +171,7 @@ impl Member<Zab> {
     }
 
     /// Validates the entries and appends those that the history lacks.
-    pub(super) fn take(&mut self, prev: u64, entries: Entries) -> Result<(), &'static str> {
+    pub(super) fn append_missing(&mut self, prev: u64, entries: Entries) -> Result<(), &'static str> {
         let mut term = self.own.log.last_term();
         for e in entries.iter().filter(|e| e.index > self.own.log.last()) {
             if e.term < term || e.term > self.own.accepted {
@@ -198,7 +198,7 @@ impl Member<Zab> {
         };
         let probing = lead.peers.get(&from).and_then(|p| p.session.as_ref());
         let Some(Phase::Probe { .. }) = probing.map(Progress::phase) else { return };
-        let at = self.own.log.agree(index, term).0;
+        let at = self.own.log.find_match_point(index, term).0;
         if index < self.own.log.start() || (at == index && self.own.log.term(at) != Some(term)) {
             // The common position has been compacted.
             let peer = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from));
@@ -210,7 +210,7 @@ impl Member<Zab> {
         }
         if let Some(peer) = self.lead.as_mut().and_then(|l| l.peers.get_mut(&from)) {
             peer.session = Some(Progress::new(at, self.now));
-            (peer.trunc, peer.told) = (true, None);
+            (peer.trunc, peer.new_leader_sent) = (true, None);
             let (to, how) = (from, SyncMethod::Trunc);
             self.event(Event::Synchronised { to, how, after: at });
         }
@@ -222,7 +222,7 @@ impl Member<Zab> {
             return;
         }
         if self.own.log.last() < last {
-            return self.ask_resync(from);
+            return self.request_resync(from);
         }
         if self.own.current < self.own.accepted {
             self.own.current = self.own.accepted;
@@ -259,7 +259,7 @@ impl Member<Zab> {
             true => own,
             false => peers.get(&id).is_some_and(|p| p.settled),
         };
-        if self.own.members.now.quorum(settled) {
+        if self.own.members.now.is_quorum(settled) {
             self.establish();
         }
     }
@@ -292,7 +292,7 @@ impl Member<Zab> {
         let active = self.own.members.active;
         self.send(from, Body::Pong { round, active }, self.hard_seq);
         if !self.own.following.in_sync {
-            self.ask_resync(from);
+            self.request_resync(from);
         }
     }
 
@@ -300,7 +300,7 @@ impl Member<Zab> {
     /// transfer.
     pub(super) fn invite_idle(&mut self, now: Tick) {
         let Some(lead) = &self.lead else { return };
-        let idle = lead.peers.iter().filter(|(_, p)| p.session.is_none() && now >= p.ask_at);
+        let idle = lead.peers.iter().filter(|(_, p)| p.session.is_none() && now >= p.invite_at);
         let idle: Vec<NodeId> = idle.map(|(&id, _)| id).collect();
         idle.into_iter().for_each(|to| self.invite(to));
     }
@@ -308,7 +308,7 @@ impl Member<Zab> {
 
 /// Sends a new commit index separately if no proposal is in flight, so that followers apply
 /// promptly. Follower reads wait for it.
-fn tell_commit(
+fn send_commit(
     to: NodeId,
     peer: &mut super::discover::Peer,
     epoch: u64,
@@ -316,7 +316,7 @@ fn tell_commit(
     out: &mut Vec<Output>,
 ) {
     let known = commit.min(peer.acked);
-    let idle = peer.session.as_ref().is_some_and(|s| s.phase() == Phase::Replicate && s.idle());
+    let idle = peer.session.as_ref().is_some_and(|s| s.phase() == Phase::Replicate && s.is_idle());
     if peer.settled && idle && known > peer.commit_sent {
         peer.commit_sent = known;
         out.push(message_to(epoch, to, Body::Commit { commit: known }, WriteSeq(0)));

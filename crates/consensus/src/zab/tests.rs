@@ -3,7 +3,7 @@
 use super::RecoverError;
 use super::message::{Body, Look, Message, Rank};
 use super::record::{Boundary, HardState, Record, replay};
-use crate::config::Membership;
+use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::event::VoteRefusal;

@@ -7,24 +7,24 @@
 //! - A response is cached only if the object was not invalidated since the request.
 //! - The cache stays within its [`CacheLimits`].
 
-use super::{Child, Node, Object, Registration};
+use super::{Child, Node, CacheKey, Registration};
 use std::collections::BTreeMap;
 use synod_base::planted;
 
 /// The cached value of an object.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Cached {
+pub enum CachedValue {
     /// The node, or `None` if it does not exist.
     Node(Option<Node>),
     /// The children, in the order of their names.
     Children(Vec<Child>),
 }
 
-impl Cached {
+impl CachedValue {
     fn size(&self) -> usize {
         match self {
-            Cached::Node(node) => node.as_ref().map_or(0, |n| n.contents.len()),
-            Cached::Children(all) => all.iter().map(|c| c.name.len() + size_of::<Child>()).sum(),
+            CachedValue::Node(node) => node.as_ref().map_or(0, |n| n.contents.len()),
+            CachedValue::Children(all) => all.iter().map(|c| c.name.len() + size_of::<Child>()).sum(),
         }
     }
 }
@@ -63,30 +63,30 @@ pub struct CacheStats {
 
 struct Entry {
     registered: i64,
-    what: Cached,
+    value: CachedValue,
     /// The logical time of the last read, for LRU eviction.
-    used: u64,
+    last_used: u64,
 }
 
 /// The ID of an in-flight read.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Fill(u64);
+pub struct FillId(u64);
 
 /// A coherent LRU cache of nodes and directory listings.
 #[derive(Default)]
-pub struct Cache {
+pub struct FileCache {
     limits: CacheLimits,
-    entries: BTreeMap<Object, Entry>,
+    entries: BTreeMap<CacheKey, Entry>,
     bytes: usize,
-    filling: BTreeMap<Fill, Object>,
-    count: u64,
+    filling: BTreeMap<FillId, CacheKey>,
+    clock: u64,
     stats: CacheStats,
 }
 
-impl Cache {
+impl FileCache {
     /// Creates an empty cache.
-    pub fn new(limits: CacheLimits) -> Cache {
-        Cache { limits, ..Cache::default() }
+    pub fn new(limits: CacheLimits) -> FileCache {
+        FileCache { limits, ..FileCache::default() }
     }
 
     /// Returns the counters.
@@ -95,40 +95,40 @@ impl Cache {
     }
 
     /// Looks up an object. `safe` says whether the session is currently safe.
-    pub fn get(&mut self, object: &Object, safe: bool) -> Option<&Cached> {
+    pub fn get(&mut self, object: &CacheKey, safe: bool) -> Option<&CachedValue> {
         if !safe && !planted("file: a cache outlives its session") {
             self.flush();
         }
-        self.count += 1;
+        self.clock += 1;
         let Some(entry) = self.entries.get_mut(object) else {
             self.stats.misses += 1;
             return None;
         };
-        entry.used = self.count;
+        entry.last_used = self.clock;
         self.stats.hits += 1;
-        self.stats.negative_hits += u64::from(entry.what == Cached::Node(None));
-        Some(&entry.what)
+        self.stats.negative_hits += u64::from(entry.value == CachedValue::Node(None));
+        Some(&entry.value)
     }
 
     /// Starts tracking a read. Call this before sending the request.
-    pub fn fill(&mut self, object: Object) -> Fill {
-        self.count += 1;
-        let fill = Fill(self.count);
+    pub fn begin_fill(&mut self, object: CacheKey) -> FillId {
+        self.clock += 1;
+        let fill = FillId(self.clock);
         self.filling.insert(fill, object);
         fill
     }
 
     /// Completes a read. `answer` holds the registration's revision and the value, if a
     /// registration was made. Returns the registrations to release.
-    pub fn filled(
+    pub fn finish_fill(
         &mut self,
-        fill: Fill,
-        object: Object,
-        answer: Option<(i64, Cached)>,
+        fill: FillId,
+        object: CacheKey,
+        response: Option<(i64, CachedValue)>,
         safe: bool,
     ) -> Vec<Registration> {
         let counts = self.filling.remove(&fill).is_some();
-        let Some((registered, what)) = answer else { return Vec::new() };
+        let Some((registered, value)) = response else { return Vec::new() };
         if !safe {
             self.flush();
         }
@@ -140,13 +140,13 @@ impl Cache {
             return Vec::new();
         }
         self.drop_entry(&object);
-        self.bytes += what.size();
-        self.entries.insert(object, Entry { registered, what, used: self.count });
-        self.make_room()
+        self.bytes += value.size();
+        self.entries.insert(object, Entry { registered, value, last_used: self.clock });
+        self.evict()
     }
 
     /// Invalidates an object for a waiting writer, and returns the registration to release.
-    pub fn invalidated(&mut self, object: &Object, registered: i64) -> Registration {
+    pub fn invalidate(&mut self, object: &CacheKey, registered: i64) -> Registration {
         self.stats.invalidations += 1;
         if !planted("file: a cache keeps what it gives up") {
             self.drop_entry(object);
@@ -156,7 +156,7 @@ impl Cache {
     }
 
     /// Drops an object that this client is about to change. Returns its registration, if any.
-    pub fn forget(&mut self, object: &Object) -> Option<Registration> {
+    pub fn forget(&mut self, object: &CacheKey) -> Option<Registration> {
         self.filling.retain(|_, o| o != object);
         let revision = self.drop_entry(object)?.registered;
         Some(Registration { object: object.clone(), revision })
@@ -172,22 +172,22 @@ impl Cache {
         self.bytes = 0;
     }
 
-    fn drop_entry(&mut self, object: &Object) -> Option<Entry> {
+    fn drop_entry(&mut self, object: &CacheKey) -> Option<Entry> {
         let entry = self.entries.remove(object)?;
-        self.bytes -= entry.what.size();
+        self.bytes -= entry.value.size();
         Some(entry)
     }
 
-    fn make_room(&mut self) -> Vec<Registration> {
-        let mut gone = Vec::new();
+    fn evict(&mut self) -> Vec<Registration> {
+        let mut evicted = Vec::new();
         while self.entries.len() > self.limits.entries_max || self.bytes > self.limits.bytes_max {
-            let oldest = self.entries.iter().min_by_key(|(_, e)| e.used).map(|(o, _)| o.clone());
+            let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_used).map(|(o, _)| o.clone());
             let Some(object) = oldest else { break };
             if let Some(entry) = self.drop_entry(&object) {
                 self.stats.evictions += 1;
-                gone.push(Registration { object, revision: entry.registered });
+                evicted.push(Registration { object, revision: entry.registered });
             }
         }
-        gone
+        evicted
     }
 }

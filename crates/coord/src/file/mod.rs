@@ -4,7 +4,7 @@
 //! **Keyspace layout**, all under [`FILES`]
 //! - A node is one key under `node/`. The path's depth precedes the path, so a node's children form
 //!   a contiguous range. An ephemeral node is attached to its session's lease.
-//! - A client that caches an [`Object`] (a node's contents or absence, or its children's names) has
+//! - A client that caches an [`CacheKey`] (a node's contents or absence, or its children's names) has
 //!   a *registration* under `cache/`. The transaction that reads the object creates the
 //!   registration and attaches it to the session.
 //! - A writer that finds registrations sets a *mark* under `mark/`, attached to its own lease. The
@@ -13,7 +13,7 @@
 //! **Invariants**
 //! - A transaction changes an object only if it has no registrations, so a registered object is
 //!   unchanged since it was read. Marks, clocks and events affect only how long a writer waits.
-//! - A client reads from its [`Cache`] only while its session is safe and it has not begun to
+//! - A client reads from its [`FileCache`] only while its session is safe and it has not begun to
 //!   release the registration (leases: Gray and Cheriton, SOSP'89).
 //! - Ephemeral nodes are never cached, because session expiry does not wait for caches.
 //! - The content generation is the key's modification revision, so it increases even across
@@ -22,19 +22,19 @@
 mod cache;
 mod node;
 mod path;
-mod steps;
+mod txns;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-pub use cache::{Cache, CacheLimits, CacheStats, Cached, Fill};
+pub use cache::{FileCache, CacheLimits, CacheStats, CachedValue, FillId};
 pub use node::{CONTENTS_BYTES_MAX, Child, Damaged, Node};
-pub use path::{BadPath, FilePath, Kind, Object};
-pub use steps::{
-    Change, Expect, LIST_MAX, Refused, Registration, Write, look, looked, mark_range, marked,
-    no_files, register, registered_keys, release,
+pub use path::{InvalidPath, FilePath, CacheKeyKind, CacheKey};
+pub use txns::{
+    FileChange, Expect, LIST_MAX, WriteRejection, Registration, FileWrite, read_request, parse_read, mark_range, parse_mark,
+    no_files, register, parse_registration, release,
 };
-pub use writer::{Need, Writer};
+pub use writer::{WriteStep, FileWriter};
 
 /// The prefix of all file keys. Nothing else writes there.
 pub const FILES: &str = "synod/file/";

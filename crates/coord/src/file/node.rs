@@ -14,7 +14,7 @@ use synod_mvcc::KeyValue;
 pub const CONTENTS_BYTES_MAX: usize = 256 << 10;
 
 const VERSION: u8 = 1;
-const HEADER: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// A node as it was read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,13 +41,13 @@ pub struct Node {
 pub struct Damaged {
     /// The node's key.
     pub key: Bytes,
-    what: &'static str,
+    reason: &'static str,
 }
 
 impl fmt::Display for Damaged {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = String::from_utf8_lossy(&self.key);
-        write!(f, "what stands in key {key:?} is damaged: {}", self.what)
+        write!(f, "what stands in key {key:?} is damaged: {}", self.reason)
     }
 }
 
@@ -56,25 +56,25 @@ impl std::error::Error for Damaged {}
 impl Node {
     /// Encodes the stored value for these contents.
     pub fn encode(contents: &[u8]) -> Bytes {
-        let mut out = Vec::with_capacity(HEADER + 1 + contents.len());
+        let mut out = Vec::with_capacity(HEADER_BYTES + 1 + contents.len());
         out.push(VERSION);
         out.extend_from_slice(&[0; 4]);
         put_varint(&mut out, 0);
         out.extend_from_slice(contents);
-        let sum = crc32c(&out[HEADER..]);
-        out[1..HEADER].copy_from_slice(&sum.to_le_bytes());
+        let sum = crc32c(&out[HEADER_BYTES..]);
+        out[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
         out.into()
     }
 
     /// Decodes a node and verifies its checksum.
     pub fn decode(kv: &KeyValue) -> Result<Node, Damaged> {
-        let bad = |what| Damaged { key: kv.key.clone(), what };
+        let bad = |reason| Damaged { key: kv.key.clone(), reason };
         let mut reader = Reader::new(kv.value.clone());
         if reader.u8("version").map_err(|_| bad("it is empty"))? != VERSION {
             return Err(bad("it has another version"));
         }
         let sum = reader.u32("checksum").map_err(|_| bad("it is too short"))?;
-        if crc32c(&kv.value[HEADER..]) != sum {
+        if crc32c(&kv.value[HEADER_BYTES..]) != sum {
             return Err(bad("its checksum is another"));
         }
         let acl_generation = reader.varint("access list").map_err(|_| bad("it is too short"))?;
@@ -105,7 +105,7 @@ pub struct Child {
 impl Child {
     /// Parses a child from its pair. Returns `None` if the key is not a node's.
     pub fn of(kv: &KeyValue) -> Option<Child> {
-        let name = FilePath::of_key(&kv.key)?.name().to_owned();
+        let name = FilePath::from_key(&kv.key)?.name().to_owned();
         Some(Child { name, instance: kv.create_revision, session: kv.lease })
     }
 }

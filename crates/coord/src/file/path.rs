@@ -19,15 +19,15 @@ pub struct FilePath(String);
 
 /// An error in parsing a path, with the reason.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct BadPath(&'static str);
+pub struct InvalidPath(&'static str);
 
-impl fmt::Display for BadPath {
+impl fmt::Display for InvalidPath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "not a path (NAME/NAME/...): {}", self.0)
     }
 }
 
-impl std::error::Error for BadPath {}
+impl std::error::Error for InvalidPath {}
 
 impl fmt::Display for FilePath {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -36,29 +36,29 @@ impl fmt::Display for FilePath {
 }
 
 impl FromStr for FilePath {
-    type Err = BadPath;
+    type Err = InvalidPath;
 
-    fn from_str(text: &str) -> Result<FilePath, BadPath> {
+    fn from_str(text: &str) -> Result<FilePath, InvalidPath> {
         if text.is_empty() {
             return Ok(FilePath::default());
         }
         if text.len() > PATH_BYTES_MAX {
-            return Err(BadPath("it has more than 1024 bytes"));
+            return Err(InvalidPath("it has more than 1024 bytes"));
         }
         if text.split('/').count() > DEPTH_MAX {
-            return Err(BadPath("it has more than 64 names"));
+            return Err(InvalidPath("it has more than 64 names"));
         }
         if text.split('/').any(str::is_empty) {
-            return Err(BadPath("a name in it is empty (no / at the ends, none twice)"));
+            return Err(InvalidPath("a name in it is empty (no / at the ends, none twice)"));
         }
         if text.split('/').any(|name| name == "." || name == "..") {
-            return Err(BadPath("nothing stands for . and .. in it"));
+            return Err(InvalidPath("nothing stands for . and .. in it"));
         }
         if text.chars().any(char::is_control) {
-            return Err(BadPath("it has control characters"));
+            return Err(InvalidPath("it has control characters"));
         }
         if text.split('/').next() == Some("synod") {
-            return Err(BadPath("what begins with synod/ is Synod's own"));
+            return Err(InvalidPath("what begins with synod/ is Synod's own"));
         }
         Ok(FilePath(text.into()))
     }
@@ -100,13 +100,13 @@ impl FilePath {
 
     /// Returns the key range of the node's children.
     pub fn children(&self) -> KeyRange {
-        let below = if self.is_root() { "" } else { "/" };
-        let prefix = format!("{FILES}node/{:02}/{}{below}", self.depth() + 1, self.0);
+        let separator = if self.is_root() { "" } else { "/" };
+        let prefix = format!("{FILES}node/{:02}/{}{separator}", self.depth() + 1, self.0);
         prefix_range(prefix.as_bytes())
     }
 
     /// Parses the path from a node's key. Returns `None` for other keys.
-    pub fn of_key(key: &[u8]) -> Option<FilePath> {
+    pub fn from_key(key: &[u8]) -> Option<FilePath> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix("node/")?;
         let path: FilePath = rest.split_once('/')?.1.parse().ok()?;
         (path.key() == key).then_some(path)
@@ -115,54 +115,54 @@ impl FilePath {
 
 /// The cached aspect of a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Kind {
+pub enum CacheKeyKind {
     /// The node's contents or absence.
     Contents,
     /// The names of the node's children.
     Children,
 }
 
-impl Kind {
-    fn word(self) -> &'static str {
+impl CacheKeyKind {
+    fn as_str(self) -> &'static str {
         match self {
-            Kind::Contents => "contents",
-            Kind::Children => "children",
+            CacheKeyKind::Contents => "contents",
+            CacheKeyKind::Children => "children",
         }
     }
 }
 
 /// The unit of caching and invalidation.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub struct Object {
+pub struct CacheKey {
     /// The aspect of the node.
-    pub kind: Kind,
+    pub kind: CacheKeyKind,
     /// The node's path.
     pub path: FilePath,
 }
 
-impl Object {
+impl CacheKey {
     /// Returns the object for a node's contents or absence.
-    pub fn contents(path: FilePath) -> Object {
-        Object { kind: Kind::Contents, path }
+    pub fn contents(path: FilePath) -> CacheKey {
+        CacheKey { kind: CacheKeyKind::Contents, path }
     }
 
     /// Returns the object for a node's list of children.
-    pub fn children(path: FilePath) -> Object {
-        Object { kind: Kind::Children, path }
+    pub fn children(path: FilePath) -> CacheKey {
+        CacheKey { kind: CacheKeyKind::Children, path }
     }
 
     /// Returns the key range that stores the object.
     pub fn range(&self) -> KeyRange {
         match self.kind {
-            Kind::Contents => KeyRange { key: self.path.key(), end: Bytes::new() },
-            Kind::Children => self.path.children(),
+            CacheKeyKind::Contents => KeyRange { key: self.path.key(), end: Bytes::new() },
+            CacheKeyKind::Children => self.path.children(),
         }
     }
 
     /// Returns `of/KIND/PATH//`. Paths have no empty components, so no other object shares this
     /// prefix.
     fn prefix(&self, of: &str) -> String {
-        format!("{FILES}{of}/{}/{}//", self.kind.word(), self.path)
+        format!("{FILES}{of}/{}/{}//", self.kind.as_str(), self.path)
     }
 
     /// Returns the key range of the object's registrations.
@@ -186,12 +186,12 @@ impl Object {
     }
 
     /// Parses the object from the key of a registration or mark.
-    pub(super) fn of_key(key: &[u8], of: &str) -> Option<Object> {
+    pub(super) fn from_key(key: &[u8], of: &str) -> Option<CacheKey> {
         let rest = std::str::from_utf8(key).ok()?.strip_prefix(FILES)?.strip_prefix(of)?;
         let (kind, rest) = rest.strip_prefix('/')?.split_once('/')?;
         let path = rest.rsplit_once("//")?.0.parse().ok()?;
-        let kinds = [Kind::Contents, Kind::Children];
-        let kind = kinds.into_iter().find(|k| k.word() == kind)?;
-        Some(Object { kind, path })
+        let kinds = [CacheKeyKind::Contents, CacheKeyKind::Children];
+        let kind = kinds.into_iter().find(|k| k.as_str() == kind)?;
+        Some(CacheKey { kind, path })
     }
 }

@@ -11,13 +11,13 @@ fn path(text: &str) -> FilePath {
     text.parse().expect(text)
 }
 
-fn set(at: &str, contents: &str) -> Write {
-    let change = Change::Set(contents.to_owned().into());
-    Write { path: path(at), change, expect: Expect::Anything, session: 0, sequencer: None }
+fn set(at: &str, contents: &str) -> FileWrite {
+    let change = FileChange::Set(contents.to_owned().into());
+    FileWrite { path: path(at), change, expect: Expect::Anything, session: 0, sequencer: None }
 }
 
-fn delete(at: &str) -> Write {
-    Write { change: Change::Delete, ..set(at, "") }
+fn delete(at: &str) -> FileWrite {
+    FileWrite { change: FileChange::Delete, ..set(at, "") }
 }
 
 impl Cell {
@@ -27,12 +27,12 @@ impl Cell {
     }
 
     /// Drives a writer until it needs something from outside.
-    fn drive(&mut self, writer: &mut Writer) -> Need {
+    fn drive(&mut self, writer: &mut FileWriter) -> WriteStep {
         loop {
-            match writer.need() {
-                Need::Run(txn) => {
+            match writer.next_step() {
+                WriteStep::Run(txn) => {
                     let result = self.txn(txn);
-                    writer.ran(&result, self.revision()).expect("an answer to it");
+                    writer.on_txn_result(&result, self.revision()).expect("an answer to it");
                 }
                 other => return other,
             }
@@ -40,17 +40,17 @@ impl Cell {
     }
 
     /// A write that nobody's cache is in the way of; its generation.
-    fn write(&mut self, write: Write) -> Result<i64, Refused> {
+    fn write(&mut self, write: FileWrite) -> Result<i64, WriteRejection> {
         // A wrong guess is set right.
-        match self.drive(&mut Writer::new(write, self.revision() % 2 == 0)) {
-            Need::Done { revision, .. } => Ok(revision),
-            Need::Refused(why) => Err(why),
+        match self.drive(&mut FileWriter::new(write, self.revision() % 2 == 0)) {
+            WriteStep::Done { revision, .. } => Ok(revision),
+            WriteStep::Rejected(why) => Err(why),
             other => panic!("{other:?}"),
         }
     }
 
     fn node(&self, at: &str) -> Option<Node> {
-        let kvs = self.read(Object::contents(path(at)).range());
+        let kvs = self.read(CacheKey::contents(path(at)).range());
         kvs.first().map(|kv| Node::decode(kv).expect("whole"))
     }
 
@@ -60,10 +60,10 @@ impl Cell {
     }
 
     /// Reads and registers; the revision, if it was registered, and what was read.
-    fn register(&mut self, object: &Object, session: i64) -> (Option<i64>, Cached) {
+    fn register(&mut self, object: &CacheKey, session: i64) -> (Option<i64>, CachedValue) {
         let result = self.txn(register(object, session));
-        let (done, found) = registered_keys(result).expect("an answer to it");
-        let seen = looked(object, &found).expect("whole");
+        let (done, found) = parse_registration(result).expect("an answer to it");
+        let seen = parse_read(object, &found).expect("whole");
         (done.then(|| self.revision()), seen)
     }
 }
@@ -71,7 +71,7 @@ impl Cell {
 #[test]
 fn nodes_stand_below_nodes() {
     let mut cell = Cell::new();
-    assert_eq!(cell.write(set("a/b", "x")), Err(Refused::NoParent));
+    assert_eq!(cell.write(set("a/b", "x")), Err(WriteRejection::NoParent));
     let a = cell.write(set("a", "1")).expect("free");
     cell.write(set("a/b", "x")).expect("its parent is there");
     cell.write(set("a/c", "y")).expect("its parent is there");
@@ -80,10 +80,10 @@ fn nodes_stand_below_nodes() {
     assert_eq!(cell.names(""), ["a", "ab"]);
     assert_eq!(cell.names("a"), ["b", "c"]);
     assert_eq!((cell.names("a/b"), cell.names("a/c")), (vec!["d".into()], vec![]));
-    assert_eq!(cell.write(delete("a/b")), Err(Refused::HasChildren));
+    assert_eq!(cell.write(delete("a/b")), Err(WriteRejection::HasChildren));
     cell.write(delete("a/b/d")).expect("there");
     cell.write(delete("a/b")).expect("empty");
-    assert_eq!(cell.write(delete("a/b")), Err(Refused::Missing));
+    assert_eq!(cell.write(delete("a/b")), Err(WriteRejection::Missing));
     let node = cell.node("a").expect("there");
     assert_eq!((&node.contents[..], node.instance, node.generation), (&b"1"[..], a, a));
     assert_eq!((node.writes, node.acl_generation, node.session), (1, 0, 0));
@@ -93,16 +93,16 @@ fn nodes_stand_below_nodes() {
 fn generations_only_grow_and_can_be_expected() {
     let mut cell = Cell::new();
     let first = cell.write(set("a", "1")).expect("free");
-    let if_it_is = |generation| Write { expect: Expect::Generation(generation), ..set("a", "2") };
+    let if_it_is = |generation| FileWrite { expect: Expect::Generation(generation), ..set("a", "2") };
     let second = cell.write(if_it_is(first)).expect("as expected");
     assert!(second > first);
-    assert_eq!(cell.write(if_it_is(first)), Err(Refused::Generation(second)));
-    let new = Write { expect: Expect::Absent, ..set("a", "3") };
-    assert_eq!(cell.write(new.clone()), Err(Refused::Exists(second)));
-    let gone = Write { expect: Expect::Generation(first), ..delete("a") };
-    assert_eq!(cell.write(gone), Err(Refused::Generation(second)));
+    assert_eq!(cell.write(if_it_is(first)), Err(WriteRejection::Generation(second)));
+    let new = FileWrite { expect: Expect::Absent, ..set("a", "3") };
+    assert_eq!(cell.write(new.clone()), Err(WriteRejection::Exists(second)));
+    let gone = FileWrite { expect: Expect::Generation(first), ..delete("a") };
+    assert_eq!(cell.write(gone), Err(WriteRejection::Generation(second)));
     cell.write(delete("a")).expect("there");
-    assert_eq!(cell.write(if_it_is(second)), Err(Refused::Missing));
+    assert_eq!(cell.write(if_it_is(second)), Err(WriteRejection::Missing));
     let third = cell.write(new).expect("free");
     assert!(third > second && cell.node("a").expect("there").instance == third);
 }
@@ -111,17 +111,17 @@ fn generations_only_grow_and_can_be_expected() {
 fn an_ephemeral_ends_with_its_session_and_has_no_children() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    let of = |session, contents| Write { session, ..set("a", contents) };
+    let of = |session, contents| FileWrite { session, ..set("a", contents) };
     cell.write(of(1, "x")).expect("free");
-    assert_eq!(cell.write(set("a/b", "")), Err(Refused::EphemeralParent));
-    assert_eq!(cell.write(of(2, "y")), Err(Refused::OtherSession(1)));
+    assert_eq!(cell.write(set("a/b", "")), Err(WriteRejection::EphemeralParent));
+    assert_eq!(cell.write(of(2, "y")), Err(WriteRejection::OtherSession(1)));
     cell.write(of(1, "y")).expect("its own");
     cell.write(set("a", "z")).expect("whoever");
     assert_eq!(cell.node("a").expect("there").session, 1, "whose it is stays");
     cell.pass(11, &[1]);
     assert_eq!(cell.node("a"), None);
     cell.write(set("a", "stays")).expect("free");
-    assert_eq!(cell.write(of(2, "y")), Err(Refused::OtherSession(0)));
+    assert_eq!(cell.write(of(2, "y")), Err(WriteRejection::OtherSession(0)));
 }
 
 #[test]
@@ -131,54 +131,54 @@ fn a_write_with_a_stale_sequencer_is_refused() {
     let place = place(1, Mode::Exclusive);
     let (_, token) = cell.enter(&place);
     let held: Sequencer = sequencer(&place, token);
-    let fenced = |at| Write { sequencer: Some(held.clone()), ..set(at, "x") };
+    let fenced = |at| FileWrite { sequencer: Some(held.clone()), ..set(at, "x") };
     cell.write(fenced("a")).expect("it holds");
     cell.txn(leave(&place, token));
-    assert_eq!(cell.write(fenced("a")), Err(Refused::Stale));
-    assert_eq!(cell.write(fenced("b")), Err(Refused::Stale));
-    let gone = Write { sequencer: Some(held.clone()), ..delete("a") };
-    assert_eq!(cell.write(gone), Err(Refused::Stale));
+    assert_eq!(cell.write(fenced("a")), Err(WriteRejection::Stale));
+    assert_eq!(cell.write(fenced("b")), Err(WriteRejection::Stale));
+    let gone = FileWrite { sequencer: Some(held.clone()), ..delete("a") };
+    assert_eq!(cell.write(gone), Err(WriteRejection::Stale));
 }
 
 #[test]
 fn a_writer_waits_for_those_who_cache_what_it_changes() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 60));
-    let (names, contents) = (Object::children(path("")), Object::contents(path("a")));
+    let (names, contents) = (CacheKey::children(path("")), CacheKey::contents(path("a")));
     // The absence of a node and a listing without it.
     let (absent, seen) = cell.register(&contents, 1);
-    assert_eq!(seen, Cached::Node(None));
+    assert_eq!(seen, CachedValue::Node(None));
     let (empty, seen) = cell.register(&names, 2);
-    assert_eq!(seen, Cached::Children(Vec::new()));
-    let mut writer = Writer::new(set("a", "x"), true);
-    assert_eq!(cell.drive(&mut writer), Need::Lease);
-    writer.leased(3);
-    assert_eq!(cell.drive(&mut writer), Need::Quiet(vec![contents.clone(), names.clone()]));
-    let marks: Vec<_> = cell.read(mark_range()).iter().filter_map(|kv| marked(&kv.key)).collect();
+    assert_eq!(seen, CachedValue::Children(Vec::new()));
+    let mut writer = FileWriter::new(set("a", "x"), true);
+    assert_eq!(cell.drive(&mut writer), WriteStep::GrantLease);
+    writer.on_lease_granted(3);
+    assert_eq!(cell.drive(&mut writer), WriteStep::AwaitRelease(vec![contents.clone(), names.clone()]));
+    let marks: Vec<_> = cell.read(mark_range()).iter().filter_map(|kv| parse_mark(&kv.key)).collect();
     assert_eq!(marks, [names.clone(), contents.clone()]);
     // While it waits nobody new is registered, and nothing is written.
-    assert_eq!(cell.register(&contents, 2), (None, Cached::Node(None)));
-    writer.quiet();
-    assert!(matches!(cell.drive(&mut writer), Need::Quiet(_)), "both are there still");
-    let give = |object: &Object, revision: Option<i64>| Registration {
+    assert_eq!(cell.register(&contents, 2), (None, CachedValue::Node(None)));
+    writer.on_released();
+    assert!(matches!(cell.drive(&mut writer), WriteStep::AwaitRelease(_)), "both are there still");
+    let give = |object: &CacheKey, revision: Option<i64>| Registration {
         object: object.clone(),
         revision: revision.expect("registered"),
     };
     cell.txn(release(1, &[give(&contents, absent)]));
-    writer.quiet();
-    assert_eq!(cell.drive(&mut writer), Need::Quiet(vec![names.clone()]));
+    writer.on_released();
+    assert_eq!(cell.drive(&mut writer), WriteStep::AwaitRelease(vec![names.clone()]));
     cell.txn(release(2, &[give(&names, empty)]));
-    writer.quiet();
+    writer.on_released();
     let end = cell.drive(&mut writer);
-    assert!(matches!(end, Need::Done { names_changed: true, .. }), "{end:?}");
+    assert!(matches!(end, WriteStep::Done { names_changed: true, .. }), "{end:?}");
     assert!(cell.read(mark_range()).is_empty());
-    assert!(matches!(cell.register(&contents, 1), (Some(_), Cached::Node(Some(_)))));
+    assert!(matches!(cell.register(&contents, 1), (Some(_), CachedValue::Node(Some(_)))));
     // The same name again: only who caches the contents is in the way.
     let (_, _) = cell.register(&names, 2);
-    let mut writer = Writer::new(set("a", "y"), true);
-    assert_eq!(cell.drive(&mut writer), Need::Lease);
-    writer.leased(3);
-    assert_eq!(cell.drive(&mut writer), Need::Quiet(vec![contents]));
+    let mut writer = FileWriter::new(set("a", "y"), true);
+    assert_eq!(cell.drive(&mut writer), WriteStep::GrantLease);
+    writer.on_lease_granted(3);
+    assert_eq!(cell.drive(&mut writer), WriteStep::AwaitRelease(vec![contents]));
 }
 
 #[test]
@@ -186,33 +186,33 @@ fn a_session_that_ends_is_in_nobodys_way() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     cell.write(set("a", "x")).expect("free");
-    cell.register(&Object::contents(path("a")), 1);
-    let mut writer = Writer::new(set("a", "y"), true);
-    assert_eq!(cell.drive(&mut writer), Need::Lease);
-    writer.leased(2);
-    assert!(matches!(cell.drive(&mut writer), Need::Quiet(_)));
+    cell.register(&CacheKey::contents(path("a")), 1);
+    let mut writer = FileWriter::new(set("a", "y"), true);
+    assert_eq!(cell.drive(&mut writer), WriteStep::GrantLease);
+    writer.on_lease_granted(2);
+    assert!(matches!(cell.drive(&mut writer), WriteStep::AwaitRelease(_)));
     cell.pass(11, &[1]);
-    writer.quiet();
-    assert!(matches!(cell.drive(&mut writer), Need::Done { names_changed: false, .. }));
+    writer.on_released();
+    assert!(matches!(cell.drive(&mut writer), WriteStep::Done { names_changed: false, .. }));
 }
 
 #[test]
 fn what_ends_with_a_session_is_not_cached() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
-    cell.write(Write { session: 1, ..set("a", "x") }).expect("free");
-    assert_eq!(cell.register(&Object::contents(path("a")), 2).0, None);
-    assert_eq!(cell.register(&Object::children(path("")), 2).0, None);
+    cell.write(FileWrite { session: 1, ..set("a", "x") }).expect("free");
+    assert_eq!(cell.register(&CacheKey::contents(path("a")), 2).0, None);
+    assert_eq!(cell.register(&CacheKey::children(path("")), 2).0, None);
     cell.pass(11, &[1]);
     cell.lease(3, 10);
-    assert!(cell.register(&Object::children(path("")), 3).0.is_some());
+    assert!(cell.register(&CacheKey::children(path("")), 3).0.is_some());
 }
 
 #[test]
 fn a_release_takes_no_newer_registration() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
-    let object = Object::contents(path("a"));
+    let object = CacheKey::contents(path("a"));
     let first = cell.register(&object, 1).0.expect("registered");
     let second = cell.register(&object, 1).0.expect("registered");
     let give = |revision| release(1, &[Registration { object: object.clone(), revision }]);
@@ -222,10 +222,10 @@ fn a_release_takes_no_newer_registration() {
     assert!(cell.read(object.registrations()).is_empty());
 }
 
-fn node(generation: i64) -> Cached {
+fn node(generation: i64) -> CachedValue {
     let contents = Bytes::from_static(b"x");
     let (instance, writes, acl_generation, checksum, session) = (generation, 1, 0, 0, 0);
-    Cached::Node(Some(Node {
+    CachedValue::Node(Some(Node {
         contents,
         instance,
         generation,
@@ -238,33 +238,33 @@ fn node(generation: i64) -> Cached {
 
 #[test]
 fn a_cache_tells_only_what_it_may() {
-    let mut cache = Cache::default();
-    let object = Object::contents(path("a"));
+    let mut cache = FileCache::default();
+    let object = CacheKey::contents(path("a"));
     assert_eq!(cache.get(&object, true), None);
-    let fill = cache.fill(object.clone());
-    assert!(cache.filled(fill, object.clone(), Some((7, node(3))), true).is_empty());
+    let fill = cache.begin_fill(object.clone());
+    assert!(cache.finish_fill(fill, object.clone(), Some((7, node(3))), true).is_empty());
     assert_eq!(cache.get(&object, true), Some(&node(3)));
     // A writer wants it.
-    let gives = cache.invalidated(&object, 7);
+    let gives = cache.invalidate(&object, 7);
     assert_eq!(gives, Registration { object: object.clone(), revision: 7 });
     assert_eq!(cache.get(&object, true), None);
     // It comes while an answer is on its way.
-    let fill = cache.fill(object.clone());
-    cache.invalidated(&object, 8);
-    let gives = cache.filled(fill, object.clone(), Some((9, node(3))), true);
+    let fill = cache.begin_fill(object.clone());
+    cache.invalidate(&object, 8);
+    let gives = cache.finish_fill(fill, object.clone(), Some((9, node(3))), true);
     assert_eq!(gives, [Registration { object: object.clone(), revision: 9 }]);
     assert_eq!(cache.get(&object, true), None);
     // The session is in doubt, and turns out to live.
-    let fill = cache.fill(object.clone());
-    cache.filled(fill, object.clone(), Some((9, Cached::Node(None))), true);
-    let late = cache.fill(object.clone());
-    assert_eq!(cache.get(&object, true), Some(&Cached::Node(None)));
+    let fill = cache.begin_fill(object.clone());
+    cache.finish_fill(fill, object.clone(), Some((9, CachedValue::Node(None))), true);
+    let late = cache.begin_fill(object.clone());
+    assert_eq!(cache.get(&object, true), Some(&CachedValue::Node(None)));
     assert_eq!(cache.get(&object, false), None);
     assert_eq!(cache.get(&object, true), None);
-    assert_eq!(cache.filled(late, object.clone(), Some((10, node(3))), true).len(), 1);
+    assert_eq!(cache.finish_fill(late, object.clone(), Some((10, node(3))), true).len(), 1);
     // Nobody was registered.
-    let fill = cache.fill(object.clone());
-    assert!(cache.filled(fill, object.clone(), None, true).is_empty());
+    let fill = cache.begin_fill(object.clone());
+    assert!(cache.finish_fill(fill, object.clone(), None, true).is_empty());
     assert_eq!(cache.get(&object, true), None);
     let stats = cache.stats();
     assert_eq!((stats.hits, stats.negative_hits, stats.misses), (2, 1, 6));
@@ -274,11 +274,11 @@ fn a_cache_tells_only_what_it_may() {
 #[test]
 fn a_cache_is_bounded() {
     let limits = CacheLimits { entries_max: 2, bytes_max: 100 };
-    let mut cache = Cache::new(limits);
-    let objects = ["a", "b", "c"].map(|p| Object::contents(path(p)));
-    let put = |cache: &mut Cache, n: usize| {
-        let fill = cache.fill(objects[n].clone());
-        cache.filled(fill, objects[n].clone(), Some((n as i64, node(1))), true)
+    let mut cache = FileCache::new(limits);
+    let objects = ["a", "b", "c"].map(|p| CacheKey::contents(path(p)));
+    let put = |cache: &mut FileCache, n: usize| {
+        let fill = cache.begin_fill(objects[n].clone());
+        cache.finish_fill(fill, objects[n].clone(), Some((n as i64, node(1))), true)
     };
     assert!(put(&mut cache, 0).is_empty() && put(&mut cache, 1).is_empty());
     cache.get(&objects[0], true);
@@ -339,8 +339,8 @@ proptest! {
     fn any_bytes_are_read_or_refused(value in proptest::collection::vec(any::<u8>(), 0..30)) {
         let kv = KeyValue { value: value.clone().into(), ..KeyValue::default() };
         let _ = Node::decode(&kv);
-        let _ = FilePath::of_key(&value);
-        let _ = marked(&value);
+        let _ = FilePath::from_key(&value);
+        let _ = parse_mark(&value);
     }
 
     /// No two objects share a key, and no object's keys lie in another's ranges.
@@ -351,9 +351,9 @@ proptest! {
             true => range.key == key,
             false => key >= &range.key[..] && key < &range.end[..],
         };
-        for one in [Object::contents(a.clone()), Object::children(a.clone())] {
-            prop_assert_eq!(marked(&one.mark(x)), Some(one.clone()));
-            for other in [Object::contents(b.clone()), Object::children(b.clone())] {
+        for one in [CacheKey::contents(a.clone()), CacheKey::children(a.clone())] {
+            prop_assert_eq!(parse_mark(&one.mark(x)), Some(one.clone()));
+            for other in [CacheKey::contents(b.clone()), CacheKey::children(b.clone())] {
                 let same = one == other;
                 prop_assert_eq!(inside(&one.registrations(), &other.registration(y)), same);
                 prop_assert_eq!(inside(&one.marks(), &other.mark(y)), same);
@@ -362,7 +362,7 @@ proptest! {
             }
         }
         if !b.is_root() {
-            prop_assert_eq!(FilePath::of_key(&b.key()), Some(b.clone()));
+            prop_assert_eq!(FilePath::from_key(&b.key()), Some(b.clone()));
             prop_assert_eq!(inside(&a.children(), &b.key()), b.parent() == Some(a.clone()));
         }
     }
@@ -371,28 +371,28 @@ proptest! {
     /// nothing that it has given up.
     #[test]
     fn a_cache_never_tells_what_it_gave_up(steps in proptest::collection::vec(0..7u8, 1..60)) {
-        let object = Object::contents(path("a"));
-        let mut cache = Cache::default();
+        let object = CacheKey::contents(path("a"));
+        let mut cache = FileCache::default();
         // Fills on their way, and whether something was given up since.
-        let mut filling: Vec<(Fill, bool)> = Vec::new();
+        let mut filling: Vec<(FillId, bool)> = Vec::new();
         let (mut revision, mut may_tell) = (0, false);
         for step in steps {
             revision += 1;
-            let give_up = |filling: &mut Vec<(Fill, bool)>| {
+            let give_up = |filling: &mut Vec<(FillId, bool)>| {
                 filling.iter_mut().for_each(|f| f.1 = true);
                 false
             };
             match step {
-                0 | 1 => filling.push((cache.fill(object.clone()), false)),
+                0 | 1 => filling.push((cache.begin_fill(object.clone()), false)),
                 2 | 3 if !filling.is_empty() => {
                     let (fill, overtaken) = filling.remove(0);
                     let answer = Some((revision, node(revision)));
-                    let gone = cache.filled(fill, object.clone(), answer, true);
+                    let gone = cache.finish_fill(fill, object.clone(), answer, true);
                     prop_assert_eq!(gone.is_empty(), !overtaken);
                     may_tell |= !overtaken;
                 }
                 4 => {
-                    cache.invalidated(&object, revision);
+                    cache.invalidate(&object, revision);
                     may_tell = give_up(&mut filling);
                 }
                 5 => {

@@ -3,20 +3,20 @@
 //! **Invariant**: a single transaction checks every precondition and makes the change. The driver
 //! may stop at any time, and the file is unchanged unless that transaction was in flight.
 
-use super::steps::{Settled, mark};
-use super::{Expect, Object, Refused, Write};
+use super::txns::{AttemptOutcome, mark};
+use super::{Expect, CacheKey, WriteRejection, FileWrite};
 use bytes::Bytes;
 use synod_mvcc::{TxnRequest, TxnResult};
 
 /// The driver's next action.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Need {
-    /// Run this transaction, then call [`Writer::ran`].
+pub enum WriteStep {
+    /// Run this transaction, then call [`FileWriter::on_txn_result`].
     Run(TxnRequest),
-    /// Grant a lease for the marks that outlasts the wait, then call [`Writer::leased`].
-    Lease,
-    /// Wait until these objects have no registrations, then call [`Writer::quiet`].
-    Quiet(Vec<Object>),
+    /// Grant a lease for the marks that outlasts the wait, then call [`FileWriter::on_lease_granted`].
+    GrantLease,
+    /// Wait until these objects have no registrations, then call [`FileWriter::on_released`].
+    AwaitRelease(Vec<CacheKey>),
     /// The write succeeded.
     Done {
         /// The revision of the change, which is the new content generation.
@@ -25,36 +25,36 @@ pub enum Need {
         names_changed: bool,
     },
     /// The write was rejected.
-    Refused(Refused),
+    Rejected(WriteRejection),
 }
 
 enum State {
     Attempt,
-    Lease(Vec<Object>),
-    Mark(Vec<Object>),
-    Wait(Vec<Object>),
-    Over(Need),
+    Lease(Vec<CacheKey>),
+    Mark(Vec<CacheKey>),
+    Wait(Vec<CacheKey>),
+    Finished(WriteStep),
 }
 
 /// A file write in progress.
-pub struct Writer {
-    write: Write,
+pub struct FileWriter {
+    write: FileWrite,
     /// Whether the node is believed to exist.
-    there: bool,
+    exists: bool,
     /// The lease of the writer's marks, or 0.
     lease: i64,
-    marked: Vec<Object>,
+    marked: Vec<CacheKey>,
     state: State,
 }
 
-impl Writer {
+impl FileWriter {
     /// Starts a write. `there` is a hint of whether the node exists.
-    pub fn new(write: Write, there: bool) -> Writer {
-        let there = match write.expect {
+    pub fn new(write: FileWrite, exists: bool) -> FileWriter {
+        let exists = match write.expect {
             Expect::Absent => false,
-            _ => there || write.needs_node(),
+            _ => exists || write.needs_node(),
         };
-        Writer { write, there, lease: 0, marked: Vec::new(), state: State::Attempt }
+        FileWriter { write, exists, lease: 0, marked: Vec::new(), state: State::Attempt }
     }
 
     /// Returns the lease of the marks, if any. Revoke it when the write ends.
@@ -63,45 +63,45 @@ impl Writer {
     }
 
     /// Returns the next action.
-    pub fn need(&self) -> Need {
+    pub fn next_step(&self) -> WriteStep {
         match &self.state {
             State::Attempt => {
                 let marks: Vec<Bytes> = self.marked.iter().map(|o| o.mark(self.lease)).collect();
-                Need::Run(self.write.attempt(self.there, marks))
+                WriteStep::Run(self.write.attempt(self.exists, marks))
             }
-            State::Lease(_) => Need::Lease,
-            State::Mark(objects) => Need::Run(mark(objects, self.lease)),
-            State::Wait(objects) => Need::Quiet(objects.clone()),
-            State::Over(end) => end.clone(),
+            State::Lease(_) => WriteStep::GrantLease,
+            State::Mark(objects) => WriteStep::Run(mark(objects, self.lease)),
+            State::Wait(objects) => WriteStep::AwaitRelease(objects.clone()),
+            State::Finished(end) => end.clone(),
         }
     }
 
     /// Handles a transaction's result and the revision after it. Returns `None` if the result has
     /// an unexpected shape.
-    pub fn ran(&mut self, result: &TxnResult, revision: i64) -> Option<()> {
+    pub fn on_txn_result(&mut self, result: &TxnResult, revision: i64) -> Option<()> {
         match std::mem::replace(&mut self.state, State::Attempt) {
             State::Mark(objects) => {
                 self.marked.extend(objects.iter().cloned());
                 self.state = State::Wait(objects);
             }
-            _ => self.tried(self.write.settle(self.there, result)?, revision),
+            _ => self.on_attempt(self.write.interpret(self.exists, result)?, revision),
         }
         Some(())
     }
 
-    fn tried(&mut self, settled: Settled, revision: i64) {
-        self.state = match settled {
-            Settled::Done => {
-                let deletes = self.write.change == super::Change::Delete;
-                State::Over(Need::Done { revision, names_changed: deletes || !self.there })
+    fn on_attempt(&mut self, outcome: AttemptOutcome, revision: i64) {
+        self.state = match outcome {
+            AttemptOutcome::Done => {
+                let deletes = self.write.change == super::FileChange::Delete;
+                State::Finished(WriteStep::Done { revision, names_changed: deletes || !self.exists })
             }
-            Settled::Refused(why) => State::Over(Need::Refused(why)),
-            Settled::Guess(there) => {
-                self.there = there;
+            AttemptOutcome::WriteRejection(reason) => State::Finished(WriteStep::Rejected(reason)),
+            AttemptOutcome::Retry(exists) => {
+                self.exists = exists;
                 State::Attempt
             }
-            Settled::Cached(objects) => {
-                let new: Vec<Object> =
+            AttemptOutcome::Cached(objects) => {
+                let new: Vec<CacheKey> =
                     objects.iter().filter(|o| !self.marked.contains(o)).cloned().collect();
                 match (new.is_empty(), self.lease) {
                     (true, _) => State::Wait(objects),
@@ -113,7 +113,7 @@ impl Writer {
     }
 
     /// Handles a granted lease.
-    pub fn leased(&mut self, lease: i64) {
+    pub fn on_lease_granted(&mut self, lease: i64) {
         self.lease = lease;
         if let State::Lease(objects) = std::mem::replace(&mut self.state, State::Attempt) {
             self.state = State::Mark(objects);
@@ -121,7 +121,7 @@ impl Writer {
     }
 
     /// Handles the apparent release of all registrations.
-    pub fn quiet(&mut self) {
+    pub fn on_released(&mut self) {
         if let State::Wait(_) = self.state {
             self.state = State::Attempt;
         }

@@ -6,19 +6,19 @@ use prost::Message;
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
-use synod_http::{Deaf, Demand};
+use synod_http::{StallGuard, LoadTracker};
 use synod_metrics::Gauge;
-use synod_mvcc::{Event, Follower, Revision, Sink, WatchKey};
+use synod_mvcc::{Event, SyncedWatcher, Revision, WatchSink, WatchKey};
 use tokio::sync::Notify;
 
 /// The dispatcher of a cell's revisions to the watches of all streams.
-pub(crate) type Hub = synod_services::Hub<Arc<Queue>, Encoder>;
+pub(crate) type Hub = synod_services::WatchHub<Arc<WatchQueue>, EventEncoder>;
 
 /// The hub's record of a watch.
-pub(crate) type Watcher = Follower<Arc<Queue>>;
+pub(crate) type Watcher = SyncedWatcher<Arc<WatchQueue>>;
 
 /// A message from the hub to a stream's task.
-pub(crate) enum Item {
+pub(crate) enum QueueItem {
     /// Events of one revision for one watch.
     Events { watch: WatchKey, revision: i64, events: Vec<Bytes> },
     /// The watch fell behind and left the hub. It has all events before revision `next`.
@@ -28,54 +28,54 @@ pub(crate) enum Item {
 }
 
 /// The queue between the hub and one stream.
-pub(crate) struct Queue {
-    items: Mutex<Items>,
+pub(crate) struct WatchQueue {
+    items: Mutex<QueueState>,
     pub notify: Notify,
     bytes_max: usize,
     /// Events queued across all streams.
     pending: Arc<Gauge>,
-    demand: Arc<Demand>,
+    demand: Arc<LoadTracker>,
     /// Address of the stream's client.
     client: Option<IpAddr>,
 }
 
 #[derive(Default)]
-struct Items {
-    queue: VecDeque<Item>,
+struct QueueState {
+    queue: VecDeque<QueueItem>,
     bytes: usize,
     events: i64,
     /// Marks the client as a slow reader while the queue is full.
-    deaf: Option<Deaf>,
+    slow_reader: Option<StallGuard>,
 }
 
-impl Queue {
+impl WatchQueue {
     /// Creates a queue for up to `bytes_max` bytes of events, which also count toward `pending`.
     pub fn new(
         bytes_max: usize,
         pending: Arc<Gauge>,
-        demand: Arc<Demand>,
+        demand: Arc<LoadTracker>,
         client: Option<IpAddr>,
-    ) -> Queue {
+    ) -> WatchQueue {
         let (items, notify) = (Mutex::default(), Notify::new());
-        Queue { items, notify, bytes_max, pending, demand, client }
+        WatchQueue { items, notify, bytes_max, pending, demand, client }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Items> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.items.lock().unwrap_or_else(|e| e.into_inner())
     }
 
     /// Enqueues an item, or returns `false` if the queue is full. Items without events always fit.
-    pub fn push(&self, item: Item) -> bool {
+    pub fn push(&self, item: QueueItem) -> bool {
         let (bytes, count) = match &item {
-            Item::Events { events, .. } => {
+            QueueItem::Events { events, .. } => {
                 (events.iter().map(|e| e.len() + 64).sum(), events.len() as i64)
             }
             _ => (0, 0),
         };
         let mut items = self.lock();
         if bytes > 0 && items.bytes > 0 && items.bytes + bytes > self.bytes_max {
-            if items.deaf.is_none() {
-                items.deaf = self.client.map(|client| self.demand.is_deaf(client));
+            if items.slow_reader.is_none() {
+                items.slow_reader = self.client.map(|client| self.demand.mark_stalled(client));
             }
             return false;
         }
@@ -89,14 +89,14 @@ impl Queue {
     }
 
     /// Takes all queued items.
-    pub fn take(&self) -> VecDeque<Item> {
+    pub fn take(&self) -> VecDeque<QueueItem> {
         let taken = std::mem::take(&mut *self.lock());
         self.pending.add(-taken.events);
         taken.queue
     }
 }
 
-impl Drop for Queue {
+impl Drop for WatchQueue {
     fn drop(&mut self) {
         // Remove undelivered events from the pending gauge.
         self.take();
@@ -105,14 +105,14 @@ impl Drop for Queue {
 
 /// Encodes each event once for all watches that receive it.
 #[derive(Default)]
-pub(crate) struct Encoder {
+pub(crate) struct EventEncoder {
     revision: i64,
     /// Cached encodings of this revision's events, without and with `prev_kv`.
     events: Vec<[Option<Bytes>; 2]>,
 }
 
-impl Sink<Arc<Queue>> for Encoder {
-    fn events(
+impl WatchSink<Arc<WatchQueue>> for EventEncoder {
+    fn on_events(
         &mut self,
         watch: WatchKey,
         to: &Watcher,
@@ -130,11 +130,11 @@ impl Sink<Arc<Queue>> for Encoder {
             once.get_or_insert_with(|| encode(&revision.events[i], prev)).clone()
         });
         let events = encoded.collect();
-        to.queue.push(Item::Events { watch, revision: revision.revision, events })
+        to.queue.push(QueueItem::Events { watch, revision: revision.revision, events })
     }
 
-    fn behind(&mut self, watch: WatchKey, to: &Watcher, next: i64) {
-        to.queue.push(Item::Behind { watch, next });
+    fn on_lagged(&mut self, watch: WatchKey, to: &Watcher, next: i64) {
+        to.queue.push(QueueItem::Behind { watch, next });
     }
 }
 

@@ -3,15 +3,15 @@
 //! A client whose stream ends loses its watches, and Kubernetes then rebuilds its caches. So streams
 //! outlast an election, while single calls fail at once and can be retried elsewhere.
 
-use crate::etcd::Etcd;
-use crate::gateway::POOL;
+use crate::handler::EtcdApi;
+use crate::gateway::DESCRIPTOR_POOL;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use synod_host::Handle;
+use synod_host::MemberHandle;
 
 /// Election timeouts without a leader that a stream outlasts, as in etcd.
-const ELECTIONS: u64 = 3;
+const GRACE_ELECTIONS: u64 = 3;
 /// Minimum grace period. It matches etcd's default election timeout, which clients are tuned for;
 /// Synod's is much shorter.
 const GRACE_MIN_MS: u64 = 3_000;
@@ -26,12 +26,12 @@ pub(crate) struct LeaderMonitor {
 
 impl LeaderMonitor {
     pub fn new(election_ms: u64) -> LeaderMonitor {
-        let grace_ms = election_ms.saturating_mul(ELECTIONS).max(GRACE_MIN_MS);
+        let grace_ms = election_ms.saturating_mul(GRACE_ELECTIONS).max(GRACE_MIN_MS);
         LeaderMonitor { misses: AtomicU64::new(0), misses_max: grace_ms.div_ceil(SAMPLE_MS) }
     }
 
     /// Samples until the task is aborted.
-    pub async fn run(self: Arc<Self>, handle: Handle) {
+    pub async fn run(self: Arc<Self>, handle: MemberHandle) {
         loop {
             tokio::time::sleep(Duration::from_millis(SAMPLE_MS)).await;
             self.sample(handle.leader().is_some());
@@ -51,7 +51,7 @@ impl LeaderMonitor {
     }
 }
 
-impl Etcd {
+impl EtcdApi {
     /// Returns whether this member has had no leader for longer than the grace period.
     pub(crate) fn has_lost_leader(&self) -> bool {
         self.handle().leader().is_none() && self.leader_monitor().is_lost()
@@ -65,7 +65,7 @@ impl Etcd {
 
 fn is_stream(path: &str) -> bool {
     let Some((service, name)) = path.trim_start_matches('/').split_once('/') else { return false };
-    let Some(service) = POOL.get_service_by_name(service) else { return false };
+    let Some(service) = DESCRIPTOR_POOL.get_service_by_name(service) else { return false };
     service.methods().any(|method| method.name() == name && method.is_server_streaming())
 }
 

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::Duration;
-use synod_cell::{Failure, Work};
+use synod_cell::{RequestFailure, WriteRequest};
 use synod_etcd_proto::DESCRIPTORS;
 use synod_host::RequestError;
-use synod_mvcc::{Command, Error, Op, Part, PartStep, PutRequest, TxnId, TxnRequest, UsersError};
+use synod_mvcc::{Command, Error, Op, TxnPart, TwoPhaseStep, PutRequest, TxnId, TxnRequest, AuthError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
@@ -38,7 +38,7 @@ fn b(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// A method, what it needs, and a request. `SESSION` and `SEQUENCER` are the caller's own;
+/// A method, what it needs, and a request. `SESSION_ENV` and `SEQUENCER` are the caller's own;
 /// `LEASE` has the key `app`.
 type Call = (&'static str, &'static str, Needs, Value);
 
@@ -611,26 +611,26 @@ async fn no_cell_does_what_was_allowed_before_a_change() {
     let (_plan, node) = with_users(&["root", "ann"]).await;
     let root = Caller::new(&node, "root").await;
     root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
-    let cell = node.handle.of_cell(2).expect("a member");
+    let cell = node.handle.for_cell(2).expect("a member");
     let put = |key: &str| PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
     let txn = TxnRequest { success: vec![Op::Put(put("other/y"))], ..TxnRequest::default() };
-    let part = Part { id: TxnId(1), home: 1, until: u64::MAX, txn };
-    let asked = [Command::Put(put("other/x")), Command::Part(PartStep::Prepare(part))];
+    let part = TxnPart { id: TxnId(1), coordinator: 1, deadline_ms: u64::MAX, txn };
+    let asked = [Command::Put(put("other/x")), Command::TwoPhase(TwoPhaseStep::Prepare(part))];
     // As a member sends what it has allowed at a revision, late.
     let send = async |revision: u64, command: &Command| {
         let command = Box::new(command.clone());
         let command = Command::Checked { revision, command }.encode();
-        cell.propose(Work::Command(command)).await
+        cell.propose(WriteRequest::Command(command)).await
     };
     let allowed_at = node.handle.published().users().revision;
     send(allowed_at, &asked[0]).await.expect("the right is there");
     let (given, back) = grant("ann", "other/*", "WRITE");
     root.must(AUTH, "RoleGrantPermission", given.clone()).await;
     root.must(AUTH, "RoleRevokePermission", back).await;
-    let stale = Err(RequestError::Failed(Failure::State(Error::Users(UsersError::Stale))));
+    let stale = Err(RequestError::Failed(RequestFailure::State(Error::Users(AuthError::Stale))));
     for command in &asked {
         assert_eq!(send(allowed_at, command).await, stale);
-        assert_eq!(cell.propose(Work::Command(command.encode())).await, stale, "no revision");
+        assert_eq!(cell.propose(WriteRequest::Command(command.encode())).await, stale, "no revision");
     }
     // Who may write now does, and so does everybody when access is not checked any more.
     let ann = Caller::new(&node, "ann").await;

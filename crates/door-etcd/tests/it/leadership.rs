@@ -12,8 +12,8 @@ use synod_testkit::scaled;
 use tonic::Code;
 
 async fn leader(nodes: &[Node]) -> usize {
-    until("one leader", || async { nodes.iter().any(|n| n.handle.leads()) }).await;
-    nodes.iter().position(|n| n.handle.leads()).expect("a leader")
+    until("one leader", || async { nodes.iter().any(|n| n.handle.is_leader()) }).await;
+    nodes.iter().position(|n| n.handle.is_leader()).expect("a leader")
 }
 
 async fn move_to(node: &Node, to: u64) -> Result<(), tonic::Status> {
@@ -39,7 +39,7 @@ async fn leadership_moves_to_whom_it_is_asked() {
         (Code::FailedPrecondition, "etcdserver: not leader")
     );
     move_to(from, target).await.expect("it moves");
-    until("the other to lead", || async { to.handle.leads() && !from.handle.leads() }).await;
+    until("the other to lead", || async { to.handle.is_leader() && !from.handle.is_leader() }).await;
 
     let third = &nodes[(at + 2) % 3];
     until("the third to know", || async {

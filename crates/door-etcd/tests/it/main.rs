@@ -2,8 +2,8 @@
 
 mod access;
 mod common;
-mod coord;
-mod counting;
+mod synod_v1;
+mod call_metrics;
 mod elections;
 mod files;
 mod http;

@@ -26,8 +26,8 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> Result<pb::WatchResp
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_outlasts_an_election_but_not_a_lost_quorum() {
     let (_plans, mut nodes) = three().await;
-    until("a leader", || async { nodes.iter().any(|node| node.handle.leads()) }).await;
-    let leader = nodes.iter().position(|node| node.handle.leads()).unwrap_or_default();
+    until("a leader", || async { nodes.iter().any(|node| node.handle.is_leader()) }).await;
+    let leader = nodes.iter().position(|node| node.handle.is_leader()).unwrap_or_default();
     let leader = nodes.remove(leader);
     let (other, node) = (nodes.remove(0), nodes.remove(0));
     let mut old = watch(&node).await.expect("a watch");

@@ -17,7 +17,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use synod_door_prom::{Monitor, Settings, Surroundings, packed_write};
+use synod_door_prom::{Monitor, Settings, ClusterContext, encode_write_request};
 use synod_promql::Labels;
 
 type Outcome<T> = Result<T, String>;
@@ -80,7 +80,7 @@ fn main() -> Outcome<()> {
 /// A monitor that watches nothing, behind a socket.
 async fn synod(dir: &Path) -> Outcome<(Monitor, SocketAddr)> {
     let settings = Settings::in_dir(&dir.join("series"));
-    let monitor = Monitor::start(settings, Surroundings::none()).map_err(|e| e.to_string())?;
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).map_err(|e| e.to_string())?;
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.map_err(|e| e.to_string())?;
     let at = listener.local_addr().map_err(|e| e.to_string())?;
     let answering = monitor.clone();
@@ -92,7 +92,7 @@ async fn synod(dir: &Path) -> Outcome<(Monitor, SocketAddr)> {
                 async move {
                     let (parts, body): (_, hyper::body::Incoming) = request.into_parts();
                     let body = body.collect().await.map(|b| b.to_bytes()).unwrap_or_default();
-                    let answer = monitor.answer(http::Request::from_parts(parts, body)).await;
+                    let answer = monitor.handle(http::Request::from_parts(parts, body)).await;
                     Ok::<_, Infallible>(answer.map(Full::new))
                 }
             });
@@ -144,7 +144,7 @@ fn fill(at: SocketAddr, series: &[Labels], end: i64) -> Outcome<()> {
             (first..first + SENT).map(one).collect::<Vec<_>>()
         };
         let all = series.iter().enumerate().map(|(n, labels)| (labels.clone(), samples(n)));
-        let (status, told) = ask(at, "POST", "/api/v1/write", &packed_write(all))?;
+        let (status, told) = ask(at, "POST", "/api/v1/write", &encode_write_request(all))?;
         if status != 204 {
             return Err(format!("writing to {at}: {status}: {told}"));
         }

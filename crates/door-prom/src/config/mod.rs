@@ -1,27 +1,27 @@
 //! Loading and validation of `prometheus.yml`.
 
-mod check;
-mod examine;
+mod validate;
+mod lint;
 mod otlp;
-mod places;
+mod position;
 mod protocols;
-mod remote;
-mod requests;
+mod remote_write;
+mod http_client;
 
 use crate::relabel::Rule;
 use std::fmt::Write;
 use std::path::Path;
 use std::time::Duration;
 use synod_prom_yaml::Http;
-use synod_promql::{duration_text, quoted};
+use synod_promql::{format_duration, quoted};
 
-pub use check::size;
-pub(crate) use check::{groups, masked};
-pub use examine::Findings;
-pub use otlp::{Naming, Otlp, Promoted};
+pub use validate::parse_size;
+pub(crate) use validate::{parse_target_groups, redact_url};
+pub use lint::LintReport;
+pub use otlp::{OtlpNaming, OtlpConfig, PromotedAttributes};
 
 /// Default size limit of a scrape response, in bytes.
-const PAGE_BYTES_MAX: u64 = 64 << 20;
+const SCRAPE_BYTES_MAX: u64 = 64 << 20;
 
 /// A validated configuration.
 #[derive(Clone, Default)]
@@ -31,19 +31,19 @@ pub struct Config {
     /// Glob patterns of rule files, resolved against the configuration's directory.
     pub rule_files: Vec<String>,
     /// Rule evaluation interval.
-    pub evaluation_every: Duration,
+    pub evaluation_interval: Duration,
     /// Offset into the past at which rules are evaluated.
     pub rule_query_offset: Duration,
     /// Labels added to alerts and to series sent to remote systems, unless already present.
     pub external_labels: Vec<(String, String)>,
     /// Alertmanagers that receive alerts.
-    pub alertmanagers: Vec<Alertmanagers>,
+    pub alertmanagers: Vec<AlertmanagerConfig>,
     /// Relabelling rules applied to alerts before they are sent.
     pub alert_relabel: Vec<Rule>,
     /// Remote-write receivers.
     pub remote_write: Vec<RemoteWrite>,
     /// Naming of series ingested through OTLP.
-    pub otlp: Otlp,
+    pub otlp: OtlpConfig,
     /// Out-of-order time window, if configured.
     pub out_of_order: Option<Duration>,
     /// Retention time, if configured.
@@ -60,7 +60,7 @@ pub struct Job {
     /// Value of the `job` label on its targets.
     pub name: String,
     /// Scrape interval.
-    pub every: Duration,
+    pub interval: Duration,
     /// Scrape timeout.
     pub timeout: Duration,
     /// `http` or `https`.
@@ -75,7 +75,7 @@ pub struct Job {
     pub honor_timestamps: bool,
     /// Whether series with explicit timestamps also get staleness markers
     /// (`track_timestamps_staleness`).
-    pub end_timed: bool,
+    pub track_staleness: bool,
     /// Format assumed for a missing or unknown content type: `true` for OpenMetrics, `false` for
     /// text.
     pub fallback: Option<bool>,
@@ -86,7 +86,7 @@ pub struct Job {
     /// Whether to request compressed responses.
     pub compressed: bool,
     /// Whether to keep the classic buckets of native histograms too.
-    pub classic: bool,
+    pub keep_classic: bool,
     /// Relabelling rules for targets.
     pub relabel: Vec<Rule>,
     /// Relabelling rules for samples.
@@ -117,27 +117,27 @@ pub struct ScrapeLimits {
     /// Buckets per native histogram. The resolution is reduced to fit.
     pub buckets: usize,
     /// Highest native histogram schema. Higher resolutions are reduced.
-    pub finest: Option<i32>,
+    pub max_schema: Option<i32>,
 }
 
 /// A service discovery source.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Discovery {
     /// Targets listed in the configuration.
-    Static(Vec<Group>),
+    Static(Vec<TargetGroup>),
     /// YAML or JSON files, polled for changes.
     File {
         /// Glob patterns, with `*` and `?` in the last path component.
         patterns: Vec<String>,
         /// Poll interval.
-        every: Duration,
+        interval: Duration,
     },
     /// An HTTP endpoint that returns a JSON list of target groups.
     Http {
         /// Endpoint URL.
         url: String,
         /// Refresh interval.
-        every: Duration,
+        interval: Duration,
         /// HTTP client settings.
         #[allow(private_interfaces)]
         http: Box<Http>,
@@ -147,24 +147,24 @@ pub enum Discovery {
         /// Names to resolve.
         names: Vec<String>,
         /// Record type.
-        kind: Record,
+        kind: DnsRecordType,
         /// Target port. 0 for SRV records, which carry their own.
         port: u16,
         /// Refresh interval.
-        every: Duration,
+        interval: Duration,
     },
     /// The cluster's service registry.
     Registry {
         /// Service names.
         services: Vec<String>,
         /// Refresh interval.
-        every: Duration,
+        interval: Duration,
     },
 }
 
 /// DNS record types used for discovery.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Record {
+pub enum DnsRecordType {
     /// IPv4 addresses.
     A,
     /// IPv6 addresses.
@@ -179,8 +179,8 @@ pub enum Record {
 
 /// A group of targets that share labels.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Group {
-    /// Addresses as `HOST:PORT`.
+pub struct TargetGroup {
+    /// Addresses as `HOST::PORT`.
     pub targets: Vec<String>,
     /// Labels applied to every target.
     pub labels: Vec<(String, String)>,
@@ -188,7 +188,7 @@ pub struct Group {
 
 /// A set of Alertmanagers that share client settings.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Alertmanagers {
+pub struct AlertmanagerConfig {
     /// Service discovery sources.
     pub discovery: Vec<Discovery>,
     /// `http` or `https`.
@@ -223,7 +223,7 @@ pub struct RemoteWrite {
     /// Whether to send exemplars.
     pub exemplars: bool,
     /// Queue settings.
-    pub queue: Queue,
+    pub queue: QueueConfig,
     /// HTTP client settings.
     pub(crate) http: Http,
 }
@@ -237,7 +237,7 @@ impl std::fmt::Debug for RemoteWrite {
 
 /// Batching and retry settings of a remote-write queue.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Queue {
+pub struct QueueConfig {
     /// Maximum samples per request.
     pub samples_max: usize,
     /// Minimum and maximum number of concurrent requests. The minimum applies only if there are
@@ -260,7 +260,7 @@ impl Job {
     }
 
     /// Sets the bearer token file and the client certificate, key and CA files.
-    pub fn secured(mut self, token: &Path, [cert, key, authority]: [&Path; 3]) -> Job {
+    pub fn with_credentials(mut self, token: &Path, [cert, key, authority]: [&Path; 3]) -> Job {
         let text = |path: &Path| path.display().to_string();
         self.http.bearer_token_file = text(token);
         let tls = &mut self.http.tls_config;
@@ -269,31 +269,31 @@ impl Job {
     }
 
     /// Disables verification of the server's certificate.
-    pub fn unproven(mut self) -> Job {
+    pub fn skip_tls_verify(mut self) -> Job {
         self.http.tls_config.insecure_skip_verify = true;
         self
     }
 
     /// Creates a job with Prometheus's defaults and no targets.
-    pub fn new(name: &str, every: Duration) -> Job {
+    pub fn new(name: &str, interval: Duration) -> Job {
         Job {
             name: name.to_owned(),
-            every,
-            timeout: every.min(Duration::from_secs(10)),
+            interval,
+            timeout: interval.min(Duration::from_secs(10)),
             scheme: "http".into(),
             path: "/metrics".into(),
             params: Vec::new(),
             honor_labels: false,
             honor_timestamps: true,
             compressed: false,
-            end_timed: false,
+            track_staleness: false,
             fallback: None,
-            accept: protocols::usual(),
+            accept: protocols::default_accept(),
             protobuf: false,
-            classic: false,
+            keep_classic: false,
             relabel: Vec::new(),
             metric_relabel: Vec::new(),
-            limits: ScrapeLimits { body: PAGE_BYTES_MAX, ..ScrapeLimits::default() },
+            limits: ScrapeLimits { body: SCRAPE_BYTES_MAX, ..ScrapeLimits::default() },
             discovery: Vec::new(),
             http: Http { follow_redirects: true, ..Http::default() },
         }
@@ -301,7 +301,7 @@ impl Job {
 }
 
 /// Returns the directory against which relative paths in the file are resolved.
-fn folder(path: &Path) -> &Path {
+fn base_dir(path: &Path) -> &Path {
     path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
@@ -310,17 +310,17 @@ impl Config {
     pub fn load(path: &Path) -> Result<Config, String> {
         let text =
             crate::files::read(path).map_err(|e| format!("reading {}: {e}", path.display()))?;
-        let config = Config::parse(&text, folder(path));
+        let config = Config::parse(&text, base_dir(path));
         config.map_err(|e| format!("{}: {e}", path.display()))
     }
 
     /// Renders the effective configuration as YAML, without secrets.
-    pub(crate) fn shown(&self) -> String {
-        let every = |d: Duration| duration_text(d.as_millis() as i64);
+    pub(crate) fn to_yaml(&self) -> String {
+        let interval = |d: Duration| format_duration(d.as_millis() as i64);
         let mut out = String::from("global:\n");
         // Without a file only the built-in rules exist, and they set their own intervals.
-        if !self.evaluation_every.is_zero() {
-            let _ = writeln!(out, "  evaluation_interval: {}", every(self.evaluation_every));
+        if !self.evaluation_interval.is_zero() {
+            let _ = writeln!(out, "  evaluation_interval: {}", interval(self.evaluation_interval));
         }
         if !self.external_labels.is_empty() {
             out += "  external_labels:\n";
@@ -337,8 +337,8 @@ impl Config {
                 "- job_name: {}\n  scrape_interval: {}\n  scrape_timeout: {}\n  metrics_path: {}\n  \
                  scheme: {}",
                 quoted(&job.name),
-                every(job.every),
-                every(job.timeout),
+                interval(job.interval),
+                interval(job.timeout),
                 quoted(&job.path),
                 job.scheme
             );
@@ -366,7 +366,7 @@ impl Config {
 
     /// Parses a configuration, resolving relative paths against `base`.
     pub fn parse(text: &str, base: &Path) -> Result<Config, String> {
-        check::config(text, base)
+        validate::parse_config(text, base)
     }
 }
 

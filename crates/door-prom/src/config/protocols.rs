@@ -1,12 +1,12 @@
 //! Scrape protocol negotiation: builds a job's `Accept` header in order of preference.
 
-use super::check::Checked;
+use super::validate::Validated;
 use synod_prom_yaml::{Global, Scrape};
 
 /// The only protocol that carries native histograms.
 const PROTOBUF: &str = "PrometheusProto";
 /// Each protocol's configuration name, its media type, and whether it supports UTF-8 names.
-const FORMS: [(&str, &str, bool); 5] = [
+const PROTOCOLS: [(&str, &str, bool); 5] = [
     (
         PROTOBUF,
         "application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited",
@@ -18,17 +18,17 @@ const FORMS: [(&str, &str, bool); 5] = [
     ("PrometheusText0.0.4", "text/plain;version=0.0.4", false),
 ];
 /// Escaping schemes for names outside the legacy character set.
-const ESCAPING: [&str; 4] = [ALL, UNDERSCORES, "dots", "values"];
-const ALL: &str = "allow-utf-8";
+const ESCAPING_SCHEMES: [&str; 4] = [ALLOW_UTF8, UNDERSCORES, "dots", "values"];
+const ALLOW_UTF8: &str = "allow-utf-8";
 const UNDERSCORES: &str = "underscores";
 
 /// Returns the default `Accept` header.
-pub(super) fn usual() -> String {
-    accept(FORMS[1..].iter().map(|(name, ..)| *name), ALL)
+pub(super) fn default_accept() -> String {
+    accept_header(PROTOCOLS[1..].iter().map(|(name, ..)| *name), ALLOW_UTF8)
 }
 
 /// Returns a job's `Accept` header and whether it includes protobuf.
-pub(super) fn of_job(scrape: &Scrape, global: &Global) -> Checked<(String, bool)> {
+pub(super) fn job_accept(scrape: &Scrape, global: &Global) -> Validated<(String, bool)> {
     check(scrape.scrape_protocols.as_deref(), "scrape_protocols")?;
     let listed = scrape.scrape_protocols.as_ref().or(global.scrape_protocols.as_ref());
     let mut names: Vec<&str> = listed.into_iter().flatten().map(|name| &**name).collect();
@@ -39,34 +39,34 @@ pub(super) fn of_job(scrape: &Scrape, global: &Global) -> Checked<(String, bool)
     }
     let protobuf = names.contains(&PROTOBUF);
     if names.iter().all(|name| *name == PROTOBUF) && (listed.is_none() || names.is_empty()) {
-        names.extend(FORMS[1..].iter().map(|(name, ..)| *name));
+        names.extend(PROTOCOLS[1..].iter().map(|(name, ..)| *name));
     }
-    Ok((accept(names.into_iter(), escaping(scrape, global)?), protobuf))
+    Ok((accept_header(names.into_iter(), escaping(scrape, global)?), protobuf))
 }
 
 /// Rejects an empty list, unknown protocols and duplicates.
-pub(super) fn check(listed: Option<&[String]>, place: &str) -> Checked<()> {
+pub(super) fn check(listed: Option<&[String]>, field: &str) -> Validated<()> {
     let Some(listed) = listed else { return Ok(()) };
     if listed.is_empty() {
-        return Err(format!("{place}: the list is empty"));
+        return Err(format!("{field}: the list is empty"));
     }
     for (i, name) in listed.iter().enumerate() {
-        if !FORMS.iter().any(|(known, ..)| known == name) {
-            let known = FORMS.map(|(name, ..)| name).join(", ");
-            return Err(format!("{place}: {name:?} is none of {known}"));
+        if !PROTOCOLS.iter().any(|(known, ..)| known == name) {
+            let known = PROTOCOLS.map(|(name, ..)| name).join(", ");
+            return Err(format!("{field}: {name:?} is none of {known}"));
         }
         if listed[..i].contains(name) {
-            return Err(format!("{place}: {name:?} is there twice"));
+            return Err(format!("{field}: {name:?} is there twice"));
         }
     }
     Ok(())
 }
 
-fn accept<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> String {
-    let (mut out, mut weight) = (String::new(), FORMS.len() + 1);
-    for (_, form, any_name) in names.filter_map(|name| FORMS.iter().find(|f| f.0 == name)) {
+fn accept_header<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> String {
+    let (mut out, mut weight) = (String::new(), PROTOCOLS.len() + 1);
+    for (_, media_type, any_name) in names.filter_map(|name| PROTOCOLS.iter().find(|f| f.0 == name)) {
         let names = if *any_name { format!(";escaping={escaping}") } else { String::new() };
-        out += &format!("{form}{names};q=0.{weight},");
+        out += &format!("{media_type}{names};q=0.{weight},");
         weight -= 1;
     }
     out + &format!("*/*;q=0.{weight}")
@@ -74,26 +74,26 @@ fn accept<'a>(names: impl Iterator<Item = &'a str>, escaping: &str) -> String {
 
 /// Returns the escaping scheme to request from targets. The `legacy` validation scheme defaults to
 /// underscores.
-fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Checked<&'a str> {
-    let classic = |scheme: &str, place: &str| match scheme {
+fn escaping<'a>(scrape: &'a Scrape, global: &'a Global) -> Validated<&'a str> {
+    let classic = |scheme: &str, field: &str| match scheme {
         "" | "utf8" => Ok(false),
         "legacy" => Ok(true),
-        other => Err(format!("{place}: {other:?} is neither utf8 nor legacy")),
+        other => Err(format!("{field}: {other:?} is neither utf8 nor legacy")),
     };
     let (own, all) =
         (&*scrape.metric_name_validation_scheme, &*global.metric_name_validation_scheme);
     let all_classic = classic(all, "global.metric_name_validation_scheme")?;
     let own_classic = classic(own, "metric_name_validation_scheme")?;
     let is_classic = if own.is_empty() { all_classic } else { own_classic };
-    let usual = if is_classic { UNDERSCORES } else { ALL };
+    let default = if is_classic { UNDERSCORES } else { ALLOW_UTF8 };
     let inherited = if own.is_empty() { &*global.metric_name_escaping_scheme } else { "" };
-    let said = [&*scrape.metric_name_escaping_scheme, inherited, usual];
-    let escaping = said.into_iter().find(|said| !said.is_empty()).unwrap_or(usual);
-    if !ESCAPING.contains(&escaping) {
-        let known = ESCAPING.join(", ");
+    let choice = [&*scrape.metric_name_escaping_scheme, inherited, default];
+    let escaping = choice.into_iter().find(|choice| !choice.is_empty()).unwrap_or(default);
+    if !ESCAPING_SCHEMES.contains(&escaping) {
+        let known = ESCAPING_SCHEMES.join(", ");
         return Err(format!("metric_name_escaping_scheme: {escaping:?} is none of {known}"));
     }
-    if escaping == ALL && is_classic {
+    if escaping == ALLOW_UTF8 && is_classic {
         return Err("metric_name_escaping_scheme: allow-utf-8 does not go with a \
                     metric_name_validation_scheme of legacy"
             .into());
@@ -112,16 +112,16 @@ mod tests {
             let read = |text: &str| serde_saphyr::from_str(text).expect("fields");
             let (scrape, global): (Scrape, Global) =
                 (serde_saphyr::from_str(own).expect("fields"), read(all));
-            of_job(&scrape, &global)
+            job_accept(&scrape, &global)
         };
         let plain = "application/openmetrics-text;version=1.0.0;escaping=allow-utf-8;q=0.6,\
                      application/openmetrics-text;version=0.0.1;q=0.5,\
                      text/plain;version=1.0.0;escaping=allow-utf-8;q=0.4,\
                      text/plain;version=0.0.4;q=0.3,*/*;q=0.2";
         assert_eq!(of("{}", "{}"), Ok((plain.into(), false)));
-        assert_eq!(usual(), plain);
+        assert_eq!(default_accept(), plain);
         let (accept, protobuf) = of("{scrape_native_histograms: true}", "{}").expect("right");
-        assert!(protobuf && accept.starts_with(FORMS[0].1) && accept.ends_with("*/*;q=0.1"));
+        assert!(protobuf && accept.starts_with(PROTOCOLS[0].1) && accept.ends_with("*/*;q=0.1"));
         let one = "{scrape_protocols: [PrometheusText0.0.4]}";
         assert_eq!(of("{}", one), Ok(("text/plain;version=0.0.4;q=0.6,*/*;q=0.5".into(), false)));
         let only = "{scrape_protocols: [PrometheusProto]}";
@@ -132,12 +132,12 @@ mod tests {
             ("{}", "{metric_name_validation_scheme: legacy}", "underscores"),
             ("{metric_name_escaping_scheme: dots}", "{}", "dots"),
             ("{}", "{metric_name_escaping_scheme: values}", "values"),
-            ("{metric_name_validation_scheme: utf8}", "{metric_name_escaping_scheme: dots}", ALL),
+            ("{metric_name_validation_scheme: utf8}", "{metric_name_escaping_scheme: dots}", ALLOW_UTF8),
         ] {
             let (accept, _) = of(own, all).expect("right");
             assert!(accept.starts_with(&format!("{OPEN}{escaping};")), "{own} {all}: {accept}");
         }
-        for (own, why) in [
+        for (own, reason) in [
             ("{scrape_protocols: []}", "is empty"),
             ("{scrape_protocols: [PrometheusText]}", "is none of PrometheusProto, "),
             ("{scrape_protocols: [PrometheusProto, PrometheusProto]}", "is there twice"),
@@ -149,7 +149,7 @@ mod tests {
             ),
         ] {
             let told = of(own, "{}").expect_err(own);
-            assert!(told.contains(why), "{told}");
+            assert!(told.contains(reason), "{told}");
         }
     }
 }

@@ -57,7 +57,7 @@ fn a_whole_file_is_read() {
     let config = parse(WHOLE).expect("a configuration");
     let job = &config.jobs[0];
     let s = Duration::from_secs;
-    assert_eq!((job.every, job.timeout), (s(90), s(20)));
+    assert_eq!((job.interval, job.timeout), (s(90), s(20)));
     assert_eq!((job.limits.body, job.limits.samples), (10 << 20, 1_000));
     assert_eq!(job.http.tls_config.ca_file, "/conf/ca.pem");
     assert_eq!(job.http.basic_auth.as_ref().expect("there").password_file, "/conf/secret");
@@ -66,7 +66,7 @@ fn a_whole_file_is_read() {
     assert_eq!(groups[0].targets, ["a:1", "b:2"]);
     assert_eq!(job.metric_relabel[0].action, Action::Drop);
     assert_eq!(config.rule_files, ["/conf/rules/*.yml", "/abs/x.yml"]);
-    assert_eq!(config.evaluation_every, s(30));
+    assert_eq!(config.evaluation_interval, s(30));
     assert_eq!(config.alertmanagers[0].path_prefix, "/am");
     let remote = &config.remote_write[0];
     assert!(remote.version2 && remote.queue.samples_max == 500 && remote.name == "0");
@@ -75,16 +75,16 @@ fn a_whole_file_is_read() {
     assert_eq!(remote.queue.shards, (1, 3));
     assert_eq!(config.ignored, ["scrape_configs[0] (node).kubernetes_sd_configs"]);
     // Nothing secret is shown.
-    let shown = config.shown();
+    let shown = config.to_yaml();
     assert!(shown.contains("job_name: \"node\"") && !shown.contains("secret"), "{shown}");
     assert!(parse(&shown).is_ok(), "{shown}");
 }
 
 #[test]
 fn what_is_in_effect_can_be_read_back() {
-    assert!(parse(&Config::default().shown()).is_ok(), "{}", Config::default().shown());
+    assert!(parse(&Config::default().to_yaml()).is_ok(), "{}", Config::default().to_yaml());
     let text = "remote_write: [{url: 'http://u:hush@h.example:9090/x'}]\n";
-    let shown = parse(text).expect(text).shown();
+    let shown = parse(text).expect(text).to_yaml();
     assert!(shown.contains("http://h.example:9090/x") && !shown.contains("hush"), "{shown}");
 }
 
@@ -120,10 +120,10 @@ fn secrets_are_in_no_error() {
     }
     let told = parse("scrape_configs:\n- job_name: a\n  nonsense: 1\n").err().expect("refused");
     assert!(told.contains("nonsense") && told.contains('3') && told.len() < 120, "{told}");
-    assert_eq!(masked("http://u:p@h:1/x@y"), "http://…@h:1/x@y");
-    assert_eq!(masked("http://h/x@y"), "http://h/x@y");
-    assert_eq!(masked("http://[::1]:9/x@y"), "http://[::1]:9/x@y");
-    assert_eq!(masked("http://u:p/w@h:1/x"), "http://…@h:1/x");
+    assert_eq!(redact_url("http://u:p@h:1/x@y"), "http://…@h:1/x@y");
+    assert_eq!(redact_url("http://h/x@y"), "http://h/x@y");
+    assert_eq!(redact_url("http://[::1]:9/x@y"), "http://[::1]:9/x@y");
+    assert_eq!(redact_url("http://u:p/w@h:1/x"), "http://…@h:1/x");
 }
 
 #[test]
@@ -273,7 +273,7 @@ fn a_factor_of_buckets_is_a_schema() {
         let config = parse(&text).expect("a configuration");
         assert_eq!(config.jobs[0].limits.buckets, 160);
         assert!(config.ignored.is_empty(), "{:?}", config.ignored);
-        config.jobs[0].limits.finest
+        config.jobs[0].limits.max_schema
     };
     // Those of Prometheus's documentation: just below the growth of each schema.
     for (factor, schema) in [
@@ -299,37 +299,37 @@ fn a_factor_of_buckets_is_a_schema() {
 
 #[test]
 fn sizes_have_units() {
-    assert_eq!(size("0"), Some(0));
-    assert_eq!(size("1GB512MB"), Some(3 << 29));
-    assert_eq!(size("10B"), Some(10));
-    assert_eq!(size("1KB"), Some(1_024));
-    assert_eq!(size("1.5MiB"), Some(3 << 19));
+    assert_eq!(parse_size("0"), Some(0));
+    assert_eq!(parse_size("1GB512MB"), Some(3 << 29));
+    assert_eq!(parse_size("10B"), Some(10));
+    assert_eq!(parse_size("1KB"), Some(1_024));
+    assert_eq!(parse_size("1.5MiB"), Some(3 << 19));
     for bad in ["", "x", "10", "10M", "10 MB", "-1MB", "1GB5"] {
-        assert_eq!(size(bad), None, "{bad}");
+        assert_eq!(parse_size(bad), None, "{bad}");
     }
-    assert_eq!(size("1XB"), None);
+    assert_eq!(parse_size("1XB"), None);
 }
 
 #[test]
 fn lists_of_targets_are_yaml_or_json() {
     let json = r#"[{"targets": ["a:1"], "labels": {"x": "y"}}]"#;
     let yaml = "- targets: [\"a:1\"]\n  labels:\n    x: y\n";
-    let wanted = Group { targets: vec!["a:1".into()], labels: vec![("x".into(), "y".into())] };
+    let wanted = TargetGroup { targets: vec!["a:1".into()], labels: vec![("x".into(), "y".into())] };
     for text in [json, yaml] {
-        assert_eq!(groups(text).expect("groups"), std::slice::from_ref(&wanted));
+        assert_eq!(parse_target_groups(text).expect("groups"), std::slice::from_ref(&wanted));
     }
-    assert!(groups("[{\"target\": []}]").is_err());
+    assert!(parse_target_groups("[{\"target\": []}]").is_err());
     let without =
-        groups("- targets: [a]\n  labels: {env: }\n- labels:\n  targets:\n").expect("groups");
+        parse_target_groups("- targets: [a]\n  labels: {env: }\n- labels:\n  targets:\n").expect("groups");
     assert_eq!(without[0].labels, [("env".to_owned(), String::new())]);
-    assert_eq!(without[1], Group::default());
+    assert_eq!(without[1], TargetGroup::default());
 }
 
 proptest::proptest! {
     #[test]
     fn no_text_makes_it_panic(text in "[ -~\n]{0,200}") {
         let _ = parse(&text);
-        let _ = groups(&text);
+        let _ = parse_target_groups(&text);
     }
 
     #[test]
@@ -353,7 +353,7 @@ fn files_as_people_have_them() {
     let config = parse(text).expect("it is right");
     let job = &config.jobs[0];
     assert_eq!(job.params, [("module".to_owned(), Vec::new())]);
-    let group = Group {
+    let group = TargetGroup {
         targets: vec!["https://a.example/path".into()],
         labels: vec![("env".into(), String::new())],
     };

@@ -2,11 +2,11 @@
 
 use super::{RuleSettings, environment};
 use crate::config::Config;
-use crate::discovery::glob;
-use crate::store::Settings;
+use crate::scrape::discovery::glob;
+use crate::monitor::Settings;
 use std::sync::Arc;
 use synod_promql::Labels;
-use synod_rules::{Group, RuleFile};
+use synod_rules::{RuleGroup, RuleFile};
 
 /// Returns the external labels for alerts. The settings take precedence over the configuration
 /// file.
@@ -17,8 +17,8 @@ pub(super) fn external_labels(settings: &RuleSettings, config: &Config) -> Label
 
 /// Loads all groups from the settings and the configuration. One invalid file fails the whole load,
 /// with an error that gives its location.
-pub(crate) fn load(settings: &Settings, config: &Config) -> Result<Vec<Group>, String> {
-    let mut files: Vec<(String, String)> = settings.rules.shipped.clone();
+pub(crate) fn load(settings: &Settings, config: &Config) -> Result<Vec<RuleGroup>, String> {
+    let mut files: Vec<(String, String)> = settings.rules.builtin.clone();
     for pattern in config.rule_files.iter().chain(&settings.rules.files) {
         for path in glob(pattern)? {
             let name = path.display().to_string();
@@ -31,9 +31,9 @@ pub(crate) fn load(settings: &Settings, config: &Config) -> Result<Vec<Group>, S
     }
     let external = external_labels(&settings.rules, config);
     let environment = Arc::new(environment(&settings.rules, &external, settings.query));
-    let every = match config.evaluation_every {
-        every if every.is_zero() || settings.config.is_none() => settings.rules.every,
-        every => every,
+    let interval = match config.evaluation_interval {
+        interval if interval.is_zero() || settings.config.is_none() => settings.rules.interval,
+        interval => interval,
     };
     let offset = config.rule_query_offset.as_millis() as i64;
     let mut groups = Vec::new();
@@ -43,7 +43,7 @@ pub(crate) fn load(settings: &Settings, config: &Config) -> Result<Vec<Group>, S
             all.join("; ")
         })?;
         groups.extend(file.groups.into_iter().map(|spec| {
-            Group::new(spec, &name, every.as_millis() as i64, offset, environment.clone())
+            RuleGroup::new(spec, &name, interval.as_millis() as i64, offset, environment.clone())
         }));
     }
     Ok(groups)

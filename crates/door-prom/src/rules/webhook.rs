@@ -1,63 +1,63 @@
 //! Alertmanager's webhook format, version 4. When an alert changes, one message is sent with all
 //! alerts of its rule group.
 
-use super::notify::{Notice, time};
-use crate::json::{labels as labels_json, list, text};
+use super::notifier::{Notification, format_time};
+use crate::api::json::{write_labels as labels_json, write_list, text};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use synod_promql::{Labels, NAME};
 
 /// Repeat interval for a group whose alerts have not changed, in milliseconds.
-const REPEAT: i64 = 4 * 3_600_000;
+const REPEAT_INTERVAL_MS: i64 = 4 * 3_600_000;
 /// The `endsAt` value of a firing alert.
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 
 /// The alerts of one group last sent to a receiver.
 #[derive(Default)]
-struct Told {
-    alerts: BTreeMap<Labels, Notice>,
-    last: i64,
+struct SentAlerts {
+    alerts: BTreeMap<Labels, Notification>,
+    sent_at: i64,
 }
 
 /// Notification state of one receiver, by group.
 #[derive(Default)]
-pub(super) struct Known {
-    groups: BTreeMap<(String, String), Told>,
+pub(super) struct WebhookState {
+    groups: BTreeMap<(String, String), SentAlerts>,
 }
 
-impl Known {
+impl WebhookState {
     /// Applies `notices` and returns the messages to send, each with its number of alerts.
-    pub fn messages(&mut self, notices: Vec<Notice>, now: i64, url: &str) -> Vec<(usize, String)> {
+    pub fn messages(&mut self, notifications: Vec<Notification>, now: i64, url: &str) -> Vec<(usize, String)> {
         let mut changed = BTreeMap::new();
-        for notice in notices {
-            let told = self.groups.entry(notice.group.clone()).or_default();
-            let before = told.alerts.get(&notice.labels).map(|n| n.resolved);
+        for notification in notifications {
+            let sent = self.groups.entry(notification.group.clone()).or_default();
+            let before = sent.alerts.get(&notification.labels).map(|n| n.resolved);
             // Do not report the resolution of an alert that was never sent as firing.
-            let news = match before {
-                Some(resolved) => resolved != notice.resolved,
-                None => !notice.resolved,
+            let is_change = match before {
+                Some(resolved) => resolved != notification.resolved,
+                None => !notification.resolved,
             };
-            let due = now - told.last >= REPEAT && !told.alerts.is_empty();
-            *changed.entry(notice.group.clone()).or_insert(false) |= news || due;
-            if news || before.is_some() {
-                told.alerts.insert(notice.labels.clone(), notice);
+            let due = now - sent.sent_at >= REPEAT_INTERVAL_MS && !sent.alerts.is_empty();
+            *changed.entry(notification.group.clone()).or_insert(false) |= is_change || due;
+            if is_change || before.is_some() {
+                sent.alerts.insert(notification.labels.clone(), notification);
             }
         }
         let mut out = Vec::new();
         for group in changed.into_iter().filter(|(_, changed)| *changed).map(|(group, _)| group) {
-            let Some(told) = self.groups.get_mut(&group) else { continue };
-            let alerts: Vec<&Notice> = told.alerts.values().collect();
+            let Some(sent) = self.groups.get_mut(&group) else { continue };
+            let alerts: Vec<&Notification> = sent.alerts.values().collect();
             out.push((alerts.len(), message(&group, &alerts, url)));
-            told.last = now;
-            told.alerts.retain(|_, n| !n.resolved);
+            sent.sent_at = now;
+            sent.alerts.retain(|_, n| !n.resolved);
         }
-        self.groups.retain(|_, told| !told.alerts.is_empty());
+        self.groups.retain(|_, sent| !sent.alerts.is_empty());
         out
     }
 }
 
 /// Returns the labels common to all sets.
-fn common<'a>(all: impl IntoIterator<Item = Labels> + 'a) -> Labels {
+fn common_labels<'a>(all: impl IntoIterator<Item = Labels> + 'a) -> Labels {
     let mut all = all.into_iter();
     let first = all.next().unwrap_or_default();
     all.fold(first, |common, next| Labels::new(common.iter().filter(|(n, v)| next.get(n) == *v)))
@@ -78,22 +78,22 @@ fn status(resolved: bool) -> &'static str {
     if resolved { "resolved" } else { "firing" }
 }
 
-fn alert(out: &mut String, notice: &Notice) {
-    let _ = write!(out, "{{\"status\":\"{}\",\"labels\":", status(notice.resolved));
-    labels_json(out, &notice.labels);
+fn write_alert(out: &mut String, notification: &Notification) {
+    let _ = write!(out, "{{\"status\":\"{}\",\"labels\":", status(notification.resolved));
+    labels_json(out, &notification.labels);
     out.push_str(",\"annotations\":");
-    labels_json(out, &Labels::new(notice.annotations.clone()));
-    let ends = if notice.resolved { time(notice.ends) } else { NO_TIME.to_owned() };
+    labels_json(out, &Labels::new(notification.annotations.clone()));
+    let ends = if notification.resolved { format_time(notification.ends_at) } else { NO_TIME.to_owned() };
     let _ = write!(
         out,
         ",\"startsAt\":\"{}\",\"endsAt\":\"{ends}\",\"generatorURL\":{},\"fingerprint\":\"{}\"}}",
-        time(notice.starts),
-        text(&notice.link),
-        fingerprint(&notice.labels)
+        format_time(notification.starts_at),
+        text(&notification.link),
+        fingerprint(&notification.labels)
     );
 }
 
-fn message(group: &(String, String), alerts: &[&Notice], url: &str) -> String {
+fn message(group: &(String, String), alerts: &[&Notification], url: &str) -> String {
     let of_group = Labels::new([("rule_group", &*group.1)]);
     let key = format!("{{}}:{}", Labels::new([("rule_group", format!("{};{}", group.0, group.1))]));
     let resolved = alerts.iter().all(|a| a.resolved);
@@ -105,11 +105,11 @@ fn message(group: &(String, String), alerts: &[&Notice], url: &str) -> String {
     );
     labels_json(&mut out, &of_group);
     out.push_str(",\"commonLabels\":");
-    labels_json(&mut out, &common(alerts.iter().map(|a| a.labels.without(&[NAME.to_owned()]))));
+    labels_json(&mut out, &common_labels(alerts.iter().map(|a| a.labels.without(&[NAME.to_owned()]))));
     out.push_str(",\"commonAnnotations\":");
-    labels_json(&mut out, &common(alerts.iter().map(|a| Labels::new(a.annotations.clone()))));
+    labels_json(&mut out, &common_labels(alerts.iter().map(|a| Labels::new(a.annotations.clone()))));
     let _ = write!(out, ",\"externalURL\":{},\"alerts\":", text(url));
-    list(&mut out, alerts, |out, n| alert(out, n));
+    write_list(&mut out, alerts, |out, n| write_alert(out, n));
     out.push('}');
     out
 }
@@ -119,26 +119,26 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn notice(job: &str, resolved: bool) -> Notice {
-        Notice {
+    fn notice(job: &str, resolved: bool) -> Notification {
+        Notification {
             labels: Labels::new([("alertname", "A"), ("job", job)]),
             annotations: vec![("summary".into(), "s".into())],
-            starts: 1_000,
-            ends: 2_500,
+            starts_at: 1_000,
+            ends_at: 2_500,
             resolved,
             link: "/graph".into(),
             group: ("f.yml".into(), "g".into()),
         }
     }
 
-    fn told(known: &mut Known, now: i64, notices: Vec<Notice>) -> Vec<Value> {
-        let messages = known.messages(notices, now, "http://x");
+    fn told(known: &mut WebhookState, now: i64, notifications: Vec<Notification>) -> Vec<Value> {
+        let messages = known.messages(notifications, now, "http://x");
         messages.iter().map(|(_, m)| serde_json::from_str(m).expect("JSON")).collect()
     }
 
     #[test]
     fn one_message_a_group_and_only_news() {
-        let mut known = Known::default();
+        let mut known = WebhookState::default();
         let first = told(&mut known, 0, vec![notice("a", false), notice("b", false)]);
         assert_eq!(first.len(), 1);
         let m = &first[0];
@@ -161,7 +161,7 @@ mod tests {
         assert!(told(&mut known, 63_000, vec![notice("b", true)]).is_empty());
         // What goes on for hours is told of again.
         told(&mut known, 70_000, vec![notice("a", false)]);
-        assert_eq!(told(&mut known, 70_000 + REPEAT, vec![notice("a", false)]).len(), 1);
+        assert_eq!(told(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notice("a", false)]).len(), 1);
     }
 
     #[test]

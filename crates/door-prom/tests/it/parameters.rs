@@ -8,7 +8,7 @@ use common::{Fixture, now_ms, serve};
 use http::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
-use synod_door_prom::packed_write;
+use synod_door_prom::encode_write_request;
 use synod_promql::Labels;
 use synod_testkit::scaled;
 
@@ -22,7 +22,7 @@ async fn fill(door: &Fixture) -> i64 {
         (labels, (0..5).map(|i| (end - (4 - i) * 1_000, n as f64)).collect())
     };
     let kind = [("content-type", "application/x-protobuf")];
-    let body = packed_write((0..20).map(series));
+    let body = encode_write_request((0..20).map(series));
     let answer = door.send(Method::POST, "/api/v1/write", &kind, body).await;
     assert_eq!(answer.status(), StatusCode::NO_CONTENT);
     end / 1_000

@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_door_prom::{Monitor, Settings, ClusterContext};
 use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -39,7 +39,7 @@ fn door(config: &str, rules: &str) -> Fixture {
         "global: {{external_labels: {{region: eu}}}}\nrule_files: ['rules/*.yml']\n{config}"
     );
     std::fs::write(dir.path().join("prometheus.yml"), config).expect("the configuration");
-    let monitor = common::start(dir.path(), Surroundings::none());
+    let monitor = common::start(dir.path(), ClusterContext::standalone());
     Fixture { monitor, dir }
 }
 
@@ -221,18 +221,18 @@ async fn rules_are_read_again_and_a_mistake_changes_nothing() {
     std::fs::write(&file, "groups: 3").expect("written");
     let mut settings = Settings::in_dir(&door.dir.path().join("other"));
     settings.rules.files = vec![file.display().to_string()];
-    let failed = Monitor::start(settings, Surroundings::none()).err().expect("a mistake");
+    let failed = Monitor::start(settings, ClusterContext::standalone()).err().expect("a mistake");
     assert!(failed.to_string().contains("a.yml: 1:"), "{failed}");
 }
 
 fn start(dir: &Path, webhooks: Vec<String>) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
-    settings.sync_every = Duration::from_millis(20);
+    settings.sync_interval = Duration::from_millis(20);
     settings.rules.files = vec![dir.join("*.yml").display().to_string()];
     settings.rules.webhooks = webhooks;
     settings.rules.external_url = "http://node:7070".into();
     settings.rules.restore.grace = 0;
-    let monitor = Monitor::start(settings, Surroundings::none()).expect("it starts");
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).expect("it starts");
     while !monitor.is_ready() {
         std::thread::sleep(Duration::from_millis(5));
     }
@@ -275,7 +275,7 @@ async fn for_goes_on_after_a_restart() {
         let monitor = door.monitor.clone();
         async move {
             let request = Request::get("/api/v1/alerts").body(Bytes::new()).expect("a request");
-            let answer = monitor.answer(request).await;
+            let answer = monitor.handle(request).await;
             let body: Value = serde_json::from_slice(answer.body()).expect("JSON");
             let at = body["data"]["alerts"][0]["activeAt"].as_str()?.to_owned();
             let at = humantime::parse_rfc3339(&at).expect("a time");

@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use synod_door_prom::Surroundings;
+use synod_door_prom::ClusterContext;
 use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(30);
@@ -96,7 +96,7 @@ fn alerting(at: SocketAddr, how: &str) -> Fixture {
              static_configs: [{{targets: ['{at}']}}]\n    {how}\n"
         ),
     );
-    Fixture { monitor: common::start(dir.path(), Surroundings::none()), dir }
+    Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir }
 }
 
 /// Whether the alert was taken; otherwise a try must have failed.

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
-use synod_door_prom::Surroundings;
+use synod_door_prom::ClusterContext;
 use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(40);
@@ -133,7 +133,7 @@ async fn it_takes_groups_silences_and_resolves_our_alerts() {
         server.port
     );
     std::fs::write(dir.path().join("prometheus.yml"), config).expect("the configuration");
-    let door = Fixture { monitor: common::start(dir.path(), Surroundings::none()), dir };
+    let door = Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir };
     let push = async |job: &str, value: u32| {
         let text = format!("x {value}\n");
         let answer = door.send(Method::PUT, &format!("/metrics/job/{job}"), &[], text).await;

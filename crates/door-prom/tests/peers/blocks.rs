@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_door_prom::{Monitor, Settings, ClusterContext};
 use synod_promql::Labels;
 use synod_testkit::{require_peer, scaled};
 use synod_tsdb::Exemplar;
@@ -51,11 +51,11 @@ struct Sample {
 
 fn begin(dir: &Path) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
-    settings.sync_every = Duration::from_millis(20);
+    settings.sync_interval = Duration::from_millis(20);
     settings.limits.block_range = RANGE;
     let config = dir.join("prometheus.yml");
     settings.config = config.exists().then_some(config);
-    let monitor = Monitor::start(settings, Surroundings::none()).expect("it starts");
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).expect("it starts");
     until("the log is back", || monitor.is_ready());
     monitor
 }
@@ -83,7 +83,7 @@ async fn write(monitor: &Monitor, at: i64, value: f64) -> (StatusCode, String) {
     let body = Written { series: (0..SERIES).map(one).collect() }.encode_to_vec();
     let body = snap::raw::Encoder::new().compress_vec(&body).expect("compressed");
     let request = Request::builder().method(Method::POST).uri("/api/v1/write");
-    let answer = monitor.answer(request.body(Bytes::from(body)).expect("a request")).await;
+    let answer = monitor.handle(request.body(Bytes::from(body)).expect("a request")).await;
     (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
 }
 
@@ -91,7 +91,7 @@ async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (StatusCod
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(form);
     let request = Request::builder().uri(format!("{path}?{}", query.finish()));
-    let answer = monitor.answer(request.body(Bytes::new()).expect("a request")).await;
+    let answer = monitor.handle(request.body(Bytes::new()).expect("a request")).await;
     (answer.status(), serde_json::from_slice(answer.body()).expect("JSON"))
 }
 
@@ -301,9 +301,9 @@ async fn exemplars_are_found_by_the_series_of_a_query() {
         |job: &str| Labels::new([("__name__", "requests_bucket"), ("job", job), ("le", "1")]);
     let exemplar =
         |trace: &str, at| Exemplar { labels: Labels::new([("trace_id", trace)]), value: 0.25, at };
-    monitor.exemplar(&series("a"), exemplar("x1", 1_600_000_000_500)).expect("taken");
-    monitor.exemplar(&series("a"), exemplar("x2", 1_600_000_060_000)).expect("taken");
-    monitor.exemplar(&series("b"), exemplar("y1", 1_600_000_000_500)).expect("taken");
+    monitor.add_exemplar(&series("a"), exemplar("x1", 1_600_000_000_500)).expect("taken");
+    monitor.add_exemplar(&series("a"), exemplar("x2", 1_600_000_060_000)).expect("taken");
+    monitor.add_exemplar(&series("b"), exemplar("y1", 1_600_000_000_500)).expect("taken");
     let query = "histogram_quantile(0.9, sum by (le) (rate(requests_bucket{job=\"a\"}[5m])))";
     let form = [("query", query), ("start", "1600000000"), ("end", "1600000050.5")];
     let (status, answer) = ask(&monitor, "/api/v1/query_exemplars", &form).await;

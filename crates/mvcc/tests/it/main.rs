@@ -2,6 +2,6 @@
 
 mod budget;
 mod common;
-mod etcd_findings;
+mod etcd_regressions;
 mod model;
 mod semantics;

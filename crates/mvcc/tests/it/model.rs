@@ -248,7 +248,7 @@ impl Model {
     }
 }
 
-fn check_reads(p: &Published<MemView>, model: &Model, from: &Bytes, to: &Bytes) {
+fn check_reads(p: &PublishedState<MemView>, model: &Model, from: &Bytes, to: &Bytes) {
     let range = KeyRange { key: from.clone(), end: to.clone() };
     let all = RangeRequest { range: range.clone(), ..RangeRequest::default() };
     let all = model.read(model.now(), &all).kvs;
@@ -272,17 +272,17 @@ fn check_reads(p: &Published<MemView>, model: &Model, from: &Bytes, to: &Bytes) 
             assert_eq!(p.range(&r).expect("the store works"), want, "{r:?}");
             let total = want.as_ref().map_or(0, |found| found.count as usize);
             for most in [total.saturating_sub(1), total] {
-                let few = p.range_of_few(&r, most, usize::MAX).expect("the store works");
+                let few = p.range_if_cheap(&r, most, usize::MAX).expect("the store works");
                 assert!(few.is_none_or(|few| few == want), "{r:?}, {most}");
             }
             let one_kind = revision == 0 && r.target == SortTarget::Key && to > from;
             if one_kind {
-                let few = p.range_of_few(&r, total, usize::MAX).expect("the store works");
+                let few = p.range_if_cheap(&r, total, usize::MAX).expect("the store works");
                 assert_eq!(few, Some(want), "{r:?}");
                 // Where not all is told, it need not be looked at.
                 let all_is_told = r.limit == 0 && !r.count_only && !r.range.end.is_empty();
                 if all_is_told && total > 0 {
-                    let few = p.range_of_few(&r, total - 1, usize::MAX).expect("the store works");
+                    let few = p.range_if_cheap(&r, total - 1, usize::MAX).expect("the store works");
                     assert_eq!(few, None);
                 }
             }
@@ -290,7 +290,7 @@ fn check_reads(p: &Published<MemView>, model: &Model, from: &Bytes, to: &Bytes) 
     }
 }
 
-fn check_history(p: &Published<MemView>, model: &Model, range: &KeyRange) {
+fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
     for from in 1..=model.revision() {
         let got = p.history(from, i64::MAX, range, usize::MAX, true).expect("the store works");
         if from < model.compacted {
@@ -419,13 +419,13 @@ proptest! {
                     made.extend(state.commit().expect("the store works"));
                     // Keys are counted while others come and go.
                     if let Some(count) = counting.take() {
-                        state.counted(count).expect("the store works");
+                        state.install_key_counts(count).expect("the store works");
                     }
-                    counting = state.count_keys().map(Count::run);
+                    counting = state.count_keys().map(KeyCountTask::run);
                 }
                 Step::Reopen => {
                     made.extend(state.commit().expect("the store works"));
-                    state = State::open(state.into_store(), StateLimits::default()).expect("opens");
+                    state = StateMachine::open(state.into_store(), StateLimits::default()).expect("opens");
                 }
             }
         }

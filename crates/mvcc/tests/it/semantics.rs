@@ -29,12 +29,12 @@ fn then(success: Vec<Op>) -> TxnRequest {
     TxnRequest { success, ..TxnRequest::default() }
 }
 
-fn get(state: &State<MemStore>, key: &'static str) -> Option<KeyValue> {
+fn get(state: &StateMachine<MemStore>, key: &'static str) -> Option<KeyValue> {
     let req = RangeRequest { range: one(key), ..RangeRequest::default() };
     state.range(&req).expect("the store works").expect("allowed").kvs.pop()
 }
 
-fn ok(state: &mut State<MemStore>, command: Command) -> Outcome {
+fn ok(state: &mut StateMachine<MemStore>, command: Command) -> Outcome {
     run(state, &command).expect("allowed")
 }
 
@@ -154,7 +154,7 @@ fn leases() {
     }
     ok(&mut s, Command::Put(PutRequest { lease: 8, ..put("b", "2") }));
     ok(&mut s, Command::Put(put("c", "2")));
-    assert_eq!((s.due_leases(3000, 9), s.next_lease_due()), (vec![7], Some(3000)));
+    assert_eq!((s.expired_leases(3000, 9), s.next_lease_expiry()), (vec![7], Some(3000)));
     let expire = |clock| Command::LeaseExpire { ids: vec![7, 8, 9], clock };
     ok(&mut s, Command::LeaseRenew { ids: vec![7], clock: 2500 });
     ok(&mut s, expire(3000));
@@ -221,7 +221,7 @@ fn the_logical_size_is_what_is_readable() {
 
 #[test]
 fn transactions_are_checked_as_etcd_does() {
-    use TxnProblem::*;
+    use InvalidTxn::*;
     let p = |key| Op::Put(put(key, ""));
     let d = |range| Op::Delete(delete(range));
     let t = |success, failure| Op::Txn(TxnRequest { compare: vec![], success, failure });
@@ -300,13 +300,13 @@ fn a_page_looks_at_no_more_than_it_has() {
         ok(&mut s, Command::Put(PutRequest { key, ..put("", "v") }));
     }
     let count = s.count_keys().expect("nobody has counted yet");
-    s.counted(count.run()).expect("the store works");
+    s.install_key_counts(count.run()).expect("the store works");
     s.commit().expect("the store works");
     let page = RangeRequest { range: span("k/", "k0"), limit: 2, ..RangeRequest::default() };
     let all = RangeRequest { limit: 0, count_only: true, ..page.clone() };
     let p = s.reader().published();
     for (request, pairs, more) in [(&page, 2, true), (&all, 0, false)] {
-        let few = p.range_of_few(request, 5, usize::MAX).expect("the store works");
+        let few = p.range_if_cheap(request, 5, usize::MAX).expect("the store works");
         let found = few.expect("it looks at no more than five").expect("a range");
         assert_eq!((found.kvs.len(), found.count, found.more), (pairs, 1_000, more));
     }
@@ -331,7 +331,7 @@ fn an_update_brings_no_removed_member_back() {
 #[test]
 fn a_restored_cell_of_a_cluster_with_users_takes_requests() {
     let mut s = state();
-    ok(&mut s, Command::Users(synod_mvcc::UsersChange::Follow(7)));
+    ok(&mut s, Command::Users(synod_mvcc::AuthChange::SyncRevision(7)));
     assert!(s.commit().is_ok() && s.reader().published().users().enabled);
     s.rebase(REVISION_BUMP, 0, 0, []);
     ok(&mut s, Command::Put(put("a", "1")));
@@ -369,14 +369,14 @@ fn removals_wait_for_a_store_that_is_behind() {
         ok(&mut s, Command::Put(put("a", value)));
     }
     ok(&mut s, Command::Compact { revision: 4 });
-    assert!(s.compaction_due());
+    assert!(s.is_compaction_due());
     // What clients write comes first: more work now would make it wait.
     s.store_mut().set_behind(true);
-    assert!(!s.compaction_due());
+    assert!(!s.is_compaction_due());
     s.store_mut().set_behind(false);
-    assert!(s.compaction_due());
+    assert!(s.is_compaction_due());
     while s.compact_step(1).expect("the store works") {}
-    assert!(!s.compaction_due());
+    assert!(!s.is_compaction_due());
 }
 
 #[test]
@@ -478,7 +478,7 @@ fn a_transaction_counts_the_past_without_its_own_keys() {
     for counted in [false, true] {
         let mut state = state();
         let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
-        let run = |state: &mut State<MemStore>, index, command| {
+        let run = |state: &mut StateMachine<MemStore>, index, command| {
             let outcome = state.apply(index, 1, &command).expect("memory").expect("done");
             state.commit().expect("memory");
             outcome
@@ -486,7 +486,7 @@ fn a_transaction_counts_the_past_without_its_own_keys() {
         run(&mut state, 1, Command::Put(put("a")));
         run(&mut state, 2, Command::Put(put("b")));
         if let Some(count) = state.count_keys().filter(|_| counted) {
-            state.counted(count.run()).expect("memory");
+            state.install_key_counts(count.run()).expect("memory");
         }
         let range = KeyRange { key: "a".into(), end: "z".into() };
         let at = |revision| {

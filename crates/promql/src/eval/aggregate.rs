@@ -1,9 +1,9 @@
 //! Aggregation operators.
 
-use super::over_time::{Sum, mean, quantile, variance};
-use super::{ABSENT, Column, Content, Eval, Query, Value, is_stale};
+use super::over_time::{KahanSum, mean, quantile, variance};
+use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Value, is_stale};
 use crate::ast::{Aggregation, Grouping, Node};
-use crate::labels::{Labels, is_name};
+use crate::labels::{Labels, is_valid_name};
 use crate::{Error, quoted};
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -16,7 +16,7 @@ pub(super) struct Group {
 
 /// An aggregation's operator, grouping and input expression.
 #[derive(Clone, Copy)]
-pub(super) struct By<'a> {
+pub(super) struct AggregateSpec<'a> {
     pub(super) op: Aggregation,
     pub(super) grouping: &'a Grouping,
     pub(super) node: &'a Node,
@@ -24,18 +24,18 @@ pub(super) struct By<'a> {
 
 fn group_labels(labels: &Labels, grouping: &Grouping) -> Labels {
     if grouping.without {
-        labels.nameless().without(&grouping.labels)
+        labels.without_name().without(&grouping.labels)
     } else {
         labels.only(&grouping.labels)
     }
 }
 
-fn groups(columns: Vec<Column>, grouping: &Grouping) -> Vec<Group> {
-    let mut places: BTreeMap<Labels, usize> = BTreeMap::new();
+fn group_columns(columns: Vec<Column>, grouping: &Grouping) -> Vec<Group> {
+    let mut positions: BTreeMap<Labels, usize> = BTreeMap::new();
     let mut all: Vec<Group> = Vec::new();
     for column in columns {
         let labels = group_labels(&column.labels, grouping);
-        let at = *places.entry(labels.clone()).or_insert_with(|| {
+        let at = *positions.entry(labels.clone()).or_insert_with(|| {
             all.push(Group { labels, members: Vec::new() });
             all.len() - 1
         });
@@ -44,7 +44,7 @@ fn groups(columns: Vec<Column>, grouping: &Grouping) -> Vec<Group> {
     all
 }
 
-impl Eval<'_> {
+impl Evaluator<'_> {
     /// Evaluates `count_values`: counts the series with each value. The value's label is set before
     /// grouping.
     fn count_values(
@@ -58,23 +58,23 @@ impl Eval<'_> {
         if !by.without {
             by.labels.push(label.to_owned());
         }
-        let mut places: BTreeMap<Labels, usize> = BTreeMap::new();
+        let mut positions: BTreeMap<Labels, usize> = BTreeMap::new();
         let mut all: Vec<Column> = Vec::new();
         for column in &columns {
             for (step, content) in column.contents().enumerate() {
                 let text = match content {
-                    Content::Nothing => continue,
-                    Content::Number(v) => number_text(v),
-                    Content::Histogram(h) => h.to_string(),
+                    StepValue::Absent => continue,
+                    StepValue::Float(v) => format_float(v),
+                    StepValue::Histogram(h) => h.to_string(),
                 };
                 let labels = group_labels(&column.labels.with(label, &text), &by);
-                let at = match places.get(&labels) {
+                let at = match positions.get(&labels) {
                     Some(at) => *at,
                     None => {
                         // Each distinct value may create a series.
-                        self.take(steps)?;
-                        self.take_text(text.len())?;
-                        places.insert(labels.clone(), all.len());
+                        self.charge(steps)?;
+                        self.charge_text(text.len())?;
+                        positions.insert(labels.clone(), all.len());
                         all.push(Column::new(labels, vec![ABSENT; steps]));
                         all.len() - 1
                     }
@@ -88,17 +88,17 @@ impl Eval<'_> {
 
     pub(super) fn aggregate(
         &self,
-        by: By<'_>,
+        spec: AggregateSpec<'_>,
         param: Option<Value>,
         columns: Vec<Column>,
-        query: Query,
+        query: QueryRange,
     ) -> Result<Vec<Column>, Error> {
-        let By { op, grouping, .. } = by;
+        let AggregateSpec { op, grouping, .. } = spec;
         use Aggregation::{Bottomk, CountValues, LimitRatio, Limitk, Topk};
         let steps = query.steps();
         if op == CountValues {
             return match param {
-                Some(Value::Text(label)) if is_name(&label) => {
+                Some(Value::Text(label)) if is_valid_name(&label) => {
                     self.count_values(columns, &label, grouping, steps)
                 }
                 Some(Value::Text(label)) => {
@@ -107,37 +107,37 @@ impl Eval<'_> {
                 _ => Err(Error::execution("a string is expected")),
             };
         }
-        let groups = groups(columns, grouping);
+        let groups = group_columns(columns, grouping);
         let number = match &param {
             Some(Value::Scalar(values)) => values.clone(),
             _ => Vec::new(),
         };
         match op {
             Topk | Bottomk | Limitk | LimitRatio => {
-                check_counts(op, &number)?;
+                check_params(op, &number)?;
                 if matches!(op, Topk | Bottomk) {
-                    groups.iter().for_each(|g| self.note_ignored(by, g));
+                    groups.iter().for_each(|g| self.annotate_ignored(spec, g));
                 }
-                Ok(groups.into_iter().flat_map(|g| chosen(op, &number, g)).collect())
+                Ok(groups.into_iter().flat_map(|g| select_members(op, &number, g)).collect())
             }
             _ => {
-                self.take(groups.len().saturating_mul(steps))?;
+                self.charge(groups.len().saturating_mul(steps))?;
                 let one = |group: Group| {
                     if group.members.iter().any(Column::has_histograms) {
                         let at = |step| {
                             let param = number.get(step).copied();
-                            self.counted(self.of_both(by, &group, step, param))
+                            self.charge_histogram(self.aggregate_mixed(spec, &group, step, param))
                         };
-                        let contents: Vec<Content> = (0..steps).map(at).collect();
+                        let contents: Vec<StepValue> = (0..steps).map(at).collect();
                         return Column::mixed(group.labels, contents);
                     }
                     let at = |step: usize| {
-                        let there = group.members.iter().map(|c| c.values[step]);
-                        let there: Vec<f64> = there.filter(|v| !is_stale(*v)).collect();
-                        if there.is_empty() {
+                        let present = group.members.iter().map(|c| c.values[step]);
+                        let present: Vec<f64> = present.filter(|v| !is_stale(*v)).collect();
+                        if present.is_empty() {
                             return ABSENT;
                         }
-                        number_of(op, there, number.get(step).copied())
+                        aggregate_floats(op, present, number.get(step).copied())
                     };
                     let values = (0..steps).map(at).collect();
                     Column::new(group.labels, values)
@@ -148,27 +148,27 @@ impl Eval<'_> {
     }
 }
 
-pub(super) fn number_of(op: Aggregation, there: Vec<f64>, param: Option<f64>) -> f64 {
+pub(super) fn aggregate_floats(op: Aggregation, present: Vec<f64>, param: Option<f64>) -> f64 {
     // Any number replaces NaN.
     let best = |better: fn(f64, f64) -> bool| {
         let take = |best: f64, v: &f64| if better(*v, best) || best.is_nan() { *v } else { best };
-        there.iter().fold(there[0], take)
+        present.iter().fold(present[0], take)
     };
     match op {
-        Aggregation::Sum => Sum::of(there),
-        Aggregation::Avg => mean(&there),
+        Aggregation::Sum => KahanSum::of(present),
+        Aggregation::Avg => mean(&present),
         Aggregation::Min => best(|a, b| a < b),
         Aggregation::Max => best(|a, b| a > b),
-        Aggregation::Count => there.len() as f64,
+        Aggregation::Count => present.len() as f64,
         Aggregation::Group => 1.0,
-        Aggregation::Stddev => variance(there).sqrt(),
-        Aggregation::Stdvar => variance(there),
-        Aggregation::Quantile => quantile(param.unwrap_or(f64::NAN), there),
+        Aggregation::Stddev => variance(present).sqrt(),
+        Aggregation::Stdvar => variance(present),
+        Aggregation::Quantile => quantile(param.unwrap_or(f64::NAN), present),
         _ => ABSENT,
     }
 }
 
-fn check_counts(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
+fn check_params(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
     for n in numbers {
         if n.is_nan() {
             let what = if op == Aggregation::LimitRatio { "Ratio" } else { "Parameter" };
@@ -182,7 +182,7 @@ fn check_counts(op: Aggregation, numbers: &[f64]) -> Result<(), Error> {
 }
 
 /// Returns the group members that the operator keeps at each step.
-fn chosen(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
+fn select_members(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
     let mut kept: Vec<Column> = group
         .members
         .iter()
@@ -195,22 +195,22 @@ fn chosen(op: Aggregation, numbers: &[f64], group: Group) -> Vec<Column> {
             true => !is_stale(group.members[*i].values[step]),
             false => group.members[*i].has(step),
         };
-        let mut there: Vec<usize> = (0..kept.len()).filter(takes).collect();
+        let mut present: Vec<usize> = (0..kept.len()).filter(takes).collect();
         let value = |i: &usize| group.members[*i].values[step];
         match op {
-            Aggregation::Topk => there.sort_by(|a, b| nan_last(value(b), value(a), value(a))),
-            Aggregation::Bottomk => there.sort_by(|a, b| nan_last(value(a), value(b), value(a))),
+            Aggregation::Topk => present.sort_by(|a, b| nan_last(value(b), value(a), value(a))),
+            Aggregation::Bottomk => present.sort_by(|a, b| nan_last(value(a), value(b), value(a))),
             _ => {}
         }
         let keep = match op {
             Aggregation::LimitRatio => {
-                there.retain(|i| super::ratio::keeps(&kept[*i].labels, number));
-                there.len()
+                present.retain(|i| super::limit_ratio::is_sampled(&kept[*i].labels, number));
+                present.len()
             }
             _ => number.max(0.0) as usize,
         };
-        for (place, &i) in there.iter().take(keep).enumerate() {
-            kept[i].take_from(&group.members[i], step);
+        for (place, &i) in present.iter().take(keep).enumerate() {
+            kept[i].copy_step(&group.members[i], step);
             rank[i] = rank[i].min(place);
         }
     }
@@ -233,7 +233,7 @@ fn nan_last(a: f64, b: f64, own: f64) -> Ordering {
 }
 
 /// Formats a number in its shortest form.
-pub(crate) fn number_text(v: f64) -> String {
+pub(crate) fn format_float(v: f64) -> String {
     if v.is_nan() {
         "NaN".into()
     } else if v.is_infinite() {

@@ -1,7 +1,7 @@
 //! Binary operators.
 
-use super::{ABSENT, Column, Content, Eval, Value, is_stale, operate};
-use crate::ast::{BinaryOp, Many, Matching, Node};
+use super::{ABSENT, Column, StepValue, Evaluator, Value, is_stale, apply_op};
+use crate::ast::{BinaryOp, Cardinality, VectorMatching, Node};
 use crate::labels::Labels;
 use crate::{Error, quoted};
 use std::cell::LazyCell;
@@ -9,25 +9,25 @@ use std::collections::BTreeMap;
 
 /// A binary operator with its modifiers.
 #[derive(Clone, Copy)]
-pub(super) struct By<'a> {
+pub(super) struct BinarySpec<'a> {
     pub(super) op: BinaryOp,
     pub(super) returns_bool: bool,
-    pub(super) matching: &'a Matching,
+    pub(super) matching: &'a VectorMatching,
     pub(super) node: &'a Node,
 }
 
-impl Eval<'_> {
-    pub(super) fn binary(&self, by: By<'_>, left: Value, right: Value) -> Result<Value, Error> {
-        let By { op, matching, .. } = by;
+impl Evaluator<'_> {
+    pub(super) fn binary(&self, spec: BinarySpec<'_>, left: Value, right: Value) -> Result<Value, Error> {
+        let BinarySpec { op, matching, .. } = spec;
         Ok(match (left, right) {
-            (Value::Scalar(_), Value::Scalar(_)) if op.trims() => {
-                let sign = op.sign();
-                let why = format!("operator {sign:?} not allowed for Scalar operations");
-                return Err(Error::execution(why));
+            (Value::Scalar(_), Value::Scalar(_)) if op.is_trim() => {
+                let sign = op.symbol();
+                let reason = format!("operator {sign:?} not allowed for Scalar operations");
+                return Err(Error::execution(reason));
             }
             (Value::Scalar(a), Value::Scalar(b)) => {
-                let one = |(a, b): (&f64, &f64)| match operate(op, *a, *b) {
-                    Some(_) if op.compares() => 1.0,
+                let one = |(a, b): (&f64, &f64)| match apply_op(op, *a, *b) {
+                    Some(_) if op.is_comparison() => 1.0,
                     Some(v) => v,
                     None => 0.0,
                 };
@@ -35,83 +35,83 @@ impl Eval<'_> {
             }
             (Value::Vector(columns), Value::Scalar(b)) => {
                 Value::Vector(
-                    self.beside(by, columns, &b, false, |step, v| operate(op, v, b[step]))?,
+                    self.vector_scalar(spec, columns, &b, false, |step, v| apply_op(op, v, b[step]))?,
                 )
             }
             (Value::Scalar(a), Value::Vector(columns)) => {
-                Value::Vector(self.beside(by, columns, &a, true, |step, v| {
+                Value::Vector(self.vector_scalar(spec, columns, &a, true, |step, v| {
                     // A comparison keeps the series' value, whichever side it is on.
-                    let result = operate(op, a[step], v);
-                    if op.compares() { result.map(|_| v) } else { result }
+                    let result = apply_op(op, a[step], v);
+                    if op.is_comparison() { result.map(|_| v) } else { result }
                 })?)
             }
-            (Value::Vector(a), Value::Vector(b)) if op.of_sets() => {
-                Value::Vector(self.merged(self.sets(op, a, b, matching)?)?)
+            (Value::Vector(a), Value::Vector(b)) if op.is_set_op() => {
+                Value::Vector(self.merge_columns(self.set_op(op, a, b, matching)?)?)
             }
-            (Value::Vector(a), Value::Vector(b)) => Value::Vector(self.matched(by, a, b)?),
+            (Value::Vector(a), Value::Vector(b)) => Value::Vector(self.vector_vector(spec, a, b)?),
             _ => return Err(Error::execution("an operator needs scalars or instant vectors")),
         })
     }
 
     /// Applies an operator to a vector and a scalar. `swapped` means the scalar is on the left.
-    fn beside(
+    fn vector_scalar(
         &self,
-        by: By<'_>,
+        spec: BinarySpec<'_>,
         columns: Vec<Column>,
         scalar: &[f64],
         swapped: bool,
         of: impl Fn(usize, f64) -> Option<f64>,
     ) -> Result<Vec<Column>, Error> {
-        let By { op, returns_bool, .. } = by;
+        let BinarySpec { op, returns_bool, .. } = spec;
         let named = op.keeps_names() && !returns_bool;
         let one = |c: Column| {
-            if c.has_histograms() || op.trims() {
+            if c.has_histograms() || op.is_trim() {
                 let at = |(step, content)| match content {
-                    Content::Nothing => Content::Nothing,
-                    Content::Number(v) if !op.trims() => outcome(of(step, v), returns_bool).into(),
-                    histogram if swapped => self.counted(self.operate_mixed(
-                        by,
-                        Content::Number(scalar[step]),
+                    StepValue::Absent => StepValue::Absent,
+                    StepValue::Float(v) if !op.is_trim() => apply_bool(of(step, v), returns_bool).into(),
+                    histogram if swapped => self.charge_histogram(self.apply_mixed_op(
+                        spec,
+                        StepValue::Float(scalar[step]),
                         histogram,
                     )),
-                    histogram => self.counted(self.operate_mixed(
-                        by,
+                    histogram => self.charge_histogram(self.apply_mixed_op(
+                        spec,
                         histogram,
-                        Content::Number(scalar[step]),
+                        StepValue::Float(scalar[step]),
                     )),
                 };
-                let contents: Vec<Content> = c.contents().enumerate().map(at).collect();
-                return Column::mixed(if named { c.labels } else { c.labels.nameless() }, contents);
+                let contents: Vec<StepValue> = c.contents().enumerate().map(at).collect();
+                return Column::mixed(if named { c.labels } else { c.labels.without_name() }, contents);
             }
             let values = c.values.into_iter().enumerate().map(|(step, v)| {
                 if is_stale(v) {
                     ABSENT
                 } else {
-                    outcome(of(step, v), returns_bool).unwrap_or(ABSENT)
+                    apply_bool(of(step, v), returns_bool).unwrap_or(ABSENT)
                 }
             });
             let values = values.collect();
-            Column::new(if named { c.labels } else { c.labels.nameless() }, values)
+            Column::new(if named { c.labels } else { c.labels.without_name() }, values)
         };
         let all = columns.into_iter().map(one).filter(|c| !c.is_empty()).collect();
-        self.merged(all)
+        self.merge_columns(all)
     }
 
-    fn matched(
+    fn vector_vector(
         &self,
-        by: By<'_>,
+        spec: BinarySpec<'_>,
         left: Vec<Column>,
         right: Vec<Column>,
     ) -> Result<Vec<Column>, Error> {
-        let By { op, returns_bool, matching, .. } = by;
-        let swapped = matching.many == Many::Right;
+        let BinarySpec { op, returns_bool, matching, .. } = spec;
+        let swapped = matching.cardinality == Cardinality::OneToMany;
         let (mut many, mut one) = if swapped { (right, left) } else { (left, right) };
         let (fill_many, fill_one) = match swapped {
             true => (matching.fill_right, matching.fill_left),
             false => (matching.fill_left, matching.fill_right),
         };
         let fill = |value: Option<f64>, of: &[Column], side: &[Column]| {
-            value.map_or(Vec::new(), |value| fillers(of, side, matching, value))
+            value.map_or(Vec::new(), |value| fill_columns(of, side, matching, value))
         };
         let mut ones = fill(fill_one, &many, &one);
         many.append(&mut fill(fill_many, &one, &many));
@@ -133,7 +133,7 @@ impl Eval<'_> {
             if let Some(step) = twice {
                 let side = if swapped { "left" } else { "right" };
                 let there = group.iter().map(|i| &one[*i]).filter(|c| c.has(step));
-                let mut both: Vec<String> = there.take(2).map(|c| braced(&c.labels)).collect();
+                let mut both: Vec<String> = there.take(2).map(|c| format_braced(&c.labels)).collect();
                 both.sort();
                 return Err(Error::execution(format!(
                     "found duplicate series for the match group {signature} on the {side} hand-side \
@@ -148,26 +148,26 @@ impl Eval<'_> {
         for column in &many {
             let signature = signature(&column.labels, matching);
             for &i in ones.get(&signature).map_or(&[][..], |group| group) {
-                if self.gives_up_before(steps) {
-                    self.take(0)?;
+                if self.poll_cancelled(steps) {
+                    self.charge(0)?;
                 }
                 let other = &one[i];
-                let seen = (matching.many == Many::Neither)
+                let seen = (matching.cardinality == Cardinality::OneToOne)
                     .then(|| taken.entry(signature.clone()).or_insert_with(|| vec![false; steps]));
                 let labels = result_labels(op, column, other, returns_bool, matching);
-                let mixed = column.has_histograms() || other.has_histograms() || op.trims();
+                let mixed = column.has_histograms() || other.has_histograms() || op.is_trim();
                 let result = if mixed {
-                    Column::mixed(labels, self.pair_mixed(by, column, other, seen)?)
+                    Column::mixed(labels, self.combine_mixed(spec, column, other, seen)?)
                 } else {
-                    Column::new(labels, pair(by, column, other, seen)?)
+                    Column::new(labels, combine_pair(spec, column, other, seen)?)
                 };
                 if !result.is_empty() {
-                    self.take(steps)?;
+                    self.charge(steps)?;
                     all.push(result);
                 }
             }
         }
-        self.merged(all).map_err(|_| {
+        self.merge_columns(all).map_err(|_| {
             Error::execution(
                 "multiple matches for labels: grouping labels must ensure unique matches",
             )
@@ -176,25 +176,25 @@ impl Eval<'_> {
 }
 
 /// Formats all labels in braces, including the metric name.
-fn braced(labels: &Labels) -> String {
+fn format_braced(labels: &Labels) -> String {
     let all: Vec<String> = labels.iter().map(|(n, v)| format!("{n}={}", quoted(v))).collect();
     format!("{{{}}}", all.join(", "))
 }
 
 /// Applies the `bool` modifier, which turns a comparison into 0 or 1.
-pub(super) fn outcome(result: Option<f64>, returns_bool: bool) -> Option<f64> {
+pub(super) fn apply_bool(result: Option<f64>, returns_bool: bool) -> Option<f64> {
     if returns_bool { Some(f64::from(u8::from(result.is_some()))) } else { result }
 }
 
 /// Applies the operator to two matching series. In a one-to-one match, `seen` marks the steps at
 /// which this group already had a left-hand value.
-fn pair(
-    by: By<'_>,
+fn combine_pair(
+    spec: BinarySpec<'_>,
     many: &Column,
     one: &Column,
     mut seen: Option<&mut Vec<bool>>,
 ) -> Result<Vec<f64>, Error> {
-    let swapped = by.matching.many == Many::Right;
+    let swapped = spec.matching.cardinality == Cardinality::OneToMany;
     let mut values = Vec::with_capacity(many.values.len());
     for (step, (&m, &o)) in many.values.iter().zip(&one.values).enumerate() {
         if is_stale(m) || is_stale(o) {
@@ -205,62 +205,62 @@ fn pair(
         if let Some(seen) = &mut seen
             && std::mem::replace(&mut seen[step], true)
         {
-            return Err(twice());
+            return Err(duplicate_match_error());
         }
         let (a, b) = if swapped { (o, m) } else { (m, o) };
-        values.push(outcome(operate(by.op, a, b), by.returns_bool).unwrap_or(ABSENT));
+        values.push(apply_bool(apply_op(spec.op, a, b), spec.returns_bool).unwrap_or(ABSENT));
     }
     Ok(values)
 }
 
-fn twice() -> Error {
+fn duplicate_match_error() -> Error {
     Error::execution(
         "multiple matches for labels: many-to-one matching must be explicit \
          (group_left/group_right)",
     )
 }
 
-impl Eval<'_> {
-    /// Like [`pair`], for series with histograms.
-    fn pair_mixed(
+impl Evaluator<'_> {
+    /// Like [`combine_pair`], for series with histograms.
+    fn combine_mixed(
         &self,
-        by: By<'_>,
+        spec: BinarySpec<'_>,
         many: &Column,
         one: &Column,
         mut seen: Option<&mut Vec<bool>>,
-    ) -> Result<Vec<Content>, Error> {
-        let swapped = by.matching.many == Many::Right;
+    ) -> Result<Vec<StepValue>, Error> {
+        let swapped = spec.matching.cardinality == Cardinality::OneToMany;
         let mut contents = Vec::with_capacity(many.values.len());
         for (step, (m, o)) in many.contents().zip(one.contents()).enumerate() {
-            if matches!(m, Content::Nothing) || matches!(o, Content::Nothing) {
-                contents.push(Content::Nothing);
+            if matches!(m, StepValue::Absent) || matches!(o, StepValue::Absent) {
+                contents.push(StepValue::Absent);
                 continue;
             }
             if let Some(seen) = &mut seen
                 && std::mem::replace(&mut seen[step], true)
             {
-                return Err(twice());
+                return Err(duplicate_match_error());
             }
             contents.push(match if swapped { (o, m) } else { (m, o) } {
-                (Content::Number(a), Content::Number(b)) if !by.op.trims() => {
-                    outcome(operate(by.op, a, b), by.returns_bool).into()
+                (StepValue::Float(a), StepValue::Float(b)) if !spec.op.is_trim() => {
+                    apply_bool(apply_op(spec.op, a, b), spec.returns_bool).into()
                 }
-                (a, b) => self.counted(self.operate_mixed(by, a, b)),
+                (a, b) => self.charge_histogram(self.apply_mixed_op(spec, a, b)),
             });
         }
         Ok(contents)
     }
 }
 
-fn signature(labels: &Labels, matching: &Matching) -> Labels {
+fn signature(labels: &Labels, matching: &VectorMatching) -> Labels {
     if matching.on {
         labels.only(&matching.labels)
     } else {
-        labels.nameless().without(&matching.labels)
+        labels.without_name().without(&matching.labels)
     }
 }
 
-fn by_signature(columns: &[Column], matching: &Matching) -> BTreeMap<Labels, Vec<usize>> {
+fn by_signature(columns: &[Column], matching: &VectorMatching) -> BTreeMap<Labels, Vec<usize>> {
     let mut all: BTreeMap<Labels, Vec<usize>> = BTreeMap::new();
     for (i, column) in columns.iter().enumerate() {
         all.entry(signature(&column.labels, matching)).or_default().push(i);
@@ -270,11 +270,11 @@ fn by_signature(columns: &[Column], matching: &Matching) -> BTreeMap<Labels, Vec
 
 /// Creates filler series for `for_side` wherever a series in `of` has no match. Each has the
 /// matching labels and `value`.
-fn fillers(of: &[Column], for_side: &[Column], matching: &Matching, value: f64) -> Vec<Column> {
-    let there = by_signature(for_side, matching);
+fn fill_columns(of: &[Column], for_side: &[Column], matching: &VectorMatching, value: f64) -> Vec<Column> {
+    let present = by_signature(for_side, matching);
     let mut all = Vec::new();
     for (labels, wanted) in by_signature(of, matching) {
-        let has = there.get(&labels).map_or(&[][..], |group| group);
+        let has = present.get(&labels).map_or(&[][..], |group| group);
         let steps = of[wanted[0]].values.len();
         let at = |step: usize| {
             let missing = wanted.iter().any(|i| of[*i].has(step))
@@ -294,13 +294,13 @@ fn result_labels(
     many: &Column,
     one: &Column,
     returns_bool: bool,
-    matching: &Matching,
+    matching: &VectorMatching,
 ) -> Labels {
     let mut labels = many.labels.clone();
     if !op.keeps_names() || returns_bool {
-        labels = labels.nameless();
+        labels = labels.without_name();
     }
-    if matching.many == Many::Neither {
+    if matching.cardinality == Cardinality::OneToOne {
         labels = if matching.on {
             labels.only(&matching.labels)
         } else {
@@ -322,14 +322,14 @@ fn presence<'a>(columns: impl Iterator<Item = &'a Column>, steps: usize) -> Vec<
     all
 }
 
-impl Eval<'_> {
+impl Evaluator<'_> {
     /// Evaluates `and`, `or` and `unless` step by step.
-    fn sets(
+    fn set_op(
         &self,
         op: BinaryOp,
         left: Vec<Column>,
         right: Vec<Column>,
-        matching: &Matching,
+        matching: &VectorMatching,
     ) -> Result<Vec<Column>, Error> {
         let (mut kept, other) = match op {
             BinaryOp::Or => (right, &left),
@@ -337,14 +337,14 @@ impl Eval<'_> {
         };
         let steps = kept.first().map_or(0, |c| c.values.len());
         let groups = by_signature(other, matching).into_iter();
-        let there: BTreeMap<Labels, Vec<bool>> = groups
+        let present: BTreeMap<Labels, Vec<bool>> = groups
             .map(|(labels, group)| (labels, presence(group.iter().map(|i| &other[*i]), steps)))
             .collect();
         for column in &mut kept {
-            if self.gives_up_before(steps) {
-                self.take(0)?;
+            if self.poll_cancelled(steps) {
+                self.charge(0)?;
             }
-            let found = there.get(&signature(&column.labels, matching));
+            let found = present.get(&signature(&column.labels, matching));
             for step in 0..steps {
                 if found.is_some_and(|found| found[step]) != (op == BinaryOp::And) {
                     column.clear(step);

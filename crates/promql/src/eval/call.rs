@@ -1,32 +1,32 @@
 //! Function call evaluation.
 
 use super::over_time::{
-    extrapolated, instantaneous, integral, plain, quantile, regression, smoothed,
+    extrapolated_rate, instant_rate, integral, simple_over_time, quantile, linear_regression, holt_smoothing,
 };
-use super::{ABSENT, Column, Content, Eval, Query, Sample, Value, edges, is_stale};
+use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Value, range_modifiers, is_stale};
 use crate::Error;
-use crate::ast::{Edges, Expr, Node};
+use crate::ast::{RangeModifier, Expr, Node};
 use crate::labels::{Labels, Matcher, NAME};
-use crate::length::{Length, greater, smaller};
+use crate::duration_expr::{DurationExpr, float_max, float_min};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-impl Eval<'_> {
-    pub(super) fn call(&self, name: &str, args: &[Node], query: Query) -> Result<Value, Error> {
+impl Evaluator<'_> {
+    pub(super) fn call(&self, name: &str, args: &[Node], query: QueryRange) -> Result<Value, Error> {
         let steps = query.steps();
         let column = |values| Column::new(Labels::default(), values);
         Ok(Value::Vector(match name {
             "time" => return Ok(Value::Scalar((0..steps).map(|i| seconds(query.at(i))).collect())),
             "start" | "end" | "step" | "range" => {
-                return Ok(Value::Scalar(vec![self.of_query(name); steps]));
+                return Ok(Value::Scalar(vec![self.query_bound(name); steps]));
             }
             "min_of" | "max_of" => {
                 let (a, b) = (self.scalar(&args[0], query)?, self.scalar(&args[1], query)?);
-                let of = if name == "min_of" { smaller } else { greater };
+                let of = if name == "min_of" { float_min } else { float_max };
                 return Ok(Value::Scalar(a.iter().zip(b).map(|(a, b)| of(*a, b)).collect()));
             }
             "pi" => return Ok(Value::Scalar(vec![std::f64::consts::PI; steps])),
-            "scalar" => return Ok(Value::Scalar(alone(&self.vector(&args[0], query)?, steps))),
+            "scalar" => return Ok(Value::Scalar(to_scalar(&self.vector(&args[0], query)?, steps))),
             "vector" => vec![column(self.scalar(&args[0], query)?)],
             "timestamp" => self.timestamp(&args[0], query)?,
             "absent" => {
@@ -34,21 +34,21 @@ impl Eval<'_> {
                 absent(&args[0], &found, steps)
             }
             "absent_over_time" => {
-                edges::check(name, &args[0])?;
+                range_modifiers::check(name, &args[0])?;
                 let windows = self.windows(&args[0], query)?;
                 self.reserve_columns(windows.series.len(), query)?;
-                let found = windows.each(true, |_, _, _| Some(1.0), |_, _| Content::Number(1.0));
+                let found = windows.map_windows(true, |_, _, _| Some(1.0), |_, _| StepValue::Float(1.0));
                 absent(&args[0], &found, steps)
             }
             "clamp" | "clamp_min" | "clamp_max" => self.clamp(name, args, query)?,
             "round" => self.round(args, query)?,
             "sort" | "sort_desc" => {
-                let numbers = self.vector(&args[0], query)?.into_iter().map(Column::numbers);
-                sorted(numbers.filter(|c| !c.is_empty()).collect(), name == "sort_desc")
+                let numbers = self.vector(&args[0], query)?.into_iter().map(Column::floats_only);
+                sort_by_value(numbers.filter(|c| !c.is_empty()).collect(), name == "sort_desc")
             }
             "sort_by_label" | "sort_by_label_desc" => {
-                let names = texts(self, &args[1..], query)?;
-                super::labelling::sorted_by(
+                let names = string_args(self, &args[1..], query)?;
+                super::label_functions::sort_by_labels(
                     self.vector(&args[0], query)?,
                     &names,
                     name.ends_with("desc"),
@@ -56,12 +56,12 @@ impl Eval<'_> {
             }
             "label_replace" | "label_join" => {
                 let columns = self.vector(&args[0], query)?;
-                let texts = texts(self, &args[1..], query)?;
+                let texts = string_args(self, &args[1..], query)?;
                 let done = match name {
                     "label_join" => self.label_join(columns, &texts)?,
                     _ => self.label_replace(columns, &texts)?,
                 };
-                self.merged(done)?
+                self.merge_columns(done)?
             }
             "info" => self.info(args, query)?,
             "histogram_quantile" => {
@@ -78,49 +78,49 @@ impl Eval<'_> {
                 self.histogram_fraction(&args[2], &lower, &upper, query)?
             }
             "histogram_avg" | "histogram_count" | "histogram_sum" | "histogram_stddev"
-            | "histogram_stdvar" => self.of_histograms(name, &args[0], query)?,
+            | "histogram_stdvar" => self.histogram_stat(name, &args[0], query)?,
             "minute" | "hour" | "day_of_week" | "day_of_month" | "day_of_year"
             | "days_in_month" | "month" | "year" => {
                 let of = match args.first() {
                     Some(node) => self.vector(node, query)?,
                     None => vec![column((0..steps).map(|i| seconds(query.at(i))).collect())],
                 };
-                self.map(of, |t| super::labelling::of_date(name, t))?
+                self.map(of, |t| super::label_functions::date_part(name, t))?
             }
-            _ => match of_number(name) {
+            _ => match math_function(name) {
                 Some(function) => self.map(self.vector(&args[0], query)?, function)?,
-                None => self.of_windows(name, args, query)?,
+                None => self.range_function(name, args, query)?,
             },
         }))
     }
 
     /// Returns the top-level query's start, end, step or range, in seconds.
-    fn of_query(&self, name: &str) -> f64 {
+    fn query_bound(&self, name: &str) -> f64 {
         let query = self.outer;
-        let length = |of: Length| of.seconds(query).unwrap_or(0.0);
+        let length = |of: DurationExpr| of.seconds(query).unwrap_or(0.0);
         match name {
             "start" => seconds(query.start),
             "end" => seconds(query.end),
-            "step" => length(Length::Step),
-            _ => length(Length::Range),
+            "step" => length(DurationExpr::Step),
+            _ => length(DurationExpr::Range),
         }
     }
 
     /// Evaluates `timestamp`: the sample time for a plain selector, otherwise the step time.
-    fn timestamp(&self, node: &Node, query: Query) -> Result<Vec<Column>, Error> {
+    fn timestamp(&self, node: &Node, query: QueryRange) -> Result<Vec<Column>, Error> {
         let mut inner = node;
         while let Expr::Paren(next) = &inner.expr {
             inner = next;
         }
         match &inner.expr {
-            Expr::Vector(selector) if selector.edges == Edges::Plain => {
+            Expr::Vector(selector) if selector.modifier == RangeModifier::Plain => {
                 self.map(self.timestamps(selector, query)?, |t| t)
             }
             _ => {
                 let mut columns = self.vector(node, query)?;
                 for column in columns.iter_mut().filter(|c| c.has_histograms()) {
                     let at = |step| column.has(step).then_some(0.0).into();
-                    let contents: Vec<Content> = (0..query.steps()).map(at).collect();
+                    let contents: Vec<StepValue> = (0..query.steps()).map(at).collect();
                     *column = Column::mixed(column.labels.clone(), contents);
                 }
                 self.map_steps(columns, |i, _| seconds(query.at(i)))
@@ -129,20 +129,20 @@ impl Eval<'_> {
     }
 
     /// Warns about sorting in a range query, whose results are always ordered by labels.
-    pub(super) fn check_order(&self, node: &Node, name: &str, query: Query) {
+    pub(super) fn warn_range_sort(&self, node: &Node, name: &str, query: QueryRange) {
         if name.starts_with("sort") && query.start != query.end {
             let text = "sort is ineffective for range queries since results are always ordered by \
                         labels";
-            self.note(node, true, text.into());
+            self.annotate(node, true, text.into());
         }
     }
 
-    fn clamp(&self, name: &str, args: &[Node], query: Query) -> Result<Vec<Column>, Error> {
+    fn clamp(&self, name: &str, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
         let columns = self.vector(&args[0], query)?;
         let first = self.scalar(&args[1], query)?;
         match name {
-            "clamp_min" => self.map_steps(columns, |i, v| greater(v, first[i])),
-            "clamp_max" => self.map_steps(columns, |i, v| smaller(v, first[i])),
+            "clamp_min" => self.map_steps(columns, |i, v| float_max(v, first[i])),
+            "clamp_max" => self.map_steps(columns, |i, v| float_min(v, first[i])),
             _ => {
                 let last = self.scalar(&args[2], query)?;
                 let mut columns = columns;
@@ -154,12 +154,12 @@ impl Eval<'_> {
                     }
                 }
                 columns.retain(|c| !c.is_empty());
-                self.map_steps(columns, |i, v| greater(first[i], smaller(last[i], v)))
+                self.map_steps(columns, |i, v| float_max(first[i], float_min(last[i], v)))
             }
         }
     }
 
-    fn round(&self, args: &[Node], query: Query) -> Result<Vec<Column>, Error> {
+    fn round(&self, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
         let columns = self.vector(&args[0], query)?;
         let to = args.get(1).map(|n| self.scalar(n, query)).transpose()?;
         self.map_steps(columns, |i, v| {
@@ -169,20 +169,20 @@ impl Eval<'_> {
     }
 
     /// Keeps the columns with a valid `le` label and warns about the others.
-    pub(super) fn buckets(&self, node: &Node, mut columns: Vec<Column>) -> Vec<Column> {
+    pub(super) fn classic_buckets(&self, node: &Node, mut columns: Vec<Column>) -> Vec<Column> {
         columns.retain(|column| {
             if column.has_histograms() && column.values.iter().all(|v| is_stale(*v)) {
                 return false;
             }
             let le = column.labels.get("le");
-            let has = super::histogram::bound(le).is_ok_and(|bound| !bound.is_nan());
+            let has = super::classic_histogram::bound(le).is_ok_and(|bound| !bound.is_nan());
             if !has {
                 let text = format!(
                     "bucket label \"le\" is missing or has a malformed value of {}{}",
                     crate::quoted(le),
-                    super::native::of_metric(column.labels.get(NAME))
+                    super::native_histogram::metric_suffix(column.labels.get(NAME))
                 );
-                self.note(node, true, text);
+                self.annotate(node, true, text);
             }
             has
         });
@@ -190,12 +190,12 @@ impl Eval<'_> {
     }
 
     /// Warns about an invalid `integral` strategy.
-    fn check_strategy(&self, node: Option<&Node>, ways: &[f64]) {
-        let bad = ways.iter().find(|way| !matches!(**way, 0.0 | 1.0 | 2.0));
+    fn check_strategy(&self, node: Option<&Node>, strategies: &[f64]) {
+        let bad = strategies.iter().find(|strategy| !matches!(**strategy, 0.0 | 1.0 | 2.0));
         if let (Some(node), Some(bad)) = (node, bad) {
-            let bad = super::aggregate::number_text(*bad);
+            let bad = super::aggregate::format_float(*bad);
             let text = format!("integral strategy should be 0, 1 or 2, got {bad}, using 2");
-            self.note(node, true, text);
+            self.annotate(node, true, text);
         }
     }
 
@@ -204,7 +204,7 @@ impl Eval<'_> {
         const ENDS: [&str; 4] = ["_total", "_sum", "_count", "_bucket"];
         for column in rates {
             let labels = std::mem::take(&mut column.labels);
-            column.labels = labels.nameless();
+            column.labels = labels.without_name();
             let name = labels.get(NAME);
             let numbers = column.values.iter().any(|v| !is_stale(*v));
             if numbers && !name.is_empty() && !ENDS.iter().any(|end| name.ends_with(end)) {
@@ -212,12 +212,12 @@ impl Eval<'_> {
                     "metric might not be a counter, name does not end in _total/_sum/_count/_bucket: {}",
                     crate::quoted(name)
                 );
-                self.note(node, false, text);
+                self.annotate(node, false, text);
             }
         }
     }
 
-    fn of_windows(&self, name: &str, args: &[Node], query: Query) -> Result<Vec<Column>, Error> {
+    fn range_function(&self, name: &str, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
         let scalar = |i: usize| match args.get(i) {
             Some(node) => self.scalar(node, query),
             None => Ok(Vec::new()),
@@ -226,8 +226,8 @@ impl Eval<'_> {
             "quantile_over_time" => (scalar(0)?, &args[1]),
             _ => (scalar(1)?, &args[0]),
         };
-        if let Some(selector) = edges::edged(matrix) {
-            return self.of_edged(name, matrix, selector, query);
+        if let Some(selector) = range_modifiers::modified_selector(matrix) {
+            return self.modified_range_function(name, matrix, selector, query);
         }
         let second = scalar(2)?;
         let windows = self.windows(matrix, query)?;
@@ -236,18 +236,18 @@ impl Eval<'_> {
         let named = matches!(name, "last_over_time" | "first_over_time" | "rate" | "increase");
         // A bad factor matters only at a step that has samples.
         let bad = Cell::new(None);
-        let of_numbers = |step: usize, window: &[Sample], end: i64| match name {
-            _ if self.gives_up_before(window.len()) => None,
-            "rate" => extrapolated(window, end, range, true, true),
-            "increase" => extrapolated(window, end, range, true, false),
-            "delta" => extrapolated(window, end, range, false, false),
-            "irate" => instantaneous(window, true),
-            "idelta" => instantaneous(window, false),
+        let on_floats = |step: usize, window: &[Sample], end: i64| match name {
+            _ if self.poll_cancelled(window.len()) => None,
+            "rate" => extrapolated_rate(window, end, range, true, true),
+            "increase" => extrapolated_rate(window, end, range, true, false),
+            "delta" => extrapolated_rate(window, end, range, false, false),
+            "irate" => instant_rate(window, true),
+            "idelta" => instant_rate(window, false),
             "integral" => Some(integral(window, param.get(step).copied())),
-            "deriv" => regression(window, window[0].at).map(|(slope, _)| slope),
+            "deriv" => linear_regression(window, window[0].at).map(|(slope, _)| slope),
             "predict_linear" => {
                 let at = query.at(step);
-                regression(window, at).map(|(slope, now)| slope * param[step] + now)
+                linear_regression(window, at).map(|(slope, now)| slope * param[step] + now)
             }
             "quantile_over_time" => {
                 Some(quantile(param[step], window.iter().map(|s| s.value).collect()))
@@ -257,19 +257,19 @@ impl Eval<'_> {
                 let bad_factor = |v: &f64| *v <= 0.0 || *v >= 1.0;
                 let factors = [param[step], second[step]];
                 bad.set(factors.into_iter().find(bad_factor).or(bad.get()));
-                smoothed(window, factors[0], factors[1])
+                holt_smoothing(window, factors[0], factors[1])
             }
-            _ => plain(name, window),
+            _ => simple_over_time(name, window),
         };
-        let mut columns = windows.each(named, of_numbers, |labels, window| {
-            if self.gives_up_before(window.histograms.len()) {
-                return Content::Nothing;
+        let mut columns = windows.map_windows(named, on_floats, |labels, window| {
+            if self.poll_cancelled(window.histograms.len()) {
+                return StepValue::Absent;
             }
-            self.counted(self.of_both_kinds(name, matrix, labels, &window, of_numbers))
+            self.charge_histogram(self.mixed_range_function(name, matrix, labels, &window, on_floats))
         });
         if let Some(bad) = bad.get() {
-            let why = format!("invalid smoothing factor. Expected: 0 < sf < 1, got: {bad}");
-            return Err(Error::execution(why));
+            let reason = format!("invalid smoothing factor. Expected: 0 < sf < 1, got: {bad}");
+            return Err(Error::execution(reason));
         }
         match name {
             "rate" | "increase" => self.check_counters(matrix, &mut columns),
@@ -277,7 +277,7 @@ impl Eval<'_> {
             "integral" if !columns.is_empty() => self.check_strategy(args.get(1), &param),
             _ => {}
         }
-        self.merged(columns)
+        self.merge_columns(columns)
     }
 }
 
@@ -285,7 +285,7 @@ fn seconds(ms: i64) -> f64 {
     ms as f64 / 1_000.0
 }
 
-fn texts(eval: &Eval<'_>, nodes: &[Node], query: Query) -> Result<Vec<String>, Error> {
+fn string_args(eval: &Evaluator<'_>, nodes: &[Node], query: QueryRange) -> Result<Vec<String>, Error> {
     let text = |node: &Node| match eval.value(node, query)? {
         Value::Text(text) => Ok(text),
         _ => Err(Error::execution("a string is expected")),
@@ -294,10 +294,10 @@ fn texts(eval: &Eval<'_>, nodes: &[Node], query: Query) -> Result<Vec<String>, E
 }
 
 /// Returns the value of the only series at each step, or NaN.
-fn alone(columns: &[Column], steps: usize) -> Vec<f64> {
+fn to_scalar(columns: &[Column], steps: usize) -> Vec<f64> {
     let at = |step: usize| {
-        let mut there = columns.iter().map(|c| c.values[step]).filter(|v| !is_stale(*v));
-        match (there.next(), there.next()) {
+        let mut present = columns.iter().map(|c| c.values[step]).filter(|v| !is_stale(*v));
+        match (present.next(), present.next()) {
             (Some(v), None) => v,
             _ => f64::NAN,
         }
@@ -309,39 +309,39 @@ fn alone(columns: &[Column], steps: usize) -> Vec<f64> {
 fn absent(node: &Node, found: &[Column], steps: usize) -> Vec<Column> {
     let none = |step: usize| !found.iter().any(|c| c.has(step));
     let values: Vec<f64> = (0..steps).map(|i| if none(i) { 1.0 } else { ABSENT }).collect();
-    let column = Column::new(labels_asked_for(node), values);
+    let column = Column::new(absent_labels(node), values);
     if column.is_empty() { Vec::new() } else { vec![column] }
 }
 
-fn labels_asked_for(node: &Node) -> Labels {
+fn absent_labels(node: &Node) -> Labels {
     let matchers: &[Matcher] = match &node.expr {
-        Expr::Paren(inner) => return labels_asked_for(inner),
+        Expr::Paren(inner) => return absent_labels(inner),
         Expr::Vector(s) | Expr::Matrix { selector: s, .. } => &s.matchers,
         _ => return Labels::default(),
     };
     // Only a label's first equality matcher counts, and any later matcher removes the label.
-    let mut asked: BTreeMap<&str, &str> = BTreeMap::new();
+    let mut labels: BTreeMap<&str, &str> = BTreeMap::new();
     for matcher in matchers.iter().filter(|m| m.name != NAME) {
         match matcher.equal_to() {
-            Some(value) if !equal_before(matchers, matcher) => asked.insert(&matcher.name, value),
-            _ => asked.remove(&*matcher.name),
+            Some(value) if !has_prior_equality(matchers, matcher) => labels.insert(&matcher.name, value),
+            _ => labels.remove(&*matcher.name),
         };
     }
-    Labels::new(asked)
+    Labels::new(labels)
 }
 
-fn equal_before(matchers: &[Matcher], matcher: &Matcher) -> bool {
+fn has_prior_equality(matchers: &[Matcher], matcher: &Matcher) -> bool {
     let before = matchers.iter().take_while(|m| !std::ptr::eq(*m, matcher));
     before.filter(|m| m.name == matcher.name).any(|m| m.equal_to().is_some())
 }
 
 /// Sorts by the value at an instant query's only step, with NaN last.
-fn sorted(mut columns: Vec<Column>, down: bool) -> Vec<Column> {
+fn sort_by_value(mut columns: Vec<Column>, descending: bool) -> Vec<Column> {
     let value = |c: &Column| c.values.first().copied().unwrap_or(ABSENT);
     columns.sort_by(|a, b| {
         let (a, b) = (value(a), value(b));
         match (a.is_nan(), b.is_nan()) {
-            (false, false) if down => b.total_cmp(&a),
+            (false, false) if descending => b.total_cmp(&a),
             (false, false) => a.total_cmp(&b),
             (a, b) => a.cmp(&b),
         }
@@ -350,7 +350,7 @@ fn sorted(mut columns: Vec<Column>, down: bool) -> Vec<Column> {
 }
 
 /// Looks up a unary math function.
-fn of_number(name: &str) -> Option<fn(f64) -> f64> {
+fn math_function(name: &str) -> Option<fn(f64) -> f64> {
     Some(match name {
         "abs" => f64::abs,
         "ceil" => f64::ceil,

@@ -1,7 +1,7 @@
 //! Columns with one value per step. Histograms are stored apart from floats, so float-only series
 //! pay nothing for them.
 
-use super::{ABSENT, Query, Sample, Series, is_stale};
+use super::{ABSENT, QueryRange, Sample, Series, is_stale};
 use crate::labels::Labels;
 use crate::native::{Histogram, HistogramSample, ResetHint};
 use std::sync::Arc;
@@ -17,21 +17,21 @@ pub struct Column {
 
 /// A column's content at one step.
 #[derive(Clone, Debug)]
-pub(crate) enum Content {
-    Nothing,
-    Number(f64),
+pub(crate) enum StepValue {
+    Absent,
+    Float(f64),
     Histogram(Arc<Histogram>),
 }
 
-impl From<Option<f64>> for Content {
-    fn from(number: Option<f64>) -> Content {
-        number.map_or(Content::Nothing, Content::Number)
+impl From<Option<f64>> for StepValue {
+    fn from(number: Option<f64>) -> StepValue {
+        number.map_or(StepValue::Absent, StepValue::Float)
     }
 }
 
-impl From<Histogram> for Content {
-    fn from(histogram: Histogram) -> Content {
-        Content::Histogram(Arc::new(histogram))
+impl From<Histogram> for StepValue {
+    fn from(histogram: Histogram) -> StepValue {
+        StepValue::Histogram(Arc::new(histogram))
     }
 }
 
@@ -42,15 +42,15 @@ impl Column {
     }
 
     /// Creates a column of floats and histograms.
-    pub(crate) fn mixed(labels: Labels, contents: impl IntoIterator<Item = Content>) -> Column {
+    pub(crate) fn mixed(labels: Labels, contents: impl IntoIterator<Item = StepValue>) -> Column {
         let contents = contents.into_iter();
         let mut column = Column::new(labels, Vec::with_capacity(contents.size_hint().0));
         for content in contents {
             column.values.push(match &content {
-                Content::Number(value) => *value,
+                StepValue::Float(value) => *value,
                 _ => ABSENT,
             });
-            if let Content::Histogram(histogram) = content {
+            if let StepValue::Histogram(histogram) = content {
                 column.histograms.resize(column.values.len() - 1, None);
                 column.histograms.push(Some(histogram));
             }
@@ -74,14 +74,14 @@ impl Column {
         !is_stale(self.values[step]) || self.histogram(step).is_some()
     }
 
-    pub(crate) fn content(&self, step: usize) -> Content {
+    pub(crate) fn content(&self, step: usize) -> StepValue {
         match self.histogram(step) {
-            Some(histogram) => Content::Histogram(histogram.clone()),
+            Some(histogram) => StepValue::Histogram(histogram.clone()),
             None => Some(self.values[step]).filter(|v| !is_stale(*v)).into(),
         }
     }
 
-    pub(crate) fn contents(&self) -> impl Iterator<Item = Content> + '_ {
+    pub(crate) fn contents(&self) -> impl Iterator<Item = StepValue> + '_ {
         (0..self.values.len()).map(|step| self.content(step))
     }
 
@@ -98,13 +98,13 @@ impl Column {
     }
 
     /// Drops the histograms.
-    pub(crate) fn numbers(mut self) -> Column {
+    pub(crate) fn floats_only(mut self) -> Column {
         self.histograms = Vec::new();
         self
     }
 
     /// Copies another column's value at a step.
-    pub(crate) fn take_from(&mut self, other: &Column, step: usize) {
+    pub(crate) fn copy_step(&mut self, other: &Column, step: usize) {
         self.values[step] = other.values[step];
         if let Some(histogram) = other.histogram(step) {
             self.histograms.resize(self.values.len(), None);
@@ -113,20 +113,20 @@ impl Column {
     }
 
     /// Merges another column into this one. Returns false if both have a value at the same step.
-    pub(crate) fn join(&mut self, other: Column) -> bool {
+    pub(crate) fn merge(&mut self, other: Column) -> bool {
         for step in 0..self.values.len() {
             if other.has(step) {
                 if self.has(step) {
                     return false;
                 }
-                self.take_from(&other, step);
+                self.copy_step(&other, step);
             }
         }
         true
     }
 
     /// Maps each histogram in place.
-    pub(crate) fn each_histogram(&mut self, of: impl Fn(Histogram) -> Histogram) {
+    pub(crate) fn map_histograms(&mut self, of: impl Fn(Histogram) -> Histogram) {
         for histogram in self.histograms.iter_mut().flatten() {
             *histogram = Arc::new(of(Histogram::clone(histogram)));
         }
@@ -134,7 +134,7 @@ impl Column {
 
     /// Clears counter reset hints. A hint refers to the preceding sample, but a subquery may skip
     /// or repeat samples.
-    pub(crate) fn forget_resets(&mut self) {
+    pub(crate) fn clear_reset_hints(&mut self) {
         for histogram in self.histograms.iter_mut().flatten() {
             if matches!(histogram.hint, ResetHint::Reset | ResetHint::NoReset) {
                 Arc::make_mut(histogram).hint = ResetHint::Unknown;
@@ -143,7 +143,7 @@ impl Column {
     }
 
     /// Converts the column to a result series.
-    pub(crate) fn series(self, query: Query) -> Series {
+    pub(crate) fn into_series(self, query: QueryRange) -> Series {
         let values = self.values.into_iter().enumerate().filter(|(_, v)| !is_stale(*v));
         let samples = values.map(|(i, value)| Sample { at: query.at(i), value }).collect();
         let histograms = self.histograms.into_iter().enumerate();

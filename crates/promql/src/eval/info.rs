@@ -1,44 +1,44 @@
 //! The `info` function, which adds labels from the info metrics of a series' job and instance.
 
-use super::{ABSENT, Column, Eval, Query};
+use super::{ABSENT, Column, Evaluator, QueryRange};
 use crate::Error;
-use crate::ast::{At, Expr, Kind, Node, Selector, When};
-use crate::labels::{Labels, Matcher, NAME, all_take};
+use crate::ast::{AtModifier, Expr, ValueType, Node, Selector, TimeModifiers};
+use crate::labels::{Labels, Matcher, NAME, all_match};
 use std::collections::BTreeMap;
 
 /// The labels that join a series with its info metrics.
 const IDENTIFYING: [&str; 2] = ["instance", "job"];
 /// The default info metric.
-const USUAL: &str = "target_info";
+const DEFAULT_INFO_METRIC: &str = "target_info";
 /// The name pattern used when all name matchers are negative.
-const ANY: &str = ".+_info";
+const ANY_INFO_PATTERN: &str = ".+_info";
 
 /// Info series by identifying labels and metric name. Their values are sample timestamps.
-type Known = BTreeMap<Labels, BTreeMap<String, Vec<Column>>>;
+type InfoSeries = BTreeMap<Labels, BTreeMap<String, Vec<Column>>>;
 
 /// The matchers from the second argument of `info`.
-struct Wanted {
+struct InfoMatchers {
     names: Vec<Matcher>,
     /// Selects the data labels and info series. Empty means all.
     data: Vec<Matcher>,
 }
 
-impl Wanted {
-    fn of(node: Option<&Node>) -> Result<Wanted, Error> {
+impl InfoMatchers {
+    fn from_arg(node: Option<&Node>) -> Result<InfoMatchers, Error> {
         let all = match node.map(|node| &node.expr) {
             Some(Expr::Vector(selector)) => selector.matchers.clone(),
             _ => Vec::new(),
         };
         let (mut names, data): (Vec<_>, Vec<_>) = all.into_iter().partition(|m| m.name == NAME);
         if !names.iter().any(|m| matches!(m.op(), "=" | "=~")) {
-            let (op, meant) = if names.is_empty() { ("=", USUAL) } else { ("=~", ANY) };
+            let (op, meant) = if names.is_empty() { ("=", DEFAULT_INFO_METRIC) } else { ("=~", ANY_INFO_PATTERN) };
             names.push(Matcher::new(NAME, op, meant).map_err(Error::execution)?);
         }
-        Ok(Wanted { names, data })
+        Ok(InfoMatchers { names, data })
     }
 
     fn is_info(&self, labels: &Labels) -> bool {
-        all_take(&self.names, labels)
+        all_match(&self.names, labels)
     }
 }
 
@@ -46,52 +46,52 @@ fn identity(labels: &Labels) -> Labels {
     Labels::new(IDENTIFYING.map(|name| (name, labels.get(name))))
 }
 
-impl Eval<'_> {
+impl Evaluator<'_> {
     /// Evaluates `info(v, {…})`.
-    pub(super) fn info(&self, args: &[Node], query: Query) -> Result<Vec<Column>, Error> {
-        let wanted = Wanted::of(args.get(1))?;
+    pub(super) fn info(&self, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
+        let filter = InfoMatchers::from_arg(args.get(1))?;
         let columns = self.vector(&args[0], query)?;
-        let known = self.known(&wanted, &columns, self.common_time(&args[0]), query)?;
+        let infos = self.fetch_info(&filter, &columns, self.common_time(&args[0]), query)?;
         let mut done = Vec::with_capacity(columns.len());
         for column in columns {
             // Info series themselves are not enriched.
-            if wanted.is_info(&column.labels) {
+            if filter.is_info(&column.labels) {
                 done.push(column);
                 continue;
             }
-            let about = known.get(&identity(&column.labels));
-            let made = enriched(&column, about, &wanted)?;
-            self.take(made.len().saturating_sub(1).saturating_mul(column.values.len()))?;
-            done.extend(made);
+            let about = infos.get(&identity(&column.labels));
+            let built = enrich(&column, about, &filter)?;
+            self.charge(built.len().saturating_sub(1).saturating_mul(column.values.len()))?;
+            done.extend(built);
         }
-        self.merged(done)
+        self.merge_columns(done)
     }
 
     /// Returns the time modifiers for looking up info series: those that all selectors in `node`
     /// share, or none if they differ.
-    fn common_time(&self, node: &Node) -> When {
+    fn common_time(&self, node: &Node) -> TimeModifiers {
         let mut all = Vec::new();
-        self.times(node, When::default(), &mut all);
+        self.collect_times(node, TimeModifiers::default(), &mut all);
         let first = all.first().cloned().flatten().unwrap_or_default();
-        if all.iter().all(|time| time.as_ref() == Some(&first)) { first } else { When::default() }
+        if all.iter().all(|time| time.as_ref() == Some(&first)) { first } else { TimeModifiers::default() }
     }
 
     /// Collects each selector's effective time modifiers, given the enclosing ones in `around`.
     /// Adds `None` for a vector without a selector.
-    fn times(&self, node: &Node, around: When, all: &mut Vec<Option<When>>) {
-        if !matches!(node.kind(), Kind::Vector | Kind::Matrix) {
+    fn collect_times(&self, node: &Node, outer: TimeModifiers, all: &mut Vec<Option<TimeModifiers>>) {
+        if !matches!(node.kind(), ValueType::Vector | ValueType::Matrix) {
             return;
         }
-        let around = match &node.expr {
+        let outer = match &node.expr {
             Expr::Vector(selector) | Expr::Matrix { selector, .. } => {
-                all.push(Some(self.shifted(&selector.time, &around)));
+                all.push(Some(self.combine_times(&selector.time, &outer)));
                 return;
             }
-            Expr::Subquery { time, .. } => self.shifted(time, &around),
-            _ => around,
+            Expr::Subquery { time, .. } => self.combine_times(time, &outer),
+            _ => outer,
         };
         let before = all.len();
-        node.parts().into_iter().for_each(|part| self.times(part, around.clone(), all));
+        node.children().into_iter().for_each(|part| self.collect_times(part, outer.clone(), all));
         if all.len() == before {
             all.push(None);
         }
@@ -99,29 +99,29 @@ impl Eval<'_> {
 
     /// Combines time modifiers with those of an enclosing subquery. Offsets accumulate up to the
     /// first `@`.
-    fn shifted(&self, time: &When, around: &When) -> When {
-        let offset = time.offset.saturating_add(around.offset);
-        match (time.at, around.at) {
-            (Some(_), _) => When { at: Some(At::Time(self.time(time, 0))), ..When::default() },
-            (None, Some(At::Time(at))) => {
+    fn combine_times(&self, time: &TimeModifiers, outer: &TimeModifiers) -> TimeModifiers {
+        let offset = time.offset.saturating_add(outer.offset);
+        match (time.at, outer.at) {
+            (Some(_), _) => TimeModifiers { at: Some(AtModifier::Time(self.apply_time(time, 0))), ..TimeModifiers::default() },
+            (None, Some(AtModifier::Time(at))) => {
                 let at = at.saturating_sub(time.offset);
-                When { at: Some(At::Time(at)), ..When::default() }
+                TimeModifiers { at: Some(AtModifier::Time(at)), ..TimeModifiers::default() }
             }
-            _ => When { offset, ..When::default() },
+            _ => TimeModifiers { offset, ..TimeModifiers::default() },
         }
     }
 
     /// Fetches the info series for these columns.
-    fn known(
+    fn fetch_info(
         &self,
-        wanted: &Wanted,
+        filter: &InfoMatchers,
         columns: &[Column],
-        time: When,
-        query: Query,
-    ) -> Result<Known, Error> {
-        let mut matchers: Vec<Matcher> = wanted.names.iter().chain(&wanted.data).cloned().collect();
+        time: TimeModifiers,
+        query: QueryRange,
+    ) -> Result<InfoSeries, Error> {
+        let mut matchers: Vec<Matcher> = filter.names.iter().chain(&filter.data).cloned().collect();
         for name in IDENTIFYING {
-            let of = columns.iter().filter(|c| !wanted.is_info(&c.labels));
+            let of = columns.iter().filter(|c| !filter.is_info(&c.labels));
             let mut values: Vec<String> = of.map(|c| regex::escape(c.labels.get(name))).collect();
             values.sort_unstable();
             values.dedup();
@@ -129,27 +129,27 @@ impl Eval<'_> {
             matchers.push(one);
         }
         let selector = Selector { matchers, time, ..Selector::default() };
-        let mut known = Known::new();
+        let mut infos = InfoSeries::new();
         for column in self.sample_times(&selector, query)? {
             if column.has_histograms() {
-                let why = "this should be an info metric, with float samples";
-                return Err(Error::execution(format!("{why}: {}", column.labels)));
+                let reason = "this should be an info metric, with float samples";
+                return Err(Error::execution(format!("{reason}: {}", column.labels)));
             }
             let id = identity(&column.labels);
             if !id.is_empty() {
                 let name = column.labels.get(NAME).to_owned();
-                known.entry(id).or_default().entry(name).or_default().push(column);
+                infos.entry(id).or_default().entry(name).or_default().push(column);
             }
         }
-        Ok(known)
+        Ok(infos)
     }
 }
 
 /// Adds info labels to a series. They may vary by step, so the result may be several series.
-fn enriched(
+fn enrich(
     column: &Column,
     about: Option<&BTreeMap<String, Vec<Column>>>,
-    wanted: &Wanted,
+    filter: &InfoMatchers,
 ) -> Result<Vec<Column>, Error> {
     let mut all: BTreeMap<Labels, Column> = BTreeMap::new();
     for step in (0..column.values.len()).filter(|step| column.has(*step)) {
@@ -157,17 +157,17 @@ fn enriched(
         for infos in about.into_iter().flat_map(BTreeMap::values) {
             if let Some(info) = newest(infos, step)? {
                 found = true;
-                labels = with_data(labels, &column.labels, &info.labels, wanted)?;
+                labels = with_data(labels, &column.labels, &info.labels, filter)?;
             }
         }
         // A matcher that requires a non-empty label drops series without info.
-        if !found && wanted.data.iter().any(|m| !m.takes("")) {
+        if !found && filter.data.iter().any(|m| !m.is_match("")) {
             continue;
         }
-        let made = all.entry(labels).or_insert_with_key(|labels| {
+        let built = all.entry(labels).or_insert_with_key(|labels| {
             Column::new(labels.clone(), vec![ABSENT; column.values.len()])
         });
-        made.take_from(column, step);
+        built.copy_step(column, step);
     }
     Ok(all.into_values().collect())
 }
@@ -181,8 +181,8 @@ fn newest(infos: &[Column], step: usize) -> Result<Option<&Column>, Error> {
             Some(other) if other.values[step] > info.values[step] => {}
             Some(other) if other.values[step] == info.values[step] => {
                 let (a, b) = (&other.labels, &info.labels);
-                let why = format!("found duplicate series for info metric: {a} and {b}");
-                return Err(Error::execution(why));
+                let reason = format!("found duplicate series for info metric: {a} and {b}");
+                return Err(Error::execution(reason));
             }
             _ => newest = Some(info),
         }
@@ -195,12 +195,12 @@ fn with_data(
     mut labels: Labels,
     own: &Labels,
     info: &Labels,
-    wanted: &Wanted,
+    filter: &InfoMatchers,
 ) -> Result<Labels, Error> {
     for (name, value) in info.iter() {
         let is_data = name != NAME && !IDENTIFYING.contains(&name);
-        let asked = wanted.data.is_empty() || wanted.data.iter().any(|m| m.name == name);
-        if !is_data || !asked || !own.get(name).is_empty() {
+        let requested = filter.data.is_empty() || filter.data.iter().any(|m| m.name == name);
+        if !is_data || !requested || !own.get(name).is_empty() {
             continue;
         }
         let before = labels.get(name);

@@ -4,27 +4,27 @@ mod aggregate;
 mod binary;
 mod call;
 mod column;
-mod edges;
-mod histogram;
+mod range_modifiers;
+mod classic_histogram;
 mod info;
-mod labelling;
-mod native;
+mod label_functions;
+mod native_histogram;
 mod over_time;
-mod ratio;
+mod limit_ratio;
 mod resets;
 mod select;
 
-use crate::ast::{Aggregation, At, BinaryOp, Edges, Expr, Kind, Node, When};
+use crate::ast::{Aggregation, AtModifier, BinaryOp, RangeModifier, Expr, ValueType, Node, TimeModifiers};
 use crate::labels::{Labels, Matcher};
-use crate::length::resolved;
+use crate::duration_expr::resolve_durations;
 use crate::native::HistogramSample;
 use crate::{Error, ErrorKind};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub(crate) use aggregate::number_text;
+pub(crate) use aggregate::format_float;
 pub use column::Column;
-pub(crate) use column::Content;
+pub(crate) use column::StepValue;
 
 /// The staleness marker that ends a series: a NaN with exactly these bits.
 pub const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
@@ -77,15 +77,15 @@ impl Series {
 }
 
 /// Number of window samples processed between cancellation checks. Takes well under a millisecond.
-const ASK_EVERY: usize = 1 << 17;
+const CANCEL_CHECK_SAMPLES: usize = 1 << 17;
 
 /// A source of series data.
-pub trait Source {
+pub trait SeriesSource {
     /// Returns the series that satisfy all matchers, with their samples in `from..=to`.
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String>;
 
     /// Returns whether to cancel the query, because it timed out or the client is gone.
-    fn gives_up(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         false
     }
 
@@ -115,7 +115,7 @@ impl Default for Limits {
 
 /// The evaluation times of a query: `start`, `start + step`, …, `end`, in ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Query {
+pub struct QueryRange {
     /// The time of the first step.
     pub start: i64,
     /// The inclusive upper bound on step times.
@@ -124,10 +124,10 @@ pub struct Query {
     pub step: i64,
 }
 
-impl Query {
+impl QueryRange {
     /// Creates an instant query.
-    pub fn instant(at: i64) -> Query {
-        Query { start: at, end: at, step: 1 }
+    pub fn instant(at: i64) -> QueryRange {
+        QueryRange { start: at, end: at, step: 1 }
     }
 
     /// Returns the number of steps.
@@ -147,7 +147,7 @@ impl Query {
 
 /// A query result.
 #[derive(Clone, Debug)]
-pub enum Answer {
+pub enum QueryValue {
     /// A number at each step.
     Scalar(Vec<f64>),
     /// A string.
@@ -178,34 +178,34 @@ pub(crate) struct Windows {
 }
 
 /// Maximum number of annotations per query. Users see fewer.
-const NOTES_MAX: usize = 1_000;
+const ANNOTATIONS_MAX: usize = 1_000;
 
 /// The state of one evaluation.
-pub(crate) struct Eval<'a> {
-    source: &'a dyn Source,
+pub(crate) struct Evaluator<'a> {
+    source: &'a dyn SeriesSource,
     limits: Limits,
     /// The top-level query's time range.
-    outer: Query,
-    taken: Cell<usize>,
+    outer: QueryRange,
+    charged: Cell<usize>,
     /// Memory, in samples, that does not count against the limit on samples.
     uncounted: Cell<usize>,
     /// Window samples processed since the last cancellation check.
-    looked_at: Cell<usize>,
+    since_check: Cell<usize>,
     /// Total samples that steps have read, if statistics were requested.
-    seen: Option<Cell<u64>>,
-    given_up: Cell<bool>,
-    notes: RefCell<BTreeSet<Note>>,
+    samples_read: Option<Cell<u64>>,
+    cancelled: Cell<bool>,
+    annotations: RefCell<BTreeSet<Annotation>>,
     /// The histogram data that the enclosing expression needs.
-    wanted: Cell<resets::Wanted>,
+    needs: Cell<resets::HistogramNeeds>,
 }
 
 /// A warning or info annotation on a query result.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub struct Note {
+pub struct Annotation {
     /// The byte offset of the relevant expression in the query.
     pub at: usize,
     /// True for a warning, false for an info annotation.
-    pub warns: bool,
+    pub is_warning: bool,
     /// The message.
     pub text: String,
 }
@@ -213,101 +213,101 @@ pub struct Note {
 /// Evaluates a query.
 pub fn evaluate(
     node: &Node,
-    query: Query,
-    source: &dyn Source,
+    query: QueryRange,
+    source: &dyn SeriesSource,
     limits: Limits,
-) -> Result<Answer, Error> {
-    evaluate_noted(node, query, source, limits).map(|(answer, _)| answer)
+) -> Result<QueryValue, Error> {
+    evaluate_annotated(node, query, source, limits).map(|(result, _)| result)
 }
 
 /// Evaluates a query and also returns its annotations, in query order.
-pub fn evaluate_noted(
+pub fn evaluate_annotated(
     node: &Node,
-    query: Query,
-    source: &dyn Source,
+    query: QueryRange,
+    source: &dyn SeriesSource,
     limits: Limits,
-) -> Result<(Answer, Vec<Note>), Error> {
-    let node = resolved(node, query)?;
-    let eval = Eval::new(query, source, limits, None);
-    let answer = eval.answer(&node, query)?;
-    Ok((answer, eval.notes.into_inner().into_iter().collect()))
+) -> Result<(QueryValue, Vec<Annotation>), Error> {
+    let node = resolve_durations(node, query)?;
+    let eval = Evaluator::new(query, source, limits, None);
+    let result = eval.run(&node, query)?;
+    Ok((result, eval.annotations.into_inner().into_iter().collect()))
 }
 
 /// Query statistics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Counts {
+pub struct SampleStats {
     /// Samples read, counted once for each step that read them.
-    pub looked_at: u64,
+    pub read: u64,
     /// Samples that were counted against the limit.
     pub peak: u64,
 }
 
-/// Like [`evaluate_noted`], but also returns statistics.
-pub fn evaluate_counted(
+/// Like [`evaluate_annotated`], but also returns statistics.
+pub fn evaluate_with_stats(
     node: &Node,
-    query: Query,
-    source: &dyn Source,
+    query: QueryRange,
+    source: &dyn SeriesSource,
     limits: Limits,
-) -> Result<(Answer, Vec<Note>, Counts), Error> {
-    let node = resolved(node, query)?;
-    let eval = Eval::new(query, source, limits, Some(Cell::new(0)));
-    let answer = eval.answer(&node, query)?;
-    let looked_at = eval.seen.as_ref().map_or(0, Cell::get);
-    let counts = Counts { looked_at, peak: eval.taken.get() as u64 };
-    Ok((answer, eval.notes.into_inner().into_iter().collect(), counts))
+) -> Result<(QueryValue, Vec<Annotation>, SampleStats), Error> {
+    let node = resolve_durations(node, query)?;
+    let eval = Evaluator::new(query, source, limits, Some(Cell::new(0)));
+    let result = eval.run(&node, query)?;
+    let read = eval.samples_read.as_ref().map_or(0, Cell::get);
+    let counts = SampleStats { read, peak: eval.charged.get() as u64 };
+    Ok((result, eval.annotations.into_inner().into_iter().collect(), counts))
 }
 
-impl<'a> Eval<'a> {
+impl<'a> Evaluator<'a> {
     fn new(
-        outer: Query,
-        source: &'a dyn Source,
+        outer: QueryRange,
+        source: &'a dyn SeriesSource,
         limits: Limits,
-        seen: Option<Cell<u64>>,
-    ) -> Eval<'a> {
-        let (taken, looked_at, given_up) = Default::default();
-        let (notes, wanted, uncounted) = Default::default();
-        Eval { source, limits, outer, taken, uncounted, looked_at, seen, given_up, notes, wanted }
+        samples_read: Option<Cell<u64>>,
+    ) -> Evaluator<'a> {
+        let (charged, since_check, cancelled) = Default::default();
+        let (annotations, needs, uncounted) = Default::default();
+        Evaluator { source, limits, outer, charged, uncounted, since_check, samples_read, cancelled, annotations, needs }
     }
 }
 
-impl Eval<'_> {
-    fn answer(&self, node: &Node, query: Query) -> Result<Answer, Error> {
+impl Evaluator<'_> {
+    fn run(&self, node: &Node, query: QueryRange) -> Result<QueryValue, Error> {
         if query.start.min(query.end) < -TIME_MAX || query.start.max(query.end) > TIME_MAX {
             return Err(Error::execution("the time of the query is out of bounds"));
         }
-        if node.kind() == Kind::Matrix {
+        if node.kind() == ValueType::Matrix {
             if query.steps() != 1 {
                 return Err(Error {
                     kind: ErrorKind::Parse,
                     span: None,
-                    why: "invalid expression type \"range vector\" for range query, must be Scalar or \
+                    message: "invalid expression type \"range vector\" for range query, must be Scalar or \
                           instant Vector"
                         .into(),
                 });
             }
-            let answer = self.matrix(node, query)?;
-            self.take(0)?;
-            return Ok(answer);
+            let result = self.matrix(node, query)?;
+            self.charge(0)?;
+            return Ok(result);
         }
         let value = self.value(node, query)?;
         // Report a limit or timeout that the last step hit.
-        self.take(0)?;
+        self.charge(0)?;
         Ok(match value {
-            Value::Scalar(values) => Answer::Scalar(values),
-            Value::Text(text) => Answer::Text(text),
-            Value::Vector(columns) => Answer::Vector(
-                self.merged(columns)?
+            Value::Scalar(values) => QueryValue::Scalar(values),
+            Value::Text(text) => QueryValue::Text(text),
+            Value::Vector(columns) => QueryValue::Vector(
+                self.merge_columns(columns)?
                     .into_iter()
-                    .map(|column| column.series(query))
+                    .map(|column| column.into_series(query))
                     .filter(|s| !s.is_empty())
                     .collect(),
             ),
         })
     }
 
-    fn matrix(&self, node: &Node, query: Query) -> Result<Answer, Error> {
-        if let Some(selector) = edges::edged(node) {
-            return self.edged_matrix(node, selector, query).map(Answer::Matrix);
+    fn matrix(&self, node: &Node, query: QueryRange) -> Result<QueryValue, Error> {
+        if let Some(selector) = range_modifiers::modified_selector(node) {
+            return self.modified_matrix(node, selector, query).map(QueryValue::Matrix);
         }
         let windows = self.windows(node, query)?;
         let (range, end) = (windows.range, windows.ends[0]);
@@ -317,14 +317,14 @@ impl Eval<'_> {
             s.histograms.retain(|h| inside(h.at));
             s
         });
-        Ok(Answer::Matrix(series.filter(|s| !s.is_empty()).collect()))
+        Ok(QueryValue::Matrix(series.filter(|s| !s.is_empty()).collect()))
     }
 
     /// Adds an annotation for a part of the query, ignoring duplicates.
-    pub(crate) fn note(&self, at: &Node, warns: bool, text: String) {
-        let mut notes = self.notes.borrow_mut();
-        if notes.len() < NOTES_MAX {
-            notes.insert(Note { at: at.span.start, warns, text });
+    pub(crate) fn annotate(&self, at: &Node, is_warning: bool, text: String) {
+        let mut notes = self.annotations.borrow_mut();
+        if notes.len() < ANNOTATIONS_MAX {
+            notes.insert(Annotation { at: at.span.start, is_warning, text });
         }
     }
 
@@ -332,80 +332,80 @@ impl Eval<'_> {
     pub(crate) fn check_quantile(&self, at: &Node, q: &[f64]) {
         let bad = |q: &&f64| q.is_nan() || **q < 0.0 || **q > 1.0;
         if let Some(q) = q.iter().find(bad) {
-            let q = aggregate::number_text(*q);
-            self.note(at, true, format!("quantile value should be between 0 and 1, got {q}"));
+            let q = aggregate::format_float(*q);
+            self.annotate(at, true, format!("quantile value should be between 0 and 1, got {q}"));
         }
     }
 
     /// Warns if a ratio is outside -1 to 1.
     fn check_ratio(&self, at: &Node, ratios: &[f64]) {
         if let Some(ratio) = ratios.iter().find(|ratio| ratio.abs() > 1.0) {
-            let (got, most) = (aggregate::number_text(*ratio), ratio.signum());
+            let (got, max) = (aggregate::format_float(*ratio), ratio.signum());
             let text = "ratio value should be between -1 and 1";
-            self.note(at, true, format!("{text}, got {got}, capping to {most}"));
+            self.annotate(at, true, format!("{text}, got {got}, capping to {max}"));
         }
     }
 
     /// Adds to the statistic of samples read.
-    fn see(&self, count: impl FnOnce() -> u64) {
-        if let Some(seen) = &self.seen {
+    fn count_read(&self, count: impl FnOnce() -> u64) {
+        if let Some(seen) = &self.samples_read {
             seen.set(seen.get() + count());
         }
     }
 
     /// Counts samples against the limit.
-    fn take(&self, samples: usize) -> Result<(), Error> {
-        self.taken.set(self.taken.get().saturating_add(samples));
-        if self.taken.get() > self.limits.samples {
-            let why = "query processing would load too many samples into memory in query execution";
-            return Err(Error::execution(why));
+    fn charge(&self, samples: usize) -> Result<(), Error> {
+        self.charged.set(self.charged.get().saturating_add(samples));
+        if self.charged.get() > self.limits.samples {
+            let message = "query processing would load too many samples into memory in query execution";
+            return Err(Error::execution(message));
         }
-        let held = self.taken.get().saturating_add(self.uncounted.get());
+        let held = self.charged.get().saturating_add(self.uncounted.get());
         self.source.reserve(held).map_err(Error::execution)?;
-        if self.given_up.get() || self.source.gives_up() {
-            let why = "query timed out in expression evaluation".into();
-            return Err(Error { kind: ErrorKind::Timeout, span: None, why });
+        if self.cancelled.get() || self.source.is_cancelled() {
+            let message = "query timed out in expression evaluation".into();
+            return Err(Error { kind: ErrorKind::Timeout, span: None, message });
         }
         Ok(())
     }
 
     /// Reserves memory for a value of each series at each step, which takes half of a sample.
-    fn reserve_columns(&self, series: usize, query: Query) -> Result<(), Error> {
+    fn reserve_columns(&self, series: usize, query: QueryRange) -> Result<(), Error> {
         let samples = series.saturating_mul(query.steps()) / 2;
         self.uncounted.set(self.uncounted.get().saturating_add(samples));
-        self.take(0)
+        self.charge(0)
     }
 
     /// Returns whether the query is cancelled, polling the source periodically. Call it before
     /// processing `samples` more samples. On cancellation, produce no value: the next `take`
     /// reports the error.
-    pub(crate) fn gives_up_before(&self, samples: usize) -> bool {
-        let looked_at = self.looked_at.get() + samples + 1;
-        self.looked_at.set(looked_at);
-        if looked_at >= ASK_EVERY {
-            self.looked_at.set(0);
-            self.given_up.set(self.given_up.get() || self.source.gives_up());
+    pub(crate) fn poll_cancelled(&self, samples: usize) -> bool {
+        let looked_at = self.since_check.get() + samples + 1;
+        self.since_check.set(looked_at);
+        if looked_at >= CANCEL_CHECK_SAMPLES {
+            self.since_check.set(0);
+            self.cancelled.set(self.cancelled.get() || self.source.is_cancelled());
         }
-        self.given_up.get()
+        self.cancelled.get()
     }
 
     /// Counts a computed histogram against the limit. Over the limit it is dropped, and the next
     /// `take` reports the error.
-    pub(crate) fn counted(&self, content: Content) -> Content {
+    pub(crate) fn charge_histogram(&self, content: StepValue) -> StepValue {
         match &content {
-            Content::Histogram(h) if self.take(h.weight()).is_err() => Content::Nothing,
+            StepValue::Histogram(h) if self.charge(h.weight()).is_err() => StepValue::Absent,
             _ => content,
         }
     }
 
     /// Evaluates an expression at all steps.
-    pub(crate) fn value(&self, node: &Node, query: Query) -> Result<Value, Error> {
-        self.within(node, || self.value_of(node, query))
+    pub(crate) fn value(&self, node: &Node, query: QueryRange) -> Result<Value, Error> {
+        self.with_needs(node, || self.eval_node(node, query))
     }
 
-    fn value_of(&self, node: &Node, query: Query) -> Result<Value, Error> {
+    fn eval_node(&self, node: &Node, query: QueryRange) -> Result<Value, Error> {
         let steps = query.steps();
-        self.take(steps)?;
+        self.charge(steps)?;
         match &node.expr {
             Expr::Number(n) => Ok(Value::Scalar(vec![*n; steps])),
             Expr::Text(t) => Ok(Value::Text(t.clone())),
@@ -414,21 +414,21 @@ impl Eval<'_> {
                 Value::Scalar(values) => Value::Scalar(values.into_iter().map(|v| -v).collect()),
                 Value::Vector(mut columns) => {
                     for column in &mut columns {
-                        let there = column.values.iter_mut().filter(|v| !is_stale(**v));
-                        there.for_each(|v| *v = -*v);
-                        column.each_histogram(|h| h.times(-1.0));
-                        column.labels = column.labels.nameless();
+                        let present = column.values.iter_mut().filter(|v| !is_stale(**v));
+                        present.for_each(|v| *v = -*v);
+                        column.map_histograms(|h| h.scaled(-1.0));
+                        column.labels = column.labels.without_name();
                     }
-                    Value::Vector(self.merged(columns)?)
+                    Value::Vector(self.merge_columns(columns)?)
                 }
                 text => text,
             }),
-            Expr::Vector(selector) if selector.edges == Edges::Smoothed => {
+            Expr::Vector(selector) if selector.modifier == RangeModifier::Smoothed => {
                 Ok(Value::Vector(self.smoothed(node, selector, query)?))
             }
             Expr::Vector(selector) => Ok(Value::Vector(self.instant(selector, query)?)),
             Expr::Call { function, args } => {
-                self.check_order(node, function.name, query);
+                self.warn_range_sort(node, function.name, query);
                 self.call(function.name, args, query)
             }
             Expr::Aggregate { op, param, inner, grouping } => {
@@ -445,12 +445,12 @@ impl Eval<'_> {
                 {
                     self.check_ratio(node, ratios);
                 }
-                let by = aggregate::By { op: *op, grouping, node: inner };
+                let by = aggregate::AggregateSpec { op: *op, grouping, node: inner };
                 Ok(Value::Vector(self.aggregate(by, param, columns, query)?))
             }
             Expr::Binary { op, left, right, returns_bool, matching } => {
                 let (left, right) = (self.value(left, query)?, self.value(right, query)?);
-                let by = binary::By { op: *op, returns_bool: *returns_bool, matching, node };
+                let by = binary::BinarySpec { op: *op, returns_bool: *returns_bool, matching, node };
                 self.binary(by, left, right)
             }
             Expr::Matrix { .. } | Expr::Subquery { .. } => {
@@ -459,14 +459,14 @@ impl Eval<'_> {
         }
     }
 
-    pub(crate) fn vector(&self, node: &Node, query: Query) -> Result<Vec<Column>, Error> {
+    pub(crate) fn vector(&self, node: &Node, query: QueryRange) -> Result<Vec<Column>, Error> {
         match self.value(node, query)? {
             Value::Vector(columns) => Ok(columns),
             _ => Err(Error::execution("an instant vector is expected")),
         }
     }
 
-    pub(crate) fn scalar(&self, node: &Node, query: Query) -> Result<Vec<f64>, Error> {
+    pub(crate) fn scalar(&self, node: &Node, query: QueryRange) -> Result<Vec<f64>, Error> {
         match self.value(node, query)? {
             Value::Scalar(values) => Ok(values),
             _ => Err(Error::execution("a scalar is expected")),
@@ -482,7 +482,7 @@ impl Eval<'_> {
         self.map_steps(columns, |_, v| with(v))
     }
 
-    /// Like [`Eval::map`], but also passes the step index.
+    /// Like [`Evaluator::map`], but also passes the step index.
     pub(crate) fn map_steps(
         &self,
         columns: Vec<Column>,
@@ -491,25 +491,25 @@ impl Eval<'_> {
         let mapped = columns.into_iter().map(|c| {
             let values = c.values.into_iter().enumerate();
             let values = values.map(|(i, v)| if is_stale(v) { ABSENT } else { with(i, v) });
-            Column::new(c.labels.nameless(), values.collect())
+            Column::new(c.labels.without_name(), values.collect())
         });
-        self.merged(mapped.filter(|c| !c.is_empty()).collect())
+        self.merge_columns(mapped.filter(|c| !c.is_empty()).collect())
     }
 
     /// Merges columns with equal labels. Fails if two have a value at the same step.
-    pub(crate) fn merged(&self, columns: Vec<Column>) -> Result<Vec<Column>, Error> {
-        let mut places: BTreeMap<Labels, usize> = BTreeMap::new();
+    pub(crate) fn merge_columns(&self, columns: Vec<Column>) -> Result<Vec<Column>, Error> {
+        let mut positions: BTreeMap<Labels, usize> = BTreeMap::new();
         let mut all: Vec<Column> = Vec::with_capacity(columns.len());
         for column in columns {
-            match places.get(&column.labels) {
+            match positions.get(&column.labels) {
                 None => {
-                    places.insert(column.labels.clone(), all.len());
+                    positions.insert(column.labels.clone(), all.len());
                     all.push(column);
                 }
                 Some(&at) => {
-                    if !all[at].join(column) {
-                        let why = "vector cannot contain metrics with the same labelset";
-                        return Err(Error::execution(why));
+                    if !all[at].merge(column) {
+                        let reason = "vector cannot contain metrics with the same labelset";
+                        return Err(Error::execution(reason));
                     }
                 }
             }
@@ -518,19 +518,19 @@ impl Eval<'_> {
     }
 
     /// Applies the `@` and `offset` modifiers to the time `step`.
-    pub(crate) fn time(&self, when: &When, step: i64) -> i64 {
+    pub(crate) fn apply_time(&self, when: &TimeModifiers, step: i64) -> i64 {
         let at = match when.at {
             None => step,
-            Some(At::Time(t)) => t,
-            Some(At::Start) => self.outer.start,
-            Some(At::End) => self.outer.end,
+            Some(AtModifier::Time(t)) => t,
+            Some(AtModifier::Start) => self.outer.start,
+            Some(AtModifier::End) => self.outer.end,
         };
         at.saturating_sub(when.offset).clamp(-TIME_MAX, TIME_MAX)
     }
 }
 
 /// Applies an operator to two floats. Returns `None` for a false comparison.
-pub(crate) fn operate(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
+pub(crate) fn apply_op(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
     use BinaryOp::*;
     let kept = |holds: bool| holds.then_some(a);
     match op {
@@ -541,9 +541,9 @@ pub(crate) fn operate(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
         Mod => Some(a % b),
         Pow => Some(a.powf(b)),
         Atan2 => Some(a.atan2(b)),
-        BitAnd => Some(of_bits(a, b, |a, b| a & b)),
-        BitOr => Some(of_bits(a, b, |a, b| a | b)),
-        BitXor => Some(of_bits(a, b, |a, b| a ^ b)),
+        BitAnd => Some(bitwise(a, b, |a, b| a & b)),
+        BitOr => Some(bitwise(a, b, |a, b| a | b)),
+        BitXor => Some(bitwise(a, b, |a, b| a ^ b)),
         Eq => kept(a == b),
         Ne => kept(a != b),
         Gt => kept(a > b),
@@ -557,7 +557,7 @@ pub(crate) fn operate(op: BinaryOp, a: f64, b: f64) -> Option<f64> {
 /// Applies a bitwise operator to non-negative, exactly representable integers; other operands give
 /// NaN. Not inlined, to keep the common operators small.
 #[inline(never)]
-fn of_bits(a: f64, b: f64, of: fn(u64, u64) -> u64) -> f64 {
+fn bitwise(a: f64, b: f64, of: fn(u64, u64) -> u64) -> f64 {
     const END: f64 = (1u64 << 53) as f64;
     let whole = |v: f64| (0.0..END).contains(&v) && v.fract() == 0.0;
     if whole(a) && whole(b) { of(a as u64, b as u64) as f64 } else { f64::NAN }

@@ -4,30 +4,30 @@ use super::Sample;
 
 /// A compensated sum (Kahan summation, Neumaier's variant).
 #[derive(Clone, Copy, Default)]
-pub(super) struct Sum {
+pub(super) struct KahanSum {
     sum: f64,
-    lost: f64,
+    compensation: f64,
 }
 
-impl Sum {
+impl KahanSum {
     pub(super) fn add(&mut self, value: f64) {
         let next = self.sum + value;
         if next.is_infinite() {
-            self.lost = 0.0;
+            self.compensation = 0.0;
         } else if self.sum.abs() >= value.abs() {
-            self.lost += (self.sum - next) + value;
+            self.compensation += (self.sum - next) + value;
         } else {
-            self.lost += (value - next) + self.sum;
+            self.compensation += (value - next) + self.sum;
         }
         self.sum = next;
     }
 
     pub(super) fn get(self) -> f64 {
-        self.sum + self.lost
+        self.sum + self.compensation
     }
 
     pub(super) fn of(values: impl IntoIterator<Item = f64>) -> f64 {
-        let mut sum = Sum::default();
+        let mut sum = KahanSum::default();
         values.into_iter().for_each(|v| sum.add(v));
         sum.get()
     }
@@ -39,7 +39,7 @@ fn values(window: &[Sample]) -> impl Iterator<Item = f64> {
 
 /// Returns the mean, computed incrementally if the sum would overflow.
 pub(super) fn mean(values: &[f64]) -> f64 {
-    let sum = Sum::of(values.iter().copied());
+    let sum = KahanSum::of(values.iter().copied());
     if sum.is_finite() || values.iter().any(|v| !v.is_finite()) {
         return sum / values.len() as f64;
     }
@@ -52,7 +52,7 @@ pub(super) fn mean(values: &[f64]) -> f64 {
 
 /// Returns the population variance (Welford's algorithm).
 pub(super) fn variance(values: impl IntoIterator<Item = f64>) -> f64 {
-    let (mut n, mut mean, mut squares) = (0.0, Sum::default(), Sum::default());
+    let (mut n, mut mean, mut squares) = (0.0, KahanSum::default(), KahanSum::default());
     for v in values {
         n += 1.0;
         let delta = v - mean.get();
@@ -93,7 +93,7 @@ pub(super) fn quantile(q: f64, mut values: Vec<f64>) -> f64 {
 
 /// Computes `rate`, `increase` or `delta`: the change within the window, extrapolated to each
 /// boundary that the series appears to reach.
-pub(super) fn extrapolated(
+pub(super) fn extrapolated_rate(
     window: &[Sample],
     end: i64,
     range: i64,
@@ -114,22 +114,22 @@ pub(super) fn extrapolated(
     }
     // Do not extrapolate a counter below zero.
     let zero = (counter && result > 0.0 && first.value >= 0.0).then(|| first.value / result);
-    let span = Sampled { first: first.at, last: last.at, count: window.len() };
-    Some(result * span.stretch(end, range, zero, per_second))
+    let span = SampleSpan { first: first.at, last: last.at, count: window.len() };
+    Some(result * span.extrapolation(end, range, zero, per_second))
 }
 
 /// The time span and count of a window's samples.
-pub(super) struct Sampled {
+pub(super) struct SampleSpan {
     pub(super) first: i64,
     pub(super) last: i64,
     pub(super) count: usize,
 }
 
-impl Sampled {
+impl SampleSpan {
     /// Returns the factor that extrapolates the first-to-last difference to the whole window.
     /// `zero` is how long before the first sample the counter was zero, as a fraction of the
     /// sampled span.
-    pub(super) fn stretch(&self, end: i64, range: i64, zero: Option<f64>, per_second: bool) -> f64 {
+    pub(super) fn extrapolation(&self, end: i64, range: i64, zero: Option<f64>, per_second: bool) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1_000.0;
         let sampled = seconds(self.last - self.first);
         let spacing = sampled / (self.count - 1) as f64;
@@ -151,7 +151,7 @@ impl Sampled {
 }
 
 /// Computes `irate` or `idelta` from the last two samples.
-pub(super) fn instantaneous(window: &[Sample], rate: bool) -> Option<f64> {
+pub(super) fn instant_rate(window: &[Sample], rate: bool) -> Option<f64> {
     let [.., before, last] = window else { return None };
     let passed = last.at - before.at;
     if passed == 0 {
@@ -163,7 +163,7 @@ pub(super) fn instantaneous(window: &[Sample], rate: bool) -> Option<f64> {
 }
 
 /// Returns the least-squares slope per second and the value at `origin`.
-pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
+pub(super) fn linear_regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
     if window.len() < 2 {
         return None;
     }
@@ -173,7 +173,7 @@ pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
     }
     let n = window.len() as f64;
     // Use a single pass, because windows overlap and each sample is in many.
-    let mut sums = [(); 4].map(|()| Sum::default());
+    let mut sums = [(); 4].map(|()| KahanSum::default());
     for sample in window {
         let (x, y) = ((sample.at - origin) as f64 / 1_000.0, sample.value);
         sums.iter_mut().zip([x, y, x * y, x * x]).for_each(|(sum, term)| sum.add(term));
@@ -187,13 +187,13 @@ pub(super) fn regression(window: &[Sample], origin: i64) -> Option<(f64, f64)> {
 
 /// Returns the area under a series, in value-seconds. Strategy 0 uses the left sample of each pair,
 /// 1 the right, and any other the trapezoid. NaN counts as 0.
-pub(super) fn integral(window: &[Sample], way: Option<f64>) -> f64 {
+pub(super) fn integral(window: &[Sample], strategy: Option<f64>) -> f64 {
     let value = |s: &Sample| if s.value.is_nan() { 0.0 } else { s.value };
-    let mut sum = Sum::default();
+    let mut sum = KahanSum::default();
     for pair in window.windows(2) {
         let (a, b) = (value(&pair[0]), value(&pair[1]));
         let seconds = (pair[1].at - pair[0].at) as f64 / 1_000.0;
-        match way {
+        match strategy {
             Some(0.0) => sum.add(a * seconds),
             Some(1.0) => sum.add(b * seconds),
             // Add the halves separately, so that a small one is not lost to rounding.
@@ -207,7 +207,7 @@ pub(super) fn integral(window: &[Sample], way: Option<f64>) -> f64 {
 }
 
 /// Applies Holt's linear method. Both factors are between 0 and 1.
-pub(super) fn smoothed(window: &[Sample], factor: f64, trend_factor: f64) -> Option<f64> {
+pub(super) fn holt_smoothing(window: &[Sample], factor: f64, trend_factor: f64) -> Option<f64> {
     let [first, second, ..] = window else { return None };
     let (mut before, mut level) = (0.0, first.value);
     let mut trend = second.value - first.value;
@@ -222,7 +222,7 @@ pub(super) fn smoothed(window: &[Sample], factor: f64, trend_factor: f64) -> Opt
 }
 
 /// Evaluates a range function that has no other parameters.
-pub(super) fn plain(name: &str, window: &[Sample]) -> Option<f64> {
+pub(super) fn simple_over_time(name: &str, window: &[Sample]) -> Option<f64> {
     let all = || values(window).collect::<Vec<f64>>();
     let last = window.last()?;
     let pairs = |differs: fn(f64, f64) -> bool| {
@@ -241,7 +241,7 @@ pub(super) fn plain(name: &str, window: &[Sample]) -> Option<f64> {
     let time = |s: Sample| s.at as f64 / 1_000.0;
     Some(match name {
         "avg_over_time" => mean(&all()),
-        "sum_over_time" => Sum::of(values(window)),
+        "sum_over_time" => KahanSum::of(values(window)),
         "count_over_time" => window.len() as f64,
         "min_over_time" => best(|a, b| a < b).value,
         "max_over_time" => best(|a, b| a > b).value,

@@ -2,14 +2,14 @@
 //! skips the buckets and detects resets while reading. It can then warn about conflicting resets
 //! that no stored hint shows.
 
-use super::Eval;
+use super::Evaluator;
 use crate::ast::{Aggregation, BinaryOp, Expr, Node};
 use crate::native::{HistogramSample, ResetHint};
 use std::sync::Arc;
 
 /// The histogram data that an expression needs.
 #[derive(Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Wanted {
+pub(super) enum HistogramNeeds {
     #[default]
     Unknown,
     /// Only counts and sums.
@@ -18,51 +18,51 @@ pub(super) enum Wanted {
     Buckets,
 }
 
-impl Wanted {
+impl HistogramNeeds {
     /// Returns the requirement for `node`'s subexpressions.
-    fn below(self, node: &Node) -> Wanted {
+    fn for_children(self, node: &Node) -> HistogramNeeds {
         use BinaryOp::{Eq, Ne, TrimLower, TrimUpper};
         match &node.expr {
-            _ if self == Wanted::Buckets => self,
+            _ if self == HistogramNeeds::Buckets => self,
             Expr::Call { function, .. } => match function.name {
                 "histogram_avg" | "histogram_count" | "histogram_sum" | "absent" | "timestamp" => {
-                    Wanted::Counts
+                    HistogramNeeds::Counts
                 }
                 "changes"
                 | "histogram_fraction"
                 | "histogram_quantile"
                 | "histogram_quantiles"
                 | "histogram_stddev"
-                | "histogram_stdvar" => Wanted::Buckets,
+                | "histogram_stdvar" => HistogramNeeds::Buckets,
                 _ => self,
             },
             Expr::Aggregate { op: Aggregation::CountValues, .. }
-            | Expr::Binary { op: Eq | Ne | TrimLower | TrimUpper, .. } => Wanted::Buckets,
+            | Expr::Binary { op: Eq | Ne | TrimLower | TrimUpper, .. } => HistogramNeeds::Buckets,
             _ => self,
         }
     }
 }
 
-impl Eval<'_> {
+impl Evaluator<'_> {
     /// Runs `evaluate` with the requirement for `node`'s subexpressions in effect.
-    pub(super) fn within<T>(&self, node: &Node, evaluate: impl FnOnce() -> T) -> T {
-        let before = self.wanted.replace(self.wanted.get().below(node));
+    pub(super) fn with_needs<T>(&self, node: &Node, evaluate: impl FnOnce() -> T) -> T {
+        let before = self.needs.replace(self.needs.get().for_children(node));
         let value = evaluate();
-        self.wanted.set(before);
+        self.needs.set(before);
         value
     }
 
     /// Evaluates the inside of a subquery, which needs the buckets to find resets.
     pub(super) fn with_buckets<T>(&self, evaluate: impl FnOnce() -> T) -> T {
-        let before = self.wanted.replace(Wanted::Buckets);
+        let before = self.needs.replace(HistogramNeeds::Buckets);
         let value = evaluate();
-        self.wanted.set(before);
+        self.needs.set(before);
         value
     }
 
     /// Fills in unknown reset hints after the first histogram, in the cases where Prometheus does.
     pub(super) fn find_resets(&self, all: &mut [HistogramSample]) {
-        if self.wanted.get() != Wanted::Counts {
+        if self.needs.get() != HistogramNeeds::Counts {
             return;
         }
         let mut before: Option<Arc<_>> = None;

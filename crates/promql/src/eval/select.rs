@@ -1,11 +1,11 @@
 //! Selector evaluation: turns series into columns and windows.
 
-use super::{ABSENT, Column, Content, Eval, Query, Sample, Series, Value, Windows, is_stale};
-use crate::ast::{Expr, Node, Selector, When};
+use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Series, Value, Windows, is_stale};
+use crate::ast::{Expr, Node, Selector, TimeModifiers};
 use crate::native::HistogramSample;
 use crate::{Error, ErrorKind};
 
-impl Eval<'_> {
+impl Evaluator<'_> {
     pub(super) fn fetch(
         &self,
         selector: &Selector,
@@ -13,56 +13,56 @@ impl Eval<'_> {
         to: i64,
     ) -> Result<Vec<Series>, Error> {
         let found = self.source.select(&selector.matchers, from, to);
-        let mut found = found.map_err(|why| Error { kind: ErrorKind::Source, span: None, why })?;
-        self.take(found.iter().map(Series::weight).sum())?;
+        let mut found = found.map_err(|message| Error { kind: ErrorKind::Source, span: None, message })?;
+        self.charge(found.iter().map(Series::weight).sum())?;
         found.iter_mut().for_each(|s| self.find_resets(&mut s.histograms));
         Ok(found)
     }
 
     /// Returns a selector's first and last evaluation times.
-    pub(super) fn reach(&self, when: &When, query: Query) -> (i64, i64) {
+    pub(super) fn time_bounds(&self, when: &TimeModifiers, query: QueryRange) -> (i64, i64) {
         let last = query.at(query.steps().saturating_sub(1));
-        (self.time(when, query.start), self.time(when, last))
+        (self.apply_time(when, query.start), self.apply_time(when, last))
     }
 
     /// Selects the latest value within the lookback window, whose start is exclusive.
-    pub(super) fn instant(&self, selector: &Selector, query: Query) -> Result<Vec<Column>, Error> {
-        self.newest(selector, query, |s| s.value, |h| Content::Histogram(h.value.clone()))
+    pub(super) fn instant(&self, selector: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
+        self.select_latest(selector, query, |s| s.value, |h| StepValue::Histogram(h.value.clone()))
     }
 
-    /// Like [`Eval::timestamps`], but leaves histograms unchanged.
-    pub(super) fn sample_times(&self, s: &Selector, query: Query) -> Result<Vec<Column>, Error> {
+    /// Like [`Evaluator::timestamps`], but leaves histograms unchanged.
+    pub(super) fn sample_times(&self, s: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
         let time = |s: &Sample| s.at as f64 / 1_000.0;
-        self.newest(s, query, time, |h| Content::Histogram(h.value.clone()))
+        self.select_latest(s, query, time, |h| StepValue::Histogram(h.value.clone()))
     }
 
-    /// Like [`Eval::instant`], but returns the sample timestamps in seconds.
-    pub(super) fn timestamps(&self, s: &Selector, query: Query) -> Result<Vec<Column>, Error> {
+    /// Like [`Evaluator::instant`], but returns the sample timestamps in seconds.
+    pub(super) fn timestamps(&self, s: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
         let seconds = |at: i64| at as f64 / 1_000.0;
-        self.newest(s, query, |s| seconds(s.at), |h| Content::Number(seconds(h.at)))
+        self.select_latest(s, query, |s| seconds(s.at), |h| StepValue::Float(seconds(h.at)))
     }
 
-    fn newest(
+    fn select_latest(
         &self,
         selector: &Selector,
-        query: Query,
+        query: QueryRange,
         of: impl Fn(&Sample) -> f64,
-        of_histogram: impl Fn(&HistogramSample) -> Content,
+        of_histogram: impl Fn(&HistogramSample) -> StepValue,
     ) -> Result<Vec<Column>, Error> {
-        let (first, last) = self.reach(&selector.time, query);
+        let (first, last) = self.time_bounds(&selector.time, query);
         let lookback = self.limits.lookback;
         let steps = query.steps();
         let found = self.fetch(selector, first.saturating_sub(lookback) + 1, last)?;
-        self.take(found.len().saturating_mul(steps))?;
+        self.charge(found.len().saturating_mul(steps))?;
         let column = |series: Series| {
             if !series.histograms.is_empty() {
-                let times = (0..steps).map(|step| self.time(&selector.time, query.at(step)));
-                return newest_of_both(series, times, lookback, &of, &of_histogram);
+                let times = (0..steps).map(|step| self.apply_time(&selector.time, query.at(step)));
+                return latest_mixed(series, times, lookback, &of, &of_histogram);
             }
             let mut next = 0;
             let mut values = Vec::with_capacity(steps);
             for step in 0..steps {
-                let at = self.time(&selector.time, query.at(step));
+                let at = self.apply_time(&selector.time, query.at(step));
                 while series.samples.get(next).is_some_and(|s| s.at <= at) {
                     next += 1;
                 }
@@ -74,7 +74,7 @@ impl Eval<'_> {
         };
         let columns: Vec<Column> =
             found.into_iter().map(column).filter(|c| !c.is_empty()).collect();
-        self.see(|| {
+        self.count_read(|| {
             let steps = |c: &Column| (0..steps).filter(|step| c.has(*step)).count() as u64;
             columns.iter().map(steps).sum()
         });
@@ -82,64 +82,64 @@ impl Eval<'_> {
     }
 
     /// Evaluates a range selector or subquery into windows for a range function.
-    pub(super) fn windows(&self, node: &Node, query: Query) -> Result<Windows, Error> {
+    pub(super) fn windows(&self, node: &Node, query: QueryRange) -> Result<Windows, Error> {
         match &node.expr {
             Expr::Paren(inner) => self.windows(inner, query),
             Expr::Matrix { selector, range, .. } => {
-                let (first, last) = self.reach(&selector.time, query);
+                let (first, last) = self.time_bounds(&selector.time, query);
                 let series = self.fetch(selector, first.saturating_sub(*range) + 1, last)?;
-                Ok(self.sorted(series, *range, &selector.time, query))
+                Ok(self.build_windows(series, *range, &selector.time, query))
             }
             Expr::Subquery { inner, range, step, time, .. } => {
                 let step = step.unwrap_or(self.limits.subquery_step);
-                let (first, last) = self.reach(time, query);
+                let (first, last) = self.time_bounds(time, query);
                 // Align steps to multiples of the step, regardless of the query's start.
                 let start = (first - range).div_euclid(step) * step + step;
-                let inner_query = Query { start, end: last, step };
+                let inner_query = QueryRange { start, end: last, step };
                 let series = match self.with_buckets(|| self.value(inner, inner_query))? {
                     Value::Vector(columns) => {
                         let hintless = |mut column: Column| {
-                            column.forget_resets();
-                            column.series(inner_query)
+                            column.clear_reset_hints();
+                            column.into_series(inner_query)
                         };
                         columns.into_iter().map(hintless).collect()
                     }
                     _ => return Err(Error::execution("a subquery needs an instant vector")),
                 };
-                Ok(self.sorted(series, *range, time, query))
+                Ok(self.build_windows(series, *range, time, query))
             }
             _ => Err(Error::execution("a range vector is expected")),
         }
     }
 
-    pub(super) fn sorted(
+    pub(super) fn build_windows(
         &self,
         mut series: Vec<Series>,
         range: i64,
-        when: &When,
-        query: Query,
+        when: &TimeModifiers,
+        query: QueryRange,
     ) -> Windows {
         for one in &mut series {
             one.samples.retain(|s| !is_stale(s.value));
             one.histograms.retain(|h| !h.value.is_stale());
         }
-        let ends = (0..query.steps()).map(|i| self.time(when, query.at(i))).collect();
+        let ends = (0..query.steps()).map(|i| self.apply_time(when, query.at(i))).collect();
         let windows = Windows { series, range, ends };
-        self.see(|| windows.looked_at());
+        self.count_read(|| windows.sample_count());
         windows
     }
 }
 
 /// Selects the latest float or histogram at each time, unless it is stale or outside the lookback.
-fn newest_of_both(
+fn latest_mixed(
     series: Series,
     times: impl Iterator<Item = i64>,
     lookback: i64,
     of: impl Fn(&Sample) -> f64,
-    of_histogram: impl Fn(&HistogramSample) -> Content,
+    of_histogram: impl Fn(&HistogramSample) -> StepValue,
 ) -> Column {
     let Series { labels, samples, histograms } = series;
-    let contents: Vec<Content> = times
+    let contents: Vec<StepValue> = times
         .map(|at| {
             let number = samples.partition_point(|s| s.at <= at).checked_sub(1);
             let number = number.map(|i| &samples[i]).filter(|s| s.at > at - lookback);
@@ -149,9 +149,9 @@ fn newest_of_both(
                 (Some(s), Some(h)) if s.at < h.at && !h.value.is_stale() => of_histogram(h),
                 (None, Some(h)) if !h.value.is_stale() => of_histogram(h),
                 (Some(s), h) if h.is_none_or(|h| h.at < s.at) && !is_stale(s.value) => {
-                    Content::Number(of(s))
+                    StepValue::Float(of(s))
                 }
-                _ => Content::Nothing,
+                _ => StepValue::Absent,
             }
         })
         .collect();
@@ -163,18 +163,18 @@ pub(super) struct Window<'a> {
     pub(super) step: usize,
     pub(super) end: i64,
     pub(super) range: i64,
-    pub(super) numbers: &'a [Sample],
+    pub(super) floats: &'a [Sample],
     pub(super) histograms: &'a [HistogramSample],
 }
 
 impl Windows {
     /// Returns the total number of samples in all windows.
-    fn looked_at(&self) -> u64 {
+    fn sample_count(&self) -> u64 {
         let of = |s: &Series| {
-            let (mut numbers, mut histograms) = (Slide::default(), Slide::default());
+            let (mut numbers, mut histograms) = (SlidingWindow::default(), SlidingWindow::default());
             let window = |end: &i64| {
-                let numbers = numbers.to(&s.samples, *end, self.range, |s| s.at);
-                let histograms = histograms.to(&s.histograms, *end, self.range, |h| h.at);
+                let numbers = numbers.advance(&s.samples, *end, self.range, |s| s.at);
+                let histograms = histograms.advance(&s.histograms, *end, self.range, |h| h.at);
                 (numbers.len() + histograms.len()) as u64
             };
             self.ends.iter().map(window).sum::<u64>()
@@ -184,36 +184,36 @@ impl Windows {
 
     /// Computes a value for each non-empty window, using `of_mixed` for those with histograms.
     /// Drops metric names unless `named` is set.
-    pub(super) fn each(
+    pub(super) fn map_windows(
         self,
         named: bool,
         of: impl Fn(usize, &[Sample], i64) -> Option<f64>,
-        of_mixed: impl Fn(&crate::Labels, Window<'_>) -> Content,
+        of_mixed: impl Fn(&crate::Labels, Window<'_>) -> StepValue,
     ) -> Vec<Column> {
         let Windows { series, range, ends } = self;
         let column = |s: Series| {
-            let mut numbers = Slide::default();
+            let mut floats = SlidingWindow::default();
             if !s.histograms.is_empty() {
-                let mut histograms = Slide::default();
+                let mut histograms = SlidingWindow::default();
                 let contents = ends.iter().enumerate().map(|(step, &end)| {
-                    let numbers = numbers.to(&s.samples, end, range, |s| s.at);
-                    let histograms = histograms.to(&s.histograms, end, range, |h| h.at);
-                    match (numbers.is_empty(), histograms.is_empty()) {
-                        (true, true) => Content::Nothing,
-                        (false, true) => of(step, numbers, end).into(),
-                        _ => of_mixed(&s.labels, Window { step, end, range, numbers, histograms }),
+                    let floats = floats.advance(&s.samples, end, range, |s| s.at);
+                    let histograms = histograms.advance(&s.histograms, end, range, |h| h.at);
+                    match (floats.is_empty(), histograms.is_empty()) {
+                        (true, true) => StepValue::Absent,
+                        (false, true) => of(step, floats, end).into(),
+                        _ => of_mixed(&s.labels, Window { step, end, range, floats, histograms }),
                     }
                 });
-                let contents: Vec<Content> = contents.collect();
-                let labels = if named { s.labels } else { s.labels.nameless() };
+                let contents: Vec<StepValue> = contents.collect();
+                let labels = if named { s.labels } else { s.labels.without_name() };
                 return Column::mixed(labels, contents);
             }
             let values = ends.iter().enumerate().map(|(step, &end)| {
-                let window = numbers.to(&s.samples, end, range, |s| s.at);
+                let window = floats.advance(&s.samples, end, range, |s| s.at);
                 if window.is_empty() { ABSENT } else { of(step, window, end).unwrap_or(ABSENT) }
             });
             let values = values.collect();
-            Column::new(if named { s.labels } else { s.labels.nameless() }, values)
+            Column::new(if named { s.labels } else { s.labels.without_name() }, values)
         };
         series.into_iter().map(column).filter(|c| !c.is_empty()).collect()
     }
@@ -221,13 +221,13 @@ impl Windows {
 
 /// A sliding window over samples. It only moves forward, and with `@` it stays in place.
 #[derive(Default)]
-struct Slide {
+struct SlidingWindow {
     from: usize,
     to: usize,
 }
 
-impl Slide {
-    fn to<'a, T>(
+impl SlidingWindow {
+    fn advance<'a, T>(
         &mut self,
         samples: &'a [T],
         end: i64,

@@ -5,16 +5,16 @@ mod native;
 mod newer;
 
 use super::*;
-use crate::labels::all_take;
+use crate::labels::all_match;
 use crate::parse;
 
 /// Series in memory.
 struct Memory(Vec<Series>);
 
-impl Source for Memory {
+impl SeriesSource for Memory {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let mut found: Vec<Series> =
-            self.0.iter().filter(|s| all_take(matchers, &s.labels)).cloned().collect();
+            self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         for series in &mut found {
             series.samples.retain(|s| (from..=to).contains(&s.at));
             series.histograms.retain(|h| (from..=to).contains(&h.at));
@@ -43,12 +43,12 @@ fn memory(lines: &[&str]) -> Memory {
 /// Time is over when it was asked so often.
 struct Impatient(Cell<usize>);
 
-impl Source for Impatient {
+impl SeriesSource for Impatient {
     fn select(&self, _: &[Matcher], _: i64, _: i64) -> Result<Vec<Series>, String> {
         Ok(Vec::new())
     }
 
-    fn gives_up(&self) -> bool {
+    fn is_cancelled(&self) -> bool {
         self.0.set(self.0.get().saturating_sub(1));
         self.0.get() == 0
     }
@@ -59,10 +59,10 @@ impl Source for Impatient {
 fn series_that_values_make_count_against_the_limit() {
     let node = parse("count(count_over_time(count_values(\"v\", vector(time()))[3h:1s]))");
     let limits = Limits { samples: 1_000_000, ..Limits::default() };
-    let query = Query::instant(1_000_000_000);
+    let query = QueryRange::instant(1_000_000_000);
     let refused =
         evaluate(&node.expect("a query"), query, &Impatient(Cell::new(usize::MAX)), limits);
-    assert!(refused.expect_err("too much").why.contains("too many samples"));
+    assert!(refused.expect_err("too much").message.contains("too many samples"));
 }
 
 /// Each wrapping makes a text ten times as long.
@@ -84,7 +84,7 @@ fn texts_that_are_made_count_against_the_limit() {
 /// A source of 100 series with one sample each, which has memory for this many samples.
 struct Small(usize);
 
-impl Source for Small {
+impl SeriesSource for Small {
     fn select(&self, _: &[Matcher], _: i64, _: i64) -> Result<Vec<Series>, String> {
         let one = |n: usize| {
             Series::new(Labels::new([("n", n.to_string())]), vec![Sample { at: 0, value: 1.0 }])
@@ -100,10 +100,10 @@ impl Source for Small {
 #[test]
 fn the_results_of_range_functions_need_memory() {
     let node = parse("count_over_time(m[1s])").expect("a query");
-    let query = Query { start: 0, end: 999_000, step: 1_000 };
+    let query = QueryRange { start: 0, end: 999_000, step: 1_000 };
     let run = |samples| evaluate(&node, query, &Small(samples), Limits::default());
     assert!(run(60_000).is_ok());
-    assert_eq!(run(40_000).expect_err("refused").why, "no memory");
+    assert_eq!(run(40_000).expect_err("refused").message, "no memory");
 }
 
 #[test]
@@ -113,20 +113,20 @@ fn a_query_gives_up_amid_its_windows() {
     for query in [format!("max_over_time({inner})"), inner.to_owned()] {
         let node = parse(&query).expect("a query");
         let source = Impatient(Cell::new(100));
-        let given_up = evaluate(&node, Query::instant(1_000_000_000), &source, Limits::default());
+        let given_up = evaluate(&node, QueryRange::instant(1_000_000_000), &source, Limits::default());
         assert_eq!(given_up.expect_err("no answer").kind, ErrorKind::Timeout, "{query}");
     }
 }
 
-fn shown(answer: Answer) -> Vec<String> {
+fn shown(answer: QueryValue) -> Vec<String> {
     let of = |s: Series| {
         let values: Vec<String> = s.samples.iter().map(|s| format!("{}", s.value)).collect();
         format!("{} {}", s.labels, values.join(" "))
     };
     match answer {
-        Answer::Scalar(values) => values.iter().map(f64::to_string).collect(),
-        Answer::Text(text) => vec![text],
-        Answer::Vector(series) | Answer::Matrix(series) => {
+        QueryValue::Scalar(values) => values.iter().map(f64::to_string).collect(),
+        QueryValue::Text(text) => vec![text],
+        QueryValue::Vector(series) | QueryValue::Matrix(series) => {
             let mut all: Vec<String> = series.into_iter().map(of).collect();
             all.sort();
             all
@@ -134,7 +134,7 @@ fn shown(answer: Answer) -> Vec<String> {
     }
 }
 
-fn ask(memory: &Memory, query: &str, when: Query) -> Vec<String> {
+fn ask(memory: &Memory, query: &str, when: QueryRange) -> Vec<String> {
     let node = parse(query).unwrap_or_else(|e| panic!("{query}: {e}"));
     match evaluate(&node, when, memory, Limits::default()) {
         Ok(answer) => shown(answer),
@@ -143,7 +143,7 @@ fn ask(memory: &Memory, query: &str, when: Query) -> Vec<String> {
 }
 
 fn at(memory: &Memory, seconds: i64, query: &str) -> Vec<String> {
-    ask(memory, query, Query::instant(seconds * 1_000))
+    ask(memory, query, QueryRange::instant(seconds * 1_000))
 }
 
 #[test]
@@ -206,7 +206,7 @@ fn groups_are_aggregated() {
 #[test]
 fn a_range_is_evaluated_step_by_step() {
     let m = memory(&["c | 0 10 20 30 40 50"]);
-    let range = Query { start: 0, end: 50_000, step: 10_000 };
+    let range = QueryRange { start: 0, end: 50_000, step: 10_000 };
     assert_eq!(ask(&m, "c + 1", range), ["{} 1 11 21 31 41 51"]);
     assert_eq!(ask(&m, "sum_over_time(c[20s])", range), ["{} 0 10 30 50 70 90"]);
     assert_eq!(ask(&m, "time()", range), ["0", "10", "20", "30", "40", "50"]);
@@ -294,11 +294,11 @@ fn what_a_reader_should_know_is_told_with_its_place() {
     ]);
     let told = |query: &str| {
         let node = parse(query).expect(query);
-        let (_, notes) = evaluate_noted(&node, Query::instant(30_000), &m, Limits::default())
+        let (_, notes) = evaluate_annotated(&node, QueryRange::instant(30_000), &m, Limits::default())
             .unwrap_or_else(|e| panic!("{query}: {e}"));
-        let one = |n: Note| {
-            let kind = if n.warns { "warning" } else { "info" };
-            format!("{kind} {}: {}", crate::place(query, n.at), n.text)
+        let one = |n: Annotation| {
+            let kind = if n.is_warning { "warning" } else { "info" };
+            format!("{kind} {}: {}", crate::line_column(query, n.at), n.text)
         };
         notes.into_iter().map(one).collect::<Vec<_>>()
     };
@@ -327,8 +327,8 @@ fn what_a_reader_should_know_is_told_with_its_place() {
     // Places are those of lines and characters, as clients count.
     let error = parse("up +\n é €").expect_err("no query");
     assert!(
-        error.told("up +\n é €").starts_with("2:4: parse error"),
+        error.render("up +\n é €").starts_with("2:4: parse error"),
         "{}",
-        error.told("up +\n é €")
+        error.render("up +\n é €")
     );
 }

@@ -1,30 +1,30 @@
 //! Histogram arithmetic and counter reset detection. Operands with different resolutions are first
 //! converted to the coarser layout.
 
-use super::{CUSTOM, Histogram, ResetHint, bound};
+use super::{CUSTOM_SCHEMA, Histogram, ResetHint, bound};
 use std::borrow::Cow;
 
 /// The error for combining exponential buckets with custom buckets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Unlike;
+pub struct IncompatibleLayout;
 
 /// Conditions worth an annotation that arose in an addition.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Remarks {
+pub(crate) struct CombineNotes {
     /// The reset hints conflict: one operand was reset and the other was not.
-    pub collision: bool,
+    pub hint_conflict: bool,
     /// The custom bounds differed, so only the common ones remain.
-    pub fewer_bounds: bool,
+    pub bounds_reduced: bool,
 }
 
 /// Maps a bucket index to a schema that is `by` levels coarser.
-fn coarser(index: i32, by: u32) -> i32 {
+fn coarser_index(index: i32, by: u32) -> i32 {
     // A larger shift would also leave only the sign.
     (index.wrapping_sub(1) >> by.min(31)).wrapping_add(1)
 }
 
 /// Sums buckets with equal indices. The input must be sorted.
-fn gathered(buckets: impl IntoIterator<Item = (i32, f64)>) -> Vec<(i32, f64)> {
+fn sum_by_index(buckets: impl IntoIterator<Item = (i32, f64)>) -> Vec<(i32, f64)> {
     let mut all: Vec<(i32, f64)> = Vec::new();
     for (index, count) in buckets {
         match all.last_mut() {
@@ -45,11 +45,11 @@ pub(super) fn join(
     if to.len() == others.len() && to.iter().zip(others).all(|(a, b)| a.0 == b.0) {
         to.iter_mut().zip(others).for_each(|(a, b)| a.1 = of(a.0, a.1, b.1));
     } else if !others.is_empty() {
-        *to = merged(to, others, of);
+        *to = merge_buckets(to, others, of);
     }
 }
 
-fn merged(
+fn merge_buckets(
     a: &[(i32, f64)],
     b: &[(i32, f64)],
     mut of: impl FnMut(i32, f64, f64) -> f64,
@@ -70,7 +70,7 @@ fn merged(
 }
 
 /// Returns the bounds common to both.
-fn common(a: &[f64], b: &[f64]) -> Vec<f64> {
+fn common_bounds(a: &[f64], b: &[f64]) -> Vec<f64> {
     a.iter().filter(|bound| b.binary_search_by(|x| x.total_cmp(bound)).is_ok()).copied().collect()
 }
 
@@ -78,10 +78,10 @@ impl Histogram {
     /// Reduces the resolution to `schema`. Does nothing unless that is a coarser exponential
     /// schema.
     pub fn reduced(mut self, schema: i32) -> Histogram {
-        if self.schema > schema && self.schema != CUSTOM && schema != CUSTOM {
+        if self.schema > schema && self.schema != CUSTOM_SCHEMA && schema != CUSTOM_SCHEMA {
             let by = self.schema.abs_diff(schema);
             for buckets in [&mut self.positive, &mut self.negative] {
-                *buckets = gathered(buckets.iter().map(|(i, count)| (coarser(*i, by), *count)));
+                *buckets = sum_by_index(buckets.iter().map(|(i, count)| (coarser_index(*i, by), *count)));
             }
             self.schema = schema;
         }
@@ -89,19 +89,19 @@ impl Histogram {
     }
 
     /// Merges custom buckets into `bounds`, a subset of the current bounds.
-    fn rebound(mut self, bounds: &[f64]) -> Histogram {
+    fn with_bounds(mut self, bounds: &[f64]) -> Histogram {
         let place = |index: i32| match self.bounds.get(index.max(0) as usize) {
             Some(bound) => bounds.partition_point(|b| b < bound) as i32,
             None => bounds.len() as i32,
         };
-        self.positive = gathered(self.positive.iter().map(|(i, count)| (place(*i), *count)));
+        self.positive = sum_by_index(self.positive.iter().map(|(i, count)| (place(*i), *count)));
         self.bounds = bounds.to_vec();
         self
     }
 
     /// Returns the zero bucket's count and threshold after widening to `threshold`. It widens
     /// further to avoid splitting a non-empty bucket.
-    fn wider_zero(&self, threshold: f64) -> (f64, f64) {
+    fn widened_zero(&self, threshold: f64) -> (f64, f64) {
         let mut wide = threshold;
         loop {
             let (mut count, before) = (self.zero_count, wide);
@@ -129,38 +129,38 @@ impl Histogram {
         if threshold <= self.zero_threshold || self.is_custom() {
             return;
         }
-        (self.zero_count, self.zero_threshold) = self.wider_zero(threshold);
+        (self.zero_count, self.zero_threshold) = self.widened_zero(threshold);
         let (wide, schema) = (self.zero_threshold, self.schema);
         self.positive.retain(|(index, _)| bound(*index, schema) > wide);
         self.negative.retain(|(index, _)| bound(*index, schema) > wide);
     }
 
     /// Adds `other` multiplied by `factor`.
-    fn add_by(&mut self, other: &Histogram, factor: f64) -> Result<Remarks, Unlike> {
-        let (remarks, other) = self.align(other)?;
+    fn add_scaled(&mut self, other: &Histogram, factor: f64) -> Result<CombineNotes, IncompatibleLayout> {
+        let (notes, other) = self.align(other)?;
         self.count += other.count * factor;
         self.sum += other.sum * factor;
         self.add_buckets(&other, factor);
-        Ok(remarks)
+        Ok(notes)
     }
 
     /// Converts `self` to a layout that fits both, and returns `other` in that layout.
     pub(super) fn align<'a>(
         &mut self,
         other: &'a Histogram,
-    ) -> Result<(Remarks, Cow<'a, Histogram>), Unlike> {
+    ) -> Result<(CombineNotes, Cow<'a, Histogram>), IncompatibleLayout> {
         if self.is_custom() != other.is_custom() {
-            return Err(Unlike);
+            return Err(IncompatibleLayout);
         }
-        let mut remarks = Remarks { collision: self.join_hint(other.hint), ..Remarks::default() };
+        let mut notes = CombineNotes { hint_conflict: self.join_hint(other.hint), ..CombineNotes::default() };
         if self.is_custom() && self.bounds != other.bounds {
-            let bounds = common(&self.bounds, &other.bounds);
-            *self = std::mem::take(self).rebound(&bounds);
-            remarks.fewer_bounds = true;
-            return Ok((remarks, Cow::Owned(other.clone().rebound(&bounds))));
+            let bounds = common_bounds(&self.bounds, &other.bounds);
+            *self = std::mem::take(self).with_bounds(&bounds);
+            notes.bounds_reduced = true;
+            return Ok((notes, Cow::Owned(other.clone().with_bounds(&bounds))));
         }
         if self.schema == other.schema && self.zero_threshold == other.zero_threshold {
-            return Ok((remarks, Cow::Borrowed(other)));
+            return Ok((notes, Cow::Borrowed(other)));
         }
         // Widening one zero bucket may force the other to widen again.
         let mut other = other.clone();
@@ -170,13 +170,13 @@ impl Histogram {
         }
         let schema = self.schema.min(other.schema);
         *self = std::mem::take(self).reduced(schema);
-        Ok((remarks, Cow::Owned(other.reduced(schema))))
+        Ok((notes, Cow::Owned(other.reduced(schema))))
     }
 
     /// Adopts the layout of `other`, which must not be finer.
-    pub(super) fn follow(&mut self, other: &Histogram) {
+    pub(super) fn adopt_layout(&mut self, other: &Histogram) {
         if self.bounds != other.bounds {
-            *self = std::mem::take(self).rebound(&other.bounds);
+            *self = std::mem::take(self).with_bounds(&other.bounds);
         }
         if self.zero_threshold != other.zero_threshold {
             let (wide, schema) = (other.zero_threshold, self.schema);
@@ -211,20 +211,20 @@ impl Histogram {
     }
 
     /// Returns the sum or difference, or `None` if only one operand has custom buckets.
-    pub fn joined(mut self, other: &Histogram, subtract: bool) -> Option<Histogram> {
-        self.add_by(other, if subtract { -1.0 } else { 1.0 }).ok().map(|_| self)
+    pub fn combined(mut self, other: &Histogram, subtract: bool) -> Option<Histogram> {
+        self.add_scaled(other, if subtract { -1.0 } else { 1.0 }).ok().map(|_| self)
     }
 
-    pub(crate) fn add(&mut self, other: &Histogram) -> Result<Remarks, Unlike> {
-        self.add_by(other, 1.0)
+    pub(crate) fn add(&mut self, other: &Histogram) -> Result<CombineNotes, IncompatibleLayout> {
+        self.add_scaled(other, 1.0)
     }
 
-    pub(crate) fn subtract(&mut self, other: &Histogram) -> Result<Remarks, Unlike> {
-        self.add_by(other, -1.0)
+    pub(crate) fn subtract(&mut self, other: &Histogram) -> Result<CombineNotes, IncompatibleLayout> {
+        self.add_scaled(other, -1.0)
     }
 
     /// Applies a function to every count and to the sum.
-    fn each(&mut self, of: impl Fn(f64) -> f64) {
+    fn map_counts(&mut self, of: impl Fn(f64) -> f64) {
         let buckets = self.positive.iter_mut().chain(&mut self.negative).map(|(_, count)| count);
         let all = buckets.chain([&mut self.zero_count, &mut self.count, &mut self.sum]);
         all.for_each(|count| *count = of(*count));
@@ -237,8 +237,8 @@ impl Histogram {
         all.iter().all(|v| v.is_finite()) && buckets.all(f64::is_finite)
     }
 
-    pub(crate) fn times(mut self, factor: f64) -> Histogram {
-        self.each(|count| count * factor);
+    pub(crate) fn scaled(mut self, factor: f64) -> Histogram {
+        self.map_counts(|count| count * factor);
         if factor < 0.0 {
             self.hint = ResetHint::Gauge;
         }
@@ -246,7 +246,7 @@ impl Histogram {
     }
 
     pub(crate) fn divided(mut self, by: f64) -> Histogram {
-        self.each(|count| count / by);
+        self.map_counts(|count| count / by);
         if by == 0.0 {
             self.positive.clear();
             self.negative.clear();
@@ -264,7 +264,7 @@ impl Histogram {
     }
 
     /// Returns whether both have the same observations in the same buckets.
-    pub fn same(&self, other: &Histogram) -> bool {
+    pub fn same_data(&self, other: &Histogram) -> bool {
         let number = |a: f64, b: f64| a == b || a.is_nan() && b.is_nan();
         let filled = |buckets: &[(i32, f64)]| -> Vec<(i32, f64)> {
             buckets.iter().filter(|(_, count)| *count != 0.0).copied().collect()
@@ -291,9 +291,9 @@ impl Histogram {
             return true;
         }
         if self.is_custom() {
-            let bounds = common(&self.bounds, &before.bounds);
-            let (now, before) = (self.clone().rebound(&bounds), before.clone().rebound(&bounds));
-            return falls(&now.positive, &before.positive);
+            let bounds = common_bounds(&self.bounds, &before.bounds);
+            let (now, before) = (self.clone().with_bounds(&bounds), before.clone().with_bounds(&bounds));
+            return any_decreased(&now.positive, &before.positive);
         }
         if finer {
             return true;
@@ -305,12 +305,12 @@ impl Histogram {
             return true;
         }
         let before = before.reduced(self.schema);
-        falls(&self.positive, &before.positive) || falls(&self.negative, &before.negative)
+        any_decreased(&self.positive, &before.positive) || any_decreased(&self.negative, &before.negative)
     }
 }
 
 /// Returns whether any bucket's count decreased.
-fn falls(now: &[(i32, f64)], before: &[(i32, f64)]) -> bool {
+fn any_decreased(now: &[(i32, f64)], before: &[(i32, f64)]) -> bool {
     before.iter().any(|(index, count)| {
         let found = now.binary_search_by_key(index, |(i, _)| *i);
         found.map_or(0.0, |at| now[at].1) < *count

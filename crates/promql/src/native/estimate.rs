@@ -7,7 +7,7 @@ impl Histogram {
     /// Tightens a bucket's bounds. The zero bucket starts at zero if there are only positive
     /// buckets, and ends there if there are only negative ones. A custom bucket without a lower
     /// bound starts at zero if its upper bound is positive.
-    pub(super) fn narrowed(&self, mut bucket: Bucket) -> Bucket {
+    pub(super) fn tightened(&self, mut bucket: Bucket) -> Bucket {
         if self.is_custom() {
             if bucket.lower == f64::NEG_INFINITY && bucket.upper > 0.0 {
                 bucket.lower = 0.0;
@@ -22,12 +22,12 @@ impl Histogram {
         bucket
     }
 
-    pub(super) fn is_even(&self, bucket: &Bucket) -> bool {
+    pub(super) fn is_linear(&self, bucket: &Bucket) -> bool {
         self.is_custom() || bucket.lower <= 0.0 && bucket.upper >= 0.0
     }
 
     /// Returns whether some observations were NaN, and so are in no bucket.
-    pub(crate) fn has_unordered(&self) -> bool {
+    pub(crate) fn has_nan(&self) -> bool {
         let found = || self.buckets().map(|bucket| bucket.count).sum::<f64>();
         self.sum.is_nan() && !self.is_custom() && found() < self.count
     }
@@ -56,7 +56,7 @@ impl Histogram {
         } else {
             self.buckets().rev().any(&mut reaches)
         };
-        let Some(bucket) = last.map(|bucket| self.narrowed(bucket)) else { return f64::NAN };
+        let Some(bucket) = last.map(|bucket| self.tightened(bucket)) else { return f64::NAN };
         if self.is_custom() && bucket.lower == f64::NEG_INFINITY {
             return bucket.upper;
         }
@@ -68,12 +68,12 @@ impl Histogram {
             return if self.sum.is_nan() { f64::NAN } else { bucket.upper };
         }
         rank = if upwards { rank - (count - bucket.count) } else { count - rank };
-        self.within(&bucket, rank / bucket.count)
+        self.interpolate(&bucket, rank / bucket.count)
     }
 
     /// Returns the value below which `share` of a bucket's observations lie.
-    fn within(&self, bucket: &Bucket, share: f64) -> f64 {
-        if self.is_even(bucket) {
+    fn interpolate(&self, bucket: &Bucket, share: f64) -> f64 {
+        if self.is_linear(bucket) {
             return bucket.lower + (bucket.upper - bucket.lower) * share;
         }
         let (lower, upper) = (bucket.lower.abs().log2(), bucket.upper.abs().log2());
@@ -85,8 +85,8 @@ impl Histogram {
     }
 
     /// Returns the fraction of a bucket's observations below `value`, which is in the bucket.
-    pub(super) fn share(&self, bucket: &Bucket, value: f64) -> f64 {
-        if self.is_even(bucket) {
+    pub(super) fn fraction_below(&self, bucket: &Bucket, value: f64) -> f64 {
+        if self.is_linear(bucket) {
             if bucket.lower == f64::NEG_INFINITY {
                 return 1.0;
             }
@@ -104,17 +104,17 @@ impl Histogram {
     /// Estimates the number of observations below `value`.
     fn rank(&self, value: f64) -> f64 {
         let mut rank = 0f64;
-        for bucket in self.buckets().map(|bucket| self.narrowed(bucket)) {
+        for bucket in self.buckets().map(|bucket| self.tightened(bucket)) {
             if bucket.lower >= value {
                 return rank.min(self.count);
             }
             if bucket.upper > value {
-                let part = bucket.count * self.share(&bucket, value);
+                let part = bucket.count * self.fraction_below(&bucket, value);
                 return (rank + part).min(self.count);
             }
             rank += bucket.count;
         }
-        if self.has_unordered() { rank } else { self.count }
+        if self.has_nan() { rank } else { self.count }
     }
 
     pub(crate) fn fraction(&self, lower: f64, upper: f64) -> f64 {
@@ -133,7 +133,7 @@ impl Histogram {
         let of = |bucket: Bucket| {
             let middle = if self.is_custom() {
                 (bucket.lower + bucket.upper) / 2.0
-            } else if self.is_even(&bucket) {
+            } else if self.is_linear(&bucket) {
                 0.0
             } else {
                 (bucket.lower * bucket.upper).sqrt().copysign(bucket.upper)

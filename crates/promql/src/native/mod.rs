@@ -6,19 +6,19 @@
 mod arithmetic;
 mod estimate;
 mod text;
-mod total;
+mod sum;
 mod trim;
 
-pub(crate) use arithmetic::Remarks;
-pub use arithmetic::Unlike;
+pub(crate) use arithmetic::CombineNotes;
+pub use arithmetic::IncompatibleLayout;
 pub use text::read as read_histogram;
-pub(crate) use total::Total;
+pub(crate) use sum::HistogramSum;
 
 use std::fmt;
 use std::sync::Arc;
 
 /// The schema number for custom buckets.
-pub const CUSTOM: i32 = -53;
+pub const CUSTOM_SCHEMA: i32 = -53;
 /// The exponential schemas, whose bounds grow by a factor of 2^(2^-schema).
 pub const SCHEMAS: std::ops::RangeInclusive<i32> = -4..=8;
 /// Maximum number of buckets in an externally supplied histogram.
@@ -43,7 +43,7 @@ pub enum ResetHint {
 pub struct Histogram {
     /// The counter reset hint.
     pub hint: ResetHint,
-    /// The resolution: bucket `i` ends at 2^(i × 2^-schema). [`CUSTOM`] selects custom buckets.
+    /// The resolution: bucket `i` ends at 2^(i × 2^-schema). [`CUSTOM_SCHEMA`] selects custom buckets.
     pub schema: i32,
     /// The largest absolute value that falls in the zero bucket.
     pub zero_threshold: f64,
@@ -78,16 +78,16 @@ pub struct Bucket {
     /// The upper bound.
     pub upper: f64,
     /// Whether the lower bound is inclusive.
-    pub lower_within: bool,
+    pub lower_inclusive: bool,
     /// Whether the upper bound is inclusive.
-    pub upper_within: bool,
+    pub upper_inclusive: bool,
     /// The number of observations.
     pub count: f64,
 }
 
 /// A run of buckets with consecutive indices.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Span {
+pub struct BucketSpan {
     /// The starting index for the first span, otherwise the gap after the previous span.
     pub offset: i32,
     /// The number of buckets.
@@ -96,18 +96,18 @@ pub struct Span {
 
 /// The error for an invalid histogram.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NoHistogram(pub String);
+pub struct InvalidHistogram(pub String);
 
-impl fmt::Display for NoHistogram {
+impl fmt::Display for InvalidHistogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for NoHistogram {}
+impl std::error::Error for InvalidHistogram {}
 
-fn no<T>(why: impl Into<String>) -> Result<T, NoHistogram> {
-    Err(NoHistogram(why.into()))
+fn invalid<T>(reason: impl Into<String>) -> Result<T, InvalidHistogram> {
+    Err(InvalidHistogram(reason.into()))
 }
 
 /// Returns an exponential bucket's upper bound.
@@ -133,7 +133,7 @@ fn power(exponent: i64) -> f64 {
 impl Histogram {
     /// Returns whether the histogram has custom buckets.
     pub fn is_custom(&self) -> bool {
-        self.schema == CUSTOM
+        self.schema == CUSTOM_SCHEMA
     }
 
     /// Returns the number of buckets, excluding the zero bucket.
@@ -157,59 +157,59 @@ impl Histogram {
     }
 
     /// Validates an externally supplied histogram.
-    pub fn check(&self) -> Result<(), NoHistogram> {
+    pub fn check(&self) -> Result<(), InvalidHistogram> {
         if !SCHEMAS.contains(&self.schema) && !self.is_custom() {
-            return no(format!("the schema {} is not known", self.schema));
+            return invalid(format!("the schema {} is not known", self.schema));
         }
         if self.len() + self.bounds.len() > BUCKETS_MAX {
             let count = self.len() + self.bounds.len();
-            return no(format!("{count} buckets and bounds; the limit is {BUCKETS_MAX}"));
+            return invalid(format!("{count} buckets and bounds; the limit is {BUCKETS_MAX}"));
         }
         for buckets in [&self.positive, &self.negative] {
             if !buckets.is_sorted_by(|a, b| a.0 < b.0) {
-                return no("the buckets are not in order");
+                return invalid("the buckets are not in order");
             }
         }
         if self.is_custom() {
             self.check_custom()?;
         } else if !self.bounds.is_empty() {
-            return no("bounds of custom buckets beside a schema of exponential ones");
+            return invalid("bounds of custom buckets beside a schema of exponential ones");
         }
         if !(self.zero_threshold >= 0.0 && self.zero_threshold.is_finite()) {
-            return no(format!("the zero bucket cannot be {} wide", self.zero_threshold));
+            return invalid(format!("the zero bucket cannot be {} wide", self.zero_threshold));
         }
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let all = counts.chain([self.zero_count]);
         if self.hint != ResetHint::Gauge && all.chain([self.count]).any(|count| count < 0.0) {
-            return no("a bucket has fewer than no observations");
+            return invalid("a bucket has fewer than no observations");
         }
         self.check_count()
     }
 
-    fn check_custom(&self) -> Result<(), NoHistogram> {
+    fn check_custom(&self) -> Result<(), InvalidHistogram> {
         let ascending = self.bounds.is_sorted_by(|a, b| a < b);
         if !ascending || self.bounds.iter().any(|bound| !bound.is_finite()) {
-            return no("the bounds of custom buckets are not ascending numbers");
+            return invalid("the bounds of custom buckets are not ascending numbers");
         }
         let last = self.positive.last().map_or(0, |(index, _)| *index);
         let first = self.positive.first().map_or(0, |(index, _)| *index);
         if first < 0 || last as usize > self.bounds.len() {
-            return no("a custom bucket has no bound");
+            return invalid("a custom bucket has no bound");
         }
         if !self.negative.is_empty() || self.zero_count != 0.0 || self.zero_threshold != 0.0 {
-            return no("custom buckets have no part for negative values or zero");
+            return invalid("custom buckets have no part for negative values or zero");
         }
         Ok(())
     }
 
     /// Checks that the buckets add up to the count, allowing for NaN observations, which are in no
     /// bucket.
-    fn check_count(&self) -> Result<(), NoHistogram> {
+    fn check_count(&self) -> Result<(), InvalidHistogram> {
         let counts = self.positive.iter().chain(&self.negative).map(|(_, count)| *count);
         let total: f64 = counts.sum::<f64>() + self.zero_count;
         let (more, near) = (total - self.count, 1e-9 * total.abs().max(self.count.abs()));
         if more > near || !self.sum.is_nan() && more < -near {
-            return no(format!("{} observations, but {total} in the buckets", self.count));
+            return invalid(format!("{} observations, but {total} in the buckets", self.count));
         }
         Ok(())
     }
@@ -219,29 +219,29 @@ impl Histogram {
         let negative = self.negative.iter().rev().map(|&(index, count)| Bucket {
             lower: -bound(index, self.schema),
             upper: -bound(index.saturating_sub(1), self.schema),
-            lower_within: true,
-            upper_within: false,
+            lower_inclusive: true,
+            upper_inclusive: false,
             count,
         });
         let zero = (self.zero_count > 0.0).then_some(Bucket {
             lower: -self.zero_threshold,
             upper: self.zero_threshold,
-            lower_within: true,
-            upper_within: true,
+            lower_inclusive: true,
+            upper_inclusive: true,
             count: self.zero_count,
         });
         let positive = self.positive.iter().map(|&(index, count)| Bucket {
-            lower: self.ends(index.saturating_sub(1)),
-            upper: self.ends(index),
-            lower_within: self.is_custom() && index == 0,
-            upper_within: true,
+            lower: self.upper_bound(index.saturating_sub(1)),
+            upper: self.upper_bound(index),
+            lower_inclusive: self.is_custom() && index == 0,
+            upper_inclusive: true,
             count,
         });
         negative.chain(zero).chain(positive).filter(|bucket| bucket.count != 0.0)
     }
 
     /// Returns a positive bucket's upper bound.
-    fn ends(&self, index: i32) -> f64 {
+    fn upper_bound(&self, index: i32) -> f64 {
         match usize::try_from(index) {
             _ if !self.is_custom() => bound(index, self.schema),
             Ok(index) => self.bounds.get(index).copied().unwrap_or(f64::INFINITY),
@@ -250,12 +250,12 @@ impl Histogram {
     }
 
     /// Encodes these buckets' indices as spans.
-    pub fn spans(buckets: &[(i32, f64)]) -> Vec<Span> {
-        let (mut spans, mut next) = (Vec::<Span>::new(), 0i32);
+    pub fn spans(buckets: &[(i32, f64)]) -> Vec<BucketSpan> {
+        let (mut spans, mut next) = (Vec::<BucketSpan>::new(), 0i32);
         for (index, _) in buckets {
             match spans.last_mut() {
                 Some(last) if *index == next => last.length += 1,
-                _ => spans.push(Span { offset: index.wrapping_sub(next), length: 1 }),
+                _ => spans.push(BucketSpan { offset: index.wrapping_sub(next), length: 1 }),
             }
             next = index.wrapping_add(1);
         }
@@ -263,18 +263,18 @@ impl Histogram {
     }
 
     /// Validates untrusted spans and expands them to indices.
-    pub fn indices(spans: impl IntoIterator<Item = Span>) -> Result<Vec<i32>, NoHistogram> {
+    pub fn indices(spans: impl IntoIterator<Item = BucketSpan>) -> Result<Vec<i32>, InvalidHistogram> {
         let (mut indices, mut next) = (Vec::new(), 0i32);
         for (i, span) in spans.into_iter().enumerate() {
             if i > 0 && span.offset < 0 {
-                return no("a span begins before the one before it ends");
+                return invalid("a span begins before the one before it ends");
             }
             if indices.len() + span.length as usize > BUCKETS_MAX || i > BUCKETS_MAX {
-                return no(format!("more than {BUCKETS_MAX} buckets"));
+                return invalid(format!("more than {BUCKETS_MAX} buckets"));
             }
             let begin = next.checked_add(span.offset);
             let end = begin.and_then(|begin| begin.checked_add_unsigned(span.length));
-            let (Some(begin), Some(end)) = (begin, end) else { return no("an index overflows") };
+            let (Some(begin), Some(end)) = (begin, end) else { return invalid("an index overflows") };
             indices.extend(begin..end);
             next = end;
         }

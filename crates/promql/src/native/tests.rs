@@ -71,7 +71,7 @@ fn spans_name_the_indices_of_buckets() {
     let plain: Vec<(i32, u32)> = spans.iter().map(|s| (s.offset, s.length)).collect();
     assert_eq!(plain, [(-3, 2), (2, 2), (6, 1)]);
     assert_eq!(Histogram::indices(spans), Ok(buckets.map(|(i, _)| i).to_vec()));
-    let span = |offset, length| Span { offset, length };
+    let span = |offset, length| BucketSpan { offset, length };
     for bad in [
         vec![span(0, 2), span(-1, 1)],
         vec![span(i32::MAX, 2)],
@@ -97,9 +97,9 @@ fn sums_are_as_coarse_as_the_coarser_part() {
     assert_eq!((c.zero_threshold, c.zero_count), (1.0, 4.0));
     assert_eq!(c.positive, [(1, 3.0)]);
     let custom = read("{{schema:-53 count:6 sum:5 custom_values:[1 2 5] buckets:[1 2 2 1]}}");
-    assert_eq!(c.add(&custom), Err(Unlike));
+    assert_eq!(c.add(&custom), Err(IncompatibleLayout));
     let mut other = read("{{schema:-53 count:3 sum:5 custom_values:[2 5 7] buckets:[1 1 1]}}");
-    assert!(other.add(&custom).expect("alike").fewer_bounds);
+    assert!(other.add(&custom).expect("alike").bounds_reduced);
     assert_eq!(
         (other.bounds, other.positive),
         (vec![2.0, 5.0], vec![(0, 4.0), (1, 3.0), (2, 2.0)])
@@ -179,7 +179,7 @@ proptest! {
         prop_assert!(!sum.is_reset_since(&a), "{} since {}", sum, a);
         let mut other = b.clone();
         other.add(&a).expect("alike");
-        prop_assert!(other.same(&sum), "{} and {}", other, sum);
+        prop_assert!(other.same_data(&sum), "{} and {}", other, sum);
         sum.subtract(&b).expect("alike");
         let left: f64 = sum.positive.iter().chain(&sum.negative).map(|bucket| bucket.1).sum();
         prop_assert_eq!(left + sum.zero_count, a.count);
@@ -187,14 +187,14 @@ proptest! {
 
     #[test]
     fn a_total_is_all_added_up(all in prop::collection::vec(any_histogram(), 1..6)) {
-        let (mut total, mut sum) = (Total::new(all[0].clone()), all[0].clone());
+        let (mut total, mut sum) = (HistogramSum::new(all[0].clone()), all[0].clone());
         for h in &all[1..] {
             prop_assert_eq!(total.add(h), sum.add(h));
         }
-        let total = total.get();
+        let total = total.finish();
         prop_assert!((total.sum - sum.sum).abs() <= 1e-9 * sum.sum.abs().max(1.0));
         sum.sum = total.sum;
-        prop_assert!(total.same(&sum), "{} and {}", total, sum);
+        prop_assert!(total.same_data(&sum), "{} and {}", total, sum);
     }
 
     #[test]

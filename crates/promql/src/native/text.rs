@@ -1,13 +1,13 @@
 //! Text forms of histograms: the display format, and the test file notation `{{schema:1 count:5
 //! sum:3 z_bucket:1 buckets:[1 3]}}`.
 
-use super::{Bucket, CUSTOM, Histogram, NoHistogram, ResetHint, no};
+use super::{Bucket, CUSTOM_SCHEMA, Histogram, InvalidHistogram, ResetHint, invalid};
 use std::fmt;
 
 /// Formats a number, with an exponent if it is very large or small.
-fn general(v: f64) -> String {
+fn format_general(v: f64) -> String {
     if v == 0.0 || !v.is_finite() || (1e-4..1e21).contains(&v.abs()) {
-        return crate::eval::number_text(v);
+        return crate::eval::format_float(v);
     }
     let text = format!("{v:e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -21,15 +21,15 @@ fn general(v: f64) -> String {
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (open, close) =
-            (if self.lower_within { '[' } else { '(' }, if self.upper_within { ']' } else { ')' });
-        let (lower, upper, count) = (general(self.lower), general(self.upper), general(self.count));
+            (if self.lower_inclusive { '[' } else { '(' }, if self.upper_inclusive { ']' } else { ')' });
+        let (lower, upper, count) = (format_general(self.lower), format_general(self.upper), format_general(self.count));
         write!(f, "{open}{lower},{upper}{close}:{count}")
     }
 }
 
 impl fmt::Display for Histogram {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{{count:{}, sum:{}", general(self.count), general(self.sum))?;
+        write!(f, "{{count:{}, sum:{}", format_general(self.count), format_general(self.sum))?;
         for bucket in self.buckets() {
             write!(f, ", {bucket}")?;
         }
@@ -39,14 +39,14 @@ impl fmt::Display for Histogram {
 
 /// Parses a histogram in test file notation from the start of `text`. Also returns the remaining
 /// text.
-pub fn read(text: &str) -> Result<(Histogram, &str), NoHistogram> {
-    let body = text.strip_prefix("{{").ok_or(NoHistogram("a histogram begins with {{".into()))?;
-    let end = body.find("}}").ok_or(NoHistogram("}} is missing".into()))?;
+pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
+    let body = text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram begins with {{".into()))?;
+    let end = body.find("}}").ok_or(InvalidHistogram("}} is missing".into()))?;
     let (mut rest, behind) = (body[..end].trim_start(), &body[end + 2..]);
     let (mut read, mut offsets) = (Histogram::default(), [0i32; 2]);
     let (mut positive, mut negative) = (Vec::new(), Vec::new());
     while !rest.is_empty() {
-        let (name, value, after) = pair(rest)?;
+        let (name, value, after) = split_pair(rest)?;
         rest = after;
         match name {
             "schema" => read.schema = number(value)? as i32,
@@ -59,8 +59,8 @@ pub fn read(text: &str) -> Result<(Histogram, &str), NoHistogram> {
             "buckets" => positive = numbers(value)?,
             "n_buckets" => negative = numbers(value)?,
             "custom_values" => read.bounds = numbers(value)?,
-            "counter_reset_hint" => read.hint = hint(value)?,
-            _ => return no(format!("{name:?} is no part of a histogram")),
+            "counter_reset_hint" => read.hint = parse_hint(value)?,
+            _ => return invalid(format!("{name:?} is no part of a histogram")),
         }
     }
     let placed = |counts: Vec<f64>, offset: i32| {
@@ -69,41 +69,41 @@ pub fn read(text: &str) -> Result<(Histogram, &str), NoHistogram> {
     };
     read.positive = placed(positive, offsets[0]);
     read.negative = placed(negative, offsets[1]);
-    if read.schema != CUSTOM && !super::SCHEMAS.contains(&read.schema) {
-        return no(format!("the schema {} is not known", read.schema));
+    if read.schema != CUSTOM_SCHEMA && !super::SCHEMAS.contains(&read.schema) {
+        return invalid(format!("the schema {} is not known", read.schema));
     }
     Ok((read, behind))
 }
 
-/// Splits off a `name:value` pair and returns it with the remaining text.
-fn pair(text: &str) -> Result<(&str, &str, &str), NoHistogram> {
+/// Splits off a `name::value` pair and returns it with the remaining text.
+fn split_pair(text: &str) -> Result<(&str, &str, &str), InvalidHistogram> {
     let Some((name, rest)) = text.split_once(':') else {
-        return no(format!("{text:?} is no name with a value"));
+        return invalid(format!("{text:?} is no name with a value"));
     };
     let end = match rest.starts_with('[') {
         true => rest.find(']').map(|at| at + 1),
         false => Some(rest.find(char::is_whitespace).unwrap_or(rest.len())),
     };
-    let Some(end) = end else { return no("] is missing") };
+    let Some(end) = end else { return invalid("] is missing") };
     Ok((name.trim_end(), &rest[..end], rest[end..].trim_start()))
 }
 
-fn number(text: &str) -> Result<f64, NoHistogram> {
-    text.parse().map_err(|_| NoHistogram(format!("{text:?} is no number")))
+fn number(text: &str) -> Result<f64, InvalidHistogram> {
+    text.parse().map_err(|_| InvalidHistogram(format!("{text:?} is no number")))
 }
 
-fn numbers(text: &str) -> Result<Vec<f64>, NoHistogram> {
+fn numbers(text: &str) -> Result<Vec<f64>, InvalidHistogram> {
     let inner = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
-    let Some(inner) = inner else { return no(format!("{text:?} is no list")) };
+    let Some(inner) = inner else { return invalid(format!("{text:?} is no list")) };
     inner.split_whitespace().map(number).collect()
 }
 
-fn hint(text: &str) -> Result<ResetHint, NoHistogram> {
+fn parse_hint(text: &str) -> Result<ResetHint, InvalidHistogram> {
     Ok(match text {
         "unknown" => ResetHint::Unknown,
         "reset" => ResetHint::Reset,
         "not_reset" => ResetHint::NoReset,
         "gauge" => ResetHint::Gauge,
-        _ => return no(format!("{text:?} says nothing about a reset")),
+        _ => return invalid(format!("{text:?} says nothing about a reset")),
     })
 }

@@ -5,12 +5,12 @@
 use super::{Bucket, Histogram};
 
 /// The remainder of a trimmed bucket: its count and representative value.
-struct Left {
+struct Remainder {
     count: f64,
-    middle: f64,
+    midpoint: f64,
 }
 
-const NOTHING: Left = Left { count: 0.0, middle: 0.0 };
+const NOTHING: Remainder = Remainder { count: 0.0, midpoint: 0.0 };
 
 impl Histogram {
     /// Removes the observations above `at` if `above` is set, otherwise those below.
@@ -18,30 +18,30 @@ impl Histogram {
         let before = self.compacted();
         let mut after = before.clone();
         let (mut sum, mut changed) = (0.0, false);
-        let mut take = |count: &mut f64, left: Left| {
+        let mut take = |count: &mut f64, left: Remainder| {
             changed |= left.count != *count;
             *count = left.count;
-            sum += left.count * left.middle;
+            sum += left.count * left.midpoint;
         };
         let bucket = |lower, upper, count| Bucket {
             lower,
             upper,
-            lower_within: true,
-            upper_within: true,
+            lower_inclusive: true,
+            upper_inclusive: true,
             count,
         };
         for (index, count) in &mut after.negative {
-            let (lower, upper) = (-before.ends(*index), -before.ends(index.saturating_sub(1)));
-            take(count, before.left(&bucket(lower, upper, *count), at, above));
+            let (lower, upper) = (-before.upper_bound(*index), -before.upper_bound(index.saturating_sub(1)));
+            take(count, before.remainder(&bucket(lower, upper, *count), at, above));
         }
         if before.zero_count != 0.0 {
             let wide = before.zero_threshold;
-            let zero = before.narrowed(bucket(-wide, wide, before.zero_count));
-            take(&mut after.zero_count, before.left(&zero, at, above));
+            let zero = before.tightened(bucket(-wide, wide, before.zero_count));
+            take(&mut after.zero_count, before.remainder(&zero, at, above));
         }
         for (index, count) in &mut after.positive {
-            let (lower, upper) = (before.ends(index.saturating_sub(1)), before.ends(*index));
-            take(count, before.left(&bucket(lower, upper, *count), at, above));
+            let (lower, upper) = (before.upper_bound(index.saturating_sub(1)), before.upper_bound(*index));
+            take(count, before.remainder(&bucket(lower, upper, *count), at, above));
         }
         if !changed {
             return before;
@@ -52,43 +52,43 @@ impl Histogram {
         after.compacted()
     }
 
-    fn left(&self, bucket: &Bucket, at: f64, above: bool) -> Left {
+    fn remainder(&self, bucket: &Bucket, at: f64, above: bool) -> Remainder {
         let Bucket { lower, upper, count, .. } = *bucket;
-        let even = self.is_even(bucket);
+        let even = self.is_linear(bucket);
         if if above { upper <= at } else { lower >= at } {
-            return Left { count, middle: middle(lower, upper, even) };
+            return Remainder { count, midpoint: midpoint(lower, upper, even) };
         }
         if !(lower < at && at < upper) {
             return NOTHING;
         }
         if lower.is_infinite() || upper.is_infinite() {
-            return endless(bucket, at, above);
+            return trim_unbounded(bucket, at, above);
         }
-        let below = count * self.share(bucket, at);
+        let below = count * self.fraction_below(bucket, at);
         match above {
-            true => Left { count: below, middle: middle(lower, at, even) },
-            false => Left { count: count - below, middle: middle(at, upper, even) },
+            true => Remainder { count: below, midpoint: midpoint(lower, at, even) },
+            false => Remainder { count: count - below, midpoint: midpoint(at, upper, even) },
         }
     }
 }
 
 /// Trims an unbounded bucket. Its observations count as infinitely far away, except that a bucket
 /// with a positive upper bound starts at zero, as for quantiles.
-fn endless(bucket: &Bucket, at: f64, above: bool) -> Left {
+fn trim_unbounded(bucket: &Bucket, at: f64, above: bool) -> Remainder {
     let Bucket { lower, upper, count, .. } = *bucket;
     let from_zero = lower.is_infinite() && upper.is_finite() && upper > 0.0;
     match above {
-        true if from_zero && at > 0.0 => Left { count: count * at / upper, middle: at / 2.0 },
-        true if upper <= 0.0 => Left { count, middle: at },
+        true if from_zero && at > 0.0 => Remainder { count: count * at / upper, midpoint: at / 2.0 },
+        true if upper <= 0.0 => Remainder { count, midpoint: at },
         false if from_zero && at >= 0.0 => {
-            Left { count: count * (1.0 - at / upper), middle: (at + upper) / 2.0 }
+            Remainder { count: count * (1.0 - at / upper), midpoint: (at + upper) / 2.0 }
         }
-        false if lower.is_finite() => Left { count, middle: at },
+        false if lower.is_finite() => Remainder { count, midpoint: at },
         _ => NOTHING,
     }
 }
 
-fn middle(lower: f64, upper: f64, even: bool) -> f64 {
+fn midpoint(lower: f64, upper: f64, even: bool) -> f64 {
     match (lower.is_finite(), upper.is_finite()) {
         (true, true) if even => (lower + upper) / 2.0,
         (true, true) => (lower * upper).sqrt().copysign(upper),

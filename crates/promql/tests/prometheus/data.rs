@@ -1,7 +1,7 @@
 //! The samples that both sides get: made up, but the same at each run.
 
 use std::fmt::Write;
-use synod_promql::{Labels, Matcher, NAME, Sample, Series, Source, all_take};
+use synod_promql::{Labels, Matcher, NAME, Sample, Series, SeriesSource, all_match};
 
 /// The first sample's time, ms. Samples come every [`EVERY`] from here on.
 pub const BASE: i64 = 1_600_000_000_000;
@@ -42,14 +42,14 @@ pub struct Data {
     random: Random,
 }
 
-impl Source for Data {
+impl SeriesSource for Data {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let inside = |s: &&Sample| (from..=to).contains(&s.at);
         let cut = |s: &Series| {
             let samples = s.samples.iter().filter(inside).copied().collect();
             Series::new(s.labels.clone(), samples)
         };
-        let found = self.series.iter().filter(|s| all_take(matchers, &s.labels)).map(cut);
+        let found = self.series.iter().filter(|s| all_match(matchers, &s.labels)).map(cut);
         Ok(found.filter(|s| !s.samples.is_empty()).collect())
     }
 }

@@ -24,7 +24,7 @@ use data::{BASE, Data};
 use peer::Prometheus;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use synod_promql::{Answer, Kind, Limits, Query, Series, evaluate, parse};
+use synod_promql::{QueryValue, ValueType, Limits, QueryRange, Series, evaluate, parse};
 
 /// Relative difference of two values that are taken for one.
 const TOLERANCE: f64 = 1e-9;
@@ -105,26 +105,26 @@ fn rows(series: Vec<Series>) -> Vec<Row> {
     series.into_iter().map(row).collect()
 }
 
-fn ours(data: &Data, text: &str, when: Query, ranged: bool) -> Told {
+fn ours(data: &Data, text: &str, when: QueryRange, ranged: bool) -> Told {
     let node = match parse(text) {
         Ok(node) => node,
         Err(e) => return Told::Error(e.to_string()),
     };
-    if ranged && matches!(node.kind(), Kind::Matrix | Kind::Text) {
+    if ranged && matches!(node.kind(), ValueType::Matrix | ValueType::Text) {
         return Told::Error("no values by step".into());
     }
     match evaluate(&node, when, data, Limits::default()) {
         Err(e) => Told::Error(e.to_string()),
-        Ok(Answer::Text(text)) => Told::Text(text),
-        Ok(Answer::Scalar(values)) => {
+        Ok(QueryValue::Text(text)) => Told::Text(text),
+        Ok(QueryValue::Scalar(values)) => {
             let values = values.into_iter().enumerate().map(|(i, v)| (when.at(i), v));
             Told::Rows(vec![(BTreeMap::new(), values.collect())])
         }
-        Ok(Answer::Vector(series) | Answer::Matrix(series)) => Told::Rows(rows(series)),
+        Ok(QueryValue::Vector(series) | QueryValue::Matrix(series)) => Told::Rows(rows(series)),
     }
 }
 
-fn theirs(server: &Prometheus, text: &str, when: Query, ranged: bool) -> Told {
+fn theirs(server: &Prometheus, text: &str, when: QueryRange, ranged: bool) -> Told {
     let seconds = |ms: i64| format!("{}.{:03}", ms / 1_000, ms % 1_000);
     let (start, end) = (seconds(when.start), seconds(when.end));
     let answer = if ranged {
@@ -209,7 +209,7 @@ fn difference(ours: &Told, theirs: &Told, ordered: bool) -> Option<String> {
 
 #[test]
 fn every_function_is_asked_for() {
-    let (queries, newer) = (queries::all(), queries::newer::all());
+    let (queries, newer) = (queries::all(), queries::prometheus3::all());
     for function in &synod_promql::functions::FUNCTIONS {
         let call = format!("{}(", function.name);
         // Behind `@` they are no functions.
@@ -223,7 +223,7 @@ fn every_function_is_asked_for() {
 #[test]
 fn printed_queries_are_the_same_queries() {
     let mut read = 0;
-    let newer = queries::newer::all().into_iter().chain(random::newer());
+    let newer = queries::prometheus3::all().into_iter().chain(random::newer());
     for text in queries::all().into_iter().chain(random::all()).chain(newer) {
         let Ok(node) = parse(&text) else { continue };
         let printed = node.to_string();
@@ -243,13 +243,13 @@ fn queries_answer_as_in_prometheus() {
     assert!(queries.len() >= QUERIES_MIN, "only {} queries", queries.len());
     queries.extend(random::all());
     if peer::newer().is_some() {
-        queries.extend(queries::newer::all());
+        queries.extend(queries::prometheus3::all());
         queries.extend(random::newer());
     }
-    let instants = [613, 1_700, 2_105, 3_500, 3_807].map(|s| Query::instant(BASE + s * 1_000 + 13));
+    let instants = [613, 1_700, 2_105, 3_500, 3_807].map(|s| QueryRange::instant(BASE + s * 1_000 + 13));
     let ranges = [(300, 3_900, 97), (1_207, 2_300, 31)]
         .map(|(from, to, step)| (BASE + from * 1_000 + 13, BASE + to * 1_000 + 13, step * 1_000))
-        .map(|(start, end, step)| Query { start, end, step });
+        .map(|(start, end, step)| QueryRange { start, end, step });
     let (mut compared, mut errors, mut empty, mut wrong) = (0, 0, 0, Vec::new());
     for (i, text) in queries.iter().enumerate() {
         let left_out = match peer::newer() {

@@ -1,7 +1,7 @@
 //! The queries: templates that are filled with everything that fits.
 
-mod borders;
-pub mod newer;
+mod edge_cases;
+pub mod prometheus3;
 mod operators;
 
 /// All of them, none twice.
@@ -17,8 +17,8 @@ pub fn all() -> Vec<String> {
     operators::matching(&mut all);
     modifiers(&mut all);
     subqueries(&mut all);
-    borders::literals(&mut all);
-    borders::errors(&mut all);
+    edge_cases::literals(&mut all);
+    edge_cases::errors(&mut all);
     let mut seen = std::collections::BTreeSet::new();
     all.retain(|q| seen.insert(q.clone()));
     all

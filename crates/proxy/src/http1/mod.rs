@@ -4,11 +4,11 @@
 //! **Why not hyper**: with it, a request cost twice as much as in HAProxy. Its server also cannot
 //! forward the 1xx responses by which an instance accepts an upload.
 
-mod again;
-mod inbox;
-mod outbox;
+mod roundtrip;
+mod reader;
+mod writer;
 pub(crate) mod server;
 
-pub use again::read_and_write;
-pub(crate) use inbox::{HEAD_MAX, Inbox, Unreadable};
-pub(crate) use outbox::Outbox;
+pub use roundtrip::reserialize;
+pub(crate) use reader::{HEAD_MAX, MessageReader, ParseError};
+pub(crate) use writer::MessageWriter;

@@ -7,16 +7,16 @@
 //! - A connection is not closed while its client may still be sending, since the reset could
 //!   discard the response.
 
-use super::{HEAD_MAX, Inbox, Outbox, Unreadable};
-use crate::body::{Answer, NEXT_WITHIN, READ_ON_FOR, Upload};
-use crate::client_side::{Busy, ClientSide, Watched};
-use crate::directory::Directory;
-use crate::exchange::{exchange, refuse};
+use super::{HEAD_MAX, MessageReader, MessageWriter, ParseError};
+use crate::body::{ResponseBody, DRAIN_READ_TIMEOUT, DRAIN_TIMEOUT, RequestBody};
+use crate::downstream::{RequestGuard, ClientConnection, ClientStream};
+use crate::catalog::Catalog;
+use crate::exchange::{exchange, error_response};
 use crate::fields::Name;
 use crate::message::{Request, Response};
-use crate::refusal::Refused;
-use crate::service::PATIENCE;
-use crate::tunnel::Switched;
+use crate::error::ProxyError;
+use crate::upstream::service::SLOW_RESPONSE;
+use crate::tunnel::UpgradedConnection;
 use bytes::Bytes;
 use http::{Method, StatusCode, Version};
 use http_body::{Body, Frame};
@@ -30,13 +30,13 @@ use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
 
 struct Wire {
-    stream: Watched,
-    inbox: Inbox,
-    out: Outbox,
+    stream: ClientStream,
+    reader: MessageReader,
+    writer: MessageWriter,
     /// The request body still has a reader.
-    wanted: bool,
+    has_body_reader: bool,
     /// The client waits for `100 Continue` before sending the body.
-    expects: bool,
+    expects_continue: bool,
 }
 
 /// An HTTP/1.1 client connection.
@@ -48,40 +48,40 @@ pub(crate) struct Incoming(Arc<Connection>);
 impl Incoming {
     pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<io::Result<Frame<Bytes>>>> {
         let wire = &mut *self.0.wire();
-        let frame = ready!(wire.inbox.poll_frame(&mut wire.stream, cx));
-        wire.expects = false;
+        let frame = ready!(wire.reader.poll_frame(&mut wire.stream, cx));
+        wire.expects_continue = false;
         Poll::Ready(frame)
     }
 
     pub fn is_end_stream(&self) -> bool {
-        self.0.wire().inbox.is_at_end()
+        self.0.wire().reader.is_at_end()
     }
 }
 
 impl Drop for Incoming {
     fn drop(&mut self) {
-        self.0.wire().wanted = false;
+        self.0.wire().has_body_reader = false;
     }
 }
 
 impl Wire {
     fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.out.poll_flush(&mut self.stream, cx, &mut 0)
+        self.writer.poll_flush(&mut self.stream, cx, &mut 0)
     }
 
     /// Polls for the next request and its keep-alive flag; `None` if there are no more.
     fn poll_request(
         &mut self,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<Option<(Request, bool)>, Unreadable>> {
+    ) -> Poll<Result<Option<(Request, bool)>, ParseError>> {
         loop {
-            if let Some(request) = self.inbox.request()? {
+            if let Some(request) = self.reader.request()? {
                 return Poll::Ready(Ok(Some(request)));
             }
-            match self.inbox.poll_fill(&mut self.stream, cx) {
+            match self.reader.poll_fill(&mut self.stream, cx) {
                 Poll::Ready(Ok(1..)) => {}
                 Poll::Pending
-                    if !(self.stream.client.is_closing() && self.inbox.unread().is_empty()) =>
+                    if !(self.stream.client.is_closing() && self.reader.buffered().is_empty()) =>
                 {
                     return Poll::Pending;
                 }
@@ -92,17 +92,17 @@ impl Wire {
 
     /// While a request is being served, drains an unwanted body and fails if the client
     /// disconnects.
-    fn listen(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        while !self.inbox.is_at_end() {
-            if self.wanted || self.inbox.is_broken() {
+    fn watch_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while !self.reader.is_at_end() {
+            if self.has_body_reader || self.reader.is_broken() {
                 return Ok(());
             }
-            if self.inbox.poll_frame(&mut self.stream, cx).is_pending() {
+            if self.reader.poll_frame(&mut self.stream, cx).is_pending() {
                 return Ok(());
             }
         }
-        while self.inbox.unread().len() < HEAD_MAX {
-            match self.inbox.poll_fill(&mut self.stream, cx)? {
+        while self.reader.buffered().len() < HEAD_MAX {
+            match self.reader.poll_fill(&mut self.stream, cx)? {
                 Poll::Pending => break,
                 Poll::Ready(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
                 Poll::Ready(_) => {}
@@ -114,46 +114,46 @@ impl Wire {
 
 /// Request properties that affect how the response is written.
 #[derive(Clone, Copy, Default)]
-struct Manner {
-    asks_for_head: bool,
-    is_old: bool,
-    takes_trailers: bool,
-    stays: bool,
+struct ResponseOptions {
+    is_head: bool,
+    is_http10: bool,
+    accepts_trailers: bool,
+    keep_alive: bool,
 }
 
-impl Manner {
-    fn of(request: &Request, stays: bool) -> Manner {
-        Manner {
-            asks_for_head: request.method == Method::HEAD,
-            is_old: request.version == Version::HTTP_10,
-            takes_trailers: request.fields.has_word(Name::Te, "trailers"),
-            stays,
+impl ResponseOptions {
+    fn of(request: &Request, keep_alive: bool) -> ResponseOptions {
+        ResponseOptions {
+            is_head: request.method == Method::HEAD,
+            is_http10: request.version == Version::HTTP_10,
+            accepts_trailers: request.fields.has_token(Name::Te, "trailers"),
+            keep_alive,
         }
     }
 }
 
 /// Serves a connection until it closes. After a protocol upgrade, returns the tunnel's future.
 pub(crate) async fn serve(
-    stream: Watched,
-    directory: &Arc<Directory>,
+    stream: ClientStream,
+    catalog: &Arc<Catalog>,
 ) -> Option<impl Future<Output = ()> + Send + use<>> {
     let client = stream.client.clone();
-    let (inbox, out) = Default::default();
-    let wire = Wire { stream, inbox, out, wanted: false, expects: false };
+    let (reader, writer) = Default::default();
+    let wire = Wire { stream, reader, writer, has_body_reader: false, expects_continue: false };
     let connection = Arc::new(Connection(Mutex::new(wire)));
     // A broken connection is routine.
-    let ended = connection.answer_all(directory, &client).await.ok()?;
+    let ended = connection.serve_requests(catalog, &client).await.ok()?;
     let wire = Arc::into_inner(connection)?.0.into_inner().unwrap_or_else(PoisonError::into_inner);
-    let Wire { mut stream, mut inbox, .. } = wire;
+    let Wire { mut stream, mut reader, .. } = wire;
     if let Some(switched) = ended {
-        return Some(switched.tunnel(stream, inbox));
+        return Some(switched.tunnel(stream, reader));
     }
     let _ = stream.shutdown().await;
-    if !inbox.is_at_end() || !inbox.unread().is_empty() {
-        let _busy = Busy::answered_already(&client);
-        read_on(|cx| {
-            inbox = Inbox::default();
-            inbox.poll_fill(&mut stream, cx).map(|filled| matches!(filled, Ok(1..)))
+    if !reader.is_at_end() || !reader.buffered().is_empty() {
+        let _busy = RequestGuard::already_answered(&client);
+        drain_input(|cx| {
+            reader = MessageReader::default();
+            reader.poll_fill(&mut stream, cx).map(|filled| matches!(filled, Ok(1..)))
         })
         .await;
     }
@@ -161,9 +161,9 @@ pub(crate) async fn serve(
 }
 
 /// Discards input until it ends or a drain timeout expires.
-async fn read_on(mut piece: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
-    let all = async { while timeout(NEXT_WITHIN, poll_fn(&mut piece)).await == Ok(true) {} };
-    let _ = timeout(READ_ON_FOR, all).await;
+async fn drain_input(mut piece: impl FnMut(&mut Context<'_>) -> Poll<bool>) {
+    let all = async { while timeout(DRAIN_READ_TIMEOUT, poll_fn(&mut piece)).await == Ok(true) {} };
+    let _ = timeout(DRAIN_TIMEOUT, all).await;
 }
 
 impl Connection {
@@ -173,37 +173,37 @@ impl Connection {
     }
 
     /// Forwards a 1xx response, unless the client does not expect it or is not reading.
-    pub fn hint(&self, response: &Response) {
+    pub fn send_interim(&self, response: &Response) {
         let wire = &mut *self.wire();
-        let goes_on = response.status == StatusCode::CONTINUE;
-        if if goes_on { std::mem::take(&mut wire.expects) } else { wire.out.has_room() } {
-            wire.out.response(response, None, false);
+        let is_continue = response.status == StatusCode::CONTINUE;
+        if if is_continue { std::mem::take(&mut wire.expects_continue) } else { wire.writer.has_room() } {
+            wire.writer.response(response, None, false);
         }
     }
 
-    async fn answer_all(
+    async fn serve_requests(
         self: &Arc<Connection>,
-        directory: &Arc<Directory>,
-        client: &Arc<ClientSide>,
-    ) -> io::Result<Option<Box<Switched>>> {
+        catalog: &Arc<Catalog>,
+        client: &Arc<ClientConnection>,
+    ) -> io::Result<Option<Box<UpgradedConnection>>> {
         loop {
-            let (request, stays) = match poll_fn(|cx| self.wire().poll_request(cx)).await {
+            let (request, keep_alive) = match poll_fn(|cx| self.wire().poll_request(cx)).await {
                 Ok(Some(request)) => request,
                 Ok(None) => return Ok(None),
                 Err(why) => {
-                    let (response, body) = refuse(directory, &Refused::unreadable(why), false);
-                    directory.front.responses.add(response.status);
-                    return self.send(response, body, Manner::default()).await.map(|_| None);
+                    let (response, body) = error_response(catalog, &ProxyError::unreadable(why), false);
+                    catalog.frontend.responses.add(response.status);
+                    return self.send(response, body, ResponseOptions::default()).await.map(|_| None);
                 }
             };
-            let (mut busy, manner) = (Busy::new(client), Manner::of(&request, stays));
-            let (response, body) = self.exchange(directory, client, request).await?;
-            busy.answered();
-            if let Answer::Switched(switched) = body {
-                self.wire().out.response(&response, None, false);
+            let (mut busy, options) = (RequestGuard::new(client), ResponseOptions::of(&request, keep_alive));
+            let (response, body) = self.exchange(catalog, client, request).await?;
+            busy.mark_answered();
+            if let ResponseBody::Upgraded(switched) = body {
+                self.wire().writer.response(&response, None, false);
                 return poll_fn(|cx| self.wire().poll_flush(cx)).await.map(|()| Some(switched));
             }
-            if !self.send(response, body, manner).await? || !self.finish_upload().await {
+            if !self.send(response, body, options).await? || !self.finish_upload().await {
                 return Ok(None);
             }
         }
@@ -212,32 +212,32 @@ impl Connection {
     /// Forwards a request, failing if the client disconnects meanwhile.
     async fn exchange(
         self: &Arc<Connection>,
-        directory: &Arc<Directory>,
-        client: &Arc<ClientSide>,
+        catalog: &Arc<Catalog>,
+        client: &Arc<ClientConnection>,
         request: Request,
-    ) -> io::Result<(Response, Answer)> {
-        let takes_hints = request.version > Version::HTTP_10;
-        let (mut upload, mut patience) = (Upload::Nothing, None);
+    ) -> io::Result<(Response, ResponseBody)> {
+        let accepts_interim = request.version > Version::HTTP_10;
+        let (mut upload, mut continue_timer) = (RequestBody::Empty, None);
         if request.has_body() {
-            let expects = takes_hints && request.fields.has_word(Name::Expect, "100-continue");
+            let expects = accepts_interim && request.fields.has_token(Name::Expect, "100-continue");
             let wire = &mut *self.wire();
-            (wire.wanted, wire.expects) = (true, expects);
-            upload = Upload::Http1(Incoming(self.clone()));
+            (wire.has_body_reader, wire.expects_continue) = (true, expects);
+            upload = RequestBody::Http1(Incoming(self.clone()));
             // The instance may never send `100 Continue`.
-            patience = expects.then(|| Box::pin(sleep(PATIENCE)));
+            continue_timer = expects.then(|| Box::pin(sleep(SLOW_RESPONSE)));
         }
-        let hints = takes_hints.then_some(&**self);
-        let mut answer = pin!(exchange(directory, client, request, upload, hints));
+        let hints = accepts_interim.then_some(&**self);
+        let mut answer = pin!(exchange(catalog, client, request, upload, hints));
         poll_fn(|cx| {
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(answer));
             }
-            if patience.take_if(|patience| patience.as_mut().poll(cx).is_ready()).is_some() {
-                self.hint(&Response::new(StatusCode::CONTINUE));
+            if continue_timer.take_if(|continue_timer| continue_timer.as_mut().poll(cx).is_ready()).is_some() {
+                self.send_interim(&Response::new(StatusCode::CONTINUE));
             }
             let wire = &mut *self.wire();
             let _ = wire.poll_flush(cx)?;
-            wire.listen(cx)?;
+            wire.watch_client(cx)?;
             Poll::Pending
         })
         .await
@@ -245,42 +245,42 @@ impl Connection {
 
     /// Writes a response head. Returns whether a body follows and whether to keep the connection
     /// alive.
-    fn begin(&self, mut response: Response, length: Option<u64>, manner: Manner) -> (bool, bool) {
+    fn write_head(&self, mut response: Response, length: Option<u64>, options: ResponseOptions) -> (bool, bool) {
         let wire = &mut *self.wire();
-        let is_bare = response.is_bare(manner.asks_for_head);
+        let is_bodyless = response.is_bodyless(options.is_head);
         let fields = &mut response.fields;
         // A client that got no `100 Continue` may or may not send its body.
-        let is_unclear = std::mem::take(&mut wire.expects) || wire.inbox.is_broken();
-        let stays = manner.stays
+        let is_unclear = std::mem::take(&mut wire.expects_continue) || wire.reader.is_broken();
+        let keep_alive = options.keep_alive
             && !is_unclear
             && !wire.stream.client.is_closing()
-            && !fields.has_word(Name::Connection, "close")
-            && (is_bare || length.is_some() || !manner.is_old);
-        if !stays && !fields.has_word(Name::Connection, "close") {
+            && !fields.has_token(Name::Connection, "close")
+            && (is_bodyless || length.is_some() || !options.is_http10);
+        if !keep_alive && !fields.has_token(Name::Connection, "close") {
             fields.add(Name::Connection, "close");
-        } else if stays && manner.is_old {
+        } else if keep_alive && options.is_http10 {
             fields.add(Name::Connection, "keep-alive");
         }
         if !fields.has(Name::Date) {
             fields.add(Name::Date, httpdate::fmt_http_date(SystemTime::now()));
         }
         // A response to HEAD keeps the length that its body would have.
-        if !is_bare || response.status == StatusCode::NO_CONTENT {
+        if !is_bodyless || response.status == StatusCode::NO_CONTENT {
             fields.remove(Name::ContentLength);
         }
-        let chunked = !is_bare && length.is_none() && !manner.is_old;
-        wire.out.response(&response, length.filter(|length| !is_bare || *length > 0), chunked);
-        (!is_bare, stays)
+        let chunked = !is_bodyless && length.is_none() && !options.is_http10;
+        wire.writer.response(&response, length.filter(|length| !is_bodyless || *length > 0), chunked);
+        (!is_bodyless, keep_alive)
     }
 
     /// Sends a response and returns whether to keep the connection alive.
-    async fn send(&self, response: Response, body: Answer, manner: Manner) -> io::Result<bool> {
-        let (has_body, mut stays) = self.begin(response, body.size_hint().exact(), manner);
+    async fn send(&self, response: Response, body: ResponseBody, options: ResponseOptions) -> io::Result<bool> {
+        let (has_body, mut keep_alive) = self.write_head(response, body.size_hint().exact(), options);
         let mut body = Some(body).filter(|body| has_body && !body.is_end_stream());
         poll_fn(|cx| {
             loop {
                 let mut waits = false;
-                while let Some(rest) = body.as_mut().filter(|_| self.wire().out.has_room()) {
+                while let Some(rest) = body.as_mut().filter(|_| self.wire().writer.has_room()) {
                     let Poll::Ready(frame) = Pin::new(&mut *rest).poll_frame(cx) else {
                         waits = true;
                         break;
@@ -289,26 +289,26 @@ impl Connection {
                     match frame {
                         // Closing the connection mid-message signals the error to the client.
                         Some(Err(_)) => {
-                            (body, stays) = (None, false);
+                            (body, keep_alive) = (None, false);
                             break;
                         }
-                        Some(Ok(frame)) if frame.is_data() || manner.takes_trailers => {
-                            self.wire().out.frame(frame);
+                        Some(Ok(frame)) if frame.is_data() || options.accepts_trailers => {
+                            self.wire().writer.frame(frame);
                         }
                         _ => {}
                     }
                     if is_last {
                         body = None;
-                        self.wire().out.end();
+                        self.wire().writer.end();
                     }
                 }
                 let wire = &mut *self.wire();
                 match wire.poll_flush(cx)? {
-                    Poll::Ready(()) if body.is_none() => return Poll::Ready(Ok(stays)),
+                    Poll::Ready(()) if body.is_none() => return Poll::Ready(Ok(keep_alive)),
                     Poll::Ready(()) if !waits => {}
                     _ => {
                         return wire
-                            .listen(cx)
+                            .watch_client(cx)
                             .map_or_else(|e| Poll::Ready(Err(e)), |()| Poll::Pending);
                     }
                 }
@@ -319,16 +319,16 @@ impl Connection {
 
     /// Drains the rest of the request body and returns whether it ended.
     async fn finish_upload(&self) -> bool {
-        if !self.wire().inbox.is_at_end() {
+        if !self.wire().reader.is_at_end() {
             // Boxed because this is rare and its timers are large.
-            Box::pin(read_on(|cx| {
+            Box::pin(drain_input(|cx| {
                 let wire = &mut *self.wire();
-                wire.inbox
+                wire.reader
                     .poll_frame(&mut wire.stream, cx)
                     .map(|frame| matches!(frame, Some(Ok(_))))
             }))
             .await;
         }
-        self.wire().inbox.is_at_end()
+        self.wire().reader.is_at_end()
     }
 }

@@ -1,6 +1,6 @@
 //! Where messages end, on the wire.
 
-use crate::web::{LONG, Reply, Web, message, proxy, split, wire};
+use crate::backends::{LONG, Reply, Web, message, proxy, split, wire};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use synod_proxy::Settings;
@@ -209,7 +209,7 @@ async fn a_client_that_spoils_its_chunks_is_told_so_and_no_instance_is_blamed() 
         assert!(status == 400 && words.contains("a chunk has no size"), "{status} {words}");
     }
     for _ in 0..2 {
-        assert_eq!(crate::web::get(proxy.address(), "web", "/").await.0, 200);
+        assert_eq!(crate::backends::get(proxy.address(), "web", "/").await.0, 200);
     }
     assert_eq!(all.map(|web| web.seen().len()), [1, 1]);
 }

@@ -1,17 +1,17 @@
 //! What may take how long, and how much there may be.
 
-use crate::web::{LONG, Reply, Web, get, message, proxy, split, wire};
+use crate::backends::{LONG, Reply, Web, get, message, proxy, split, wire};
 use std::time::{Duration, Instant};
-use synod_balance::Options;
-use synod_proxy::{Settings, Times};
+use synod_balance::BalancerOptions;
+use synod_proxy::{Settings, Timeouts};
 use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 const SHORT: Duration = Duration::from_millis(150);
 
-fn times(times: Times) -> Settings {
-    Settings { times, ..Settings::default() }
+fn times(timeouts: Timeouts) -> Settings {
+    Settings { timeouts, ..Settings::default() }
 }
 
 /// How long it takes until this connection is closed.
@@ -26,7 +26,7 @@ async fn closed(mut stream: TcpStream) -> Duration {
 #[tokio::test]
 async fn a_head_has_to_come_soon_but_a_connection_may_be_idle() {
     let a = Web::plain("a").await;
-    let settings = times(Times { head: SHORT, idle: SHORT * 10, ..Times::default() });
+    let settings = times(Timeouts { head: SHORT, idle: SHORT * 10, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
     // Idle for longer than a head may take, also between two requests.
@@ -45,7 +45,7 @@ async fn a_head_has_to_come_soon_but_a_connection_may_be_idle() {
 #[tokio::test]
 async fn an_instance_that_is_late_is_not_waited_for() {
     let a = Web::start("a", |_| Reply::Silence).await;
-    let settings = times(Times { first_byte: SHORT, ..Times::default() });
+    let settings = times(Timeouts { first_byte: SHORT, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let (status, words) = get(proxy.address(), "web", "/").await;
     assert!(status == 504 && words.contains("did not answer within 150ms"), "{status} {words}");
@@ -56,7 +56,7 @@ async fn an_instance_that_is_late_is_not_waited_for() {
 async fn an_upload_that_goes_on_is_no_silence() {
     let a = Web::plain("a").await;
     // Longer than a busy machine pauses.
-    let settings = times(Times { first_byte: SHORT * 5, ..Times::default() });
+    let settings = times(Timeouts { first_byte: SHORT * 5, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
     stream
@@ -74,7 +74,7 @@ async fn an_upload_that_goes_on_is_no_silence() {
 #[tokio::test]
 async fn open_requests_have_a_limit_which_the_answer_names() {
     let a = Web::start("a", |_| Reply::Silence).await;
-    let balance = Options { open_max: 1, ..Options::default() };
+    let balance = BalancerOptions { open_max: 1, ..BalancerOptions::default() };
     let settings = Settings { balance, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut first = TcpStream::connect(proxy.address()).await.expect("a connection");

@@ -1,20 +1,20 @@
 //! The proxy with real sockets, in one process.
 
-mod calls;
-mod failing;
-mod found;
+mod grpc;
+mod failover;
+mod discovery;
 mod framing;
 mod limits;
-mod lost;
+mod connection_loss;
 mod public;
-mod seen;
+mod observability;
 mod tunnels;
-mod web;
+mod backends;
 
 use std::sync::atomic::Ordering::SeqCst;
-use synod_balance::{Options, Policy};
+use synod_balance::{BalancerOptions, Policy};
 use synod_proxy::{HashBy, Settings, route_key};
-use web::{Reply, Web, get, proxy, split, wire};
+use backends::{Reply, Web, get, proxy, split, wire};
 
 #[tokio::test]
 async fn host_or_path_name_a_service_whose_instances_answer_in_turn() {
@@ -78,7 +78,7 @@ async fn a_route_that_was_set_goes_before_names() {
 #[tokio::test]
 async fn another_load_balancer_says_who_its_client_is() {
     let a = Web::plain("a").await;
-    let settings = Settings { behind_another: true, ..Settings::default() };
+    let settings = Settings { proxy_protocol: true, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let request = "GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n";
     let front = format!("PROXY TCP4 10.0.0.1 10.0.0.2 80 81\r\n{request}");
@@ -95,7 +95,7 @@ async fn a_key_keeps_its_instance() {
         webs.push(Web::plain(name).await);
     }
     let settings = Settings {
-        balance: Options { policy: Policy::Hash, ..Options::default() },
+        balance: BalancerOptions { policy: Policy::Hash, ..BalancerOptions::default() },
         hash_by: HashBy::Cookie("user".into()),
         ..Settings::default()
     };
@@ -139,7 +139,7 @@ async fn weights_are_shares_and_0_gets_nothing_new() {
         instance.record.weight = weight;
         instance
     };
-    let balance = Options { policy: Policy::RoundRobin, ..Options::default() };
+    let balance = BalancerOptions { policy: Policy::RoundRobin, ..BalancerOptions::default() };
     let settings = Settings { balance, ..Settings::default() };
     let all = vec![weighing(&a, Some(3)), weighing(&b, None), weighing(&c, Some(0))];
     let (proxy, _directory) = proxy(settings, all).await;

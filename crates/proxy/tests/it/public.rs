@@ -1,10 +1,10 @@
 //! The public listener serves routes only, and names nothing.
 
-use crate::web::{Reply, Web, get, proxy, split, wire};
+use crate::backends::{Reply, Web, get, proxy, split, wire};
 use std::time::Duration;
-use synod_proxy::{Directory, Proxy, Settings, Times, route_key};
+use synod_proxy::{Catalog, Proxy, Settings, Timeouts, route_key};
 
-fn set_routes(directory: &Directory, routes: &[(&str, &str)]) {
+fn set_routes(directory: &Catalog, routes: &[(&str, &str)]) {
     let mut pairs = Vec::new();
     for (place, service) in routes {
         pairs.push((route_key(place).expect("a place"), format!(r#"{{"service": "{service}"}}"#)));
@@ -42,9 +42,9 @@ async fn only_routes_are_served() {
 #[tokio::test]
 async fn errors_name_no_service_or_instance() {
     let broken = Web::start("hidden-instance", |_| Reply::Close).await;
-    let times = Times { wait: Duration::from_millis(10), ..Times::default() };
+    let timeouts = Timeouts { wait: Duration::from_millis(10), ..Timeouts::default() };
     let instances = vec![broken.instance("hidden-broken"), broken.exclusive("hidden-passive", 0)];
-    let (internal, directory) = proxy(Settings { times, ..Settings::default() }, instances).await;
+    let (internal, directory) = proxy(Settings { timeouts, ..Settings::default() }, instances).await;
     let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
     set_routes(
         &directory,
@@ -61,6 +61,6 @@ async fn errors_name_no_service_or_instance() {
 
 #[tokio::test]
 async fn a_proxy_for_one_service_has_no_public_listener() {
-    let directory = Directory::new(Settings { service: Some("db".into()), ..Settings::default() });
+    let directory = Catalog::new(Settings { service: Some("db".into()), ..Settings::default() });
     assert!(Proxy::start_public("127.0.0.1:0", directory).await.is_err());
 }

@@ -1,9 +1,9 @@
 //! Connections that go on as something else than HTTP.
 
-use crate::web::{LONG, Web, message, proxy, wire};
+use crate::backends::{LONG, Web, message, proxy, wire};
 use std::net::SocketAddr;
 use std::time::Duration;
-use synod_proxy::{Settings, Times};
+use synod_proxy::{Settings, Timeouts};
 use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -77,8 +77,8 @@ async fn a_websocket_speaks_both_ways_until_both_have_said_all() {
     let seen = web.seen().remove(0);
     assert!(seen.contains("upgrade: websocket\r\n") && seen.contains("sec-websocket-key: x\r\n"));
     // It counts as open.
-    let pages = synod_proxy::Pages::start("127.0.0.1:0", directory).await.expect("a port");
-    let open = async || crate::web::get(pages.address(), "x", "/metrics").await.1;
+    let pages = synod_proxy::AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let open = async || crate::backends::get(pages.address(), "x", "/metrics").await.1;
     let line = "haproxy_server_current_sessions{proxy=\"web\",server=\"chat\"} ";
     assert!(open().await.contains(&format!("{line}1\n")));
     stream.shutdown().await.expect("no more words");
@@ -91,8 +91,8 @@ async fn a_websocket_speaks_both_ways_until_both_have_said_all() {
 #[tokio::test]
 async fn a_tunnel_in_which_nothing_moves_ends() {
     let web = chat().await;
-    let times = Times { tunnel: Duration::from_millis(300), ..Times::default() };
-    let settings = Settings { times, ..Settings::default() };
+    let timeouts = Timeouts { tunnel: Duration::from_millis(300), ..Timeouts::default() };
+    let settings = Settings { timeouts, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![web.instance("web")]).await;
     let (mut stream, _) = open(proxy.address()).await;
     let mut rest = Vec::new();

@@ -19,8 +19,8 @@ fn a_file_is_read_with_all_its_fields() {
     assert_eq!((g.interval, g.query_offset, g.limit), (Some(90_000), Some(10_000), 3));
     let labels: Vec<_> = g.rules[0].labels.iter().map(|(n, t)| (&**n, t.text())).collect();
     assert_eq!(labels, [("team", "a"), ("code", "7"), ("severity", "page")]);
-    assert!(matches!(g.rules[0].kind, RuleKind::Alert { hold: 300_000, keep: 60_000, .. }));
-    assert_eq!(g.rules[0].place, Place { line: 8, column: 9 });
+    assert!(matches!(g.rules[0].kind, RuleKind::Alert { for_ms: 300_000, keep_firing_ms: 60_000, .. }));
+    assert_eq!(g.rules[0].position, FilePosition { line: 8, column: 9 });
     assert_eq!(g.rules[1].name(), "a:b");
     assert!(RuleFile::parse("").expect("nothing").groups.is_empty());
     assert!(RuleFile::parse("groups:\n").expect("nothing").groups.is_empty());
@@ -93,5 +93,5 @@ fn what_is_there_twice_is_found() {
     assert_eq!(duplicates([&file, &file]).len(), 3);
     let text = rule("      - {record: 'a b', expr: up, labels: {c-d: x}}");
     let file = RuleFile::parse(&text).expect("names of 3.0");
-    assert_eq!(modern_names([&file]), ["a b", "c-d"]);
+    assert_eq!(utf8_names([&file]), ["a b", "c-d"]);
 }

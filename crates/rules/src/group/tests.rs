@@ -1,17 +1,17 @@
 //! Groups on a store in memory.
 
 use super::*;
-use crate::alert::State;
+use crate::alert::AlertState;
 use crate::file::RuleFile;
 use crate::unit::MemoryStore;
 
 const MINUTE: i64 = 60_000;
 
-fn group(rules: &str) -> Group {
+fn group(rules: &str) -> RuleGroup {
     let text = format!("groups:\n  - name: g\n    rules:\n{rules}");
     let file = RuleFile::parse(&text).unwrap_or_else(|e| panic!("{e:?}\n{text}"));
     let spec = file.groups.into_iter().next().expect("a group");
-    Group::new(spec, "f.yml", MINUTE, 0, Arc::default())
+    RuleGroup::new(spec, "f.yml", MINUTE, 0, Arc::default())
 }
 
 fn put(store: &MemoryStore, at: i64, series: &[(&str, f64)]) {
@@ -24,7 +24,7 @@ fn put(store: &MemoryStore, at: i64, series: &[(&str, f64)]) {
 
 fn values(store: &MemoryStore, query: &str, at: i64) -> Vec<(String, f64)> {
     let node = synod_promql::parse(query).expect("a query");
-    let found = samples(&node, Query::instant(at), store, Limits::default()).expect("a value");
+    let found = query_floats(&node, QueryRange::instant(at), store, Limits::default()).expect("a value");
     found.into_iter().map(|(l, v)| (l.to_string(), v)).collect()
 }
 
@@ -40,7 +40,7 @@ fn a_rule_sees_what_the_one_before_it_gave_and_series_end_when_they_are_gone() {
     put(&store, MINUTE, &[("a", STALE), ("b", 3.0)]);
     group.eval(MINUTE, &store);
     assert_eq!(values(&store, "y", MINUTE), [("y{by=\"rule\", job=\"b\"}".to_owned(), 6.0)]);
-    group.end(2 * MINUTE, &store);
+    group.mark_stale(2 * MINUTE, &store);
     assert_eq!(values(&store, "{__name__=~\"y|z\"}", 2 * MINUTE), []);
 }
 
@@ -51,11 +51,11 @@ fn a_failure_is_kept_with_its_reason_and_the_next_evaluation_heals() {
         group("    - {record: y, expr: 'label_replace(x, \"job\", \"\", \"\", \"\")'}\n");
     put(&store, 0, &[("a", 1.0), ("b", 2.0)]);
     group.eval(0, &store);
-    assert_eq!(group.rules[0].health, Health::Bad);
+    assert_eq!(group.rules[0].health, RuleHealth::Failed);
     assert!(group.rules[0].error.contains("same labelset"), "{}", group.rules[0].error);
     put(&store, MINUTE, &[("a", STALE), ("b", 3.0)]);
     group.eval(MINUTE, &store);
-    assert_eq!((group.rules[0].health, group.rules[0].error.as_str()), (Health::Good, ""));
+    assert_eq!((group.rules[0].health, group.rules[0].error.as_str()), (RuleHealth::Succeeded, ""));
     group.limit = 1;
     put(&store, 2 * MINUTE, &[("a", 1.0), ("b", 3.0)]);
     let mut limited = self::group("    - {alert: A, expr: x}\n");
@@ -83,7 +83,7 @@ fn restarted(until: i64, outage: i64) -> f64 {
     after.eval(at, &store);
     let written = values(&store, "count_over_time(ALERTS_FOR_STATE[1m])", at);
     assert_eq!(written.len(), usize::from(outage < 1), "not before it was restored: {written:?}");
-    after.restore(at, &store, &Restore::default()).expect("restored");
+    after.restore(at, &store, &RestoreOptions::default()).expect("restored");
     let active = after.rules[0].active().next().expect("an alert").active_at;
     active as f64 / MINUTE as f64
 }
@@ -110,24 +110,24 @@ fn what_is_known_outlives_a_reload() {
     }
     assert_eq!(values(&store, "gone", 2 * MINUTE).len(), 1);
     let mut new = group("    - {alert: B, expr: x}\n    - {alert: A, expr: 'x > 0', for: 2m}\n");
-    new.take_over(old, 2 * MINUTE + 1, &store);
+    new.copy_state(old, 2 * MINUTE + 1, &store);
     assert_eq!(values(&store, "gone", 2 * MINUTE + 1).len(), 0);
     put(&store, 3 * MINUTE, &[("a", 1.0)]);
     new.eval(3 * MINUTE, &store);
     let states: Vec<_> = new.rules.iter().flat_map(Rule::active).map(|a| a.state).collect();
-    assert_eq!(states, [State::Firing, State::Firing]);
+    assert_eq!(states, [AlertState::Firing, AlertState::Firing]);
     assert_eq!(new.rules[1].active().next().map(|a| a.active_at), Some(0));
 }
 
 #[test]
 fn groups_are_spread_over_their_interval_in_a_steady_way() {
     let slots: BTreeSet<i64> =
-        (0..50).map(|i| slot("f", &format!("g{i}"), MINUTE, 1_000_000_000) % MINUTE).collect();
+        (0..50).map(|i| scheduled_time("f", &format!("g{i}"), MINUTE, 1_000_000_000) % MINUTE).collect();
     assert!(slots.len() > 40, "{slots:?}");
     for now in 0..1_000 {
-        let due = slot("f", "g", MINUTE, now * 1_234);
+        let due = scheduled_time("f", "g", MINUTE, now * 1_234);
         assert!(due <= now * 1_234 && due > now * 1_234 - MINUTE);
-        assert_eq!(slot("f", "g", MINUTE, due), due);
-        assert_eq!(slot("f", "g", MINUTE, due + MINUTE), due + MINUTE);
+        assert_eq!(scheduled_time("f", "g", MINUTE, due), due);
+        assert_eq!(scheduled_time("f", "g", MINUTE, due + MINUTE), due + MINUTE);
     }
 }

@@ -31,18 +31,18 @@ pub(crate) fn call(name: &str, args: &[Value]) -> Result<Value, String> {
     Ok(match name {
         "eq" => {
             for other in &args[1..] {
-                if same(&args[0], other)? {
+                if equals(&args[0], other)? {
                     return Ok(Value::Bool(true));
                 }
             }
             Value::Bool(false)
         }
-        "ne" => Value::Bool(!same(&args[0], &args[1])?),
-        "lt" => Value::Bool(order(&args[0], &args[1])? == Some(Ordering::Less)),
-        "gt" => Value::Bool(order(&args[0], &args[1])? == Some(Ordering::Greater)),
-        "le" => Value::Bool(matches!(order(&args[0], &args[1])?, Some(o) if o.is_le())),
-        "ge" => Value::Bool(matches!(order(&args[0], &args[1])?, Some(o) if o.is_ge())),
-        "not" => Value::Bool(!args[0].holds()),
+        "ne" => Value::Bool(!equals(&args[0], &args[1])?),
+        "lt" => Value::Bool(compare(&args[0], &args[1])? == Some(Ordering::Less)),
+        "gt" => Value::Bool(compare(&args[0], &args[1])? == Some(Ordering::Greater)),
+        "le" => Value::Bool(matches!(compare(&args[0], &args[1])?, Some(o) if o.is_le())),
+        "ge" => Value::Bool(matches!(compare(&args[0], &args[1])?, Some(o) if o.is_ge())),
+        "not" => Value::Bool(!args[0].is_truthy()),
         "len" => Value::Int(match &args[0] {
             Value::Text(t) => t.len(),
             Value::Labels(l) => l.len(),
@@ -60,7 +60,7 @@ pub(crate) fn call(name: &str, args: &[Value]) -> Result<Value, String> {
         }
         "html" => Value::Text(escaped(&print(args, false)?, html)?),
         "js" => Value::Text(escaped(&print(args, false)?, js)?),
-        "urlquery" => Value::Text(crate::query_escaped(&print(args, false)?)),
+        "urlquery" => Value::Text(crate::escape_query(&print(args, false)?)),
         _ => return Err("there is nothing that can be called".into()),
     })
 }
@@ -83,7 +83,7 @@ fn print(args: &[Value], always: bool) -> Result<String, String> {
         }
         match arg {
             Value::Nil => out.push_str("<nil>"),
-            other => out.push_str(&other.printed()),
+            other => out.push_str(&other.render()),
         }
         text_before = text;
         if out.len() > OUTPUT_MAX {
@@ -94,7 +94,7 @@ fn print(args: &[Value], always: bool) -> Result<String, String> {
 }
 
 /// Tests equality. As in Go, comparing numbers of different types is an error, as in `gt $value 5`.
-fn same(a: &Value, b: &Value) -> Result<bool, String> {
+fn equals(a: &Value, b: &Value) -> Result<bool, String> {
     match (a, b) {
         (Value::Bool(a), Value::Bool(b)) => Ok(a == b),
         (Value::Int(a), Value::Int(b)) => Ok(a == b),
@@ -102,11 +102,11 @@ fn same(a: &Value, b: &Value) -> Result<bool, String> {
         (Value::Text(a), Value::Text(b)) => Ok(a == b),
         (Value::Nil, Value::Nil) => Ok(true),
         (Value::Nil, _) | (_, Value::Nil) => Ok(false),
-        (a, b) => Err(apart(a, b)),
+        (a, b) => Err(comparison_error(a, b)),
     }
 }
 
-fn apart(a: &Value, b: &Value) -> String {
+fn comparison_error(a: &Value, b: &Value) -> String {
     let basic =
         |v: &Value| matches!(v, Value::Bool(_) | Value::Int(_) | Value::Float(_) | Value::Text(_));
     if basic(a) && basic(b) {
@@ -116,12 +116,12 @@ fn apart(a: &Value, b: &Value) -> String {
     }
 }
 
-fn order(a: &Value, b: &Value) -> Result<Option<Ordering>, String> {
+fn compare(a: &Value, b: &Value) -> Result<Option<Ordering>, String> {
     match (a, b) {
         (Value::Int(a), Value::Int(b)) => Ok(Some(a.cmp(b))),
         (Value::Float(a), Value::Float(b)) => Ok(a.partial_cmp(b)),
         (Value::Text(a), Value::Text(b)) => Ok(Some(a.cmp(b))),
-        (a, b) => Err(apart(a, b)),
+        (a, b) => Err(comparison_error(a, b)),
     }
 }
 

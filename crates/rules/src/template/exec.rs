@@ -1,7 +1,7 @@
 //! Template execution.
 
 use super::parse::{Branch, Node, Operand, Pipeline, Tree};
-use super::{Context, Data, TemplateError, Value, functions};
+use super::{TemplateContext, Data, TemplateError, Value, functions};
 use std::rc::Rc;
 
 /// Maximum number of nodes, operands and calls evaluated per expansion.
@@ -24,9 +24,9 @@ impl From<TemplateError> for Stop {
     }
 }
 
-struct Exec<'a> {
+struct Executor<'a> {
     tree: &'a Tree,
-    context: &'a Context<'a>,
+    context: &'a TemplateContext<'a>,
     variables: Vec<(String, Value)>,
     out: String,
     steps: usize,
@@ -35,7 +35,7 @@ struct Exec<'a> {
 }
 
 /// Expands a parsed template.
-pub(crate) fn expand(tree: &Tree, context: &Context<'_>) -> Result<String, TemplateError> {
+pub(crate) fn expand(tree: &Tree, context: &TemplateContext<'_>) -> Result<String, TemplateError> {
     let root = Value::Data(Rc::new(Data {
         labels: context.labels.clone(),
         external_labels: context.external_labels.clone(),
@@ -50,16 +50,16 @@ pub(crate) fn expand(tree: &Tree, context: &Context<'_>) -> Result<String, Templ
         ("value".to_owned(), Value::Float(context.value)),
     ];
     let mut exec =
-        Exec { tree, context, variables, out: String::new(), steps: 0, depth: 0, line: 1 };
+        Executor { tree, context, variables, out: String::new(), steps: 0, depth: 0, line: 1 };
     match exec.list(&tree.body, &root) {
         Ok(()) | Err(Stop::Break | Stop::Continue) => Ok(exec.out),
         Err(Stop::Failed(e)) => Err(e),
     }
 }
 
-impl Exec<'_> {
-    fn fail(&self, why: impl Into<String>) -> TemplateError {
-        TemplateError { line: self.line, why: why.into() }
+impl Executor<'_> {
+    fn fail(&self, reason: impl Into<String>) -> TemplateError {
+        TemplateError { line: self.line, message: reason.into() }
     }
 
     fn step(&mut self) -> Result<(), TemplateError> {
@@ -70,7 +70,7 @@ impl Exec<'_> {
         Ok(())
     }
 
-    fn deeper(&mut self) -> Result<(), TemplateError> {
+    fn enter(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(self.fail(format!("nested deeper than {DEPTH_MAX}")));
@@ -87,7 +87,7 @@ impl Exec<'_> {
     }
 
     fn list(&mut self, nodes: &[Node], dot: &Value) -> Result<(), Stop> {
-        self.deeper()?;
+        self.enter()?;
         for node in nodes {
             self.step()?;
             match node {
@@ -95,7 +95,7 @@ impl Exec<'_> {
                 Node::Action(pipeline) => {
                     let value = self.pipeline(pipeline, dot)?;
                     if pipeline.variables.is_empty() {
-                        self.write(&value.printed())?;
+                        self.write(&value.render())?;
                     }
                 }
                 Node::If(branch) => self.branch(branch, dot, false)?,
@@ -110,7 +110,7 @@ impl Exec<'_> {
         Ok(())
     }
 
-    /// Runs [`Exec::list`] in a new variable scope.
+    /// Runs [`Executor::list`] in a new variable scope.
     fn scoped(&mut self, nodes: &[Node], dot: &Value) -> Result<(), Stop> {
         let (scope, depth) = (self.variables.len(), self.depth);
         let done = self.list(nodes, dot);
@@ -122,7 +122,7 @@ impl Exec<'_> {
     fn branch(&mut self, branch: &Branch, dot: &Value, with: bool) -> Result<(), Stop> {
         let scope = self.variables.len();
         let value = self.pipeline(&branch.pipeline, dot)?;
-        let done = if value.holds() {
+        let done = if value.is_truthy() {
             self.scoped(&branch.then, if with { &value } else { dot })
         } else {
             self.scoped(&branch.otherwise, dot)
@@ -154,8 +154,8 @@ impl Exec<'_> {
                 (0..*n).map(|i| (Value::Int(i), Value::Int(i))).collect()
             }
             other => {
-                let why = format!("range can't iterate over {}", other.printed());
-                return Err(self.fail(why).into());
+                let reason = format!("range can't iterate over {}", other.render());
+                return Err(self.fail(reason).into());
             }
         };
         if items.is_empty() {
@@ -163,11 +163,11 @@ impl Exec<'_> {
         }
         for (key, value) in items {
             self.step()?;
-            let mut given = vec![value.clone()];
+            let mut values = vec![value.clone()];
             if branch.pipeline.variables.len() == 2 {
-                given.insert(0, key);
+                values.insert(0, key);
             }
-            for (name, value) in branch.pipeline.variables.iter().zip(given) {
+            for (name, value) in branch.pipeline.variables.iter().zip(values) {
                 self.set(name, value, branch.pipeline.assigns)?;
             }
             let done = self.scoped(&branch.then, &value);
@@ -225,7 +225,7 @@ impl Exec<'_> {
     }
 
     fn commands(&mut self, pipeline: &Pipeline, dot: &Value) -> Result<Value, TemplateError> {
-        self.deeper()?;
+        self.enter()?;
         self.line = pipeline.line;
         let mut last = None;
         for command in &pipeline.commands {
@@ -275,7 +275,7 @@ impl Exec<'_> {
             let mut value = Value::Nil;
             for operand in operands {
                 value = self.operand(operand, dot)?;
-                if value.holds() == (name == "or") {
+                if value.is_truthy() == (name == "or") {
                     return Ok(value);
                 }
             }
@@ -287,7 +287,7 @@ impl Exec<'_> {
         }
         args.extend(last);
         functions::call(name, args, self.context)
-            .map_err(|why| self.fail(format!("error calling {name}: {why}")))
+            .map_err(|reason| self.fail(format!("error calling {name}: {reason}")))
     }
 
     fn operand(&mut self, operand: &Operand, dot: &Value) -> Result<Value, TemplateError> {
@@ -308,7 +308,7 @@ impl Exec<'_> {
             Operand::Inner(pipeline) => self.pipeline(pipeline, dot)?,
             Operand::Field(of, name) => {
                 let of = self.operand(of, dot)?;
-                field(&of, name).map_err(|why| self.fail(why))?
+                field(&of, name).map_err(|reason| self.fail(reason))?
             }
         })
     }

@@ -8,7 +8,7 @@ const WIDTH_MAX: usize = 1_000;
 /// `%g` uses exponent notation below this exponent, or at or above the precision.
 const EXPONENT_MIN: i32 = -4;
 /// The precision that the shortest form uses for that decision.
-const SHORTEST_DECIDES: i32 = 6;
+const SHORTEST_PRECISION: i32 = 6;
 
 /// Returns a number's digits and decimal exponent: `1.25e3` gives `("125", 3)`.
 fn digits(v: f64, precision: Option<usize>) -> (String, i32) {
@@ -51,7 +51,7 @@ fn with_exponent(v: f64, digits: &str, exponent: i32) -> String {
 }
 
 /// Formats like `%g`. Without a precision, uses the fewest digits that round-trip, like `%v`.
-pub(crate) fn general(v: f64, precision: Option<usize>) -> String {
+pub(crate) fn format_general(v: f64, precision: Option<usize>) -> String {
     if let Some(text) = special(v) {
         return text.into();
     }
@@ -61,13 +61,13 @@ pub(crate) fn general(v: f64, precision: Option<usize>) -> String {
         "" => "0",
         some => some,
     };
-    let decides = match precision {
+    let threshold = match precision {
         // No exponent is needed if the digits cover the integer part.
         Some(p) if p > digits.len() && digits.len() as i32 > exponent => digits.len() as i32,
         Some(p) => p as i32,
-        None => SHORTEST_DECIDES,
+        None => SHORTEST_PRECISION,
     };
-    if exponent < EXPONENT_MIN || exponent >= decides {
+    if exponent < EXPONENT_MIN || exponent >= threshold {
         return with_exponent(v, digits, exponent);
     }
     let mut out = sign(v).to_owned();
@@ -133,8 +133,8 @@ impl Verb {
             return Some(Verb { zero: false, ..*self }.padded(text, true));
         }
         let text = match verb {
-            'v' | 'g' => general(v, self.precision),
-            'G' => general(v, self.precision).to_uppercase(),
+            'v' | 'g' => format_general(v, self.precision),
+            'G' => format_general(v, self.precision).to_uppercase(),
             'f' | 'F' => format!("{:.*}", self.precision.unwrap_or(6), v),
             'e' | 'E' => {
                 let (digits, exponent) = digits(v, Some(self.precision.unwrap_or(6) + 1));
@@ -197,7 +197,7 @@ impl Verb {
             ('v' | 't', Value::Bool(v)) => Some(self.padded(&v.to_string(), false)),
             ('v', Value::Nil) => Some(self.padded("<nil>", false)),
             (_, Value::Nil) => None,
-            ('v' | 's', other) => Some(self.padded(&other.printed(), false)),
+            ('v' | 's', other) => Some(self.padded(&other.render(), false)),
             _ => None,
         }
     }
@@ -256,7 +256,7 @@ pub(crate) fn printf(format: &str, values: &[Value]) -> String {
             Some(value) => {
                 out.push_str(&verb.value(letter, value).unwrap_or_else(|| match value {
                     Value::Nil => format!("%!{letter}(<nil>)"),
-                    v => format!("%!{letter}({}={})", v.type_name(), v.printed()),
+                    v => format!("%!{letter}({}={})", v.type_name(), v.render()),
                 }))
             }
         }
@@ -265,7 +265,7 @@ pub(crate) fn printf(format: &str, values: &[Value]) -> String {
     out.push_str(rest);
     if let Some(extra) = values.get(next..).filter(|e| !e.is_empty()) {
         let all: Vec<String> =
-            extra.iter().map(|v| format!("{}={}", v.type_name(), v.printed())).collect();
+            extra.iter().map(|v| format!("{}={}", v.type_name(), v.render())).collect();
         let _ = write!(out, "%!(EXTRA {})", all.join(", "));
     }
     out
@@ -315,11 +315,11 @@ mod tests {
     #[test]
     fn numbers_are_written_as_go_does() {
         let all = [0.0, -0.5, 1e6, 123_456_789.0, 1e21, 1.5e-7, 0.0001, f64::INFINITY, f64::NAN];
-        let shown: Vec<String> = all.iter().map(|v| general(*v, None)).collect();
+        let shown: Vec<String> = all.iter().map(|v| format_general(*v, None)).collect();
         let wanted =
             ["0", "-0.5", "1e+06", "1.23456789e+08", "1e+21", "1.5e-07", "0.0001", "+Inf", "NaN"];
         assert_eq!(shown, wanted);
-        let four = [1234.5, 12345.0, 99.996, 0.000_012_345, 100.0].map(|v| general(v, Some(4)));
+        let four = [1234.5, 12345.0, 99.996, 0.000_012_345, 100.0].map(|v| format_general(v, Some(4)));
         assert_eq!(four, ["1234", "1.234e+04", "100", "1.234e-05", "100"]);
     }
 

@@ -1,16 +1,16 @@
 //! Prometheus's template functions. Go's built-ins are in `builtin.rs`.
 
 use super::exec::OUTPUT_MAX;
-use super::{Context, Value, builtin, general, query};
+use super::{TemplateContext, Value, builtin, format_general, query};
 use regex::Regex;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use synod_promql::pattern::unanchored;
 
 /// Unit prefixes for the `humanize` functions.
-const LARGE: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
-const BINARY: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
-const SMALL: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
+const LARGE_PREFIXES: [&str; 8] = ["k", "M", "G", "T", "P", "E", "Z", "Y"];
+const BINARY_PREFIXES: [&str; 8] = ["ki", "Mi", "Gi", "Ti", "Pi", "Ei", "Zi", "Yi"];
+const SMALL_PREFIXES: [&str; 8] = ["m", "u", "n", "p", "f", "a", "z", "y"];
 const MONTHS: [&str; 12] = [
     "January",
     "February",
@@ -69,11 +69,11 @@ pub(crate) fn is_function(name: &str) -> bool {
 }
 
 /// Calls a template function.
-pub(crate) fn call(name: &str, args: Vec<Value>, context: &Context<'_>) -> Result<Value, String> {
+pub(crate) fn call(name: &str, args: Vec<Value>, context: &TemplateContext<'_>) -> Result<Value, String> {
     let of = FUNCTIONS.iter().chain(&builtin::FUNCTIONS).find(|(known, ..)| *known == name);
-    let (_, least, most) = of.ok_or("not defined")?;
-    if args.len() < *least || args.len() > *most {
-        let want = if least == most { least.to_string() } else { format!("at least {least}") };
+    let (_, min, max) = of.ok_or("not defined")?;
+    if args.len() < *min || args.len() > *max {
+        let want = if min == max { min.to_string() } else { format!("at least {min}") };
         return Err(format!("wrong number of args: want {want} got {}", args.len()));
     }
     if builtin::FUNCTIONS.iter().any(|(known, ..)| *known == name) {
@@ -111,17 +111,17 @@ pub(crate) fn call(name: &str, args: Vec<Value>, context: &Context<'_>) -> Resul
         "humanize1024" => Value::Text(humanize_1024(number(&args[0])?)),
         "humanizeDuration" => Value::Text(humanize_duration(number(&args[0])?)),
         "humanizePercentage" => {
-            Value::Text(format!("{}%", general(number(&args[0])? * 100.0, Some(4))))
+            Value::Text(format!("{}%", format_general(number(&args[0])? * 100.0, Some(4))))
         }
         "humanizeTimestamp" => match number(&args[0])? {
-            v if v.is_finite() => Value::Text(time_text(time_of(v)?)),
-            v => Value::Text(general(v, Some(4))),
+            v if v.is_finite() => Value::Text(format_go_time(seconds_to_ms(v)?)),
+            v => Value::Text(format_general(v, Some(4))),
         },
-        "toTime" => Value::Time(time_of(number(&args[0])?)?),
-        "toDuration" => Value::Text(duration_text(number(&args[0])?)),
+        "toTime" => Value::Time(seconds_to_ms(number(&args[0])?)?),
+        "toDuration" => Value::Text(format_go_duration(number(&args[0])?)),
         "now" => Value::Float(context.at as f64 / 1_000.0),
         "parseDuration" => {
-            let bad = || format!("not a valid duration string: {:?}", args[0].printed());
+            let bad = || format!("not a valid duration string: {:?}", args[0].render());
             let ms = crate::file::duration(text(0)?).ok_or_else(bad)?;
             Value::Float(ms as f64 / 1_000.0)
         }
@@ -131,9 +131,9 @@ pub(crate) fn call(name: &str, args: Vec<Value>, context: &Context<'_>) -> Resul
         "title" => Value::Text(title(text(0)?)),
         "toUpper" => Value::Text(text(0)?.chars().map(upper).collect()),
         "toLower" => Value::Text(text(0)?.chars().map(lower).collect()),
-        "graphLink" => Value::Text(crate::link(text(0)?, false)),
-        "tableLink" => Value::Text(crate::link(text(0)?, true)),
-        "urlQueryEscape" => Value::Text(crate::query_escaped(text(0)?)),
+        "graphLink" => Value::Text(crate::graph_link(text(0)?, false)),
+        "tableLink" => Value::Text(crate::graph_link(text(0)?, true)),
+        "urlQueryEscape" => Value::Text(crate::escape_query(text(0)?)),
         "stripPort" => Value::Text(match host_and_port(text(0)?) {
             Some((host, _)) => host.to_owned(),
             None => text(0)?.to_owned(),
@@ -149,28 +149,28 @@ pub(crate) fn call(name: &str, args: Vec<Value>, context: &Context<'_>) -> Resul
     })
 }
 
-fn wrong(value: &Value, wanted: &str) -> String {
+fn type_error(value: &Value, wanted: &str) -> String {
     format!("wrong type for value; expected {wanted}; got {}", value.type_name())
 }
 
 pub(crate) fn string(value: &Value) -> Result<&str, String> {
     match value {
         Value::Text(text) => Ok(text),
-        other => Err(wrong(other, "string")),
+        other => Err(type_error(other, "string")),
     }
 }
 
 fn list(value: &Value) -> Result<&[Value], String> {
     match value {
         Value::List(all) => Ok(all),
-        other => Err(wrong(other, "template.queryResult")),
+        other => Err(type_error(other, "template.queryResult")),
     }
 }
 
 fn sample(value: &Value) -> Result<(&synod_promql::Labels, f64), String> {
     match value {
         Value::Sample(labels, v) => Ok((labels, *v)),
-        other => Err(wrong(other, "*template.sample")),
+        other => Err(type_error(other, "*template.sample")),
     }
 }
 
@@ -187,44 +187,44 @@ fn number(value: &Value) -> Result<f64, String> {
 
 fn humanize(mut v: f64) -> String {
     if v == 0.0 || !v.is_finite() {
-        return general(v, Some(4));
+        return format_general(v, Some(4));
     }
     let mut prefix = "";
     if v.abs() >= 1.0 {
-        for next in LARGE {
+        for next in LARGE_PREFIXES {
             if v.abs() < 1_000.0 {
                 break;
             }
             (prefix, v) = (next, v / 1_000.0);
         }
     } else {
-        for next in SMALL {
+        for next in SMALL_PREFIXES {
             if v.abs() >= 1.0 {
                 break;
             }
             (prefix, v) = (next, v * 1_000.0);
         }
     }
-    general(v, Some(4)) + prefix
+    format_general(v, Some(4)) + prefix
 }
 
 fn humanize_1024(mut v: f64) -> String {
     if v.abs() <= 1.0 || !v.is_finite() {
-        return general(v, Some(4));
+        return format_general(v, Some(4));
     }
     let mut prefix = "";
-    for next in BINARY {
+    for next in BINARY_PREFIXES {
         if v.abs() < 1_024.0 {
             break;
         }
         (prefix, v) = (next, v / 1_024.0);
     }
-    general(v, Some(4)) + prefix
+    format_general(v, Some(4)) + prefix
 }
 
 fn humanize_duration(v: f64) -> String {
     if !v.is_finite() {
-        return general(v, Some(4));
+        return format_general(v, Some(4));
     }
     if v == 0.0 {
         return "0s".into();
@@ -243,12 +243,12 @@ fn humanize_duration(v: f64) -> String {
     } else if minutes > 0 {
         format!("{sign}{minutes}m {seconds}s")
     } else {
-        format!("{sign}{}s", general(size, Some(4)))
+        format!("{sign}{}s", format_general(size, Some(4)))
     }
 }
 
 /// Formats seconds as a Go duration.
-fn duration_text(v: f64) -> String {
+fn format_go_duration(v: f64) -> String {
     let (sign, size) = (if v < 0.0 { "-" } else { "" }, v.abs());
     let decimals = |v: f64| {
         let text = format!("{v:.9}");
@@ -259,9 +259,9 @@ fn duration_text(v: f64) -> String {
     }
     if size < 1.0 {
         let units = [(1e-3, "ms"), (1e-6, "µs"), (0.0, "ns")];
-        let (least, unit) = units.into_iter().find(|(least, _)| size >= *least).unwrap_or(units[2]);
-        let least = if least == 0.0 { 1e-9 } else { least };
-        return format!("{sign}{}{unit}", decimals(size / least));
+        let (min, unit) = units.into_iter().find(|(min, _)| size >= *min).unwrap_or(units[2]);
+        let min = if min == 0.0 { 1e-9 } else { min };
+        return format!("{sign}{}{unit}", decimals(size / min));
     }
     let minutes = (size / 60.0).floor();
     let seconds = decimals(size - minutes * 60.0);
@@ -273,12 +273,12 @@ fn duration_text(v: f64) -> String {
 }
 
 /// Converts Unix seconds to ms.
-fn time_of(seconds: f64) -> Result<i64, String> {
+fn seconds_to_ms(seconds: f64) -> Result<i64, String> {
     let ms = seconds * 1_000.0;
     if ms.is_finite() && ms.abs() < 1e17 {
         Ok(ms.floor() as i64)
     } else {
-        Err(format!("{} is beyond the times that can be shown", general(seconds, None)))
+        Err(format!("{} is beyond the times that can be shown", format_general(seconds, None)))
     }
 }
 
@@ -296,7 +296,7 @@ fn date(days: i64) -> (i64, i64, i64) {
 }
 
 /// Formats a time as Go does, in UTC.
-pub(crate) fn time_text(ms: i64) -> String {
+pub(crate) fn format_go_time(ms: i64) -> String {
     let (year, month, day) = date(ms.div_euclid(86_400_000));
     let rest = ms.rem_euclid(86_400_000);
     let (hours, minutes, seconds) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1_000 % 60);
@@ -379,7 +379,7 @@ fn title(text: &str) -> String {
     out
 }
 
-/// Splits `host:port` or `[host]:port`.
+/// Splits `host::port` or `[host]:port`.
 fn host_and_port(text: &str) -> Option<(&str, &str)> {
     let (host, port) = text.rsplit_once(':')?;
     match host.strip_prefix('[') {

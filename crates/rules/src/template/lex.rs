@@ -12,7 +12,7 @@ pub(crate) enum Token {
     /// `$name`, or `$`.
     Variable(String),
     /// A function name, a keyword, or a literal such as `true` or `nil`.
-    Word(String),
+    Ident(String),
     Int(i64),
     Float(f64),
     Text(String),
@@ -31,12 +31,12 @@ pub(crate) enum Token {
 pub(crate) struct Word {
     pub token: Token,
     /// Whether it follows the previous token without whitespace.
-    pub glued: bool,
+    pub adjacent: bool,
 }
 
 /// A run of plain text or an action.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Piece {
+pub(crate) enum Segment {
     Text(String),
     Action { words: Vec<Word>, line: usize },
 }
@@ -46,7 +46,7 @@ fn is_space(c: char) -> bool {
 }
 
 /// Splits a template into pieces.
-pub(crate) fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
+pub(crate) fn tokenize(text: &str) -> Result<Vec<Segment>, TemplateError> {
     let (mut out, mut rest, mut trim) = (Vec::new(), text, false);
     loop {
         let line = 1 + text[..text.len() - rest.len()].matches('\n').count();
@@ -69,28 +69,28 @@ pub(crate) fn pieces(text: &str) -> Result<Vec<Piece>, TemplateError> {
         let body = rest.trim_start_matches(is_space);
         if let Some(comment) = body.strip_prefix("/*") {
             let end = comment.find("*/").ok_or_else(|| fail(line, "unclosed comment"))?;
-            (rest, trim) = closed(&comment[end + 2..])
+            (rest, trim) = strip_close(&comment[end + 2..])
                 .ok_or_else(|| fail(line, "comment ends before closing delimiter"))?;
             continue;
         }
-        let (words, after, trims) = action(rest, line)?;
-        out.push(Piece::Action { words, line });
+        let (tokens, after, trims) = action(rest, line)?;
+        out.push(Segment::Action { words: tokens, line });
         (rest, trim) = (after, trims);
     }
 }
 
-fn push_text(out: &mut Vec<Piece>, text: &str) {
+fn push_text(out: &mut Vec<Segment>, text: &str) {
     if !text.is_empty() {
-        out.push(Piece::Text(text.to_owned()));
+        out.push(Segment::Text(text.to_owned()));
     }
 }
 
-fn fail(line: usize, why: impl Into<String>) -> TemplateError {
-    TemplateError { line, why: why.into() }
+fn fail(line: usize, reason: impl Into<String>) -> TemplateError {
+    TemplateError { line, message: reason.into() }
 }
 
 /// If the action ends here, returns the text after it and whether to trim its leading whitespace.
-fn closed(rest: &str) -> Option<(&str, bool)> {
+fn strip_close(rest: &str) -> Option<(&str, bool)> {
     if let Some(after) = rest.strip_prefix("}}") {
         return Some((after, false));
     }
@@ -102,22 +102,22 @@ fn closed(rest: &str) -> Option<(&str, bool)> {
 type Action<'a> = (Vec<Word>, &'a str, bool);
 
 fn action(text: &str, line: usize) -> Result<Action<'_>, TemplateError> {
-    let (mut words, mut rest) = (Vec::new(), text);
-    let mut glued = false;
+    let (mut tokens, mut rest) = (Vec::new(), text);
+    let mut adjacent = false;
     loop {
-        if let Some((after, trims)) = closed(rest) {
-            return Ok((words, after, trims));
+        if let Some((after, trims)) = strip_close(rest) {
+            return Ok((tokens, after, trims));
         }
         let Some(c) = rest.chars().next() else { return Err(fail(line, "unclosed action")) };
         if is_space(c) {
             rest = &rest[c.len_utf8()..];
-            glued = false;
+            adjacent = false;
             continue;
         }
-        let (token, length) = word(rest, c).map_err(|why| fail(line, why))?;
-        words.push(Word { token, glued });
+        let (token, length) = lex_token(rest, c).map_err(|reason| fail(line, reason))?;
+        tokens.push(Word { token, adjacent });
         rest = &rest[length..];
-        glued = true;
+        adjacent = true;
     }
 }
 
@@ -130,7 +130,7 @@ fn name(text: &str) -> &str {
     &text[..end]
 }
 
-fn word(rest: &str, c: char) -> Result<(Token, usize), String> {
+fn lex_token(rest: &str, c: char) -> Result<(Token, usize), String> {
     let one = |token| Ok((token, 1));
     match c {
         '|' => one(Token::Pipe),
@@ -160,7 +160,7 @@ fn word(rest: &str, c: char) -> Result<(Token, usize), String> {
         '+' | '-' | '.' | '0'..='9' => number(rest),
         c if is_letter(c) => {
             let name = name(rest);
-            Ok((Token::Word(name.to_owned()), name.len()))
+            Ok((Token::Ident(name.to_owned()), name.len()))
         }
         c => Err(format!("unexpected {:?} in command", c.to_string())),
     }
@@ -269,9 +269,9 @@ mod tests {
     use super::*;
 
     fn words(text: &str) -> Vec<Token> {
-        let found = pieces(&format!("{{{{{text}}}}}")).expect("a template");
+        let found = tokenize(&format!("{{{{{text}}}}}")).expect("a template");
         match &found[..] {
-            [Piece::Action { words, .. }] => words.iter().map(|w| w.token.clone()).collect(),
+            [Segment::Action { words: tokens, .. }] => tokens.iter().map(|w| w.token.clone()).collect(),
             other => panic!("{other:?}"),
         }
     }
@@ -285,15 +285,15 @@ mod tests {
         assert_eq!(words("\"a\\\"b\\n\" `c` `\\n` \"\\u00e9\""), texts);
         assert_eq!(words("'a' '\\n'"), [97, 10].map(Token::Int));
         for bad in ["\"a", "`a", "'a", "1a", "0x", "#", ":", "\"\\q\"", "\"\n\""] {
-            assert!(pieces(&format!("{{{{{bad}}}}}")).is_err(), "{bad}");
+            assert!(tokenize(&format!("{{{{{bad}}}}}")).is_err(), "{bad}");
         }
     }
 
     #[test]
     fn space_is_trimmed_where_asked() {
         let texts = |t: &str| {
-            let found = pieces(t).expect("a template").into_iter();
-            found.filter_map(|p| if let Piece::Text(t) = p { Some(t) } else { None }).collect()
+            let found = tokenize(t).expect("a template").into_iter();
+            found.filter_map(|p| if let Segment::Text(t) = p { Some(t) } else { None }).collect()
         };
         let all: Vec<String> = texts("a {{- 1 -}} b {{ 2 }} c {{/* no */ -}}  d{{-3}}");
         assert_eq!(all, ["a", "b ", " c ", "d"]);

@@ -11,10 +11,10 @@ mod parse;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
-use synod_promql::{Labels, Query, Source};
+use synod_promql::{Labels, QueryRange, SeriesSource};
 
 pub use format::exponential;
-pub(crate) use format::general;
+pub(crate) use format::format_general;
 
 /// Maximum template size, in bytes.
 const TEXT_MAX: usize = 64 << 10;
@@ -25,12 +25,12 @@ pub struct TemplateError {
     /// The 1-based line in the template.
     pub line: usize,
     /// The error message.
-    pub why: String,
+    pub message: String,
 }
 
 impl fmt::Display for TemplateError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "template line {}: {}", self.line, self.why)
+        write!(f, "template line {}: {}", self.line, self.message)
     }
 }
 
@@ -44,7 +44,7 @@ pub struct Template {
 }
 
 /// The data available to a template.
-pub struct Context<'a> {
+pub struct TemplateContext<'a> {
     /// `$labels`.
     pub labels: &'a Labels,
     /// `$value`.
@@ -56,7 +56,7 @@ pub struct Context<'a> {
     /// The time of the evaluation, Unix ms.
     pub at: i64,
     /// The data source for `query`.
-    pub source: &'a dyn Source,
+    pub source: &'a dyn SeriesSource,
     /// The limits for `query`.
     pub limits: synod_promql::Limits,
 }
@@ -68,14 +68,14 @@ impl Template {
     /// Parses a template.
     pub fn new(text: &str) -> Result<Template, TemplateError> {
         if text.len() > TEXT_MAX {
-            let why = format!("longer than {TEXT_MAX} bytes");
-            return Err(TemplateError { line: 1, why });
+            let message = format!("longer than {TEXT_MAX} bytes");
+            return Err(TemplateError { line: 1, message });
         }
         Ok(Template { tree: parse::parse(text, &VARIABLES)?, text: text.to_owned() })
     }
 
     /// Creates a template that expands to `text` literally.
-    pub(crate) fn plain(text: &str) -> Template {
+    pub(crate) fn literal(text: &str) -> Template {
         let body = vec![parse::Node::Text(text.to_owned())];
         Template { tree: parse::Tree { body, ..parse::Tree::default() }, text: text.to_owned() }
     }
@@ -86,7 +86,7 @@ impl Template {
     }
 
     /// Expands the template.
-    pub fn expand(&self, context: &Context<'_>) -> Result<String, TemplateError> {
+    pub fn expand(&self, context: &TemplateContext<'_>) -> Result<String, TemplateError> {
         exec::expand(&self.tree, context)
     }
 }
@@ -137,7 +137,7 @@ impl Value {
     }
 
     /// Returns whether `if` treats the value as true.
-    pub fn holds(&self) -> bool {
+    pub fn is_truthy(&self) -> bool {
         match self {
             Value::Nil => false,
             Value::Bool(b) => *b,
@@ -152,25 +152,25 @@ impl Value {
     }
 
     /// Formats the value as an action prints it.
-    pub fn printed(&self) -> String {
+    pub fn render(&self) -> String {
         let pairs = |all: Vec<String>| format!("map[{}]", all.join(" "));
         match self {
             Value::Nil => "<no value>".into(),
             Value::Bool(b) => b.to_string(),
             Value::Int(n) => n.to_string(),
-            Value::Float(n) => general(*n, None),
+            Value::Float(n) => format_general(*n, None),
             Value::Text(t) => t.clone(),
             Value::Labels(l) => pairs(l.iter().map(|(n, v)| format!("{n}:{v}")).collect()),
-            Value::Map(m) => pairs(m.iter().map(|(n, v)| format!("{n}:{}", v.printed())).collect()),
+            Value::Map(m) => pairs(m.iter().map(|(n, v)| format!("{n}:{}", v.render())).collect()),
             Value::List(l) => {
-                let all: Vec<String> = l.iter().map(Value::printed).collect();
+                let all: Vec<String> = l.iter().map(Value::render).collect();
                 format!("[{}]", all.join(" "))
             }
             Value::Sample(labels, value) => {
-                format!("{{{} {}}}", Value::Labels(labels.clone()).printed(), general(*value, None))
+                format!("{{{} {}}}", Value::Labels(labels.clone()).render(), format_general(*value, None))
             }
             Value::Data(_) => "{}".into(),
-            Value::Time(ms) => functions::time_text(*ms),
+            Value::Time(ms) => functions::format_go_time(*ms),
         }
     }
 }
@@ -179,11 +179,11 @@ impl Value {
 pub(crate) fn query(
     text: &str,
     at: i64,
-    source: &dyn Source,
+    source: &dyn SeriesSource,
     limits: synod_promql::Limits,
 ) -> Result<Vec<(Labels, f64)>, String> {
     let node = synod_promql::parse(text).map_err(|e| e.to_string())?;
-    crate::samples(&node, Query::instant(at), source, limits)
+    crate::query_floats(&node, QueryRange::instant(at), source, limits)
 }
 
 #[cfg(test)]

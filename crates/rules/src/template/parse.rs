@@ -2,7 +2,7 @@
 
 use super::TemplateError;
 use super::functions::is_function;
-use super::lex::{Piece, Token, Word, pieces};
+use super::lex::{Segment, Token, Word, tokenize};
 use std::collections::BTreeMap;
 
 /// Maximum nesting of blocks and parentheses.
@@ -63,7 +63,7 @@ pub(crate) struct Tree {
 }
 
 struct Parser {
-    pieces: std::vec::IntoIter<Piece>,
+    segments: std::vec::IntoIter<Segment>,
     named: BTreeMap<String, Vec<Node>>,
     /// Variables in scope.
     variables: Vec<String>,
@@ -74,7 +74,7 @@ struct Parser {
 }
 
 /// The terminator of a node list.
-enum End {
+enum Terminator {
     Closed,
     Else(Vec<Word>),
     Text,
@@ -82,24 +82,24 @@ enum End {
 
 /// Parses a template with `variables` predefined.
 pub(crate) fn parse(text: &str, variables: &[&str]) -> Result<Tree, TemplateError> {
-    let pieces = pieces(text)?.into_iter();
+    let segments = tokenize(text)?.into_iter();
     let variables = variables.iter().map(|v| (*v).to_owned()).collect();
     let mut parser =
-        Parser { pieces, named: BTreeMap::new(), variables, loops: 0, depth: 0, line: 1 };
+        Parser { segments, named: BTreeMap::new(), variables, loops: 0, depth: 0, line: 1 };
     let (body, end) = parser.list()?;
     match end {
-        End::Text => Ok(Tree { body, named: parser.named }),
-        End::Closed => Err(parser.fail("unexpected {{end}}")),
-        End::Else(_) => Err(parser.fail("unexpected {{else}}")),
+        Terminator::Text => Ok(Tree { body, named: parser.named }),
+        Terminator::Closed => Err(parser.fail("unexpected {{end}}")),
+        Terminator::Else(_) => Err(parser.fail("unexpected {{else}}")),
     }
 }
 
 impl Parser {
-    fn fail(&self, why: impl Into<String>) -> TemplateError {
-        TemplateError { line: self.line, why: why.into() }
+    fn fail(&self, reason: impl Into<String>) -> TemplateError {
+        TemplateError { line: self.line, message: reason.into() }
     }
 
-    fn deeper(&mut self) -> Result<(), TemplateError> {
+    fn enter(&mut self) -> Result<(), TemplateError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(self.fail(format!("nested deeper than {DEPTH_MAX}")));
@@ -107,28 +107,28 @@ impl Parser {
         Ok(())
     }
 
-    fn list(&mut self) -> Result<(Vec<Node>, End), TemplateError> {
+    fn list(&mut self) -> Result<(Vec<Node>, Terminator), TemplateError> {
         let mut nodes = Vec::new();
-        while let Some(piece) = self.pieces.next() {
-            let (words, line) = match piece {
-                Piece::Text(text) => {
+        while let Some(piece) = self.segments.next() {
+            let (tokens, line) = match piece {
+                Segment::Text(text) => {
                     nodes.push(Node::Text(text));
                     continue;
                 }
-                Piece::Action { words, line } => (words, line),
+                Segment::Action { words: tokens, line } => (tokens, line),
             };
             self.line = line;
-            let first = match words.first().map(|w| &w.token) {
-                Some(Token::Word(word)) => word.clone(),
+            let first = match tokens.first().map(|w| &w.token) {
+                Some(Token::Ident(word)) => word.clone(),
                 _ => String::new(),
             };
-            let rest = words.get(1..).unwrap_or_default();
+            let rest = tokens.get(1..).unwrap_or_default();
             match first.as_str() {
                 "end" => {
-                    self.nothing(rest, "end")?;
-                    return Ok((nodes, End::Closed));
+                    self.expect_no_args(rest, "end")?;
+                    return Ok((nodes, Terminator::Closed));
                 }
-                "else" => return Ok((nodes, End::Else(rest.to_vec()))),
+                "else" => return Ok((nodes, Terminator::Else(rest.to_vec()))),
                 "if" => nodes.push(Node::If(self.branch(rest, "if")?)),
                 "with" => nodes.push(Node::With(self.branch(rest, "with")?)),
                 "range" => nodes.push(Node::Range(self.branch(rest, "range")?)),
@@ -136,41 +136,41 @@ impl Parser {
                 "block" => nodes.push(self.block(rest)?),
                 "template" => nodes.push(self.template(rest)?),
                 "break" | "continue" => {
-                    self.nothing(rest, &first)?;
+                    self.expect_no_args(rest, &first)?;
                     if self.loops == 0 {
                         return Err(self.fail(format!("{{{{{first}}}}} outside {{{{range}}}}")));
                     }
                     nodes.push(if first == "break" { Node::Break } else { Node::Continue });
                 }
-                _ => nodes.push(Node::Action(self.whole(&words, "command")?)),
+                _ => nodes.push(Node::Action(self.full_pipeline(&tokens, "command")?)),
             }
         }
-        Ok((nodes, End::Text))
+        Ok((nodes, Terminator::Text))
     }
 
-    fn nothing(&self, rest: &[Word], what: &str) -> Result<(), TemplateError> {
+    fn expect_no_args(&self, rest: &[Word], what: &str) -> Result<(), TemplateError> {
         if rest.is_empty() { Ok(()) } else { Err(self.fail(format!("unexpected words in {what}"))) }
     }
 
     /// Parses `if`, `with` or `range`, from after the keyword to its `end`.
-    fn branch(&mut self, words: &[Word], kind: &str) -> Result<Branch, TemplateError> {
-        self.deeper()?;
+    fn branch(&mut self, tokens: &[Word], kind: &str) -> Result<Branch, TemplateError> {
+        self.enter()?;
         let scope = self.variables.len();
-        let pipeline = self.whole(words, kind)?;
+        let pipeline = self.full_pipeline(tokens, kind)?;
         self.loops += usize::from(kind == "range");
         let (then, end) = self.list()?;
         self.loops -= usize::from(kind == "range");
         let otherwise = match end {
-            End::Text => return Err(self.fail("unexpected EOF")),
-            End::Closed => Vec::new(),
-            End::Else(rest) => match rest.first().map(|w| &w.token) {
+            Terminator::Text => return Err(self.fail("unexpected EOF")),
+            Terminator::Closed => Vec::new(),
+            Terminator::Else(rest) => match rest.first().map(|w| &w.token) {
                 None => match self.list()? {
-                    (nodes, End::Closed) => nodes,
-                    (_, End::Else(_)) => return Err(self.fail("expected end; found {{else}}")),
-                    (_, End::Text) => return Err(self.fail("unexpected EOF")),
+                    (nodes, Terminator::Closed) => nodes,
+                    (_, Terminator::Else(_)) => return Err(self.fail("expected end; found {{else}}")),
+                    (_, Terminator::Text) => return Err(self.fail("unexpected EOF")),
                 },
                 // `else if` shares the outer `end`.
-                Some(Token::Word(word)) if word == kind && kind != "range" => {
+                Some(Token::Ident(word)) if word == kind && kind != "range" => {
                     let inner = self.branch(&rest[1..], kind)?;
                     vec![if kind == "if" { Node::If(inner) } else { Node::With(inner) }]
                 }
@@ -182,8 +182,8 @@ impl Parser {
         Ok(Branch { pipeline, then, otherwise })
     }
 
-    fn name(&self, words: &[Word], what: &str) -> Result<String, TemplateError> {
-        match words.first().map(|w| &w.token) {
+    fn name(&self, tokens: &[Word], what: &str) -> Result<String, TemplateError> {
+        match tokens.first().map(|w| &w.token) {
             Some(Token::Text(name)) => Ok(name.clone()),
             _ => Err(self.fail(format!("a name in quotes is expected in {what}"))),
         }
@@ -191,19 +191,19 @@ impl Parser {
 
     /// Parses the body of `define` or `block`, where only `$` is in scope.
     fn body(&mut self) -> Result<Vec<Node>, TemplateError> {
-        self.deeper()?;
+        self.enter()?;
         let outer = std::mem::take(&mut self.variables);
         let loops = std::mem::take(&mut self.loops);
         let (nodes, end) = self.list()?;
         self.variables = outer;
         self.loops = loops;
         self.depth -= 1;
-        if matches!(end, End::Closed) { Ok(nodes) } else { Err(self.fail("expected {{end}}")) }
+        if matches!(end, Terminator::Closed) { Ok(nodes) } else { Err(self.fail("expected {{end}}")) }
     }
 
-    fn define(&mut self, words: &[Word]) -> Result<(), TemplateError> {
-        let name = self.name(words, "define clause")?;
-        self.nothing(&words[1..], "define clause")?;
+    fn define(&mut self, tokens: &[Word]) -> Result<(), TemplateError> {
+        let name = self.name(tokens, "define clause")?;
+        self.expect_no_args(&tokens[1..], "define clause")?;
         let body = self.body()?;
         self.add(name, body)
     }
@@ -215,37 +215,37 @@ impl Parser {
         Ok(())
     }
 
-    fn block(&mut self, words: &[Word]) -> Result<Node, TemplateError> {
-        let name = self.name(words, "block clause")?;
-        let pipeline = self.whole(&words[1..], "block clause")?;
+    fn block(&mut self, tokens: &[Word]) -> Result<Node, TemplateError> {
+        let name = self.name(tokens, "block clause")?;
+        let pipeline = self.full_pipeline(&tokens[1..], "block clause")?;
         let body = self.body()?;
         self.add(name.clone(), body)?;
         Ok(Node::Template(name, Some(pipeline)))
     }
 
-    fn template(&mut self, words: &[Word]) -> Result<Node, TemplateError> {
-        let name = self.name(words, "template clause")?;
-        let pipeline = match &words[1..] {
+    fn template(&mut self, tokens: &[Word]) -> Result<Node, TemplateError> {
+        let name = self.name(tokens, "template clause")?;
+        let pipeline = match &tokens[1..] {
             [] => None,
-            rest => Some(self.whole(rest, "template clause")?),
+            rest => Some(self.full_pipeline(rest, "template clause")?),
         };
         Ok(Node::Template(name, pipeline))
     }
 
     /// Parses a pipeline that must consume all tokens.
-    fn whole(&mut self, words: &[Word], context: &str) -> Result<Pipeline, TemplateError> {
-        let mut words: Words<'_> = words.iter().peekable();
-        let pipeline = self.pipeline(&mut words, context)?;
-        if words.next().is_some() {
+    fn full_pipeline(&mut self, tokens: &[Word], context: &str) -> Result<Pipeline, TemplateError> {
+        let mut tokens: TokenStream<'_> = tokens.iter().peekable();
+        let pipeline = self.pipeline(&mut tokens, context)?;
+        if tokens.next().is_some() {
             return Err(self.fail(format!("unexpected right paren in {context}")));
         }
         Ok(pipeline)
     }
 
-    fn declared(&self, words: &mut Words<'_>, context: &str) -> (Vec<String>, bool) {
-        let token = |words: &Words<'_>, at: usize| words.clone().nth(at).map(|w| w.token.clone());
-        let Some(Token::Variable(first)) = token(words, 0) else { return (Vec::new(), false) };
-        let (names, length, how) = match (token(words, 1), token(words, 2), token(words, 3)) {
+    fn declarations(&self, tokens: &mut TokenStream<'_>, context: &str) -> (Vec<String>, bool) {
+        let token = |tokens: &TokenStream<'_>, at: usize| tokens.clone().nth(at).map(|w| w.token.clone());
+        let Some(Token::Variable(first)) = token(tokens, 0) else { return (Vec::new(), false) };
+        let (names, length, how) = match (token(tokens, 1), token(tokens, 2), token(tokens, 3)) {
             (Some(Token::Comma), Some(Token::Variable(second)), how) if context == "range" => {
                 (vec![first, second], 4, how)
             }
@@ -254,21 +254,21 @@ impl Parser {
         if !matches!(how, Some(Token::Declare | Token::Assign)) {
             return (Vec::new(), false);
         }
-        words.nth(length - 1);
+        tokens.nth(length - 1);
         (names, how == Some(Token::Assign))
     }
 
     fn pipeline(
         &mut self,
-        words: &mut Words<'_>,
+        tokens: &mut TokenStream<'_>,
         context: &str,
     ) -> Result<Pipeline, TemplateError> {
-        self.deeper()?;
+        self.enter()?;
         let line = self.line;
-        let (variables, assigns) = self.declared(words, context);
+        let (variables, assigns) = self.declarations(tokens, context);
         let mut commands = Vec::new();
         loop {
-            let command = self.command(words)?;
+            let command = self.command(tokens)?;
             if command.is_empty() {
                 return Err(self.fail(format!("missing value for {context}")));
             }
@@ -286,9 +286,9 @@ impl Parser {
                 return Err(self.fail(format!("non executable command in pipeline stage {stage}")));
             }
             commands.push(command);
-            let more = words.next_if(|w| w.token == Token::Pipe).is_some();
+            let more = tokens.next_if(|w| w.token == Token::Pipe).is_some();
             // A trailing pipe is accepted, as in Go.
-            if !more || words.peek().is_none_or(|w| w.token == Token::Close) {
+            if !more || tokens.peek().is_none_or(|w| w.token == Token::Close) {
                 break;
             }
         }
@@ -298,21 +298,21 @@ impl Parser {
         Ok(Pipeline { variables, assigns, commands, line })
     }
 
-    fn knows(&self, variable: &str) -> bool {
+    fn is_in_scope(&self, variable: &str) -> bool {
         variable.is_empty() || self.variables.iter().any(|v| v == variable)
     }
 
-    fn command(&mut self, words: &mut Words<'_>) -> Result<Vec<Operand>, TemplateError> {
+    fn command(&mut self, tokens: &mut TokenStream<'_>) -> Result<Vec<Operand>, TemplateError> {
         let mut operands: Vec<Operand> = Vec::new();
-        while let Some(word) = words.next_if(|w| !matches!(w.token, Token::Pipe | Token::Close)) {
+        while let Some(word) = tokens.next_if(|w| !matches!(w.token, Token::Pipe | Token::Close)) {
             let field = matches!(word.token, Token::Field(_));
             // `.a .b` is two operands, and `.a.b` is one.
-            let apart = !word.glued || field || operands.is_empty();
+            let apart = !word.adjacent || field || operands.is_empty();
             if !apart && !matches!(word.token, Token::Open) {
                 return Err(self.fail("space is missing between two operands"));
             }
-            let mut operand = self.operand(word.token.clone(), words)?;
-            while let Some(next) = words.next_if(|w| w.glued && matches!(w.token, Token::Field(_)))
+            let mut operand = self.operand(word.token.clone(), tokens)?;
+            while let Some(next) = tokens.next_if(|w| w.adjacent && matches!(w.token, Token::Field(_)))
             {
                 if let Token::Field(name) = &next.token {
                     operand = self.field(operand, name.clone())?;
@@ -341,7 +341,7 @@ impl Parser {
         }
     }
 
-    fn operand(&mut self, token: Token, words: &mut Words<'_>) -> Result<Operand, TemplateError> {
+    fn operand(&mut self, token: Token, tokens: &mut TokenStream<'_>) -> Result<Operand, TemplateError> {
         Ok(match token {
             Token::Dot => Operand::Dot,
             Token::Field(name) => Operand::Field(Box::new(Operand::Dot), name),
@@ -349,12 +349,12 @@ impl Parser {
             Token::Float(n) => Operand::Float(n),
             Token::Text(text) => Operand::Text(text),
             Token::Variable(name) => {
-                if !self.knows(&name) {
+                if !self.is_in_scope(&name) {
                     return Err(self.fail(format!("undefined variable \"${name}\"")));
                 }
                 Operand::Variable(name)
             }
-            Token::Word(word) => match word.as_str() {
+            Token::Ident(word) => match word.as_str() {
                 "true" => Operand::Bool(true),
                 "false" => Operand::Bool(false),
                 "nil" => Operand::Nil,
@@ -362,8 +362,8 @@ impl Parser {
                 _ => return Err(self.fail(format!("function {word:?} not defined"))),
             },
             Token::Open => {
-                let inner = self.pipeline(words, "parenthesized pipeline")?;
-                match words.next().map(|w| &w.token) {
+                let inner = self.pipeline(tokens, "parenthesized pipeline")?;
+                match tokens.next().map(|w| &w.token) {
                     Some(Token::Close) => Operand::Inner(inner),
                     _ => return Err(self.fail("unclosed left paren")),
                 }
@@ -375,4 +375,4 @@ impl Parser {
     }
 }
 
-type Words<'a> = std::iter::Peekable<std::slice::Iter<'a, Word>>;
+type TokenStream<'a> = std::iter::Peekable<std::slice::Iter<'a, Word>>;

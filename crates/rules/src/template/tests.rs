@@ -7,13 +7,13 @@ use synod_promql::{Matcher, Sample, Series};
 /// Series for `query`.
 struct Fixed;
 
-impl Source for Fixed {
+impl SeriesSource for Fixed {
     fn select(&self, matchers: &[Matcher], _: i64, to: i64) -> Result<Vec<Series>, String> {
         let all = [("a", 2.0), ("c", 1.0), ("b", 3.0)].map(|(job, value)| {
             let labels = Labels::new([("__name__", "up"), ("job", job)]);
             Series::new(labels, vec![Sample { at: to, value }])
         });
-        Ok(all.into_iter().filter(|s| synod_promql::all_take(matchers, &s.labels)).collect())
+        Ok(all.into_iter().filter(|s| synod_promql::all_match(matchers, &s.labels)).collect())
     }
 }
 
@@ -21,7 +21,7 @@ fn expand(text: &str) -> Result<String, TemplateError> {
     let labels =
         Labels::new([("__name__", "up"), ("instance", "db-1.example.org:9100"), ("job", "node")]);
     let external_labels = Labels::new([("region", "eu")]);
-    let context = Context {
+    let context = TemplateContext {
         labels: &labels,
         value: 1234.5,
         external_labels: &external_labels,

@@ -5,19 +5,19 @@ mod run;
 mod store;
 
 pub use notation::{labels as read_labels, values as read_values};
-pub use run::{Outcome, run};
+pub use run::{TestOutcome, run};
 #[cfg(test)]
 pub(crate) use store::MemoryStore;
 
-use crate::file::{FileError, Place, duration};
-use crate::{Observed, yaml};
+use crate::file::{FileError, FilePosition, duration};
+use crate::{SampleValue, yaml};
 use serde::Deserialize;
 use serde_saphyr::Spanned;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_promql::{Labels, Node, parse};
 
 /// The default evaluation interval, in ms.
-const INTERVAL: i64 = 60_000;
+const DEFAULT_INTERVAL_MS: i64 = 60_000;
 /// Maximum number of evaluations per test.
 const STEPS_MAX: i64 = 1_000_000;
 
@@ -33,19 +33,19 @@ pub struct TestFile {
     /// Whether to compare numbers with a tolerance.
     pub fuzzy: bool,
     /// The tests, in file order.
-    pub tests: Vec<Test>,
+    pub tests: Vec<RuleTest>,
 }
 
 /// One test: input series and the expected alerts and query results.
 #[derive(Clone, Debug)]
-pub struct Test {
+pub struct RuleTest {
     /// Its name; may be empty.
     pub name: String,
     /// Its position in the file.
-    pub place: Place,
+    pub position: FilePosition,
     pub(crate) interval: i64,
     pub(crate) start: i64,
-    pub(crate) series: Vec<(Labels, Vec<Option<Observed>>)>,
+    pub(crate) series: Vec<(Labels, Vec<Option<SampleValue>>)>,
     pub(crate) alerts: Vec<AlertTest>,
     pub(crate) queries: Vec<QueryTest>,
     pub(crate) external_labels: Labels,
@@ -66,10 +66,10 @@ pub(crate) struct QueryTest {
     pub at: i64,
     pub text: String,
     pub node: Node,
-    pub expected: Vec<(Labels, Observed)>,
+    pub expected: Vec<(Labels, SampleValue)>,
 }
 
-type Texts = Option<BTreeMap<String, Option<String>>>;
+type RawLabels = Option<BTreeMap<String, Option<String>>>;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -102,7 +102,7 @@ struct RawTest {
     #[serde(default)]
     promql_expr_test: Option<Vec<Spanned<RawQueryTest>>>,
     #[serde(default)]
-    external_labels: Texts,
+    external_labels: RawLabels,
     #[serde(default)]
     external_url: Option<String>,
 }
@@ -130,9 +130,9 @@ struct RawAlertTest {
 #[serde(deny_unknown_fields)]
 struct RawAlert {
     #[serde(default)]
-    exp_labels: Texts,
+    exp_labels: RawLabels,
     #[serde(default)]
-    exp_annotations: Texts,
+    exp_annotations: RawLabels,
 }
 
 #[derive(Deserialize)]
@@ -156,20 +156,20 @@ struct RawSample {
     histogram: Option<String>,
 }
 
-fn fail(place: Place, why: String) -> FileError {
-    FileError { place: Some(place), rule: None, why }
+fn fail(position: FilePosition, message: String) -> FileError {
+    FileError { position: Some(position), rule: None, message }
 }
 
-fn place<T>(of: &Spanned<T>) -> Place {
-    Place { line: of.referenced.line(), column: of.referenced.column() }
+fn place<T>(of: &Spanned<T>) -> FilePosition {
+    FilePosition { line: of.referenced.line(), column: of.referenced.column() }
 }
 
-fn labels_of(texts: Texts) -> Labels {
+fn labels_of(texts: RawLabels) -> Labels {
     let all = texts.unwrap_or_default().into_iter();
     Labels::new(all.map(|(n, v)| (n, v.unwrap_or_default())))
 }
 
-fn length(text: Option<&str>, default: i64) -> Result<i64, String> {
+fn duration_or(text: Option<&str>, default: i64) -> Result<i64, String> {
     match text.filter(|t| !t.is_empty()) {
         None => Ok(default),
         Some(text) => {
@@ -183,17 +183,17 @@ impl TestFile {
     pub fn parse(text: &str) -> Result<TestFile, FileError> {
         let raw: Option<RawFile> = yaml(text)?;
         let Some(raw) = raw else {
-            return Err(fail(Place { line: 1, column: 1 }, "the file is empty".into()));
+            return Err(fail(FilePosition { line: 1, column: 1 }, "the file is empty".into()));
         };
-        let top = |why| FileError { place: None, rule: None, why };
-        let interval = length(raw.evaluation_interval.as_deref(), 0).map_err(top)?;
-        let interval = if interval == 0 { INTERVAL } else { interval };
+        let top = |message| FileError { position: None, rule: None, message };
+        let interval = duration_or(raw.evaluation_interval.as_deref(), 0).map_err(top)?;
+        let interval = if interval == 0 { DEFAULT_INTERVAL_MS } else { interval };
         let order = raw.group_eval_order.unwrap_or_default();
         let mut seen = BTreeSet::new();
-        if let Some(twice) = order.iter().find(|name| !seen.insert(*name)) {
-            return Err(top(format!("group name repeated in evaluation order: {twice}")));
+        if let Some(duplicated) = order.iter().find(|name| !seen.insert(*name)) {
+            return Err(top(format!("group name repeated in evaluation order: {duplicated}")));
         }
-        let tests = raw.tests.unwrap_or_default().into_iter().map(|t| test(t, interval));
+        let tests = raw.tests.unwrap_or_default().into_iter().map(|t| build_test(t, interval));
         Ok(TestFile {
             rule_files: raw.rule_files.unwrap_or_default(),
             interval,
@@ -204,17 +204,17 @@ impl TestFile {
     }
 }
 
-fn test(raw: Spanned<RawTest>, evaluation: i64) -> Result<Test, FileError> {
+fn build_test(raw: Spanned<RawTest>, evaluation: i64) -> Result<RuleTest, FileError> {
     let at = place(&raw);
     let raw = raw.value;
-    let interval = length(raw.interval.as_deref(), 0).map_err(|why| fail(at, why))?;
+    let interval = duration_or(raw.interval.as_deref(), 0).map_err(|reason| fail(at, reason))?;
     let interval = if interval == 0 { evaluation } else { interval };
     let mut series = Vec::new();
     for one in raw.input_series.unwrap_or_default() {
         let at = place(&one);
-        let labels = notation::labels(&one.value.series).map_err(|why| fail(at, why))?;
+        let labels = notation::labels(&one.value.series).map_err(|reason| fail(at, reason))?;
         let values = notation::values(one.value.values.as_deref().unwrap_or_default());
-        series.push((labels, values.map_err(|why| fail(at, why))?));
+        series.push((labels, values.map_err(|reason| fail(at, reason))?));
     }
     let alerts = raw.alert_rule_test.unwrap_or_default().into_iter().map(alert_test);
     let alerts: Vec<AlertTest> = alerts.collect::<Result<_, _>>()?;
@@ -228,9 +228,9 @@ fn test(raw: Spanned<RawTest>, evaluation: i64) -> Result<Test, FileError> {
     if !start.is_finite() || start.abs() > 1e15 {
         return Err(fail(at, "start_timestamp is out of bounds".into()));
     }
-    Ok(Test {
+    Ok(RuleTest {
         name: raw.name.unwrap_or_default(),
-        place: at,
+        position: at,
         interval,
         start: start as i64,
         series,
@@ -243,7 +243,7 @@ fn test(raw: Spanned<RawTest>, evaluation: i64) -> Result<Test, FileError> {
 
 fn alert_test(raw: Spanned<RawAlertTest>) -> Result<AlertTest, FileError> {
     let at = place(&raw);
-    let time = length(raw.value.eval_time.as_deref(), 0).map_err(|why| fail(at, why))?;
+    let time = duration_or(raw.value.eval_time.as_deref(), 0).map_err(|reason| fail(at, reason))?;
     let name = raw.value.alertname.filter(|n| !n.is_empty());
     let name = name.ok_or_else(|| fail(at, "alertname is missing".into()))?;
     let expected = raw.value.exp_alerts.unwrap_or_default().into_iter();
@@ -255,20 +255,20 @@ fn alert_test(raw: Spanned<RawAlertTest>) -> Result<AlertTest, FileError> {
 fn query_test(raw: Spanned<RawQueryTest>) -> Result<QueryTest, FileError> {
     let at = place(&raw);
     let raw = raw.value;
-    let time = length(raw.eval_time.as_deref(), 0).map_err(|why| fail(at, why))?;
+    let time = duration_or(raw.eval_time.as_deref(), 0).map_err(|reason| fail(at, reason))?;
     let node =
-        parse(&raw.expr).map_err(|e| fail(at, format!("{:?}: {}", raw.expr, e.told(&raw.expr))))?;
+        parse(&raw.expr).map_err(|e| fail(at, format!("{:?}: {}", raw.expr, e.render(&raw.expr))))?;
     let mut expected = Vec::new();
     for sample in raw.exp_samples.unwrap_or_default() {
         let observed = match &sample.histogram {
-            None => Observed::Number(sample.value.unwrap_or(0.0)),
+            None => SampleValue::Number(sample.value.unwrap_or(0.0)),
             Some(text) => {
-                let histogram = notation::histogram(text).map_err(|why| fail(at, why))?;
-                Observed::Histogram(histogram.into())
+                let histogram = notation::histogram(text).map_err(|reason| fail(at, reason))?;
+                SampleValue::Histogram(histogram.into())
             }
         };
         let labels = notation::labels(sample.labels.as_deref().unwrap_or_default());
-        expected.push((labels.map_err(|why| fail(at, why))?, observed));
+        expected.push((labels.map_err(|reason| fail(at, reason))?, observed));
     }
     Ok(QueryTest { at: time, text: raw.expr, node, expected })
 }

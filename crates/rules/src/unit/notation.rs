@@ -1,6 +1,6 @@
 //! The expanding notation for samples in test files, such as `1+2x5 _x3 stale 7`.
 
-use crate::Observed;
+use crate::SampleValue;
 use std::sync::Arc;
 use synod_promql::{Histogram, Labels, STALE, parse_selector, read_histogram};
 
@@ -21,11 +21,11 @@ pub fn labels(text: &str) -> Result<Labels, String> {
 }
 
 /// Parses a series' values, one per interval. `None` is a missing sample.
-pub fn values(text: &str) -> Result<Vec<Option<Observed>>, String> {
+pub fn values(text: &str) -> Result<Vec<Option<SampleValue>>, String> {
     let (mut out, mut rest) = (Vec::new(), text.trim_start());
     while !rest.is_empty() {
-        let item = &rest[..end(rest)];
-        add(item, &mut out).map_err(|why| format!("in {item:?}: {why}"))?;
+        let item = &rest[..item_end(rest)];
+        expand_item(item, &mut out).map_err(|reason| format!("in {item:?}: {reason}"))?;
         rest = rest[item.len()..].trim_start();
     }
     Ok(out)
@@ -36,12 +36,12 @@ pub(crate) fn histogram(text: &str) -> Result<Histogram, String> {
     match read_histogram(text.trim()) {
         Ok((histogram, "")) => Ok(histogram),
         Ok((_, rest)) => Err(format!("{rest:?} behind a histogram")),
-        Err(why) => Err(format!("{text:?}: {why}")),
+        Err(reason) => Err(format!("{text:?}: {reason}")),
     }
 }
 
 /// Returns the end of the first item: the first whitespace outside a histogram.
-fn end(text: &str) -> usize {
+fn item_end(text: &str) -> usize {
     let (mut at, mut inside) = (0, false);
     while let Some(c) = text[at..].chars().next() {
         let mark = if inside { "}}" } else { "{{" };
@@ -56,18 +56,18 @@ fn end(text: &str) -> usize {
     at
 }
 
-fn add(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
+fn expand_item(item: &str, out: &mut Vec<Option<SampleValue>>) -> Result<(), String> {
     if item.starts_with("{{") {
         return add_histograms(item, out);
     }
-    let number = |value| Some(Observed::Number(value));
+    let number = |value| Some(SampleValue::Number(value));
     if let Some(rest) = item.strip_prefix('_') {
         // `_xN` is N missing samples, whereas other items have N + 1 values.
-        let count = if rest.is_empty() { 1 } else { times(rest)? };
+        let count = if rest.is_empty() { 1 } else { repeat_count(rest)? };
         return fill(out, count, |_| None);
     }
     if let Some(rest) = item.strip_prefix("stale") {
-        let count = if rest.is_empty() { 1 } else { times(rest)? + 1 };
+        let count = if rest.is_empty() { 1 } else { repeat_count(rest)? + 1 };
         return fill(out, count, |_| number(STALE));
     }
     let (first, rest) = self::number(item)?;
@@ -75,7 +75,7 @@ fn add(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
         return fill(out, 1, |_| number(first));
     }
     let (step, rest) = if rest.starts_with(['+', '-']) { self::number(rest)? } else { (0.0, rest) };
-    let count = times(rest)? + 1;
+    let count = repeat_count(rest)? + 1;
     let mut next = first;
     fill(out, count, |_| {
         let value = next;
@@ -85,21 +85,21 @@ fn add(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
 }
 
 /// Expands `{{…}}`, `{{…}}x5` or `{{…}}+{{…}}x5`.
-fn add_histograms(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), String> {
+fn add_histograms(item: &str, out: &mut Vec<Option<SampleValue>>) -> Result<(), String> {
     let (mut next, rest) = read_histogram(item).map_err(|e| e.to_string())?;
     let (mut step, mut rest, subtract) = (None, rest, rest.starts_with('-'));
     if let Some(other) = rest.strip_prefix(['+', '-']) {
         let (histogram, behind) = read_histogram(other).map_err(|e| e.to_string())?;
         (step, rest) = (Some(histogram), behind);
     }
-    let count = if rest.is_empty() && step.is_none() { 1 } else { times(rest)? + 1 };
+    let count = if rest.is_empty() && step.is_none() { 1 } else { repeat_count(rest)? + 1 };
     if out.len() + count > VALUES_MAX {
         return Err(format!("more than {VALUES_MAX} values"));
     }
     for _ in 0..count {
-        out.push(Some(Observed::Histogram(Arc::new(next.clone()))));
+        out.push(Some(SampleValue::Histogram(Arc::new(next.clone()))));
         if let Some(step) = &step {
-            let joined = next.joined(step, subtract);
+            let joined = next.combined(step, subtract);
             next = joined.ok_or("one histogram has custom buckets and the other has not")?;
         }
     }
@@ -107,9 +107,9 @@ fn add_histograms(item: &str, out: &mut Vec<Option<Observed>>) -> Result<(), Str
 }
 
 fn fill(
-    out: &mut Vec<Option<Observed>>,
+    out: &mut Vec<Option<SampleValue>>,
     count: usize,
-    mut value: impl FnMut(usize) -> Option<Observed>,
+    mut value: impl FnMut(usize) -> Option<SampleValue>,
 ) -> Result<(), String> {
     if out.len() + count > VALUES_MAX {
         return Err(format!("more than {VALUES_MAX} values"));
@@ -118,7 +118,7 @@ fn fill(
     Ok(())
 }
 
-fn times(text: &str) -> Result<usize, String> {
+fn repeat_count(text: &str) -> Result<usize, String> {
     let count = text.strip_prefix('x').ok_or_else(|| format!("{text:?} where xN is expected"))?;
     let count: usize = count.parse().map_err(|_| format!("{count:?} is no count"))?;
     if count > VALUES_MAX { Err(format!("more than {VALUES_MAX} values")) } else { Ok(count) }
@@ -160,7 +160,7 @@ mod tests {
     fn the_short_form_is_written_out() {
         let plain = |t: &str| -> Vec<f64> {
             let number = |v| match v {
-                Some(Observed::Number(value)) => value,
+                Some(SampleValue::Number(value)) => value,
                 _ => -99.0,
             };
             values(t).expect(t).into_iter().map(number).collect()
@@ -194,10 +194,10 @@ mod tests {
     #[test]
     fn histograms_are_values_too() {
         let all = values("1 {{sum:1 count:2 buckets:[1 1]}}+{{count:1 buckets:[1]}}x2 _ {{}}x1");
-        let shown = |v: Option<Observed>| match v {
+        let shown = |v: Option<SampleValue>| match v {
             None => "_".to_owned(),
-            Some(Observed::Number(value)) => value.to_string(),
-            Some(Observed::Histogram(h)) => h.to_string(),
+            Some(SampleValue::Number(value)) => value.to_string(),
+            Some(SampleValue::Histogram(h)) => h.to_string(),
         };
         let all: Vec<String> = all.expect("values").into_iter().map(shown).collect();
         let of = |count, first| format!("{{count:{count}, sum:1, (0.5,1]:{first}, (1,2]:1}}");

@@ -1,19 +1,19 @@
 //! In-memory series storage for one test.
 
-use crate::Observed;
-use crate::group::Store;
+use crate::SampleValue;
+use crate::group::RuleStorage;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use synod_promql::{
-    Histogram, HistogramSample, Labels, Matcher, NAME, Sample, Series, Source, all_take,
+    Histogram, HistogramSample, Labels, Matcher, NAME, Sample, Series, SeriesSource, all_match,
 };
 
 /// Series indexed by metric name, so that a selector scans only a few.
 #[derive(Default)]
 pub(crate) struct MemoryStore(RefCell<BTreeMap<String, BTreeMap<Labels, Series>>>);
 
-impl Source for MemoryStore {
+impl SeriesSource for MemoryStore {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let all = self.0.borrow();
         let named = matchers.iter().find(|m| m.name == NAME).and_then(Matcher::equal_to);
@@ -23,7 +23,7 @@ impl Source for MemoryStore {
         };
         let mut out = Vec::new();
         for (labels, series) in groups.into_iter().flatten() {
-            if !all_take(matchers, labels) {
+            if !all_match(matchers, labels) {
                 continue;
             }
             let Series { samples, histograms, .. } = series;
@@ -45,7 +45,7 @@ impl Source for MemoryStore {
 
 impl MemoryStore {
     /// Appends a sample if it is newer than the series' last one. Returns whether it was appended.
-    pub fn put(&self, at: i64, labels: &Labels, observed: Observed) -> bool {
+    pub fn put(&self, at: i64, labels: &Labels, observed: SampleValue) -> bool {
         let mut all = self.0.borrow_mut();
         let named = all.entry(labels.get(NAME).to_owned()).or_default();
         let new = || Series::new(labels.clone(), Vec::new());
@@ -55,22 +55,22 @@ impl MemoryStore {
             return false;
         }
         match observed {
-            Observed::Number(value) => series.samples.push(Sample { at, value }),
-            Observed::Histogram(value) => series.histograms.push(HistogramSample { at, value }),
+            SampleValue::Number(value) => series.samples.push(Sample { at, value }),
+            SampleValue::Histogram(value) => series.histograms.push(HistogramSample { at, value }),
         }
         true
     }
 }
 
-impl Store for MemoryStore {
+impl RuleStorage for MemoryStore {
     fn append(&self, at: i64, samples: &[(Labels, f64)]) -> usize {
-        let put = |(labels, value): &&(Labels, f64)| self.put(at, labels, Observed::Number(*value));
+        let put = |(labels, value): &&(Labels, f64)| self.put(at, labels, SampleValue::Number(*value));
         samples.iter().filter(|one| !put(one)).count()
     }
 
     fn append_histograms(&self, at: i64, all: &[(Labels, Arc<Histogram>)]) -> usize {
         let put = |(labels, histogram): &&(Labels, Arc<Histogram>)| {
-            self.put(at, labels, Observed::Histogram(histogram.clone()))
+            self.put(at, labels, SampleValue::Histogram(histogram.clone()))
         };
         all.iter().filter(|one| !put(one)).count()
     }

@@ -2,7 +2,7 @@
 //! series that they are made of.
 
 use std::collections::BTreeMap;
-use synod_promql::{CUSTOM, Histogram, HistogramSample, Labels, NAME, Series};
+use synod_promql::{CUSTOM_SCHEMA, Histogram, HistogramSample, Labels, NAME, Series};
 
 /// What the series of one histogram say at one time.
 #[derive(Default)]
@@ -31,7 +31,7 @@ impl Parts {
         let bounds = self.buckets.iter().map(|(bound, _)| *bound).filter(|b| b.is_finite());
         let bounds = bounds.collect();
         let histogram =
-            Histogram { schema: CUSTOM, count, sum: self.sum, positive, bounds, ..<_>::default() };
+            Histogram { schema: CUSTOM_SCHEMA, count, sum: self.sum, positive, bounds, ..<_>::default() };
         histogram.check().map_err(|why| why.to_string())?;
         Ok(histogram)
     }

@@ -10,18 +10,18 @@ use script::{Expected, Outcome, Script, Step, Told, Value};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_promql::{
-    Answer, Histogram, HistogramSample, Limits, Matcher, Note, Query, ResetHint, Sample, Series,
-    Source, all_take, evaluate_noted, parse, place,
+    QueryValue, Histogram, HistogramSample, Limits, Matcher, Annotation, QueryRange, ResetHint, Sample, Series,
+    SeriesSource, all_match, evaluate_annotated, parse, line_column,
 };
 
 /// The series that were loaded.
 #[derive(Default)]
 struct Memory(Vec<Series>);
 
-impl Source for Memory {
+impl SeriesSource for Memory {
     fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
         let mut found: Vec<Series> =
-            self.0.iter().filter(|s| all_take(matchers, &s.labels)).cloned().collect();
+            self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
         for series in &mut found {
             series.samples.retain(|s| (from..=to).contains(&s.at));
             series.histograms.retain(|h| (from..=to).contains(&h.at));
@@ -98,20 +98,20 @@ fn show(series: &[Series]) -> String {
 }
 
 /// What is wrong with an answer, if something is.
-fn compare(query: Query, expected: &Expected, answer: Answer) -> Option<String> {
+fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option<String> {
     let got = match (answer, &expected.value) {
-        (Answer::Text(got), Value::Text(text)) => {
+        (QueryValue::Text(got), Value::Text(text)) => {
             return (got != *text).then(|| format!("got {got:?}"));
         }
-        (Answer::Scalar(got), Value::Number(number)) => {
+        (QueryValue::Scalar(got), Value::Number(number)) => {
             return (!near(got[0], *number)).then(|| format!("got {}", got[0]));
         }
-        (Answer::Scalar(got), Value::Series(_)) => {
+        (QueryValue::Scalar(got), Value::Series(_)) => {
             let samples =
                 got.iter().enumerate().map(|(i, v)| Sample { at: query.at(i), value: *v });
             vec![Series::new(synod_promql::Labels::default(), samples.collect())]
         }
-        (Answer::Vector(got) | Answer::Matrix(got), Value::Series(_)) => got,
+        (QueryValue::Vector(got) | QueryValue::Matrix(got), Value::Series(_)) => got,
         (answer, _) => return Some(format!("got {answer:?}")),
     };
     let Value::Series(wanted) = &expected.value else { return None };
@@ -125,7 +125,7 @@ fn compare(query: Query, expected: &Expected, answer: Answer) -> Option<String> 
 }
 
 /// What is expected may end with the place in the query that it is about, or say nothing of it.
-fn notes(expected: &Expected, notes: &[Note]) -> Option<String> {
+fn notes(expected: &Expected, notes: &[Annotation]) -> Option<String> {
     let takes = |wanted: &Told, told: &str| {
         wanted.takes(told) || told.rsplit_once(" (").is_some_and(|(text, _)| wanted.takes(text))
     };
@@ -133,9 +133,9 @@ fn notes(expected: &Expected, notes: &[Note]) -> Option<String> {
         [(true, "warning", &expected.warnings), (false, "info", &expected.infos)]
     {
         let Some(wanted) = wanted else { continue };
-        let told = notes.iter().filter(|note| note.warns == warns);
-        let text = |note: &Note| {
-            format!("PromQL {kind}: {} ({})", note.text, place(&expected.text, note.at))
+        let told = notes.iter().filter(|note| note.is_warning == warns);
+        let text = |note: &Annotation| {
+            format!("PromQL {kind}: {} ({})", note.text, line_column(&expected.text, note.at))
         };
         let told: Vec<String> = told.map(text).collect();
         let unexpected = told.iter().find(|told| !wanted.iter().any(|w| takes(w, told)));
@@ -153,7 +153,7 @@ fn run(expected: &Expected, source: &Memory) -> Option<String> {
         Err(_) if expected.fails.is_some() => return None,
         Err(why) => return Some(why.to_string()),
     };
-    let answer = evaluate_noted(&node, expected.query, source, Limits::default());
+    let answer = evaluate_annotated(&node, expected.query, source, Limits::default());
     match (answer, &expected.fails) {
         (Err(why), Some(wanted)) if wanted.takes(&why.to_string()) => None,
         (Err(why), _) => Some(format!("fails: {why}")),

@@ -1,8 +1,8 @@
 //! The format: commands, each with the lines below it up to an empty one.
 
 use regex::Regex;
-use synod_promql::{HistogramSample, Query, Sample, Series, duration};
-use synod_rules::Observed;
+use synod_promql::{HistogramSample, QueryRange, Sample, Series, parse_duration};
+use synod_rules::SampleValue;
 use synod_rules::unit::{read_labels, read_values};
 
 /// What came of a file.
@@ -24,7 +24,7 @@ pub enum Step {
 /// A query and what it gives.
 pub struct Expected {
     pub text: String,
-    pub query: Query,
+    pub query: QueryRange,
     pub value: Value,
     pub ordered: bool,
     pub fails: Option<Told>,
@@ -126,7 +126,7 @@ fn step(command: &str, below: &[&str]) -> Result<Step, String> {
 
 fn time(text: &str) -> Result<i64, String> {
     let seconds = || text.trim().parse::<f64>().ok().map(|s| (s * 1_000.0).round() as i64);
-    duration(text.trim()).or_else(seconds).ok_or_else(|| format!("{text:?} is no time"))
+    parse_duration(text.trim()).or_else(seconds).ok_or_else(|| format!("{text:?} is no time"))
 }
 
 /// A series and its samples.
@@ -151,8 +151,8 @@ fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
         let at = from + i as i64 * interval;
         match value {
             None => {}
-            Some(Observed::Number(value)) => series.samples.push(Sample { at, value }),
-            Some(Observed::Histogram(value)) => {
+            Some(SampleValue::Number(value)) => series.samples.push(Sample { at, value }),
+            Some(SampleValue::Histogram(value)) => {
                 series.histograms.push(HistogramSample { at, value });
             }
         }
@@ -161,18 +161,18 @@ fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
 }
 
 /// `instant at 5m rate(x[1m])` or `range from 0 to 5m step 1m x`.
-fn query(text: &str) -> Result<(Query, &str), String> {
+fn query(text: &str) -> Result<(QueryRange, &str), String> {
     let wrong = || format!("{text:?} says no time");
     let mut words = text.splitn(4, char::is_whitespace);
     if words.next() == Some("instant") {
         let at = words.nth(1).ok_or_else(wrong)?;
-        return Ok((Query::instant(time(at)?), words.next().ok_or_else(wrong)?));
+        return Ok((QueryRange::instant(time(at)?), words.next().ok_or_else(wrong)?));
     }
     let mut words = text.splitn(8, char::is_whitespace).skip(2).step_by(2);
     let mut next = || words.next().ok_or_else(wrong);
     let (start, end, step) = (time(next()?)?, time(next()?)?, time(next()?)?);
     let rest = text.splitn(8, char::is_whitespace).nth(7).ok_or_else(wrong)?;
-    Ok((Query { start, end, step }, rest))
+    Ok((QueryRange { start, end, step }, rest))
 }
 
 fn eval(word: &str, text: &str, below: &[&str]) -> Result<Expected, String> {

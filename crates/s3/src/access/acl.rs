@@ -1,19 +1,19 @@
 //! ACLs as XML documents, grant headers and canned ACLs.
 
-use crate::buckets::OWNER;
-use crate::error::{Outcome, Refused};
-use crate::keyspace::is_default;
-use crate::users::{Identity, Who};
-use crate::xml::{Element, Xml};
+use crate::api::buckets::OWNER;
+use crate::error::{S3Result, S3Error};
+use crate::metadata::keyspace::is_default;
+use crate::auth::identity::{Identity, Requester};
+use crate::api::xml::{Element, XmlWriter};
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 
-const CANNED: &str = "x-amz-acl";
+const CANNED_ACL_HEADER: &str = "x-amz-acl";
 /// The prefix of grant headers.
-const GRANT: &str = "x-amz-grant-";
+const GRANT_HEADER_PREFIX: &str = "x-amz-grant-";
 /// S3's limit.
 const GRANTS_MAX: usize = 100;
-const GROUPS: &str = "http://acs.amazonaws.com/groups/";
+const GROUP_URI_PREFIX: &str = "http://acs.amazonaws.com/groups/";
 
 /// The recipient of a grant.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,19 +72,19 @@ pub struct Grant {
 }
 
 impl Grant {
-    fn new(to: Grantee, may: Permission) -> Grant {
-        Grant { to, may, number: 0 }
+    fn new(to: Grantee, permission: Permission) -> Grant {
+        Grant { to, may: permission, number: 0 }
     }
 
     /// Returns whether this grant gives the caller a permission.
-    pub fn gives(&self, caller: Identity<'_>, wanted: Permission) -> bool {
-        let is_meant = match &self.to {
+    pub fn allows(&self, caller: Identity<'_>, wanted: Permission) -> bool {
+        let is_grantee = match &self.to {
             Grantee::Everybody => true,
-            Grantee::Cluster => *caller.who == Who::Cluster,
-            Grantee::Users => *caller.who != Who::Anybody,
-            Grantee::User(name) => caller.is(name, self.number),
+            Grantee::Cluster => *caller.requester == Requester::Cluster,
+            Grantee::Users => *caller.requester != Requester::Anonymous,
+            Grantee::User(name) => caller.is_user(name, self.number),
         };
-        is_meant && (self.may == wanted || self.may == Permission::FullControl)
+        is_grantee && (self.may == wanted || self.may == Permission::FullControl)
     }
 }
 
@@ -92,7 +92,7 @@ impl Grant {
 pub type Owner = Option<String>;
 
 impl Grantee {
-    pub fn of_owner(owner: &Owner) -> Grantee {
+    pub fn from_owner(owner: &Owner) -> Grantee {
         owner.clone().map_or(Grantee::Cluster, Grantee::User)
     }
 
@@ -108,42 +108,42 @@ pub fn is_public(grants: &[Grant]) -> bool {
 }
 
 /// A callback that returns whether a user exists.
-pub type Knows<'a> = &'a dyn Fn(&str) -> bool;
+pub type UserExists<'a> = &'a dyn Fn(&str) -> bool;
 
-fn of_id(id: &str, knows: Knows<'_>) -> Outcome<Grantee> {
+fn grantee_from_id(id: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
     match id {
         OWNER => Ok(Grantee::Cluster),
-        id if knows(id) => Ok(Grantee::User(id.to_owned())),
+        id if user_exists(id) => Ok(Grantee::User(id.to_owned())),
         id => {
             let message = format!(
                 "{id:?} is no ID: the cluster has no user of that name, and its own is {OWNER}."
             );
-            Err(Refused::bad("InvalidArgument", message))
+            Err(S3Error::bad_request("InvalidArgument", message))
         }
     }
 }
 
-fn of_email(address: &str, knows: Knows<'_>) -> Outcome<Grantee> {
-    match knows(address) {
+fn grantee_from_email(address: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
+    match user_exists(address) {
         true => Ok(Grantee::User(address.to_owned())),
         false => {
             let message = format!("The cluster has no user who is named {address:?}.");
-            Err(Refused::bad("UnresolvableGrantByEmailAddress", message))
+            Err(S3Error::bad_request("UnresolvableGrantByEmailAddress", message))
         }
     }
 }
 
-fn of_group(uri: &str) -> Outcome<Grantee> {
-    match uri.strip_prefix(GROUPS) {
+fn grantee_from_group(uri: &str) -> S3Result<Grantee> {
+    match uri.strip_prefix(GROUP_URI_PREFIX) {
         Some("global/AllUsers") => Ok(Grantee::Everybody),
         Some("global/AuthenticatedUsers") => Ok(Grantee::Users),
-        Some("s3/LogDelivery") => Err(Refused::not_built("logs of buckets, which this ACL is for")),
-        _ => Err(Refused::bad("InvalidArgument", format!("{uri:?} is no group."))),
+        Some("s3/LogDelivery") => Err(S3Error::not_implemented("logs of buckets, which this ACL is for")),
+        _ => Err(S3Error::bad_request("InvalidArgument", format!("{uri:?} is no group."))),
     }
 }
 
 /// Returns the grants of a canned ACL. `None` means private.
-fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Grant>>> {
+fn canned_grants(name: &str, owner: &Owner, is_object: bool) -> S3Result<Option<Vec<Grant>>> {
     let others: &[(Grantee, Permission)] = match name {
         "private" => &[],
         "public-read" => &[(Grantee::Everybody, Permission::Read)],
@@ -152,127 +152,127 @@ fn canned(name: &str, owner: &Owner, of_object: bool) -> Outcome<Option<Vec<Gran
         }
         "authenticated-read" => &[(Grantee::Users, Permission::Read)],
         // The cluster owns all buckets, and the objects that it wrote.
-        "bucket-owner-read" | "bucket-owner-full-control" if !of_object || owner.is_none() => &[],
+        "bucket-owner-read" | "bucket-owner-full-control" if !is_object || owner.is_none() => &[],
         "bucket-owner-read" => &[(Grantee::Cluster, Permission::Read)],
         "bucket-owner-full-control" => &[(Grantee::Cluster, Permission::FullControl)],
         "aws-exec-read" | "log-delivery-write" => {
-            return Err(Refused::not_built(&format!("{CANNED}: {name}")));
+            return Err(S3Error::not_implemented(&format!("{CANNED_ACL_HEADER}: {name}")));
         }
         _ => {
-            let message = format!("{CANNED} is {name:?}, which is no canned ACL.");
-            return Err(Refused::bad("InvalidArgument", message));
+            let message = format!("{CANNED_ACL_HEADER} is {name:?}, which is no canned ACL.");
+            return Err(S3Error::bad_request("InvalidArgument", message));
         }
     };
     if others.is_empty() {
         return Ok(None);
     }
-    let own = (Grantee::of_owner(owner), Permission::FullControl);
+    let own = (Grantee::from_owner(owner), Permission::FullControl);
     let all = others.iter().cloned().chain([own]);
-    Ok(Some(all.map(|(to, may)| Grant::new(to, may)).collect()))
+    Ok(Some(all.map(|(to, permission)| Grant::new(to, permission)).collect()))
 }
 
 /// Parses a grant header's value: `id="ann", uri="http://..."`.
-fn listed(text: &str, may: Permission, knows: Knows<'_>) -> Outcome<Vec<Grant>> {
+fn parse_grant_header(text: &str, permission: Permission, user_exists: UserExists<'_>) -> S3Result<Vec<Grant>> {
     let one = |text: &str| {
         let (kind, value) = text.trim().split_once('=').unwrap_or_default();
         let value = value.trim().trim_matches('"');
         let to = match kind.trim().to_ascii_lowercase().as_str() {
-            "id" => of_id(value, knows)?,
-            "uri" => of_group(value)?,
-            "emailaddress" => of_email(value, knows)?,
+            "id" => grantee_from_id(value, user_exists)?,
+            "uri" => grantee_from_group(value)?,
+            "emailaddress" => grantee_from_email(value, user_exists)?,
             _ => {
                 let message =
                     format!("{text:?} names nobody: it is not id=, uri= or emailAddress=.");
-                return Err(Refused::bad("InvalidArgument", message));
+                return Err(S3Error::bad_request("InvalidArgument", message));
             }
         };
-        Ok(Grant::new(to, may))
+        Ok(Grant::new(to, permission))
     };
     text.split(',').map(one).collect()
 }
 
 /// The ACL specified by a request's headers.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Given {
+pub enum HeaderAcl {
     /// No ACL headers.
-    Nothing,
+    Absent,
     /// These grants, or `None` for private.
     Acl(Option<Vec<Grant>>),
 }
 
 /// Parses the ACL headers for a resource with this owner.
-pub fn of_headers(
+pub fn from_headers(
     headers: &HeaderMap,
     owner: &Owner,
-    of_object: bool,
-    knows: Knows<'_>,
-) -> Outcome<Given> {
+    is_object: bool,
+    user_exists: UserExists<'_>,
+) -> S3Result<HeaderAcl> {
     let text = |name: &str| {
         headers.get(name).map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
     };
     let mut grants = Vec::new();
-    for may in Permission::ALL {
-        let name = format!("{GRANT}{}", may.name().to_ascii_lowercase().replace('_', "-"));
+    for permission in Permission::ALL {
+        let name = format!("{GRANT_HEADER_PREFIX}{}", permission.name().to_ascii_lowercase().replace('_', "-"));
         if let Some(text) = text(&name) {
-            grants.extend(listed(&text, may, knows)?);
+            grants.extend(parse_grant_header(&text, permission, user_exists)?);
         }
     }
-    match (text(CANNED), grants.is_empty()) {
-        (None, true) => Ok(Given::Nothing),
-        (Some(name), true) => canned(&name, owner, of_object).map(Given::Acl),
-        (None, false) => few(grants).map(Some).map(Given::Acl),
+    match (text(CANNED_ACL_HEADER), grants.is_empty()) {
+        (None, true) => Ok(HeaderAcl::Absent),
+        (Some(name), true) => canned_grants(&name, owner, is_object).map(HeaderAcl::Acl),
+        (None, false) => check_grant_count(grants).map(Some).map(HeaderAcl::Acl),
         (Some(_), false) => {
-            let message = format!("There are both {CANNED} and {GRANT}... in the headers.");
-            Err(Refused::bad("InvalidRequest", message))
+            let message = format!("There are both {CANNED_ACL_HEADER} and {GRANT_HEADER_PREFIX}... in the headers.");
+            Err(S3Error::bad_request("InvalidRequest", message))
         }
     }
 }
 
-fn few(grants: Vec<Grant>) -> Outcome<Vec<Grant>> {
+fn check_grant_count(grants: Vec<Grant>) -> S3Result<Vec<Grant>> {
     match grants.len() <= GRANTS_MAX {
         true => Ok(grants),
         false => {
             let message = format!("The ACL has {} grants, more than {GRANTS_MAX}.", grants.len());
-            Err(Refused::bad("InvalidRequest", message))
+            Err(S3Error::bad_request("InvalidRequest", message))
         }
     }
 }
 
 /// Parses an ACL document into its grants and the owner that it names.
-pub fn of_document(document: &Element, knows: Knows<'_>) -> Outcome<(Vec<Grant>, Option<String>)> {
-    let malformed = |why: &str| Refused::bad("MalformedACLError", format!("In the ACL {why}."));
+pub fn from_xml(document: &Element, user_exists: UserExists<'_>) -> S3Result<(Vec<Grant>, Option<String>)> {
+    let malformed = |reason: &str| S3Error::bad_request("MalformedACLError", format!("In the ACL {reason}."));
     let list = document.child("AccessControlList");
     let list = list.ok_or_else(|| malformed("there is no AccessControlList"))?;
     let grant = |element: &Element| {
         let name = element.get("Permission").unwrap_or_default();
-        let may = Permission::ALL.into_iter().find(|known| known.name() == name);
-        let may = may.ok_or_else(|| malformed(&format!("{name:?} is no Permission")))?;
+        let permission = Permission::ALL.into_iter().find(|known| known.name() == name);
+        let permission = permission.ok_or_else(|| malformed(&format!("{name:?} is no Permission")))?;
         let who = element.child("Grantee").ok_or_else(|| malformed("a grant has no Grantee"))?;
         let to = match (who.get("ID"), who.get("URI"), who.get("EmailAddress")) {
-            (Some(id), ..) => of_id(id, knows)?,
-            (_, Some(uri), _) => of_group(uri)?,
-            (.., Some(address)) => of_email(address, knows)?,
+            (Some(id), ..) => grantee_from_id(id, user_exists)?,
+            (_, Some(uri), _) => grantee_from_group(uri)?,
+            (.., Some(address)) => grantee_from_email(address, user_exists)?,
             _ => return Err(malformed("a Grantee has no ID, URI or EmailAddress")),
         };
-        Ok(Grant::new(to, may))
+        Ok(Grant::new(to, permission))
     };
     let grants = list.children.iter().filter(|child| child.name == "Grant").map(grant);
     let owner = document.child("Owner").and_then(|owner| owner.get("ID")).map(str::to_owned);
-    Ok((few(grants.collect::<Outcome<_>>()?)?, owner))
+    Ok((check_grant_count(grants.collect::<S3Result<_>>()?)?, owner))
 }
 
 /// Renders an ACL as XML.
-pub fn show(grants: Option<&[Grant]>, owner: &Owner) -> Xml {
-    let own = [Grant::new(Grantee::of_owner(owner), Permission::FullControl)];
-    let mut xml = Xml::new("AccessControlPolicy");
+pub fn to_xml(grants: Option<&[Grant]>, owner: &Owner) -> XmlWriter {
+    let own = [Grant::new(Grantee::from_owner(owner), Permission::FullControl)];
+    let mut xml = XmlWriter::new("AccessControlPolicy");
     xml.owner("Owner", owner).open("AccessControlList");
     for grant in grants.unwrap_or(&own) {
         xml.open("Grant");
         match &grant.to {
             Grantee::Cluster => xml.grantee(OWNER),
             Grantee::User(name) => xml.grantee(name),
-            Grantee::Users => xml.group(&format!("{GROUPS}global/AuthenticatedUsers")),
-            Grantee::Everybody => xml.group(&format!("{GROUPS}global/AllUsers")),
+            Grantee::Users => xml.group(&format!("{GROUP_URI_PREFIX}global/AuthenticatedUsers")),
+            Grantee::Everybody => xml.group(&format!("{GROUP_URI_PREFIX}global/AllUsers")),
         };
         xml.text("Permission", grant.may.name()).close();
     }
@@ -283,11 +283,11 @@ pub fn show(grants: Option<&[Grant]>, owner: &Owner) -> Xml {
 mod tests {
     use super::*;
 
-    fn given(name: &'static str, value: &str, owner: &Owner) -> Result<Given, &'static str> {
+    fn given(name: &'static str, value: &str, owner: &Owner) -> Result<HeaderAcl, &'static str> {
         let value = value.parse().expect("a value");
         let headers = HeaderMap::from_iter([(name.parse().expect("a name"), value)]);
-        let given = of_headers(&headers, owner, true, &|name| name == "ann");
-        given.map_err(|refused| refused.code)
+        let given = from_headers(&headers, owner, true, &|name| name == "ann");
+        given.map_err(|error| error.code)
     }
 
     #[test]
@@ -295,11 +295,11 @@ mod tests {
         let ann = || Grantee::User("ann".into());
         let acl = |all: &[(Grantee, Permission)]| {
             let all = all.iter().cloned();
-            Ok(Given::Acl(Some(all.map(|(to, may)| Grant::new(to, may)).collect())))
+            Ok(HeaderAcl::Acl(Some(all.map(|(to, permission)| Grant::new(to, permission)).collect())))
         };
         let of_ann = Some("ann".to_owned());
-        assert_eq!(given("x-amz-acl", "private", &None), Ok(Given::Acl(None)));
-        assert_eq!(given("x-amz-acl", "bucket-owner-read", &None), Ok(Given::Acl(None)));
+        assert_eq!(given("x-amz-acl", "private", &None), Ok(HeaderAcl::Acl(None)));
+        assert_eq!(given("x-amz-acl", "bucket-owner-read", &None), Ok(HeaderAcl::Acl(None)));
         let read = [(Grantee::Cluster, Permission::Read), (ann(), Permission::FullControl)];
         assert_eq!(given("x-amz-acl", "bucket-owner-read", &of_ann), acl(&read));
         let both = [(ann(), Permission::ReadAcp), (Grantee::Everybody, Permission::ReadAcp)];
@@ -318,9 +318,9 @@ mod tests {
 
     #[test]
     fn a_user_with_the_name_of_the_owner_is_another_one() {
-        let who = Who::User(OWNER.into(), 1);
-        let caller = Identity { who: &who, added_after: None };
+        let who = Requester::User(OWNER.into(), 1);
+        let caller = Identity { requester: &who, added_after: None };
         let grant = Grant::new(Grantee::Cluster, Permission::FullControl);
-        assert!(!grant.gives(caller, Permission::Read));
+        assert!(!grant.allows(caller, Permission::Read));
     }
 }

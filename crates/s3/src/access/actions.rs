@@ -5,10 +5,10 @@ use http::Method;
 
 /// The HTTP methods, the subresource parameter, the action, and the action for a specific version
 /// if it differs.
-type Row = (&'static str, &'static str, &'static str, &'static str);
+type ActionRow = (&'static str, &'static str, &'static str, &'static str);
 
 /// Bucket actions. `GET` also covers `HEAD`.
-const OF_BUCKETS: [Row; 36] = [
+const BUCKET_ACTIONS: [ActionRow; 36] = [
     ("GET", "", "ListBucket", ""),
     ("PUT", "", "CreateBucket", ""),
     ("DELETE", "", "DeleteBucket", ""),
@@ -46,7 +46,7 @@ const OF_BUCKETS: [Row; 36] = [
     ("PUT", "logging", "PutBucketLogging", ""),
     ("PUT", "notification", "PutBucketNotification", ""),
 ];
-const OF_OBJECTS: [Row; 17] = [
+const OBJECT_ACTIONS: [ActionRow; 17] = [
     ("GET", "", "GetObject", "GetObjectVersion"),
     ("PUT", "", "PutObject", ""),
     ("DELETE", "", "DeleteObject", "DeleteObjectVersion"),
@@ -67,14 +67,14 @@ const OF_OBJECTS: [Row; 17] = [
 ];
 
 /// The action for removing or shortening governance-mode retention, which a header requests.
-pub const BYPASS: &str = "BypassGovernanceRetention";
+pub const BYPASS_GOVERNANCE: &str = "BypassGovernanceRetention";
 
 /// Returns the action of a bucket or object request, or `None` if policies cannot name it.
-pub fn of(method: &Method, named: &str, of_object: bool, version: bool) -> Option<&'static str> {
+pub fn for_request(method: &Method, subresource: &str, is_object: bool, version: bool) -> Option<&'static str> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
-    let rows: &[Row] = if of_object { &OF_OBJECTS } else { &OF_BUCKETS };
+    let rows: &[ActionRow] = if is_object { &OBJECT_ACTIONS } else { &BUCKET_ACTIONS };
     let row = rows.iter().find(|(methods, operation, ..)| {
-        *operation == named && methods.split(' ').any(|known| known == method)
+        *operation == subresource && methods.split(' ').any(|known| known == method)
     });
     row.map(|(_, _, action, of_version)| match version && !of_version.is_empty() {
         true => *of_version,
@@ -84,40 +84,40 @@ pub fn of(method: &Method, named: &str, of_object: bool, version: bool) -> Optio
 
 /// Returns all actions, each with whether it applies to objects.
 pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
-    let names = |row: &Row| [row.2, row.3];
-    let of_buckets = OF_BUCKETS.iter().flat_map(names).map(|name| (name, false));
-    let of_objects = OF_OBJECTS.iter().flat_map(names).map(|name| (name, true));
-    of_buckets.chain(of_objects).chain([(BYPASS, true)]).filter(|(name, _)| !name.is_empty())
+    let names = |row: &ActionRow| [row.2, row.3];
+    let of_buckets = BUCKET_ACTIONS.iter().flat_map(names).map(|name| (name, false));
+    let of_objects = OBJECT_ACTIONS.iter().flat_map(names).map(|name| (name, true));
+    of_buckets.chain(of_objects).chain([(BYPASS_GOVERNANCE, true)]).filter(|(name, _)| !name.is_empty())
 }
 
 /// Returns whether an action is read-only.
-pub fn reads(action: &str) -> bool {
+pub fn is_read_only(action: &str) -> bool {
     action.starts_with("Get") || action.starts_with("List")
 }
 
 /// The resource whose ACL can allow an action.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Of {
+pub enum AclTarget {
     Bucket,
     Object,
 }
 
 /// Returns the ACL permission that allows an action, if any.
-pub fn permission(action: &str) -> Option<(Of, Permission)> {
+pub fn acl_permission(action: &str) -> Option<(AclTarget, Permission)> {
     Some(match action {
         "ListBucket" | "ListBucketVersions" | "ListBucketMultipartUploads" => {
-            (Of::Bucket, Permission::Read)
+            (AclTarget::Bucket, Permission::Read)
         }
         "PutObject" | "DeleteObject" | "AbortMultipartUpload" | "ListMultipartUploadParts" => {
-            (Of::Bucket, Permission::Write)
+            (AclTarget::Bucket, Permission::Write)
         }
-        "GetBucketAcl" => (Of::Bucket, Permission::ReadAcp),
-        "PutBucketAcl" => (Of::Bucket, Permission::WriteAcp),
+        "GetBucketAcl" => (AclTarget::Bucket, Permission::ReadAcp),
+        "PutBucketAcl" => (AclTarget::Bucket, Permission::WriteAcp),
         "GetObject" | "GetObjectVersion" | "GetObjectAttributes" | "GetObjectVersionAttributes" => {
-            (Of::Object, Permission::Read)
+            (AclTarget::Object, Permission::Read)
         }
-        "GetObjectAcl" | "GetObjectVersionAcl" => (Of::Object, Permission::ReadAcp),
-        "PutObjectAcl" | "PutObjectVersionAcl" => (Of::Object, Permission::WriteAcp),
+        "GetObjectAcl" | "GetObjectVersionAcl" => (AclTarget::Object, Permission::ReadAcp),
+        "PutObjectAcl" | "PutObjectVersionAcl" => (AclTarget::Object, Permission::WriteAcp),
         _ => return None,
     })
 }

@@ -2,9 +2,9 @@
 //!
 //! **Invariant**: a condition that cannot be evaluated is rejected when the policy is set.
 
-use super::pattern::{is_like_for, unknown_variable};
+use super::pattern::{wildcard_match_for, unknown_variable};
 use super::policy::malformed;
-use crate::error::{Outcome, Refused};
+use crate::error::{S3Result, S3Error};
 use crate::time;
 use serde_json::Value;
 use std::cmp::Ordering;
@@ -44,53 +44,53 @@ pub const REQUEST_TAG_KEYS: &str = "s3:requestobjecttagkeys";
 
 /// A comparison type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum How {
+enum Comparison {
     Text,
-    TextInAnyCase,
+    TextIgnoreCase,
     Pattern,
     Number(&'static [Ordering]),
     Date(&'static [Ordering]),
-    Truth,
+    Bool,
     Address,
     /// Tests whether the key is absent.
     Missing,
 }
 
-const IS: &[Ordering] = &[Ordering::Equal];
+const EQUAL: &[Ordering] = &[Ordering::Equal];
 const LESS: &[Ordering] = &[Ordering::Less];
-const MORE: &[Ordering] = &[Ordering::Greater];
+const GREATER: &[Ordering] = &[Ordering::Greater];
 const AT_MOST: &[Ordering] = &[Ordering::Less, Ordering::Equal];
 const AT_LEAST: &[Ordering] = &[Ordering::Greater, Ordering::Equal];
 
 /// Each operator's name, comparison and whether it is negated.
-const OPERATORS: [(&str, How, bool); 22] = [
-    ("StringEquals", How::Text, false),
-    ("StringNotEquals", How::Text, true),
-    ("StringEqualsIgnoreCase", How::TextInAnyCase, false),
-    ("StringNotEqualsIgnoreCase", How::TextInAnyCase, true),
-    ("StringLike", How::Pattern, false),
-    ("StringNotLike", How::Pattern, true),
-    ("NumericEquals", How::Number(IS), false),
-    ("NumericNotEquals", How::Number(IS), true),
-    ("NumericLessThan", How::Number(LESS), false),
-    ("NumericLessThanEquals", How::Number(AT_MOST), false),
-    ("NumericGreaterThan", How::Number(MORE), false),
-    ("NumericGreaterThanEquals", How::Number(AT_LEAST), false),
-    ("DateEquals", How::Date(IS), false),
-    ("DateNotEquals", How::Date(IS), true),
-    ("DateLessThan", How::Date(LESS), false),
-    ("DateLessThanEquals", How::Date(AT_MOST), false),
-    ("DateGreaterThan", How::Date(MORE), false),
-    ("DateGreaterThanEquals", How::Date(AT_LEAST), false),
-    ("Bool", How::Truth, false),
-    ("IpAddress", How::Address, false),
-    ("NotIpAddress", How::Address, true),
-    ("Null", How::Missing, false),
+const OPERATORS: [(&str, Comparison, bool); 22] = [
+    ("StringEquals", Comparison::Text, false),
+    ("StringNotEquals", Comparison::Text, true),
+    ("StringEqualsIgnoreCase", Comparison::TextIgnoreCase, false),
+    ("StringNotEqualsIgnoreCase", Comparison::TextIgnoreCase, true),
+    ("StringLike", Comparison::Pattern, false),
+    ("StringNotLike", Comparison::Pattern, true),
+    ("NumericEquals", Comparison::Number(EQUAL), false),
+    ("NumericNotEquals", Comparison::Number(EQUAL), true),
+    ("NumericLessThan", Comparison::Number(LESS), false),
+    ("NumericLessThanEquals", Comparison::Number(AT_MOST), false),
+    ("NumericGreaterThan", Comparison::Number(GREATER), false),
+    ("NumericGreaterThanEquals", Comparison::Number(AT_LEAST), false),
+    ("DateEquals", Comparison::Date(EQUAL), false),
+    ("DateNotEquals", Comparison::Date(EQUAL), true),
+    ("DateLessThan", Comparison::Date(LESS), false),
+    ("DateLessThanEquals", Comparison::Date(AT_MOST), false),
+    ("DateGreaterThan", Comparison::Date(GREATER), false),
+    ("DateGreaterThanEquals", Comparison::Date(AT_LEAST), false),
+    ("Bool", Comparison::Bool, false),
+    ("IpAddress", Comparison::Address, false),
+    ("NotIpAddress", Comparison::Address, true),
+    ("Null", Comparison::Missing, false),
 ];
 
 /// The set operator for multivalued keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Many {
+enum SetOperator {
     Any,
     All,
 }
@@ -98,36 +98,36 @@ enum Many {
 /// One condition: an operator, a key and its values.
 #[derive(Debug)]
 pub struct Condition {
-    how: How,
+    comparison: Comparison,
     negated: bool,
     /// Whether the condition also holds when the key is absent.
     if_exists: bool,
-    many: Option<Many>,
+    set_operator: Option<SetOperator>,
     /// The condition key, in lowercase except for a tag name.
     pub key: String,
     values: Vec<String>,
 }
 
 /// A lookup of a request's values for a key. The result is empty if the key is absent.
-pub type Facts<'a> = &'a dyn Fn(&str) -> Vec<String>;
+pub type KeyLookup<'a> = &'a dyn Fn(&str) -> Vec<String>;
 
 /// Parses a statement's `Condition` block.
-pub fn read(block: &Value) -> Outcome<Vec<Condition>> {
+pub fn parse_conditions(block: &Value) -> S3Result<Vec<Condition>> {
     let wrong = || malformed("a Condition is not {\"OPERATOR\": {\"KEY\": VALUES}}");
     let mut all = Vec::new();
     for (operator, keys) in block.as_object().ok_or_else(wrong)? {
         for (key, values) in keys.as_object().ok_or_else(wrong)? {
             let values = match values {
-                Value::Array(values) => values.iter().map(text).collect(),
-                one => text(one).map(|one| vec![one]),
+                Value::Array(values) => values.iter().map(scalar_text).collect(),
+                one => scalar_text(one).map(|one| vec![one]),
             };
-            all.push(Condition::of(operator, key, values.ok_or_else(wrong)?)?);
+            all.push(Condition::parse(operator, key, values.ok_or_else(wrong)?)?);
         }
     }
     Ok(all)
 }
 
-fn text(value: &Value) -> Option<String> {
+fn scalar_text(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Bool(_) | Value::Number(_) => Some(value.to_string()),
@@ -136,23 +136,23 @@ fn text(value: &Value) -> Option<String> {
 }
 
 impl Condition {
-    fn of(operator: &str, key: &str, mut values: Vec<String>) -> Outcome<Condition> {
-        let (many, name) = match operator.split_once(':') {
-            Some(("ForAnyValue", name)) => (Some(Many::Any), name),
-            Some(("ForAllValues", name)) => (Some(Many::All), name),
+    fn parse(operator: &str, key: &str, mut values: Vec<String>) -> S3Result<Condition> {
+        let (set_operator, name) = match operator.split_once(':') {
+            Some(("ForAnyValue", name)) => (Some(SetOperator::Any), name),
+            Some(("ForAllValues", name)) => (Some(SetOperator::All), name),
             _ => (None, operator),
         };
         let (name, if_exists) = name.strip_suffix("IfExists").map_or((name, false), |n| (n, true));
         let known = OPERATORS.iter().find(|(known, ..)| *known == name);
-        let unknown = || Refused::not_built(&format!("the operator {operator:?} in a Condition"));
-        let (_, how, negated) = *known.ok_or_else(unknown)?;
-        if how == How::Missing && (if_exists || many.is_some()) {
+        let unknown = || S3Error::not_implemented(&format!("the operator {operator:?} in a Condition"));
+        let (_, comparison, negated) = *known.ok_or_else(unknown)?;
+        if comparison == Comparison::Missing && (if_exists || set_operator.is_some()) {
             return Err(unknown());
         }
         let lower = key.to_ascii_lowercase();
         let tag = [OBJECT_TAG, REQUEST_TAG].into_iter().find(|tag| lower.starts_with(tag));
         if tag.is_none_or(|tag| tag.len() == key.len()) && !KEYS.contains(&&*lower) {
-            return Err(Refused::not_built(&format!("the key {key:?} in a Condition")));
+            return Err(S3Error::not_implemented(&format!("the key {key:?} in a Condition")));
         }
         let key = tag.map_or(lower, |tag| format!("{tag}{}", &key[tag.len()..]));
         if key == COPY_SOURCE {
@@ -160,87 +160,87 @@ impl Condition {
         }
         for value in &values {
             if let Some(name) = unknown_variable(value) {
-                return Err(Refused::not_built(&format!("the variable {name:?} in a policy")));
+                return Err(S3Error::not_implemented(&format!("the variable {name:?} in a policy")));
             }
-            let good = match how {
-                How::Text | How::TextInAnyCase | How::Pattern => true,
-                How::Number(_) => value.parse::<f64>().is_ok(),
-                How::Date(_) => date(value).is_some(),
-                How::Truth | How::Missing => value.parse::<bool>().is_ok(),
-                How::Address => Network::of(value).is_some(),
+            let good = match comparison {
+                Comparison::Text | Comparison::TextIgnoreCase | Comparison::Pattern => true,
+                Comparison::Number(_) => value.parse::<f64>().is_ok(),
+                Comparison::Date(_) => parse_date(value).is_some(),
+                Comparison::Bool | Comparison::Missing => value.parse::<bool>().is_ok(),
+                Comparison::Address => Cidr::parse(value).is_some(),
             };
             if !good {
                 return Err(malformed(&format!("{value:?} is no value for {operator}")));
             }
         }
-        Ok(Condition { how, negated, if_exists, many, key, values })
+        Ok(Condition { comparison, negated, if_exists, set_operator, key, values })
     }
 
     /// Evaluates the condition against a request.
-    pub fn holds(&self, facts: Facts<'_>) -> bool {
-        let found = facts(&self.key);
-        if self.how == How::Missing {
+    pub fn evaluate(&self, lookup: KeyLookup<'_>) -> bool {
+        let found = lookup(&self.key);
+        if self.comparison == Comparison::Missing {
             return self.values.iter().any(|value| (value == "true") == found.is_empty());
         }
-        let user = facts("aws:username").into_iter().next();
+        let user = lookup("aws:username").into_iter().next();
         let fits = |found: &String| {
-            self.values.iter().any(|value| self.compares(value, found, user.as_deref()))
+            self.values.iter().any(|value| self.matches_value(value, found, user.as_deref()))
                 != self.negated
         };
-        match (found.is_empty(), self.many) {
+        match (found.is_empty(), self.set_operator) {
             // Set operators quantify over the request's values, regardless of negation.
-            (true, Some(many)) => many == Many::All,
+            (true, Some(set_operator)) => set_operator == SetOperator::All,
             (true, None) => self.if_exists || self.negated,
-            (false, Some(Many::All)) => found.iter().all(fits),
+            (false, Some(SetOperator::All)) => found.iter().all(fits),
             (false, _) => found.iter().any(fits),
         }
     }
 
-    fn compares(&self, value: &str, found: &str, user: Option<&str>) -> bool {
+    fn matches_value(&self, value: &str, found: &str, user: Option<&str>) -> bool {
         let by = |orders: &[Ordering], order: Option<Ordering>| {
             order.is_some_and(|order| orders.contains(&order))
         };
-        match self.how {
-            How::Text => is_same(value, found, user),
-            How::TextInAnyCase => {
+        match self.comparison {
+            Comparison::Text => equals_for_user(value, found, user),
+            Comparison::TextIgnoreCase => {
                 let user = user.map(str::to_lowercase);
-                is_same(&value.to_lowercase(), &found.to_lowercase(), user.as_deref())
+                equals_for_user(&value.to_lowercase(), &found.to_lowercase(), user.as_deref())
             }
-            How::Pattern => is_like_for(value, found, user),
-            How::Number(orders) => {
+            Comparison::Pattern => wildcard_match_for(value, found, user),
+            Comparison::Number(orders) => {
                 let number = |text: &str| text.parse::<f64>().ok();
                 let both = number(found).zip(number(value));
                 by(orders, both.and_then(|(found, value)| found.partial_cmp(&value)))
             }
-            How::Date(orders) => {
-                let both = date(found).zip(date(value));
+            Comparison::Date(orders) => {
+                let both = parse_date(found).zip(parse_date(value));
                 by(orders, both.map(|(found, value)| found.cmp(&value)))
             }
-            How::Truth => value.eq_ignore_ascii_case(found),
-            How::Address => {
+            Comparison::Bool => value.eq_ignore_ascii_case(found),
+            Comparison::Address => {
                 let address = found.parse::<IpAddr>().ok();
-                Network::of(value).zip(address).is_some_and(|(network, at)| network.has(at))
+                Cidr::parse(value).zip(address).is_some_and(|(network, at)| network.contains(at))
             }
-            How::Missing => false,
+            Comparison::Missing => false,
         }
     }
 
     /// Returns whether the condition limits access to specific users or networks, which makes its
     /// statement non-public.
     pub fn is_narrow(&self) -> bool {
-        let few = |value: &String| match self.how {
-            How::Address => Network::of(value).is_some_and(|network| network.is_small()),
-            How::Text => !value.contains("${"),
-            How::Pattern => !value.contains("${") && !value.contains(['*', '?']),
+        let batch_size = |value: &String| match self.comparison {
+            Comparison::Address => Cidr::parse(value).is_some_and(|network| network.is_small()),
+            Comparison::Text => !value.contains("${"),
+            Comparison::Pattern => !value.contains("${") && !value.contains(['*', '?']),
             _ => false,
         };
         let names = ["aws:sourceip", "aws:username"].contains(&&*self.key);
-        names && self.demands_value() && self.values.iter().all(few)
+        names && self.requires_value() && self.values.iter().all(batch_size)
     }
 
     /// Returns whether the condition requires the key to be present with a listed value.
-    pub fn demands_value(&self) -> bool {
-        !self.negated && !self.if_exists && self.many != Some(Many::All) && self.how != How::Missing
+    pub fn requires_value(&self) -> bool {
+        !self.negated && !self.if_exists && self.set_operator != Some(SetOperator::All) && self.comparison != Comparison::Missing
     }
 
     /// Returns whether the condition names a version of the copy source, which is never compared.
@@ -250,7 +250,7 @@ impl Condition {
 }
 
 /// Compares `found` with `value` after substituting `${aws:username}`.
-fn is_same(value: &str, found: &str, user: Option<&str>) -> bool {
+fn equals_for_user(value: &str, found: &str, user: Option<&str>) -> bool {
     match (value.contains("${"), user) {
         (false, _) => value == found,
         (true, Some(user)) => value.replace("${aws:username}", user) == found,
@@ -259,39 +259,39 @@ fn is_same(value: &str, found: &str, user: Option<&str>) -> bool {
 }
 
 /// Parses an ISO date or Unix seconds into Unix ms.
-fn date(text: &str) -> Option<u64> {
+fn parse_date(text: &str) -> Option<u64> {
     let seconds = || text.parse::<u64>().ok()?.checked_mul(1_000);
-    time::of_iso(text).or_else(seconds)
+    time::parse_iso(text).or_else(seconds)
 }
 
 /// A CIDR block.
 #[derive(Clone, Copy)]
-struct Network {
+struct Cidr {
     first: IpAddr,
-    bits: u32,
+    prefix_len: u32,
 }
 
-impl Network {
-    fn of(text: &str) -> Option<Network> {
-        let (address, bits) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+impl Cidr {
+    fn parse(text: &str) -> Option<Cidr> {
+        let (address, prefix_len) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
         let first: IpAddr = address.parse().ok()?;
-        let most = if first.is_ipv4() { 32 } else { 128 };
-        let bits = bits.map_or(Some(most), |bits| bits.parse().ok())?;
-        (bits <= most).then_some(Network { first, bits })
+        let limit = if first.is_ipv4() { 32 } else { 128 };
+        let prefix_len = prefix_len.map_or(Some(limit), |prefix_len| prefix_len.parse().ok())?;
+        (prefix_len <= limit).then_some(Cidr { first, prefix_len })
     }
 
-    fn has(self, address: IpAddr) -> bool {
-        let (differ, most) = match (self.first, address.to_canonical()) {
+    fn contains(self, address: IpAddr) -> bool {
+        let (differ, limit) = match (self.first, address.to_canonical()) {
             (IpAddr::V4(a), IpAddr::V4(b)) => (u128::from(a.to_bits() ^ b.to_bits()), 32),
             (IpAddr::V6(a), IpAddr::V6(b)) => (a.to_bits() ^ b.to_bits(), 128),
             _ => return false,
         };
-        differ.checked_shr(most - self.bits).unwrap_or_default() == 0
+        differ.checked_shr(limit - self.prefix_len).unwrap_or_default() == 0
     }
 
     /// Returns whether the block is narrow enough for S3 to consider it non-public.
     fn is_small(self) -> bool {
-        self.bits >= if self.first.is_ipv4() { 8 } else { 32 }
+        self.prefix_len >= if self.first.is_ipv4() { 8 } else { 32 }
     }
 }
 
@@ -347,8 +347,8 @@ mod tests {
             ("ForAnyValue:StringEquals", "s3:delimiter", json!("/"), false),
             ("ForAnyValue:StringNotEquals", "s3:delimiter", json!("/"), false),
         ] {
-            let all = read(&json!({ operator: { key: &value } })).expect(operator);
-            assert_eq!(all[0].holds(&facts), holds, "{operator} {key} {value}");
+            let all = parse_conditions(&json!({ operator: { key: &value } })).expect(operator);
+            assert_eq!(all[0].evaluate(&facts), holds, "{operator} {key} {value}");
         }
     }
 
@@ -364,8 +364,8 @@ mod tests {
             ("Bool", "aws:SecureTransport", json!("no"), "MalformedPolicy"),
             ("StringEquals", "s3:prefix", json!({}), "MalformedPolicy"),
         ] {
-            let refused = read(&json!({ operator: { key: &value } })).expect_err(operator);
-            assert_eq!(refused.code, code, "{operator} {key} {value}");
+            let error = parse_conditions(&json!({ operator: { key: &value } })).expect_err(operator);
+            assert_eq!(error.code, code, "{operator} {key} {value}");
         }
     }
 }

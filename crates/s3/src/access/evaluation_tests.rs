@@ -1,10 +1,10 @@
 //! Implied actions, refused and stored policies, owners, presigned headers and rotation.
 
 use super::tests::{by, with_ann};
-use crate::keyspace::Change;
-use crate::test_nodes::Nodes;
+use crate::metadata::keyspace::WriteBatch;
+use crate::test_nodes::TestCluster;
 use crate::test_nodes::Rights;
-use crate::{Access, presign, time};
+use crate::{KeyPair, presign, time};
 use serde_json::{Value, json};
 
 const NONE: &[(&str, &str)] = &[];
@@ -24,32 +24,32 @@ fn document(statements: &[Value]) -> String {
     json!({"Version": "2012-10-17", "Statement": statements}).to_string()
 }
 
-async fn set_policy(nodes: &Nodes, statements: &[Value]) {
-    nodes.all_tell(&[("PUT", "/b?policy=", &document(statements), 204, "")]).await;
+async fn set_policy(nodes: &TestCluster, statements: &[Value]) {
+    nodes.assert_responses(&[("PUT", "/b?policy=", &document(statements), 204, "")]).await;
 }
 
 /// Stores a policy unchecked, as a record of the first format.
-fn store_policy(nodes: &Nodes, text: &str) {
-    let mut change = Change::default();
-    change.put(super::key("b"), &json!({ "policy": text }));
-    assert!(nodes.keys.made(change));
+fn store_policy(nodes: &TestCluster, text: &str) {
+    let mut change = WriteBatch::default();
+    change.put(super::rules_key("b"), &json!({ "policy": text }));
+    assert!(nodes.keys.apply(change));
 }
 
-async fn pair_of(nodes: &Nodes, user: &str) -> Access {
-    let (_, _, text) = nodes.told("GET", &format!("/?synod-key={user}"), &[], "").await;
+async fn pair_of(nodes: &TestCluster, user: &str) -> KeyPair {
+    let (_, _, text) = nodes.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
     serde_json::from_str(&text).expect("a pair")
 }
 
-fn url(nodes: &Nodes, access: &Access, method: &str, path: &str, more: &[(&str, &str)]) -> String {
+fn url(nodes: &TestCluster, access: &KeyPair, method: &str, path: &str, more: &[(&str, &str)]) -> String {
     let (host, method) = (nodes.serving[0].addresses[0].to_string(), method.parse());
     presign(access, &method.expect("a method"), &host, path, more, time::now() / 1_000, 600)
 }
 
-async fn enable_lock(nodes: &Nodes) {
+async fn enable_lock(nodes: &TestCluster) {
     let versions = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled></ObjectLockConfiguration>";
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?versioning=", versions, 200, ""),
             ("PUT", "/b?object-lock=", lock, 200, ""),
         ])
@@ -93,7 +93,7 @@ async fn headers_need_the_actions_that_they_imply() {
         }
     }
     // Tags that a copy takes from its source count, too.
-    assert_eq!(nodes.told("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0, 200);
     set_policy(&nodes, &[plain]).await;
     by(&mut nodes, &ann, &[("PUT", "/b/x", &copy[..1], "", 403), ("PUT", "/b/x", &copy, "", 200)])
         .await;
@@ -110,18 +110,18 @@ async fn headers_need_the_actions_that_they_imply() {
     .await;
     set_policy(&nodes, &[statement("Deny", "*", &["s3:BypassGovernanceRetention"])]).await;
     let bypass = [("x-amz-bypass-governance-retention", "true")];
-    assert_eq!(nodes.told("DELETE", "/b/y?versionId=null", &bypass, "").await.0, 403);
+    assert_eq!(nodes.request_text("DELETE", "/b/y?versionId=null", &bypass, "").await.0, 403);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn creating_a_bucket_again_obeys_its_rules() {
-    let nodes = Nodes::start().await;
-    assert_eq!(nodes.told("PUT", "/new", PUBLIC, "").await.0, 200);
-    assert_eq!(nodes.told("PUT", "/new", NONE, "").await.0, 200);
+    let nodes = TestCluster::start().await;
+    assert_eq!(nodes.request_text("PUT", "/new", PUBLIC, "").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/new", NONE, "").await.0, 200);
     let block = "<PublicAccessBlockConfiguration><BlockPublicAcls>true</BlockPublicAcls></PublicAccessBlockConfiguration>";
-    nodes.all_tell(&[("PUT", "/new?publicAccessBlock=", block, 200, "")]).await;
-    assert_eq!(nodes.told("PUT", "/new", PUBLIC, "").await.0, 403);
-    assert_eq!(nodes.bare("GET", "/new", NONE, b"").await.0, 403);
+    nodes.assert_responses(&[("PUT", "/new?publicAccessBlock=", block, 200, "")]).await;
+    assert_eq!(nodes.request_text("PUT", "/new", PUBLIC, "").await.0, 403);
+    assert_eq!(nodes.request_unsigned("GET", "/new", NONE, b"").await.0, 403);
 }
 
 const TWO_BLOCKS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":"*",
@@ -139,18 +139,18 @@ async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed
         [("111122223333", 403), ("arn:aws:iam::1:user/staff/ann", 200), ("anm", 403)]
     {
         let text = document(&[statement("Deny", who, &["s3:GetObject"])]);
-        nodes.all_tell(&[("PUT", "/b?policy=", &text, 400, "is no user")]).await;
+        nodes.assert_responses(&[("PUT", "/b?policy=", &text, 400, "is no user")]).await;
         store_policy(&nodes, &text);
         by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", 403), ("GET", "/b", NONE, "", 200)]).await;
         by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", of_bob)]).await;
-        nodes.all_tell(&[("GET", "/b/x", "", 200, "data")]).await;
+        nodes.assert_responses(&[("GET", "/b/x", "", 200, "data")]).await;
     }
     let variable = statement("Allow", "ann", &["s3:GetObject"])
         .to_string()
         .replace("b/*", "b/${aws:username}");
     let bypass = document(&[statement("Allow", "ann", &["s3:BypassGovernanceRetention"])]);
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?policy=", TWO_BLOCKS, 400, "occurs twice"),
             ("PUT", "/b?policy=", &format!("{{\"Statement\":{variable}}}"), 400, "Version"),
             ("PUT", "/b?policy=", &bypass, 501, "needs root"),
@@ -158,8 +158,8 @@ async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed
         .await;
     store_policy(&nodes, TWO_BLOCKS);
     let headers = [("user-agent", "curl"), ("referer", "https://shop/cart")];
-    assert_eq!(nodes.bare("GET", "/b/x", &headers[..1], b"").await.0, 403);
-    assert_eq!(nodes.bare("GET", "/b/x", &headers, b"").await.0, 200);
+    assert_eq!(nodes.request_unsigned("GET", "/b/x", &headers[..1], b"").await.0, 403);
+    assert_eq!(nodes.request_unsigned("GET", "/b/x", &headers, b"").await.0, 200);
     // Deleting a user whom a checked policy denies something locks nobody else out.
     set_policy(&nodes, &[statement("Deny", "ann", &["s3:GetObject"])]).await;
     nodes.keys.allow("ann", "", None);
@@ -168,7 +168,7 @@ async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_copy_source_is_judged_however_it_is_spelled() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     nodes.put("/b/secret/a", b"data").await;
     nodes.put("/b/open", b"data").await;
     for pattern in ["b/secret/*", "/b/secret/*", "b/secret/a"] {
@@ -182,7 +182,7 @@ async fn a_copy_source_is_judged_however_it_is_spelled() {
             ("b/secret/a?versionId=null", 403),
             ("/b/open", 200),
         ] {
-            let found = nodes.told("PUT", "/b/x", &[("x-amz-copy-source", source)], "").await.0;
+            let found = nodes.request_text("PUT", "/b/x", &[("x-amz-copy-source", source)], "").await.0;
             assert_eq!(found, status, "{pattern} {source}");
         }
     }
@@ -192,9 +192,9 @@ async fn a_copy_source_is_judged_however_it_is_spelled() {
 async fn a_write_grant_leaves_objects_of_others_alone() {
     let (mut nodes, ann) = with_ann().await;
     nodes.put("/b/x", b"data").await;
-    let (_, _, begun) = nodes.told("POST", "/b/new?uploads=", NONE, "").await;
-    let upload = format!("/b/new?uploadId={}", crate::test_nodes::inner(&begun, "UploadId"));
-    assert_eq!(nodes.told("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0, 200);
+    let (_, _, begun) = nodes.request_text("POST", "/b/new?uploads=", NONE, "").await;
+    let upload = format!("/b/new?uploadId={}", crate::test_nodes::element_text(&begun, "UploadId"));
+    assert_eq!(nodes.request_text("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0, 200);
     let both = "<Delete><Object><Key>x</Key></Object><Object><Key>z</Key></Object></Delete>";
     let requests = [
         ("PUT", "/b/x", NONE, "mine", 403),
@@ -208,12 +208,12 @@ async fn a_write_grant_leaves_objects_of_others_alone() {
         ("POST", "/b?delete=", NONE, both, 200),
     ];
     by(&mut nodes, &ann, &requests).await;
-    nodes.all_tell(&[("GET", "/b/x", "", 200, "data"), ("GET", "/b/z", "", 404, "")]).await;
+    nodes.assert_responses(&[("GET", "/b/x", "", 200, "data"), ("GET", "/b/z", "", 404, "")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn headers_in_a_presigned_url_are_obeyed_and_authorized() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     enable_lock(&nodes).await;
     let more = [
         PUBLIC[0],
@@ -223,14 +223,14 @@ async fn headers_in_a_presigned_url_are_obeyed_and_authorized() {
         ("x-amz-sdk-checksum-algorithm", "CRC32"),
     ];
     let put = url(&nodes, &nodes.access, "PUT", "/b/x", &more);
-    assert_eq!(nodes.bare("PUT", &put, NONE, b"data").await.0, 200);
-    let (status, headers, _) = nodes.bare("GET", "/b/x", NONE, b"").await;
+    assert_eq!(nodes.request_unsigned("PUT", &put, NONE, b"data").await.0, 200);
+    let (status, headers, _) = nodes.request_unsigned("GET", "/b/x", NONE, b"").await;
     assert_eq!(status, 200);
     assert_eq!(headers["x-amz-meta-color"], "blue");
     assert_eq!(headers["x-amz-object-lock-legal-hold"], "ON");
-    assert_eq!(nodes.bare("PUT", &format!("{put}&x-amz-meta-a=b"), NONE, b"").await.0, 403);
+    assert_eq!(nodes.request_unsigned("PUT", &format!("{put}&x-amz-meta-a=b"), NONE, b"").await.0, 403);
     set_policy(&nodes, &[statement("Deny", "*", &["s3:PutObjectAcl"])]).await;
-    assert_eq!(nodes.bare("PUT", &put, NONE, b"data").await.0, 403);
+    assert_eq!(nodes.request_unsigned("PUT", &put, NONE, b"data").await.0, 403);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -264,15 +264,15 @@ async fn rotation_ends_all_pairs_and_presigned_urls() {
     let urls = [&ann, &nodes.access].map(|access| url(&nodes, access, "GET", "/b/x", NONE));
     by(&mut nodes, &ann, &[("POST", "/?synod-rotate=", NONE, "", 403)]).await;
     for url in &urls {
-        assert_eq!(nodes.bare("GET", url, NONE, b"").await.0, 200);
+        assert_eq!(nodes.request_unsigned("GET", url, NONE, b"").await.0, 200);
     }
-    let (status, _, answer) = nodes.told("POST", "/?synod-rotate=", NONE, "").await;
+    let (status, _, answer) = nodes.request_text("POST", "/?synod-rotate=", NONE, "").await;
     assert_eq!((status, answer.as_str()), (200, "null"));
     for url in &urls {
-        assert_eq!(nodes.bare("GET", url, NONE, b"").await.0, 403);
+        assert_eq!(nodes.request_unsigned("GET", url, NONE, b"").await.0, 403);
     }
-    let stored = crate::Keyspace::get(&*nodes.keys, crate::ACCESS.into()).await;
-    nodes.access = crate::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
+    let stored = crate::Keyspace::get(&*nodes.keys, crate::KEY_PAIR_KEY.into()).await;
+    nodes.access = crate::metadata::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
     let ann = pair_of(&nodes, "ann").await;
     by(&mut nodes, &ann, &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)])
         .await;

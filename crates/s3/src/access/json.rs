@@ -6,35 +6,35 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// A JSON value in which each key of an object has all the values that it was given.
-pub enum Json {
+pub enum MultiKeyJson {
     Scalar(Value),
-    Array(Vec<Json>),
-    Object(BTreeMap<String, Vec<Json>>),
+    Array(Vec<MultiKeyJson>),
+    Object(BTreeMap<String, Vec<MultiKeyJson>>),
 }
 
-impl Json {
+impl MultiKeyJson {
     /// Returns the key that is repeated most often in one object, and how often it occurs there.
     pub fn most_repeated(&self) -> Option<(usize, &str)> {
         match self {
-            Json::Scalar(_) => None,
-            Json::Array(items) => items.iter().filter_map(Json::most_repeated).max(),
-            Json::Object(fields) => {
+            MultiKeyJson::Scalar(_) => None,
+            MultiKeyJson::Array(items) => items.iter().filter_map(MultiKeyJson::most_repeated).max(),
+            MultiKeyJson::Object(fields) => {
                 let own = fields.iter().map(|(key, values)| (values.len(), key.as_str()));
-                let inner = fields.values().flatten().filter_map(Json::most_repeated);
+                let inner = fields.values().flatten().filter_map(MultiKeyJson::most_repeated);
                 own.filter(|(count, _)| *count > 1).chain(inner).max()
             }
         }
     }
 
     /// Returns the value with the given occurrence of each repeated key, or with its last one.
-    pub fn reading(&self, occurrence: usize) -> Value {
+    pub fn variant(&self, occurrence: usize) -> Value {
         match self {
-            Json::Scalar(value) => value.clone(),
-            Json::Array(items) => items.iter().map(|item| item.reading(occurrence)).collect(),
-            Json::Object(fields) => {
+            MultiKeyJson::Scalar(value) => value.clone(),
+            MultiKeyJson::Array(items) => items.iter().map(|item| item.variant(occurrence)).collect(),
+            MultiKeyJson::Object(fields) => {
                 let chosen = fields.iter().filter_map(|(key, values)| {
                     let value = values.get(occurrence).or(values.last())?;
-                    Some((key.clone(), value.reading(occurrence)))
+                    Some((key.clone(), value.variant(occurrence)))
                 });
                 Value::Object(chosen.collect())
             }
@@ -42,8 +42,8 @@ impl Json {
     }
 }
 
-impl<'de> Deserialize<'de> for Json {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Json, D::Error> {
+impl<'de> Deserialize<'de> for MultiKeyJson {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<MultiKeyJson, D::Error> {
         deserializer.deserialize_any(JsonVisitor)
     }
 }
@@ -51,49 +51,49 @@ impl<'de> Deserialize<'de> for Json {
 struct JsonVisitor;
 
 impl<'de> Visitor<'de> for JsonVisitor {
-    type Value = Json;
+    type Value = MultiKeyJson;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JSON")
     }
 
-    fn visit_unit<E>(self) -> Result<Json, E> {
-        Ok(Json::Scalar(Value::Null))
+    fn visit_unit<E>(self) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(Value::Null))
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
-        Ok(Json::Scalar(value.into()))
+    fn visit_bool<E>(self, value: bool) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(value.into()))
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Json, E> {
-        Ok(Json::Scalar(value.into()))
+    fn visit_i64<E>(self, value: i64) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(value.into()))
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Json, E> {
-        Ok(Json::Scalar(value.into()))
+    fn visit_u64<E>(self, value: u64) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(value.into()))
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Json, E> {
-        Ok(Json::Scalar(value.into()))
+    fn visit_f64<E>(self, value: f64) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(value.into()))
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Json, E> {
-        Ok(Json::Scalar(value.into()))
+    fn visit_str<E>(self, value: &str) -> Result<MultiKeyJson, E> {
+        Ok(MultiKeyJson::Scalar(value.into()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<Json, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<MultiKeyJson, A::Error> {
         let mut items = Vec::new();
         while let Some(item) = seq.next_element()? {
             items.push(item);
         }
-        Ok(Json::Array(items))
+        Ok(MultiKeyJson::Array(items))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Json, A::Error> {
-        let mut fields = BTreeMap::<String, Vec<Json>>::new();
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<MultiKeyJson, A::Error> {
+        let mut fields = BTreeMap::<String, Vec<MultiKeyJson>>::new();
         while let Some((key, value)) = map.next_entry()? {
             fields.entry(key).or_default().push(value);
         }
-        Ok(Json::Object(fields))
+        Ok(MultiKeyJson::Object(fields))
     }
 }

@@ -8,66 +8,66 @@
 
 mod acl;
 mod actions;
-mod calls;
+mod handlers;
 mod condition;
-mod facts;
+mod condition_keys;
 mod implied;
 mod json;
-mod judge;
+mod evaluator;
 mod pattern;
 mod policy;
 
 pub use acl::{Grant, Owner};
-pub use actions::BYPASS;
-pub use calls::{
-    Right, get_acl, get_block, get_ownership, get_policy, of_new_bucket, of_new_object,
-    policy_status, remove_block, remove_ownership, remove_policy, renew, rights, set_acl,
-    set_block, set_ownership, set_policy,
+pub use actions::BYPASS_GOVERNANCE;
+pub use handlers::{
+    ActionDecision, get_acl, get_public_access_block, get_ownership, get_policy, new_bucket_rules, new_object_acl,
+    get_policy_status, delete_public_access_block, delete_ownership, delete_policy, reapply_bucket_acl, explain_permissions, put_acl,
+    put_public_access_block, put_ownership, put_policy,
 };
-pub use implied::Property;
+pub use implied::ImpliedAction;
 
-use crate::error::{Outcome, Refused};
-use crate::hub::Hub;
-use crate::keyspace as keys;
-use crate::publish::find_bucket;
-use crate::router::{Call, operation_in};
-use crate::users::{Pin, Who};
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace as keys;
+use crate::metadata::commit::find_bucket;
+use crate::api::router::{S3Request, subresource_of};
+use crate::auth::identity::{RevisionPin, Requester};
 use http::{Method, StatusCode};
-use judge::Judge;
-use policy::Policy;
+use evaluator::Evaluator;
+use policy::BucketPolicy;
 use serde::{Deserialize, Serialize};
 
 /// The name of the setting.
 const SETTING: &str = "access";
 /// Actions that no policy can deny to root.
-const OF_POLICIES: [&str; 3] = ["GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"];
+const POLICY_ACTIONS: [&str; 3] = ["GetBucketPolicy", "PutBucketPolicy", "DeleteBucketPolicy"];
 
 /// Returns the key of a bucket's access rules.
-pub fn key(bucket: &str) -> Vec<u8> {
+pub fn rules_key(bucket: &str) -> Vec<u8> {
     keys::setting(bucket, SETTING)
 }
 
 /// A bucket's access rules.
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct Rules {
+pub struct AccessRules {
     /// The policy text, verbatim.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy: Option<String>,
-    /// See [`Policy::number`]. `None`: the policy was stored without a check of its principals.
+    /// See [`BucketPolicy::number`]. `None`: the policy was stored without a check of its principals.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     policy_number: Option<u64>,
     /// The bucket ACL. `None` gives the cluster full control.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     grants: Option<Vec<Grant>>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    block: Option<Block>,
+    block: Option<PublicAccessBlock>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     ownership: Option<Ownership>,
 }
 
 /// A bucket's public access block.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Block {
+struct PublicAccessBlock {
     /// `BlockPublicAcls`: rejects public ACLs.
     acls: bool,
     /// `IgnorePublicAcls`: ignores existing public ACLs.
@@ -90,169 +90,169 @@ enum Ownership {
 }
 
 /// An authorization decision and the deciding rule.
-pub struct Verdict {
+pub struct AccessDecision {
     pub allowed: bool,
     pub rule: String,
     /// The object revision on which the decision depends.
-    pin: Option<Pin>,
+    pin: Option<RevisionPin>,
 }
 
 /// A requested action on a bucket or an object version.
 #[derive(Clone, Copy)]
-pub struct Wanted<'a> {
+pub struct AccessRequest<'a> {
     pub action: &'static str,
     pub key: &'a str,
     pub version: Option<&'a str>,
 }
 
-impl<'a> Wanted<'a> {
+impl<'a> AccessRequest<'a> {
     /// Returns the action for reading an object or one of its versions.
-    pub fn read(key: &'a str, version: Option<&'a str>) -> Wanted<'a> {
+    pub fn read(key: &'a str, version: Option<&'a str>) -> AccessRequest<'a> {
         let action = if version.is_some() { "GetObjectVersion" } else { "GetObject" };
-        Wanted { action, key, version }
+        AccessRequest { action, key, version }
     }
 }
 
 /// A bucket's parsed access rules.
-pub struct Access {
+pub struct BucketAccess {
     bucket: String,
-    rules: Rules,
+    rules: AccessRules,
     /// The policy, or an error if a newer node accepted one that this node cannot parse.
-    policy: Outcome<Policy>,
+    policy: S3Result<BucketPolicy>,
     /// The revision of the record, or 0 if there is none.
     pub revision: i64,
 }
 
-impl Access {
+impl BucketAccess {
     /// Reads the rules from the local replica.
-    pub async fn read(hub: &Hub, bucket: &str) -> Outcome<Access> {
-        let pair = hub.keys.get(key(bucket)).await?;
+    pub async fn load(ctx: &StoreContext, bucket: &str) -> S3Result<BucketAccess> {
+        let pair = ctx.keys.get(rules_key(bucket)).await?;
         let revision = pair.as_ref().map_or(0, |pair| pair.revision);
-        let rules: Option<Rules> = pair.map(|pair| keys::decode(&pair)).transpose()?;
+        let rules: Option<AccessRules> = pair.map(|pair| keys::decode(&pair)).transpose()?;
         let rules = rules.unwrap_or_default();
-        let exists = |name: &str| hub.keys.user_number(name).is_some();
+        let exists = |name: &str| ctx.keys.user_number(name).is_some();
         let policy = match &rules.policy {
-            Some(text) => Policy::load(bucket, text, rules.policy_number, exists),
-            None => Ok(Policy::default()),
+            Some(text) => BucketPolicy::load(bucket, text, rules.policy_number, exists),
+            None => Ok(BucketPolicy::default()),
         };
-        let policy = policy.map_err(|refused| Refused::internal(refused.message));
-        Ok(Access { bucket: bucket.to_owned(), rules, policy, revision })
+        let policy = policy.map_err(|error| S3Error::internal(error.message));
+        Ok(BucketAccess { bucket: bucket.to_owned(), rules, policy, revision })
     }
 
-    fn policy(&self) -> Outcome<&Policy> {
-        self.policy.as_ref().map_err(Refused::clone)
+    fn policy(&self) -> S3Result<&BucketPolicy> {
+        self.policy.as_ref().map_err(S3Error::clone)
     }
 
     /// Decides whether `who` may perform the action in the context of this request.
-    pub async fn verdict(&self, call: &Call, who: &Who, wanted: Wanted<'_>) -> Outcome<Verdict> {
-        Ok(Judge::new(self, call, who, wanted).await?.verdict())
+    pub async fn evaluate(&self, call: &S3Request, who: &Requester, wanted: AccessRequest<'_>) -> S3Result<AccessDecision> {
+        Ok(Evaluator::new(self, call, who, wanted).await?.evaluate())
     }
 
-    fn block(&self) -> Block {
+    fn block(&self) -> PublicAccessBlock {
         self.rules.block.unwrap_or_default()
     }
 
     /// Detects the common case: no policy, and a request signed with the cluster's key pair.
-    fn is_unrestricted(&self, call: &Call) -> bool {
-        self.rules.policy.is_none() && call.who == Who::Cluster
+    fn is_unrestricted(&self, call: &S3Request) -> bool {
+        self.rules.policy.is_none() && call.requester == Requester::Cluster
     }
 
     /// Rejects a request that may not set this property on the object that it creates.
-    pub async fn need_property(&self, call: &Call, property: &Property) -> Outcome<()> {
+    pub async fn require_implied(&self, call: &S3Request, implied: &ImpliedAction) -> S3Result<()> {
         if self.is_unrestricted(call) {
             return Ok(());
         }
-        let wanted = Wanted { action: property.action, key: &call.key, version: None };
-        let verdict = Judge::new(self, call, &call.who, wanted).await?.of_property(property);
+        let wanted = AccessRequest { action: implied.action, key: &call.key, version: None };
+        let verdict = Evaluator::new(self, call, &call.requester, wanted).await?.evaluate_implied(implied);
         if verdict.allowed {
             return Ok(());
         }
-        let (action, rule) = (property.action, capital(&verdict.rule));
-        Err(Refused::denied("AccessDenied", format!("The request also needs s3:{action}. {rule}.")))
+        let (action, rule) = (implied.action, capitalize(&verdict.rule));
+        Err(S3Error::denied("AccessDenied", format!("The request also needs s3:{action}. {rule}.")))
     }
 
     /// Rejects an action that is denied or not allowed. Returns the object revision on which the
     /// permission depends, if any.
-    pub async fn need(&self, call: &Call, wanted: Wanted<'_>) -> Outcome<Option<Pin>> {
-        let is_free = OF_POLICIES.contains(&wanted.action) && call.who.is_root(&call.hub);
+    pub async fn require(&self, call: &S3Request, wanted: AccessRequest<'_>) -> S3Result<Option<RevisionPin>> {
+        let is_free = POLICY_ACTIONS.contains(&wanted.action) && call.requester.is_root(&call.ctx);
         if self.is_unrestricted(call) || is_free {
             return Ok(None);
         }
-        let verdict = self.verdict(call, &call.who, wanted).await?;
+        let verdict = self.evaluate(call, &call.requester, wanted).await?;
         if verdict.allowed {
             return Ok(verdict.pin);
         }
         let is_new = wanted.action == "CreateBucket";
-        match find_bucket(&call.hub, &self.bucket).await {
-            Ok(_) if is_new && call.who != Who::Anybody => {
+        match find_bucket(&call.ctx, &self.bucket).await {
+            Ok(_) if is_new && call.requester != Requester::Anonymous => {
                 let message = format!("The bucket {:?} is there, and not yours.", self.bucket);
-                return Err(Refused::new(StatusCode::CONFLICT, "BucketAlreadyExists", message));
+                return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyExists", message));
             }
-            Err(refused) if !is_new => return Err(refused),
+            Err(error) if !is_new => return Err(error),
             _ => {}
         }
-        let hint = match call.who {
-            Who::Anybody => "; `synod object key` shows the keys to sign with",
+        let hint = match call.requester {
+            Requester::Anonymous => "; `synod object key` shows the keys to sign with",
             _ => "",
         };
-        let message = format!("{}{hint}.", capital(&verdict.rule));
-        Err(Refused::denied("AccessDenied", message))
+        let message = format!("{}{hint}.", capitalize(&verdict.rule));
+        Err(S3Error::denied("AccessDenied", message))
     }
 }
 
-fn capital(text: &str) -> String {
+fn capitalize(text: &str) -> String {
     let mut rest = text.chars();
     rest.next().map(|first| first.to_uppercase().chain(rest).collect()).unwrap_or_default()
 }
 
 /// Returns the request's policy action, or `None` if only roles apply.
-fn wanted(call: &Call) -> Option<Wanted<'_>> {
-    let named = operation_in(&call.head.method, &call.query);
+fn requested_action(call: &S3Request) -> Option<AccessRequest<'_>> {
+    let subresource = subresource_of(&call.head.method, &call.query);
     let (key, version) = (&*call.key, call.version());
-    let action = actions::of(&call.head.method, named, !key.is_empty(), version.is_some())?;
-    Some(Wanted { action, key, version })
+    let action = actions::for_request(&call.head.method, subresource, !key.is_empty(), version.is_some())?;
+    Some(AccessRequest { action, key, version })
 }
 
 /// Returns whether a request is a Synod extension that reveals an object's size, ETag or replicas.
-fn describes_object(call: &Call) -> bool {
-    let named = operation_in(&call.head.method, &call.query);
-    !call.key.is_empty() && matches!(named, "synod-explain" | "synod-holders")
+fn describes_object(call: &S3Request) -> bool {
+    let subresource = subresource_of(&call.head.method, &call.query);
+    !call.key.is_empty() && matches!(subresource, "synod-explain" | "synod-holders")
 }
 
 /// Authorizes a request, and restricts its writes to the caller's permissions.
-pub async fn admit(mut call: Call) -> Outcome<Call> {
+pub async fn authorize(mut call: S3Request) -> S3Result<S3Request> {
     if call.bucket.is_empty() {
-        if call.who == Who::Anybody {
-            call.who.permit(&call.hub, "", false)?;
+        if call.requester == Requester::Anonymous {
+            call.requester.check_role(&call.ctx, "", false)?;
         }
-        call.hub = call.who.limit(call.hub, "", None);
+        call.ctx = call.requester.restrict(call.ctx, "", None);
         return Ok(call);
     }
-    if call.who == Who::Anybody {
+    if call.requester == Requester::Anonymous {
         // A deleted policy must stop applying on all nodes immediately.
-        call.hub.keys.barrier().await?;
+        call.ctx.keys.barrier().await?;
     }
-    let access = Access::read(&call.hub, &call.bucket).await?;
+    let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
     let reads = call.head.method == Method::GET || call.head.method == Method::HEAD;
-    let many = operation_in(&call.head.method, &call.query) == "delete" && call.key.is_empty();
+    let is_batch_delete = subresource_of(&call.head.method, &call.query) == "delete" && call.key.is_empty();
     let mut pins = Vec::new();
-    match wanted(&call) {
+    match requested_action(&call) {
         Some(wanted) => {
-            pins.extend(access.need(&call, wanted).await?);
+            pins.extend(access.require(&call, wanted).await?);
             implied::check(&access, &call, wanted).await?;
         }
         // `DeleteObjects` authorizes each object separately.
-        None if many => {}
+        None if is_batch_delete => {}
         None => {
-            call.who.permit(&call.hub, &call.bucket, !reads)?;
+            call.requester.check_role(&call.ctx, &call.bucket, !reads)?;
             // Root is exempt, in order to find out why a policy denies something.
-            if describes_object(&call) && !call.who.is_root(&call.hub) {
-                access.need(&call, Wanted::read(&call.key, call.version())).await?;
+            if describes_object(&call) && !call.requester.is_root(&call.ctx) {
+                access.require(&call, AccessRequest::read(&call.key, call.version())).await?;
             }
         }
     }
     let revision = (!reads).then_some(access.revision);
-    call.hub = call.who.limit_pinned(call.hub, &call.bucket, revision, pins);
+    call.ctx = call.requester.restrict_pinned(call.ctx, &call.bucket, revision, pins);
     Ok(call)
 }
 

@@ -1,49 +1,49 @@
 //! Wildcard patterns with `*`, `?` and the user name variable.
 
 /// The policy variable for the caller's name.
-const USER: &str = "${aws:username}";
+const USERNAME_VARIABLE: &str = "${aws:username}";
 
 /// A pattern token.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum Token {
     Char(char),
-    One,
-    Any,
+    AnyChar,
+    AnySequence,
 }
 
 /// Matches text against a pattern in which `*` matches any sequence and `?` one character.
-pub fn is_like(pattern: &str, text: &str) -> bool {
-    is_like_for(pattern, text, None)
+pub fn wildcard_match(pattern: &str, text: &str) -> bool {
+    wildcard_match_for(pattern, text, None)
 }
 
-/// Like [`is_like`], but substitutes the user name. Without a user, a pattern with the variable
+/// Like [`wildcard_match`], but substitutes the user name. Without a user, a pattern with the variable
 /// matches nothing.
-pub fn is_like_for(pattern: &str, text: &str, user: Option<&str>) -> bool {
-    let mut parts = Vec::new();
-    for (number, piece) in pattern.split(USER).enumerate() {
+pub fn wildcard_match_for(pattern: &str, text: &str, user: Option<&str>) -> bool {
+    let mut tokens = Vec::new();
+    for (number, piece) in pattern.split(USERNAME_VARIABLE).enumerate() {
         if number > 0 {
             // A `*` in a user name is literal.
             let Some(user) = user else { return false };
-            parts.extend(user.chars().map(Part::Char));
+            tokens.extend(user.chars().map(Token::Char));
         }
-        parts.extend(piece.chars().map(|c| match c {
-            '*' => Part::Any,
-            '?' => Part::One,
-            c => Part::Char(c),
+        tokens.extend(piece.chars().map(|c| match c {
+            '*' => Token::AnySequence,
+            '?' => Token::AnyChar,
+            c => Token::Char(c),
         }));
     }
-    fits(&parts, &text.chars().collect::<Vec<_>>())
+    match_tokens(&tokens, &text.chars().collect::<Vec<_>>())
 }
 
-fn fits(parts: &[Part], text: &[char]) -> bool {
+fn match_tokens(tokens: &[Token], text: &[char]) -> bool {
     let (mut p, mut t, mut star) = (0, 0, None);
     while t < text.len() {
-        match parts.get(p) {
-            Some(Part::Any) => {
+        match tokens.get(p) {
+            Some(Token::AnySequence) => {
                 star = Some((p, t));
                 p += 1;
             }
-            Some(part) if *part == Part::One || *part == Part::Char(text[t]) => {
+            Some(part) if *part == Token::AnyChar || *part == Token::Char(text[t]) => {
                 (p, t) = (p + 1, t + 1);
             }
             // Backtrack: the last `*` consumes one more character.
@@ -56,12 +56,12 @@ fn fits(parts: &[Part], text: &[char]) -> bool {
             },
         }
     }
-    parts[p..].iter().all(|part| *part == Part::Any)
+    tokens[p..].iter().all(|part| *part == Token::AnySequence)
 }
 
 /// Returns the first unsupported policy variable in `text`.
 pub fn unknown_variable(text: &str) -> Option<&str> {
-    let rest = text.split("${").skip(1).find(|rest| !rest.starts_with(&USER[2..]))?;
+    let rest = text.split("${").skip(1).find(|rest| !rest.starts_with(&USERNAME_VARIABLE[2..]))?;
     Some(rest.split('}').next().unwrap_or_default())
 }
 
@@ -81,9 +81,9 @@ mod tests {
             ("home/${aws:username}/*", "home/a*/x", true),
             ("home/${aws:username}/*", "home/ab/x", false),
         ] {
-            assert_eq!(is_like_for(pattern, text, Some("a*")), is, "{pattern} {text}");
+            assert_eq!(wildcard_match_for(pattern, text, Some("a*")), is, "{pattern} {text}");
         }
-        assert!(!is_like("${aws:username}*", "x"));
+        assert!(!wildcard_match("${aws:username}*", "x"));
         assert_eq!(unknown_variable("${aws:username}/${aws:userid}"), Some("aws:userid"));
         assert_eq!(unknown_variable("${aws:username}/x"), None);
     }

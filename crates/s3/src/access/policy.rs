@@ -5,11 +5,11 @@
 //! and fails closed where its meaning is ambiguous.
 
 use super::actions;
-use super::condition::{self, Condition, Facts, OBJECT_TAG, REQUEST_TAG};
-use super::json::Json;
-use super::pattern::{is_like, is_like_for, unknown_variable};
-use crate::error::{Outcome, Refused};
-use crate::users::Identity;
+use super::condition::{self, Condition, KeyLookup, OBJECT_TAG, REQUEST_TAG};
+use super::json::MultiKeyJson;
+use super::pattern::{wildcard_match, wildcard_match_for, unknown_variable};
+use crate::error::{S3Result, S3Error};
+use crate::auth::identity::Identity;
 use serde_json::Value;
 
 const FIELDS: [&str; 9] = [
@@ -26,11 +26,11 @@ const FIELDS: [&str; 9] = [
 /// The version of the policy language that has variables, and the one before it.
 const VERSIONS: [&str; 2] = ["2012-10-17", "2008-10-17"];
 /// The limit on repetitions of a JSON key in a stored policy. Each adds one reading to evaluate.
-const READINGS_MAX: usize = 16;
-const ARN: &str = "arn:aws:s3:::";
-/// A user ARN consists of `IAM`, the account number, `OF_USER` and the name.
-const IAM: &str = "arn:aws:iam::";
-const OF_USER: &str = ":user/";
+const MAX_VARIANTS: usize = 16;
+const S3_ARN_PREFIX: &str = "arn:aws:s3:::";
+/// A user ARN consists of `IAM_ARN_PREFIX`, the account number, `USER_ARN_INFIX` and the name.
+const IAM_ARN_PREFIX: &str = "arn:aws:iam::";
+const USER_ARN_INFIX: &str = ":user/";
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Principal {
@@ -54,29 +54,29 @@ pub struct Statement {
     conditions: Vec<Condition>,
     /// Whether the statement denies a nonexistent user, and therefore applies to all callers but
     /// root.
-    binds_all: bool,
+    applies_to_all: bool,
 }
 
 /// A request to evaluate.
 #[derive(Clone, Copy)]
-pub struct Asked<'a> {
+pub struct PolicyRequest<'a> {
     pub caller: Identity<'a>,
     pub is_root: bool,
-    /// Whether to evaluate any possible request by this caller. Conditions on `s3:` keys then count
+    /// Whether to evaluate any possible request by this caller. Conditions on `s3` keys then count
     /// as met, since the caller can choose to meet them.
     pub is_hypothetical: bool,
     pub action: &'a str,
     /// `BUCKET` or `BUCKET/KEY`.
     pub resource: &'a str,
-    pub facts: Facts<'a>,
+    pub lookup: KeyLookup<'a>,
 }
 
-pub fn malformed(why: &str) -> Refused {
-    Refused::bad("MalformedPolicy", format!("The policy cannot be taken: {why}."))
+pub fn malformed(reason: &str) -> S3Error {
+    S3Error::bad_request("MalformedPolicy", format!("The policy cannot be taken: {reason}."))
 }
 
 /// Parses a string or an array of strings.
-fn texts(value: &Value) -> Option<Vec<String>> {
+fn string_list(value: &Value) -> Option<Vec<String>> {
     match value {
         Value::String(one) => Some(vec![one.clone()]),
         Value::Array(all) => all.iter().map(|one| Some(one.as_str()?.to_owned())).collect(),
@@ -84,9 +84,9 @@ fn texts(value: &Value) -> Option<Vec<String>> {
     }
 }
 
-fn principal(text: &str) -> Outcome<Principal> {
-    let user = match text.strip_prefix(IAM) {
-        Some(rest) => rest.split_once(OF_USER).map(|(_, name)| name),
+fn parse_principal(text: &str) -> S3Result<Principal> {
+    let user = match text.strip_prefix(IAM_ARN_PREFIX) {
+        Some(rest) => rest.split_once(USER_ARN_INFIX).map(|(_, name)| name),
         None => Some(text).filter(|text| !text.contains(':') && !text.is_empty()),
     };
     match (text, user) {
@@ -94,57 +94,57 @@ fn principal(text: &str) -> Outcome<Principal> {
         (_, Some(user)) if !user.contains('*') => Ok(Principal::User(user.to_owned())),
         _ => {
             let what = format!(
-                "the principal {text:?} in a policy: it knows \"*\", a user's name and {IAM}ACCOUNT{OF_USER}NAME"
+                "the principal {text:?} in a policy: it knows \"*\", a user's name and {IAM_ARN_PREFIX}ACCOUNT{USER_ARN_INFIX}NAME"
             );
-            Err(Refused::not_built(&what))
+            Err(S3Error::not_implemented(&what))
         }
     }
 }
 
-fn principals(value: &Value) -> Outcome<Vec<Principal>> {
+fn parse_principals(value: &Value) -> S3Result<Vec<Principal>> {
     let all = match value {
         Value::Object(kinds) => {
             if let Some(kind) = kinds.keys().find(|kind| *kind != "AWS") {
-                return Err(Refused::not_built(&format!("principals of the kind {kind:?}")));
+                return Err(S3Error::not_implemented(&format!("principals of the kind {kind:?}")));
             }
-            texts(&value["AWS"])
+            string_list(&value["AWS"])
         }
         // Only `*` is valid without a principal type.
-        value => texts(value).filter(|all| all.iter().all(|one| one == "*")),
+        value => string_list(value).filter(|all| all.iter().all(|one| one == "*")),
     };
     let all = all.filter(|all| !all.is_empty());
     let all = all.ok_or_else(|| malformed("a statement's Principal names nobody"))?;
-    all.iter().map(|text| principal(text)).collect()
+    all.iter().map(|text| parse_principal(text)).collect()
 }
 
 /// Expands an action pattern into actions, each with whether it applies to objects.
-fn meant(pattern: &str) -> Outcome<Vec<(&'static str, bool)>> {
+fn expand_action(pattern: &str) -> S3Result<Vec<(&'static str, bool)>> {
     let name = match pattern {
         "*" => Some("*".to_owned()),
         _ => pattern.to_ascii_lowercase().strip_prefix("s3:").map(str::to_owned),
     };
     let name = name.unwrap_or_default();
-    let found = actions::all().filter(|(known, _)| is_like(&name, &known.to_ascii_lowercase()));
+    let found = actions::all().filter(|(known, _)| wildcard_match(&name, &known.to_ascii_lowercase()));
     let found: Vec<_> = found.collect();
     match found.is_empty() {
-        true => Err(Refused::not_built(&format!("the action {pattern:?} in a policy"))),
+        true => Err(S3Error::not_implemented(&format!("the action {pattern:?} in a policy"))),
         false => Ok(found),
     }
 }
 
 /// Returns whether a resource pattern can match an object, or a bucket if `object` is false.
-fn can_be(resource: &str, object: bool) -> bool {
+fn can_match(resource: &str, object: bool) -> bool {
     resource.contains('/') == object || object && resource.ends_with('*')
 }
 
-fn resources(bucket: &str, value: &Value) -> Outcome<Vec<String>> {
-    let all = texts(value).ok_or_else(|| malformed("a statement has no Resource"))?;
+fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
+    let all = string_list(value).ok_or_else(|| malformed("a statement has no Resource"))?;
     let own = |resource: &String| {
         if let Some(name) = unknown_variable(resource) {
-            return Err(Refused::not_built(&format!("the variable {name:?} in a policy")));
+            return Err(S3Error::not_implemented(&format!("the variable {name:?} in a policy")));
         }
-        let name = resource.strip_prefix(ARN).or((resource == "*").then_some("*"));
-        let name = name.filter(|name| is_like(name.split('/').next().unwrap_or_default(), bucket));
+        let name = resource.strip_prefix(S3_ARN_PREFIX).or((resource == "*").then_some("*"));
+        let name = name.filter(|name| wildcard_match(name.split('/').next().unwrap_or_default(), bucket));
         let message = format!("{resource:?} is no resource of this bucket");
         name.map(str::to_owned).ok_or_else(|| malformed(&message))
     };
@@ -152,7 +152,7 @@ fn resources(bucket: &str, value: &Value) -> Outcome<Vec<String>> {
 }
 
 impl Statement {
-    fn read(bucket: &str, value: &Value, number: usize) -> Outcome<Statement> {
+    fn parse(bucket: &str, value: &Value, number: usize) -> S3Result<Statement> {
         let fields = value.as_object().ok_or_else(|| malformed("a statement is no object"))?;
         if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
             return Err(malformed(&format!("a statement has the field {name:?}")));
@@ -173,13 +173,13 @@ impl Statement {
             return Err(malformed("NotPrincipal goes with the Effect Deny alone"));
         }
         let (names_actions, what) = either("Action")?;
-        let patterns = texts(what).filter(|all| !all.is_empty());
+        let patterns = string_list(what).filter(|all| !all.is_empty());
         let patterns = patterns.ok_or_else(|| malformed("a statement has no Action"))?;
-        let found = patterns.iter().map(|pattern| meant(pattern)).collect::<Outcome<Vec<_>>>()?;
+        let found = patterns.iter().map(|pattern| expand_action(pattern)).collect::<S3Result<Vec<_>>>()?;
         let (names_resources, on) = either("Resource")?;
         let resources = resources(bucket, on)?;
         let applies = |all: &Vec<(&str, bool)>| {
-            all.iter().any(|(_, object)| resources.iter().any(|r| can_be(r, *object)))
+            all.iter().any(|(_, object)| resources.iter().any(|r| can_match(r, *object)))
         };
         if names_actions && names_resources && !found.iter().all(applies) {
             return Err(malformed("an Action does not go with any Resource of its statement"));
@@ -187,44 +187,44 @@ impl Statement {
         let named = |action: &str| found.iter().flatten().any(|(name, _)| *name == action);
         let actions = actions::all().map(|(name, _)| name).filter(|n| named(n) == names_actions);
         let actions: Vec<_> = actions.collect();
-        let conditions = fields.get("Condition").map(condition::read).transpose()?;
+        let conditions = fields.get("Condition").map(condition::parse_conditions).transpose()?;
         let conditions = conditions.unwrap_or_default();
         // These tags are in the body, which is not yet read at authorization time.
         if actions.contains(&"PutObjectTagging")
             && conditions.iter().any(|one| one.key.starts_with(REQUEST_TAG.trim_end_matches('/')))
         {
-            return Err(Refused::not_built("conditions on new tags for s3:PutObjectTagging"));
+            return Err(S3Error::not_implemented("conditions on new tags for s3:PutObjectTagging"));
         }
         let name = fields.get("Sid").and_then(Value::as_str).filter(|name| !name.is_empty());
         Ok(Statement {
             name: name.map_or_else(|| format!("number {number}"), |name| format!("{name:?}")),
             allows,
             names_principals,
-            principals: principals(who)?,
+            principals: parse_principals(who)?,
             actions,
             names_resources,
             resources,
             conditions,
-            binds_all: false,
+            applies_to_all: false,
         })
     }
 
-    /// Returns whether the statement matches the request. For `number`, see [`Policy::number`].
-    fn fits(&self, asked: &Asked<'_>, number: u64) -> bool {
-        let user = asked.caller.who.name();
+    /// Returns whether the statement matches the request. For `number`, see [`BucketPolicy::number`].
+    fn matches(&self, request: &PolicyRequest<'_>, number: u64) -> bool {
+        let user = request.caller.requester.name();
         let is_meant = |one: &Principal| match one {
             Principal::Everybody => true,
             // A later user of the same name inherits denials, but neither grants nor exemptions.
             Principal::User(name) if !self.allows && self.names_principals => user == Some(name),
-            Principal::User(name) => asked.caller.is(name, number),
+            Principal::User(name) => request.caller.is_user(name, number),
         };
         let holds = |one: &Condition| {
-            asked.is_hypothetical && one.key.starts_with("s3:") || one.holds(asked.facts)
+            request.is_hypothetical && one.key.starts_with("s3:") || one.evaluate(request.lookup)
         };
-        self.actions.contains(&asked.action)
+        self.actions.contains(&request.action)
             && (self.principals.iter().any(is_meant) == self.names_principals
-                || self.binds_all && !asked.is_root)
-            && self.resources.iter().any(|one| is_like_for(one, asked.resource, user))
+                || self.applies_to_all && !request.is_root)
+            && self.resources.iter().any(|one| wildcard_match_for(one, request.resource, user))
                 == self.names_resources
             && self.conditions.iter().all(holds)
     }
@@ -237,12 +237,12 @@ impl Statement {
     }
 
     /// Rejects a statement that parses but would not be enforced.
-    fn check(&self) -> Outcome<()> {
+    fn check(&self) -> S3Result<()> {
         if self.resources.is_empty() {
             return Err(malformed("a statement has no Resource"));
         }
         if self.conditions.iter().any(Condition::names_source_version) {
-            return Err(Refused::not_built("conditions on the version of a copy's source"));
+            return Err(S3Error::not_implemented("conditions on the version of a copy's source"));
         }
         Ok(())
     }
@@ -261,7 +261,7 @@ impl Statement {
             match name.rsplit_once('/').map(|(_, last)| last).filter(|last| exists(last)) {
                 Some(last) => *name = last.to_owned(),
                 None => {
-                    self.binds_all = true;
+                    self.applies_to_all = true;
                     self.name += &format!(", which binds all but root because {name:?} is no user");
                 }
             }
@@ -270,10 +270,10 @@ impl Statement {
 
     /// Returns whether the statement requires certain values of a condition key. Tag keys match by
     /// prefix.
-    pub fn demands(&self, key: &str) -> bool {
+    pub fn requires_key(&self, key: &str) -> bool {
         let of_tags = key == REQUEST_TAG.trim_end_matches('/');
         let is_key = |one: &Condition| one.key == key || of_tags && one.key.starts_with(key);
-        self.conditions.iter().any(|one| is_key(one) && one.demands_value())
+        self.conditions.iter().any(|one| is_key(one) && one.requires_value())
     }
 
     /// Returns whether the statement grants public access.
@@ -284,33 +284,33 @@ impl Statement {
     }
 
     /// Returns whether evaluation needs the object's tags.
-    pub fn asks_for_tags(&self) -> bool {
+    pub fn needs_tags(&self) -> bool {
         self.conditions.iter().any(|one| one.key.starts_with(OBJECT_TAG))
     }
 }
 
 /// A bucket's policy, ready to evaluate. The default has no statements.
 #[derive(Default)]
-pub struct Policy {
+pub struct BucketPolicy {
     /// One list of statements, or for a stored policy with repeated keys one for each occurrence.
     /// A request is denied if any reading denies it, and allowed only if all readings allow it.
-    readings: Vec<Vec<Statement>>,
+    variants: Vec<Vec<Statement>>,
     /// The highest user number among its principals when it was set.
     pub number: u64,
 }
 
-impl Policy {
+impl BucketPolicy {
     /// Parses and validates a new policy. `number_of` looks up a user's number.
-    pub fn accept(
+    pub fn parse_new(
         bucket: &str,
         text: &str,
         number_of: impl Fn(&str) -> Option<u64>,
-    ) -> Outcome<Policy> {
+    ) -> S3Result<BucketPolicy> {
         let json = parse(text)?;
         if let Some((_, key)) = json.most_repeated() {
             return Err(malformed(&format!("the key {key:?} occurs twice in one object")));
         }
-        let document = json.reading(0);
+        let document = json.variant(0);
         let statements = read(bucket, &document)?;
         check_document(&document)?;
         statements.iter().try_for_each(Statement::check)?;
@@ -321,7 +321,7 @@ impl Policy {
             );
             number = number.max(number_of(name).ok_or_else(|| malformed(&unknown))?);
         }
-        Ok(Policy { readings: vec![statements], number })
+        Ok(BucketPolicy { variants: vec![statements], number })
     }
 
     /// Parses a stored policy. A missing `number` means that its principals were never validated.
@@ -330,48 +330,48 @@ impl Policy {
         text: &str,
         number: Option<u64>,
         exists: impl Fn(&str) -> bool,
-    ) -> Outcome<Policy> {
+    ) -> S3Result<BucketPolicy> {
         let json = parse(text)?;
         let (count, key) = json.most_repeated().unwrap_or((1, ""));
-        if count > READINGS_MAX {
+        if count > MAX_VARIANTS {
             return Err(malformed(&format!("the key {key:?} occurs {count} times in one object")));
         }
-        let readings = (0..count).map(|occurrence| read(bucket, &json.reading(occurrence)));
-        let mut readings = readings.collect::<Outcome<Vec<_>>>()?;
+        let variants = (0..count).map(|occurrence| read(bucket, &json.variant(occurrence)));
+        let mut variants = variants.collect::<S3Result<Vec<_>>>()?;
         if number.is_none() {
-            readings.iter_mut().flatten().for_each(|one| one.fail_closed(&exists));
+            variants.iter_mut().flatten().for_each(|one| one.fail_closed(&exists));
         }
-        Ok(Policy { readings, number: number.unwrap_or_default() })
+        Ok(BucketPolicy { variants, number: number.unwrap_or_default() })
     }
 
     /// Returns the statements of all readings.
     pub fn statements(&self) -> impl Iterator<Item = &Statement> {
-        self.readings.iter().flatten()
+        self.variants.iter().flatten()
     }
 
     /// Returns a statement that denies the request.
-    pub fn denial(&self, asked: &Asked<'_>) -> Option<&Statement> {
-        self.statements().find(|one| !one.allows && one.fits(asked, self.number))
+    pub fn find_deny(&self, request: &PolicyRequest<'_>) -> Option<&Statement> {
+        self.statements().find(|one| !one.allows && one.matches(request, self.number))
     }
 
     /// Returns a statement that allows the request and passes the filter `counts`.
-    pub fn permission(
+    pub fn find_allow(
         &self,
-        asked: &Asked<'_>,
-        counts: impl Fn(&Statement) -> bool,
+        request: &PolicyRequest<'_>,
+        filter: impl Fn(&Statement) -> bool,
     ) -> Option<&Statement> {
-        let allows = |one: &&Statement| one.allows && counts(one) && one.fits(asked, self.number);
-        let each = self.readings.iter().map(|statements| statements.iter().find(allows));
+        let allows = |one: &&Statement| one.allows && filter(one) && one.matches(request, self.number);
+        let each = self.variants.iter().map(|statements| statements.iter().find(allows));
         each.reduce(Option::and).flatten()
     }
 }
 
-fn parse(text: &str) -> Outcome<Json> {
+fn parse(text: &str) -> S3Result<MultiKeyJson> {
     serde_json::from_str(text).map_err(|e| malformed(&e.to_string()))
 }
 
 /// Refuses a document that means something else at AWS than it would here.
-fn check_document(document: &Value) -> Outcome<()> {
+fn check_document(document: &Value) -> S3Result<()> {
     let [current, first] = VERSIONS;
     let version = document.get("Version").map_or(Some(first), Value::as_str);
     if !version.is_some_and(|version| VERSIONS.contains(&version)) {
@@ -383,16 +383,16 @@ fn check_document(document: &Value) -> Outcome<()> {
     let statements = &document["Statement"];
     let statements = statements.as_array().map_or(std::slice::from_ref(statements), Vec::as_slice);
     let allowed = statements.iter().filter(|one| one["Effect"] == "Allow");
-    for pattern in allowed.filter_map(|one| texts(&one["Action"])).flatten() {
-        if meant(&pattern)? == [(actions::BYPASS, true)] {
-            let what = format!("policies that allow s3:{}, which needs root,", actions::BYPASS);
-            return Err(Refused::not_built(&what));
+    for pattern in allowed.filter_map(|one| string_list(&one["Action"])).flatten() {
+        if expand_action(&pattern)? == [(actions::BYPASS_GOVERNANCE, true)] {
+            let what = format!("policies that allow s3:{}, which needs root,", actions::BYPASS_GOVERNANCE);
+            return Err(S3Error::not_implemented(&what));
         }
     }
     Ok(())
 }
 
-fn read(bucket: &str, document: &Value) -> Outcome<Vec<Statement>> {
+fn read(bucket: &str, document: &Value) -> S3Result<Vec<Statement>> {
     if let Some(name) = document.as_object().and_then(|fields| {
         fields.keys().find(|name| !["Version", "Id", "Statement"].contains(&name.as_str()))
     }) {
@@ -404,16 +404,16 @@ fn read(bucket: &str, document: &Value) -> Outcome<Vec<Statement>> {
         Value::Object(_) => one,
         _ => return Err(malformed("it has no Statement")),
     };
-    all.iter().zip(1..).map(|(value, number)| Statement::read(bucket, value, number)).collect()
+    all.iter().zip(1..).map(|(value, number)| Statement::parse(bucket, value, number)).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::users::Who;
+    use crate::auth::identity::Requester;
     use serde_json::json;
 
-    fn with(change: Value) -> Outcome<Vec<Statement>> {
+    fn with(change: Value) -> S3Result<Vec<Statement>> {
         let mut one = json!({"Effect": "Allow", "Principal": {"AWS": ["ann", "arn:aws:iam::1:user/bob"]},
             "Action": "s3:Get*", "Resource": "arn:aws:s3:::b/home/${aws:username}/*"});
         for (name, value) in change.as_object().expect("fields") {
@@ -428,23 +428,23 @@ mod tests {
     fn statements_fit_whom_and_what_they_name() {
         let fits = |change: Value, user: &str, action: &str, resource: &str| {
             let who = match user {
-                "" => Who::Anybody,
-                user => Who::User(user.into(), 1),
+                "" => Requester::Anonymous,
+                user => Requester::User(user.into(), 1),
             };
             let facts = |key: &str| match key {
                 "aws:username" if !user.is_empty() => vec![user.to_owned()],
                 _ => Vec::new(),
             };
-            let caller = Identity { who: &who, added_after: None };
-            let asked = Asked {
+            let caller = Identity { requester: &who, added_after: None };
+            let request = PolicyRequest {
                 caller,
                 is_root: false,
                 is_hypothetical: false,
                 action,
                 resource,
-                facts: &facts,
+                lookup: &facts,
             };
-            with(change).expect("a policy")[0].fits(&asked, 0)
+            with(change).expect("a policy")[0].matches(&request, 0)
         };
         let none = || json!({});
         assert!(fits(none(), "ann", "GetObject", "b/home/ann/x"));
@@ -476,8 +476,8 @@ mod tests {
             (json!({"Resource": "arn:aws:s3:::b/${x}"}), "NotImplemented", "x"),
             (json!({"Conditions": {}}), "MalformedPolicy", "Conditions"),
         ] {
-            let refused = with(change.clone()).expect_err(says);
-            assert!(refused.code == code && refused.message.contains(says), "{change}: {refused}");
+            let error = with(change.clone()).expect_err(says);
+            assert!(error.code == code && error.message.contains(says), "{change}: {error}");
         }
     }
 

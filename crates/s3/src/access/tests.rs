@@ -1,16 +1,16 @@
-use crate::Access;
-use crate::query::encode;
+use crate::KeyPair;
+use crate::api::query::encode;
 use crate::test_nodes::Rights;
-use crate::test_nodes::{Nodes, inner};
+use crate::test_nodes::{TestCluster, element_text};
 
 const OPEN: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Everybody","Effect":"Allow",
     "Principal":"*","Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/shown/*"]}]}"#;
 
 /// Starts a cluster with the user `ann`, who has no role, and returns the user's key pair too.
-pub(super) async fn with_ann() -> (Nodes, Access) {
-    let nodes = Nodes::start().await;
+pub(super) async fn with_ann() -> (TestCluster, KeyPair) {
+    let nodes = TestCluster::start().await;
     nodes.keys.allow("ann", "", Some(Rights { number: 5, ..Rights::default() }));
-    let (status, _, words) = nodes.told("GET", "/?synod-key=ann", &[], "").await;
+    let (status, _, words) = nodes.request_text("GET", "/?synod-key=ann", &[], "").await;
     assert_eq!(status, 200, "{words}");
     (nodes, serde_json::from_str(&words).expect("a pair"))
 }
@@ -19,10 +19,10 @@ pub(super) async fn with_ann() -> (Nodes, Access) {
 pub(super) type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str, u16);
 
 /// Runs the cases with another key pair.
-pub(super) async fn by(nodes: &mut Nodes, access: &Access, cases: &[Case<'_>]) {
+pub(super) async fn by(nodes: &mut TestCluster, access: &KeyPair, cases: &[Case<'_>]) {
     let own = std::mem::replace(&mut nodes.access, access.clone());
     for (method, path, headers, body, status) in cases {
-        let (found, _, words) = nodes.told(method, path, headers, body).await;
+        let (found, _, words) = nodes.request_text(method, path, headers, body).await;
         assert_eq!(found, *status, "{method} {path} {headers:?}: {words}");
     }
     nodes.access = own;
@@ -30,17 +30,17 @@ pub(super) async fn by(nodes: &mut Nodes, access: &Access, cases: &[Case<'_>]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everybody_reads_what_a_policy_or_an_acl_shows() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     for path in ["/b/shown/x", "/b/hidden", "/b/one"] {
         nodes.put(path, b"data").await;
     }
     let bare = async |method: &str, path: &str| {
-        let (status, _, words) = nodes.bare(method, path, &[], b"").await;
+        let (status, _, words) = nodes.request_unsigned(method, path, &[], b"").await;
         (status, words)
     };
     assert_eq!(bare("GET", "/b/shown/x").await.0, 403);
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?policy=", "{", 400, "MalformedPolicy"),
             ("PUT", "/b?policy=", OPEN, 204, ""),
             ("GET", "/b?policy=", "", 200, "Everybody"),
@@ -66,20 +66,20 @@ async fn everybody_reads_what_a_policy_or_an_acl_shows() {
     assert_eq!(bare("GET", "/b/shown/x").await.1, "data");
     // Public access to one object, and to the listing.
     let public = [("x-amz-acl", "public-read")];
-    assert_eq!(nodes.told("PUT", "/b/one?acl=", &public, "").await.0, 200);
-    assert_eq!(nodes.told("PUT", "/b/two", &public, "new").await.0, 200);
-    assert_eq!(nodes.told("PUT", "/b?acl=", &public, "").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/one?acl=", &public, "").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/two", &public, "new").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b?acl=", &public, "").await.0, 200);
     for (path, status) in [("/b/one", 200), ("/b/two", 200), ("/b", 200), ("/b/none", 404)] {
         assert_eq!(bare("GET", path).await.0, status, "{path}");
     }
-    assert!(nodes.told("GET", "/b/one?acl=", &[], "").await.2.contains("AllUsers"));
+    assert!(nodes.request_text("GET", "/b/one?acl=", &[], "").await.2.contains("AllUsers"));
     let own = [("x-amz-acl", "private")];
-    assert_eq!(nodes.told("PUT", "/b/one?acl=", &own, "").await.0, 200);
-    assert_eq!(nodes.told("PUT", "/b/two", &[], "newer").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/one?acl=", &own, "").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/two", &[], "newer").await.0, 200);
     for path in ["/b/one", "/b/two"] {
         assert_eq!(bare("GET", path).await.0, 403, "{path}");
     }
-    nodes.all_tell(&[("DELETE", "/b?policy=", "", 204, "")]).await;
+    nodes.assert_responses(&[("DELETE", "/b?policy=", "", 204, "")]).await;
     assert_eq!(bare("GET", "/b/shown/x").await.0, 403);
 }
 
@@ -100,7 +100,7 @@ async fn grants_let_users_do_what_no_role_allows() {
     };
     let both = grant("synod", "FULL_CONTROL") + &grant("ann", "WRITE");
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?acl=", &acl(&grant("bob", "READ")), 400, "InvalidArgument"),
             ("PUT", "/b?acl=", &acl(&grant("ann", "FLY")), 400, "MalformedACLError"),
             ("PUT", "/b?acl=", &acl(&both), 200, ""),
@@ -126,7 +126,7 @@ async fn grants_let_users_do_what_no_role_allows() {
     )
     .await;
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("GET", "/b/y?acl=", "", 200, "<Owner><ID>ann</ID>"),
             ("GET", "/b/x", "", 200, "data"),
         ])
@@ -139,7 +139,7 @@ async fn grants_let_users_do_what_no_role_allows() {
     };
     let (preferred, enforced) = (controls("BucketOwnerPreferred"), controls("BucketOwnerEnforced"));
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?ownershipControls=", &preferred, 200, ""),
             ("GET", "/b?ownershipControls=", "", 200, "BucketOwnerPreferred"),
             ("PUT", "/b?ownershipControls=", &enforced, 400, "InvalidBucketAclWithObjectOwnership"),
@@ -148,11 +148,11 @@ async fn grants_let_users_do_what_no_role_allows() {
     let gives = [("x-amz-acl", "bucket-owner-full-control")];
     by(&mut nodes, &ann, &[("PUT", "/b/z", &gives, "", 200), ("GET", "/b/z", none, "", 403)]).await;
     let own = [("x-amz-acl", "private")];
-    assert_eq!(nodes.told("PUT", "/b?acl=", &own, "").await.0, 200);
-    nodes.all_tell(&[("PUT", "/b?ownershipControls=", &enforced, 200, "")]).await;
+    assert_eq!(nodes.request_text("PUT", "/b?acl=", &own, "").await.0, 200);
+    nodes.assert_responses(&[("PUT", "/b?ownershipControls=", &enforced, 200, "")]).await;
     let open = [("x-amz-acl", "public-read")];
-    let (status, _, words) = nodes.told("PUT", "/b/x", &open, "").await;
-    assert_eq!((status, inner(&words, "Code")), (400, "AccessControlListNotSupported"));
+    let (status, _, words) = nodes.request_text("PUT", "/b/x", &open, "").await;
+    assert_eq!((status, element_text(&words, "Code")), (400, "AccessControlListNotSupported"));
     by(&mut nodes, &ann, &[("GET", "/b/y", none, "", 403)]).await;
 }
 
@@ -171,7 +171,7 @@ async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
          "Condition":{"StringEquals":{"s3:ExistingObjectTag/kind":"open"},"IpAddress":{"aws:SourceIp":"127.0.0.0/8"}}},
         {"Sid":"Kept","Effect":"Deny","Principal":"*","Action":["s3:DeleteObject","s3:*Policy"],
          "Resource":["arn:aws:s3:::b/kept/*","arn:aws:s3:::b"]}]}"#;
-    nodes.all_tell(&[("PUT", "/b?policy=", policy, 204, "")]).await;
+    nodes.assert_responses(&[("PUT", "/b?policy=", policy, 204, "")]).await;
     let none: &[(&str, &str)] = &[];
     by(
         &mut nodes,
@@ -193,7 +193,7 @@ async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
     let tag = "<Tagging><TagSet><Tag><Key>kind</Key><Value>open</Value></Tag></TagSet></Tagging>";
     let delete = "<Delete><Object><Key>kept/x</Key></Object></Delete>";
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b/home/bob/x?tagging=", tag, 200, ""),
             ("DELETE", "/b/kept/x", "", 403, "statement &quot;Kept&quot;"),
             ("POST", "/b?delete=", delete, 200, "AccessDenied"),
@@ -203,11 +203,11 @@ async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
             ("GET", "/b/home/ann/x?synod-explain=eve", "", 404, "NoSuchEntity"),
         ])
         .await;
-    assert_eq!(nodes.bare("GET", "/b/home/bob/x", &[], b"").await.0, 200);
-    assert_eq!(nodes.bare("GET", "/b/home/ann/x", &[], b"").await.0, 403);
+    assert_eq!(nodes.request_unsigned("GET", "/b/home/bob/x", &[], b"").await.0, 200);
+    assert_eq!(nodes.request_unsigned("GET", "/b/home/ann/x", &[], b"").await.0, 403);
     // Root can never be locked out permanently.
     nodes
-        .all_tell(&[("DELETE", "/b?policy=", "", 204, ""), ("DELETE", "/b/kept/x", "", 204, "")])
+        .assert_responses(&[("DELETE", "/b?policy=", "", 204, ""), ("DELETE", "/b/kept/x", "", 204, "")])
         .await;
 }
 
@@ -219,12 +219,12 @@ async fn a_block_keeps_a_bucket_from_everybody() {
         format!("<PublicAccessBlockConfiguration>{all}</PublicAccessBlockConfiguration>")
     };
     let open = [("x-amz-acl", "public-read")];
-    assert_eq!(nodes.told("PUT", "/b/shown/x", &open, "data").await.0, 200);
-    assert_eq!(nodes.told("PUT", "/b?acl=", &open, "").await.0, 200);
-    assert_eq!(nodes.bare("GET", "/b/shown/x", &[], b"").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b/shown/x", &open, "data").await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/b?acl=", &open, "").await.0, 200);
+    assert_eq!(nodes.request_unsigned("GET", "/b/shown/x", &[], b"").await.0, 200);
     let ignores = block(&["BlockPublicAcls", "IgnorePublicAcls", "BlockPublicPolicy"]);
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?publicAccessBlock=", &ignores, 200, ""),
             ("GET", "/b?publicAccessBlock=", "", 200, "<RestrictPublicBuckets>false"),
             ("PUT", "/b?policy=", OPEN, 403, "AccessDenied"),
@@ -232,25 +232,25 @@ async fn a_block_keeps_a_bucket_from_everybody() {
         ])
         .await;
     for path in ["/b?acl=", "/b/shown/x?acl=", "/b/shown/y"] {
-        assert_eq!(nodes.told("PUT", path, &open, "").await.0, 403, "{path}");
+        assert_eq!(nodes.request_text("PUT", path, &open, "").await.0, 403, "{path}");
     }
     by(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 403)]).await;
     let restricts = block(&["IgnorePublicAcls", "RestrictPublicBuckets"]);
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/b?publicAccessBlock=", &restricts, 200, ""),
             ("PUT", "/b?policy=", OPEN, 204, ""),
         ])
         .await;
-    assert_eq!(nodes.bare("GET", "/b/shown/x", &[], b"").await.0, 403);
+    assert_eq!(nodes.request_unsigned("GET", "/b/shown/x", &[], b"").await.0, 403);
     by(&mut nodes, &ann, &[("GET", "/b/shown/x", &[], "", 200)]).await;
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("DELETE", "/b?publicAccessBlock=", "", 204, ""),
             ("GET", "/b?publicAccessBlock=", "", 404, "NoSuchPublicAccessBlockConfiguration"),
         ])
         .await;
-    assert_eq!(nodes.bare("GET", "/b/shown/x", &[], b"").await.0, 200);
+    assert_eq!(nodes.request_unsigned("GET", "/b/shown/x", &[], b"").await.0, 200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -259,25 +259,25 @@ async fn a_bucket_is_made_with_its_rules_and_tags() {
     let tags = "<CreateBucketConfiguration><Tags><Tag><Key>team</Key><Value>blue</Value></Tag></Tags>\
                 </CreateBucketConfiguration>";
     let headers = [("x-amz-acl", "public-read-write"), ("x-amz-object-ownership", "ObjectWriter")];
-    assert_eq!(nodes.told("PUT", "/new", &headers, tags).await.0, 200);
+    assert_eq!(nodes.request_text("PUT", "/new", &headers, tags).await.0, 200);
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("GET", "/new?tagging=", "", 200, "<Value>blue</Value>"),
             ("GET", "/new?acl=", "", 200, "AllUsers"),
             ("GET", "/new?ownershipControls=", "", 200, "ObjectWriter"),
         ])
         .await;
-    assert_eq!(nodes.bare("PUT", "/new/x", &[], b"data").await.0, 200);
+    assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"data").await.0, 200);
     by(&mut nodes, &ann, &[("PUT", "/new", &[], "", 409), ("PUT", "/other", &[], "", 403)]).await;
     // Re-creating the bucket applies the new ACL and keeps everything else.
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("PUT", "/new", "", 200, ""),
             ("GET", "/new?tagging=", "", 200, "<Value>blue</Value>"),
             ("GET", &format!("/new/{}", encode("x")), "", 200, "data"),
         ])
         .await;
-    assert_eq!(nodes.bare("PUT", "/new/x", &[], b"").await.0, 403);
+    assert_eq!(nodes.request_unsigned("PUT", "/new/x", &[], b"").await.0, 403);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -290,14 +290,14 @@ async fn a_denied_object_is_neither_described_nor_compared() {
     }
     let policy = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Deny","Principal":"*",
         "Action":["s3:GetObject"],"Resource":["arn:aws:s3:::b/hidden"]}]}"#;
-    nodes.all_tell(&[("PUT", "/b?policy=", policy, 204, "")]).await;
-    nodes.all_tell(&[("GET", "/b/hidden?synod-explain=", "", 200, "")]).await;
+    nodes.assert_responses(&[("PUT", "/b?policy=", policy, 204, "")]).await;
+    nodes.assert_responses(&[("GET", "/b/hidden?synod-explain=", "", 200, "")]).await;
     nodes.access = ann;
     let delete =
         |key: &str| format!("<Delete><Object><Key>{key}</Key><ETag>0123</ETag></Object></Delete>");
     let (hidden, open) = (delete("hidden"), delete("open"));
     nodes
-        .all_tell(&[
+        .assert_responses(&[
             ("GET", "/b/open?synod-holders=", "", 200, ""),
             ("GET", "/b/hidden?synod-holders=", "", 403, "AccessDenied"),
             ("GET", "/b/hidden?synod-explain=", "", 403, "AccessDenied"),

@@ -1,11 +1,11 @@
 //! The endpoint and credentials, from the standard AWS environment variables.
 
-use crate::keyspace::Access;
+use crate::metadata::keyspace::KeyPair;
 use http::Uri;
 use std::path::PathBuf;
 
 /// The variables that are read. Processes that act on a user's behalf need them too.
-pub const VARIABLES: [&str; 8] = [
+pub const ENV_VARIABLES: [&str; 8] = [
     "AWS_ENDPOINT_URL_S3",
     "AWS_ENDPOINT_URL",
     "AWS_ACCESS_KEY_ID",
@@ -18,22 +18,22 @@ pub const VARIABLES: [&str; 8] = [
 
 /// An S3 endpoint with credentials.
 #[derive(Clone)]
-pub struct Account {
+pub struct S3Account {
     /// `http://HOST:PORT`
     pub endpoint: String,
     /// The region that requests are signed for.
     pub region: String,
     /// The key pair.
-    pub access: Access,
+    pub credentials: KeyPair,
     /// The session token for temporary credentials.
     pub token: Option<String>,
     /// The CA bundle (PEM), or `None` for the system's trust store.
-    pub authorities: Option<PathBuf>,
+    pub ca_bundle: Option<PathBuf>,
 }
 
-impl Account {
+impl S3Account {
     /// Builds an account from the variables. The error names the missing or invalid one.
-    pub fn of(variable: impl Fn(&str) -> Option<String>) -> Result<Account, String> {
+    pub fn from_env(variable: impl Fn(&str) -> Option<String>) -> Result<S3Account, String> {
         let get = |names: &[&str]| {
             let mut values = names.iter().filter_map(|name| variable(name));
             values.find(|value| !value.trim().is_empty()).map(|value| value.trim().to_owned())
@@ -60,12 +60,12 @@ impl Account {
                 "AWS_ENDPOINT_URL is {endpoint:?}: say http://HOST:PORT or https://HOST"
             ));
         }
-        Ok(Account {
+        Ok(S3Account {
             endpoint,
             region,
-            access: Access { access_key, secret_key },
+            credentials: KeyPair { access_key, secret_key },
             token: get(&["AWS_SESSION_TOKEN"]),
-            authorities: get(&["AWS_CA_BUNDLE"]).map(PathBuf::from),
+            ca_bundle: get(&["AWS_CA_BUNDLE"]).map(PathBuf::from),
         })
     }
 }
@@ -74,8 +74,8 @@ impl Account {
 mod tests {
     use super::*;
 
-    fn of(variables: &[(&str, &str)]) -> Result<Account, String> {
-        Account::of(|name| {
+    fn of(variables: &[(&str, &str)]) -> Result<S3Account, String> {
+        S3Account::from_env(|name| {
             variables.iter().find(|(n, _)| *n == name).map(|(_, value)| (*value).to_owned())
         })
     }
@@ -87,13 +87,13 @@ mod tests {
         let usual = with(&[("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "")]);
         let usual = usual.expect("an account");
         assert_eq!(usual.endpoint, "https://s3.eu-west-1.amazonaws.com");
-        assert_eq!((&*usual.access.secret_key, &usual.token), ("b", &None));
+        assert_eq!((&*usual.credentials.secret_key, &usual.token), ("b", &None));
         let own = with(&[("AWS_ENDPOINT_URL", "http://127.0.0.1:9000/")]).expect("an account");
         assert_eq!((&*own.endpoint, &*own.region), ("http://127.0.0.1:9000", "us-east-1"));
-        assert!(of(&pair[..1]).is_err_and(|why| why.contains("synod object key")));
+        assert!(of(&pair[..1]).is_err_and(|reason| reason.contains("synod object key")));
         for bad in ["127.0.0.1:9000", "ftp://x", "http://x/y", "http://"] {
             assert!(
-                with(&[("AWS_ENDPOINT_URL", bad)]).is_err_and(|why| why.contains(bad)),
+                with(&[("AWS_ENDPOINT_URL", bad)]).is_err_and(|reason| reason.contains(bad)),
                 "{bad}"
             );
         }

@@ -3,22 +3,22 @@
 //! **Invariants**
 //! - Each request's signature covers the SHA-256 of its body, so corruption in transit is detected.
 //! - A reader gets the bytes of one version of an object, or an error.
-//! - An upload becomes visible atomically on [`Buckets::complete`].
+//! - An upload becomes visible atomically on [`S3Client::complete`].
 
 mod account;
 mod nodes;
 mod objects;
-mod place;
+mod url;
 mod reader;
-mod send;
+mod transport;
 mod upload;
 
-pub use account::{Account, VARIABLES};
-pub use objects::{Found, Listing};
-pub use place::Place;
-pub use reader::Reader;
-pub use send::Buckets;
-pub use upload::Pending;
+pub use account::{S3Account, ENV_VARIABLES};
+pub use objects::{ObjectInfo, Listing};
+pub use url::S3Url;
+pub use reader::ObjectReader;
+pub use transport::S3Client;
+pub use upload::PendingUpload;
 
 #[cfg(test)]
 mod tests;

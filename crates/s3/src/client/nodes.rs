@@ -1,30 +1,30 @@
 //! Synod-specific queries for node addresses and object locations.
 
-use super::Place;
-use super::send::{Ask, Buckets, Told, answer_of};
-use crate::holders::{ASKS, Holders, MARK, NODES};
+use super::S3Url;
+use super::transport::{ClientRequest, S3Client, PendingResponse, wait_for_response};
+use crate::api::locality::{HOLDERS_PARAM, ObjectHolders, HOLDERS_HEADER, NODES};
 use http::Method;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 
 /// The maximum number of concurrent queries.
-const ASKED_AT_ONCE: usize = 16;
+const MAX_CONCURRENT_QUERIES: usize = 16;
 
-fn heard<T: DeserializeOwned>(told: &Told) -> Option<T> {
-    let answer = answer_of(told).ok().filter(|answer| answer.headers().contains_key(MARK))?;
-    serde_json::from_slice(answer.body()).ok()
+fn parse_response<T: DeserializeOwned>(pending: &PendingResponse) -> Option<T> {
+    let response = wait_for_response(pending).ok().filter(|response| response.headers().contains_key(HOLDERS_HEADER))?;
+    serde_json::from_slice(response.body()).ok()
 }
 
-impl Buckets {
-    fn ask_about(&self, place: &Place, what: &str) -> Told {
+impl S3Client {
+    fn query_holders(&self, url: &S3Url, what: &str) -> PendingResponse {
         // Other stores return the object, so request only one byte.
-        self.begin(Ask::new(Method::GET, place).query(ASKS, what).header("range", "bytes=0-0"))
+        self.spawn_request(ClientRequest::new(Method::GET, url).query(HOLDERS_PARAM, what).header("range", "bytes=0-0"))
     }
 
     /// Returns the node addresses by name, or `None` if the store does not report them. `place` is
     /// any key in a readable bucket. If the endpoint uses TLS, plaintext addresses are blanked.
-    pub fn nodes(&self, place: &Place) -> Option<BTreeMap<String, String>> {
-        let mut nodes: BTreeMap<String, String> = heard(&self.ask_about(place, NODES))?;
+    pub fn nodes(&self, place: &S3Url) -> Option<BTreeMap<String, String>> {
+        let mut nodes: BTreeMap<String, String> = parse_response(&self.query_holders(place, NODES))?;
         if self.account().endpoint.starts_with("https://") {
             nodes.values_mut().filter(|url| !url.starts_with("https://")).for_each(String::clear);
         }
@@ -32,11 +32,11 @@ impl Buckets {
     }
 
     /// Returns the holders of each object, which are empty if the store does not report them.
-    pub fn holders(&self, objects: &[Place]) -> Vec<Holders> {
-        let some = |objects: &[Place]| {
-            let asked: Vec<Told> = objects.iter().map(|place| self.ask_about(place, "")).collect();
-            asked.into_iter().map(|told| heard(&told).unwrap_or_default())
+    pub fn holders(&self, objects: &[S3Url]) -> Vec<ObjectHolders> {
+        let query_batch = |objects: &[S3Url]| {
+            let requests: Vec<PendingResponse> = objects.iter().map(|url| self.query_holders(url, "")).collect();
+            requests.into_iter().map(|pending| parse_response(&pending).unwrap_or_default())
         };
-        objects.chunks(ASKED_AT_ONCE).flat_map(some).collect()
+        objects.chunks(MAX_CONCURRENT_QUERIES).flat_map(query_batch).collect()
     }
 }

@@ -1,75 +1,75 @@
 //! Listing, reading, writing and batch-deleting objects.
 
-use super::send::{Ask, Buckets};
-use super::{Place, Reader};
-use crate::query::decode;
-use crate::xml::{self, Element, Xml};
+use super::transport::{ClientRequest, S3Client};
+use super::{S3Url, ObjectReader};
+use crate::api::query::decode;
+use crate::api::xml::{self, Element, XmlWriter};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::Method;
 use std::io::{self, ErrorKind};
 
 /// The maximum number of keys per `DeleteObjects` request.
-const DELETED_AT_ONCE: usize = 1_000;
+const DELETE_BATCH_SIZE: usize = 1_000;
 
 /// An object's summary.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Found {
+pub struct ObjectInfo {
     /// The key.
     pub key: String,
     /// The size in bytes.
-    pub bytes: u64,
+    pub size: u64,
     /// The ETag, which changes with the content.
-    pub tag: String,
+    pub etag: String,
 }
 
 /// A listing of a prefix.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Listing {
     /// The objects, sorted by key.
-    pub objects: Vec<Found>,
+    pub objects: Vec<ObjectInfo>,
     /// The common prefixes, including the trailing slash.
-    pub folders: Vec<String>,
+    pub prefixes: Vec<String>,
 }
 
-pub(super) fn document(text: &[u8], root: &str, place: &Place) -> io::Result<Element> {
-    let failed = |e| io::Error::other(format!("{place}: the store's answer cannot be read: {e}"));
-    xml::read(text, root).map_err(failed)
+pub(super) fn parse_xml(text: &[u8], root: &str, url: &S3Url) -> io::Result<Element> {
+    let failed = |e| io::Error::other(format!("{url}: the store's answer cannot be read: {e}"));
+    xml::parse_document(text, root).map_err(failed)
 }
 
 /// Decodes a key from a listing. Some stores ignore the requested URL encoding.
 fn key(element: &Element, name: &str, encoded: bool) -> String {
-    let text = element.exact(name).unwrap_or_default();
+    let text = element.get_untrimmed(name).unwrap_or_default();
     let decoded = encoded.then(|| decode(&text.replace('+', " ")).ok()).flatten();
     decoded.unwrap_or_else(|| text.to_owned())
 }
 
-impl Buckets {
+impl S3Client {
     /// Lists the objects under a prefix: recursively if `flat` is set, otherwise grouped at the
     /// next slash.
-    pub fn list(&self, below: &Place, flat: bool) -> io::Result<Listing> {
-        let bucket = Place { bucket: below.bucket.clone(), key: String::new() };
+    pub fn list(&self, prefix: &S3Url, recursive: bool) -> io::Result<Listing> {
+        let bucket = S3Url { bucket: prefix.bucket.clone(), key: String::new() };
         let (mut all, mut token) = (Listing::default(), None::<String>);
         loop {
-            let mut ask = Ask::new(Method::GET, &bucket)
+            let mut request = ClientRequest::new(Method::GET, &bucket)
                 .query("list-type", 2)
                 .query("encoding-type", "url")
-                .query("prefix", &below.key);
-            if !flat {
-                ask = ask.query("delimiter", "/");
+                .query("prefix", &prefix.key);
+            if !recursive {
+                request = request.query("delimiter", "/");
             }
             if let Some(token) = &token {
-                ask = ask.query("continuation-token", token);
+                request = request.query("continuation-token", token);
             }
-            let page = document(self.send(ask)?.body(), "ListBucketResult", below)?;
+            let page = parse_xml(self.send(request)?.body(), "ListBucketResult", prefix)?;
             let encoded = page.get("EncodingType") == Some("url");
             for element in &page.children {
                 match &*element.name {
-                    "Contents" => all.objects.push(Found {
+                    "Contents" => all.objects.push(ObjectInfo {
                         key: key(element, "Key", encoded),
-                        bytes: element.get("Size").and_then(|size| size.parse().ok()).unwrap_or(0),
-                        tag: element.get("ETag").unwrap_or_default().to_owned(),
+                        size: element.get("Size").and_then(|size| size.parse().ok()).unwrap_or(0),
+                        etag: element.get("ETag").unwrap_or_default().to_owned(),
                     }),
-                    "CommonPrefixes" => all.folders.push(key(element, "Prefix", encoded)),
+                    "CommonPrefixes" => all.prefixes.push(key(element, "Prefix", encoded)),
                     _ => {}
                 }
             }
@@ -81,53 +81,53 @@ impl Buckets {
     }
 
     /// Returns the object with exactly this key, if any.
-    pub fn find(&self, place: &Place) -> io::Result<Option<Found>> {
-        let answer = match self.send(Ask::new(Method::HEAD, place)) {
+    pub fn find(&self, url: &S3Url) -> io::Result<Option<ObjectInfo>> {
+        let response = match self.send(ClientRequest::new(Method::HEAD, url)) {
             Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
-            answer => answer?,
+            response => response?,
         };
-        let header = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
-        let bytes = header("content-length").and_then(|length| length.parse().ok());
-        let bytes = bytes.ok_or_else(|| io::Error::other(format!("{place}: it has no length")))?;
-        let tag = header("etag").unwrap_or_default().to_owned();
-        Ok(Some(Found { key: place.key.clone(), bytes, tag }))
+        let header = |name| response.headers().get(name).and_then(|value| value.to_str().ok());
+        let size = header("content-length").and_then(|length| length.parse().ok());
+        let size = size.ok_or_else(|| io::Error::other(format!("{url}: it has no length")))?;
+        let etag = header("etag").unwrap_or_default().to_owned();
+        Ok(Some(ObjectInfo { key: url.key.clone(), size, etag }))
     }
 
     /// Opens a reader at offset `from` that prefetches up to `wanted` and reads on demand after
     /// that. If `tag` is given, the ETag must match.
-    pub fn read(&self, place: &Place, from: u64, wanted: u64, tag: Option<&str>) -> Reader {
-        Reader::new(self.clone(), place.clone(), (from, wanted), tag.map(str::to_owned))
+    pub fn read(&self, url: &S3Url, from: u64, prefetch_end: u64, etag: Option<&str>) -> ObjectReader {
+        ObjectReader::new(self.clone(), url.clone(), (from, prefetch_end), etag.map(str::to_owned))
     }
 
     /// Reads a small object into memory.
-    pub fn get(&self, place: &Place) -> io::Result<Vec<u8>> {
-        Ok(self.send(Ask::new(Method::GET, place))?.into_body().to_vec())
+    pub fn get(&self, url: &S3Url) -> io::Result<Vec<u8>> {
+        Ok(self.send(ClientRequest::new(Method::GET, url))?.into_body().to_vec())
     }
 
     /// Writes a small object.
-    pub fn put(&self, place: &Place, bytes: Vec<u8>) -> io::Result<()> {
-        self.send(Ask::new(Method::PUT, place).body(bytes)).map(drop)
+    pub fn put(&self, url: &S3Url, bytes: Vec<u8>) -> io::Result<()> {
+        self.send(ClientRequest::new(Method::PUT, url).body(bytes)).map(drop)
     }
 
     /// Deletes objects from a bucket. Missing objects are not an error.
     pub fn delete(&self, bucket: &str, keys: &[String]) -> io::Result<()> {
-        let bucket = Place { bucket: bucket.to_owned(), key: String::new() };
-        for some in keys.chunks(DELETED_AT_ONCE) {
-            let mut xml = Xml::new("Delete");
+        let bucket = S3Url { bucket: bucket.to_owned(), key: String::new() };
+        for batch in keys.chunks(DELETE_BATCH_SIZE) {
+            let mut xml = XmlWriter::new("Delete");
             xml.text("Quiet", "true");
-            for key in some {
+            for key in batch {
                 xml.open("Object").text("Key", key).close();
             }
             let body = xml.finish();
             let sum = BASE64_STANDARD.encode(synod_md5::md5(body.as_bytes()));
-            let ask =
-                Ask::new(Method::POST, &bucket).query("delete", "").header("content-md5", sum);
-            let answer = self.send(ask.body(body))?;
-            let answer = document(answer.body(), "DeleteResult", &bucket)?;
-            if let Some(error) = answer.child("Error") {
+            let request =
+                ClientRequest::new(Method::POST, &bucket).query("delete", "").header("content-md5", sum);
+            let response = self.send(request.body(body))?;
+            let response = parse_xml(response.body(), "DeleteResult", &bucket)?;
+            if let Some(error) = response.child("Error") {
                 let get = |name| error.get(name).unwrap_or_default();
-                let (key, why) = (get("Key"), get("Message"));
-                return Err(io::Error::other(format!("{}: {why}", bucket.join(key))));
+                let (key, reason) = (get("Key"), get("Message"));
+                return Err(io::Error::other(format!("{}: {reason}", bucket.join(key))));
             }
         }
         Ok(())

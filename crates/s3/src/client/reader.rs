@@ -1,107 +1,107 @@
 //! Reads an object with range requests.
 
-use super::Place;
-use super::send::{Ask, Buckets, Told, answer_of};
+use super::S3Url;
+use super::transport::{ClientRequest, S3Client, PendingResponse, wait_for_response};
 use bytes::Bytes;
 use http::{Method, Response};
 use std::io::{self, ErrorKind, Read};
 
 /// The maximum number of bytes per request.
-const PIECE: u64 = 4 << 20;
+const RANGE_BYTES: u64 = 4 << 20;
 /// The request size beyond `wanted`, where the caller only needs the end of a line.
-const REST: u64 = 64 << 10;
+const TAIL_BYTES: u64 = 64 << 10;
 
 /// An object reader that prefetches the next range while the current one is consumed.
-pub struct Reader {
-    buckets: Buckets,
-    place: Place,
-    tag: Option<String>,
+pub struct ObjectReader {
+    client: S3Client,
+    url: S3Url,
+    etag: Option<String>,
     /// The offset up to which to prefetch.
-    wanted: u64,
+    prefetch_end: u64,
     /// The first byte not yet requested.
     next: u64,
     /// The object's size, once known.
     size: Option<u64>,
     /// The request in flight, with its half-open byte range.
-    ahead: Option<(u64, u64, Told)>,
-    piece: Bytes,
+    in_flight: Option<(u64, u64, PendingResponse)>,
+    chunk: Bytes,
 }
 
 /// Parses the object's size from a `Content-Range` such as `bytes 0-9/100`.
-fn size_of(answer: &Response<Bytes>) -> Option<u64> {
-    let range = answer.headers().get("content-range")?.to_str().ok()?;
+fn object_size(response: &Response<Bytes>) -> Option<u64> {
+    let range = response.headers().get("content-range")?.to_str().ok()?;
     range.rsplit_once('/')?.1.parse().ok()
 }
 
-impl Reader {
+impl ObjectReader {
     pub(super) fn new(
-        buckets: Buckets,
-        place: Place,
-        (next, wanted): (u64, u64),
-        tag: Option<String>,
-    ) -> Reader {
-        let (size, ahead, piece) = (None, None, Bytes::new());
-        Reader { buckets, place, tag, wanted, next, size, ahead, piece }
+        client: S3Client,
+        url: S3Url,
+        (next, prefetch_end): (u64, u64),
+        etag: Option<String>,
+    ) -> ObjectReader {
+        let (size, in_flight, chunk) = (None, None, Bytes::new());
+        ObjectReader { client, url, etag, prefetch_end, next, size, in_flight, chunk }
     }
 
     /// Starts prefetching before the first read.
-    pub fn begin(mut self) -> Reader {
-        self.ask();
+    pub fn prefetch(mut self) -> ObjectReader {
+        self.request_next();
         self
     }
 
     /// Requests the next range, unless the end is reached.
-    fn ask(&mut self) {
+    fn request_next(&mut self) {
         let (from, size) = (self.next, self.size.unwrap_or(u64::MAX));
-        let length = if from < self.wanted { PIECE.min(self.wanted - from) } else { REST };
+        let length = if from < self.prefetch_end { RANGE_BYTES.min(self.prefetch_end - from) } else { TAIL_BYTES };
         let to = from.saturating_add(length).min(size);
         if from >= to {
             return;
         }
-        let mut ask = Ask::new(Method::GET, &self.place);
-        ask = ask.header("range", format!("bytes={from}-{}", to - 1));
-        if let Some(tag) = &self.tag {
-            ask = ask.header("if-match", tag);
+        let mut request = ClientRequest::new(Method::GET, &self.url);
+        request = request.header("range", format!("bytes={from}-{}", to - 1));
+        if let Some(etag) = &self.etag {
+            request = request.header("if-match", etag);
         }
-        self.ahead = Some((from, to, self.buckets.begin(ask)));
+        self.in_flight = Some((from, to, self.client.spawn_request(request)));
         self.next = to;
     }
 
     /// Returns the next chunk, which is empty at the end of the object.
-    fn piece(&mut self) -> io::Result<Bytes> {
-        if self.ahead.is_none() {
-            self.ask();
+    fn next_chunk(&mut self) -> io::Result<Bytes> {
+        if self.in_flight.is_none() {
+            self.request_next();
         }
-        let Some((from, to, told)) = self.ahead.take() else { return Ok(Bytes::new()) };
-        let answer = match answer_of(&told) {
+        let Some((from, to, pending)) = self.in_flight.take() else { return Ok(Bytes::new()) };
+        let response = match wait_for_response(&pending) {
             // The range starts past the end of the object.
             Err(e) if e.kind() == ErrorKind::UnexpectedEof => {
                 self.size = Some(from);
                 return Ok(Bytes::new());
             }
-            answer => answer?,
+            response => response?,
         };
-        let broken = |why: &str| io::Error::other(format!("{}: {why}", self.place));
-        let size = size_of(&answer).ok_or_else(|| broken("the store does not give ranges"))?;
-        let piece = answer.into_body();
-        if piece.is_empty() || from + piece.len() as u64 != to.min(size) {
+        let broken = |reason: &str| io::Error::other(format!("{}: {reason}", self.url));
+        let size = object_size(&response).ok_or_else(|| broken("the store does not give ranges"))?;
+        let chunk = response.into_body();
+        if chunk.is_empty() || from + chunk.len() as u64 != to.min(size) {
             return Err(broken("the store gave fewer bytes than it has"));
         }
         self.size = Some(size);
-        if self.next < self.wanted {
-            self.ask();
+        if self.next < self.prefetch_end {
+            self.request_next();
         }
-        Ok(piece)
+        Ok(chunk)
     }
 }
 
-impl Read for Reader {
+impl Read for ObjectReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.piece.is_empty() {
-            self.piece = self.piece()?;
+        if self.chunk.is_empty() {
+            self.chunk = self.next_chunk()?;
         }
-        let count = buffer.len().min(self.piece.len());
-        buffer[..count].copy_from_slice(&self.piece.split_to(count));
+        let count = buffer.len().min(self.chunk.len());
+        buffer[..count].copy_from_slice(&self.chunk.split_to(count));
         Ok(count)
     }
 }

@@ -1,25 +1,25 @@
 //! Tests of the client against three in-process nodes.
 
 use super::*;
-use crate::test_nodes::Nodes;
+use crate::test_nodes::TestCluster;
 use std::io::{ErrorKind, Read};
 
-fn buckets(nodes: &Nodes, secret: &str) -> Buckets {
+fn buckets(nodes: &TestCluster, secret: &str) -> S3Client {
     let url = format!("http://{}", nodes.serving[0].addresses[0]);
-    let account = Account::of(|name| match name {
+    let account = S3Account::from_env(|name| match name {
         "AWS_ENDPOINT_URL" => Some(url.clone()),
         "AWS_ACCESS_KEY_ID" => Some(nodes.access.access_key.clone()),
         "AWS_SECRET_ACCESS_KEY" => Some(secret.to_owned()),
         _ => None,
     });
-    Buckets::open(account.expect("an account")).expect("a client")
+    S3Client::open(account.expect("an account")).expect("a client")
 }
 
-fn place(text: &str) -> Place {
-    Place::read(text).expect("a place")
+fn place(text: &str) -> S3Url {
+    S3Url::parse(text).expect("a place")
 }
 
-fn text(buckets: &Buckets, place: &Place, from: u64, wanted: u64) -> std::io::Result<Vec<u8>> {
+fn text(buckets: &S3Client, place: &S3Url, from: u64, wanted: u64) -> std::io::Result<Vec<u8>> {
     let mut all = Vec::new();
     buckets.read(place, from, wanted, None).read_to_end(&mut all)?;
     Ok(all)
@@ -27,7 +27,7 @@ fn text(buckets: &Buckets, place: &Place, from: u64, wanted: u64) -> std::io::Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn objects_are_written_listed_read_and_deleted() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     let buckets = buckets(&nodes, "secret");
     let work = move || {
         // A space, a plus and a non-ASCII letter are each encoded differently.
@@ -36,7 +36,7 @@ async fn objects_are_written_listed_read_and_deleted() {
         }
         let here = buckets.list(&place("s3://b/in/"), false).expect("a list");
         assert_eq!(here.objects.iter().map(|o| &*o.key).collect::<Vec<_>>(), ["in/a b+c é"]);
-        assert_eq!(here.folders, ["in/sub/"]);
+        assert_eq!(here.prefixes, ["in/sub/"]);
         assert_eq!(buckets.list(&place("s3://b/in"), true).expect("a list").objects.len(), 3);
         let first = &here.objects[0];
         assert_eq!(
@@ -50,7 +50,7 @@ async fn objects_are_written_listed_read_and_deleted() {
         std::fs::write(file.path(), &large).expect("it is written");
         let at = place("s3://b/out/large");
         let sent = buckets.upload(&at, file.path()).expect("it is sent");
-        assert_eq!((sent.tags.len(), buckets.find(&at).expect("it is asked")), (5, None));
+        assert_eq!((sent.etags.len(), buckets.find(&at).expect("it is asked")), (5, None));
         buckets.complete(&at, &sent).expect("it is complete");
         // Retry, as if the response had been lost.
         buckets.complete(&at, &sent).expect("it is complete");
@@ -79,14 +79,14 @@ async fn objects_are_written_listed_read_and_deleted() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_says_what_was_wrong() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     let (good, bad) = (buckets(&nodes, "secret"), buckets(&nodes, "other"));
     let work = move || {
         let at = place("s3://b/x");
         good.put(&at, b"one".to_vec()).expect("it is written");
         let found = good.find(&at).expect("it is asked").expect("it is there");
         good.put(&at, b"two".to_vec()).expect("it is written");
-        let changed = good.read(&at, 0, 3, Some(&found.tag)).read_to_end(&mut Vec::new());
+        let changed = good.read(&at, 0, 3, Some(&found.etag)).read_to_end(&mut Vec::new());
         let changed = changed.expect_err("it is another");
         assert!(changed.to_string() == "s3://b/x: it was changed meanwhile", "{changed}");
         let missing = good.get(&place("s3://b/y")).expect_err("it is not there");
@@ -102,23 +102,23 @@ async fn a_refusal_says_what_was_wrong() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_store_tells_its_nodes_and_who_has_an_object() {
-    let nodes = Nodes::start().await;
+    let nodes = TestCluster::start().await;
     let (buckets, stranger) = (buckets(&nodes, "secret"), buckets(&nodes, "wrong"));
     let work = move || {
         let (object, missing) = (place("s3://b/x"), place("s3://b/missing"));
         buckets.put(&object, vec![7; 100_000]).expect("it is written");
         let urls = buckets.nodes(&missing).expect("its nodes");
         let holders = buckets.holders(&[object.clone(), missing]);
-        let mut held: Vec<(&str, u64)> = holders[0].of(1_000, u64::MAX).collect();
+        let mut held: Vec<(&str, u64)> = holders[0].in_range(1_000, u64::MAX).collect();
         held.sort_unstable();
         assert_eq!(held, urls.keys().map(|name| (&**name, 99_000)).collect::<Vec<_>>());
-        assert_eq!((held.len(), holders[1].of(0, u64::MAX).count()), (3, 0));
+        assert_eq!((held.len(), holders[1].in_range(0, u64::MAX).count()), (3, 0));
         assert_eq!(stranger.nodes(&object), None);
         // The first address accepts connections but does not speak HTTP.
         let other = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let first = format!("http://{}", other.local_addr().expect("its address"));
         let closes = std::thread::spawn(move || other.accept().map(drop));
-        buckets.ask_at(Some(&first), urls.values().map(String::as_str));
+        buckets.set_endpoints(Some(&first), urls.values().map(String::as_str));
         assert_eq!(buckets.get(&object).expect("the next one is asked").len(), 100_000);
         closes.join().expect("it was asked first").expect("a connection");
     };

@@ -14,23 +14,23 @@ mod blobs;
 mod lists;
 mod manifests;
 mod path;
-pub mod sweep;
+pub mod gc;
 mod uploads;
 
-use crate::error::{Outcome, Refused};
-use crate::hub::Hub;
-use crate::keyspace::{self as keys, Bucket, Change};
-use crate::lifecycle::Rule;
-use crate::query::Query;
-use crate::router::Call;
-use crate::users::Who;
-use crate::{payload, time};
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
+use crate::api::lifecycle::LifecycleRule;
+use crate::api::query::Query;
+use crate::api::router::S3Request;
+use crate::auth::identity::Requester;
+use crate::{api::payload, time};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, EXPECT, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
-use path::{Path, Reference};
+use path::{Route, Reference};
 use ring::hmac;
 use serde_json::json;
 use std::sync::Arc;
@@ -43,7 +43,7 @@ pub const BUCKET: &str = "synod-images";
 /// Days after which an incomplete push is aborted.
 const UNFINISHED_DAYS: u32 = 1;
 /// Registry error codes that pass through unchanged. Others are derived from the HTTP status.
-const CODES: [&str; 13] = [
+const ERROR_CODES: [&str; 13] = [
     "BLOB_UNKNOWN",
     "BLOB_UPLOAD_INVALID",
     "BLOB_UPLOAD_UNKNOWN",
@@ -70,97 +70,97 @@ fn tag_key(name: &str, tag: &str) -> String {
 }
 
 /// Returns whether a request path belongs to the registry.
-pub fn has(path: &str) -> bool {
+pub fn is_registry_path(path: &str) -> bool {
     path == "/v2" || path.starts_with("/v2/")
 }
 
 /// Handles a registry request.
-pub async fn answer(hub: Arc<Hub>, request: Request) -> Outcome<Response<Body>> {
+pub async fn handle(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response<Body>> {
     let (head, body) = request.into_parts();
-    let waits = head.headers.contains_key(EXPECT);
-    let admitted = async {
-        let who = admit(&hub, &head).await?;
-        let path = path::read(head.uri.path())?;
-        let query = Query::read(head.uri.query().unwrap_or_default())?;
-        if path != Path::Base {
+    let expects_continue = head.headers.contains_key(EXPECT);
+    let authenticated = async {
+        let requester = authenticate(&ctx, &head).await?;
+        let path = path::parse(head.uri.path())?;
+        let query = Query::parse(head.uri.query().unwrap_or_default())?;
+        if path != Route::Base {
             let reads = head.method == Method::GET || head.method == Method::HEAD;
-            who.permit(&hub, BUCKET, !reads)?;
+            requester.check_role(&ctx, BUCKET, !reads)?;
         }
-        Ok((who, path, query))
+        Ok((requester, path, query))
     };
-    let (who, path, query) = match admitted.await {
-        Ok(admitted) => admitted,
-        Err(refused) => {
-            payload::refuse(waits, body).await;
-            return Err(refused);
+    let (requester, path, query) = match authenticated.await {
+        Ok(authenticated) => authenticated,
+        Err(error) => {
+            payload::drain_rejected(expects_continue, body).await;
+            return Err(error);
         }
     };
-    let hub = who.limit(hub, BUCKET, None);
-    let call = Call { hub, head, query, bucket: BUCKET.into(), key: String::new(), who };
-    let mut response = operation(call, path, body).await?;
+    let ctx = requester.restrict(ctx, BUCKET, None);
+    let call = S3Request { ctx, head, query, bucket: BUCKET.into(), key: String::new(), requester };
+    let mut response = dispatch(call, path, body).await?;
     response
         .headers_mut()
         .insert("docker-distribution-api-version", HeaderValue::from_static("registry/2.0"));
     Ok(response)
 }
 
-async fn operation(call: Call, path: Path, body: Incoming) -> Outcome<Response<Body>> {
+async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Response<Body>> {
     let method = call.head.method.clone();
     let with_body = method != Method::HEAD;
     match (method.as_str(), path) {
-        ("GET" | "HEAD", Path::Base) => Ok(json_answer(&json!({}))),
-        ("GET", Path::Catalog) => lists::catalog(&call).await,
-        ("GET", Path::Tags(name)) => lists::tags(&call, &name).await,
-        ("GET" | "HEAD", Path::Blob(_, digest)) => blobs::get(call, &digest, with_body).await,
-        ("POST", Path::Uploads(name)) => uploads::begin(call, &name, body).await,
-        ("PATCH", Path::Upload(name, id)) => uploads::more(call, &name, &id, body).await,
-        ("PUT", Path::Upload(name, id)) => uploads::finish(call, &name, &id, body).await,
-        ("GET", Path::Upload(name, id)) => uploads::status(call, &name, &id).await,
-        ("DELETE", Path::Upload(name, id)) => uploads::cancel(call, &name, &id).await,
-        ("GET" | "HEAD", Path::Manifest(name, which)) => {
-            manifests::get(call, &name, &which, with_body).await
+        ("GET" | "HEAD", Route::Base) => Ok(json_response(&json!({}))),
+        ("GET", Route::Catalog) => lists::catalog(&call).await,
+        ("GET", Route::Tags(name)) => lists::tags(&call, &name).await,
+        ("GET" | "HEAD", Route::Blob(_, digest)) => blobs::get(call, &digest, with_body).await,
+        ("POST", Route::Uploads(name)) => uploads::begin(call, &name, body).await,
+        ("PATCH", Route::Upload(name, id)) => uploads::append_chunk(call, &name, &id, body).await,
+        ("PUT", Route::Upload(name, id)) => uploads::finish(call, &name, &id, body).await,
+        ("GET", Route::Upload(name, id)) => uploads::status(call, &name, &id).await,
+        ("DELETE", Route::Upload(name, id)) => uploads::cancel(call, &name, &id).await,
+        ("GET" | "HEAD", Route::Manifest(name, reference)) => {
+            manifests::get(call, &name, &reference, with_body).await
         }
-        ("PUT", Path::Manifest(name, which)) => manifests::put(call, &name, &which, body).await,
-        ("DELETE", Path::Manifest(name, which)) => manifests::delete(call, &name, &which).await,
+        ("PUT", Route::Manifest(name, reference)) => manifests::put(call, &name, &reference, body).await,
+        ("DELETE", Route::Manifest(name, reference)) => manifests::delete(call, &name, &reference).await,
         (method, _) => {
-            payload::refuse(call.head.headers.contains_key(EXPECT), body).await;
+            payload::drain_rejected(call.head.headers.contains_key(EXPECT), body).await;
             let message = format!("This registry has no {method} of {}.", call.head.uri.path());
-            Err(Refused::new(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", message))
+            Err(S3Error::new(StatusCode::METHOD_NOT_ALLOWED, "UNSUPPORTED", message))
         }
     }
 }
 
 /// Authenticates a request by HTTP Basic, with an S3 key pair as the credentials.
-async fn admit(hub: &Hub, head: &Parts) -> Outcome<Who> {
-    let refused = |why: &str| {
+async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
+    let error = |reason: &str| {
         let message = format!(
-            "{why}: use `docker login` with a key pair of the objects. `synod object key` prints it."
+            "{reason}: use `docker login` with a key pair of the objects. `synod object key` prints it."
         );
-        let refused = Refused::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
-        refused.with(WWW_AUTHENTICATE.as_str(), "Basic realm=\"Synod's objects\"")
+        let error = S3Error::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
+        error.with_header(WWW_AUTHENTICATE.as_str(), "Basic realm=\"Synod's objects\"")
     };
-    let shown = head.headers.get(AUTHORIZATION).and_then(|shown| shown.to_str().ok());
-    let shown = shown.ok_or_else(|| refused("The request names no user"))?;
-    let pair = shown.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("basic"));
+    let header = head.headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
+    let header = header.ok_or_else(|| error("The request names no user"))?;
+    let pair = header.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("basic"));
     let pair = pair.and_then(|(_, pair)| BASE64_STANDARD.decode(pair.trim()).ok());
     let pair = pair.and_then(|pair| String::from_utf8(pair).ok());
     let (user, password) =
         pair.as_deref().and_then(|pair| pair.split_once(':')).unwrap_or_default();
-    let (access, who) = hub.signer(Some(user)).await?;
+    let (access, who) = ctx.resolve_signer(Some(user)).await?;
     // Compared in constant time.
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret_key.as_bytes());
     let wanted = hmac::sign(&key, access.secret_key.as_bytes());
-    let right = hmac::verify(&key, password.as_bytes(), wanted.as_ref()).is_ok();
-    match access.access_key == user && right {
+    let valid = hmac::verify(&key, password.as_bytes(), wanted.as_ref()).is_ok();
+    match access.access_key == user && valid {
         true => Ok(who),
-        false => Err(refused("The user or the password is wrong")),
+        false => Err(error("The user or the password is wrong")),
     }
 }
 
 /// Converts an error into the registry's JSON error response.
-pub fn refusal(refused: &Refused, with_body: bool) -> Response<Body> {
+pub fn error_response(refused: &S3Error, with_body: bool) -> Response<Body> {
     let code = match refused.status {
-        _ if CODES.contains(&refused.code) => refused.code,
+        _ if ERROR_CODES.contains(&refused.code) => refused.code,
         StatusCode::PAYLOAD_TOO_LARGE => "SIZE_INVALID",
         StatusCode::UNAUTHORIZED => "UNAUTHORIZED",
         StatusCode::FORBIDDEN => "DENIED",
@@ -171,7 +171,7 @@ pub fn refusal(refused: &Refused, with_body: bool) -> Response<Body> {
     };
     let error = json!({ "code": code, "message": refused.message, "detail": null });
     let mut response = match with_body {
-        true => json_answer(&json!({ "errors": [error] })),
+        true => json_response(&json!({ "errors": [error] })),
         false => Response::new(Body::empty()),
     };
     *response.status_mut() = refused.status;
@@ -183,57 +183,57 @@ pub fn refusal(refused: &Refused, with_body: bool) -> Response<Body> {
     response
 }
 
-fn json_answer(value: &serde_json::Value) -> Response<Body> {
+fn json_response(value: &serde_json::Value) -> Response<Body> {
     let mut response = Response::new(Body::from(value.to_string()));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 
 /// Builds a response with a location and an optional digest header.
-fn at(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<Body> {
+fn location_response(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
-    crate::objects::set(response.headers_mut(), "location", location);
+    crate::api::objects::set(response.headers_mut(), "location", location);
     if let Some(digest) = digest {
-        crate::objects::set(response.headers_mut(), "docker-content-digest", digest.as_str());
+        crate::api::objects::set(response.headers_mut(), "docker-content-digest", digest.as_str());
     }
     response
 }
 
 /// Creates the registry's bucket if it does not exist.
-pub async fn make_bucket(hub: &Hub) -> Outcome<()> {
-    hub.keys.barrier().await?;
+pub async fn ensure_bucket(ctx: &StoreContext) -> S3Result<()> {
+    ctx.keys.barrier().await?;
     let key = keys::bucket(BUCKET);
-    if hub.keys.get(key.clone()).await?.is_none() {
-        let mut change = Change::default();
+    if ctx.keys.get(key.clone()).await?.is_none() {
+        let mut change = WriteBatch::default();
         change.conditions.push(written_at(key.clone(), 0));
-        change.put(key, &Bucket { created: time::now(), ..Bucket::default() });
-        let rule = Rule::of_uploads("unfinished pushes", UNFINISHED_DAYS);
-        change.put(keys::setting(BUCKET, crate::lifecycle::SETTING), &[rule]);
+        change.put(key, &BucketRecord { created: time::now(), ..BucketRecord::default() });
+        let rule = LifecycleRule::abort_uploads("unfinished pushes", UNFINISHED_DAYS);
+        change.put(keys::setting(BUCKET, crate::api::lifecycle::SETTING), &[rule]);
         // A failed condition means that a concurrent push created it.
-        hub.keys.commit(change).await?;
+        ctx.keys.commit(change).await?;
     }
     Ok(())
 }
 
 /// Replaces any 404 error with this registry error code.
-fn unknown(refused: Refused, code: &'static str, message: impl FnOnce() -> String) -> Refused {
-    match refused.status {
-        StatusCode::NOT_FOUND => Refused::new(StatusCode::NOT_FOUND, code, message()),
-        _ => refused,
+fn map_not_found(error: S3Error, code: &'static str, message: impl FnOnce() -> String) -> S3Error {
+    match error.status {
+        StatusCode::NOT_FOUND => S3Error::new(StatusCode::NOT_FOUND, code, message()),
+        _ => error,
     }
 }
 
 /// Resolves a tag or digest reference to a digest.
-async fn resolve(hub: &Arc<Hub>, name: &str, which: &Reference) -> Outcome<Digest> {
-    let tag = match which {
+async fn resolve(ctx: &Arc<StoreContext>, name: &str, reference: &Reference) -> S3Result<Digest> {
+    let tag = match reference {
         Reference::Digest(digest) => return Ok(digest.clone()),
         Reference::Tag(tag) => tag,
     };
     let no_tag = || format!("There is no image {name}:{tag}.");
-    let text = blobs::read(hub, &tag_key(name, tag), Digest::LENGTH).await;
-    let text = text.map_err(|refused| unknown(refused, "MANIFEST_UNKNOWN", no_tag))?;
-    path::digest_of(&String::from_utf8_lossy(&text))
+    let text = blobs::read(ctx, &tag_key(name, tag), Digest::LENGTH).await;
+    let text = text.map_err(|error| map_not_found(error, "MANIFEST_UNKNOWN", no_tag))?;
+    path::parse_digest(&String::from_utf8_lossy(&text))
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! Parsing of registry request paths.
 
-use crate::error::{Outcome, Refused};
-use crate::query::decode;
+use crate::error::{S3Result, S3Error};
+use crate::api::query::decode;
 use http::StatusCode;
-use synod_oci::{Digest, check_name, check_tag};
+use synod_oci::{Digest, validate_name, validate_tag};
 
 /// A registry endpoint. The first field is the repository name.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Path {
+pub enum Route {
     /// The API version check.
     Base,
     /// The repository catalog.
@@ -28,56 +28,56 @@ pub enum Reference {
 }
 
 /// Parses a path that begins with `/v2`.
-pub fn read(path: &str) -> Outcome<Path> {
+pub fn parse(path: &str) -> S3Result<Route> {
     let path = decode(path)?;
-    let words: Vec<&str> = path.split('/').skip(2).collect();
-    let name = |words: &[&str]| {
-        let name = words.join("/");
-        let checked = check_name(&name);
-        checked.map_err(|why| Refused::bad("NAME_INVALID", format!("{why}."))).map(|()| name)
+    let segments: Vec<&str> = path.split('/').skip(2).collect();
+    let name = |segments: &[&str]| {
+        let name = segments.join("/");
+        let verified = validate_name(&name);
+        verified.map_err(|reason| S3Error::bad_request("NAME_INVALID", format!("{reason}."))).map(|()| name)
     };
     // Repository names may contain slashes, so match on the trailing segments.
-    Ok(match &*words {
-        [] | [""] => Path::Base,
-        ["_catalog"] => Path::Catalog,
-        [all @ .., "tags", "list"] => Path::Tags(name(all)?),
+    Ok(match &*segments {
+        [] | [""] => Route::Base,
+        ["_catalog"] => Route::Catalog,
+        [all @ .., "tags", "list"] => Route::Tags(name(all)?),
         [all @ .., "blobs", "uploads"] | [all @ .., "blobs", "uploads", ""] => {
-            Path::Uploads(name(all)?)
+            Route::Uploads(name(all)?)
         }
-        [all @ .., "blobs", "uploads", id] => Path::Upload(name(all)?, check_id(id)?),
-        [all @ .., "blobs", digest] => Path::Blob(name(all)?, digest_of(digest)?),
-        [all @ .., "manifests", which] => Path::Manifest(name(all)?, reference(which)?),
+        [all @ .., "blobs", "uploads", id] => Route::Upload(name(all)?, check_id(id)?),
+        [all @ .., "blobs", digest] => Route::Blob(name(all)?, parse_digest(digest)?),
+        [all @ .., "manifests", which] => Route::Manifest(name(all)?, parse_reference(which)?),
         _ => {
             let message = format!("This registry has no {path:?}.");
-            return Err(Refused::new(StatusCode::NOT_FOUND, "UNSUPPORTED", message));
+            return Err(S3Error::new(StatusCode::NOT_FOUND, "UNSUPPORTED", message));
         }
     })
 }
 
 /// Checks that an upload ID has the form that the server generates.
-fn check_id(id: &str) -> Outcome<String> {
-    match id.parse::<crate::blob_id::BlobId>() {
+fn check_id(id: &str) -> S3Result<String> {
+    match id.parse::<crate::disk::blob_id::BlobId>() {
         Ok(_) => Ok(id.to_owned()),
-        Err(_) => Err(uploads_unknown(id)),
+        Err(_) => Err(unknown_upload(id)),
     }
 }
 
-pub fn uploads_unknown(id: &str) -> Refused {
+pub fn unknown_upload(id: &str) -> S3Error {
     let message = format!("There is no upload {id:?}: it was finished or cancelled.");
-    Refused::new(StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN", message)
+    S3Error::new(StatusCode::NOT_FOUND, "BLOB_UPLOAD_UNKNOWN", message)
 }
 
 /// Parses a digest.
-pub fn digest_of(text: &str) -> Outcome<Digest> {
-    text.parse().map_err(|why| Refused::bad("DIGEST_INVALID", format!("{why}.")))
+pub fn parse_digest(text: &str) -> S3Result<Digest> {
+    text.parse().map_err(|reason| S3Error::bad_request("DIGEST_INVALID", format!("{reason}.")))
 }
 
-fn reference(text: &str) -> Outcome<Reference> {
+fn parse_reference(text: &str) -> S3Result<Reference> {
     if text.contains(':') {
-        return Ok(Reference::Digest(digest_of(text)?));
+        return Ok(Reference::Digest(parse_digest(text)?));
     }
-    let checked = check_tag(text);
-    checked.map_err(|why| Refused::bad("TAG_INVALID", format!("{why}.")))?;
+    let verified = validate_tag(text);
+    verified.map_err(|reason| S3Error::bad_request("TAG_INVALID", format!("{reason}.")))?;
     Ok(Reference::Tag(text.to_owned()))
 }
 
@@ -87,24 +87,24 @@ mod tests {
 
     #[test]
     fn paths_name_images_with_slashes() {
-        let digest = Digest::of(&[10; 32]);
-        let of = |path: &str| read(path).map_err(|refused| refused.code);
+        let digest = Digest::from_sha256(&[10; 32]);
+        let of = |path: &str| parse(path).map_err(|error| error.code);
         let name = || "team/shop".to_owned();
         for base in ["/v2", "/v2/"] {
-            assert_eq!(of(base), Ok(Path::Base));
+            assert_eq!(of(base), Ok(Route::Base));
         }
-        assert_eq!(of("/v2/_catalog"), Ok(Path::Catalog));
-        assert_eq!(of("/v2/team/shop/tags/list"), Ok(Path::Tags(name())));
+        assert_eq!(of("/v2/_catalog"), Ok(Route::Catalog));
+        assert_eq!(of("/v2/team/shop/tags/list"), Ok(Route::Tags(name())));
         let tag = Reference::Tag("1.8".into());
-        assert_eq!(of("/v2/team/shop/manifests/1.8"), Ok(Path::Manifest(name(), tag)));
-        let manifest = Path::Manifest(name(), Reference::Digest(digest.clone()));
+        assert_eq!(of("/v2/team/shop/manifests/1.8"), Ok(Route::Manifest(name(), tag)));
+        let manifest = Route::Manifest(name(), Reference::Digest(digest.clone()));
         let encoded = digest.as_str().replace(':', "%3A");
         assert_eq!(of(&format!("/v2/team/shop/manifests/{encoded}")), Ok(manifest));
-        let blob = Path::Blob(name(), digest.clone());
+        let blob = Route::Blob(name(), digest.clone());
         assert_eq!(of(&format!("/v2/team/shop/blobs/{digest}")), Ok(blob));
-        assert_eq!(of("/v2/team/shop/blobs/uploads/"), Ok(Path::Uploads(name())));
+        assert_eq!(of("/v2/team/shop/blobs/uploads/"), Ok(Route::Uploads(name())));
         let id = "0".repeat(32);
-        let upload = Path::Upload(name(), id.clone());
+        let upload = Route::Upload(name(), id.clone());
         assert_eq!(of(&format!("/v2/team/shop/blobs/uploads/{id}")), Ok(upload));
         for (path, code) in [
             ("/v2/Shop/tags/list", "NAME_INVALID"),

@@ -1,13 +1,13 @@
-use crate::blob_id::hex;
-use crate::sums::Kind;
-use crate::test_nodes::Nodes;
+use crate::disk::blob_id::hex;
+use crate::api::checksum::ChecksumAlgorithm;
+use crate::test_nodes::TestCluster;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
-use synod_oci::{Digest, KINDS};
+use synod_oci::{Digest, MEDIA_TYPES};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 pub fn digest(content: &str) -> Digest {
-    Digest::of(&Kind::Sha256.sum(content.as_bytes()))
+    Digest::from_sha256(&ChecksumAlgorithm::Sha256.compute(content.as_bytes()))
 }
 
 fn basic(user: &str, password: &str) -> String {
@@ -15,11 +15,11 @@ fn basic(user: &str, password: &str) -> String {
 }
 
 /// A client that has logged in with the cluster's pair.
-pub struct Docker(pub Nodes, String);
+pub struct Docker(pub TestCluster, String);
 
 impl Docker {
     pub async fn start() -> Docker {
-        Docker(Nodes::start().await, basic("key", "secret"))
+        Docker(TestCluster::start().await, basic("key", "secret"))
     }
 
     /// Sends a request, and returns the status, location and body.
@@ -31,7 +31,7 @@ impl Docker {
         body: &str,
     ) -> (u16, String, String) {
         let headers = [("authorization", &*self.1), ("content-type", kind)];
-        let (status, headers, words) = self.0.bare(method, path, &headers, body.as_bytes()).await;
+        let (status, headers, words) = self.0.request_unsigned(method, path, &headers, body.as_bytes()).await;
         let place = headers.get("location").and_then(|place| place.to_str().ok());
         (status, place.unwrap_or_default().to_owned(), words)
     }
@@ -89,29 +89,29 @@ async fn an_image_is_pushed_and_pulled() {
     let (layer, config) = (docker.push("team/shop", "the layer").await, digest("{}"));
     let text = manifest(&config, std::slice::from_ref(&layer));
     let tagged = "/v2/team/shop/manifests/1.8";
-    let early = docker.code("PUT", tagged, KINDS[0], &text).await;
+    let early = docker.code("PUT", tagged, MEDIA_TYPES[0], &text).await;
     assert_eq!(early, (400, "MANIFEST_BLOB_UNKNOWN".into()));
     docker.push("team/shop", "{}").await;
-    let put = docker.ask("PUT", tagged, KINDS[0], &text).await;
+    let put = docker.ask("PUT", tagged, MEDIA_TYPES[0], &text).await;
     let named = format!("/v2/team/shop/manifests/{}", digest(&text));
     assert_eq!((put.0, &*put.1), (201, &*named), "{}", put.2);
     for path in [tagged, &named] {
         let headers = [("authorization", &*docker.1)];
-        let (status, headers, words) = docker.0.bare("GET", path, &headers, b"").await;
+        let (status, headers, words) = docker.0.request_unsigned("GET", path, &headers, b"").await;
         assert_eq!((status, &words), (200, &text));
-        assert_eq!(headers["content-type"], KINDS[0]);
+        assert_eq!(headers["content-type"], MEDIA_TYPES[0]);
         assert_eq!(headers["docker-content-digest"], digest(&text).as_str());
     }
     let blob = format!("/v2/team/shop/blobs/{layer}");
     let range = [("authorization", &*docker.1), ("range", "bytes=4-6")];
-    let (status, _, words) = docker.0.bare("GET", &blob, &range, b"").await;
+    let (status, _, words) = docker.0.request_unsigned("GET", &blob, &range, b"").await;
     assert_eq!((status, &*words), (206, "lay"));
 
     // Another tag and another repository reuse the existing blobs.
     let mount = format!("/v2/shop/blobs/uploads/?mount={layer}&from=team/shop");
     assert_eq!(docker.ask("POST", &mount, "", "").await.0, 201);
     for path in ["/v2/team/shop/manifests/latest", "/v2/team/manifests/1", "/v2/shop/manifests/1"] {
-        assert_eq!(docker.ask("PUT", path, KINDS[0], &text).await.0, 201);
+        assert_eq!(docker.ask("PUT", path, MEDIA_TYPES[0], &text).await.0, 201);
     }
     for (path, says) in [
         ("/v2/team/shop/tags/list", json!({ "name": "team/shop", "tags": ["1.8", "latest"] })),
@@ -123,9 +123,9 @@ async fn an_image_is_pushed_and_pulled() {
         assert_eq!((status, serde_json::from_str(&words).ok()), (200, Some(says)), "{path}");
     }
     // An index references manifests.
-    let entry = json!({ "mediaType": KINDS[0], "digest": digest(&text), "size": text.len() });
+    let entry = json!({ "mediaType": MEDIA_TYPES[0], "digest": digest(&text), "size": text.len() });
     let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
-    assert_eq!(docker.ask("PUT", "/v2/shop/manifests/all", KINDS[3], &list).await.0, 201);
+    assert_eq!(docker.ask("PUT", "/v2/shop/manifests/all", MEDIA_TYPES[3], &list).await.0, 201);
 
     // Deleting a manifest deletes its tags in this repository only.
     assert_eq!(docker.ask("DELETE", tagged, "", "").await.0, 202);
@@ -135,8 +135,8 @@ async fn an_image_is_pushed_and_pulled() {
     let gone = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
     assert_eq!(gone, (404, "NAME_UNKNOWN".into()));
     // S3 clients see the same blobs.
-    let says = hex(&Kind::Sha256.sum(b"the layer"));
-    docker.0.all_tell(&[("GET", "/synod-images?prefix=blobs%2F", "", 200, &says)]).await;
+    let says = hex(&ChecksumAlgorithm::Sha256.compute(b"the layer"));
+    docker.0.assert_responses(&[("GET", "/synod-images?prefix=blobs%2F", "", 200, &says)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,7 +151,7 @@ async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
     docker.patch(&begun, &["one ", "two "]).await;
     docker.patch(&begun, &["three "]).await;
     let headers = [("authorization", &*docker.1), ("content-range", "3-7")];
-    assert_eq!(docker.0.bare("PATCH", &begun, &headers, b"four").await.0, 416);
+    assert_eq!(docker.0.request_unsigned("PATCH", &begun, &headers, b"four").await.0, 416);
     assert_eq!(docker.ask("GET", &begun, "", "").await.0, 204);
     let all = digest("one two three four");
     let finish = format!("{begun}?digest={all}");
@@ -170,11 +170,11 @@ async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
     let manifest = manifest(&all, &[]);
     let large = " ".repeat(synod_oci::MANIFEST_MAX + 1);
     for (path, kind, body, status, code) in [
-        (format!("/v2/shop/manifests/{all}"), KINDS[1], &*manifest, 400, "DIGEST_INVALID"),
+        (format!("/v2/shop/manifests/{all}"), MEDIA_TYPES[1], &*manifest, 400, "DIGEST_INVALID"),
         ("/v2/shop/manifests/1".into(), "text/plain", &manifest, 400, "MANIFEST_INVALID"),
-        ("/v2/shop/manifests/1".into(), KINDS[1], "{}", 400, "MANIFEST_INVALID"),
-        ("/v2/shop/manifests/1".into(), KINDS[1], &large, 413, "SIZE_INVALID"),
-        ("/v2/Shop/manifests/1".into(), KINDS[1], &manifest, 400, "NAME_INVALID"),
+        ("/v2/shop/manifests/1".into(), MEDIA_TYPES[1], "{}", 400, "MANIFEST_INVALID"),
+        ("/v2/shop/manifests/1".into(), MEDIA_TYPES[1], &large, 413, "SIZE_INVALID"),
+        ("/v2/Shop/manifests/1".into(), MEDIA_TYPES[1], &manifest, 400, "NAME_INVALID"),
     ] {
         assert_eq!(docker.code("PUT", &path, kind, body).await, (status, code.into()), "{path}");
     }
@@ -187,7 +187,7 @@ async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_those_push_and_pull_who_may_use_the_bucket() {
     let mut docker = Docker::start().await;
-    let (status, headers, words) = docker.0.bare("GET", "/v2/", &[], b"").await;
+    let (status, headers, words) = docker.0.request_unsigned("GET", "/v2/", &[], b"").await;
     assert!(status == 401 && words.contains("UNAUTHORIZED"), "{words}");
     assert!(headers["www-authenticate"].to_str().is_ok_and(|how| how.starts_with("Basic ")));
     let layer = docker.push("shop", "layer").await;
@@ -196,8 +196,8 @@ async fn only_those_push_and_pull_who_may_use_the_bucket() {
     docker.0.keys.allow("bob", "other", Some(read));
     let (mut ways, blob) = (Vec::new(), format!("/v2/shop/blobs/{layer}"));
     for user in ["ann", "bob"] {
-        let (_, _, pair) = docker.0.told("GET", &format!("/?synod-key={user}"), &[], "").await;
-        let pair: crate::Access = serde_json::from_str(&pair).expect("a pair");
+        let (_, _, pair) = docker.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
+        let pair: crate::KeyPair = serde_json::from_str(&pair).expect("a pair");
         ways.push(basic(&pair.access_key, &pair.secret_key));
     }
     for (way, base, get, post) in [

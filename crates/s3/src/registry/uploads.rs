@@ -1,130 +1,130 @@
 //! Blob pushes, stored as multipart uploads with one part per request.
 
-use super::path::{digest_of, uploads_unknown};
-use super::{BUCKET, at, blob_key, blobs, make_bucket};
-use crate::blob_id::BlobId;
-use crate::conditions::Conditions;
-use crate::error::{Outcome, Refused};
-use crate::hub::Hub;
-use crate::keyspace::{self as keys, Blob, Change, Head, Part, Upload};
-use crate::multipart::{PARTS_MAX, abort_upload, all_parts, ended, joined, need_upload, record};
-use crate::objects::{PUT_MAX, set, store};
-use crate::payload::{self, Payload};
-use crate::probe::{Depth, Readability};
-use crate::publish::{Write, find, publish};
-use crate::query::Query;
-use crate::router::Call;
-use crate::sums::{self, Kind, Running};
-use crate::{read, time};
+use super::path::{parse_digest, unknown_upload};
+use super::{BUCKET, location_response, blob_key, blobs, ensure_bucket};
+use crate::disk::blob_id::BlobId;
+use crate::api::preconditions::Preconditions;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, ObjectMeta, PartRecord, UploadRecord};
+use crate::api::multipart::{PARTS_MAX, abort_upload, all_parts, end_upload, meta_from_parts, require_upload, record_part};
+use crate::api::objects::{MAX_PUT_BYTES, set, store_body};
+use crate::api::payload::{self, Payload};
+use crate::repair::probe::{ProbeDepth, Readability};
+use crate::metadata::commit::{ObjectWrite, find_object, commit_write};
+use crate::api::query::Query;
+use crate::api::router::S3Request;
+use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
+use crate::{replicas::reader, time};
 use http::header::{CONTENT_TYPE, EXPECT, RANGE};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_coord::txn::{is_there, written_at};
+use synod_coord::txn::{key_exists, written_at};
 use synod_http::Body;
 use synod_oci::Digest;
 
 /// The retry limit for conflicts with rebalancing.
-const TRIES_MAX: usize = 20;
+const MAX_ATTEMPTS: usize = 20;
 
 fn upload_key(name: &str) -> String {
     format!("uploads/{name}")
 }
 
-fn place(name: &str, id: &str) -> String {
+fn upload_location(name: &str, id: &str) -> String {
     format!("/v2/{name}/blobs/uploads/{id}")
 }
 
 /// A push in progress.
-struct Push {
+struct BlobPush {
     /// The request, rewritten as an S3 part upload.
-    call: Call,
+    call: S3Request,
     id: String,
-    sent: BTreeMap<u32, Part>,
+    uploaded: BTreeMap<u32, PartRecord>,
 }
 
-impl Push {
-    async fn find(mut call: Call, name: &str, id: &str) -> Outcome<Push> {
+impl BlobPush {
+    async fn find(mut call: S3Request, name: &str, id: &str) -> S3Result<BlobPush> {
         call.key = upload_key(name);
         call.query = Query(vec![("uploadId".into(), id.into())]);
-        let found = need_upload(&call).await;
-        found.map_err(|refused| match refused.status {
-            StatusCode::NOT_FOUND => uploads_unknown(id),
-            _ => refused,
+        let found = require_upload(&call).await;
+        found.map_err(|error| match error.status {
+            StatusCode::NOT_FOUND => unknown_upload(id),
+            _ => error,
         })?;
-        let sent = all_parts(&call.hub, id).await?;
-        Ok(Push { call, id: id.into(), sent })
+        let uploaded = all_parts(&call.ctx, id).await?;
+        Ok(BlobPush { call, id: id.into(), uploaded })
     }
 
     fn size(&self) -> u64 {
-        self.sent.values().map(|part| part.size).sum()
+        self.uploaded.values().map(|part| part.size).sum()
     }
 
     /// Rejects a chunk that does not start where the previous one ended.
-    fn check_place(&self) -> Outcome<()> {
+    fn check_offset(&self) -> S3Result<()> {
         let Some(text) = self.call.header("content-range") else { return Ok(()) };
         let from = text.trim_start_matches("bytes ").split('-').next();
         if from.and_then(|from| from.parse().ok()) == Some(self.size()) {
             return Ok(());
         }
         let message = format!("Content-Range is {text:?}, and {} bytes came before.", self.size());
-        let refused =
-            Refused::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
-        Err(refused.with(RANGE.as_str(), self.came()))
+        let error =
+            S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
+        Err(error.with_header(RANGE.as_str(), self.received_range()))
     }
 
     /// Returns the `Range` header value for the bytes received.
-    fn came(&self) -> String {
+    fn received_range(&self) -> String {
         format!("0-{}", self.size().max(1) - 1)
     }
 
     /// Stores a request's body as the next part.
-    async fn take(&mut self, body: Incoming) -> Outcome<()> {
-        let number = self.sent.last_key_value().map_or(1, |(last, _)| last + 1);
-        let may = match number > PARTS_MAX {
+    async fn append(&mut self, body: Incoming) -> S3Result<()> {
+        let number = self.uploaded.last_key_value().map_or(1, |(last, _)| last + 1);
+        let allowed = match number > PARTS_MAX {
             true => {
                 let message = format!("A blob comes in {PARTS_MAX} requests at most.");
-                Err(Refused::bad("BLOB_UPLOAD_INVALID", message))
+                Err(S3Error::bad_request("BLOB_UPLOAD_INVALID", message))
             }
-            false => self.check_place(),
+            false => self.check_offset(),
         };
         let headers = &self.call.head.headers;
-        if let Err(refused) = may {
-            payload::refuse(headers.contains_key(EXPECT), body).await;
-            return Err(refused);
+        if let Err(error) = allowed {
+            payload::drain_rejected(headers.contains_key(EXPECT), body).await;
+            return Err(error);
         }
-        let payload = Payload::open(body, headers, PUT_MAX, Some(Kind::Sha256));
-        self.call.hub = self.call.hub.for_part(&self.id, number);
-        let (written, sums) = store(&self.call, payload).await?;
+        let payload = Payload::with_limit(body, headers, MAX_PUT_BYTES, Some(ChecksumAlgorithm::Sha256));
+        self.call.ctx = self.call.ctx.for_part(&self.id, number);
+        let (written, sums) = store_body(&self.call, payload).await?;
         if written.is_some() {
-            self.sent.insert(number, record(&self.call, number, written, &sums).await?);
+            self.uploaded.insert(number, record_part(&self.call, number, written, &sums).await?);
         }
         Ok(())
     }
 
     /// Returns the SHA-256 of all data received.
-    async fn digest(&self) -> Outcome<Digest> {
-        let sum = match (self.sent.len(), self.sent.values().next()) {
+    async fn digest(&self) -> S3Result<Digest> {
+        let sum = match (self.uploaded.len(), self.uploaded.values().next()) {
             // A single part was hashed during upload.
-            (1, Some(part)) => part.sums.get(&Kind::Sha256).and_then(|sum| sums::decode(sum)),
+            (1, Some(part)) => part.sums.get(&ChecksumAlgorithm::Sha256).and_then(|sum| checksum::decode(sum)),
             _ => None,
         };
         let sum = match sum {
             Some(sum) => sum,
-            None => hash(&self.call.hub, &joined(&self.parts())).await?,
+            None => sha256_of(&self.call.ctx, &meta_from_parts(&self.parts())).await?,
         };
-        Ok(Digest::of(&sum))
+        Ok(Digest::from_sha256(&sum))
     }
 
-    fn parts(&self) -> Vec<Part> {
-        self.sent.values().cloned().collect()
+    fn parts(&self) -> Vec<PartRecord> {
+        self.uploaded.values().cloned().collect()
     }
 }
 
-async fn hash(hub: &Arc<Hub>, head: &Head) -> Outcome<Vec<u8>> {
-    let mut sum = Running::new(Kind::Sha256);
-    let mut pieces = read::read(hub, head.pieces.clone(), 0, head.size, hub.transfer()?);
+async fn sha256_of(ctx: &Arc<StoreContext>, head: &ObjectMeta) -> S3Result<Vec<u8>> {
+    let mut sum = ChecksumHasher::new(ChecksumAlgorithm::Sha256);
+    let mut pieces = reader::read_range(ctx, head.pieces.clone(), 0, head.size, ctx.acquire_transfer()?);
     while let Some(piece) = pieces.next().await {
         sum.update(&piece?);
     }
@@ -132,138 +132,138 @@ async fn hash(hub: &Arc<Hub>, head: &Head) -> Outcome<Vec<u8>> {
 }
 
 /// Starts a push, and completes it immediately if the request has a digest.
-pub async fn begin(call: Call, name: &str, body: Incoming) -> Outcome<Response<Body>> {
-    make_bucket(&call.hub).await?;
+pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Response<Body>> {
+    ensure_bucket(&call.ctx).await?;
     if let Some(digest) = call.query.get("mount") {
-        let digest = digest_of(digest)?;
+        let digest = parse_digest(digest)?;
         // All repositories share their blobs.
-        if blobs::is_there(&call.hub, &digest).await? {
-            return Ok(at(StatusCode::CREATED, &blob_place(name, &digest), Some(&digest)));
+        if blobs::exists(&call.ctx, &digest).await? {
+            return Ok(location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest)));
         }
     }
     let started = time::now();
     let id = BlobId::new(started).to_string();
-    let upload = Upload {
+    let upload = UploadRecord {
         started,
         headers: BTreeMap::new(),
-        sum: Some((Kind::Sha256, false)),
+        sum: Some((ChecksumAlgorithm::Sha256, false)),
         tags: BTreeMap::new(),
-        kept: keys::Kept::default(),
+        kept: keys::LockState::default(),
         owner: None,
         owner_number: 0,
         acl: None,
     };
-    let mut change = Change::default();
-    change.conditions.push(is_there(keys::bucket(BUCKET)));
+    let mut change = WriteBatch::default();
+    change.conditions.push(key_exists(keys::bucket(BUCKET)));
     change.put(keys::upload(BUCKET, &upload_key(name), &id), &upload);
-    if !call.hub.keys.commit(change).await? {
-        return Err(Refused::no_bucket(BUCKET));
+    if !call.ctx.keys.commit(change).await? {
+        return Err(S3Error::no_such_bucket(BUCKET));
     }
     if call.query.has("digest") {
         return finish(call, name, &id, body).await;
     }
-    let mut answer = at(StatusCode::ACCEPTED, &place(name, &id), None);
-    set(answer.headers_mut(), "docker-upload-uuid", &id);
-    set(answer.headers_mut(), RANGE, "0-0");
-    Ok(answer)
+    let mut response = location_response(StatusCode::ACCEPTED, &upload_location(name, &id), None);
+    set(response.headers_mut(), "docker-upload-uuid", &id);
+    set(response.headers_mut(), RANGE, "0-0");
+    Ok(response)
 }
 
-fn blob_place(name: &str, digest: &Digest) -> String {
+fn blob_location(name: &str, digest: &Digest) -> String {
     format!("/v2/{name}/blobs/{digest}")
 }
 
 /// Looks up a push, and drains the request body on failure.
-async fn found(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<(Push, Incoming)> {
-    let waits = call.head.headers.contains_key(EXPECT);
-    match Push::find(call, name, id).await {
+async fn find_or_drain(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<(BlobPush, Incoming)> {
+    let expects_continue = call.head.headers.contains_key(EXPECT);
+    match BlobPush::find(call, name, id).await {
         Ok(push) => Ok((push, body)),
-        Err(refused) => {
-            payload::refuse(waits, body).await;
-            Err(refused)
+        Err(error) => {
+            payload::drain_rejected(expects_continue, body).await;
+            Err(error)
         }
     }
 }
 
 /// Appends a chunk to a push.
-pub async fn more(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<Response<Body>> {
-    let (mut push, body) = found(call, name, id, body).await?;
-    push.take(body).await?;
-    Ok(far(&push, name, StatusCode::ACCEPTED))
+pub async fn append_chunk(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<Response<Body>> {
+    let (mut push, body) = find_or_drain(call, name, id, body).await?;
+    push.append(body).await?;
+    Ok(progress_response(&push, name, StatusCode::ACCEPTED))
 }
 
 /// Reports a push's progress.
-pub async fn status(call: Call, name: &str, id: &str) -> Outcome<Response<Body>> {
-    Ok(far(&Push::find(call, name, id).await?, name, StatusCode::NO_CONTENT))
+pub async fn status(call: S3Request, name: &str, id: &str) -> S3Result<Response<Body>> {
+    Ok(progress_response(&BlobPush::find(call, name, id).await?, name, StatusCode::NO_CONTENT))
 }
 
-fn far(push: &Push, name: &str, status: StatusCode) -> Response<Body> {
-    let mut answer = at(status, &place(name, &push.id), None);
-    set(answer.headers_mut(), "docker-upload-uuid", &push.id);
-    set(answer.headers_mut(), RANGE, &push.came());
-    answer
+fn progress_response(push: &BlobPush, name: &str, status: StatusCode) -> Response<Body> {
+    let mut response = location_response(status, &upload_location(name, &push.id), None);
+    set(response.headers_mut(), "docker-upload-uuid", &push.id);
+    set(response.headers_mut(), RANGE, &push.received_range());
+    response
 }
 
 /// Cancels a push.
-pub async fn cancel(call: Call, name: &str, id: &str) -> Outcome<Response<Body>> {
-    let push = Push::find(call, name, id).await?;
-    abort_upload(&push.call.hub, (BUCKET, &push.call.key), id).await?;
-    Ok(crate::settings::nothing())
+pub async fn cancel(call: S3Request, name: &str, id: &str) -> S3Result<Response<Body>> {
+    let push = BlobPush::find(call, name, id).await?;
+    abort_upload(&push.call.ctx, (BUCKET, &push.call.key), id).await?;
+    Ok(crate::api::bucket_config::no_content())
 }
 
 /// Completes a push if the data matches the client's digest.
-pub async fn finish(call: Call, name: &str, id: &str, body: Incoming) -> Outcome<Response<Body>> {
+pub async fn finish(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<Response<Body>> {
     let claimed = call.query.get("digest").unwrap_or_default().to_owned();
-    let (mut push, body) = found(call, name, id, body).await?;
-    push.take(body).await?;
+    let (mut push, body) = find_or_drain(call, name, id, body).await?;
+    push.append(body).await?;
     // Make the last part's records visible locally.
-    push.call.hub.keys.barrier().await?;
-    let (hub, digest) = (push.call.hub.clone(), push.digest().await?);
+    push.call.ctx.keys.barrier().await?;
+    let (ctx, digest) = (push.call.ctx.clone(), push.digest().await?);
     if digest.as_str() != claimed {
-        abort_upload(&hub, (BUCKET, &push.call.key), id).await?;
+        abort_upload(&ctx, (BUCKET, &push.call.key), id).await?;
         let message = format!("What came has the digest {digest}, not {claimed:?}.");
-        return Err(Refused::bad("DIGEST_INVALID", message));
+        return Err(S3Error::bad_request("DIGEST_INVALID", message));
     }
-    let created = at(StatusCode::CREATED, &blob_place(name, &digest), Some(&digest));
+    let created = location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest));
     let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
-    let old = find(&hub, BUCKET, &key).await?.map(|(old, _)| old);
+    let old = find_object(&ctx, BUCKET, &key).await?.map(|(old, _)| old);
     // Discard a duplicate upload only if the stored data is verified to be readable.
     if let Some(old) = &old
-        && hub.object_readability(old, Depth::Content).await? == Readability::Readable
+        && ctx.object_readability(old, ProbeDepth::Content).await? == Readability::Readable
         && blobs::touch(&mut push.call, &digest).await?
     {
-        abort_upload(&hub, (BUCKET, &upload), id).await?;
+        abort_upload(&ctx, (BUCKET, &upload), id).await?;
         return Ok(created);
     }
     for blob in parts.iter().filter_map(|part| part.blob) {
-        give(&hub, blob, &key).await?;
+        assign_object_key(&ctx, blob, &key).await?;
     }
     let kind = "application/octet-stream".to_owned();
     let headers = [(CONTENT_TYPE.as_str().to_owned(), kind)].into();
-    let head = Head {
+    let head = ObjectMeta {
         // Keep the content type, since the blob may be a manifest.
         headers: old.map_or(headers, |old| old.headers),
         upload: id.to_owned(),
-        ..joined(&parts)
+        ..meta_from_parts(&parts)
     };
     let upload = keys::upload(BUCKET, &upload, id);
-    let change = ended(upload, id, std::iter::empty());
-    publish(&hub, (BUCKET, &key), Write::Put(&head), &Conditions::default(), &change).await?;
+    let change = end_upload(upload, id, std::iter::empty());
+    commit_write(&ctx, (BUCKET, &key), ObjectWrite::Put(&head), &Preconditions::default(), &change).await?;
     Ok(created)
 }
 
 /// Records a blob's final object key, which was unknown during the upload.
-async fn give(hub: &Hub, blob: BlobId, key: &str) -> Outcome<()> {
-    for _ in 0..TRIES_MAX {
-        let Some(pair) = hub.keys.get(keys::blob(blob)).await? else { break };
+async fn assign_object_key(ctx: &StoreContext, blob: BlobId, key: &str) -> S3Result<()> {
+    for _ in 0..MAX_ATTEMPTS {
+        let Some(pair) = ctx.keys.get(keys::blob(blob)).await? else { break };
         let object = Some((BUCKET.to_owned(), key.to_owned()));
-        let record = Blob { object, ..keys::decode(&pair)? };
-        let mut change = Change::default();
+        let record = BlobRecord { object, ..keys::decode(&pair)? };
+        let mut change = WriteBatch::default();
         change.conditions.push(written_at(keys::blob(blob), pair.revision));
         change.put(keys::blob(blob), &record);
-        if hub.keys.commit(change).await? {
+        if ctx.keys.commit(change).await? {
             return Ok(());
         }
-        hub.keys.barrier().await?;
+        ctx.keys.barrier().await?;
     }
-    Err(Refused::later("The data of this upload are being moved; try again."))
+    Err(S3Error::unavailable("The data of this upload are being moved; try again."))
 }

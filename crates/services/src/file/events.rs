@@ -5,21 +5,21 @@
 use super::node_path;
 use crate::error::STOPPED;
 use crate::lock::owner;
-use crate::{Answers, Error, Keyspace, Result, Stamp, readings};
+use crate::{ResponseReceiver, Error, Keyspace, Result, ResponseMeta, queue_reads};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_coord::file::{FilePath, LIST_MAX};
 use synod_coord::{
-    Contender, Sequencer, contenders, holders, key_of_file, keys_below_file, prefix_range,
+    Contender, Sequencer, queue_prefix, holders, key_of_file, keys_below_file, prefix_range,
 };
-use synod_mvcc::{KeyRange, KeyValue, RangeRequest, Right};
+use synod_mvcc::{KeyRange, KeyValue, RangeRequest, KeyPermission};
 use tokio::sync::mpsc::Sender;
 
 /// A file event. The numbers are content generations, and 0 means that the node does not exist.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Event {
     /// The stream has started, with the node at this generation.
-    Begun(i64),
+    Started(i64),
     /// The node was created.
     Created(i64),
     /// The node's contents were written.
@@ -45,7 +45,7 @@ type Version = (i64, i64);
 
 /// The observed state of a node, its children and its lock.
 #[derive(Default)]
-struct Seen {
+struct NodeSnapshot {
     node: Option<Version>,
     children: BTreeMap<String, Version>,
     /// The lock's holders and waiters, by token.
@@ -53,9 +53,9 @@ struct Seen {
     waiters: BTreeMap<i64, Contender>,
 }
 
-impl Seen {
+impl NodeSnapshot {
     /// Returns the events that lead from this state to `now`.
-    fn changes(&self, now: &Seen, name: &[u8]) -> Vec<Event> {
+    fn diff(&self, now: &NodeSnapshot, name: &[u8]) -> Vec<Event> {
         let mut events = Vec::new();
         match (self.node, now.node) {
             (Some(_), None) => events.push(Event::Deleted),
@@ -92,8 +92,8 @@ impl Seen {
 }
 
 /// Reads a node's state from this member, at the stamp's revision or later.
-async fn see(cell: &Keyspace, path: &FilePath) -> Result<(Seen, Stamp)> {
-    let at = cell.stamp_now();
+async fn read_snapshot(cell: &Keyspace, path: &FilePath) -> Result<(NodeSnapshot, ResponseMeta)> {
+    let at = cell.current_meta();
     let key = KeyRange { key: path.key(), end: Bytes::new() };
     let range =
         |range, limit| RangeRequest { range, limit, keys_only: true, ..RangeRequest::default() };
@@ -105,65 +105,65 @@ async fn see(cell: &Keyspace, path: &FilePath) -> Result<(Seen, Stamp)> {
         return Err(Error::Exhausted(many));
     }
     let child = |kv: &KeyValue| {
-        let name = FilePath::of_key(&kv.key)?.name().to_owned();
+        let name = FilePath::from_key(&kv.key)?.name().to_owned();
         Some((name, (kv.create_revision, kv.mod_revision)))
     };
     let children = found.kvs.iter().filter_map(child).collect();
-    let (queue, _) = readings::read(cell, path.as_str().as_bytes()).await?;
+    let (queue, _) = queue_reads::read(cell, path.as_str().as_bytes()).await?;
     let by_token = |c: &Contender| (c.kv.create_revision, c.clone());
     let held: BTreeMap<i64, Contender> = holders(&queue).map(by_token).collect();
     let waits =
         |c: &&Contender| c.claim.guards().is_none() && !held.contains_key(&c.kv.create_revision);
     let waiters = queue.iter().filter(waits).map(by_token).collect();
-    Ok((Seen { node, children, holders: held, waiters }, at))
+    Ok((NodeSnapshot { node, children, holders: held, waiters }, at))
 }
 
 /// Streams the events of a node, its children and its lock.
-pub fn events(cell: &Keyspace, path: &str) -> Result<Answers<(Event, Stamp)>> {
+pub fn events(cell: &Keyspace, path: &str) -> Result<ResponseReceiver<(Event, ResponseMeta)>> {
     let path = node_path(path)?;
-    let needs = vec![(key_of_file(&path), Right::Read), (keys_below_file(&path), Right::Read)];
-    let tell = |cell, tx| async move { tell_events(&cell, &path, &tx).await };
-    Ok(cell.answers(needs, 0, tell))
+    let needs = vec![(key_of_file(&path), KeyPermission::Read), (keys_below_file(&path), KeyPermission::Read)];
+    let stream = |cell, tx| async move { stream_events(&cell, &path, &tx).await };
+    Ok(cell.delegate_stream(needs, 0, stream))
 }
 
-async fn tell_events(
+async fn stream_events(
     cell: &Keyspace,
     path: &FilePath,
-    tx: &Sender<Result<(Event, Stamp)>>,
+    tx: &Sender<Result<(Event, ResponseMeta)>>,
 ) -> Result<()> {
     let mut leader = cell.leadership();
     leader.mark_unchanged();
     cell.barrier().await?;
     // Read the leader directly, because the polled `leader` channel may be stale.
-    let mut led_by = (cell.handle().term(), cell.handle().leader().map_or(0, |l| l.0));
-    let (mut seen, mut at) = see(cell, path).await?;
-    let mut news = vec![Event::Begun(seen.node.map_or(0, |(_, generation)| generation))];
+    let mut last_leader = (cell.handle().term(), cell.handle().leader().map_or(0, |l| l.0));
+    let (mut seen, mut at) = read_snapshot(cell, path).await?;
+    let mut pending = vec![Event::Started(seen.node.map_or(0, |(_, generation)| generation))];
     let (name, key) = (path.as_str().as_bytes(), path.key());
     let key = KeyRange { key, end: Bytes::new() };
     loop {
-        for event in news.drain(..) {
+        for event in pending.drain(..) {
             if tx.send(Ok((event, at))).await.is_err() {
                 return Ok(());
             }
         }
         let next = at.revision + 1;
         tokio::select! {
-            _ = cell.changed(key.clone(), next, false) => {}
-            _ = cell.changed(path.children(), next, false) => {}
-            _ = cell.changed(prefix_range(&contenders(name)), next, false) => {}
+            _ = cell.wait_for_change(key.clone(), next, false) => {}
+            _ = cell.wait_for_change(path.children(), next, false) => {}
+            _ = cell.wait_for_change(prefix_range(&queue_prefix(name)), next, false) => {}
             changed = leader.changed() => changed.map_err(|_| STOPPED)?,
             () = tx.closed() => return Ok(()),
         }
         let leads = *leader.borrow_and_update();
         // Report a failover only once the new leader is known.
-        if leads.1 != 0 && leads.1 != led_by.1 {
-            let over = led_by.1 != 0;
-            led_by = leads;
-            news.extend(over.then_some(Event::FailedOver));
+        if leads.1 != 0 && leads.1 != last_leader.1 {
+            let over = last_leader.1 != 0;
+            last_leader = leads;
+            pending.extend(over.then_some(Event::FailedOver));
         }
         let now;
-        (now, at) = see(cell, path).await?;
-        news.extend(seen.changes(&now, name));
+        (now, at) = read_snapshot(cell, path).await?;
+        pending.extend(seen.diff(&now, name));
         seen = now;
     }
 }

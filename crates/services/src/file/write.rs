@@ -2,33 +2,33 @@
 
 use super::node_path;
 use crate::access::spawn;
-use crate::delegation::Needs;
-use crate::lock::to_see;
-use crate::sealing::{State, is_sealed};
-use crate::{Error, Keyspace, Kind, Result, Stamp, lease, session};
+use crate::delegation::RequiredPermissions;
+use crate::lock::read_permissions;
+use crate::sealing::{SealState, is_sealed};
+use crate::{Error, Keyspace, ErrorCode, Result, ResponseMeta, lease, session};
 use bytes::Bytes;
 use std::time::Duration;
-use synod_coord::file::{CONTENTS_BYTES_MAX, Change, Expect, FilePath, Need, Object, Refused};
-use synod_coord::file::{Node, Write, Writer};
+use synod_coord::file::{CONTENTS_BYTES_MAX, FileChange, Expect, FilePath, WriteStep, CacheKey, WriteRejection};
+use synod_coord::file::{Node, FileWrite, FileWriter};
 use synod_coord::{Sequencer, key_of_file};
-use synod_mvcc::{KeyRange, RangeRequest, Right};
+use synod_mvcc::{KeyRange, RangeRequest, KeyPermission};
 use tokio::time::Instant;
 
 /// The default timeout for unresponsive caches. It exceeds the default session TTL, so a dead
 /// client cannot fail a write.
-const WAIT_MS: u64 = 15_000;
+const DEFAULT_WAIT_MS: u64 = 15_000;
 /// The maximum timeout that a client may request.
 const WAIT_MS_MAX: u64 = 60_000;
 /// The seconds by which marks outlive the timeout.
-const MARKS_MORE_S: i64 = 5;
+const MARK_TTL_MARGIN_S: i64 = 5;
 
 /// The lease of a write's marks, revoked on drop.
-struct Marks {
+struct MarkLease {
     cell: Keyspace,
     lease: i64,
 }
 
-impl Drop for Marks {
+impl Drop for MarkLease {
     fn drop(&mut self) {
         let (cell, id) = (self.cell.clone(), self.lease);
         if id == 0 {
@@ -45,27 +45,27 @@ impl Drop for Marks {
 
 /// The result of a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Written {
+pub struct WriteResponse {
     /// The new content generation.
     pub generation: i64,
     /// Whether the node was created or deleted.
     pub names_changed: bool,
     /// The response header.
-    pub at: Stamp,
+    pub at: ResponseMeta,
 }
 
-fn wait(ms: u64) -> Result<Duration> {
+fn invalidation_timeout(ms: u64) -> Result<Duration> {
     match ms {
-        0 => Ok(Duration::from_millis(WAIT_MS)),
+        0 => Ok(Duration::from_millis(DEFAULT_WAIT_MS)),
         ms if ms > WAIT_MS_MAX => Err(Error::Invalid(format!("wait_ms is at most {WAIT_MS_MAX}"))),
         ms => Ok(Duration::from_millis(ms)),
     }
 }
 
 /// Returns the permissions for writing a file, including read access to the sequencer's lock.
-fn to_write(path: &FilePath, sequencer: Option<&Sequencer>) -> Needs {
-    let mut needs = vec![(key_of_file(path), Right::Write)];
-    needs.extend(sequencer.into_iter().flat_map(|s| to_see(&s.name)));
+fn write_permissions(path: &FilePath, sequencer: Option<&Sequencer>) -> RequiredPermissions {
+    let mut needs = vec![(key_of_file(path), KeyPermission::Write)];
+    needs.extend(sequencer.into_iter().flat_map(|s| read_permissions(&s.name)));
     needs
 }
 
@@ -78,7 +78,7 @@ async fn check_mode(cell: &Keyspace, sequencer: Option<&Sequencer>) -> Result<()
 
 /// A request to write a node's contents.
 #[derive(Clone, Debug, Default)]
-pub struct Set {
+pub struct SetRequest {
     /// The node's path.
     pub path: String,
     /// The contents.
@@ -98,38 +98,38 @@ pub struct Set {
 }
 
 /// Writes a node's contents.
-pub async fn set(cell: &Keyspace, r: Set) -> Result<Written> {
+pub async fn set(cell: &Keyspace, r: SetRequest) -> Result<WriteResponse> {
     let path = node_path(&r.path)?;
-    let (needs, session) = (to_write(&path, r.sequencer.as_ref()), r.session);
-    cell.delegate(needs, session, set_any(cell, path, r)).await
+    let (needs, session) = (write_permissions(&path, r.sequencer.as_ref()), r.session);
+    cell.delegate(needs, session, set_inner(cell, path, r)).await
 }
 
-async fn set_any(cell: &Keyspace, path: FilePath, r: Set) -> Result<Written> {
+async fn set_inner(cell: &Keyspace, path: FilePath, r: SetRequest) -> Result<WriteResponse> {
     if r.contents.len() > CONTENTS_BYTES_MAX {
         let why = format!("contents have at most {CONTENTS_BYTES_MAX} bytes");
         return Err(Error::Invalid(why));
     }
     check_mode(cell, r.sequencer.as_ref()).await?;
-    let until = Instant::now() + wait(r.wait_ms)?;
+    let deadline = Instant::now() + invalidation_timeout(r.wait_ms)?;
     let contents = stored_contents(cell, &path, &r).await?;
     // An expected generation implies that the node and its ancestors exist.
     if r.parents && !matches!(r.expect, Expect::Generation(_)) {
         if r.session != 0 {
             // Do not create ancestors for an expired session.
-            session::known(cell, r.session).await?;
+            session::lookup(cell, r.session).await?;
         }
-        make_parents(cell, &path, r.sequencer.as_ref(), until).await?;
+        make_parents(cell, &path, r.sequencer.as_ref(), deadline).await?;
     }
-    let Set { expect, session, sequencer, .. } = r;
-    let write = Write { path, change: Change::Set(contents), expect, session, sequencer };
-    write_file(cell, write, until).await
+    let SetRequest { expect, session, sequencer, .. } = r;
+    let write = FileWrite { path, change: FileChange::Set(contents), expect, session, sequencer };
+    write_file(cell, write, deadline).await
 }
 
 /// Returns the contents as they are stored: sealed, if the file is or becomes secret.
-async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<Bytes> {
+async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Result<Bytes> {
     // Contents that look sealed are sealed, or a read would try to open them.
     let mut secret = r.secret || is_sealed(&r.contents);
-    if secret || cell.sealer().state() != State::NoKey {
+    if secret || cell.sealer().state() != SealState::NoKey {
         // Another member may have made the file secret or sealed the cluster.
         cell.barrier().await?;
         let (found, _) = cell.read_one(path.key()).await?;
@@ -138,7 +138,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<By
     if !secret {
         return Ok(r.contents.clone());
     }
-    if matches!(cell.sealer().state(), State::NoKey | State::Unsealed) {
+    if matches!(cell.sealer().state(), SealState::NoKey | SealState::Unsealed) {
         let why = "a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
         return Err(Error::Precondition(why.into()));
     }
@@ -147,7 +147,7 @@ async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &Set) -> Result<By
 
 /// A request to delete a node.
 #[derive(Clone, Debug, Default)]
-pub struct Delete {
+pub struct DeleteFileRequest {
     /// The node's path.
     pub path: String,
     /// The precondition.
@@ -159,15 +159,15 @@ pub struct Delete {
 }
 
 /// Deletes a node without children.
-pub async fn delete(cell: &Keyspace, r: Delete) -> Result<Written> {
+pub async fn delete(cell: &Keyspace, r: DeleteFileRequest) -> Result<WriteResponse> {
     let path = node_path(&r.path)?;
-    let needs = to_write(&path, r.sequencer.as_ref());
+    let needs = write_permissions(&path, r.sequencer.as_ref());
     let delete = async {
-        let until = Instant::now() + wait(r.wait_ms)?;
+        let deadline = Instant::now() + invalidation_timeout(r.wait_ms)?;
         check_mode(cell, r.sequencer.as_ref()).await?;
-        let Delete { expect, sequencer, .. } = r;
-        let write = Write { path, change: Change::Delete, expect, session: 0, sequencer };
-        write_file(cell, write, until).await
+        let DeleteFileRequest { expect, sequencer, .. } = r;
+        let write = FileWrite { path, change: FileChange::Delete, expect, session: 0, sequencer };
+        write_file(cell, write, deadline).await
     };
     cell.delegate(needs, 0, delete).await
 }
@@ -178,20 +178,20 @@ async fn make_parents(
     cell: &Keyspace,
     path: &FilePath,
     sequencer: Option<&Sequencer>,
-    until: Instant,
+    deadline: Instant,
 ) -> Result<()> {
-    let above = std::iter::successors(path.parent(), FilePath::parent);
-    let mut above: Vec<FilePath> = above.filter(|p| !p.is_root()).collect();
-    above.reverse();
-    for path in above {
-        if is_key(cell, path.key()).await? {
+    let ancestors = std::iter::successors(path.parent(), FilePath::parent);
+    let mut ancestors: Vec<FilePath> = ancestors.filter(|p| !p.is_root()).collect();
+    ancestors.reverse();
+    for path in ancestors {
+        if has_key(cell, path.key()).await? {
             continue;
         }
-        let (change, expect) = (Change::Set(Bytes::new()), Expect::Absent);
+        let (change, expect) = (FileChange::Set(Bytes::new()), Expect::Absent);
         let sequencer = sequencer.cloned();
-        let write = Write { path, change, expect, session: 0, sequencer };
-        match write_file(cell, write, until).await {
-            Err(e) if e.kind() != Kind::AlreadyExists => return Err(e),
+        let write = FileWrite { path, change, expect, session: 0, sequencer };
+        match write_file(cell, write, deadline).await {
+            Err(e) if e.kind() != ErrorCode::AlreadyExists => return Err(e),
             _ => {}
         }
     }
@@ -199,60 +199,60 @@ async fn make_parents(
 }
 
 /// Returns whether the key exists on this member.
-async fn is_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
+async fn has_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
     let range = KeyRange { key, end: Bytes::new() };
     let one = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
     Ok(!cell.read(one).await?.0.kvs.is_empty())
 }
 
-async fn write_file(cell: &Keyspace, write: Write, until: Instant) -> Result<Written> {
+async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Result<WriteResponse> {
     let (path, session) = (write.path.clone(), write.session);
     let sequencer = write.sequencer.clone();
-    let there = is_key(cell, path.key()).await?;
-    let mut writer = Writer::new(write, there);
-    let mut marks = Marks { cell: cell.clone(), lease: 0 };
-    let mut at = cell.stamp_now();
+    let exists = has_key(cell, path.key()).await?;
+    let mut writer = FileWriter::new(write, exists);
+    let mut marks = MarkLease { cell: cell.clone(), lease: 0 };
+    let mut at = cell.current_meta();
     loop {
-        match writer.need() {
-            Need::Run(txn) => {
+        match writer.next_step() {
+            WriteStep::Run(txn) => {
                 let result;
-                (result, at) = cell.run(txn).await.map_err(|e| e.over(session))?;
-                writer.ran(&result, at.revision).ok_or_else(|| {
+                (result, at) = cell.commit_txn(txn).await.map_err(|e| e.or_no_session(session))?;
+                writer.on_txn_result(&result, at.revision).ok_or_else(|| {
                     Error::Internal("a write was answered with something else".into())
                 })?;
             }
-            Need::Lease => {
+            WriteStep::GrantLease => {
                 cell.file_metrics().waits.inc();
-                let left = until.saturating_duration_since(Instant::now());
-                let ttl = left.as_secs() as i64 + MARKS_MORE_S;
+                let left = deadline.saturating_duration_since(Instant::now());
+                let ttl = left.as_secs() as i64 + MARK_TTL_MARGIN_S;
                 marks.lease = lease::grant(cell, 0, ttl).await?.id;
-                writer.leased(marks.lease);
+                writer.on_lease_granted(marks.lease);
             }
-            Need::Quiet(objects) => {
-                let quiet = tokio::time::timeout_at(until, quiet(cell, &objects)).await;
+            WriteStep::AwaitRelease(objects) => {
+                let quiet = tokio::time::timeout_at(deadline, wait_for_release(cell, &objects)).await;
                 let Ok(quiet) = quiet else {
-                    cell.file_metrics().in_vain.inc();
-                    return Err(in_vain(&path, registered(cell, &objects).await?));
+                    cell.file_metrics().wait_timeouts.inc();
+                    return Err(invalidation_timeout_error(&path, count_registrations(cell, &objects).await?));
                 };
                 quiet?;
-                writer.quiet();
+                writer.on_released();
             }
-            Need::Done { revision, names_changed } => {
-                return Ok(Written { generation: revision, names_changed, at });
+            WriteStep::Done { revision, names_changed } => {
+                return Ok(WriteResponse { generation: revision, names_changed, at });
             }
-            Need::Refused(Refused::Stale) => {
-                let stale = sequencer.map(Error::Stale);
+            WriteStep::Rejected(WriteRejection::Stale) => {
+                let stale = sequencer.map(Error::StaleSequencer);
                 return Err(
                     stale.unwrap_or_else(|| Error::Internal("no sequencer is stale".into()))
                 );
             }
-            Need::Refused(why) => return Err(refused(&path, &why)),
+            WriteStep::Rejected(why) => return Err(rejection_error(&path, &why)),
         }
     }
 }
 
 /// Waits until these objects have no registrations.
-async fn quiet(cell: &Keyspace, objects: &[Object]) -> Result<()> {
+async fn wait_for_release(cell: &Keyspace, objects: &[CacheKey]) -> Result<()> {
     for object in objects {
         loop {
             let range = object.registrations();
@@ -266,14 +266,14 @@ async fn quiet(cell: &Keyspace, objects: &[Object]) -> Result<()> {
             if found.kvs.is_empty() {
                 break;
             }
-            cell.changed(range, at.revision + 1, true).await;
+            cell.wait_for_change(range, at.revision + 1, true).await;
         }
     }
     Ok(())
 }
 
 /// Returns the number of registrations for these objects, and one registered session.
-async fn registered(cell: &Keyspace, objects: &[Object]) -> Result<(i64, i64)> {
+async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i64, i64)> {
     let (mut count, mut session) = (0, 0);
     for object in objects {
         let range = object.registrations();
@@ -286,7 +286,7 @@ async fn registered(cell: &Keyspace, objects: &[Object]) -> Result<(i64, i64)> {
 }
 
 /// Creates the error for caches that did not release in time.
-fn in_vain(path: &FilePath, (count, session): (i64, i64)) -> Error {
+fn invalidation_timeout_error(path: &FilePath, (count, session): (i64, i64)) -> Error {
     let path = path.as_str();
     Error::TimedOut(format!(
         "caches that did not let go of {path:?} in time: {count} (session {session:x} is one); nothing \
@@ -294,26 +294,26 @@ fn in_vain(path: &FilePath, (count, session): (i64, i64)) -> Error {
     ))
 }
 
-fn refused(path: &FilePath, why: &Refused) -> Error {
+fn rejection_error(path: &FilePath, why: &WriteRejection) -> Error {
     let path = path.as_str();
     Error::Precondition(match why {
-        Refused::Missing => return Error::Missing(format!("there is no node {path:?}")),
-        Refused::Exists(generation) => {
+        WriteRejection::Missing => return Error::NotFound(format!("there is no node {path:?}")),
+        WriteRejection::Exists(generation) => {
             let why = format!("node {path:?} is there, and is of generation {generation}");
-            return Error::Exists(why);
+            return Error::AlreadyExists(why);
         }
-        Refused::Generation(generation) => format!("node {path:?} is of generation {generation}"),
-        Refused::NoParent => {
+        WriteRejection::Generation(generation) => format!("node {path:?} is of generation {generation}"),
+        WriteRejection::NoParent => {
             format!("there is no node above {path:?}: make it first, or ask for parents")
         }
-        Refused::EphemeralParent => {
+        WriteRejection::EphemeralParent => {
             format!("the node above {path:?} ends with a session, and so has no children")
         }
-        Refused::HasChildren => format!("node {path:?} has children"),
-        Refused::OtherSession(0) => format!("node {path:?} ends with no session"),
-        Refused::OtherSession(session) => {
+        WriteRejection::HasChildren => format!("node {path:?} has children"),
+        WriteRejection::OtherSession(0) => format!("node {path:?} ends with no session"),
+        WriteRejection::OtherSession(session) => {
             format!("node {path:?} ends with session {session:x}")
         }
-        Refused::Stale => "the sequencer is stale".into(),
+        WriteRejection::Stale => "the sequencer is stale".into(),
     })
 }

@@ -2,32 +2,32 @@
 
 use super::{INVALID_TOKEN, now_s};
 use crate::error::STALE_USERS;
-use crate::{Error, Kind, Result};
+use crate::{Error, ErrorCode, Result};
 use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
 use serde::Deserialize;
 use std::fmt;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_mvcc::Users;
-use synod_net::Signer;
+use synod_mvcc::AuthStore;
+use synod_net::JwtSigner;
 
-const ONLY_VERIFIES: Error =
-    Error::Etcd(Kind::FailedPrecondition, "auth: token signing attempted with verify-only key");
+const VERIFY_ONLY_KEY: Error =
+    Error::Etcd(ErrorCode::FailedPrecondition, "auth: token signing attempted with verify-only key");
 
 /// The signing key and TTL for JSON Web Tokens.
 pub struct Jwt {
-    signer: Signer,
+    signer: JwtSigner,
     ttl: Duration,
 }
 
 impl fmt::Debug for Jwt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Jwt({}, {:?})", self.signer.method(), self.ttl)
+        write!(f, "Jwt({}, {:?})", self.signer.algorithm(), self.ttl)
     }
 }
 
 #[derive(Deserialize)]
-struct Head {
+struct JwtHeader {
     alg: String,
 }
 
@@ -41,7 +41,7 @@ struct Claims {
 }
 
 impl Claims {
-    fn is_good(&self, now_s: f64) -> bool {
+    fn is_valid(&self, now_s: f64) -> bool {
         let in_time =
             self.exp.is_none_or(|end| end > now_s) && self.nbf.is_none_or(|from| from <= now_s);
         // An empty user name is never valid.
@@ -51,25 +51,25 @@ impl Claims {
 
 impl Jwt {
     /// Creates an issuer of tokens that are valid for `ttl`.
-    pub fn new(signer: Signer, ttl: Duration) -> Jwt {
+    pub fn new(signer: JwtSigner, ttl: Duration) -> Jwt {
         Jwt { signer, ttl }
     }
 
     /// Issues a token for a user at the current user revision.
-    pub(super) fn make(&self, users: &Users, name: &str) -> Result<String> {
-        let head = serde_json::json!({"alg": self.signer.method(), "typ": "JWT"});
+    pub(super) fn issue(&self, users: &AuthStore, name: &str) -> Result<String> {
+        let header = serde_json::json!({"alg": self.signer.algorithm(), "typ": "JWT"});
         let exp = now_s() + self.ttl.as_secs();
         let claims = serde_json::json!({"username": name, "revision": users.revision, "exp": exp});
         let encode = |bytes: &[u8]| BASE64_URL_SAFE_NO_PAD.encode(bytes);
-        let [head, claims] = [head, claims].map(|part| encode(part.to_string().as_bytes()));
-        let text = format!("{head}.{claims}");
-        let signature = self.signer.sign(text.as_bytes()).ok_or(ONLY_VERIFIES)?;
+        let [header, claims] = [header, claims].map(|part| encode(part.to_string().as_bytes()));
+        let text = format!("{header}.{claims}");
+        let signature = self.signer.sign(text.as_bytes()).ok_or(VERIFY_ONLY_KEY)?;
         Ok(format!("{text}.{}", encode(&signature)))
     }
 
     /// Verifies a token and returns its user name. Rejects a token from before a change of users,
     /// so that the client requests a new one.
-    pub(super) fn read(&self, users: &Users, token: &str) -> Result<String> {
+    pub(super) fn verify(&self, users: &AuthStore, token: &str) -> Result<String> {
         let claims = self.claims(token).ok_or(INVALID_TOKEN)?;
         if claims.revision < users.revision as f64 {
             return Err(STALE_USERS.into());
@@ -79,19 +79,19 @@ impl Jwt {
 
     fn claims(&self, token: &str) -> Option<Claims> {
         let (text, signature) = token.rsplit_once('.')?;
-        let (head, claims) = text.split_once('.')?;
+        let (header, claims) = text.split_once('.')?;
         let decode = |text: &str| BASE64_URL_SAFE_NO_PAD.decode(text).ok();
-        let head: Head = serde_json::from_slice(&decode(head)?).ok()?;
+        let header: JwtHeader = serde_json::from_slice(&decode(header)?).ok()?;
         // The sender must not choose the verification algorithm.
-        if head.alg != self.signer.method()
-            || !self.signer.is_good(text.as_bytes(), &decode(signature)?)
+        if header.alg != self.signer.algorithm()
+            || !self.signer.verify(text.as_bytes(), &decode(signature)?)
         {
             return None;
         }
         let claims: Claims = serde_json::from_slice(&decode(claims)?).ok()?;
         let now_s =
             SystemTime::now().duration_since(UNIX_EPOCH).map_or(0.0, |now| now.as_secs_f64());
-        claims.is_good(now_s).then_some(claims)
+        claims.is_valid(now_s).then_some(claims)
     }
 }
 
@@ -103,12 +103,12 @@ mod tests {
     fn jwt(method: &str, ttl: u64) -> Jwt {
         let key =
             Path::new(env!("CARGO_MANIFEST_DIR")).join("../door-prom/tests/it/tls/server.key");
-        Jwt::new(Signer::open(method, None, Some(&key)).expect("a key"), Duration::from_secs(ttl))
+        Jwt::new(JwtSigner::open(method, None, Some(&key)).expect("a key"), Duration::from_secs(ttl))
     }
 
     #[test]
     fn claims_of_others_are_read_as_etcd_reads_them() {
-        let (users, ours) = (Users { revision: 4, ..Users::default() }, jwt("ES256", 60));
+        let (users, ours) = (AuthStore { revision: 4, ..AuthStore::default() }, jwt("ES256", 60));
         let encode = |part: String| BASE64_URL_SAFE_NO_PAD.encode(part);
         let now = now_s() as f64;
         let cases = [
@@ -122,28 +122,28 @@ mod tests {
             (serde_json::json!({"username": "ann", "revision": 3}), false),
         ];
         for (claims, is_good) in cases {
-            let head = encode(r#"{"alg":"ES256"}"#.into());
-            let text = format!("{head}.{}", encode(claims.to_string()));
+            let header = encode(r#"{"alg":"ES256"}"#.into());
+            let text = format!("{header}.{}", encode(claims.to_string()));
             let signature = ours.signer.sign(text.as_bytes()).expect("it signs");
             let token = format!("{text}.{}", BASE64_URL_SAFE_NO_PAD.encode(signature));
-            let name = ours.read(&users, &token).ok();
+            let name = ours.verify(&users, &token).ok();
             assert_eq!(name.as_deref(), is_good.then_some("ann"), "{claims}");
         }
     }
 
     #[test]
     fn a_token_ends_with_its_time_and_with_a_change_of_users() {
-        let (users, jwt_es) = (Users::default(), jwt("ES256", 60));
-        let token = jwt_es.make(&users, "ann").expect("it signs");
-        let read = |jwt: &Jwt, users: &Users, token: &str| {
-            jwt.read(users, token).map_err(|e| e.to_string())
+        let (users, jwt_es) = (AuthStore::default(), jwt("ES256", 60));
+        let token = jwt_es.issue(&users, "ann").expect("it signs");
+        let read = |jwt: &Jwt, users: &AuthStore, token: &str| {
+            jwt.verify(users, token).map_err(|e| e.to_string())
         };
         assert_eq!(read(&jwt_es, &users, &token), Ok("ann".into()));
-        let later = Users { revision: users.revision + 1, ..users.clone() };
+        let later = AuthStore { revision: users.revision + 1, ..users.clone() };
         let old = "etcdserver: revision of auth store is old";
         assert_eq!(read(&jwt_es, &later, &token), Err(old.into()));
-        let ended = jwt("ES256", 0).make(&users, "ann").expect("it signs");
-        let by_secret = jwt("HS256", 60).make(&users, "ann").expect("it signs");
+        let ended = jwt("ES256", 0).issue(&users, "ann").expect("it signs");
+        let by_secret = jwt("HS256", 60).issue(&users, "ann").expect("it signs");
         let flipped = token.replacen('.', ".e", 1);
         for bad in [&ended, &by_secret, &flipped, "", "a.b.c"] {
             assert_eq!(read(&jwt_es, &users, bad), Err("etcdserver: invalid auth token".into()));

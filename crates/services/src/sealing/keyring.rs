@@ -122,7 +122,7 @@ pub(super) struct Keyring {
 impl Keyring {
     pub fn decode(value: &[u8], masters: &MasterKeys) -> Result<Keyring> {
         let record: Record = serde_json::from_slice(value)
-            .map_err(|e| Error::Damaged(format!("the keyring is damaged: {e}")))?;
+            .map_err(|e| Error::Corrupt(format!("the keyring is damaged: {e}")))?;
         let keys = (record.keys.iter())
             .map(|wraps| masters.0.iter().find_map(|master| unwrap_any(master, wraps)))
             .collect();
@@ -190,7 +190,7 @@ impl Keyring {
     pub fn open(&self, name: &[u8], value: &Bytes) -> Result<Bytes> {
         let Some(rest) = value.strip_prefix(MAGIC) else { return Ok(value.clone()) };
         let damaged =
-            || Error::Damaged(format!("the sealed value of {} is damaged", name.escape_ascii()));
+            || Error::Corrupt(format!("the sealed value of {} is damaged", name.escape_ascii()));
         let (index, encrypted) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
         let key = self.keys.get(u32::from_le_bytes(*index) as usize).copied().flatten();
         decrypt(&key.ok_or_else(wrong_key)?, name, encrypted).map(Bytes::from).ok_or_else(damaged)

@@ -10,23 +10,23 @@ mod keyring;
 
 pub use keyring::{MasterKeys, is_sealed};
 
-use crate::users::take_steps;
+use crate::users::propose_until_done;
 use crate::{Error, Keyspace, Result, audit};
 use bytes::Bytes;
 use keyring::Keyring;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
-use synod_coord::txn::{change_if, one, put, written_at};
+use synod_coord::txn::{change_if, single_key, put, written_at};
 use synod_coord::{KEYRING, S3_ACCESS};
-use synod_host::{Handle, HostView};
-use synod_mvcc::{Command, KeyValue, Op, Published, TxnRequest, Users};
+use synod_host::{MemberHandle, HostView};
+use synod_mvcc::{Command, KeyValue, Op, PublishedState, TxnRequest, AuthStore};
 
 /// The delay between attempts to reach a quorum.
-const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Whether a cluster's secrets are sealed, as one node sees it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum State {
+pub enum SealState {
     /// Not sealed, and this node has no master key.
     NoKey,
     /// Not sealed, but a rotation would seal the secrets.
@@ -43,14 +43,14 @@ pub struct Sealer(Arc<Inner>);
 
 struct Inner {
     /// The member of the first cell, which has the keyring.
-    first: Handle,
+    first: MemberHandle,
     masters: MasterKeys,
     /// The keyring that was decoded last, and the revision at which it was written.
     cached: RwLock<(i64, Arc<Keyring>)>,
 }
 
-fn stored(published: &Published<HostView>, key: &'static str) -> Result<Option<KeyValue>> {
-    Ok(published.page(&one(key), 1, usize::MAX)?.pop())
+fn stored(published: &PublishedState<HostView>, key: &'static str) -> Result<Option<KeyValue>> {
+    Ok(published.page(&single_key(key), 1, usize::MAX)?.pop())
 }
 
 /// Builds a transaction that replaces the keyring written at `revision`, or creates it for 0.
@@ -59,17 +59,17 @@ fn replace(revision: i64, keyring: &Keyring) -> Result<TxnRequest> {
 }
 
 /// Returns whether sealing would invalidate nothing: there are no keys, and nobody has a token.
-fn is_new(published: &Published<HostView>) -> bool {
+fn is_new(published: &PublishedState<HostView>) -> bool {
     published.revision() <= 1 && published.users().users.values().all(|user| user.hash.is_empty())
 }
 
 impl Sealer {
     /// Creates the sealer of a node. `first` is its member of the first cell.
-    pub fn new(first: Handle, masters: MasterKeys) -> Sealer {
+    pub fn new(first: MemberHandle, masters: MasterKeys) -> Sealer {
         Sealer(Arc::new(Inner { first, masters, cached: RwLock::default() }))
     }
 
-    fn keyring_in(&self, published: &Published<HostView>) -> Result<(i64, Arc<Keyring>)> {
+    fn keyring_in(&self, published: &PublishedState<HostView>) -> Result<(i64, Arc<Keyring>)> {
         let found = stored(published, KEYRING)?;
         let cached = self.0.cached.read().unwrap_or_else(PoisonError::into_inner).clone();
         let Some(found) = found else { return Ok((0, Arc::default())) };
@@ -86,17 +86,17 @@ impl Sealer {
     }
 
     /// Returns whether the secrets are sealed, according to this node's applied state.
-    pub fn state(&self) -> State {
+    pub fn state(&self) -> SealState {
         match self.keyring() {
-            Ok(keyring) if keyring.is_empty() && self.0.masters.count() == 0 => State::NoKey,
-            Ok(keyring) if keyring.is_empty() => State::Unsealed,
-            Ok(keyring) if keyring.check().is_ok() => State::Sealed,
-            _ => State::WrongKey,
+            Ok(keyring) if keyring.is_empty() && self.0.masters.count() == 0 => SealState::NoKey,
+            Ok(keyring) if keyring.is_empty() => SealState::Unsealed,
+            Ok(keyring) if keyring.check().is_ok() => SealState::Sealed,
+            _ => SealState::WrongKey,
         }
     }
 
     /// Returns the secret that signs login tokens and job tickets.
-    pub fn signing_secret(&self, users: &Users) -> Result<Bytes> {
+    pub fn signing_secret(&self, users: &AuthStore) -> Result<Bytes> {
         let keyring = self.keyring()?;
         if keyring.is_empty() { Ok(users.secret.clone()) } else { keyring.signing_secret() }
     }
@@ -122,15 +122,15 @@ impl Sealer {
         if masters.count() == 0 || !is_new(&first.published()) {
             return Ok(());
         }
-        if first.behind_on_sealing().await.iter().any(|member| member.is_old) {
+        if first.outdated_for_sealing().await.iter().any(|member| member.is_old) {
             return Ok(());
         }
-        take_steps(first, |published| {
+        propose_until_done(first, |published| {
             if !is_new(published) {
                 return Ok(None);
             }
             let create = replace(0, &Keyring::default().rotated(masters)?)?;
-            Ok(Some(published.own(Command::Txn(create))))
+            Ok(Some(published.authorize_internal(Command::Txn(create))))
         })
         .await
     }
@@ -140,12 +140,12 @@ impl Sealer {
     pub async fn share_keyring(&self) -> Result<()> {
         let Inner { first, masters, .. } = &*self.0;
         while first.barrier().await.is_err() {
-            tokio::time::sleep(RETRY_AFTER).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
-        take_steps(first, |published| {
+        propose_until_done(first, |published| {
             let (revision, keyring) = self.keyring_in(published)?;
             let Some(shared) = keyring.shared_with(masters)? else { return Ok(None) };
-            Ok(Some(published.own(Command::Txn(replace(revision, &shared)?))))
+            Ok(Some(published.authorize_internal(Command::Txn(replace(revision, &shared)?))))
         })
         .await
     }
@@ -191,7 +191,7 @@ pub async fn rotate(
     key_is_lost: bool,
 ) -> Result<()> {
     let done = try_rotate(cell, secrets, key_is_lost).await;
-    audit::changed("SecretsRotate", if key_is_lost { "lost-key" } else { "" }, &done);
+    audit::log_change("SecretsRotate", if key_is_lost { "lost-key" } else { "" }, &done);
     done
 }
 
@@ -209,7 +209,7 @@ async fn try_rotate(
     cell.barrier().await?;
     let (revision, keyring) = sealer.keyring_in(&cell.handle().published())?;
     if keyring.is_empty() {
-        if let Some(member) = cell.handle().behind_on_sealing().await.first() {
+        if let Some(member) = cell.handle().outdated_for_sealing().await.first() {
             return Err(Error::Precondition(format!("nothing was changed: {member}")));
         }
     } else if !key_is_lost {
@@ -224,7 +224,7 @@ async fn try_rotate(
             txn.success.push(put(key, keyring.seal(key.as_bytes(), value)?, 0));
         }
     }
-    match cell.run(txn).await?.0.succeeded {
+    match cell.commit_txn(txn).await?.0.succeeded {
         true => Ok(()),
         false => Err(Error::Unavailable("the secrets were changed meanwhile: try again".into())),
     }

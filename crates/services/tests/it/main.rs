@@ -8,12 +8,12 @@ use std::time::{Duration, Instant};
 use synod_cell::CellLimits;
 use synod_consensus::Protocol;
 use synod_coord::{InstanceRecord, Mode, ServiceMode};
-use synod_host::{ClusterState, Config, Handle, RestoreTarget};
+use synod_host::{ClusterState, MemberConfig, MemberHandle, RestoreTarget};
 use synod_mvcc::{DeleteRequest, KeyRange, Op, PutRequest, RangeRequest, TxnRequest};
-use synod_services::lock::Acquire;
-use synod_services::registry::Register;
+use synod_services::lock::AcquireRequest;
+use synod_services::registry::RegisterRequest;
 use synod_services::{
-    Compaction, Credentials, Error, Keyspace, Kind, LeaderJob, file, lease, lock, plain, registry,
+    AutoCompaction, WriteCredentials, Error, Keyspace, ErrorCode, LeaderJob, file, lease, lock, etcd_concurrency, registry,
     session,
 };
 use synod_testkit::scaled;
@@ -33,16 +33,16 @@ async fn start() -> Member {
     let dir = tempfile::tempdir().expect("a directory");
     let handle = synod_host::start(config(dir.path())).await.expect("the member starts");
     let cell = Keyspace::new(handle, 1 << 20);
-    until(|| cell.handle().leads()).await;
+    until(|| cell.handle().is_leader()).await;
     Member { cell, _dir: dir }
 }
 
-fn config(dir: &Path) -> Config {
+fn config(dir: &Path) -> MemberConfig {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let peer: SocketAddr = listener.local_addr().expect("its address");
     drop(listener);
     let url = format!("http://{peer}");
-    Config {
+    MemberConfig {
         name: "n1".into(),
         data_dir: dir.to_owned(),
         listen_peers: vec![peer],
@@ -57,7 +57,7 @@ fn config(dir: &Path) -> Config {
         cache_bytes: 8 << 20,
         segment_bytes: 1 << 20,
         feed_bytes: 1 << 20,
-        check_ms: 0,
+        hash_check_interval_ms: 0,
         tls: None,
         rebuild: false,
     }
@@ -77,7 +77,7 @@ async fn until(is_so: impl Fn() -> bool) {
 }
 
 async fn open(cell: &Keyspace) -> i64 {
-    let open = session::Open { ttl_s: 60, ..Default::default() };
+    let open = session::OpenRequest { ttl_s: 60, ..Default::default() };
     session::open(cell, open).await.expect("a session").session
 }
 
@@ -88,30 +88,30 @@ fn put(key: &'static str) -> Op {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_caller_learns_from_the_error_what_is_wrong() {
     let Member { cell, _dir } = start().await;
-    let acquire = |session| Acquire { name: "x".into(), session, ..Acquire::default() };
+    let acquire = |session| AcquireRequest { name: "x".into(), session, ..AcquireRequest::default() };
     let refused = lock::acquire(&cell, acquire(0)).await.expect_err("no session");
-    assert_eq!(refused.kind(), Kind::InvalidArgument);
+    assert_eq!(refused.kind(), ErrorCode::InvalidArgument);
     let unknown = lock::acquire(&cell, acquire(7)).await.expect_err("no such session");
     assert_eq!(unknown, Error::NoSession(7));
     assert_eq!(unknown.to_string(), "synod: there is no session 7: it ended or never was");
     let (one, other) = (open(&cell).await, open(&cell).await);
     let held = lock::acquire(&cell, acquire(one)).await.expect("free");
     assert_eq!((held.sequencer.session, held.sequencer.mode), (one, Mode::Exclusive));
-    let only_try = Acquire { only_try: true, ..acquire(other) };
+    let only_try = AcquireRequest { try_only: true, ..acquire(other) };
     let taken = lock::acquire(&cell, only_try).await.expect_err("held");
-    assert!(matches!(&taken, Error::Held(why) if why.contains("is held by")), "{taken}");
+    assert!(matches!(&taken, Error::LockHeld(why) if why.contains("is held by")), "{taken}");
     // A write with the sequencer is done while it is good.
-    let shown = || Credentials { fence: Some(held.sequencer.clone()), jobs: false };
+    let shown = || WriteCredentials { fence: Some(held.sequencer.clone()), jobs: false };
     cell.write(put("a"), shown()).await.expect("it holds");
     lock::release(&cell, &held.sequencer).await.expect("it held");
     let stale = cell.write(put("a"), shown()).await.expect_err("released");
-    assert_eq!(stale, Error::Stale(held.sequencer.clone()));
+    assert_eq!(stale, Error::StaleSequencer(held.sequencer.clone()));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_synod_keeps_for_itself_is_no_clients_to_write() {
     let Member { cell, _dir } = start().await;
-    let write = |op| cell.write(op, Credentials::default());
+    let write = |op| cell.write(op, WriteCredentials::default());
     let all = || {
         let range = KeyRange { key: Bytes::from_static(b"\0"), end: Bytes::from_static(b"\0") };
         Op::Delete(DeleteRequest { range, prev_kv: false })
@@ -121,18 +121,18 @@ async fn what_synod_keeps_for_itself_is_no_clients_to_write() {
     for (key, why) in [("synod/session/1", "jobs only"), ("synod/file/x", "File calls only")] {
         let refused = write(put(key)).await.expect_err("reserved");
         assert!(
-            refused.kind() == Kind::InvalidArgument && refused.to_string().contains(why),
+            refused.kind() == ErrorCode::InvalidArgument && refused.to_string().contains(why),
             "{refused}"
         );
     }
     open(&cell).await;
     let refused = write(all()).await.expect_err("a session is there");
     assert!(refused.to_string().starts_with("synod: sessions, what they hold"), "{refused}");
-    let set = file::Set { path: "f".into(), ..Default::default() };
+    let set = file::SetRequest { path: "f".into(), ..Default::default() };
     file::set(&cell, set).await.expect("a file");
     let refused = write(all()).await.expect_err("a file is there");
     assert!(refused.to_string().starts_with("synod: files (keys below"), "{refused}");
-    assert_eq!(refused.kind(), Kind::FailedPrecondition);
+    assert_eq!(refused.kind(), ErrorCode::FailedPrecondition);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,13 +148,13 @@ async fn a_node_knows_the_registry_without_decoding_keys() {
             ..InstanceRecord::default()
         };
         let (service, instance) = (service.to_owned(), instance.to_owned());
-        let register = Register { service, instance, session: open(&cell).await, record };
+        let register = RegisterRequest { service, instance, session: open(&cell).await, record };
         registry::register(&cell, register).await.expect("registered");
     }
-    let known = registry::known_here(cell.handle(), "web").expect("readable");
+    let known = registry::list_local(cell.handle(), "web").expect("readable");
     let names: Vec<_> = known.iter().map(|i| (&i.instance[..], i.is_active())).collect();
     assert_eq!(names, [("a", true), ("b", true)]);
-    assert_eq!(registry::known_here(cell.handle(), "").expect("readable").len(), 3);
+    assert_eq!(registry::list_local(cell.handle(), "").expect("readable").len(), 3);
     let health = registry::health(&cell, "web").await.expect("counted");
     assert_eq!((health.active, health.healthy, health.instances), (2, 2, 2));
 }
@@ -165,8 +165,8 @@ struct Short;
 impl LeaderJob for Short {
     const NAME: &'static str = "short";
 
-    async fn lead(self: Arc<Self>, cell: Handle) {
-        assert!(cell.leads());
+    async fn lead(self: Arc<Self>, cell: MemberHandle) {
+        assert!(cell.is_leader());
     }
 }
 
@@ -174,16 +174,16 @@ impl LeaderJob for Short {
 async fn a_leader_does_its_work_and_counts_it() {
     let Member { cell, _dir } = start().await;
     cell.jobs().add(Short);
-    cell.jobs().add(Compaction::new(1, 0).expect("a period"));
+    cell.jobs().add(AutoCompaction::new(1, 0).expect("a period"));
     let counts = cell.jobs().counts();
     assert_eq!(
         Vec::from_iter(counts.keys().copied()),
         ["compaction", "containers", "settling", "short", "silences"]
     );
-    until(|| counts["short"].begun.get() > 1).await;
-    until(|| counts["silences"].running.get() == 1 && counts["silences"].begun.get() == 1).await;
+    until(|| counts["short"].starts.get() > 1).await;
+    until(|| counts["silences"].running.get() == 1 && counts["silences"].starts.get() == 1).await;
     for _ in 0..3 {
-        cell.write(put("a"), Credentials::default()).await.expect("a plain key");
+        cell.write(put("a"), WriteCredentials::default()).await.expect("a plain key");
     }
     let newest = cell.handle().published().revision();
     until(|| cell.handle().published().compacted() >= newest).await;
@@ -193,14 +193,14 @@ async fn a_leader_does_its_work_and_counts_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crowd_waits_for_one_lock() {
     let Member { cell, _dir } = start().await;
-    let crowd = 2 * CellLimits::default().long_keys;
+    let crowd = 2 * CellLimits::default().inline_keys_max;
     let before = resident();
     let mut all = JoinSet::new();
     for _ in 0..crowd {
         let cell = cell.clone();
         all.spawn(async move {
             let lease = lease::grant(&cell, 0, 60).await?.id;
-            plain::lock(&cell, b"door", lease).await
+            etcd_concurrency::lock(&cell, b"door", lease).await
         });
     }
     let begun = Instant::now();
@@ -218,7 +218,7 @@ async fn a_crowd_waits_for_one_lock() {
     assert!(grown < 200, "{crowd} clients that wait take {grown} MiB");
     for _ in 0..5 {
         let key = all.join_next().await.expect("one").expect("its end").expect("it holds");
-        plain::unlock(&cell, &key).await.expect("it is given back");
+        etcd_concurrency::unlock(&cell, &key).await.expect("it is given back");
     }
 }
 
@@ -245,7 +245,7 @@ async fn long_ranges_are_read_and_encoded_elsewhere() {
         let put = |i: i32| PutRequest { key: format!("k/{i:04}").into(), ..PutRequest::default() };
         let success = (from..from + 100).map(put).map(Op::Put).collect();
         let txn = TxnRequest { success, ..TxnRequest::default() };
-        cell.write(Op::Txn(txn), Credentials::default()).await.expect("written");
+        cell.write(Op::Txn(txn), WriteCredentials::default()).await.expect("written");
     }
     let thread = async |limit| {
         let range = KeyRange { key: "k/".into(), end: "k0".into() };

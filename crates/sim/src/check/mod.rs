@@ -1,7 +1,7 @@
 //! History checkers that are independent of the simulator.
 
-pub mod linear;
-pub mod serial;
+pub mod linearizability;
+pub mod serializability;
 
 #[cfg(test)]
 mod histories;

@@ -1,12 +1,12 @@
 //! Jobs on this machine beside the same programs in a pipeline: `cat | mapper | sort | reducer`.
 
-mod kit;
+mod fixtures;
 
-use kit::{Kit, finish, program};
+use fixtures::{Kit, finish, program};
 use std::collections::BTreeMap;
 use std::io::Write;
-use synod_mapreduce::{Cause, Job, Kind, Tasks, Verdict};
-use synod_streaming::{Refused, Site, Stop, place_of};
+use synod_mapreduce::{FailureCause, Job, Phase, TaskTracker, JobStatus};
+use synod_streaming::{JobError, TaskContext, CancelHandle, locate_line};
 
 /// Words with a 1, and their sums.
 const COUNT: [&str; 2] = [
@@ -123,7 +123,7 @@ fn compressed_input_is_that_of_the_plain_files() {
         std::fs::write(&path, whole).expect("it is written");
     }
     kit.input("d.xz", b"");
-    assert_eq!(kit.prepare(&["in"], &job).expect_err("it is refused").code(), 2);
+    assert_eq!(kit.prepare(&["in"], &job).expect_err("it is refused").exit_code(), 2);
 }
 
 /// Several runs of one map, and more files than are read at once.
@@ -212,11 +212,11 @@ fn small_files_share_tasks() {
     for per_file in [false, true] {
         let bad = Job { mapper: program(script), attempts: 2, per_file, ..job.clone() };
         let failure = kit.fails(&bad);
-        let Cause::Program(broken) = failure.cause else { panic!("{failure:?}") };
+        let FailureCause::Program(broken) = failure.cause else { panic!("{failure:?}") };
         let line = broken.record.expect("a line").line;
         let plan = kit.prepare(&["in"], &bad).expect("it begins").plan;
         let split = &plan.splits[failure.task.number as usize];
-        let (piece, line) = place_of(split, line).expect("a file");
+        let (piece, line) = locate_line(split, line).expect("a file");
         assert!(piece.path.ends_with("/033") && line == 2, "{piece:?} {line}");
         let done = kit.run(&Job { skip_bad: 1, ..bad }).expect("it runs");
         assert_eq!(done.totals.map.lines, 599);
@@ -231,7 +231,7 @@ fn a_failure_names_the_line_and_the_last_words() {
     let script = "while read a b; do if [ $b = 1234 ]; then echo no $b >&2; exit 3; fi; done";
     let job = Job { mapper: program(script), attempts: 2, ..Kit::job() };
     let failure = kit.fails(&job);
-    let Cause::Program(broken) = failure.cause else { panic!("{failure:?}") };
+    let FailureCause::Program(broken) = failure.cause else { panic!("{failure:?}") };
     assert_eq!((&*broken.end, &*broken.stderr), ("exit code 3", &["no 1234".to_owned()][..]));
     let record = broken.record.expect("a line");
     assert_eq!((record.text.as_str(), record.line), ("line 1234", 1_234));
@@ -252,7 +252,7 @@ for line in sys.stdin:
     print(number + '\\t1')";
     let mapper = ["python3", "-c", script].map(str::to_owned).to_vec();
     let job = Job { mapper, attempts: 2, split: 1 << 30, ..Kit::job() };
-    assert!(matches!(kit.fails(&Job { skip_bad: 1, ..job.clone() }).cause, Cause::Program(_)));
+    assert!(matches!(kit.fails(&Job { skip_bad: 1, ..job.clone() }).cause, FailureCause::Program(_)));
     let done = kit.run(&Job { skip_bad: 2, ..job }).expect("it runs");
     assert_eq!((done.totals.reduce.lines, done.totals.failed), (19_998, 4));
     let skipped = std::fs::read(done.output.join("_skipped/m-00000")).expect("a file");
@@ -291,23 +291,23 @@ fn what_is_damaged_between_tasks_is_made_anew() {
         kit.input(name, text.as_bytes());
     }
     let job = kit.prepare(&["in"], &Kit::job()).expect("it begins");
-    let stop = Stop::default();
-    let (plan, log, read) = (&job.plan, &|_, _: &[u8]| {}, &|_, _| {});
-    let (mut tasks, mut damaged, mut ran) = (Tasks::new(3, 1, 4), false, Vec::new());
-    while let Some(attempt) = tasks.begin() {
-        let (sorted, mark) = (tasks.sorted(), String::new());
-        let (shared, maps) = (&job.shared, &|| sorted.clone());
-        let site = Site { plan, shared, buckets: None, maps, mark, stop: &stop, log, read };
-        if attempt.task.kind == Kind::Reduce && !std::mem::replace(&mut damaged, true) {
-            let path = job.folder.path().join("maps").join(&sorted[1]);
+    let stop = CancelHandle::default();
+    let (plan, log, on_read) = (&job.plan, &|_, _: &[u8]| {}, &|_, _| {});
+    let (mut tasks, mut damaged, mut ran) = (TaskTracker::new(3, 1, 4), false, Vec::new());
+    while let Some(attempt) = tasks.start_next() {
+        let (sorted, suffix) = (tasks.map_outputs(), String::new());
+        let (shared, map_outputs) = (&job.shared, &|| sorted.clone());
+        let site = TaskContext { plan, shared, s3: None, map_outputs, suffix, cancel: &stop, log, on_read };
+        if attempt.task.kind == Phase::Reduce && !std::mem::replace(&mut damaged, true) {
+            let path = job.work_dir.path().join("maps").join(&sorted[1]);
             let mut bytes = std::fs::read(&path).expect("a map's file");
             bytes[1_000] ^= 4;
             std::fs::write(path, bytes).expect("it is written");
         }
         ran.push(attempt.task.to_string());
-        tasks.ended(&attempt, site.run(&attempt));
+        tasks.record_outcome(&attempt, site.run(&attempt));
     }
-    assert_eq!(tasks.verdict(), Verdict::Done);
+    assert_eq!(tasks.status(), JobStatus::Done);
     assert_eq!(ran, ["m-00000", "m-00001", "m-00002", "r-00000", "m-00001", "r-00000"]);
     let output = finish(job, tasks.reports());
     let part = std::path::Path::new(&output).join("part-00000");
@@ -319,7 +319,7 @@ fn what_cannot_begin_is_refused_with_hadoops_codes() {
     let kit = Kit::new();
     let code = |input: &str, job: &Job| {
         let refused = kit.prepare(&[input], job).expect_err("it is refused");
-        (refused.code(), refused.to_string())
+        (refused.exit_code(), refused.to_string())
     };
     assert_eq!(code("nothing*", &Kit::job()).0, 2);
     kit.input("a", b"x\n");
@@ -333,7 +333,7 @@ fn what_cannot_begin_is_refused_with_hadoops_codes() {
     assert!(number == 3 && why.contains("redcue.sh is not there"), "{why}");
     // Two jobs do not share an output, and a complete one is not touched.
     let first = kit.prepare(&["in/a"], &Kit::job()).expect("it begins");
-    assert!(matches!(kit.prepare(&["in/a"], &Kit::job()), Err(Refused::Exists(_))));
+    assert!(matches!(kit.prepare(&["in/a"], &Kit::job()), Err(JobError::Exists(_))));
     finish(first, &BTreeMap::new());
     let (number, why) = code("in/a", &Kit::job());
     assert!(number == 4 && why.contains("exists; remove it"), "{why}");

@@ -5,7 +5,7 @@
 
 use crate::common;
 
-use common::differ::{Request, Requests};
+use common::random_requests::{Request, Requests};
 use common::{Cluster, Etcd, block_on};
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,9 +5,9 @@
 mod actions;
 mod faults;
 mod postmortems;
-mod quiet;
+mod false_positives;
 mod reported;
-mod stage;
+mod harness;
 mod timeline;
 
 use crate::common::load::Load;
@@ -15,7 +15,7 @@ use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, output};
 use faults::{FAULTS, Fault, USUAL};
 use serde_json::Value;
-use stage::Stage;
+use harness::Stage;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_testkit::skip;

@@ -4,7 +4,7 @@
 use crate::common;
 
 use common::load::{Load, check, put, read};
-use common::net::{Net, is_timeout};
+use common::peer_proxy::{Net, is_timeout};
 use common::{Cluster, block_on};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};

@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 use std::time::Duration;
-use synod_s3::{Access, now, presign};
+use synod_s3::{KeyPair, now, presign};
 use synod_testkit::wait_for;
 
 /// Long enough for a few rounds of repair.
@@ -19,7 +19,7 @@ pub type Reply = Result<String, String>;
 
 pub struct Storage {
     address: String,
-    access: Access,
+    access: KeyPair,
 }
 
 pub fn digest(content: &[u8]) -> String {
@@ -40,7 +40,7 @@ impl Storage {
             wait_for("objects", WITHIN, || is_ready().then_some(()).ok_or("not ready"));
         }
         let keys = Aws::of(cluster).keys;
-        let access = Access { access_key: keys[0].1.clone(), secret_key: keys[1].1.clone() };
+        let access = KeyPair { access_key: keys[0].1.clone(), secret_key: keys[1].1.clone() };
         Storage { address: format!("127.0.0.1:{}", ports[0]), access }
     }
 
@@ -72,7 +72,7 @@ impl Storage {
         self.send(method, &format!("/v2/{path}"), &headers, body)
     }
 
-    /// Pushes the image `NAME:1` as Docker does: it skips the blobs that the registry says it has.
+    /// Pushes the image `NAME::1` as Docker does: it skips the blobs that the registry says it has.
     pub fn push(&self, name: &str, layer: &[u8]) -> Reply {
         let config = json!({ "config": { "Labels": { "name": name } } }).to_string();
         for blob in [config.as_bytes(), layer] {
@@ -91,7 +91,7 @@ impl Storage {
         self.registry("PUT", &format!("{name}/manifests/1"), manifest.to_string().as_bytes())
     }
 
-    /// Pulls the image `NAME:1`, and returns its layer.
+    /// Pulls the image `NAME::1`, and returns its layer.
     pub fn pull(&self, name: &str) -> Reply {
         let manifest = self.registry("GET", &format!("{name}/manifests/1"), b"")?;
         let manifest: serde_json::Value = serde_json::from_str(&manifest).expect("a manifest");

@@ -11,12 +11,12 @@ mod entries;
 mod monitor;
 
 use bytes::Bytes;
-use common::differ::{Request, Requests};
+use common::random_requests::{Request, Requests};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use synod_base::{NodeId, Rng, Tick};
-use synod_cell::{PeerMessage, Work};
+use synod_cell::{PeerMessage, WriteRequest};
 use synod_consensus::{
     Change, Input, Limits, Membership, Output, Proposal, Protocol, Recovered, Refusal, SnapshotMeta,
 };
@@ -24,7 +24,7 @@ use synod_door_etcd::txn_request;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_mvcc::{
     Acl, AclEntry, AlarmKind, AuthId, Command, DeleteRequest, KeyRange, MemStore, MemberInfo,
-    NewZnode, PutRequest, SnapshotCursor, SnapshotWriter, State, StateLimits, ZnodeLife, ZnodeOp,
+    NewZnode, PutRequest, SnapshotCursor, SnapshotWriter, StateMachine, StateLimits, ZnodeMode, ZnodeOp,
     ZnodeWrites,
 };
 use synod_wal::{Disk, Journal, MemDisk, segment_name};
@@ -108,19 +108,19 @@ fn transactions(count: usize) -> Vec<(pb::TxnRequest, Command)> {
 /// What a client of ZooKeeper asks to be written.
 fn znodes() -> Command {
     let (path, data) = (Bytes::from_static(b"/a/b"), Some(Bytes::from_static(b"data")));
-    let create = |life, sequential| {
+    let create = |mode, sequential| {
         let (path, data) = (path.clone(), data.clone());
-        let to = AuthId { scheme: "digest".into(), id: "ann:hash".into() };
-        let acl = Acl(vec![AclEntry { perms: 31, to }]);
-        ZnodeOp::Create(NewZnode { path, data, life, sequential, acl })
+        let grantee = AuthId { scheme: "digest".into(), id: "ann:hash".into() };
+        let acl = Acl(vec![AclEntry { perms: 31, grantee }]);
+        ZnodeOp::Create(NewZnode { path, data, mode, sequential, acl })
     };
-    let made = vec![create(ZnodeLife::Ephemeral, true), create(ZnodeLife::Container, false)];
+    let made = vec![create(ZnodeMode::Ephemeral, true), create(ZnodeMode::Container, false)];
     let set = ZnodeOp::Set { path: path.clone(), data, version: -1 };
     let check = ZnodeOp::Check { path: path.clone(), version: 3 };
     let acl = ZnodeOp::SetAcl { path: path.clone(), acl: Acl::default(), version: 1 };
-    let clear = ZnodeOp::Clear { path: path.clone() };
+    let clear = ZnodeOp::DeleteContainer { path: path.clone() };
     let requests = vec![made, vec![check, set, acl, clear, ZnodeOp::Delete { path, version: 4 }]];
-    Command::Znodes(ZnodeWrites { session: 77, attached: 300, at_ms: 1 << 40, requests })
+    Command::Znodes(ZnodeWrites { session: 77, session_revision: 300, at_ms: 1 << 40, requests })
 }
 
 fn commands() -> Vec<Command> {
@@ -163,18 +163,18 @@ fn traffic() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
             bytes: Bytes::from_static(b"a piece"),
         },
         PeerMessage::SnapshotAck { stream: 3, next: 9, installed: Some(1 << 33), failed: false },
-        PeerMessage::HashAsk { revision: 40 },
-        PeerMessage::HashTell { revision: 40, hash: Some((u32::MAX, 12)) },
-        PeerMessage::HashTell { revision: 41, hash: None },
+        PeerMessage::HashRequest { revision: 40 },
+        PeerMessage::HashResponse { revision: 40, hash: Some((u32::MAX, 12)) },
+        PeerMessage::HashResponse { revision: 41, hash: None },
     ];
     let change = Change { add_learners: BTreeSet::from([NodeId(4)]), ..Change::default() };
-    let items = commands().into_iter().map(|c| (1 << 33, Work::Command(c.encode())));
+    let items = commands().into_iter().map(|c| (1 << 33, WriteRequest::Command(c.encode())));
     let mut items: Vec<_> = items.collect();
-    items.push((5, Work::Change(change, vec![commands()[0].encode()])));
-    let id = synod_cell::ForwardId { life: 1 << 60, number: 2 };
+    items.push((5, WriteRequest::Change(change, vec![commands()[0].encode()])));
+    let id = synod_cell::ForwardId { incarnation: 1 << 60, number: 2 };
     messages.push(PeerMessage::Forward { term: 7, id, items });
     let verdicts = vec![(id, 5, Ok((9, 7))), (id, 6, Err(Refusal::Overloaded))];
-    messages.push(PeerMessage::Forwarded(verdicts));
+    messages.push(PeerMessage::ForwardResponse(verdicts));
     let mut records = Vec::new();
     for protocol in Protocol::ALL {
         let (written, sent) = consensus_traffic(protocol);
@@ -279,7 +279,7 @@ fn records_and_messages() {
 
 #[test]
 fn snapshots() {
-    let mut state = State::open(MemStore::new(), StateLimits::default()).expect("memory");
+    let mut state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("memory");
     for (index, command) in commands().iter().cycle().take(60).enumerate() {
         let _ = state.apply(index as u64 + 1, 1, command).expect("memory");
     }
@@ -323,7 +323,7 @@ fn change_beneath(rng: &mut Rng, seed: &[u8]) -> Vec<u8> {
     frames[at].1 = mutate(rng, std::slice::from_ref(&frames[at].1));
     for (kind, payload) in frames {
         let offset = (out.len() - 1) as u64;
-        let sum = synod_base::crc32c_append(&[&offset.to_le_bytes(), &[kind], &payload]);
+        let sum = synod_base::crc32c_concat(&[&offset.to_le_bytes(), &[kind], &payload]);
         out.extend_from_slice(&(payload.len() as u32).to_le_bytes());
         out.extend_from_slice(&sum.to_le_bytes());
         out.push(kind);

@@ -30,7 +30,7 @@ impl Answer {
     }
 }
 
-/// Turns the JSON of an S3 key pair into `ACCESS:SECRET`.
+/// Turns the JSON of an S3 key pair into `ACCESS::SECRET`.
 pub fn key_pair(json: &str) -> String {
     let pair: Value = serde_json::from_str(json).expect(json);
     let field = |name: &str| pair[name].as_str().expect("a field").to_owned();
@@ -195,7 +195,7 @@ impl Node {
         let (cert, key) = (file(&format!("{caller}.pem")), file(&format!("{caller}.key")));
         let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
         let tls = (caller != "anonymous").then(|| Tls::open(options).expect("a certificate"));
-        let anonymous = synod_net::CallerTls::open(&file("ca.pem"), None).expect("the authority");
+        let anonymous = synod_net::ClientTls::open(&file("ca.pem"), None).expect("the authority");
         let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         relay.set_nonblocking(true).expect("set");
         let address = relay.local_addr().expect("an address").to_string();

@@ -48,7 +48,7 @@ impl PasswordNode {
         if ok { Ok(out) } else { Err(why) }
     }
 
-    /// Runs `object key`, and returns `ACCESS:SECRET`.
+    /// Runs `object key`, and returns `ACCESS::SECRET`.
     fn pair(&self, user: &str, more: &str) -> String {
         key_pair(&self.synod(user, &format!("object key --output json{more}")).expect("a pair"))
     }

@@ -70,7 +70,7 @@ impl SealedNode {
         self.fetch(&["-H", &header, &format!("{}/synod/secrets", self.url)]) == "sealed\n"
     }
 
-    /// Returns the cluster's pair as `ACCESS:SECRET`.
+    /// Returns the cluster's pair as `ACCESS::SECRET`.
     fn pair(&self) -> String {
         key_pair(&self.admin("object key --output json"))
     }

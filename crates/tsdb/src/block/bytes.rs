@@ -8,40 +8,40 @@ use std::path::Path;
 
 /// An error from reading or writing a block.
 #[derive(Debug)]
-pub enum Fault {
+pub enum BlockError {
     /// An I/O error.
     Io(io::Error),
     /// The data is corrupt.
     Damaged(String),
     /// A query exceeded its sample limit.
-    TooMany,
+    TooManySamples,
     /// The node is shutting down.
     Stopped,
 }
 
-impl fmt::Display for Fault {
+impl fmt::Display for BlockError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fault::Io(e) => e.fmt(f),
-            Fault::Damaged(what) => f.write_str(what),
-            Fault::Stopped => f.write_str("given up: the node ends"),
-            Fault::TooMany => f.write_str(
+            BlockError::Io(e) => e.fmt(f),
+            BlockError::Damaged(what) => f.write_str(what),
+            BlockError::Stopped => f.write_str("given up: the node ends"),
+            BlockError::TooManySamples => f.write_str(
                 "query processing would load too many samples into memory in query execution",
             ),
         }
     }
 }
 
-impl std::error::Error for Fault {}
+impl std::error::Error for BlockError {}
 
-impl From<io::Error> for Fault {
-    fn from(e: io::Error) -> Fault {
-        Fault::Io(e)
+impl From<io::Error> for BlockError {
+    fn from(e: io::Error) -> BlockError {
+        BlockError::Io(e)
     }
 }
 
-pub(crate) fn damaged<T>(what: impl Into<String>) -> Result<T, Fault> {
-    Err(Fault::Damaged(what.into()))
+pub(crate) fn damaged<T>(what: impl Into<String>) -> Result<T, BlockError> {
+    Err(BlockError::Damaged(what.into()))
 }
 
 /// A source that supports positional reads.
@@ -60,21 +60,21 @@ pub trait ReadAt: Send + Sync {
 
 /// An immutable file.
 #[derive(Debug)]
-pub struct FileAt {
+pub struct FileReader {
     file: File,
     len: u64,
 }
 
-impl FileAt {
+impl FileReader {
     /// Opens the file for reading.
-    pub fn open(path: &Path) -> io::Result<FileAt> {
+    pub fn open(path: &Path) -> io::Result<FileReader> {
         let file = File::open(path)?;
         let len = file.metadata()?.len();
-        Ok(FileAt { file, len })
+        Ok(FileReader { file, len })
     }
 }
 
-impl ReadAt for FileAt {
+impl ReadAt for FileReader {
     fn len(&self) -> u64 {
         self.len
     }
@@ -98,7 +98,7 @@ impl ReadAt for Vec<u8> {
 }
 
 /// Reads `len` bytes at `offset`, checking the bounds before allocating.
-pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8>, Fault> {
+pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8>, BlockError> {
     if offset.checked_add(len).is_none_or(|end| end > source.len()) {
         return damaged(format!("{len} bytes at {offset} are beyond the file's end"));
     }
@@ -109,29 +109,29 @@ pub(crate) fn read(source: &impl ReadAt, offset: u64, len: u64) -> Result<Vec<u8
 
 /// A read-ahead buffer that combines sequential reads.
 #[derive(Default)]
-pub(crate) struct Window {
+pub(crate) struct ReadAhead {
     begin: u64,
     bytes: Vec<u8>,
     /// Read-ahead size, which grows while reads are sequential.
-    reach: usize,
+    size: usize,
 }
 
-impl Window {
-    const REACH_MIN: usize = 4 << 10;
-    const REACH_MAX: usize = 256 << 10;
+impl ReadAhead {
+    const SIZE_MIN: usize = 4 << 10;
+    const SIZE_MAX: usize = 256 << 10;
 
     /// Returns at least `len` bytes at `offset`, or fewer at the end of the source.
-    pub fn get(&mut self, source: &impl ReadAt, offset: u64, len: usize) -> Result<&[u8], Fault> {
+    pub fn get(&mut self, source: &impl ReadAt, offset: u64, len: usize) -> Result<&[u8], BlockError> {
         if offset > source.len() {
             return damaged(format!("{offset} is beyond the file's end"));
         }
         let end = offset.saturating_add(len as u64).min(source.len());
         let held = self.begin + self.bytes.len() as u64;
         if offset < self.begin || end > held {
-            let near = offset >= self.begin && offset <= held + Window::REACH_MIN as u64;
-            let reach = if near { self.reach * 2 } else { 0 };
-            self.reach = reach.clamp(Window::REACH_MIN, Window::REACH_MAX);
-            let end = offset.saturating_add(self.reach.max(len) as u64).min(source.len());
+            let near = offset >= self.begin && offset <= held + ReadAhead::SIZE_MIN as u64;
+            let reach = if near { self.size * 2 } else { 0 };
+            self.size = reach.clamp(ReadAhead::SIZE_MIN, ReadAhead::SIZE_MAX);
+            let end = offset.saturating_add(self.size.max(len) as u64).min(source.len());
             self.bytes.clear();
             self.bytes.resize(end.saturating_sub(offset) as usize, 0);
             self.begin = offset;
@@ -146,7 +146,7 @@ impl Window {
 pub(crate) struct Cursor<'a>(pub &'a [u8]);
 
 impl<'a> Cursor<'a> {
-    pub fn take(&mut self, len: usize) -> Result<&'a [u8], Fault> {
+    pub fn take(&mut self, len: usize) -> Result<&'a [u8], BlockError> {
         let Some((taken, rest)) = self.0.split_at_checked(len) else {
             return damaged(format!("{len} bytes are expected and {} are left", self.0.len()));
         };
@@ -154,19 +154,19 @@ impl<'a> Cursor<'a> {
         Ok(taken)
     }
 
-    pub fn u8(&mut self) -> Result<u8, Fault> {
+    pub fn u8(&mut self) -> Result<u8, BlockError> {
         Ok(self.take(1)?[0])
     }
 
-    pub fn u32(&mut self) -> Result<u32, Fault> {
+    pub fn u32(&mut self) -> Result<u32, BlockError> {
         Ok(self.take(4)?.iter().fold(0, |n, b| n << 8 | u32::from(*b)))
     }
 
-    pub fn u64(&mut self) -> Result<u64, Fault> {
+    pub fn u64(&mut self) -> Result<u64, BlockError> {
         Ok(self.take(8)?.iter().fold(0, |n, b| n << 8 | u64::from(*b)))
     }
 
-    pub fn uvarint(&mut self) -> Result<u64, Fault> {
+    pub fn uvarint(&mut self) -> Result<u64, BlockError> {
         let mut value = 0u64;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -178,17 +178,17 @@ impl<'a> Cursor<'a> {
         damaged("a number takes more than ten bytes")
     }
 
-    pub fn varint(&mut self) -> Result<i64, Fault> {
+    pub fn varint(&mut self) -> Result<i64, BlockError> {
         let raw = self.uvarint()?;
         Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
     }
 
-    pub fn number(&mut self) -> Result<u32, Fault> {
+    pub fn number(&mut self) -> Result<u32, BlockError> {
         let number = self.uvarint()?;
         u32::try_from(number).or_else(|_| damaged(format!("{number} is no reference")))
     }
 
-    pub fn text(&mut self) -> Result<&'a str, Fault> {
+    pub fn text(&mut self) -> Result<&'a str, BlockError> {
         let len = self.uvarint()?;
         let bytes = self.take(usize::try_from(len).unwrap_or(usize::MAX))?;
         std::str::from_utf8(bytes).or_else(|_| damaged("a text is not UTF-8"))

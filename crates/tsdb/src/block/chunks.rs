@@ -1,6 +1,6 @@
 //! A block's chunk segment files.
 
-use super::bytes::{Cursor, Fault, FileAt, ReadAt, Window, damaged};
+use super::bytes::{Cursor, BlockError, FileReader, ReadAt, ReadAhead, damaged};
 use std::path::Path;
 use synod_base::crc32c;
 
@@ -22,7 +22,7 @@ pub(crate) fn size_of_chunk(data: u64) -> u64 {
 }
 
 /// Returns the name of the file with this 1-based number.
-pub(crate) fn name(number: u32) -> String {
+pub(crate) fn file_name(number: u32) -> String {
     format!("{number:06}")
 }
 
@@ -34,9 +34,9 @@ pub(crate) fn header() -> [u8; HEADER_LEN] {
 }
 
 /// Opens the chunk files in a directory.
-pub(crate) fn open(folder: &Path) -> Result<Vec<FileAt>, Fault> {
+pub(crate) fn open(dir: &Path) -> Result<Vec<FileReader>, BlockError> {
     let mut names = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
         names.extend(name.to_str().and_then(|name| name.parse::<u32>().ok()));
     }
@@ -46,7 +46,7 @@ pub(crate) fn open(folder: &Path) -> Result<Vec<FileAt>, Fault> {
         if number != found {
             return damaged(format!("the file of chunks {number} is missing"));
         }
-        let file = FileAt::open(&folder.join(name(number)))?;
+        let file = FileReader::open(&dir.join(file_name(number)))?;
         check(&file)?;
         files.push(file);
     }
@@ -54,7 +54,7 @@ pub(crate) fn open(folder: &Path) -> Result<Vec<FileAt>, Fault> {
 }
 
 /// Validates the header of a chunk file.
-pub fn check(file: &impl ReadAt) -> Result<(), Fault> {
+pub fn check(file: &impl ReadAt) -> Result<(), BlockError> {
     let bytes = super::bytes::read(file, 0, HEADER_LEN as u64)?;
     let mut cursor = Cursor(&bytes);
     let (magic, version) = (cursor.u32()?, cursor.u8()?);
@@ -65,26 +65,26 @@ pub fn check(file: &impl ReadAt) -> Result<(), Fault> {
 }
 
 /// Reads chunks through a read-ahead buffer.
-pub(crate) struct ChunkWalk<'a, R> {
+pub(crate) struct ChunkReader<'a, R> {
     files: &'a [R],
-    window: Window,
+    window: ReadAhead,
     /// Index of the file that `window` buffers.
     file: u64,
 }
 
-impl<'a, R: ReadAt> ChunkWalk<'a, R> {
-    pub fn new(files: &'a [R]) -> ChunkWalk<'a, R> {
-        ChunkWalk { files, window: Window::default(), file: 0 }
+impl<'a, R: ReadAt> ChunkReader<'a, R> {
+    pub fn new(files: &'a [R]) -> ChunkReader<'a, R> {
+        ChunkReader { files, window: ReadAhead::default(), file: 0 }
     }
 
     /// Returns the encoding and data of the chunk at reference `at`.
-    pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
+    pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), BlockError> {
         let (number, offset) = (at >> 32, at & u64::from(u32::MAX));
         let Some(file) = self.files.get(number as usize) else {
             return damaged(format!("there is no file of chunks {}", number + 1));
         };
         if self.file != number {
-            (self.file, self.window) = (number, Window::default());
+            (self.file, self.window) = (number, ReadAhead::default());
         }
         let mut begin = Cursor(self.window.get(file, offset, 10)?);
         let before = begin.0.len();

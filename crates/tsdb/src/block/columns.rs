@@ -7,13 +7,13 @@
 //! slopes). Residuals use Exp-Golomb codes, so small ones take few bits and an outlier costs at
 //! most twice its own length.
 
-use crate::bits::{Bits, Reader};
-use crate::chunk::{self, Chunk, Corrupt};
+use crate::bits::{BitWriter, BitReader};
+use crate::chunk::{self, Chunk, CorruptChunk};
 use crate::varint::{unzigzag, zigzag};
 use synod_promql::Sample;
 
 /// Integers up to this value are exact in an `f64`. Larger ones index [`SPECIAL`].
-const WHOLE_MAX: i64 = 1 << 53;
+const EXACT_INT_MAX: i64 = 1 << 53;
 /// Non-decimal values: the staleness marker, Go's NaN, the common NaN, both infinities and negative
 /// zero.
 const SPECIAL: [u64; 6] = [
@@ -29,48 +29,48 @@ const SPECIAL: [u64; 6] = [
 const POWERS: [f64; 16] =
     [1e0, 1e1, 1e2, 1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9, 1e10, 1e11, 1e12, 1e13, 1e14, 1e15];
 /// Width value meaning that all residuals are zero and take no bits.
-const STEADY: u32 = 63;
+const ALL_ZERO_WIDTH: u32 = 63;
 /// Residuals must be below this limit for their codes to fit.
-const DISTANCE_MAX: u64 = 1 << 62;
+const RESIDUAL_MAX: u64 = 1 << 62;
 
 /// Returns `value` scaled by `power` as an integer, if that is lossless.
-fn whole(value: f64, power: f64) -> Option<i64> {
+fn scale_to_int(value: f64, power: f64) -> Option<i64> {
     let scaled = (value * power).round();
-    if scaled.abs() <= WHOLE_MAX as f64 {
+    if scaled.abs() <= EXACT_INT_MAX as f64 {
         let whole = scaled as i64;
         if (whole as f64 / power).to_bits() == value.to_bits() {
             return Some(whole);
         }
     }
     let special = SPECIAL.iter().position(|bits| *bits == value.to_bits())?;
-    Some(WHOLE_MAX + 1 + special as i64)
+    Some(EXACT_INT_MAX + 1 + special as i64)
 }
 
 /// Returns the fewest decimal places that represent all values, and the scaled integers.
-fn wholes(samples: &[Sample]) -> Option<(usize, Vec<i64>)> {
-    let mut places = 0;
+fn scale_all(samples: &[Sample]) -> Option<(usize, Vec<i64>)> {
+    let mut decimals = 0;
     for sample in samples {
-        while whole(sample.value, *POWERS.get(places)?).is_none() {
-            places += 1;
+        while scale_to_int(sample.value, *POWERS.get(decimals)?).is_none() {
+            decimals += 1;
         }
     }
     // A large value may overflow at the scale that another value needs.
-    let all = samples.iter().map(|s| whole(s.value, POWERS[places])).collect::<Option<_>>()?;
-    Some((places, all))
+    let all = samples.iter().map(|s| scale_to_int(s.value, POWERS[decimals])).collect::<Option<_>>()?;
+    Some((decimals, all))
 }
 
 /// A candidate encoding of a column.
-struct Plan {
-    bends: bool,
+struct ColumnPlan {
+    delta_of_delta: bool,
     step: i64,
-    distances: Vec<u64>,
+    residuals: Vec<u64>,
     width: u32,
     bits: u64,
 }
 
-impl Plan {
-    fn new(steps: &[i64], bends: bool) -> Plan {
-        let step = match bends {
+impl ColumnPlan {
+    fn new(steps: &[i64], delta_of_delta: bool) -> ColumnPlan {
+        let step = match delta_of_delta {
             true => steps.first().copied(),
             false => {
                 let mut sorted = steps.to_vec();
@@ -79,31 +79,31 @@ impl Plan {
             }
         };
         let (step, mut last) = (step.unwrap_or(0), step.unwrap_or(0));
-        let distance = |next: &i64| {
-            let distance = zigzag(next.wrapping_sub(last));
-            last = if bends { *next } else { last };
-            distance
+        let residual = |next: &i64| {
+            let residual = zigzag(next.wrapping_sub(last));
+            last = if delta_of_delta { *next } else { last };
+            residual
         };
-        let distances: Vec<u64> = steps.iter().map(distance).collect();
-        let (width, bits) = width_of(&distances);
-        Plan { bends, step, distances, width, bits }
+        let residuals: Vec<u64> = steps.iter().map(residual).collect();
+        let (width, bits) = best_width(&residuals);
+        ColumnPlan { delta_of_delta, step, residuals, width, bits }
     }
 }
 
 /// Returns the code width that needs the fewest bits, and that number of bits.
-fn width_of(distances: &[u64]) -> (u32, u64) {
-    if distances.iter().any(|d| *d >= DISTANCE_MAX) {
+fn best_width(residuals: &[u64]) -> (u32, u64) {
+    if residuals.iter().any(|d| *d >= RESIDUAL_MAX) {
         return (0, u64::MAX);
     }
-    if distances.iter().all(|d| *d == 0) {
-        return (STEADY, 0);
+    if residuals.iter().all(|d| *d == 0) {
+        return (ALL_ZERO_WIDTH, 0);
     }
     let bits = |width: u32| -> u64 {
-        let all = distances.iter().map(|d| 2 * u64::from(((d >> width) + 1).ilog2()) + 1);
-        all.sum::<u64>() + u64::from(width) * distances.len() as u64
+        let all = residuals.iter().map(|d| 2 * u64::from(((d >> width) + 1).ilog2()) + 1);
+        all.sum::<u64>() + u64::from(width) * residuals.len() as u64
     };
     // A width above that of the mean is never better.
-    let mean: u64 = distances.iter().map(|d| d / distances.len() as u64 + 1).sum();
+    let mean: u64 = residuals.iter().map(|d| d / residuals.len() as u64 + 1).sum();
     let mut best = (mean.ilog2() + 2, u64::MAX);
     while let Some(width) = best.0.checked_sub(1) {
         let bits = bits(width);
@@ -116,32 +116,32 @@ fn width_of(distances: &[u64]) -> (u32, u64) {
 }
 
 /// Writes a column. Returns `None` if a residual is too large.
-fn put_column(out: &mut Bits, numbers: &[i64]) -> Option<()> {
+fn put_column(out: &mut BitWriter, numbers: &[i64]) -> Option<()> {
     let steps: Vec<i64> = numbers.windows(2).map(|two| two[1].wrapping_sub(two[0])).collect();
-    let (stays, bends) = (Plan::new(&steps, false), Plan::new(&steps, true));
-    let plan = if bends.bits < stays.bits { bends } else { stays };
+    let (constant, bends) = (ColumnPlan::new(&steps, false), ColumnPlan::new(&steps, true));
+    let plan = if bends.bits < constant.bits { bends } else { constant };
     if plan.bits == u64::MAX {
         return None;
     }
-    out.put(u64::from(plan.bends), 1);
+    out.put(u64::from(plan.delta_of_delta), 1);
     out.put(u64::from(plan.width), 6);
     out.varint(*numbers.first()?);
     out.varint(plan.step);
-    if plan.width != STEADY {
-        plan.distances.iter().for_each(|d| out.golomb(*d, plan.width));
+    if plan.width != ALL_ZERO_WIDTH {
+        plan.residuals.iter().for_each(|d| out.golomb(*d, plan.width));
     }
     Some(())
 }
 
 /// Reads a column of `count` numbers.
-fn column(read: &mut Reader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(), Corrupt> {
+fn read_column(read: &mut BitReader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(), CorruptChunk> {
     let (bends, width) = (read.get(1)? == 1, read.get(6)? as u32);
     let (mut at, mut step) = (read.varint()?, read.varint()?);
     out.clear();
     out.push(at);
     for _ in 1..count {
-        let distance = if width == STEADY { 0 } else { unzigzag(read.golomb(width)?) };
-        let next = step.wrapping_add(distance);
+        let residual = if width == ALL_ZERO_WIDTH { 0 } else { unzigzag(read.golomb(width)?) };
+        let next = step.wrapping_add(residual);
         at = at.wrapping_add(next);
         step = if bends { next } else { step };
         out.push(at);
@@ -153,53 +153,53 @@ fn column(read: &mut Reader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(),
 /// be smaller.
 pub(crate) fn pack(data: &[u8]) -> Option<Vec<u8>> {
     let samples = chunk::samples(data).ok()?;
-    let (places, values) = wholes(&samples)?;
+    let (decimals, values) = scale_all(&samples)?;
     let times: Vec<i64> = samples.iter().map(|s| s.at).collect();
-    let mut out = Bits::begin(&[]);
+    let mut out = BitWriter::with_header(&[]);
     out.uvarint(samples.len() as u64);
     put_column(&mut out, &times)?;
-    out.put(places as u64, 4);
+    out.put(decimals as u64, 4);
     put_column(&mut out, &values)?;
-    let same = Columns::default().chunk(&out.bytes).is_ok_and(|again| *again == *data);
+    let same = ColumnDecoder::default().to_xor_chunk(&out.bytes).is_ok_and(|again| *again == *data);
     (same && out.bytes.len() < data.len()).then_some(out.bytes)
 }
 
 /// A column decoder with reusable buffers.
 #[derive(Default)]
-pub(crate) struct Columns {
+pub(crate) struct ColumnDecoder {
     times: Vec<i64>,
     values: Vec<i64>,
 }
 
-impl Columns {
+impl ColumnDecoder {
     /// Appends the samples in `from..=to` to `out`.
     pub fn read(
         &mut self,
         data: &[u8],
         (from, to): (i64, i64),
         out: &mut Vec<Sample>,
-    ) -> Result<(), Corrupt> {
-        let mut read = Reader::at(data, 0);
-        let count = u16::try_from(read.uvarint()?).map_err(|_| Corrupt)?;
+    ) -> Result<(), CorruptChunk> {
+        let mut read = BitReader::at(data, 0);
+        let count = u16::try_from(read.uvarint()?).map_err(|_| CorruptChunk)?;
         if count == 0 {
-            return Err(Corrupt);
+            return Err(CorruptChunk);
         }
-        column(&mut read, usize::from(count), &mut self.times)?;
+        read_column(&mut read, usize::from(count), &mut self.times)?;
         let power = POWERS[read.get(4)? as usize];
-        column(&mut read, usize::from(count), &mut self.values)?;
+        read_column(&mut read, usize::from(count), &mut self.values)?;
         let all = self.times.iter().zip(&self.values);
         let within = all.filter(|(at, _)| (from..=to).contains(*at));
-        out.extend(within.map(|(at, whole)| Sample { at: *at, value: value(*whole, power) }));
+        out.extend(within.map(|(at, whole)| Sample { at: *at, value: unscale(*whole, power) }));
         Ok(())
     }
 
     /// Reconstructs the original XOR chunk from its columns.
-    pub fn chunk(&mut self, data: &[u8]) -> Result<Box<[u8]>, Corrupt> {
+    pub fn to_xor_chunk(&mut self, data: &[u8]) -> Result<Box<[u8]>, CorruptChunk> {
         let mut samples = Vec::new();
         self.read(data, (i64::MIN, i64::MAX), &mut samples)?;
-        let (first, rest) = samples.split_first().ok_or(Corrupt)?;
+        let (first, rest) = samples.split_first().ok_or(CorruptChunk)?;
         if !samples.is_sorted_by(|a, b| a.at < b.at) {
-            return Err(Corrupt);
+            return Err(CorruptChunk);
         }
         let mut chunk = Chunk::new(*first);
         rest.iter().for_each(|sample| chunk.push(*sample));
@@ -208,12 +208,12 @@ impl Columns {
 }
 
 #[inline]
-fn value(whole: i64, power: f64) -> f64 {
-    if whole <= WHOLE_MAX {
+fn unscale(whole: i64, power: f64) -> f64 {
+    if whole <= EXACT_INT_MAX {
         return whole as f64 / power;
     }
     // The index is out of range only in corrupt data.
-    f64::from_bits(*SPECIAL.get((whole - WHOLE_MAX - 1) as usize).unwrap_or(&SPECIAL[0]))
+    f64::from_bits(*SPECIAL.get((whole - EXACT_INT_MAX - 1) as usize).unwrap_or(&SPECIAL[0]))
 }
 
 #[cfg(test)]
@@ -232,7 +232,7 @@ mod tests {
     fn packed(samples: &[(i64, f64)]) -> Option<usize> {
         let data = chunk_of(samples);
         let packed = pack(&data)?;
-        assert_eq!(Columns::default().chunk(&packed), Ok(data));
+        assert_eq!(ColumnDecoder::default().to_xor_chunk(&packed), Ok(data));
         Some(packed.len())
     }
 
@@ -258,7 +258,7 @@ mod tests {
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = Columns::default().chunk(&bytes);
+            let _ = ColumnDecoder::default().to_xor_chunk(&bytes);
         }
     }
 
@@ -276,9 +276,9 @@ mod tests {
             ("rare steps", 60, every_minute(|n| (n / 30 * 1_000) as f64)),
             ("a reset", 60, every_minute(|n| (n % 60 * 17) as f64)),
         ];
-        for (what, most, samples) in cases {
+        for (what, max, samples) in cases {
             let bytes = packed(&samples).expect(what);
-            assert!(bytes <= most, "{what}: {bytes}");
+            assert!(bytes <= max, "{what}: {bytes}");
         }
         assert_eq!(packed(&every_minute(|n| (n as f64).sqrt())), None, "not decimals");
     }

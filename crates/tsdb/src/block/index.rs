@@ -1,8 +1,8 @@
 //! Reader for a block's index (Prometheus format version 2): symbols, series and postings. Only a
 //! sample of the table entries is kept in memory; the rest is read on demand.
 
-use super::bytes::{Cursor, Fault, ReadAt, Window, damaged, read};
-use crate::index::{FEW, Numbers, intersection};
+use super::bytes::{Cursor, BlockError, ReadAt, ReadAhead, damaged, read};
+use crate::index::{SELECTIVITY, Postings, intersection};
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ pub(crate) const MAGIC: u32 = 0xbaaa_d700;
 pub(crate) const VERSION: u8 = 2;
 pub(crate) const TOC_LEN: u64 = 6 * 8 + 4;
 /// One in this many table entries is kept in memory.
-const SAMPLED: u32 = 32;
+const SAMPLE_INTERVAL: u32 = 32;
 /// Maximum size of a series entry.
 const SERIES_BYTES_MAX: u64 = 64 << 20;
 
@@ -39,7 +39,7 @@ pub struct SeriesEntry {
 
 /// One label name's entries in the postings offset table.
 #[derive(Debug, Default)]
-struct Values {
+struct ValueOffsets {
     /// Sampled values, with the table offset of each entry.
     sampled: Vec<(Box<str>, u32)>,
     /// Total number of values.
@@ -59,11 +59,11 @@ pub struct IndexReader<R> {
     symbol_offsets: Vec<u32>,
     /// File offset of the first entry in the postings offset table.
     table: u64,
-    names: BTreeMap<Box<str>, Values>,
+    names: BTreeMap<Box<str>, ValueOffsets>,
 }
 
 /// Reads a length-prefixed section and verifies its trailing checksum.
-fn section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, Fault> {
+fn read_section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, BlockError> {
     let len = Cursor(&read(source, offset, 4)?).u32()?;
     let mut bytes = read(source, offset + 4, u64::from(len) + 4)?;
     let sum = Cursor(&bytes[len as usize..]).u32()?;
@@ -76,7 +76,7 @@ fn section(source: &impl ReadAt, offset: u64, what: &str) -> Result<Vec<u8>, Fau
 
 impl<R: ReadAt> IndexReader<R> {
     /// Opens an index and loads its sampled tables.
-    pub fn open(source: R) -> Result<IndexReader<R>, Fault> {
+    pub fn open(source: R) -> Result<IndexReader<R>, BlockError> {
         let head = read(&source, 0, 5)?;
         let mut head = Cursor(&head);
         let (magic, version) = (head.u32()?, head.u8()?);
@@ -105,13 +105,13 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(index)
     }
 
-    fn read_symbols(&mut self, offset: u64) -> Result<(), Fault> {
-        let bytes = section(&self.source, offset, "symbols")?;
+    fn read_symbols(&mut self, offset: u64) -> Result<(), BlockError> {
+        let bytes = read_section(&self.source, offset, "symbols")?;
         let mut cursor = Cursor(&bytes);
         self.symbol_count = cursor.u32()?;
         let begin = cursor.0.len();
         for number in 0..self.symbol_count {
-            if number % SAMPLED == 0 {
+            if number % SAMPLE_INTERVAL == 0 {
                 self.symbol_offsets.push((begin - cursor.0.len()) as u32);
             }
             cursor.text()?;
@@ -120,8 +120,8 @@ impl<R: ReadAt> IndexReader<R> {
         Ok(())
     }
 
-    fn read_table(&mut self, offset: u64) -> Result<(), Fault> {
-        let bytes = section(&self.source, offset, "table of postings")?;
+    fn read_table(&mut self, offset: u64) -> Result<(), BlockError> {
+        let bytes = read_section(&self.source, offset, "table of postings")?;
         let mut cursor = Cursor(&bytes);
         let count = cursor.u32()?;
         let begin = cursor.0.len();
@@ -134,10 +134,10 @@ impl<R: ReadAt> IndexReader<R> {
             }
             before = Some((name, value));
             if !self.names.contains_key(name) {
-                self.names.insert(name.into(), Values::default());
+                self.names.insert(name.into(), ValueOffsets::default());
             }
             let Some(values) = self.names.get_mut(name) else { continue };
-            if values.count.is_multiple_of(SAMPLED) {
+            if values.count.is_multiple_of(SAMPLE_INTERVAL) {
                 values.sampled.push((value.into(), at));
             }
             values.count += 1;
@@ -153,14 +153,14 @@ impl<R: ReadAt> IndexReader<R> {
 
     /// Reads the group of symbols that contains `number`. Returns the number of its first symbol,
     /// and its bytes.
-    fn symbol_group(&self, number: u32) -> Result<(u32, Vec<u8>), Fault> {
-        let group = (number / SAMPLED) as usize;
+    fn symbol_group(&self, number: u32) -> Result<(u32, Vec<u8>), BlockError> {
+        let group = (number / SAMPLE_INTERVAL) as usize;
         let range = self.symbol_offsets.get(group..group + 2);
         let Some(&[begin, end]) = range.filter(|_| number < self.symbol_count) else {
             return damaged(format!("there is no symbol {number}"));
         };
         let bytes = read(&self.source, self.symbols + u64::from(begin), u64::from(end - begin))?;
-        Ok((group as u32 * SAMPLED, bytes))
+        Ok((group as u32 * SAMPLE_INTERVAL, bytes))
     }
 
     /// Returns all label names in ascending order.
@@ -169,24 +169,24 @@ impl<R: ReadAt> IndexReader<R> {
     }
 
     /// Reads a byte range of the postings offset table.
-    fn entries(&self, begin: u32, end: u32) -> Result<Vec<u8>, Fault> {
+    fn entries(&self, begin: u32, end: u32) -> Result<Vec<u8>, BlockError> {
         read(&self.source, self.table + u64::from(begin), u64::from(end.saturating_sub(begin)))
     }
 
     /// Calls `take` with each value of a label, in order, and the offset of its postings.
-    pub fn values(&self, name: &str, mut take: impl FnMut(&str, u64)) -> Result<(), Fault> {
+    pub fn values(&self, name: &str, mut visit: impl FnMut(&str, u64)) -> Result<(), BlockError> {
         let Some(values) = self.names.get(name) else { return Ok(()) };
         let bytes = self.entries(values.sampled[0].1, values.end)?;
         let mut cursor = Cursor(&bytes);
         while !cursor.0.is_empty() {
             let (_, value, offset) = table_entry(&mut cursor)?;
-            take(value, offset);
+            visit(value, offset);
         }
         Ok(())
     }
 
     /// Returns the offset of the postings for a label pair.
-    fn place(&self, name: &str, value: &str) -> Result<Option<u64>, Fault> {
+    fn postings_offset(&self, name: &str, value: &str) -> Result<Option<u64>, BlockError> {
         let Some(values) = self.names.get(name) else { return Ok(None) };
         let behind = values.sampled.partition_point(|(sampled, _)| **sampled <= *value);
         let Some(first) = behind.checked_sub(1) else { return Ok(None) };
@@ -203,28 +203,28 @@ impl<R: ReadAt> IndexReader<R> {
     }
 
     /// Returns the series that have this label pair.
-    pub fn having(&self, name: &str, value: &str) -> Result<Numbers, Fault> {
-        self.place(name, value)?.map_or(Ok(Vec::new()), |offset| self.postings(offset))
+    pub fn postings_for(&self, name: &str, value: &str) -> Result<Postings, BlockError> {
+        self.postings_offset(name, value)?.map_or(Ok(Vec::new()), |offset| self.postings(offset))
     }
 
     /// Reads the entry of a series.
-    pub fn series(&self, number: u32) -> Result<SeriesEntry, Fault> {
-        SeriesWalk::new(self).get(number)
+    pub fn series(&self, number: u32) -> Result<SeriesEntry, BlockError> {
+        SeriesReader::new(self).get(number)
     }
 
     /// Returns all series in order.
-    pub fn all(&self) -> Result<Numbers, Fault> {
-        self.having("", "")
+    pub fn all(&self) -> Result<Postings, BlockError> {
+        self.postings_for("", "")
     }
 
-    fn postings(&self, offset: u64) -> Result<Numbers, Fault> {
-        let bytes = section(&self.source, offset, "postings")?;
+    fn postings(&self, offset: u64) -> Result<Postings, BlockError> {
+        let bytes = read_section(&self.source, offset, "postings")?;
         let mut cursor = Cursor(&bytes);
         let count = cursor.u32()? as usize;
         if cursor.0.len() != count * 4 {
             return damaged(format!("the postings at {offset} are not {count}"));
         }
-        let list: Numbers = (0..count).map(|_| cursor.u32()).collect::<Result<_, _>>()?;
+        let list: Postings = (0..count).map(|_| cursor.u32()).collect::<Result<_, _>>()?;
         if !list.is_sorted_by(|a, b| a < b) {
             return damaged(format!("the postings at {offset} are not in order"));
         }
@@ -237,11 +237,11 @@ impl<R: ReadAt> IndexReader<R> {
     pub fn select<'a>(
         &self,
         matchers: &'a [Matcher],
-    ) -> Result<(Numbers, Vec<&'a Matcher>), Fault> {
+    ) -> Result<(Postings, Vec<&'a Matcher>), BlockError> {
         let (mut equal, mut rest) = (Vec::new(), Vec::new());
-        for matcher in matchers.iter().filter(|m| !m.takes_all()) {
+        for matcher in matchers.iter().filter(|m| !m.matches_all()) {
             match matcher.equal_to().filter(|value| !value.is_empty()) {
-                Some(value) => equal.push(self.having(&matcher.name, value)?),
+                Some(value) => equal.push(self.postings_for(&matcher.name, value)?),
                 None => rest.push(matcher),
             }
         }
@@ -249,58 +249,58 @@ impl<R: ReadAt> IndexReader<R> {
         let mut equal = equal.into_iter();
         let mut found = match equal.next() {
             Some(few) => equal.fold(few, |few, many| intersection(few, &many)),
-            None => match self.fewest(&mut rest)? {
+            None => match self.most_selective(&mut rest)? {
                 Some(found) => found,
                 None => self.all()?,
             },
         };
-        let mut asked = Vec::new();
+        let mut pending = Vec::new();
         for matcher in rest {
-            let values = match matcher.listed() {
+            let values = match matcher.literals() {
                 Some(listed) => listed.len(),
                 None => self.names.get(&*matcher.name).map_or(0, |values| values.count as usize),
             };
-            if found.len() < values || matcher.takes("") {
-                asked.push(matcher);
+            if found.len() < values || matcher.is_match("") {
+                pending.push(matcher);
                 continue;
             }
-            let (places, few) = (self.places(matcher)?, found.len() / FEW);
-            if places.len() <= few && self.count(&places)? <= few {
-                found = intersection(found, &self.united(&places)?);
+            let (offsets, few) = (self.postings_offsets(matcher)?, found.len() / SELECTIVITY);
+            if offsets.len() <= few && self.count(&offsets)? <= few {
+                found = intersection(found, &self.union(&offsets)?);
             } else {
-                asked.push(matcher);
+                pending.push(matcher);
             }
         }
-        Ok((found, asked))
+        Ok((found, pending))
     }
 
     /// Removes the most selective matcher and returns its series. Returns `None` if every matcher
     /// also matches series without its label.
-    fn fewest(&self, matchers: &mut Vec<&Matcher>) -> Result<Option<Numbers>, Fault> {
-        let mut least: Option<(usize, usize, Vec<u64>)> = None;
-        for (i, matcher) in matchers.iter().enumerate().filter(|(_, m)| !m.takes("")) {
-            let places = self.places(matcher)?;
-            let count = self.count(&places)?;
-            if least.as_ref().is_none_or(|(before, ..)| count < *before) {
-                least = Some((count, i, places));
+    fn most_selective(&self, matchers: &mut Vec<&Matcher>) -> Result<Option<Postings>, BlockError> {
+        let mut min: Option<(usize, usize, Vec<u64>)> = None;
+        for (i, matcher) in matchers.iter().enumerate().filter(|(_, m)| !m.is_match("")) {
+            let offsets = self.postings_offsets(matcher)?;
+            let count = self.count(&offsets)?;
+            if min.as_ref().is_none_or(|(before, ..)| count < *before) {
+                min = Some((count, i, offsets));
             }
         }
-        let Some((_, i, places)) = least else { return Ok(None) };
+        let Some((_, i, offsets)) = min else { return Ok(None) };
         matchers.remove(i);
-        self.united(&places).map(Some)
+        self.union(&offsets).map(Some)
     }
 
     /// Returns the postings offsets of the values that `matcher` matches.
-    fn places(&self, matcher: &Matcher) -> Result<Vec<u64>, Fault> {
+    fn postings_offsets(&self, matcher: &Matcher) -> Result<Vec<u64>, BlockError> {
         let mut all = Vec::new();
-        if let Some(listed) = matcher.listed() {
+        if let Some(listed) = matcher.literals() {
             for value in listed {
-                all.extend(self.place(&matcher.name, value)?);
+                all.extend(self.postings_offset(&matcher.name, value)?);
             }
             return Ok(all);
         }
         self.values(&matcher.name, |value, offset| {
-            if matcher.takes(value) {
+            if matcher.is_match(value) {
                 all.push(offset);
             }
         })?;
@@ -308,22 +308,22 @@ impl<R: ReadAt> IndexReader<R> {
     }
 
     /// Returns the total length of these postings lists.
-    fn count(&self, places: &[u64]) -> Result<usize, Fault> {
+    fn count(&self, offsets: &[u64]) -> Result<usize, BlockError> {
         let count = |offset: &u64| {
             // The count follows the section length.
             let bytes = read(&self.source, offset.saturating_add(4), 4)?;
             Ok(Cursor(&bytes).u32()? as usize)
         };
-        places.iter().map(count).sum()
+        offsets.iter().map(count).sum()
     }
 
     /// Returns the union of postings lists of one label.
-    fn united(&self, places: &[u64]) -> Result<Numbers, Fault> {
+    fn union(&self, offsets: &[u64]) -> Result<Postings, BlockError> {
         let mut all = Vec::new();
-        for offset in places {
+        for offset in offsets {
             all.append(&mut self.postings(*offset)?);
         }
-        if places.len() > 1 {
+        if offsets.len() > 1 {
             all.sort_unstable();
             all.dedup();
         }
@@ -331,7 +331,7 @@ impl<R: ReadAt> IndexReader<R> {
     }
 }
 
-fn table_entry<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a str, &'a str, u64), Fault> {
+fn table_entry<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a str, &'a str, u64), BlockError> {
     match cursor.u8()? {
         2 => Ok((cursor.text()?, cursor.text()?, cursor.uvarint()?)),
         other => damaged(format!("postings of {other} names")),
@@ -339,23 +339,23 @@ fn table_entry<'a>(cursor: &mut Cursor<'a>) -> Result<(&'a str, &'a str, u64), F
 }
 
 /// A cache of decoded symbols.
-pub(crate) struct Symbols<'a, R> {
+pub(crate) struct SymbolCache<'a, R> {
     index: &'a IndexReader<R>,
-    known: HashMap<u32, Arc<str>>,
+    cache: HashMap<u32, Arc<str>>,
     /// The most recently read group: the number of its first symbol, and its bytes.
     group: Option<(u32, Vec<u8>)>,
 }
 
-impl<'a, R: ReadAt> Symbols<'a, R> {
-    pub fn new(index: &'a IndexReader<R>) -> Symbols<'a, R> {
-        Symbols { index, known: HashMap::new(), group: None }
+impl<'a, R: ReadAt> SymbolCache<'a, R> {
+    pub fn new(index: &'a IndexReader<R>) -> SymbolCache<'a, R> {
+        SymbolCache { index, cache: HashMap::new(), group: None }
     }
 
-    pub fn get(&mut self, number: u32) -> Result<Arc<str>, Fault> {
-        if let Some(text) = self.known.get(&number) {
+    pub fn get(&mut self, number: u32) -> Result<Arc<str>, BlockError> {
+        if let Some(text) = self.cache.get(&number) {
             return Ok(text.clone());
         }
-        let first = number / SAMPLED * SAMPLED;
+        let first = number / SAMPLE_INTERVAL * SAMPLE_INTERVAL;
         let (_, bytes) = match self.group.take() {
             Some(group) if group.0 == first => self.group.insert(group),
             _ => self.group.insert(self.index.symbol_group(number)?),
@@ -365,30 +365,30 @@ impl<'a, R: ReadAt> Symbols<'a, R> {
             cursor.text()?;
         }
         let text: Arc<str> = cursor.text()?.into();
-        self.known.insert(number, text.clone());
+        self.cache.insert(number, text.clone());
         Ok(text)
     }
 }
 
 /// Streams all symbols of an index in order, without caching them.
-pub(crate) struct SymbolWalk<'a, R> {
+pub(crate) struct SymbolIter<'a, R> {
     index: &'a IndexReader<R>,
     next: u32,
     group: Vec<u8>,
     at: usize,
 }
 
-impl<'a, R: ReadAt> SymbolWalk<'a, R> {
-    pub fn new(index: &'a IndexReader<R>) -> SymbolWalk<'a, R> {
-        SymbolWalk { index, next: 0, group: Vec::new(), at: 0 }
+impl<'a, R: ReadAt> SymbolIter<'a, R> {
+    pub fn new(index: &'a IndexReader<R>) -> SymbolIter<'a, R> {
+        SymbolIter { index, next: 0, group: Vec::new(), at: 0 }
     }
 
     /// Returns the next symbol, if any.
-    pub fn next(&mut self) -> Result<Option<String>, Fault> {
+    pub fn next(&mut self) -> Result<Option<String>, BlockError> {
         if self.next >= self.index.symbol_count {
             return Ok(None);
         }
-        if self.next.is_multiple_of(SAMPLED) {
+        if self.next.is_multiple_of(SAMPLE_INTERVAL) {
             (self.group, self.at) = (self.index.symbol_group(self.next)?.1, 0);
         }
         let mut cursor = Cursor(&self.group[self.at..]);
@@ -400,17 +400,17 @@ impl<'a, R: ReadAt> SymbolWalk<'a, R> {
 }
 
 /// Reads series entries through a read-ahead buffer.
-pub(crate) struct SeriesWalk<'a, R> {
+pub(crate) struct SeriesReader<'a, R> {
     index: &'a IndexReader<R>,
-    window: Window,
+    window: ReadAhead,
 }
 
-impl<'a, R: ReadAt> SeriesWalk<'a, R> {
-    pub fn new(index: &'a IndexReader<R>) -> SeriesWalk<'a, R> {
-        SeriesWalk { index, window: Window::default() }
+impl<'a, R: ReadAt> SeriesReader<'a, R> {
+    pub fn new(index: &'a IndexReader<R>) -> SeriesReader<'a, R> {
+        SeriesReader { index, window: ReadAhead::default() }
     }
 
-    pub fn get(&mut self, number: u32) -> Result<SeriesEntry, Fault> {
+    pub fn get(&mut self, number: u32) -> Result<SeriesEntry, BlockError> {
         let offset = u64::from(number) * 16;
         let source = &self.index.source;
         let mut begin = Cursor(self.window.get(source, offset, 10)?);
@@ -430,7 +430,7 @@ impl<'a, R: ReadAt> SeriesWalk<'a, R> {
     }
 }
 
-fn series_entry(bytes: &[u8]) -> Result<SeriesEntry, Fault> {
+fn series_entry(bytes: &[u8]) -> Result<SeriesEntry, BlockError> {
     let mut cursor = Cursor(bytes);
     let mut entry = SeriesEntry::default();
     for _ in 0..cursor.uvarint()? {

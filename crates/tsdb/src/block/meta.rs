@@ -1,17 +1,17 @@
 //! Block metadata: the block ID and `meta.json`.
 
-use super::bytes::{Fault, damaged};
+use super::bytes::{BlockError, damaged};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
 
 /// Directory suffix of a packed block. It makes Prometheus's tools skip the block.
-pub(crate) const PACKED: &str = ".packed";
+pub(crate) const PACKED_SUFFIX: &str = ".packed";
 /// Crockford's base 32.
 const DIGITS: &[u8; 32] = b"0123456789ABCDEFGHJKMNPQRSTVWXYZ";
 /// Length of a block ID in digits.
-const LEN: usize = 26;
+const ULID_LEN: usize = 26;
 
 /// A block ID: a ULID, which starts with the creation time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -27,15 +27,15 @@ impl BlockId {
 impl BlockId {
     /// Parses the ID from the directory name of a packed or plain block. Returns `None` for other
     /// directories.
-    pub fn of_folder(folder: &Path) -> Option<BlockId> {
-        let name = folder.file_name()?.to_str()?;
-        name.strip_suffix(PACKED).unwrap_or(name).parse().ok()
+    pub fn from_dir(dir: &Path) -> Option<BlockId> {
+        let name = dir.file_name()?.to_str()?;
+        name.strip_suffix(PACKED_SUFFIX).unwrap_or(name).parse().ok()
     }
 }
 
 impl fmt::Display for BlockId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for place in (0..LEN as u32).rev() {
+        for place in (0..ULID_LEN as u32).rev() {
             let digit = DIGITS[(self.0 >> (5 * place)) as usize & 31];
             write!(f, "{}", char::from(digit))?;
         }
@@ -48,7 +48,7 @@ impl FromStr for BlockId {
 
     fn from_str(text: &str) -> Result<BlockId, ()> {
         // 26 digits hold 130 bits, so the top two must be zero.
-        if text.len() != LEN || text.as_bytes()[0] > b'7' {
+        if text.len() != ULID_LEN || text.as_bytes()[0] > b'7' {
             return Err(());
         }
         let digits = text.bytes().map(|b| DIGITS.iter().position(|d| *d == b));
@@ -59,7 +59,7 @@ impl FromStr for BlockId {
 
 /// The contents of `meta.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Meta {
+pub struct BlockMeta {
     /// Block ID.
     pub ulid: String,
     /// Inclusive start of the time range, in milliseconds.
@@ -103,12 +103,12 @@ pub struct Compaction {
     pub sources: Vec<String>,
     /// The blocks that were compacted directly into this one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub parents: Vec<Parent>,
+    pub parents: Vec<ParentBlock>,
 }
 
 /// An input block of a compaction.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Parent {
+pub struct ParentBlock {
     /// Block ID.
     pub ulid: String,
     /// Inclusive start of the time range.
@@ -119,10 +119,10 @@ pub struct Parent {
     pub max_time: i64,
 }
 
-impl Meta {
+impl BlockMeta {
     /// Parses `meta.json`.
-    pub fn read(bytes: &[u8]) -> Result<Meta, Fault> {
-        let meta: Meta = match serde_json::from_slice(bytes) {
+    pub fn read(bytes: &[u8]) -> Result<BlockMeta, BlockError> {
+        let meta: BlockMeta = match serde_json::from_slice(bytes) {
             Ok(meta) => meta,
             Err(e) => return damaged(format!("meta.json: {e}")),
         };
@@ -142,7 +142,7 @@ impl Meta {
     }
 
     /// Returns whether the time ranges overlap.
-    pub fn overlaps(&self, other: &Meta) -> bool {
+    pub fn overlaps(&self, other: &BlockMeta) -> bool {
         self.min_time < other.max_time && other.min_time < self.max_time
     }
 }

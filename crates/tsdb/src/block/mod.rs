@@ -12,53 +12,53 @@ mod tombstones;
 pub(crate) mod write;
 
 use crate::chunk;
-use crate::held::weight_of;
-use crate::late::merged;
-use crate::native::{self, is_native};
-use bytes::{Fault, FileAt, ReadAt, damaged};
-use chunks::{ChunkWalk, XOR};
+use crate::head_chunk::weight_of;
+use crate::out_of_order::sort_dedup;
+use crate::head_histograms::{self, is_histogram};
+use bytes::{BlockError, FileReader, ReadAt, damaged};
+use chunks::{ChunkReader, XOR};
 use hashbrown::HashMap;
-use index::{IndexReader, SeriesEntry, SeriesWalk, Symbols};
-use meta::{BlockId, Meta, PACKED};
-use packed::{Packed, PackedWalk, Stored};
+use index::{IndexReader, SeriesEntry, SeriesReader, SymbolCache};
+use meta::{BlockId, BlockMeta, PACKED_SUFFIX};
+use packed::{PackedFile, PackedReader, StoredChunk};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use synod_promql::{HistogramSample, Labels, Matcher, Sample, Series};
 use tombstones::Tombstones;
-use write::{ChunkData, Files};
+use write::{ChunkData, FileSystem};
 
 /// The chunks of a block.
 #[derive(Debug)]
-enum Chunks {
+enum ChunkStore {
     /// The files in the `chunks` directory.
-    Plain(Vec<FileAt>),
+    Plain(Vec<FileReader>),
     /// The `packed` file.
-    Packed(Packed<FileAt>),
+    Packed(PackedFile<FileReader>),
 }
 
-impl Chunks {
-    fn walk(&self) -> Walk<'_> {
+impl ChunkStore {
+    fn reader(&self) -> AnyChunkReader<'_> {
         match self {
-            Chunks::Plain(files) => Walk::Plain(ChunkWalk::new(files)),
-            Chunks::Packed(packed) => Walk::Packed(PackedWalk::new(packed)),
+            ChunkStore::Plain(files) => AnyChunkReader::Plain(ChunkReader::new(files)),
+            ChunkStore::Packed(packed) => AnyChunkReader::Packed(PackedReader::new(packed)),
         }
     }
 }
 
 /// A sequential reader over either kind of chunk storage.
-enum Walk<'a> {
-    Plain(ChunkWalk<'a, FileAt>),
-    Packed(PackedWalk<'a, FileAt>),
+enum AnyChunkReader<'a> {
+    Plain(ChunkReader<'a, FileReader>),
+    Packed(PackedReader<'a, FileReader>),
 }
 
-impl Walk<'_> {
+impl AnyChunkReader<'_> {
     /// Returns the chunk at reference `at` in Prometheus's format: encoding and data.
-    fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
+    fn get(&mut self, at: u64) -> Result<(u8, &[u8]), BlockError> {
         match self {
-            Walk::Plain(walk) => walk.get(at),
-            Walk::Packed(walk) => walk.get(at),
+            AnyChunkReader::Plain(reader) => reader.get(at),
+            AnyChunkReader::Packed(reader) => reader.get(at),
         }
     }
 
@@ -69,12 +69,12 @@ impl Walk<'_> {
         times: (i64, i64),
         numbers: &mut Vec<Sample>,
         histograms: &mut Vec<HistogramSample>,
-    ) -> Result<bool, Fault> {
+    ) -> Result<bool, BlockError> {
         let (encoding, data) = match self {
-            Walk::Plain(walk) => walk.get(at)?,
-            Walk::Packed(walk) => match walk.stored(at)? {
-                (Stored::Plain(encoding, data), _) => (encoding, data),
-                (Stored::Columns(data), columns) => {
+            AnyChunkReader::Plain(reader) => reader.get(at)?,
+            AnyChunkReader::Packed(reader) => match reader.stored(at)? {
+                (StoredChunk::Plain(encoding, data), _) => (encoding, data),
+                (StoredChunk::Columns(data), columns) => {
                     let read = columns.read(data, times, numbers);
                     return read.map(|()| true).or_else(packed::unreadable);
                 }
@@ -87,62 +87,62 @@ impl Walk<'_> {
 /// A block opened for reading.
 #[derive(Debug)]
 pub struct Block {
-    folder: PathBuf,
-    meta: Meta,
+    dir: PathBuf,
+    meta: BlockMeta,
     bytes: u64,
-    pub(crate) index: IndexReader<FileAt>,
-    chunks: Chunks,
+    pub(crate) index: IndexReader<FileReader>,
+    chunks: ChunkStore,
     tombstones: Tombstones,
     /// Whether a chunk with an unknown encoding has been encountered.
-    other_chunks: AtomicBool,
+    unknown_chunks: AtomicBool,
 }
 
 impl Block {
     /// Opens the block in a directory. The directory name must be the ID in `meta.json`, followed
     /// by `.packed` if the chunks are packed.
-    pub fn open(folder: &Path) -> Result<Block, Fault> {
-        Block::open_as(folder, named_packed(folder))
+    pub fn open(dir: &Path) -> Result<Block, BlockError> {
+        Block::open_as(dir, is_packed_dir(dir))
     }
 
     /// Opens the block with packed or plain chunks, regardless of the directory suffix.
-    pub(crate) fn open_as(folder: &Path, packed: bool) -> Result<Block, Fault> {
-        let meta = Meta::read(&std::fs::read(folder.join("meta.json"))?)?;
-        if BlockId::of_folder(folder) != meta.ulid.parse().ok() {
+    pub(crate) fn open_as(dir: &Path, packed: bool) -> Result<Block, BlockError> {
+        let meta = BlockMeta::read(&std::fs::read(dir.join("meta.json"))?)?;
+        if BlockId::from_dir(dir) != meta.ulid.parse().ok() {
             return damaged(format!("meta.json is that of {}", meta.ulid));
         }
-        let index = IndexReader::open(FileAt::open(&folder.join("index"))?)?;
-        let (mut bytes, chunks) = (size(folder)?, folder.join("chunks"));
+        let index = IndexReader::open(FileReader::open(&dir.join("index"))?)?;
+        let (mut bytes, chunks) = (dir_size(dir)?, dir.join("chunks"));
         let chunks = if packed {
-            Chunks::Packed(Packed::open(FileAt::open(&folder.join(packed::NAME))?)?)
+            ChunkStore::Packed(PackedFile::open(FileReader::open(&dir.join(packed::FILE_NAME))?)?)
         } else {
-            bytes += size(&chunks)?;
-            Chunks::Plain(chunks::open(&chunks)?)
+            bytes += dir_size(&chunks)?;
+            ChunkStore::Plain(chunks::open(&chunks)?)
         };
-        let tombstones = match std::fs::read(folder.join("tombstones")) {
+        let tombstones = match std::fs::read(dir.join("tombstones")) {
             Ok(bytes) => Tombstones::read(&bytes)?,
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Tombstones::default(),
             Err(e) => return Err(e.into()),
         };
-        let other_chunks = AtomicBool::new(false);
+        let unknown_chunks = AtomicBool::new(false);
         Ok(Block {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             meta,
             bytes,
             index,
             chunks,
             tombstones,
-            other_chunks,
+            unknown_chunks,
         })
     }
 
     /// Returns the block's metadata.
-    pub fn meta(&self) -> &Meta {
+    pub fn meta(&self) -> &BlockMeta {
         &self.meta
     }
 
     /// Returns the block's directory.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
     /// Returns the total size of the block's files.
@@ -151,27 +151,27 @@ impl Block {
     }
 
     /// Returns the size that the block has when unpacked.
-    pub(crate) fn plain_bytes(&self) -> Result<u64, Fault> {
+    pub(crate) fn plain_bytes(&self) -> Result<u64, BlockError> {
         match &self.chunks {
-            Chunks::Plain(_) => Ok(self.bytes),
-            Chunks::Packed(packed) => Ok(self.bytes - packed.bytes() + packed.plain_bytes()?),
+            ChunkStore::Plain(_) => Ok(self.bytes),
+            ChunkStore::Packed(packed) => Ok(self.bytes - packed.bytes() + packed.plain_bytes()?),
         }
     }
 
     /// Returns whether the chunks are packed, which is smaller but unreadable by Prometheus.
     pub fn is_packed(&self) -> bool {
-        matches!(self.chunks, Chunks::Packed(_))
+        matches!(self.chunks, ChunkStore::Packed(_))
     }
 
     /// Writes the `packed` file next to the chunk files.
     pub(crate) fn write_packed(
         &self,
-        files: &dyn Files,
+        files: &dyn FileSystem,
         stopping: &AtomicBool,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), BlockError> {
         match &self.chunks {
-            Chunks::Plain(chunks) => packed::write(&self.folder, chunks, files, stopping),
-            Chunks::Packed(_) => Ok(()),
+            ChunkStore::Plain(chunks) => packed::write(&self.dir, chunks, files, stopping),
+            ChunkStore::Packed(_) => Ok(()),
         }
     }
 
@@ -179,17 +179,17 @@ impl Block {
     /// nothing for a plain block.
     pub(crate) fn each_packed(
         &self,
-        take: impl FnMut(u64, u8, &[u8]) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
+        visit: impl FnMut(u64, u8, &[u8]) -> Result<(), BlockError>,
+    ) -> Result<(), BlockError> {
         match &self.chunks {
-            Chunks::Plain(_) => Ok(()),
-            Chunks::Packed(packed) => packed.each(take),
+            ChunkStore::Plain(_) => Ok(()),
+            ChunkStore::Packed(packed) => packed.for_each_chunk(visit),
         }
     }
 
     /// Returns whether a query has encountered chunks with an unknown encoding.
-    pub fn has_other_chunks(&self) -> bool {
-        self.other_chunks.load(Ordering::Relaxed)
+    pub fn has_unknown_chunks(&self) -> bool {
+        self.unknown_chunks.load(Ordering::Relaxed)
     }
 
     /// Returns whether the block's time range overlaps `from..=to`.
@@ -201,16 +201,16 @@ impl Block {
     fn matching(
         &self,
         matchers: &[Matcher],
-        mut take: impl FnMut(u32, Labels, SeriesEntry) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
-        let (numbers, asked) = self.index.select(matchers)?;
-        let mut asked: Vec<Asked<'_>> = asked.into_iter().map(Asked::new).collect();
-        let mut symbols = Symbols::new(&self.index);
-        let mut walk = SeriesWalk::new(&self.index);
+        mut visit: impl FnMut(u32, Labels, SeriesEntry) -> Result<(), BlockError>,
+    ) -> Result<(), BlockError> {
+        let (numbers, pending) = self.index.select(matchers)?;
+        let mut pending: Vec<CachedMatcher<'_>> = pending.into_iter().map(CachedMatcher::new).collect();
+        let mut symbols = SymbolCache::new(&self.index);
+        let mut reader = SeriesReader::new(&self.index);
         'series: for number in numbers {
-            let entry = walk.get(number)?;
-            for one in &mut asked {
-                if !one.takes(&entry.labels, &mut symbols)? {
+            let entry = reader.get(number)?;
+            for one in &mut pending {
+                if !one.is_match(&entry.labels, &mut symbols)? {
                     continue 'series;
                 }
             }
@@ -221,7 +221,7 @@ impl Block {
             if !pairs.is_sorted_by(|a, b| a.0 < b.0) {
                 return damaged(format!("the labels of series {number} are not in order"));
             }
-            take(number, Labels::sorted(pairs), entry)?;
+            visit(number, Labels::from_sorted(pairs), entry)?;
         }
         Ok(())
     }
@@ -233,28 +233,28 @@ impl Block {
         matchers: &[Matcher],
         from: i64,
         to: i64,
-        most: &mut usize,
-    ) -> Result<Vec<Series>, Fault> {
-        let (mut found, mut walk) = (Vec::new(), self.chunks.walk());
+        budget: &mut usize,
+    ) -> Result<Vec<Series>, BlockError> {
+        let (mut found, mut reader) = (Vec::new(), self.chunks.reader());
         self.matching(matchers, |number, labels, entry| {
             let (mut samples, mut histograms, mut weight) = (Vec::new(), Vec::new(), 0);
             for chunk in entry.chunks.iter().filter(|c| c.min <= to && c.max >= from) {
                 let before = histograms.len();
-                if !walk.read(chunk.at, (from, to), &mut samples, &mut histograms)? {
-                    self.other_chunks.store(true, Ordering::Relaxed);
+                if !reader.read(chunk.at, (from, to), &mut samples, &mut histograms)? {
+                    self.unknown_chunks.store(true, Ordering::Relaxed);
                 }
                 weight += weight_of(&histograms[before..]);
-                if samples.len() + weight > *most {
-                    return Err(Fault::TooMany);
+                if samples.len() + weight > *budget {
+                    return Err(BlockError::TooManySamples);
                 }
             }
-            let gone =
-                |at: &i64| self.tombstones.of(number).iter().any(|(a, b)| (a..=b).contains(&at));
-            samples.retain(|s| !gone(&s.at));
-            histograms.retain(|h| !gone(&h.at));
+            let deleted =
+                |at: &i64| self.tombstones.ranges(number).iter().any(|(a, b)| (a..=b).contains(&at));
+            samples.retain(|s| !deleted(&s.at));
+            histograms.retain(|h| !deleted(&h.at));
             let series =
-                Series { labels, samples: merged(samples), histograms: native::merged(histograms) };
-            *most = most.checked_sub(series.weight()).ok_or(Fault::TooMany)?;
+                Series { labels, samples: sort_dedup(samples), histograms: head_histograms::sort_dedup_histograms(histograms) };
+            *budget = budget.checked_sub(series.weight()).ok_or(BlockError::TooManySamples)?;
             if !series.is_empty() {
                 found.push(series);
             }
@@ -271,7 +271,7 @@ impl Block {
         from: i64,
         to: i64,
         found: &mut BTreeSet<Labels>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), BlockError> {
         let sets = if sets.is_empty() { &[Vec::new()] } else { sets };
         for set in sets {
             self.matching(set, |_, labels, entry| {
@@ -290,14 +290,14 @@ impl Block {
     }
 
     /// Returns all values of a label in ascending order.
-    pub fn label_values(&self, name: &str) -> Result<Vec<String>, Fault> {
+    pub fn label_values(&self, name: &str) -> Result<Vec<String>, BlockError> {
         let mut all = Vec::new();
         self.index.values(name, |value, _| all.push(value.to_owned()))?;
         Ok(all)
     }
 
     /// Reads every chunk to verify its checksum.
-    pub(crate) fn check(&self) -> Result<(), Fault> {
+    pub(crate) fn verify(&self) -> Result<(), BlockError> {
         let mut contents = self.contents()?;
         while let Some((number, entry)) = contents.next()? {
             contents.chunks(number, &entry)?;
@@ -306,34 +306,34 @@ impl Block {
     }
 
     /// Returns a cursor over all series, for copying them to another block.
-    pub(crate) fn contents(&self) -> Result<Contents<'_>, Fault> {
-        Ok(Contents {
+    pub(crate) fn contents(&self) -> Result<SeriesCursor<'_>, BlockError> {
+        Ok(SeriesCursor {
             block: self,
             numbers: self.index.all()?.into_iter(),
-            series: SeriesWalk::new(&self.index),
-            chunks: self.chunks.walk(),
+            series: SeriesReader::new(&self.index),
+            chunks: self.chunks.reader(),
         })
     }
 }
 
 /// A matcher applied to one series at a time. It caches its label's symbol and the result for each
 /// value symbol.
-struct Asked<'a> {
+struct CachedMatcher<'a> {
     matcher: &'a Matcher,
     name: Option<u32>,
-    known: HashMap<u32, bool>,
+    cache: HashMap<u32, bool>,
 }
 
-impl<'a> Asked<'a> {
-    fn new(matcher: &'a Matcher) -> Asked<'a> {
-        Asked { matcher, name: None, known: HashMap::new() }
+impl<'a> CachedMatcher<'a> {
+    fn new(matcher: &'a Matcher) -> CachedMatcher<'a> {
+        CachedMatcher { matcher, name: None, cache: HashMap::new() }
     }
 
-    fn takes<R: ReadAt>(
+    fn is_match<R: ReadAt>(
         &mut self,
         labels: &[(u32, u32)],
-        symbols: &mut Symbols<'_, R>,
-    ) -> Result<bool, Fault> {
+        symbols: &mut SymbolCache<'_, R>,
+    ) -> Result<bool, BlockError> {
         let mut found = None;
         for (name, value) in labels {
             let is = match self.name {
@@ -346,18 +346,18 @@ impl<'a> Asked<'a> {
                 break;
             }
         }
-        let Some(value) = found else { return Ok(self.matcher.takes("")) };
-        if let Some(takes) = self.known.get(&value) {
+        let Some(value) = found else { return Ok(self.matcher.is_match("")) };
+        if let Some(takes) = self.cache.get(&value) {
             return Ok(*takes);
         }
-        let takes = self.matcher.takes(&symbols.get(value)?);
-        self.known.insert(value, takes);
+        let takes = self.matcher.is_match(&symbols.get(value)?);
+        self.cache.insert(value, takes);
         Ok(takes)
     }
 }
 
-fn read_chunk(data: &[u8], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), Fault> {
-    let read = chunk::each(data, |sample| {
+fn read_chunk(data: &[u8], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), BlockError> {
+    let read = chunk::for_each_sample(data, |sample| {
         if (from..=to).contains(&sample.at) {
             out.push(sample);
         }
@@ -372,11 +372,11 @@ fn read_any(
     (from, to): (i64, i64),
     numbers: &mut Vec<Sample>,
     histograms: &mut Vec<HistogramSample>,
-) -> Result<bool, Fault> {
+) -> Result<bool, BlockError> {
     match encoding {
         XOR => read_chunk(data, from, to, numbers).map(|()| true),
-        _ if is_native(encoding) => {
-            let read = native::read(&[(encoding, data)], (from, to), histograms, numbers);
+        _ if is_histogram(encoding) => {
+            let read = head_histograms::read(&[(encoding, data)], (from, to), histograms, numbers);
             read.or_else(|_| damaged("a chunk of histograms cannot be read"))
         }
         _ => Ok(false),
@@ -384,14 +384,14 @@ fn read_any(
 }
 
 /// Returns whether the directory name marks the block as packed.
-pub(crate) fn named_packed(folder: &Path) -> bool {
-    folder.as_os_str().as_encoded_bytes().ends_with(PACKED.as_bytes())
+pub(crate) fn is_packed_dir(dir: &Path) -> bool {
+    dir.as_os_str().as_encoded_bytes().ends_with(PACKED_SUFFIX.as_bytes())
 }
 
 /// Returns the total size of the files in a directory, excluding subdirectories.
-fn size(folder: &Path) -> Result<u64, Fault> {
+fn dir_size(dir: &Path) -> Result<u64, BlockError> {
     let mut bytes = 0;
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let found = entry?.metadata()?;
         bytes += if found.is_file() { found.len() } else { 0 };
     }
@@ -399,29 +399,29 @@ fn size(folder: &Path) -> Result<u64, Fault> {
 }
 
 /// See [`Block::contents`].
-pub(crate) struct Contents<'a> {
+pub(crate) struct SeriesCursor<'a> {
     block: &'a Block,
     numbers: std::vec::IntoIter<u32>,
-    series: SeriesWalk<'a, FileAt>,
-    chunks: Walk<'a>,
+    series: SeriesReader<'a, FileReader>,
+    chunks: AnyChunkReader<'a>,
 }
 
-impl Contents<'_> {
+impl SeriesCursor<'_> {
     /// Returns the reference and index entry of the next series.
-    pub fn next(&mut self) -> Result<Option<(u32, SeriesEntry)>, Fault> {
+    pub fn next(&mut self) -> Result<Option<(u32, SeriesEntry)>, BlockError> {
         let Some(number) = self.numbers.next() else { return Ok(None) };
         Ok(Some((number, self.series.get(number)?)))
     }
 
     /// Returns the chunks of a series with tombstones applied.
-    pub fn chunks(&mut self, number: u32, entry: &SeriesEntry) -> Result<Vec<ChunkData>, Fault> {
-        let gone = self.block.tombstones.of(number);
+    pub fn chunks(&mut self, number: u32, entry: &SeriesEntry) -> Result<Vec<ChunkData>, BlockError> {
+        let deleted = self.block.tombstones.ranges(number);
         let mut all = Vec::with_capacity(entry.chunks.len());
         for chunk in &entry.chunks {
             let (encoding, data) = self.chunks.get(chunk.at)?;
             let (min, max) = (chunk.min, chunk.max);
-            let known = encoding == XOR || is_native(encoding);
-            if !known || !gone.iter().any(|(from, to)| *from <= max && *to >= min) {
+            let known = encoding == XOR || is_histogram(encoding);
+            if !known || !deleted.iter().any(|(from, to)| *from <= max && *to >= min) {
                 all.push(ChunkData { min, max, encoding, data: data.into() });
                 continue;
             }
@@ -431,30 +431,30 @@ impl Contents<'_> {
                 all.push(ChunkData { min, max, encoding, data: data.into() });
                 continue;
             }
-            let stays = |at: i64| !gone.iter().any(|(from, to)| (*from..=*to).contains(&at));
-            samples.retain(|s| stays(s.at));
-            histograms.retain(|h| stays(h.at));
-            all.extend(of_both(samples, histograms));
+            let keep = |at: i64| !deleted.iter().any(|(from, to)| (*from..=*to).contains(&at));
+            samples.retain(|s| keep(s.at));
+            histograms.retain(|h| keep(h.at));
+            all.extend(encode_mixed(samples, histograms));
         }
         Ok(all)
     }
 }
 
 /// Encodes unsorted samples into chunks.
-pub(crate) fn repacked(samples: Vec<Sample>, range: i64) -> impl Iterator<Item = ChunkData> {
-    let chunks = crate::late::packed(merged(samples), range);
+pub(crate) fn encode_floats(samples: Vec<Sample>, range: i64) -> impl Iterator<Item = ChunkData> {
+    let chunks = crate::out_of_order::encode_chunks(sort_dedup(samples), range);
     chunks.into_iter().map(|c| ChunkData { min: c.first, max: c.last, encoding: XOR, data: c.data })
 }
 
 /// Encodes unsorted floats and histograms into chunks, starting a new chunk whenever the sample
 /// type changes.
-fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkData> {
-    let (samples, histograms) = (merged(samples), native::merged(histograms));
+fn encode_mixed(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkData> {
+    let (samples, histograms) = (sort_dedup(samples), head_histograms::sort_dedup_histograms(histograms));
     let (mut numbers, mut natives, mut all) = (&samples[..], &histograms[..], Vec::new());
     while !numbers.is_empty() || !natives.is_empty() {
         let next = natives.first().map_or(i64::MAX, |h| h.at);
         let (run, rest) = numbers.split_at(numbers.partition_point(|s| s.at < next));
-        all.extend(repacked(run.to_vec(), i64::MAX));
+        all.extend(encode_floats(run.to_vec(), i64::MAX));
         // If both types have the same timestamp, the histogram wins.
         numbers = match rest.first() {
             Some(s) if s.at == next => &rest[1..],
@@ -462,7 +462,7 @@ fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkD
         };
         let next = numbers.first().map_or(i64::MAX, |s| s.at);
         let (run, rest) = natives.split_at(natives.partition_point(|h| h.at < next));
-        for (encoding, c) in native::packed(run) {
+        for (encoding, c) in head_histograms::encode_histograms(run) {
             all.push(ChunkData { min: c.first, max: c.last, encoding, data: c.data });
         }
         natives = rest;
@@ -472,7 +472,7 @@ fn of_both(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkD
 
 /// Merges chunks from several sources into time order, re-encoding those that overlap. For
 /// duplicate timestamps the first source wins. Unknown or unreadable chunks are passed through.
-pub(crate) fn joined(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
+pub(crate) fn merge_chunks(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
     if chunks.is_sorted_by(|a, b| a.max < b.min) {
         return chunks;
     }
@@ -481,17 +481,17 @@ pub(crate) fn joined(chunks: Vec<ChunkData>) -> Vec<ChunkData> {
     let (mut all, mut group, mut end) = (Vec::new(), Vec::new(), i64::MIN);
     for (source, chunk) in chunks {
         if chunk.min > end {
-            all.extend(as_one(std::mem::take(&mut group)));
+            all.extend(merge_overlapping(std::mem::take(&mut group)));
         }
         end = end.max(chunk.max);
         group.push((source, chunk));
     }
-    all.extend(as_one(group));
+    all.extend(merge_overlapping(group));
     all
 }
 
 /// Merges a time-ordered group of overlapping chunks, each paired with its source position.
-fn as_one(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
+fn merge_overlapping(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
     let (mut samples, mut histograms, times) = (Vec::new(), Vec::new(), (i64::MIN, i64::MAX));
     let mut all = |(_, c): &&(usize, ChunkData)| {
         let read = read_any(c.encoding, &c.data, times, &mut samples, &mut histograms);
@@ -502,37 +502,37 @@ fn as_one(group: Vec<(usize, ChunkData)>) -> Vec<ChunkData> {
     if group.len() < 2 || !by_source.iter().all(&mut all) {
         return group.into_iter().map(|(_, chunk)| chunk).collect();
     }
-    of_both(samples, histograms)
+    encode_mixed(samples, histograms)
 }
 
 /// The merged symbol table of several blocks, with each block's mapping into it.
-pub(crate) struct AllSymbols {
+pub(crate) struct MergedSymbols {
     pub list: Vec<Arc<str>>,
-    pub of_blocks: Vec<Vec<u32>>,
+    pub mappings: Vec<Vec<u32>>,
 }
 
 /// Merges the symbol tables. An error includes the index of the unreadable block.
-pub(crate) fn symbols_of(blocks: &[Arc<Block>]) -> Result<AllSymbols, (usize, Fault)> {
-    let mut walks: Vec<_> = blocks.iter().map(|b| index::SymbolWalk::new(&b.index)).collect();
+pub(crate) fn merge_symbols(blocks: &[Arc<Block>]) -> Result<MergedSymbols, (usize, BlockError)> {
+    let mut walks: Vec<_> = blocks.iter().map(|b| index::SymbolIter::new(&b.index)).collect();
     let mut next = Vec::new();
-    for (number, walk) in walks.iter_mut().enumerate() {
-        next.push(walk.next().map_err(|fault| (number, fault))?);
+    for (number, reader) in walks.iter_mut().enumerate() {
+        next.push(reader.next().map_err(|error| (number, error))?);
     }
-    let (mut list, mut of_blocks) = (Vec::<Arc<str>>::new(), vec![Vec::new(); blocks.len()]);
-    while let Some(least) = next.iter().flatten().min().cloned() {
-        let each = walks.iter_mut().zip(&mut next).zip(&mut of_blocks).enumerate();
-        for (number, ((walk, next), map)) in each {
-            if next.as_ref() == Some(&least) {
+    let (mut list, mut mappings) = (Vec::<Arc<str>>::new(), vec![Vec::new(); blocks.len()]);
+    while let Some(min) = next.iter().flatten().min().cloned() {
+        let each = walks.iter_mut().zip(&mut next).zip(&mut mappings).enumerate();
+        for (number, ((reader, next), map)) in each {
+            if next.as_ref() == Some(&min) {
                 map.push(list.len() as u32);
-                let after = walk.next().map_err(|fault| (number, fault))?;
-                if after.as_ref().is_some_and(|after| *after <= least) {
+                let after = reader.next().map_err(|error| (number, error))?;
+                if after.as_ref().is_some_and(|after| *after <= min) {
                     let what = "the symbols are not in order".into();
-                    return Err((number, Fault::Damaged(what)));
+                    return Err((number, BlockError::Damaged(what)));
                 }
                 *next = after;
             }
         }
-        list.push(least.into());
+        list.push(min.into());
     }
-    Ok(AllSymbols { list, of_blocks })
+    Ok(MergedSymbols { list, mappings })
 }

@@ -13,17 +13,17 @@
 //! follows it. Integers are big-endian. Chunk references match the index, so the index is
 //! unchanged.
 
-use super::bytes::{Cursor, Fault, FileAt, ReadAt, damaged, put_uvarint, read};
-use super::chunks::{CHUNK_BYTES_MAX, ChunkWalk, HEADER_LEN, XOR, size_of_chunk};
-use super::columns::{self, Columns};
-use super::write::{Files, Out};
-use crate::chunk::Corrupt;
+use super::bytes::{Cursor, BlockError, FileReader, ReadAt, damaged, put_uvarint, read};
+use super::chunks::{CHUNK_BYTES_MAX, ChunkReader, HEADER_LEN, XOR, size_of_chunk};
+use super::columns::{self, ColumnDecoder};
+use super::write::{FileSystem, OffsetWriter};
+use crate::chunk::CorruptChunk;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use synod_base::{crc32c, crc32c_append};
+use synod_base::{crc32c, crc32c_concat};
 
 /// File name within the block directory.
-pub(crate) const NAME: &str = "packed";
+pub(crate) const FILE_NAME: &str = "packed";
 const MAGIC: u32 = 0x5359_5061;
 const VERSION: u8 = 1;
 /// Encoding number of columnar chunks. Prometheus does not use it.
@@ -33,11 +33,11 @@ const GROUP_BYTES: usize = 16 << 10;
 /// Maximum size of a group, allowing for one very large chunk.
 const GROUP_BYTES_MAX: u64 = CHUNK_BYTES_MAX + 2 * GROUP_BYTES as u64;
 /// Size of the footer.
-const END_LEN: u64 = 12;
+const FOOTER_LEN: u64 = 12;
 
 /// A chunk as stored in a group.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Stored<'a> {
+pub(crate) enum StoredChunk<'a> {
     /// Encoding and data in Prometheus's format.
     Plain(u8, &'a [u8]),
     /// See [`Columns`].
@@ -45,7 +45,7 @@ pub(crate) enum Stored<'a> {
 }
 
 /// Reads the next chunk of a group. Also returns its size in a plain chunk file.
-fn next<'a>(cursor: &mut Cursor<'a>) -> Result<(Stored<'a>, u64), Fault> {
+fn next_chunk<'a>(cursor: &mut Cursor<'a>) -> Result<(StoredChunk<'a>, u64), BlockError> {
     let (encoding, len) = (cursor.u8()?, cursor.uvarint()?);
     if len > CHUNK_BYTES_MAX {
         return damaged(format!("a packed chunk would be {len} bytes long"));
@@ -53,42 +53,42 @@ fn next<'a>(cursor: &mut Cursor<'a>) -> Result<(Stored<'a>, u64), Fault> {
     let stored = match encoding {
         COLUMNS => {
             let packed = cursor.uvarint()?;
-            Stored::Columns(cursor.take(usize::try_from(packed).unwrap_or(usize::MAX))?)
+            StoredChunk::Columns(cursor.take(usize::try_from(packed).unwrap_or(usize::MAX))?)
         }
-        _ => Stored::Plain(encoding, cursor.take(len as usize)?),
+        _ => StoredChunk::Plain(encoding, cursor.take(len as usize)?),
     };
     Ok((stored, size_of_chunk(len)))
 }
 
 /// Converts a stored chunk to its encoding and data in Prometheus's format.
-fn restored<'a>(
-    stored: Stored<'a>,
-    columns: &mut Columns,
-    made: &'a mut Box<[u8]>,
-) -> Result<(u8, &'a [u8]), Corrupt> {
+fn restore<'a>(
+    stored: StoredChunk<'a>,
+    columns: &mut ColumnDecoder,
+    buffer: &'a mut Box<[u8]>,
+) -> Result<(u8, &'a [u8]), CorruptChunk> {
     match stored {
-        Stored::Plain(encoding, data) => Ok((encoding, data)),
-        Stored::Columns(data) => {
-            *made = columns.chunk(data)?;
-            Ok((XOR, made))
+        StoredChunk::Plain(encoding, data) => Ok((encoding, data)),
+        StoredChunk::Columns(data) => {
+            *buffer = columns.to_xor_chunk(data)?;
+            Ok((XOR, buffer))
         }
     }
 }
 
 /// Calls `take` for each chunk in a group's bytes (without the checksum), passing whether it is
 /// stored unpacked, its encoding and its data.
-pub fn each_of_group(bytes: &[u8], mut take: impl FnMut(bool, u8, &[u8])) -> Result<(), Fault> {
-    let (mut cursor, mut columns) = (Cursor(bytes), Columns::default());
+pub fn decode_group(bytes: &[u8], mut visit: impl FnMut(bool, u8, &[u8])) -> Result<(), BlockError> {
+    let (mut cursor, mut columns) = (Cursor(bytes), ColumnDecoder::default());
     while !cursor.0.is_empty() {
-        let (stored, _) = next(&mut cursor)?;
-        let mut made = Box::default();
-        let (encoding, data) = restored(stored, &mut columns, &mut made).or_else(unreadable)?;
-        take(matches!(stored, Stored::Plain(..)), encoding, data);
+        let (stored, _) = next_chunk(&mut cursor)?;
+        let mut buffer = Box::default();
+        let (encoding, data) = restore(stored, &mut columns, &mut buffer).or_else(unreadable)?;
+        visit(matches!(stored, StoredChunk::Plain(..)), encoding, data);
     }
     Ok(())
 }
 
-pub(crate) fn unreadable<T>(_: Corrupt) -> Result<T, Fault> {
+pub(crate) fn unreadable<T>(_: CorruptChunk) -> Result<T, BlockError> {
     damaged("the columns of a packed chunk make no sense")
 }
 
@@ -98,12 +98,12 @@ struct Group {
     /// The reference of its first chunk.
     first: u64,
     /// File offset of the group.
-    place: u64,
+    offset: u64,
 }
 
 /// A reader for the `packed` file.
 #[derive(Debug)]
-pub struct Packed<R> {
+pub struct PackedFile<R> {
     source: R,
     /// Groups in file order.
     groups: Vec<Group>,
@@ -111,9 +111,9 @@ pub struct Packed<R> {
     end: u64,
 }
 
-impl<R: ReadAt> Packed<R> {
+impl<R: ReadAt> PackedFile<R> {
     /// Opens the file and reads its group table.
-    pub fn open(source: R) -> Result<Packed<R>, Fault> {
+    pub fn open(source: R) -> Result<PackedFile<R>, BlockError> {
         let head = read(&source, 0, HEADER_LEN as u64)?;
         let (magic, version) = (Cursor(&head).u32()?, head[4]);
         if magic != MAGIC || version != VERSION {
@@ -121,58 +121,58 @@ impl<R: ReadAt> Packed<R> {
                 "{magic:x}, version {version}, is no packed file that is known"
             ));
         }
-        let behind = source.len().saturating_sub(END_LEN);
-        let len = Cursor(&read(&source, behind, END_LEN)?).u64()?;
+        let behind = source.len().saturating_sub(FOOTER_LEN);
+        let len = Cursor(&read(&source, behind, FOOTER_LEN)?).u64()?;
         let Some(end) = behind.checked_sub(len).filter(|end| *end >= HEADER_LEN as u64) else {
             return damaged(format!("the table of packed chunks would be {len} bytes long"));
         };
-        let bytes = read(&source, end, len + END_LEN)?;
+        let bytes = read(&source, end, len + FOOTER_LEN)?;
         let (summed, sum) = bytes.split_at(bytes.len() - 4);
         if crc32c(summed) != Cursor(sum).u32()? {
             return damaged("the checksum of the table of packed chunks does not hold");
         }
         let (mut cursor, mut groups) = (Cursor(&bytes[..len as usize]), Vec::new());
-        let mut next = Group { first: 0, place: HEADER_LEN as u64 };
+        let mut next = Group { first: 0, offset: HEADER_LEN as u64 };
         while !cursor.0.is_empty() {
             next.first = next.first.saturating_add(cursor.uvarint()?);
             groups.push(next);
-            next.place = next.place.saturating_add(cursor.uvarint()?);
+            next.offset = next.offset.saturating_add(cursor.uvarint()?);
         }
-        if next.place != end || !groups.is_sorted_by(|a, b| a.first < b.first) {
+        if next.offset != end || !groups.is_sorted_by(|a, b| a.first < b.first) {
             return damaged("the table of packed chunks makes no sense");
         }
-        Ok(Packed { source, groups, end })
+        Ok(PackedFile { source, groups, end })
     }
 
     /// Reads and verifies a group, and returns it without the checksum.
-    fn group(&self, number: usize) -> Result<Vec<u8>, Fault> {
-        let place = self.groups[number].place;
-        let len = self.groups.get(number + 1).map_or(self.end, |next| next.place) - place;
+    fn group(&self, number: usize) -> Result<Vec<u8>, BlockError> {
+        let offset = self.groups[number].offset;
+        let len = self.groups.get(number + 1).map_or(self.end, |next| next.offset) - offset;
         if !(4..=GROUP_BYTES_MAX).contains(&len) {
-            return damaged(format!("the packed chunks at {place} would be {len} bytes long"));
+            return damaged(format!("the packed chunks at {offset} would be {len} bytes long"));
         }
-        let mut bytes = read(&self.source, place, len)?;
+        let mut bytes = read(&self.source, offset, len)?;
         let sum = Cursor(&bytes[bytes.len() - 4..]).u32()?;
         bytes.truncate(bytes.len() - 4);
         if crc32c(&bytes) != sum {
-            return damaged(format!("the checksum of the packed chunks at {place} does not hold"));
+            return damaged(format!("the checksum of the packed chunks at {offset} does not hold"));
         }
         Ok(bytes)
     }
 
     /// Calls `take` with the reference, encoding and data of each chunk, in order.
-    pub fn each(
+    pub fn for_each_chunk(
         &self,
-        mut take: impl FnMut(u64, u8, &[u8]) -> Result<(), Fault>,
-    ) -> Result<(), Fault> {
-        let (mut columns, mut made) = (Columns::default(), Box::default());
+        mut visit: impl FnMut(u64, u8, &[u8]) -> Result<(), BlockError>,
+    ) -> Result<(), BlockError> {
+        let (mut columns, mut buffer) = (ColumnDecoder::default(), Box::default());
         for (number, group) in self.groups.iter().enumerate() {
             let (bytes, mut at) = (self.group(number)?, group.first);
             let mut cursor = Cursor(&bytes);
             while !cursor.0.is_empty() {
-                let (stored, size) = next(&mut cursor)?;
-                let chunk = restored(stored, &mut columns, &mut made).or_else(unreadable)?;
-                take(at, chunk.0, chunk.1)?;
+                let (stored, size) = next_chunk(&mut cursor)?;
+                let chunk = restore(stored, &mut columns, &mut buffer).or_else(unreadable)?;
+                visit(at, chunk.0, chunk.1)?;
                 at = at.saturating_add(size);
             }
         }
@@ -180,14 +180,14 @@ impl<R: ReadAt> Packed<R> {
     }
 }
 
-impl<R: ReadAt> Packed<R> {
+impl<R: ReadAt> PackedFile<R> {
     /// Returns the size of the packed file.
     pub fn bytes(&self) -> u64 {
         self.source.len()
     }
 
     /// Returns the total size of the chunk files that this file replaces.
-    pub fn plain_bytes(&self) -> Result<u64, Fault> {
+    pub fn plain_bytes(&self) -> Result<u64, BlockError> {
         let (file, mut bytes) = (|group: &Group| group.first >> 32, 0);
         for (number, group) in self.groups.iter().enumerate() {
             if self.groups.get(number + 1).is_some_and(|next| file(next) == file(group)) {
@@ -198,7 +198,7 @@ impl<R: ReadAt> Packed<R> {
             let mut cursor = Cursor(&read);
             bytes += group.first & u64::from(u32::MAX);
             while !cursor.0.is_empty() {
-                bytes += next(&mut cursor)?.1;
+                bytes += next_chunk(&mut cursor)?.1;
             }
         }
         Ok(bytes)
@@ -206,18 +206,18 @@ impl<R: ReadAt> Packed<R> {
 }
 
 /// Locates packed chunks. Sequential lookups continue from the previous position.
-struct Finder<'a, R> {
-    packed: &'a Packed<R>,
+struct ChunkLocator<'a, R> {
+    packed: &'a PackedFile<R>,
     /// Index of the group in `bytes`.
     number: usize,
     bytes: Vec<u8>,
     /// Reference of the next chunk. `place` is its offset in the group.
     at: u64,
-    place: usize,
+    offset: usize,
 }
 
-impl<R: ReadAt> Finder<'_, R> {
-    fn get(&mut self, at: u64) -> Result<Stored<'_>, Fault> {
+impl<R: ReadAt> ChunkLocator<'_, R> {
+    fn get(&mut self, at: u64) -> Result<StoredChunk<'_>, BlockError> {
         let behind = self.packed.groups.partition_point(|group| group.first <= at);
         let Some(number) = behind.checked_sub(1) else {
             return damaged(format!("there is no packed chunk {at}"));
@@ -226,14 +226,14 @@ impl<R: ReadAt> Finder<'_, R> {
             if self.number != number {
                 (self.bytes, self.number) = (self.packed.group(number)?, number);
             }
-            (self.at, self.place) = (self.packed.groups[number].first, 0);
+            (self.at, self.offset) = (self.packed.groups[number].first, 0);
         }
         loop {
-            let mut cursor = Cursor(&self.bytes[self.place..]);
-            let (stored, size) = next(&mut cursor)?;
+            let mut cursor = Cursor(&self.bytes[self.offset..]);
+            let (stored, size) = next_chunk(&mut cursor)?;
             let found = self.at;
             self.at = self.at.saturating_add(size);
-            self.place = self.bytes.len() - cursor.0.len();
+            self.offset = self.bytes.len() - cursor.0.len();
             if found == at {
                 return Ok(stored);
             }
@@ -245,44 +245,44 @@ impl<R: ReadAt> Finder<'_, R> {
 }
 
 /// Reads packed chunks.
-pub(crate) struct PackedWalk<'a, R> {
-    finder: Finder<'a, R>,
-    columns: Columns,
-    made: Box<[u8]>,
+pub(crate) struct PackedReader<'a, R> {
+    locator: ChunkLocator<'a, R>,
+    columns: ColumnDecoder,
+    buffer: Box<[u8]>,
 }
 
-impl<'a, R: ReadAt> PackedWalk<'a, R> {
-    pub fn new(packed: &'a Packed<R>) -> PackedWalk<'a, R> {
-        let finder = Finder { packed, number: usize::MAX, bytes: Vec::new(), at: 0, place: 0 };
-        PackedWalk { finder, columns: Columns::default(), made: Box::default() }
+impl<'a, R: ReadAt> PackedReader<'a, R> {
+    pub fn new(packed: &'a PackedFile<R>) -> PackedReader<'a, R> {
+        let locator = ChunkLocator { packed, number: usize::MAX, bytes: Vec::new(), at: 0, offset: 0 };
+        PackedReader { locator, columns: ColumnDecoder::default(), buffer: Box::default() }
     }
 
     /// Returns the chunk at reference `at` as stored, with a column decoder.
-    pub fn stored(&mut self, at: u64) -> Result<(Stored<'_>, &mut Columns), Fault> {
-        Ok((self.finder.get(at)?, &mut self.columns))
+    pub fn stored(&mut self, at: u64) -> Result<(StoredChunk<'_>, &mut ColumnDecoder), BlockError> {
+        Ok((self.locator.get(at)?, &mut self.columns))
     }
 
     /// Returns the chunk at reference `at` in Prometheus's format: encoding and data.
-    pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), Fault> {
-        let stored = self.finder.get(at)?;
-        restored(stored, &mut self.columns, &mut self.made).or_else(unreadable)
+    pub fn get(&mut self, at: u64) -> Result<(u8, &[u8]), BlockError> {
+        let stored = self.locator.get(at)?;
+        restore(stored, &mut self.columns, &mut self.buffer).or_else(unreadable)
     }
 }
 
 /// Writes the `packed` file into a block's directory from the block's chunk files.
 pub(crate) fn write(
-    folder: &Path,
-    chunks: &[FileAt],
-    files: &dyn Files,
+    dir: &Path,
+    chunks: &[FileReader],
+    files: &dyn FileSystem,
     stopping: &AtomicBool,
-) -> Result<(), Fault> {
-    let mut out = Out::create(files, &folder.join(NAME))?;
+) -> Result<(), BlockError> {
+    let mut out = OffsetWriter::create(files, &dir.join(FILE_NAME))?;
     let mut header = [0; HEADER_LEN];
     header[..4].copy_from_slice(&MAGIC.to_be_bytes());
     header[4] = VERSION;
     out.put(&header)?;
     let (mut table, mut group, mut first, mut before) = (Vec::new(), Vec::new(), 0, 0);
-    let mut end_group = |group: &mut Vec<u8>, first: u64, out: &mut Out| -> Result<(), Fault> {
+    let mut end_group = |group: &mut Vec<u8>, first: u64, out: &mut OffsetWriter| -> Result<(), BlockError> {
         if !group.is_empty() {
             group.extend_from_slice(&crc32c(group).to_be_bytes());
             put_uvarint(&mut table, first - before);
@@ -293,12 +293,12 @@ pub(crate) fn write(
         }
         Ok(())
     };
-    let mut walk = ChunkWalk::new(chunks);
+    let mut walk = ChunkReader::new(chunks);
     for (number, file) in chunks.iter().enumerate() {
         let (mut at, end) = (HEADER_LEN as u64, file.len());
         while at < end {
             if stopping.load(Ordering::Relaxed) {
-                return Err(Fault::Stopped);
+                return Err(BlockError::Stopped);
             }
             let reference = (number as u64) << 32 | at;
             if group.is_empty() {
@@ -306,7 +306,7 @@ pub(crate) fn write(
             }
             let (encoding, data) = walk.get(reference)?;
             at += size_of_chunk(data.len() as u64);
-            put(&mut group, encoding, data)?;
+            add_to_group(&mut group, encoding, data)?;
             if group.len() >= GROUP_BYTES || at == end {
                 end_group(&mut group, first, &mut out)?;
             }
@@ -318,13 +318,13 @@ pub(crate) fn write(
     let len = (table.len() as u64).to_be_bytes();
     out.put(&table)?;
     out.put(&len)?;
-    out.put(&crc32c_append(&[&table, &len]).to_be_bytes())?;
-    out.end()?;
+    out.put(&crc32c_concat(&[&table, &len]).to_be_bytes())?;
+    out.finish()?;
     Ok(())
 }
 
 /// Adds a chunk to a group.
-fn put(group: &mut Vec<u8>, encoding: u8, data: &[u8]) -> Result<(), Fault> {
+fn add_to_group(group: &mut Vec<u8>, encoding: u8, data: &[u8]) -> Result<(), BlockError> {
     if encoding == COLUMNS {
         return damaged("a chunk of encoding 0");
     }

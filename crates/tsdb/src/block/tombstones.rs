@@ -1,6 +1,6 @@
 //! Tombstones: time ranges that are deleted but still stored in a block.
 
-use super::bytes::{Cursor, Fault, damaged};
+use super::bytes::{Cursor, BlockError, damaged};
 use std::collections::HashMap;
 use synod_base::crc32c;
 
@@ -12,7 +12,7 @@ pub(crate) const VERSION: u8 = 1;
 pub(crate) struct Tombstones(HashMap<u64, Vec<(i64, i64)>>);
 
 impl Tombstones {
-    pub fn read(bytes: &[u8]) -> Result<Tombstones, Fault> {
+    pub fn read(bytes: &[u8]) -> Result<Tombstones, BlockError> {
         let mut head = Cursor(bytes);
         let (magic, version) = (head.u32()?, head.u8()?);
         let Some(len) = head.0.len().checked_sub(4) else {
@@ -34,12 +34,12 @@ impl Tombstones {
     }
 
     /// Returns the deleted ranges of a series.
-    pub fn of(&self, series: u32) -> &[(i64, i64)] {
+    pub fn ranges(&self, series: u32) -> &[(i64, i64)] {
         self.0.get(&u64::from(series)).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the bytes of an empty tombstones file.
-    pub fn none() -> Vec<u8> {
+    pub fn empty_file() -> Vec<u8> {
         let mut bytes = MAGIC.to_be_bytes().to_vec();
         bytes.push(VERSION);
         bytes.extend_from_slice(&crc32c(&[]).to_be_bytes());

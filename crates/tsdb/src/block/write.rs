@@ -1,9 +1,9 @@
 //! Writes a block into a temporary directory, which is renamed once everything is durable.
 
-use super::bytes::{Fault, put_text, put_uvarint, put_varint};
+use super::bytes::{BlockError, put_text, put_uvarint, put_varint};
 use super::chunks;
 use super::index::{self, ChunkRef};
-use super::meta::{BlockId, BlockStats, Compaction, Meta, PACKED};
+use super::meta::{BlockId, BlockStats, Compaction, BlockMeta, PACKED_SUFFIX};
 use super::packed;
 use super::tombstones::Tombstones;
 use crate::chunk;
@@ -13,38 +13,38 @@ use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use synod_base::{crc32c, crc32c_append};
+use synod_base::{crc32c, crc32c_concat};
 
 /// Directory suffix of a block that is being written.
-pub(crate) const MAKING: &str = ".tmp-for-creation";
+pub(crate) const CREATING_SUFFIX: &str = ".tmp-for-creation";
 /// Directory suffix of a block that is being deleted.
-pub(crate) const DELETING: &str = ".tmp-for-deletion";
+pub(crate) const DELETING_SUFFIX: &str = ".tmp-for-deletion";
 /// Maximum size of a chunk file.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 /// Size of the write buffer.
-const BUFFER: usize = 256 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// File system write operations. Tests implement this trait to inject disk failures.
-pub trait Files: Send + Sync {
+pub trait FileSystem: Send + Sync {
     /// Creates a file.
-    fn create(&self, path: &Path) -> io::Result<Box<dyn OutFile>>;
+    fn create(&self, path: &Path) -> io::Result<Box<dyn WritableFile>>;
 
     /// Renames `from` to `to` durably.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
 }
 
 /// A file open for writing.
-pub trait OutFile: Write {
+pub trait WritableFile: Write {
     /// Syncs the written data to disk.
     fn sync(&mut self) -> io::Result<()>;
 }
 
 /// The real file system.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct RealFiles;
+pub struct OsFileSystem;
 
-impl Files for RealFiles {
-    fn create(&self, path: &Path) -> io::Result<Box<dyn OutFile>> {
+impl FileSystem for OsFileSystem {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
         Ok(Box::new(File::create(path)?))
     }
 
@@ -56,7 +56,7 @@ impl Files for RealFiles {
     }
 }
 
-impl OutFile for File {
+impl WritableFile for File {
     fn sync(&mut self) -> io::Result<()> {
         self.sync_all()
     }
@@ -76,14 +76,14 @@ pub struct ChunkData {
 }
 
 /// A buffered writer that tracks its offset.
-pub(crate) struct Out {
-    file: BufWriter<Box<dyn OutFile>>,
+pub(crate) struct OffsetWriter {
+    file: BufWriter<Box<dyn WritableFile>>,
     pub at: u64,
 }
 
-impl Out {
-    pub fn create(files: &dyn Files, path: &Path) -> io::Result<Out> {
-        Ok(Out { file: BufWriter::with_capacity(BUFFER, files.create(path)?), at: 0 })
+impl OffsetWriter {
+    pub fn create(files: &dyn FileSystem, path: &Path) -> io::Result<OffsetWriter> {
+        Ok(OffsetWriter { file: BufWriter::with_capacity(BUFFER_BYTES, files.create(path)?), at: 0 })
     }
 
     pub fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -111,11 +111,11 @@ impl Out {
         head.push(encoding);
         self.put(&head)?;
         self.put(data)?;
-        self.put(&crc32c_append(&[&[encoding], data]).to_be_bytes())
+        self.put(&crc32c_concat(&[&[encoding], data]).to_be_bytes())
     }
 
     /// Flushes and syncs the file, and returns its length.
-    pub fn end(mut self) -> io::Result<u64> {
+    pub fn finish(mut self) -> io::Result<u64> {
         self.file.flush()?;
         self.file.get_mut().sync()?;
         Ok(self.at)
@@ -123,24 +123,24 @@ impl Out {
 }
 
 /// Destination and options of a new block.
-pub(crate) struct Place<'a> {
-    pub files: Arc<dyn Files>,
-    pub folder: &'a Path,
+pub(crate) struct BlockDest<'a> {
+    pub files: Arc<dyn FileSystem>,
+    pub dir: &'a Path,
     pub id: BlockId,
     /// Set to abort the write.
     pub stopping: &'a AtomicBool,
     /// Whether to pack the chunks, if possible, before the final rename.
-    pub packs: bool,
+    pub pack: bool,
 }
 
 /// Writes one block. Dropping an unfinished writer deletes its files.
 pub(crate) struct BlockWriter<'a> {
-    place: Place<'a>,
-    making: PathBuf,
+    dest: BlockDest<'a>,
+    temp_dir: PathBuf,
     done: bool,
     symbols: Vec<Arc<str>>,
-    index: Out,
-    chunks: Option<Out>,
+    index: OffsetWriter,
+    chunks: Option<OffsetWriter>,
     chunk_files: u32,
     series: Vec<u32>,
     postings: BTreeMap<(u32, u32), Vec<u32>>,
@@ -153,7 +153,7 @@ impl Drop for BlockWriter<'_> {
     fn drop(&mut self) {
         if !self.done {
             // Any leftovers are deleted at the next startup.
-            let _ = std::fs::remove_dir_all(&self.making);
+            let _ = std::fs::remove_dir_all(&self.temp_dir);
         }
     }
 }
@@ -161,19 +161,19 @@ impl Drop for BlockWriter<'_> {
 impl<'a> BlockWriter<'a> {
     /// Starts a block. `symbols` must contain all label names and values of its series, sorted and
     /// deduplicated.
-    pub fn begin(place: Place<'a>, symbols: Vec<Arc<str>>) -> io::Result<BlockWriter<'a>> {
-        let making = place.folder.join(format!("{}{MAKING}", place.id));
-        std::fs::create_dir_all(making.join("chunks"))?;
-        let index = match Out::create(&*place.files, &making.join("index")) {
+    pub fn begin(dest: BlockDest<'a>, symbols: Vec<Arc<str>>) -> io::Result<BlockWriter<'a>> {
+        let temp_dir = dest.dir.join(format!("{}{CREATING_SUFFIX}", dest.id));
+        std::fs::create_dir_all(temp_dir.join("chunks"))?;
+        let index = match OffsetWriter::create(&*dest.files, &temp_dir.join("index")) {
             Ok(index) => index,
             Err(e) => {
-                let _ = std::fs::remove_dir_all(&making);
+                let _ = std::fs::remove_dir_all(&temp_dir);
                 return Err(e);
             }
         };
         let mut writer = BlockWriter {
-            place,
-            making,
+            dest,
+            temp_dir,
             done: false,
             symbols,
             index,
@@ -202,9 +202,9 @@ impl<'a> BlockWriter<'a> {
 
     /// Adds a series. Series must be added in label order. `labels` are symbol references sorted by
     /// name, and `chunks` are in time order.
-    pub fn add(&mut self, labels: &[(u32, u32)], chunks: &[ChunkData]) -> Result<(), Fault> {
-        if self.place.stopping.load(Ordering::Relaxed) {
-            return Err(Fault::Stopped);
+    pub fn add(&mut self, labels: &[(u32, u32)], chunks: &[ChunkData]) -> Result<(), BlockError> {
+        if self.dest.stopping.load(Ordering::Relaxed) {
+            return Err(BlockError::Stopped);
         }
         if chunks.is_empty() {
             return Ok(());
@@ -256,14 +256,14 @@ impl<'a> BlockWriter<'a> {
         if self.chunks.as_ref().is_some_and(|out| out.at + size > FILE_BYTES_MAX)
             && let Some(full) = self.chunks.take()
         {
-            full.end()?;
+            full.finish()?;
         }
         let out = match &mut self.chunks {
             Some(out) => out,
             None => {
                 self.chunk_files += 1;
-                let path = self.making.join("chunks").join(chunks::name(self.chunk_files));
-                let mut out = Out::create(&*self.place.files, &path)?;
+                let path = self.temp_dir.join("chunks").join(chunks::file_name(self.chunk_files));
+                let mut out = OffsetWriter::create(&*self.dest.files, &path)?;
                 out.put(&chunks::header())?;
                 self.chunks.insert(out)
             }
@@ -281,19 +281,19 @@ impl<'a> BlockWriter<'a> {
         mut self,
         (min_time, max_time): (i64, i64),
         mut compaction: Compaction,
-    ) -> Result<Option<PathBuf>, Fault> {
+    ) -> Result<Option<PathBuf>, BlockError> {
         if self.series.is_empty() {
             return Ok(None);
         }
         self.put_postings()?;
         if let Some(chunks) = self.chunks.take() {
-            chunks.end()?;
+            chunks.finish()?;
         }
-        let mut name = self.place.id.to_string();
+        let mut name = self.dest.id.to_string();
         if compaction.sources.is_empty() {
             compaction.sources.push(name.clone());
         }
-        let meta = Meta {
+        let meta = BlockMeta {
             ulid: name.clone(),
             min_time,
             max_time,
@@ -302,31 +302,31 @@ impl<'a> BlockWriter<'a> {
             version: 1,
         };
         let meta = serde_json::to_vec_pretty(&meta).map_err(io::Error::other)?;
-        for (file, bytes) in [("meta.json", meta), ("tombstones", Tombstones::none())] {
-            let mut out = Out::create(&*self.place.files, &self.making.join(file))?;
+        for (file, bytes) in [("meta.json", meta), ("tombstones", Tombstones::empty_file())] {
+            let mut out = OffsetWriter::create(&*self.dest.files, &self.temp_dir.join(file))?;
             out.put(&bytes)?;
-            out.end()?;
+            out.finish()?;
         }
-        File::open(self.making.join("chunks"))?.sync_all()?;
-        if self.place.packs && self.pack()? {
-            name.push_str(PACKED);
+        File::open(self.temp_dir.join("chunks"))?.sync_all()?;
+        if self.dest.pack && self.pack()? {
+            name.push_str(PACKED_SUFFIX);
         }
-        let path = self.place.folder.join(name);
-        self.place.files.rename(&self.making, &path)?;
+        let path = self.dest.dir.join(name);
+        self.dest.files.rename(&self.temp_dir, &path)?;
         self.done = true;
         Ok(Some(path))
     }
 
     /// Replaces the chunk files with a `packed` file. Returns whether packing was possible.
-    fn pack(&self) -> Result<bool, Fault> {
-        let (folder, place) = (self.making.join("chunks"), &self.place);
+    fn pack(&self) -> Result<bool, BlockError> {
+        let (dir, dest) = (self.temp_dir.join("chunks"), &self.dest);
         let written =
-            packed::write(&self.making, &chunks::open(&folder)?, &*place.files, place.stopping);
+            packed::write(&self.temp_dir, &chunks::open(&dir)?, &*dest.files, dest.stopping);
         match written {
-            Ok(()) => std::fs::remove_dir_all(folder)?,
+            Ok(()) => std::fs::remove_dir_all(dir)?,
             // A chunk cannot be packed, so keep Prometheus's format.
-            Err(Fault::Damaged(_)) => std::fs::remove_file(self.making.join(packed::NAME))?,
-            Err(fault) => return Err(fault),
+            Err(BlockError::Damaged(_)) => std::fs::remove_file(self.temp_dir.join(packed::FILE_NAME))?,
+            Err(error) => return Err(error),
         }
         Ok(written.is_ok())
     }

@@ -1,6 +1,6 @@
 //! Stores over their lives.
 
-mod blocks;
+mod block_set;
 mod common;
-mod lives;
+mod restarts;
 mod packed;

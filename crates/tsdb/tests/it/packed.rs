@@ -6,7 +6,7 @@ use common::{Model, Store, copy, files, part};
 use std::path::Path;
 use synod_base::{Rng, crc32c};
 use synod_promql::{Histogram, Labels};
-use synod_tsdb::{FileAt, Limits, Packed, unpack};
+use synod_tsdb::{FileReader, Limits, PackedFile, unpack};
 
 /// Blocks of a hundred seconds.
 const RANGE: i64 = 100_000;
@@ -63,7 +63,7 @@ fn unpacked_blocks_have_the_bytes_that_they_had() {
     let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     // A second file of chunks, which large blocks have; no series refers to it.
-    let first = store.blocks.all()[0].folder().join("chunks");
+    let first = store.blocks.all()[0].dir().join("chunks");
     std::fs::copy(first.join("000001"), first.join("000002")).expect("a copy");
     drop(store);
     let store = Store::real(dir.path(), limits());
@@ -76,10 +76,10 @@ fn unpacked_blocks_have_the_bytes_that_they_had() {
     // Who asked before they were packed is still answered.
     assert!(all.iter().all(|b| b.label_values("n").is_ok_and(|all| all.len() == 40)));
     for (block, old) in store.blocks.all().iter().zip(all.iter()) {
-        assert!(block.is_packed() && !old.folder().exists());
-        let made = unpack(block.folder(), other.path()).expect("space");
+        assert!(block.is_packed() && !old.dir().exists());
+        let made = unpack(block.dir(), other.path()).expect("space");
         same_files(&made, &before.join(&block.meta().ulid));
-        assert!(unpack(block.folder(), other.path()).is_err(), "it is there");
+        assert!(unpack(block.dir(), other.path()).is_err(), "it is there");
         // One that is not packed is copied.
         let copied = unpack(&made, &other.path().join("copied")).expect("space");
         same_files(&made, &copied);
@@ -97,15 +97,15 @@ fn unpacked_beside_the_packed_ones_they_are_what_an_older_program_needs() {
     store.pack().expect("space");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
     drop(store);
-    all.iter().for_each(|b| drop(unpack(b.folder(), dir.path()).expect("space")));
+    all.iter().for_each(|b| drop(unpack(b.dir(), dir.path()).expect("space")));
     let other = tempfile::tempdir().expect("a folder");
     copy(dir.path(), other.path());
-    all.iter().for_each(|b| std::fs::remove_dir_all(b.folder()).expect("gone"));
+    all.iter().for_each(|b| std::fs::remove_dir_all(b.dir()).expect("gone"));
     let store = Store::real(dir.path(), limits());
     let plain = store.blocks.all().iter().filter(|b| !b.is_packed()).count();
     assert!(plain == 9 && in_blocks(&store) == model);
     // Who forgets to delete the packed ones does not have them twice.
-    let damaged = other.path().join(all[0].folder().file_name().expect("a name")).join("packed");
+    let damaged = other.path().join(all[0].dir().file_name().expect("a name")).join("packed");
     std::fs::write(&damaged, b"nothing").expect("a file");
     let store = Store::real(other.path(), limits());
     let packed: Vec<bool> = store.blocks.all().iter().map(|b| b.is_packed()).collect();
@@ -123,17 +123,17 @@ fn packed_blocks_become_larger_ones_that_are_packed_too() {
     // Not before the whole of it is old enough: until it is packed it would take more.
     for pack_after in [0, 8 * RANGE] {
         let limits = Limits { pack_after, ..limits() };
-        assert_eq!(store.blocks.due_bytes(&limits), 0);
+        assert_eq!(store.blocks.compaction_bytes(&limits), 0);
         assert!(!store.blocks.compact(&limits, 1).expect("space"));
     }
     let limits = Limits { pack_after: 3 * RANGE, retention_bytes: bytes, ..limits() };
-    let due = store.blocks.due_bytes(&limits);
+    let due = store.blocks.compaction_bytes(&limits);
     let three = |all: &[std::sync::Arc<synod_tsdb::Block>]| -> u64 {
         all[..3].iter().map(|b| b.bytes()).sum()
     };
     assert_eq!(due, three(&all) + three(&store.blocks.all()), "both forms, for a while");
     while store.blocks.compact(&limits, 1).expect("space") {
-        store.blocks.retire(&limits, end.expect("blocks"), 0);
+        store.blocks.apply_retention(&limits, end.expect("blocks"), 0);
     }
     let now = store.blocks.all();
     assert!(now.len() < 9 && now.iter().all(|b| b.is_packed()));
@@ -172,11 +172,11 @@ fn a_crash_leaves_one_form_or_the_other() {
     let plain = dir.path().join(&first.meta().ulid);
     copy(&old(&first.meta().ulid), &plain);
     std::fs::write(plain.join("packed"), b"half").expect("a file");
-    std::fs::remove_dir_all(first.folder()).expect("gone");
-    copy(&old(&second.meta().ulid).join("chunks"), &second.folder().join("chunks"));
+    std::fs::remove_dir_all(first.dir()).expect("gone");
+    copy(&old(&second.meta().ulid).join("chunks"), &second.dir().join("chunks"));
     let store = Store::real(dir.path(), limits());
     assert_eq!(store.blocks.all().len(), 9);
-    assert!(!plain.join("packed").exists() && !second.folder().join("chunks").exists());
+    assert!(!plain.join("packed").exists() && !second.dir().join("chunks").exists());
     assert!(in_blocks(&store) == model);
     assert_eq!(store.pack().expect("space"), 1);
     assert!(in_blocks(&store) == model);
@@ -193,8 +193,8 @@ fn the_old_form_goes_only_if_the_packed_one_is_whole() {
     let (zeros, bit, both) = (&all[0], &all[1], &all[2]);
     for block in [zeros, bit, both] {
         let old = other.path().join(&block.meta().ulid).join("chunks");
-        copy(&old, &block.folder().join("chunks"));
-        let file = block.folder().join("packed");
+        copy(&old, &block.dir().join("chunks"));
+        let file = block.dir().join("packed");
         let mut bytes = std::fs::read(&file).expect("a file");
         if std::sync::Arc::ptr_eq(block, bit) {
             bytes[100] ^= 1
@@ -203,7 +203,7 @@ fn the_old_form_goes_only_if_the_packed_one_is_whole() {
         }
         std::fs::write(&file, bytes).expect("a file");
     }
-    std::fs::write(both.folder().join("chunks/000001"), b"nothing").expect("a file");
+    std::fs::write(both.dir().join("chunks/000001"), b"nothing").expect("a file");
     let store = Store::real(dir.path(), limits());
     let (told, now) = (store.events(), store.blocks.all());
     assert_eq!(told.iter().filter(|e| e.contains("the one before was still there")).count(), 2);
@@ -212,7 +212,7 @@ fn the_old_form_goes_only_if_the_packed_one_is_whole() {
     };
     assert_eq!(ulids(&now), [&ulids(&all)[..2], &ulids(&all)[3..]].concat(), "{told:?}");
     assert!(!now[0].is_packed() && !now[1].is_packed() && now[2].is_packed());
-    assert!(!now[0].folder().join("packed").exists());
+    assert!(!now[0].dir().join("packed").exists());
     let aside = dir.path().join(format!("damaged-{}.packed", both.meta().ulid));
     assert!(aside.join("packed").exists() && aside.join("chunks").exists());
     let (from, to) = (both.meta().min_time, both.meta().max_time);
@@ -227,7 +227,7 @@ fn a_block_that_cannot_be_packed_or_read_holds_up_no_others() {
     let store = filled(dir.path());
     let all = store.blocks.all();
     // The first cannot be written to; of the fifth the disk has lost the end.
-    let (first, fifth) = (all[0].folder(), all[4].folder());
+    let (first, fifth) = (all[0].dir(), all[4].dir());
     std::fs::create_dir(first.join("packed")).expect("a folder");
     let chunks = std::fs::File::options().write(true).open(fifth.join("chunks/000001"));
     chunks.and_then(|file| file.set_len(5_000)).expect("shorter");
@@ -250,7 +250,7 @@ fn what_cannot_be_packed_stays_and_is_told_once() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     let (block, model) = (store.blocks.all()[2].clone(), in_blocks(&store));
-    let file = block.folder().join("chunks/000001");
+    let file = block.dir().join("chunks/000001");
     let mut bytes = std::fs::read(&file).expect("chunks");
     bytes.extend_from_slice(&[0; 100]);
     std::fs::write(&file, bytes).expect("a file");
@@ -261,7 +261,7 @@ fn what_cannot_be_packed_stays_and_is_told_once() {
     let told: Vec<_> = told.iter().filter(|e| e.contains("cannot be packed")).collect();
     assert!(told.len() == 1 && told[0].contains("stays as it is"), "no damage: {told:?}");
     assert!(in_blocks(&store) == model);
-    assert!(!block.folder().join("packed").exists());
+    assert!(!block.dir().join("packed").exists());
 }
 
 #[test]
@@ -269,9 +269,9 @@ fn damage_beneath_the_checksums_is_told_or_read_but_never_a_panic() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     store.pack().expect("space");
-    let file = store.blocks.all()[0].folder().join("packed");
-    let packed = Packed::open(FileAt::open(&file).expect("a file")).expect("whole");
-    assert!(packed.each(|_, _, _| Ok(())).is_ok());
+    let file = store.blocks.all()[0].dir().join("packed");
+    let packed = PackedFile::open(FileReader::open(&file).expect("a file")).expect("whole");
+    assert!(packed.for_each_chunk(|_, _, _| Ok(())).is_ok());
     let (bytes, mut rng) = (std::fs::read(&file).expect("a file"), Rng::new(5));
     let table = u64::from_be_bytes(*bytes[..bytes.len() - 4].last_chunk().expect("a length"));
     let table = bytes.len() - 12 - table as usize;
@@ -286,7 +286,7 @@ fn damage_beneath_the_checksums_is_told_or_read_but_never_a_panic() {
             let sum = crc32c(&mutant[part.start..part.end - 4]).to_be_bytes();
             mutant[part.end - 4..part.end].copy_from_slice(&sum);
         }
-        let read = Packed::open(mutant).and_then(|packed| packed.each(|_, _, _| Ok(())));
+        let read = PackedFile::open(mutant).and_then(|packed| packed.for_each_chunk(|_, _, _| Ok(())));
         *(if read.is_ok() { &mut whole } else { &mut refused }) += 1;
     }
     assert!(whole > 100 && refused > 100, "{whole} read, {refused} refused");

@@ -1,9 +1,9 @@
 //! Transfers between accounts in three cells, whose calls are late or lost and whose drivers die:
 //! no money is made or lost, whoever is answered finds it so, and no lock stays.
 
-mod world;
+mod simulation;
 
-use world::World;
+use simulation::World;
 
 fn play(seed: u64) -> Result<World, String> {
     let mut world = World::new(seed);
@@ -17,8 +17,8 @@ fn money_is_neither_made_nor_lost() {
     let (mut done, mut unknown) = (0, 0);
     for seed in 0..200 {
         let world = play(seed).unwrap_or_else(|broken| panic!("{broken}"));
-        done += world.committed;
-        unknown += world.unknown;
+        done += simulation.committed;
+        unknown += simulation.unknown;
     }
     assert!(done > 200 * 20 && unknown > 200, "{done} transfers, {unknown} without an answer");
 }

@@ -7,9 +7,9 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 use synod_cell::CellLimits;
-use synod_door_etcd::{Etcd, EtcdConfig};
-use synod_host::{ClusterState, Config, Handle};
-use synod_http::{Front, Limits, Serving};
+use synod_door_etcd::{EtcdApi, EtcdConfig};
+use synod_host::{ClusterState, MemberConfig, MemberHandle};
+use synod_http::{Router, ConnectionLimits, ServerHandle};
 use synod_services::login::LoginConfig;
 use synod_testkit::scaled;
 use tempfile::TempDir;
@@ -63,7 +63,7 @@ impl Plan {
     }
 
     pub async fn start(&self) -> Node {
-        let config = Config {
+        let config = MemberConfig {
             name: self.name.clone(),
             data_dir: self.dir.path().to_owned(),
             listen_peers: vec![self.peer],
@@ -78,7 +78,7 @@ impl Plan {
             cache_bytes: 8 << 20,
             segment_bytes: 1 << 20,
             feed_bytes: 1 << 20,
-            check_ms: 0,
+            hash_check_interval_ms: 0,
             tls: None,
             rebuild: false,
         };
@@ -88,12 +88,12 @@ impl Plan {
             login: LoginConfig { bcrypt_cost: 4, ..LoginConfig::default() },
             ..EtcdConfig::default()
         };
-        let door = Etcd::new(handle.clone(), config);
+        let door = EtcdApi::new(handle.clone(), config);
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
         let guard = synod_server::guard(&door, false);
-        let mut front = Front::new(guard, vec!["*".into()], door.connections().clone());
-        front.route("/", synod_door_etcd::needs, synod_door_etcd::api(door, front.sources()));
-        let limits = Limits { connections: 2_000, connections_of_one: 2_000, streams: u32::MAX };
+        let mut front = Router::new(guard, vec!["*".into()], door.connections().clone());
+        front.route("/", synod_door_etcd::required_permission, synod_door_etcd::service(door, front.sources()));
+        let limits = ConnectionLimits { connections: 2_000, connections_per_address: 2_000, streams: u32::MAX };
         let serving = front.serve(&[any.into()], limits).await.expect("the front opens");
         Node { handle, serving }
     }
@@ -101,8 +101,8 @@ impl Plan {
 
 /// A member that runs.
 pub struct Node {
-    pub handle: Handle,
-    serving: Serving,
+    pub handle: MemberHandle,
+    serving: ServerHandle,
 }
 
 impl Drop for Node {

@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_door_prom::{Monitor, Settings, ClusterContext};
 use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -31,11 +31,11 @@ impl Fixture {
         if !config.is_empty() {
             std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         }
-        Fixture { monitor: start(dir.path(), Surroundings::none()), dir }
+        Fixture { monitor: start(dir.path(), ClusterContext::standalone()), dir }
     }
 
     /// A monitor with such surroundings.
-    pub fn within(config: &str, around: Surroundings) -> Fixture {
+    pub fn within(config: &str, around: ClusterContext) -> Fixture {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         Fixture { monitor: start(dir.path(), around), dir }
@@ -43,8 +43,8 @@ impl Fixture {
 
     /// The page of metrics.
     pub fn page(&self) -> String {
-        let mut page = synod_metrics::Page::new(synod_metrics::Format::Text);
-        self.monitor.show(&mut page);
+        let mut page = synod_metrics::MetricsPage::new(synod_metrics::Format::Text);
+        self.monitor.write_metrics(&mut page);
         page.into_text()
     }
 
@@ -59,7 +59,7 @@ impl Fixture {
     /// Ends it and begins anew in the same folder.
     pub fn restart(&mut self) {
         self.monitor.close();
-        self.monitor = start(self.dir.path(), Surroundings::none());
+        self.monitor = start(self.dir.path(), ClusterContext::standalone());
     }
 
     pub async fn send(
@@ -73,7 +73,7 @@ impl Fixture {
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
-        self.monitor.answer(request.body(body.into()).expect("a request")).await
+        self.monitor.handle(request.body(body.into()).expect("a request")).await
     }
 
     pub async fn get(&self, path: &str) -> (StatusCode, Value) {
@@ -116,15 +116,15 @@ impl Drop for Fixture {
 }
 
 /// A monitor in this folder, with the `prometheus.yml` there, if there is one.
-pub fn start(dir: &Path, around: Surroundings) -> Monitor {
+pub fn start(dir: &Path, around: ClusterContext) -> Monitor {
     start_with(dir, around, |_| {})
 }
 
 /// The same with other settings.
-pub fn start_with(dir: &Path, around: Surroundings, change: impl FnOnce(&mut Settings)) -> Monitor {
+pub fn start_with(dir: &Path, around: ClusterContext, change: impl FnOnce(&mut Settings)) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
     change(&mut settings);
-    settings.sync_every = Duration::from_millis(20);
+    settings.sync_interval = Duration::from_millis(20);
     let config = dir.join("prometheus.yml");
     settings.config = config.exists().then_some(config);
     let monitor = Monitor::start(settings, around).expect("it starts");

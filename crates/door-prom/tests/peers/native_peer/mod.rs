@@ -9,7 +9,7 @@ use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use synod_door_prom::{Monitor, Settings, Surroundings};
+use synod_door_prom::{Monitor, Settings, ClusterContext};
 use synod_testkit::{require_peer, scaled};
 
 /// Between two samples, ms.
@@ -236,9 +236,9 @@ fn minute_of(base: i64, minute: i64) -> Vec<OneSeries> {
 
 pub fn begin(dir: &Path) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
-    settings.sync_every = Duration::from_millis(20);
+    settings.sync_interval = Duration::from_millis(20);
     settings.limits.block_range = RANGE;
-    let monitor = Monitor::start(settings, Surroundings::none()).expect("it starts");
+    let monitor = Monitor::start(settings, ClusterContext::standalone()).expect("it starts");
     until("the log is back", || monitor.is_ready());
     monitor
 }
@@ -262,7 +262,7 @@ fn packed(request: &Written) -> Vec<u8> {
 pub async fn write(monitor: &Monitor, request: &Written) -> (StatusCode, String) {
     let built = Request::builder().method(Method::POST).uri("/api/v1/write");
     let request = built.body(Bytes::from(packed(request))).expect("a request");
-    let answer = monitor.answer(request).await;
+    let answer = monitor.handle(request).await;
     (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
 }
 
@@ -270,7 +270,7 @@ pub async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (Statu
     let mut query = form_urlencoded::Serializer::new(String::new());
     query.extend_pairs(form);
     let request = Request::builder().uri(format!("{path}?{}", query.finish()));
-    let answer = monitor.answer(request.body(Bytes::new()).expect("a request")).await;
+    let answer = monitor.handle(request.body(Bytes::new()).expect("a request")).await;
     (answer.status(), serde_json::from_slice(answer.body()).expect("JSON"))
 }
 

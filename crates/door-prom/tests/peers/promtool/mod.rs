@@ -150,7 +150,7 @@ fn configurations_are_right_or_wrong_as_promtool_says() {
                     let mut check = Command::new(&promtool);
                     let out = check.args(["check", "config"]).arg(file.path()).output();
                     let out = out.expect("promtool runs");
-                    let ours = Config::examine(file.path()).wrong;
+                    let ours = Config::lint(file.path()).errors;
                     let same = out.status.success() == ours.is_empty();
                     if same == differs(text) {
                         let theirs = String::from_utf8_lossy(&out.stderr).into_owned();

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use synod_mvcc::*;
 
 /// An empty state in memory.
-pub fn state() -> State<MemStore> {
-    State::open(MemStore::new(), StateLimits::default()).expect("it opens")
+pub fn state() -> StateMachine<MemStore> {
+    StateMachine::open(MemStore::new(), StateLimits::default()).expect("it opens")
 }
 
 /// Applies a command at the next index.
-pub fn run(state: &mut State<MemStore>, command: &Command) -> Result<Outcome, Error> {
+pub fn run(state: &mut StateMachine<MemStore>, command: &Command) -> Result<Outcome, Error> {
     state.apply(state.applied() + 1, 1, command).expect("the store works")
 }
 
@@ -41,7 +41,7 @@ pub fn range() -> impl Strategy<Value = KeyRange> {
 }
 
 /// All chunks of a snapshot.
-pub fn snapshot(p: &Arc<Published<MemView>>, chunk_bytes: usize) -> Vec<Bytes> {
+pub fn snapshot(p: &Arc<PublishedState<MemView>>, chunk_bytes: usize) -> Vec<Bytes> {
     let writer = SnapshotWriter::new(Arc::clone(p), chunk_bytes);
     let mut cursor = SnapshotCursor::default();
     let mut chunks = Vec::new();
@@ -55,7 +55,7 @@ pub fn snapshot(p: &Arc<Published<MemView>>, chunk_bytes: usize) -> Vec<Bytes> {
 }
 
 /// A state that began with a snapshot of this one.
-pub fn installed(p: &Arc<Published<MemView>>) -> State<MemStore> {
+pub fn installed(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
     let bytes = snapshot(p, 50).concat();
     let mut copy = state();
     let mut reader = SnapshotReader::new();
@@ -72,6 +72,6 @@ pub fn installed(p: &Arc<Published<MemView>>) -> State<MemStore> {
 }
 
 /// The state after a journey through a snapshot.
-pub fn snapshot_copy(p: &Arc<Published<MemView>>) -> Arc<Published<MemView>> {
+pub fn snapshot_copy(p: &Arc<PublishedState<MemView>>) -> Arc<PublishedState<MemView>> {
     installed(p).reader().published()
 }

@@ -1,6 +1,6 @@
 //! `info`, by what its documentation says.
 
-use super::{Limits, Query, at, evaluate, memory};
+use super::{Limits, QueryRange, at, evaluate, memory};
 use crate::parse;
 
 #[test]
@@ -54,9 +54,9 @@ fn the_newest_counts_at_each_step() {
     assert_eq!(at(&m, 10, "info(up)"), ["up{job=\"a\", version=\"1\"} 2"]);
     assert_eq!(at(&m, 30, "info(up)"), ["up{job=\"a\", version=\"2\"} 4"]);
     let node = parse("info(up)").expect("a query");
-    let query = Query { start: 0, end: 30_000, step: 10_000 };
+    let query = QueryRange { start: 0, end: 30_000, step: 10_000 };
     let answer = evaluate(&node, query, &m, Limits::default()).expect("an answer");
-    let super::Answer::Vector(series) = answer else { panic!("{answer:?}") };
+    let super::QueryValue::Vector(series) = answer else { panic!("{answer:?}") };
     let counts: Vec<(&str, usize)> =
         series.iter().map(|s| (s.labels.get("version"), s.samples.len())).collect();
     assert_eq!(counts, [("1", 2), ("2", 2)]);
@@ -65,7 +65,7 @@ fn the_newest_counts_at_each_step() {
         ("info(up, {__name__=~\"target_info|more\"})", "conflicting label: version"),
     ] {
         let node = parse(query).expect(query);
-        let failed = evaluate(&node, Query::instant(30_000), &m, Limits::default());
+        let failed = evaluate(&node, QueryRange::instant(30_000), &m, Limits::default());
         let told = failed.expect_err(query).to_string();
         assert!(told.contains(why), "{told}");
     }

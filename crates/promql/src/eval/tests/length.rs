@@ -1,6 +1,6 @@
 //! Lengths that are computed, by what their documentation says.
 
-use super::{Limits, Query, at, evaluate, memory};
+use super::{Limits, QueryRange, at, evaluate, memory};
 use crate::parse;
 
 #[test]
@@ -26,15 +26,15 @@ fn lengths_are_computed() {
     same("a offset step()", "a");
     same("count_over_time(a[range() + 20s])", "count_over_time(a[20s])");
     let node = parse("count_over_time(a[max(step() * 2, 5s)]) + sum_over_time(a[range()] @ end())");
-    let query = Query { start: 30_000, end: 60_000, step: 10_000 };
+    let query = QueryRange { start: 30_000, end: 60_000, step: 10_000 };
     let answer = evaluate(&node.expect("a query"), query, &m, Limits::default());
-    let super::Answer::Vector(series) = answer.expect("an answer") else { panic!("no series") };
+    let super::QueryValue::Vector(series) = answer.expect("an answer") else { panic!("no series") };
     let values: Vec<f64> = series[0].samples.iter().map(|s| s.value).collect();
     // Two samples in 20 s, and those of the last 30 s at the end: 5 + 6 + 7.
     assert_eq!(values, [20.0; 4]);
     let node = parse("vector(end() - start() - range() + step())").expect("a query");
     let answer = evaluate(&node, query, &m, Limits::default());
-    let super::Answer::Vector(series) = answer.expect("an answer") else { panic!("no series") };
+    let super::QueryValue::Vector(series) = answer.expect("an answer") else { panic!("no series") };
     assert!(series[0].samples.len() == 4 && series[0].samples.iter().all(|s| s.value == 10.0));
     assert_eq!(at(&m, 90, "vector(start() + end() + step() + range())"), ["{} 180"]);
     for (query, why) in [
@@ -45,7 +45,7 @@ fn lengths_are_computed() {
         ("a offset ((1 + range()) * 9y * 9y)", "duration out of range"),
     ] {
         let node = parse(query).expect(query);
-        let failed = evaluate(&node, Query::instant(90_000), &m, Limits::default());
+        let failed = evaluate(&node, QueryRange::instant(90_000), &m, Limits::default());
         let told = failed.expect_err(query).to_string();
         assert!(told.contains(why), "{query}: {told}");
     }

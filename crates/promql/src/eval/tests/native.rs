@@ -29,7 +29,7 @@ fn memory(lines: &[&str]) -> Memory {
     Memory(lines.iter().map(series).collect())
 }
 
-fn shown(answer: Answer) -> Vec<String> {
+fn shown(answer: QueryValue) -> Vec<String> {
     let of = |s: &Series| {
         let mut all: Vec<(i64, String)> =
             s.samples.iter().map(|s| (s.at, s.value.to_string())).collect();
@@ -39,7 +39,7 @@ fn shown(answer: Answer) -> Vec<String> {
         format!("{} {}", s.labels, all.join("; "))
     };
     match answer {
-        Answer::Vector(series) | Answer::Matrix(series) => {
+        QueryValue::Vector(series) | QueryValue::Matrix(series) => {
             let mut all: Vec<String> = series.iter().map(of).collect();
             all.sort();
             all
@@ -50,8 +50,8 @@ fn shown(answer: Answer) -> Vec<String> {
 
 fn noted(memory: &Memory, seconds: i64, query: &str) -> (Vec<String>, Vec<String>) {
     let node = parse(query).unwrap_or_else(|e| panic!("{query}: {e}"));
-    let when = Query::instant(seconds * 1_000);
-    let (answer, notes) = evaluate_noted(&node, when, memory, Limits::default()).expect(query);
+    let when = QueryRange::instant(seconds * 1_000);
+    let (answer, notes) = evaluate_annotated(&node, when, memory, Limits::default()).expect(query);
     (shown(answer), notes.into_iter().map(|n| n.text).collect())
 }
 
@@ -92,7 +92,7 @@ fn selectors_see_the_newest_value_of_either_kind() {
         ["m {count:1, sum:2, (0.5,1]:1}; 3; {count:2, sum:4, (0.5,1]:2}"]
     );
     let node = parse("histogram_count(m) or m").expect("a query");
-    let range = Query { start: 0, end: 30_000, step: 10_000 };
+    let range = QueryRange { start: 0, end: 30_000, step: 10_000 };
     let found = shown(evaluate(&node, range, &m, Limits::default()).expect("an answer"));
     assert_eq!(found, ["m 1; 3", "{} 1; 2"]);
 }
@@ -234,13 +234,13 @@ fn functions_of_histograms_take_both_kinds() {
 #[test]
 fn histograms_that_are_made_count_against_the_limit() {
     let m = memory(&[A, B]);
-    let range = Query { start: 0, end: 290_000, step: 1_000 };
+    let range = QueryRange { start: 0, end: 290_000, step: 1_000 };
     // 2 × 3 samples of some ten numbers are read; each step makes more.
     let limits = Limits { samples: 2_500, ..Limits::default() };
     for query in ["h * 2", "sum(h)", "rate(h[5m])", "h + h", "sum_over_time(h[5m])"] {
         let node = parse(query).expect("a query");
         let told = evaluate(&node, range, &m, limits).expect_err(query).to_string();
         assert!(told.contains("too many samples"), "{query}: {told}");
-        evaluate(&node, Query::instant(20_000), &m, limits).expect(query);
+        evaluate(&node, QueryRange::instant(20_000), &m, limits).expect(query);
     }
 }

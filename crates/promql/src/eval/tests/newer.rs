@@ -31,9 +31,9 @@ fn series_in_the_order_of_labels_and_some_of_them() {
     let m = memory(&["a{i=\"x10\"} | 1", "a{i=\"x9\"} | 2", "a{i=\"x1\"} | 3", "a{i=\"y\"} | 4"]);
     let order = |query: &str| {
         let node = parse(query).expect(query);
-        let when = super::Query::instant(0);
+        let when = super::QueryRange::instant(0);
         let answer = super::evaluate(&node, when, &m, super::Limits::default());
-        let super::Answer::Vector(series) = answer.expect(query) else { panic!("{query}") };
+        let super::QueryValue::Vector(series) = answer.expect(query) else { panic!("{query}") };
         series.iter().map(|s| s.labels.get("i").to_owned()).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(order("sort_by_label(a, \"i\")"), "x1 x9 x10 y");

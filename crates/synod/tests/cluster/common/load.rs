@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_sim::check::linear::{Kind, Op, is_linearizable};
+use synod_sim::check::linearizability::{KeyAction, Op, is_linearizable};
 use synod_testkit::scaled;
 use tonic::transport::Channel;
 
@@ -53,22 +53,22 @@ impl Load {
                         let written = value.fetch_add(1, Ordering::Relaxed);
                         let start = clock.fetch_add(1, Ordering::SeqCst);
                         let kind = if n.is_multiple_of(3) {
-                            read(&mut kv, key).await.map(Kind::Read)
+                            read(&mut kv, key).await.map(KeyAction::Read)
                         } else {
                             let put = put(&mut kv, key, written).await;
-                            Ok(Kind::Write(written)).filter_ok(put)
+                            Ok(KeyAction::Write(written)).filter_ok(put)
                         };
                         let end = clock.fetch_add(1, Ordering::SeqCst);
                         let op = match kind {
                             Ok(kind) => {
-                                if matches!(kind, Kind::Write(_)) {
+                                if matches!(kind, KeyAction::Write(_)) {
                                     acknowledged.fetch_add(1, Ordering::Relaxed);
                                 }
                                 Some(Op { start, end: Some(end), parts: vec![(0, kind)] })
                             }
                             Err(wrote) => {
                                 tokio::time::sleep(Duration::from_millis(20)).await;
-                                let kind = Kind::Write(written);
+                                let kind = KeyAction::Write(written);
                                 wrote.then_some(Op { start, end: None, parts: vec![(0, kind)] })
                             }
                         };
@@ -108,12 +108,12 @@ impl Load {
 }
 
 trait FilterOk {
-    fn filter_ok(self, done: Result<(), ()>) -> Result<Kind, bool>;
+    fn filter_ok(self, done: Result<(), ()>) -> Result<KeyAction, bool>;
 }
 
-impl FilterOk for Result<Kind, bool> {
+impl FilterOk for Result<KeyAction, bool> {
     /// A write that failed may still take effect.
-    fn filter_ok(self, done: Result<(), ()>) -> Result<Kind, bool> {
+    fn filter_ok(self, done: Result<(), ()>) -> Result<KeyAction, bool> {
         done.map_err(|()| true).and(self)
     }
 }
@@ -146,7 +146,7 @@ pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
             let value = block_on(async { read(&mut cluster.kv(i), key).await });
             let at = late + (i as u64) * 2;
             let value = value.expect("a read after the faults");
-            let op = Op { start: at, end: Some(at + 1), parts: vec![(0, Kind::Read(value))] };
+            let op = Op { start: at, end: Some(at + 1), parts: vec![(0, KeyAction::Read(value))] };
             history.entry(key).or_default().push(op);
         }
     }

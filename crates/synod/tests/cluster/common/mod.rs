@@ -1,18 +1,18 @@
 //! Real clusters of real processes on loopback, and the real clients' programs.
 #![allow(dead_code)]
 
-pub mod differ;
+pub mod random_requests;
 pub mod http;
 pub mod load;
-pub mod net;
+pub mod peer_proxy;
 pub mod postgres;
 pub mod shell;
-pub mod wire;
+pub mod netns;
 pub mod zookeeper;
 
 pub use synod_testkit::free_ports;
 
-use net::Net;
+use peer_proxy::Net;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -22,7 +22,7 @@ use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_testkit::{require_peer, require_root, scaled};
 use tonic::transport::{Channel, Endpoint};
-use wire::Wire;
+use netns::Wire;
 
 pub struct Node {
     pub name: String,

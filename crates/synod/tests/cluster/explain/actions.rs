@@ -7,7 +7,7 @@ use crate::common::{Cluster, etcdctl, output};
 use serde_json::Value;
 
 const MARK: &str = "synod-action: 1\r\n";
-/// `ann:ann`, `bob:bob` and `root:root`.
+/// `ann::ann`, `bob::bob` and `root::root`.
 const ANN: &str = "Authorization: Basic YW5uOmFubg==\r\n";
 const BOB: &str = "Authorization: Basic Ym9iOmJvYg==\r\n";
 const ROOT: &str = "Authorization: Basic cm9vdDpyb290\r\n";

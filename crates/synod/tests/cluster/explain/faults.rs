@@ -1,6 +1,6 @@
 //! The catalogue: each fault, the verdict that it should get, and how it is made and mended.
 
-use super::stage::Stage;
+use super::harness::Stage;
 
 pub struct Fault {
     pub name: &'static str,

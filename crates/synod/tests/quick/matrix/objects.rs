@@ -7,7 +7,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 use sha2::{Digest, Sha256};
 
-const ROUTER: &str = include_str!("../../../../s3/src/router.rs");
+const ROUTER: &str = include_str!("../../../../s3/src/api/router.rs");
 const REGISTRY: &str = include_str!("../../../../s3/src/registry/mod.rs");
 
 /// Returns a function's match arms that begin with HTTP methods: each method, with the rest of the
@@ -41,7 +41,7 @@ fn operations(function: &str, resource: &str) -> Vec<(&'static str, String)> {
     arms(ROUTER, function).into_iter().map(operation).collect()
 }
 
-/// Returns each caller's key pair as `ACCESS:SECRET`, fetched before users are deleted.
+/// Returns each caller's key pair as `ACCESS::SECRET`, fetched before users are deleted.
 fn pairs(node: &Node) -> [Option<String>; CALLERS.len()] {
     let pairs = CALLERS.map(|caller| {
         (caller != "anonymous").then(|| {

@@ -40,14 +40,14 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
     }
     // So late that a block is due.
     put(0, 2_900);
-    let files = Arc::new(synod_tsdb::RealFiles);
-    let blocks = synod_tsdb::Blocks::open(dir.path(), files, 1, Box::new(|_| {}));
+    let files = Arc::new(synod_tsdb::OsFileSystem);
+    let blocks = synod_tsdb::BlockSet::open(dir.path(), files, 1, Box::new(|_| {}));
     let blocks = blocks.expect("a folder");
     blocks.cut(&std::sync::RwLock::new(head), 1).expect("space").expect("a block");
-    let index = std::fs::read(blocks.all()[0].folder().join("index")).expect("an index");
+    let index = std::fs::read(blocks.all()[0].dir().join("index")).expect("an index");
     let limits = synod_tsdb::Limits { pack_after: 1, ..limits };
     assert!(blocks.pack(&limits, i64::MAX).expect("space"));
-    let packed = std::fs::read(blocks.all()[0].folder().join("packed")).expect("chunks");
+    let packed = std::fs::read(blocks.all()[0].dir().join("packed")).expect("chunks");
     // Behind the group: its checksum, the table, the table's length and checksum.
     let (rest, _) = packed.split_last_chunk::<4>().expect("a checksum");
     let (rest, table) = rest.split_last_chunk::<8>().expect("a length");
@@ -197,7 +197,7 @@ fn what_is_written_to_a_monitor() {
     let series = part(5, &[&part(1, &[&[1, 2, 3, 4]]), &sample, &exemplar, &about]);
     let natives = part(5, &[&part(1, &[&[1, 3]]), &part(3, &[&native])]);
     let second = [symbols.concat(), series, natives].concat();
-    let packed = synod_door_prom::packed_write([(
+    let packed = synod_door_prom::encode_write_request([(
         synod_promql::Labels::new([("__name__", "m3"), ("a", "b")]),
         vec![(now as i64, 1.0), (now as i64 + 1, 2.0)],
     )]);
@@ -259,7 +259,7 @@ fn series_on_disk() {
     run_some(MUTANTS / 10, "series_record", &records, entries::series_record);
     let (head, _) = entries::monitored(300);
     let dir = tempfile::tempdir().expect("a folder");
-    let mut spill = synod_tsdb::Spill::open(dir.path()).expect("a folder");
+    let mut spill = synod_tsdb::ChunkSpiller::open(dir.path()).expect("a folder");
     assert!(spill.run(&std::sync::RwLock::new(head)).expect("space") > 0, "chunks are full");
     let file = std::fs::read_dir(dir.path()).expect("a folder").next().expect("a file");
     let file = std::fs::read(file.expect("a file").path()).expect("it can be read");

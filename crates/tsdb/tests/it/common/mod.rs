@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use synod_promql::{Labels, Matcher, Sample};
 use synod_testkit::require_peer;
-use synod_tsdb::{Blocks, Fault, Files, Head, Limits, OutFile, RealFiles, Refused, Spill, Taken};
+use synod_tsdb::{BlockSet, BlockError, FileSystem, Head, Limits, WritableFile, OsFileSystem, AppendError, ChunkSpiller, AppendOutcome};
 
 /// What a store should hold: the bits of values, by labels and times.
 pub type Model = BTreeMap<Labels, BTreeMap<i64, u64>>;
@@ -21,31 +21,31 @@ fn now() -> i64 {
 
 pub struct Store {
     pub head: RwLock<Head>,
-    pub blocks: Blocks,
+    pub blocks: BlockSet,
     pub limits: Limits,
-    pub spill: Mutex<Spill>,
+    pub spill: Mutex<ChunkSpiller>,
     pub told: Arc<Mutex<Vec<String>>>,
 }
 
 impl Store {
-    pub fn open(dir: &Path, limits: Limits, files: Arc<dyn Files>) -> Store {
+    pub fn open(dir: &Path, limits: Limits, files: Arc<dyn FileSystem>) -> Store {
         let told = Arc::new(Mutex::new(Vec::new()));
         let hears = told.clone();
         let on_event = Box::new(move |event: synod_tsdb::BlockEvent| {
             hears.lock().expect("no panic").push(event.to_string());
         });
-        let blocks = Blocks::open(dir, files, 7, on_event).expect("a folder");
+        let blocks = BlockSet::open(dir, files, 7, on_event).expect("a folder");
         let mut head = Head::new(limits);
         head.raise_floor(blocks.end().unwrap_or(i64::MIN / 4));
-        let spill = Spill::open(&dir.with_extension("head")).expect("a folder");
+        let spill = ChunkSpiller::open(&dir.with_extension("head")).expect("a folder");
         Store { head: RwLock::new(head), blocks, limits, spill: Mutex::new(spill), told }
     }
 
     pub fn real(dir: &Path, limits: Limits) -> Store {
-        Store::open(dir, limits, Arc::new(RealFiles))
+        Store::open(dir, limits, Arc::new(OsFileSystem))
     }
 
-    pub fn append(&self, labels: &Labels, at: i64, value: f64) -> Result<Taken, Refused> {
+    pub fn append(&self, labels: &Labels, at: i64, value: f64) -> Result<AppendOutcome, AppendError> {
         let mut head = self.head.write().expect("no panic");
         let id = head.series(labels)?;
         head.append(id, Sample { at, value })
@@ -58,17 +58,17 @@ impl Store {
     }
 
     /// Cuts blocks until none is due; gives how many were.
-    pub fn cut(&self) -> Result<usize, Fault> {
+    pub fn cut(&self) -> Result<usize, BlockError> {
         let mut count = 0;
         while let Some(until) = self.blocks.cut(&self.head, now())? {
-            self.spill.lock().expect("no panic").forget(until, self.limits.block_range);
+            self.spill.lock().expect("no panic").delete_before(until, self.limits.block_range);
             count += 1;
         }
         Ok(count)
     }
 
     /// Compacts all blocks, packed ones too; gives how often.
-    pub fn compact(&self) -> Result<usize, Fault> {
+    pub fn compact(&self) -> Result<usize, BlockError> {
         let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
         while self.blocks.compact(&limits, now())? {
             count += 1;
@@ -77,7 +77,7 @@ impl Store {
     }
 
     /// Packs all blocks, the newest too; gives how many.
-    pub fn pack(&self) -> Result<usize, Fault> {
+    pub fn pack(&self) -> Result<usize, BlockError> {
         let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
         while self.blocks.pack(&limits, i64::MAX)? {
             count += 1;
@@ -87,7 +87,7 @@ impl Store {
 
     pub fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Model, String> {
         let found =
-            synod_tsdb::stored(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX)?;
+            synod_tsdb::select_all(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX)?;
         let mut model = Model::new();
         for series in found {
             let samples = series.samples.iter().map(|s| (s.at, s.value.to_bits()));
@@ -108,14 +108,14 @@ impl Store {
 
 /// Those of a model that matchers take, within a time.
 pub fn part(model: &Model, matchers: &[Matcher], from: i64, to: i64) -> Model {
-    let taken = model.iter().filter(|(labels, _)| synod_promql::all_take(matchers, labels));
+    let taken = model.iter().filter(|(labels, _)| synod_promql::all_match(matchers, labels));
     let part = taken.map(|(l, s)| (l.clone(), s.range(from..=to).map(|(a, v)| (*a, *v)).collect()));
     part.filter(|(_, s): &(_, BTreeMap<i64, u64>)| !s.is_empty()).collect()
 }
 
 impl Drop for Store {
     fn drop(&mut self) {
-        let _ = std::fs::remove_dir_all(self.blocks.folder().with_extension("head"));
+        let _ = std::fs::remove_dir_all(self.blocks.dir().with_extension("head"));
     }
 }
 
@@ -147,15 +147,15 @@ pub fn files(folder: &Path) -> Vec<PathBuf> {
 /// A disk that is full after some bytes.
 pub struct SmallDisk(pub Arc<AtomicI64>);
 
-struct SmallFile(Box<dyn OutFile>, Arc<AtomicI64>);
+struct SmallFile(Box<dyn WritableFile>, Arc<AtomicI64>);
 
-impl Files for SmallDisk {
-    fn create(&self, path: &Path) -> io::Result<Box<dyn OutFile>> {
-        Ok(Box::new(SmallFile(RealFiles.create(path)?, self.0.clone())))
+impl FileSystem for SmallDisk {
+    fn create(&self, path: &Path) -> io::Result<Box<dyn WritableFile>> {
+        Ok(Box::new(SmallFile(OsFileSystem.create(path)?, self.0.clone())))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        RealFiles.rename(from, to)
+        OsFileSystem.rename(from, to)
     }
 }
 
@@ -172,7 +172,7 @@ impl Write for SmallFile {
     }
 }
 
-impl OutFile for SmallFile {
+impl WritableFile for SmallFile {
     fn sync(&mut self) -> io::Result<()> {
         self.0.sync()
     }

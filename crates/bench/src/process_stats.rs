@@ -1,0 +1,86 @@
+//! Measures the CPU time and memory of local server processes through `/proc`.
+
+use std::collections::BTreeSet;
+use std::fs;
+
+/// The processes that listen on a set of endpoints.
+pub struct ServerProcesses(BTreeSet<u32>);
+
+impl ServerProcesses {
+    /// Finds the local processes that listen on the ports of the `HOST::PORT` endpoints.
+    pub fn find(endpoints: &[String]) -> ServerProcesses {
+        let port = |e: &String| e.trim_end_matches('/').rsplit(':').next()?.parse().ok();
+        let ports: BTreeSet<u16> = endpoints.iter().filter_map(port).collect();
+        let sockets = listening_sockets(&ports);
+        let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let pids = processes.filter_map(|p| p.file_name().to_str()?.parse().ok());
+        ServerProcesses(pids.filter(|pid| owns_any_socket(*pid, &sockets)).collect())
+    }
+
+    /// Returns the number of processes.
+    pub fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns their total CPU time in seconds.
+    pub fn cpu_s(&self) -> f64 {
+        self.0.iter().map(|pid| cpu_of(*pid)).sum()
+    }
+
+    /// Returns their total anonymous memory in MiB, which excludes mapped files.
+    pub fn memory_mib(&self) -> f64 {
+        self.0.iter().map(|pid| memory_of(*pid)).sum()
+    }
+}
+
+/// Returns the sockets that listen on these ports, named as in `/proc/PID/fd` links.
+fn listening_sockets(ports: &BTreeSet<u16>) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for table in ["/proc/net/tcp", "/proc/net/tcp6"] {
+        for line in fs::read_to_string(table).unwrap_or_default().lines().skip(1) {
+            let fields: Vec<&str> = line.split_whitespace().collect();
+            let [_, local, _, state, .., inode] = &fields[..fields.len().min(10)] else { continue };
+            let port = local.rsplit(':').next().and_then(|p| u16::from_str_radix(p, 16).ok());
+            // State 0A is `TCP_LISTEN`.
+            if *state == "0A" && port.is_some_and(|p| ports.contains(&p)) {
+                found.insert(format!("socket:[{inode}]"));
+            }
+        }
+    }
+    found
+}
+
+fn owns_any_socket(pid: u32, sockets: &BTreeSet<String>) -> bool {
+    let files = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    let mut links = files.filter_map(|f| fs::read_link(f.path()).ok());
+    links.any(|l| l.to_str().is_some_and(|l| sockets.contains(l)))
+}
+
+fn cpu_of(pid: u32) -> f64 {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
+    let fields: Vec<&str> = stat.rsplit_once(')').map_or("", |s| s.1).split_whitespace().collect();
+    let ticks = |i: usize| fields.get(i).and_then(|f| f.parse::<f64>().ok()).unwrap_or(0.0);
+    // Clock ticks are hundredths of a second on Linux.
+    (ticks(11) + ticks(12)) / 100.0
+}
+
+fn memory_of(pid: u32) -> f64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let line = status.lines().find_map(|l| l.strip_prefix("RssAnon:")).unwrap_or("0");
+    line.split_whitespace().next().and_then(|n| n.parse::<f64>().ok()).unwrap_or(0.0) / 1024.0
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listening_process_is_found_and_measured() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let at = listener.local_addr().expect("an address").to_string();
+        let found = ServerProcesses::find(&[at, "127.0.0.1:1".into()]);
+        assert!(found.0.contains(&std::process::id()), "{:?}", found.0);
+        assert!(found.memory_mib() > 0.0 && found.cpu_s() >= 0.0);
+        assert_eq!(ServerProcesses::find(&["nowhere".into()]).count(), 0);
+    }
+}

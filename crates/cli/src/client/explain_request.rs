@@ -1,0 +1,104 @@
+//! `synod explain request`: shows how the load balancer routed a request, and why.
+
+use super::node_http::get_plain;
+use super::{ConnectArgs, OutputFormat};
+use crate::Outcome;
+use serde_json::Value;
+use std::time::Duration;
+use synod_agent::printable;
+
+/// Fetches and prints the request's trace from the admin address `proxy`.
+pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Outcome {
+    let plain = |b: u8| b.is_ascii_alphanumeric() || b"-_.~".contains(&b);
+    let id: String = id
+        .bytes()
+        .map(|b| if plain(b) { char::from(b).to_string() } else { format!("%{b:02X}") })
+        .collect();
+    let path = format!("/requests/{id}");
+    let within = Duration::from_secs(connect.timeout);
+    let got = match tokio::time::timeout(within, get_plain(proxy, &path)).await {
+        Ok(got) => got.map_err(|e| e.to_string()),
+        Err(_) => Err(format!("no answer within {} s", within.as_secs())),
+    };
+    let (status, text) = got.map_err(|e| {
+        format!(
+            "{proxy}: {e}; a `synod proxy` shows its pages there, or where --proxy HOST:PORT says"
+        )
+    })?;
+    if status != 200 {
+        return Err(format!("{proxy}: {}", printable(text.trim_end())));
+    }
+    let trace: Value = serde_json::from_str(&text)
+        .map_err(|_| format!("{proxy} is no `synod proxy`: name its pages with --proxy"))?;
+    match connect.output {
+        OutputFormat::Json => println!("{trace}"),
+        OutputFormat::Text => print!("{}", format_trace(&trace)),
+    }
+    Ok(())
+}
+
+/// Formats a trace as text. Hosts, paths and reasons are untrusted, so they are escaped.
+fn format_trace(trace: &Value) -> String {
+    let text = |of: &Value, name: &str| printable(of[name].as_str().unwrap_or_default());
+    let ms = |of: &Value, name: &str| of[name].as_f64().unwrap_or_default();
+    let mut out = format!(
+        "{} {}{}: status {} after {} ms, {:.1} s ago\n",
+        text(trace, "method"),
+        text(trace, "host"),
+        text(trace, "path"),
+        trace["status"],
+        ms(trace, "took_ms"),
+        ms(trace, "ago_ms") / 1e3,
+    );
+    let mut row = |name: &str, rows: Vec<String>| {
+        for (i, row) in rows.into_iter().enumerate() {
+            out += &format!("  {:9}  {row}\n", if i == 0 { name } else { "" });
+        }
+    };
+    let service = text(trace, "service");
+    if !service.is_empty() {
+        row("service", vec![format!("{service} ({})", text(trace, "route"))]);
+    }
+    let each = |name: &str| trace[name].as_array().into_iter().flatten();
+    let attempt = |one: &Value| {
+        let end = match text(one, "failure") {
+            why if why.is_empty() => format!("it answered after {} ms", ms(one, "ms")),
+            why => format!("it failed after {} ms: {why}", ms(one, "ms")),
+        };
+        format!("{}: {end}", text(one, "instance"))
+    };
+    row("sent to", each("attempts").map(attempt).collect());
+    let refused = text(trace, "refused");
+    if !refused.is_empty() {
+        row("refused", vec![format!("by the proxy: {refused}")]);
+    }
+    let state = |one: &Value| format!("{}: {}", text(one, "instance"), text(one, "state"));
+    let instances: Vec<String> = each("instances").map(state).collect();
+    if !instances.is_empty() {
+        let first = format!("now, chosen by the policy {}:", text(trace, "policy"));
+        row("instances", [vec![first], instances].concat());
+    }
+    out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_told_of_in_words() {
+        let trace = serde_json::json!({
+            "method": "GET", "host": "web", "path": "/\u{1b}[2J", "status": 502, "took_ms": 12.5, "ago_ms": 4_200.0,
+            "service": "web", "route": "by its host", "policy": "least", "refused": "service \"web\": a broke off",
+            "attempts": [{"instance": "a", "ms": 12.1, "failure": "a broke off"}],
+            "instances": [{"instance": "a", "state": "gets requests", "open": 0}],
+        });
+        let wanted = "GET web/\\u{1b}[2J: status 502 after 12.5 ms, 4.2 s ago\n  \
+                      service    web (by its host)\n  \
+                      sent to    a: it failed after 12.1 ms: a broke off\n  \
+                      refused    by the proxy: service \"web\": a broke off\n  \
+                      instances  now, chosen by the policy least:\n             \
+                      a: gets requests\n";
+        assert_eq!(format_trace(&trace), wanted);
+    }
+}

@@ -1,0 +1,80 @@
+//! HTTP/1.1 GET requests to nodes.
+
+use super::ConnectArgs;
+use std::time::Duration;
+use synod_agent::access::access;
+use synod_client::{Page, read_page};
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+/// Delay before also trying the next node (a hedged request).
+const HEDGE_DELAY: Duration = Duration::from_millis(300);
+
+/// Returns the body of a 200 response, with a two-second timeout.
+pub(super) async fn get_body(url: &str, path: &str) -> Option<String> {
+    let got = tokio::time::timeout(Duration::from_secs(2), get(url, path)).await;
+    let (status, body) = got.ok()?.ok()?;
+    (status == 200).then_some(body)
+}
+
+/// Sends staggered requests to all nodes, since one may hang. Returns the endpoint and result of
+/// the first response that `take` accepts, or one error per endpoint.
+pub(crate) async fn get_hedged<T>(
+    connect: &ConnectArgs,
+    path: &str,
+    accept: impl Fn(u16, String) -> Result<T, String>,
+) -> Result<(String, T), Vec<String>> {
+    let (mut asked, mut refused) = (JoinSet::new(), Vec::new());
+    let within = Duration::from_secs(connect.timeout);
+    for (endpoint, i) in connect.endpoints.iter().cloned().zip(0..) {
+        let path = path.to_owned();
+        asked.spawn(async move {
+            tokio::time::sleep(HEDGE_DELAY * i).await;
+            let left = within.saturating_sub(HEDGE_DELAY * i);
+            let response = match tokio::time::timeout(left, get(&endpoint, &path)).await {
+                Ok(response) => response.map_err(|e| e.to_string()),
+                Err(_) => Err(format!("no answer within {} s", within.as_secs())),
+            };
+            (endpoint, response)
+        });
+    }
+    while let Some(answer) = asked.join_next().await {
+        let Ok((endpoint, response)) = answer else { continue };
+        match response.and_then(|(status, text)| accept(status, text)) {
+            Ok(taken) => return Ok((endpoint, taken)),
+            Err(why) => refused.push(format!("{endpoint}: {why}")),
+        }
+    }
+    Err(refused)
+}
+
+/// Explains an authorization or rate-limit status. `right` is the key the user must be able to
+/// read.
+pub(crate) fn rejection_message(status: u16, body: &str, permission_key: &str) -> Option<String> {
+    let body = body.trim_end();
+    match status {
+        401 | 403 => Some(format!(
+            "the cluster refuses: {body}; ask as a user who may read {permission_key} (--user, --cert or --cluster-file)"
+        )),
+        429 => Some(format!("the cluster refuses: {body}")),
+        _ => None,
+    }
+}
+
+/// Returns the response's status and text.
+pub(super) async fn get(url: &str, path: &str) -> std::io::Result<(u16, String)> {
+    let (status, _, body) = get_bytes(url, path).await?;
+    String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
+}
+
+/// Returns the response's status, headers and body.
+pub(crate) async fn get_bytes(url: &str, path: &str) -> std::io::Result<Page> {
+    access().get(url, path).await
+}
+
+/// Like `get`, but sends no credentials. Use it for servers that are not cluster nodes.
+pub(super) async fn get_plain(address: &str, path: &str) -> std::io::Result<(u16, String)> {
+    let (status, _, body) =
+        read_page(TcpStream::connect(address).await?, address, path, "").await?;
+    String::from_utf8(body).map(|body| (status, body)).map_err(std::io::Error::other)
+}

@@ -1,0 +1,309 @@
+//! `synod txn resolve`: resolves a database's prepared transactions according to the cluster's
+//! two-phase commit decisions.
+//!
+//! The resolver acts only on what it can attribute. It rolls back a prepared transaction only if
+//! the name ends with this prefix's marker, or if it saw the transaction undecided in this cluster.
+//! It deletes a decision only when the participant database no longer lists the prepared
+//! transaction: a standby lists none, and a different database lists others.
+
+use super::ConnectArgs;
+use crate::Outcome;
+use bytes::Bytes;
+use clap::Args;
+use serde_json::json;
+use std::collections::{BTreeMap, BTreeSet};
+use std::process::Stdio;
+use std::time::Duration;
+use synod_agent::access;
+use synod_client::{
+    Change, Client, Condition, Entry, outside_key, outside_mark, outside_mark_of, outside_part,
+};
+use tokio::process::Command;
+
+/// Arguments of `synod txn resolve`.
+#[derive(Args)]
+pub struct ResolveArgs {
+    /// The database, as psql takes it: 'host=/run/postgresql dbname=stock'. It is asked by psql
+    #[arg(long, value_name = "CONNINFO")]
+    postgres: String,
+    /// What transactions call this database
+    #[arg(long, value_name = "NAME")]
+    name: String,
+    /// Where the transactions have their keys
+    #[arg(long, default_value = "outside/", value_name = "PREFIX")]
+    prefix: String,
+    /// Do it again every so many seconds, without an end
+    #[arg(long, value_name = "SECONDS")]
+    every: Option<u64>,
+}
+
+/// The cluster's decision on a prepared transaction.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Decision {
+    Commit,
+    RollBack,
+    /// Undecided; the coordinator may still decide.
+    Undecided,
+    /// May belong to another cluster or key prefix.
+    Foreign,
+}
+
+/// A consistent snapshot of all transaction keys.
+struct TxnSnapshot<'a> {
+    args: &'a ResolveArgs,
+    keys: BTreeMap<Bytes, Entry>,
+}
+
+impl TxnSnapshot<'_> {
+    fn has(&self, key: &str) -> bool {
+        self.keys.contains_key(key.as_bytes())
+    }
+
+    /// Returns the decision for `id`. `seen` means it was undecided here at the last poll.
+    fn decision(&self, id: &str, seen: bool) -> Decision {
+        let prefix = &self.args.prefix;
+        let mark = self.keys.get(outside_mark(prefix).as_bytes());
+        let is_ours =
+            mark.and_then(|mark| outside_mark_of(&mark.value)).is_some_and(|m| id.ends_with(m));
+        if self.has(&outside_key(prefix, id, Some(&self.args.name))) {
+            Decision::Commit
+        } else if self.has(&outside_key(prefix, id, None)) {
+            Decision::Undecided
+        } else if is_ours || seen {
+            Decision::RollBack
+        } else {
+            Decision::Foreign
+        }
+    }
+
+    /// Returns the IDs of transactions to be committed in this database.
+    fn decided(&self) -> impl Iterator<Item = &str> {
+        self.keys.keys().filter_map(|key| {
+            let key = std::str::from_utf8(key).ok()?.strip_prefix(&self.args.prefix)?;
+            let (id, database) = key.split_once('/')?;
+            (database == self.args.name).then_some(id)
+        })
+    }
+}
+
+/// The state of a writable database.
+struct Database {
+    /// The database's unique identity.
+    identity: String,
+    /// The names of its prepared transactions.
+    prepared: BTreeSet<String>,
+}
+
+/// Parses the output of the queries in [`ResolveArgs::database`].
+fn database(name: &str, output: &str) -> Outcome<Database> {
+    let mut lines = output.lines();
+    match lines.next() {
+        Some("f") => {}
+        // A standby lists no prepared transactions, even if the primary has some.
+        Some("t") => {
+            return Err(format!(
+                "the server that answers for {name} is a standby or recovers: it does not know what is prepared"
+            ));
+        }
+        _ => return Err(format!("the database {name} gave no answer that can be read: {output:?}")),
+    }
+    let identity = lines.next().unwrap_or_default().to_owned();
+    Ok(Database { identity, prepared: lines.map(str::to_owned).collect() })
+}
+
+impl ResolveArgs {
+    pub(super) async fn run(self, connect: &ConnectArgs) -> Outcome {
+        let client = access::connect(&connect.endpoints).await?;
+        let mut undecided = BTreeSet::new();
+        loop {
+            let done = self.resolve_once(&client, connect.is_json(), &mut undecided).await;
+            let Some(seconds) = self.every else { return done };
+            // The database or cluster may be down only temporarily, so keep polling.
+            if let Err(reason) = done {
+                synod_agent::note(&reason);
+            }
+            tokio::time::sleep(Duration::from_secs(seconds.max(1))).await;
+        }
+    }
+
+    /// Runs one pass. `open` tracks the prepared transactions undecided at the last pass.
+    async fn resolve_once(&self, client: &Client, json: bool, undecided: &mut BTreeSet<String>) -> Outcome {
+        // Read decisions first: a transaction that is absent afterwards has been resolved.
+        let before = self.read_snapshot(client).await?;
+        let database = self.database().await?;
+        let snapshot = self.read_snapshot(client).await?;
+        undecided.retain(|name| database.prepared.contains(name));
+        let identity = before.keys.get(self.identity_key().as_bytes()).map(|entry| &entry.value[..]);
+        let mut is_right = identity == Some(database.identity.as_bytes());
+        for name in &database.prepared {
+            let Some((id, of)) = outside_part(name) else { continue };
+            if of != self.name {
+                continue;
+            }
+            let decision = snapshot.decision(id, undecided.contains(name));
+            if decision != Decision::Foreign && !is_right {
+                // Bind the name to this database from now on.
+                let identity = Change::Put(self.identity_key(), database.identity.clone().into(), 0);
+                self.write(client, identity).await?;
+                is_right = true;
+            }
+            let output = match decision {
+                Decision::Undecided => {
+                    undecided.insert(name.clone());
+                    "waits for its decision"
+                }
+                Decision::Commit => {
+                    self.finish_prepared("COMMIT", name).await?;
+                    self.forget(client, id).await?;
+                    "committed"
+                }
+                Decision::RollBack => {
+                    self.finish_prepared("ROLLBACK", name).await?;
+                    "rolled back"
+                }
+                Decision::Foreign => "left alone: it is not known here whose it is",
+            };
+            match json {
+                true => println!("{}", json!({"part": name, "state": output})),
+                false => println!("{name}: {output}"),
+            }
+        }
+        let is_there = |id: &str| {
+            database.prepared.iter().any(|name| outside_part(name) == Some((id, &self.name)))
+        };
+        let gone: Vec<&str> = before.decided().filter(|id| !is_there(id)).collect();
+        if is_right {
+            for id in gone {
+                self.forget(client, id).await?;
+            }
+        } else if let (Some(id), Some(_)) = (gone.first(), identity) {
+            return Err(format!(
+                "this is not the database that had the parts of {}: check --postgres and --name. The decision \
+                 for {id} stays",
+                self.name
+            ));
+        }
+        Ok(())
+    }
+
+    /// Commits or rolls back. Succeeds too if another process already applied the decision.
+    async fn finish_prepared(&self, verb: &str, name: &str) -> Outcome {
+        // The name contains only letters, digits, `_` and `-`.
+        let ended = self.psql(&[&format!("{verb} PREPARED '{name}'")]).await;
+        match ended {
+            Err(reason) if self.database().await?.prepared.contains(name) => Err(reason),
+            _ => Ok(()),
+        }
+    }
+
+    /// Queries the database's identity and prepared transactions.
+    async fn database(&self) -> Outcome<Database> {
+        // Use one connection and this order, so that a standby promoted between the queries is not
+        // mistaken for a primary.
+        let output = self.psql(&[
+            "SELECT pg_is_in_recovery()",
+            "SELECT system_identifier || '-' || oid FROM pg_control_system(), pg_database \
+             WHERE datname = current_database()",
+            "SELECT gid FROM pg_prepared_xacts WHERE database = current_database()",
+        ]);
+        database(&self.name, &output.await?)
+    }
+
+    async fn read_snapshot(&self, client: &Client) -> Outcome<TxnSnapshot<'_>> {
+        let (_, keys) = client.read_all(&self.prefix).await.map_err(|e| e.to_string())?;
+        Ok(TxnSnapshot { args: self, keys })
+    }
+
+    /// Returns the key that binds this name to a database identity. Database names contain no `/`.
+    fn identity_key(&self) -> String {
+        format!("{}/{}/at", outside_mark(&self.prefix), self.name)
+    }
+
+    /// Deletes the commit decision of a resolved transaction.
+    async fn forget(&self, client: &Client, id: &str) -> Outcome {
+        let key = outside_key(&self.prefix, id, Some(&self.name));
+        self.write(client, Change::Delete(key)).await
+    }
+
+    async fn write(&self, client: &Client, change: Change) -> Outcome {
+        let none: Vec<Condition> = Vec::new();
+        client.write_if(none, vec![change], None).await.map(drop).map_err(|e| e.to_string())
+    }
+
+    /// Runs the statements in order on one connection.
+    async fn psql(&self, statements: &[&str]) -> Outcome<String> {
+        let mut psql = Command::new("psql");
+        // No startup file, plain output, and stop on the first error.
+        psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.postgres]);
+        psql.args(statements.iter().flat_map(|statement| ["-c", statement]));
+        psql.stdin(Stdio::null()).kill_on_drop(true);
+        let done = psql
+            .output()
+            .await
+            .map_err(|e| format!("cannot run psql: {e}; it is in the package postgresql-client"))?;
+        if !done.status.success() {
+            let reason = String::from_utf8_lossy(&done.stderr);
+            return Err(format!("the database {} says: {}", self.name, reason.trim()));
+        }
+        Ok(String::from_utf8_lossy(&done.stdout).into_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MARK: &str = "00112233445566aa";
+
+    fn args(prefix: &str) -> ResolveArgs {
+        let (postgres, name) = (String::new(), "left".into());
+        ResolveArgs { postgres, name, prefix: prefix.into(), every: None }
+    }
+
+    fn known<'a>(args: &'a ResolveArgs, keys: &[&str]) -> TxnSnapshot<'a> {
+        let entry = |value: &'static str| {
+            let value = Bytes::from_static(value.as_bytes());
+            Entry { value, created: 1, modified: 1, session: 0 }
+        };
+        let all = keys.iter().map(|key| (Bytes::copy_from_slice(key.as_bytes()), entry("")));
+        let mark = (Bytes::from(outside_mark(&args.prefix)), entry(MARK));
+        TxnSnapshot { args, keys: all.chain([mark]).collect() }
+    }
+
+    #[test]
+    fn only_what_belongs_to_these_keys_is_rolled_back() {
+        let args = args("pay/");
+        let marked = |number: u32| format!("{number:x}{MARK}");
+        let keys = [format!("pay/{}", marked(1)), format!("pay/{}/left", marked(2))];
+        let snapshot = known(&args, &[&keys[0], &keys[1], "pay/3", "pay/4/left", "pay/5/right"]);
+        let decision = |id: &str| snapshot.decision(id, false);
+        assert_eq!(decision(&marked(1)), Decision::Undecided);
+        assert_eq!(decision(&marked(2)), Decision::Commit);
+        assert_eq!(decision(&marked(9)), Decision::RollBack);
+        // Without a mark, as released versions name them.
+        assert_eq!(decision("3"), Decision::Undecided);
+        assert_eq!(decision("4"), Decision::Commit);
+        assert_eq!(decision("9"), Decision::Foreign);
+        assert_eq!(snapshot.decision("9", true), Decision::RollBack);
+        // Of another prefix or cluster.
+        assert_eq!(decision("900112233445566ab"), Decision::Foreign);
+        assert_eq!(snapshot.decided().collect::<Vec<_>>(), [&marked(2), "4"]);
+    }
+
+    #[test]
+    fn without_a_mark_nothing_is_known_to_be_ours() {
+        let args = args("outside/");
+        let snapshot = TxnSnapshot { args: &args, keys: BTreeMap::new() };
+        assert_eq!(snapshot.decision(MARK, false), Decision::Foreign);
+    }
+
+    #[test]
+    fn a_server_in_recovery_proves_nothing() {
+        let output = database("left", "f\n77-5\nsynod-7-left\nmine\n").expect("a primary");
+        assert_eq!(output.identity, "77-5");
+        assert_eq!(output.prepared.len(), 2);
+        let refused = database("left", "t\n77-5\n").err().expect("a standby");
+        assert!(refused.contains("standby"), "{refused}");
+        assert!(database("left", "").is_err());
+    }
+}

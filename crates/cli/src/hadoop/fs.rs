@@ -1,0 +1,170 @@
+//! The subset of `hadoop fs` that scripts around streaming jobs use.
+
+use super::resolve_path;
+use crate::Outcome;
+use std::fs;
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+
+const SUPPORTED: &str =
+    "-ls [-R], -cat, -text, -put, -get, -mkdir [-p], -rm [-r] [-f], -test -e|-d|-f, -du [-s]";
+
+/// A path as typed, and the local path it resolves to.
+struct FsPath {
+    typed: String,
+    path: PathBuf,
+}
+
+/// Runs `hadoop fs` with the arguments after `fs`.
+pub fn run(args: &[String]) -> Outcome {
+    let (command, rest) = args.split_first().ok_or(SUPPORTED)?;
+    let is_flag = |word: &&String| word.starts_with('-') && word.len() > 1;
+    let flags: Vec<&str> = rest.iter().take_while(is_flag).map(String::as_str).collect();
+    let has = |names: &[&str]| flags.iter().any(|flag| names.contains(flag));
+    let place = |typed: &String| match resolve_path(typed)? {
+        path if path.starts_with("s3://") => {
+            Err(format!("{typed}: for buckets use a client of S3, such as `aws s3`"))
+        }
+        path => Ok(FsPath { typed: typed.clone(), path: PathBuf::from(path) }),
+    };
+    let typed: Vec<FsPath> = rest[flags.len()..].iter().map(place).collect::<Outcome<_>>()?;
+    if typed.is_empty() {
+        return Err(format!("hadoop fs {command}: name a path"));
+    }
+    match &**command {
+        "-ls" | "-lsr" => for_each_path(&typed, true, |p| list(p, has(&["-R"]) || command == "-lsr")),
+        "-cat" | "-text" => for_each_path(&typed, true, cat),
+        "-mkdir" => for_each_path(&typed, false, |place| match has(&["-p"]) {
+            true => fs::create_dir_all(&place.path),
+            false => fs::create_dir(&place.path),
+        }),
+        "-rm" | "-rmr" => {
+            let (all, quiet) = (has(&["-r", "-R"]) || command == "-rmr", has(&["-f"]));
+            match for_each_path(&typed, true, |place| remove(&place.path, all)) {
+                Err(_) if quiet && typed.iter().all(|place| !place.path.exists()) => Ok(()),
+                done => done,
+            }
+        }
+        "-put" | "-copyFromLocal" | "-get" | "-copyToLocal" => {
+            let (to, from) = typed.split_last().ok_or("name a file and a folder")?;
+            if has(&["-f"]) || !to.path.is_file() {
+                return for_each_path(from, true, |place| copy(&place.path, &to.path));
+            }
+            Err(format!("{}: File exists", to.typed))
+        }
+        "-test" => {
+            let path = &typed[0].path;
+            let is = (has(&["-e"]) && path.exists())
+                || (has(&["-d"]) && path.is_dir())
+                || (has(&["-f"]) && path.is_file());
+            if is { Ok(()) } else { std::process::exit(1) }
+        }
+        "-du" => for_each_path(&typed, true, |place| {
+            let size = size(&place.path)?;
+            writeln!(io::stdout(), "{size}  {size}  {}", place.typed)
+        }),
+        _ => Err(format!("hadoop fs {command} is not known here: {SUPPORTED}")),
+    }
+}
+
+/// Calls `act` for each path, expanding globs if `patterns` is set.
+fn for_each_path(places: &[FsPath], patterns: bool, act: impl Fn(&FsPath) -> io::Result<()>) -> Outcome {
+    for place in places {
+        let mut found = Vec::new();
+        if patterns && !place.path.exists() {
+            let pattern = place.path.to_string_lossy();
+            let paths = glob::glob(&pattern).map_err(|e| format!("{}: {e}", place.typed))?;
+            found.extend(paths.flatten());
+        }
+        if found.is_empty() {
+            found.push(place.path.clone());
+        }
+        for path in found {
+            // Keep the typed scheme and host, so that the printed path is valid input.
+            let before = place.path.to_string_lossy().len() - strip_authority(&place.typed).len();
+            let shown = path.to_string_lossy();
+            let scheme = &place.typed[..place.typed.len() - strip_authority(&place.typed).len()];
+            let typed = format!("{scheme}{}", shown.get(before..).unwrap_or(&shown));
+            let one = FsPath { typed, path };
+            act(&one).map_err(|e| match e.kind() {
+                io::ErrorKind::NotFound => format!("`{}': No such file or directory", one.typed),
+                _ => format!("{}: {e}", one.typed),
+            })?;
+        }
+    }
+    Ok(())
+}
+
+/// Strips the scheme and host.
+fn strip_authority(typed: &str) -> &str {
+    match typed.split_once("://") {
+        Some((_, rest)) => rest.find('/').map_or("", |at| &rest[at..]),
+        None => typed,
+    }
+}
+
+fn list(path: &FsPath, recursive: bool) -> io::Result<()> {
+    if !fs::metadata(&path.path)?.is_dir() {
+        return print_entry(path);
+    }
+    let mut names: Vec<_> = fs::read_dir(&path.path)?.flatten().map(|e| e.file_name()).collect();
+    names.sort();
+    if !recursive {
+        writeln!(io::stdout(), "Found {} items", names.len())?;
+    }
+    for name in names {
+        let typed = format!("{}/{}", path.typed.trim_end_matches('/'), name.to_string_lossy());
+        let inner = FsPath { typed, path: path.path.join(name) };
+        print_entry(&inner)?;
+        if recursive && inner.path.is_dir() {
+            list(&inner, recursive)?;
+        }
+    }
+    Ok(())
+}
+
+/// Prints a line like `-rw-r--r--   1 user group       3276 2026-01-13 14:00 /foo/bar`.
+fn print_entry(path: &FsPath) -> io::Result<()> {
+    let about = fs::metadata(&path.path)?;
+    let (mode, size) = match about.is_dir() {
+        true => ("drwxr-xr-x   -", 0),
+        false => ("-rw-r--r--   1", about.len()),
+    };
+    let time = humantime::format_rfc3339_seconds(about.modified()?).to_string().replace('T', " ");
+    let time = time.get(..16).unwrap_or_default();
+    writeln!(io::stdout(), "{mode} synod synod {size:>10} {time} {}", path.typed)
+}
+
+fn cat(path: &FsPath) -> io::Result<()> {
+    io::copy(&mut fs::File::open(&path.path)?, &mut io::stdout()).map(drop)
+}
+
+fn remove(path: &Path, all: bool) -> io::Result<()> {
+    match (path.is_dir(), all) {
+        (true, true) => fs::remove_dir_all(path),
+        (true, false) => Err(io::Error::other("Is a directory")),
+        _ => fs::remove_file(path),
+    }
+}
+
+/// Copies a file or directory tree to `to`, or into `to` if that is a directory.
+fn copy(from: &Path, to: &Path) -> io::Result<()> {
+    let name = from.file_name().filter(|_| to.is_dir());
+    let to = name.map_or(to.to_owned(), |name| to.join(name));
+    if !from.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+    fs::create_dir_all(&to)?;
+    for entry in fs::read_dir(from)? {
+        copy(&entry?.path(), &to)?;
+    }
+    Ok(())
+}
+
+fn size(path: &Path) -> io::Result<u64> {
+    let about = fs::metadata(path)?;
+    if !about.is_dir() {
+        return Ok(about.len());
+    }
+    fs::read_dir(path)?.map(|entry| size(&entry?.path())).sum()
+}

@@ -1,0 +1,127 @@
+//! Parsers for a job file's service, scaling, network and environment blocks.
+
+use super::jobspec::{ParseNotes, label, number, text, unknown_field};
+use crate::Outcome;
+use hcl::{Block, Structure};
+use std::path::Path;
+use synod_jobs::{Job, CustomMetric, Port, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+
+/// Parses a `service` block: hostnames and the health check.
+pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
+    let known = ["name", "port", "host", "check"];
+    for structure in block.body.iter() {
+        match structure {
+            Structure::Attribute(a) => match (a.key(), text(a)?) {
+                ("name", name) if name == job.name => {}
+                ("name", name) => {
+                    return Err(format!(
+                        "service: name = {name:?}: it is registered as {:?}, as the job is",
+                        job.name
+                    ));
+                }
+                ("port", _) => {}
+                ("host", host) => notes.hosts.push(host),
+                _ => notes.ignore_or_reject(structure, "service", &known)?,
+            },
+            Structure::Block(b) if b.identifier() == "check" => {
+                for inner in b.body.iter() {
+                    let Structure::Attribute(a) = inner else {
+                        return Err(unknown_field(inner, "check", &["type", "path"]));
+                    };
+                    match (a.key(), text(a)?) {
+                        ("path", path) => job.check_path = Some(path),
+                        ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
+                        ("type", kind) => {
+                            return Err(format!(
+                                "check: type = {kind:?}: http and tcp are known here"
+                            ));
+                        }
+                        _ => notes.ignore_or_reject(inner, "check", &["type", "path"])?,
+                    }
+                }
+            }
+            other => notes.ignore_or_reject(other, "service", &known)?,
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
+    let mut scaling =
+        ScalingPolicy { min: 1, max: 0, requests: DEFAULT_TARGET_REQUESTS, latency_ms: None, measure: None };
+    let (mut query, mut target) = (None, None);
+    for structure in block.body.iter() {
+        match structure {
+            Structure::Attribute(a) if a.key() == "min" => scaling.min = number(a)?,
+            Structure::Attribute(a) if a.key() == "max" => scaling.max = number(a)?,
+            Structure::Attribute(a) if a.key() == "requests" => scaling.requests = number(a)?,
+            Structure::Attribute(a) if a.key() == "latency" => {
+                scaling.latency_ms = Some(super::scaling::parse_latency(&text(a)?)?);
+            }
+            Structure::Attribute(a) if a.key() == "query" => query = Some(text(a)?),
+            Structure::Attribute(a) if a.key() == "target" => target = Some(number(a)?),
+            other => {
+                let known = ["min", "max", "requests", "latency", "query", "target"];
+                return Err(unknown_field(other, "scaling", &known));
+            }
+        }
+    }
+    scaling.measure = scaling_metric(query, target)?;
+    match scaling.max {
+        0 => Err("scaling: how many instances at most? Say max = 10".into()),
+        _ => Ok(scaling),
+    }
+}
+
+/// Combines an autoscaling query with its target value per instance.
+pub(super) fn scaling_metric(query: Option<String>, target: Option<f64>) -> Outcome<Option<CustomMetric>> {
+    match (query, target) {
+        (Some(query), Some(target)) => Ok(Some(CustomMetric { query, target })),
+        (None, None) => Ok(None),
+        _ => Err("a query needs a target, and a target a query: so much of its number is for one instance".into()),
+    }
+}
+
+pub(super) fn parse_network(block: &Block, job: &mut Job) -> Outcome {
+    for structure in block.body.iter() {
+        match structure {
+            Structure::Attribute(a) if a.key() == "mbits" => {
+                job.more.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000);
+            }
+            Structure::Block(b) if b.identifier() == "port" => {
+                let mut port = Port { name: label(b)?, number: None };
+                for inner in b.body.iter() {
+                    match inner {
+                        Structure::Attribute(a) if a.key() == "static" => {
+                            port.number = Some(number(a)?);
+                        }
+                        other => return Err(unknown_field(other, "port", &["static"])),
+                    }
+                }
+                job.more.ports.push(port);
+            }
+            other => return Err(unknown_field(other, "network", &["mbits", "port"])),
+        }
+    }
+    Ok(())
+}
+
+/// Parses a block of `NAME = value` pairs.
+pub(super) fn parse_variables(block: &Block, example: &str) -> Outcome<Vec<(String, String)>> {
+    let variable = |inner: &Structure| match inner {
+        Structure::Attribute(a) => Ok((a.key().to_owned(), text(a)?)),
+        other => Err(unknown_field(other, block.identifier(), &[example])),
+    };
+    block.body.iter().map(variable).collect()
+}
+
+/// Resolves a relative program path against the job file's directory, because a task starts in an
+/// empty directory.
+pub(super) fn resolve_program_path(file: &Path, job: &mut Job) -> std::io::Result<()> {
+    let program = job.command.first_mut().filter(|_| job.image.is_none());
+    if let Some(program) = program.filter(|program| program.starts_with('.')) {
+        let resolved = file.parent().unwrap_or(Path::new("")).join(&*program);
+        *program = std::path::absolute(resolved)?.to_string_lossy().into_owned();
+    }
+    Ok(())
+}

@@ -1,0 +1,427 @@
+//! Streams a job's output.
+
+use super::output::OutputClient;
+use super::{show, with_timeout};
+use crate::Outcome;
+use crate::client::ConnectArgs;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::io::Write;
+use std::time::{Duration, Instant};
+use synod_agent::note;
+use synod_client::{Error, address_of};
+use synod_jobs::agent::output::OutputStream;
+use synod_jobs::{RunEnd, JobRecord, JobClient, Stored, JobError, TaskState, JobSnapshot};
+use synod_server::job_agent::OFFSET_HEADER;
+use tokio::sync::watch;
+
+/// Polling interval for new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before reporting that a job is waiting.
+const REPORT_DELAY: Duration = Duration::from_millis(500);
+/// Timeout for a node's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Exit codes for a job that failed without one, and for an interrupted job.
+const EXIT_FAILED: i32 = 1;
+const EXIT_INTERRUPTED: i32 = 130;
+
+/// A reader for one output stream of one task run.
+struct LogReader {
+    address: String,
+    /// The run ID, `JOB.NUMBER.TOKEN`.
+    run: String,
+    stream: OutputStream,
+    /// The local stream to print to.
+    to: OutputStream,
+    offset: u64,
+    /// Prefix for each line.
+    prefix: String,
+    /// Buffered partial line, used only with a prefix.
+    partial_line: Vec<u8>,
+    /// Bytes that the node discarded before they were read.
+    lost_bytes: u64,
+}
+
+impl LogReader {
+    fn new((address, run): (String, String), stream: OutputStream, to: OutputStream, prefix: String) -> LogReader {
+        LogReader { address, run, stream, to, offset: 0, prefix, partial_line: Vec::new(), lost_bytes: 0 }
+    }
+
+    /// Prints all available output, and returns whether there was any.
+    async fn print(&mut self, outputs: &OutputClient) -> Outcome<bool> {
+        let mut any = false;
+        loop {
+            let request = outputs.read(&self.address, &self.run, self.stream, self.offset);
+            let unreached = |e| {
+                let node = address_of(&self.address);
+                format!("the node at {node} keeps this output and does not answer: {e}")
+            };
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, request).await;
+            let response = response.map_err(|_| unreached("too late".into()))?;
+            let (status, head, bytes) = response.map_err(|e| unreached(e.to_string()))?;
+            if status != 200 {
+                return Err(String::from_utf8_lossy(&bytes).trim_end().to_owned());
+            }
+            let from = head.lines().find_map(|line| {
+                let (name, value) = line.split_once(':')?;
+                name.eq_ignore_ascii_case(OFFSET_HEADER).then(|| value.trim().parse::<u64>().ok())?
+            });
+            let from = from.ok_or("a node's answer does not say where output begins")?;
+            if from > self.offset {
+                note(&format!("{} bytes of {} are not kept any more", from - self.offset, self.run));
+                self.lost_bytes += from - self.offset;
+            }
+            if bytes.is_empty() {
+                return Ok(any);
+            }
+            self.offset = from + bytes.len() as u64;
+            self.write(&bytes);
+            any = true;
+        }
+    }
+
+    fn write(&mut self, bytes: &[u8]) {
+        if self.prefix.is_empty() {
+            return write_stream(self.to, bytes);
+        }
+        self.partial_line.extend_from_slice(bytes);
+        while let Some(end) = self.partial_line.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.partial_line.drain(..=end).collect();
+            write_stream(self.to, &[self.prefix.as_bytes(), &line].concat());
+        }
+    }
+
+    /// Flushes the last line if it has no newline.
+    fn finish(&mut self) {
+        if !self.partial_line.is_empty() {
+            self.partial_line.push(b'\n');
+            let rest = std::mem::take(&mut self.partial_line);
+            write_stream(self.to, &[self.prefix.as_bytes(), &rest].concat());
+        }
+    }
+}
+
+fn write_stream(stream: OutputStream, bytes: &[u8]) {
+    let written = match stream {
+        OutputStream::Stdout => {
+            std::io::stdout().write_all(bytes).and_then(|()| std::io::stdout().flush())
+        }
+        OutputStream::Stderr => std::io::stderr().write_all(bytes),
+    };
+    if written.is_err_and(|e| e.kind() == std::io::ErrorKind::BrokenPipe) {
+        // The reader closed the pipe.
+        std::process::exit(EXIT_FAILED);
+    }
+}
+
+/// Returns a channel with the current job state and its updates. Retries while a member is
+/// unavailable; any other error on the first read is fatal.
+pub(super) async fn watch_views(connect: &ConnectArgs, jobs: &JobClient) -> Outcome<watch::Receiver<JobSnapshot>> {
+    let mut mirror = jobs.follow();
+    let first = async {
+        loop {
+            match mirror.changed().await {
+                Err(Error::Unavailable(_)) => tokio::time::sleep(POLL_INTERVAL).await,
+                known => return known.map_err(|e| e.to_string()),
+            }
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(connect.timeout), first)
+        .await
+        .map_err(|_| format!("no endpoint answers within {} s", connect.timeout))??;
+    let (tell, told) = watch::channel(JobSnapshot::from_entries(mirror.entries()));
+    tokio::spawn(async move {
+        while !tell.is_closed() {
+            match mirror.changed().await {
+                Ok(()) => drop(tell.send_replace(JobSnapshot::from_entries(mirror.entries()))),
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    });
+    Ok(told)
+}
+
+/// A job whose output is being streamed.
+struct JobFollower {
+    outputs: OutputClient,
+    name: String,
+    /// Keyed by task number and whether the stream is stderr.
+    readers: BTreeMap<(u32, bool), LogReader>,
+    /// Whether to merge both streams into stdout.
+    merge_streams: bool,
+    /// The last message for each task, and for the job as a whole (`None`).
+    last_messages: BTreeMap<Option<u32>, String>,
+    since: Instant,
+}
+
+impl JobFollower {
+    /// Prints new output from all tasks.
+    async fn print(&mut self, view: &JobSnapshot, job: &JobRecord, over: bool) {
+        for (task, is_stderr) in (0..job.job.count).flat_map(|task| [(task, false), (task, true)]) {
+            let Some((address, run)) = view.output_location(&self.name, task) else { continue };
+            let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
+            let prefix = if job.job.count > 1 { format!("{task}| ") } else { String::new() };
+            let to = if self.merge_streams { OutputStream::Stdout } else { stream };
+            let new = || LogReader::new((address, run.clone()), stream, to, prefix);
+            let reader = match self.readers.entry((task, is_stderr)) {
+                Entry::Occupied(known) if known.get().run == run => known.into_mut(),
+                // The task was restarted, so read the new run from the start.
+                Entry::Occupied(mut old) => {
+                    old.get_mut().finish();
+                    old.insert(new());
+                    old.into_mut()
+                }
+                Entry::Vacant(none) => none.insert(new()),
+            };
+            match reader.print(&self.outputs).await {
+                // Both streams fail for the same reason; report it once.
+                Err(reason) if over && self.last_messages.get(&Some(task)) != Some(&reason) => {
+                    note(&reason);
+                    self.last_messages.insert(Some(task), reason);
+                }
+                Err(_) => {}
+                _ if over => reader.finish(),
+                _ => {}
+            }
+        }
+    }
+
+    /// Reports why the job is waiting, and task restarts and failures, without repeats.
+    fn report(&mut self, view: &JobSnapshot, known: &Stored<JobRecord>) {
+        let job = &known.record;
+        let mut report = |about: Option<u32>, message: String| {
+            if self.last_messages.get(&about) != Some(&message) {
+                note(&message);
+                self.last_messages.insert(about, message);
+            }
+        };
+        // Most jobs start immediately.
+        if self.since.elapsed() > REPORT_DELAY
+            && let Some(reason) = view.explain_pending(known)
+        {
+            report(
+                None,
+                format!("job {} waits\n{}", self.name, show::indented(&reason.to_string(), "  ")),
+            );
+        }
+        for number in 0..job.job.count {
+            let Some(task) = view.task(&self.name, number) else { continue };
+            match (&task.state, task.before.last()) {
+                (TaskState::Ended { end, node, .. }, _) if !end.is_success() => {
+                    report(Some(number), format!("{}/{number} at {node}: {end}", self.name));
+                }
+                (TaskState::Ended { .. }, _) | (_, None) => {}
+                (_, Some(before)) => {
+                    let (name, run) = (&self.name, task.before.len() + 1);
+                    let node = &before.node;
+                    let message = format!("{name}/{number} runs again ({run}); at {node}: {before}");
+                    report(Some(number), message);
+                }
+            }
+        }
+    }
+}
+
+/// Streams a job's output until all tasks have ended, and returns the exit code.
+pub(super) async fn follow_until_done(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome<i32> {
+    let mut views = watch_views(connect, jobs).await?;
+    let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
+    let mut shown = JobFollower {
+        outputs: OutputClient::new(connect),
+        name: name.into(),
+        readers,
+        merge_streams: false,
+        last_messages,
+        since: Instant::now(),
+    };
+    let mut interrupted = false;
+    loop {
+        let view = views.borrow_and_update().clone();
+        let known = view.jobs.get(name);
+        let known = known.ok_or_else(|| format!("job {name:?} was deleted"))?;
+        let over = view.has_ended(&known.record);
+        shown.print(&view, &known.record, over).await;
+        shown.report(&view, known);
+        if over {
+            let lost: u64 = shown.readers.values().map(|reader| reader.lost_bytes).sum();
+            let code = if interrupted { EXIT_INTERRUPTED } else { job_exit_code(&view, &known.record) };
+            if lost > 0 && code == 0 {
+                note(
+                    "the job is done, but its output came faster than it could be shown, and has gaps: have it \
+                     write to a file or a bucket",
+                );
+                return Ok(EXIT_FAILED);
+            }
+            return Ok(code);
+        }
+        tokio::select! {
+            _ = views.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+            _ = tokio::signal::ctrl_c() => {
+                if interrupted {
+                    return Ok(EXIT_INTERRUPTED);
+                }
+                interrupted = true;
+                note("the job is stopped; interrupt again to leave it alone");
+                with_timeout(connect, jobs.stop(name)).await?;
+            }
+        }
+    }
+}
+
+/// Waits until all tasks of a stopped job have ended.
+pub(super) async fn wait_ended(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+    let begun = Instant::now();
+    loop {
+        let view = with_timeout(connect, jobs.view()).await?;
+        if view.jobs.get(name).is_none_or(|known| view.has_ended(&known.record)) {
+            return Ok(());
+        }
+        if begun.elapsed() > Duration::from_secs(connect.timeout) {
+            note(&format!("job {name} is still being stopped: `synod job status {name}` says why"));
+            return Ok(());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns a finished job's exit code: that of its only task, or 1 if any task failed.
+fn job_exit_code(view: &JobSnapshot, job: &JobRecord) -> i32 {
+    let of = |number| match view.task(&job.job.name, number).map(|task| &task.state) {
+        Some(TaskState::Ended { end: RunEnd::Exited { code }, .. }) => *code,
+        Some(TaskState::Ended { end: RunEnd::Signalled { signal }, .. }) => 128 + signal,
+        _ => EXIT_FAILED,
+    };
+    match job.job.count {
+        1 => of(0),
+        count => i32::from((0..count).any(|number| of(number) != 0)),
+    }
+}
+
+/// Prints a job's logs, following them if `goes_on` is set. By default, prints all instances of a
+/// service, or one stream of one task of a batch job.
+pub(super) async fn print_logs(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    (task, is_stderr): (Option<u32>, bool),
+    follow: bool,
+) -> Outcome {
+    let view = with_timeout(connect, jobs.view()).await?;
+    let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+    if known.record.job.stays && task.is_none() && !is_stderr {
+        return service_logs(connect, jobs, name, follow).await;
+    }
+    let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
+    task_logs(connect, jobs, (name, task.unwrap_or(0)), stream, follow).await
+}
+
+/// Prints the output of earlier runs of a task, or of all instances of a service.
+pub(super) async fn print_earlier_runs(
+    connect: &ConnectArgs,
+    view: &JobSnapshot,
+    name: &str,
+    (task, is_stderr): (Option<u32>, bool),
+) -> Outcome {
+    let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+    let job = &known.record.job;
+    let (tasks, streams) = match (task, is_stderr) {
+        (None, false) if job.stays => (0..=job.count, &[OutputStream::Stdout, OutputStream::Stderr][..]),
+        (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stdout][..]),
+        (task, true) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stderr][..]),
+    };
+    let outputs = OutputClient::new(connect);
+    let mut any = false;
+    for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
+        for before in &task.before {
+            any = true;
+            note(&format!("{name}/{number} {}", show::format_earlier_run(&known.record, before)));
+            let Some(output) = before.output_location(name, number) else { continue };
+            for stream in streams {
+                let mut reader =
+                    LogReader::new(output.clone(), *stream, OutputStream::Stdout, String::new());
+                // Other runs may be on nodes that are still up.
+                if let Err(reason) = reader.print(&outputs).await {
+                    note(&reason);
+                    break;
+                }
+            }
+        }
+    }
+    if any {
+        Ok(())
+    } else {
+        Err(format!("no earlier run is known: `synod job logs {name}` shows the latest"))
+    }
+}
+
+async fn service_logs(connect: &ConnectArgs, jobs: &JobClient, name: &str, follow: bool) -> Outcome {
+    let mut views = watch_views(connect, jobs).await?;
+    let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
+    let mut shown = JobFollower {
+        outputs: OutputClient::new(connect),
+        name: name.into(),
+        readers,
+        merge_streams: true,
+        last_messages,
+        since: Instant::now(),
+    };
+    loop {
+        let view = views.borrow_and_update().clone();
+        let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+        let over = !follow || view.has_ended(&known.record);
+        shown.print(&view, &known.record, over).await;
+        if over {
+            if shown.readers.is_empty() {
+                note(&format!(
+                    "no instance of {name} has run yet: `synod job status {name}` says why"
+                ));
+            }
+            return Ok(());
+        }
+        tokio::select! {
+            _ = views.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}
+
+async fn task_logs(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    (name, task): (&str, u32),
+    stream: OutputStream,
+    follow: bool,
+) -> Outcome {
+    let mut views = watch_views(connect, jobs).await?;
+    let outputs = OutputClient::new(connect);
+    let mut reader: Option<LogReader> = None;
+    loop {
+        let view = views.borrow_and_update().clone();
+        let Some(known) = view.jobs.get(name) else {
+            return Err(JobError::NotFound(name.into()).to_string());
+        };
+        if task >= known.record.job.count {
+            return Err(format!("job {name:?} has the tasks 0 to {}", known.record.job.count - 1));
+        }
+        let over = view.has_ended(&known.record);
+        if let Some((address, run)) = view.output_location(name, task) {
+            if reader.as_ref().is_none_or(|reader| reader.run != run) {
+                reader = Some(LogReader::new((address, run), stream, OutputStream::Stdout, String::new()));
+            }
+            if let Some(reader) = &mut reader {
+                reader.print(&outputs).await?;
+            }
+        } else if !follow {
+            let state = show::format_task_state(&view, &known.record, task);
+            return Err(format!("task {task} of job {name:?} has written nothing: it {state}"));
+        }
+        if over || !follow {
+            return Ok(());
+        }
+        tokio::select! {
+            _ = views.changed() => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
+        }
+    }
+}

@@ -1,0 +1,348 @@
+//! Builds a job from command-line arguments.
+
+use super::{deploy, jobspec};
+use crate::Outcome;
+use clap::Args;
+use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
+use synod_jobs::model::units::{self, parse_bytes};
+use synod_jobs::{GpuRequest, Job, JobConstraint, ExtraResources, Port, PinnedImage, Strategy, JobSnapshot, Preferences};
+use synod_schedule::{Affinity, Input};
+
+/// A job from a file, or from the command line.
+#[derive(Args)]
+pub(super) struct JobSpecArgs {
+    /// A job file: Nomad's words, as far as docs/use/jobs.md has them
+    #[arg(
+        value_name = "FILE",
+        required_unless_present_any = ["command", "image"],
+        conflicts_with_all = RESOURCE_ARG_IDS
+    )]
+    file: Option<PathBuf>,
+    /// The job's name [default: the program's, and some digits]
+    #[arg(long, value_name = "NAME", conflicts_with = "file")]
+    name: Option<String>,
+    /// The container image that has the program, such as shop:1.8, from Synod's registry
+    #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
+    image: Option<String>,
+    /// With the image, the environment and the resources of this service: a command for its data, say
+    #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with_all = ["file", "image"])]
+    like: Option<String>,
+    #[command(flatten)]
+    resources: ResourceArgs,
+    /// How many tasks it has [default: 1]
+    #[arg(long, value_name = "TASKS", conflicts_with = "file")]
+    count: Option<u32>,
+    /// All tasks begin together, or none
+    #[arg(long, conflicts_with = "file")]
+    together: bool,
+    /// End a task that runs for longer, such as 90s or 2h
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", conflicts_with = "file")]
+    run_time: Option<u64>,
+    /// How often a task runs again when its node was lost [default: 10]
+    #[arg(long, value_name = "TIMES", conflicts_with = "file")]
+    reruns: Option<u32>,
+    /// So many of its tasks are never asked to make room for others [default: 0]
+    #[arg(long, value_name = "TASKS", conflicts_with = "file")]
+    keep: Option<u32>,
+    /// dense: the cluster gets most done; fast: each task has ended first, even if it has to wait for
+    /// the right node [default: dense]
+    #[arg(long, value_parser = strategy, value_name = "NAME", conflicts_with = "file")]
+    strategy: Option<Strategy>,
+    /// Rather on nodes whose attribute has this value, or has not: disk=ssd, rack!=r7
+    #[arg(long = "prefer", value_parser = parse_constraint, value_name = "NAME=VALUE", conflicts_with = "file")]
+    affinities: Vec<JobConstraint>,
+    /// Its kind of work: nodes say in the attribute speed.KIND how fast they are at it
+    #[arg(long, value_name = "KIND", conflicts_with = "file")]
+    kind: Option<String>,
+    /// How long a task takes at the speed 1, for --strategy fast
+    #[arg(long, value_parser = parse_seconds, value_name = "DURATION", conflicts_with = "file")]
+    work: Option<u64>,
+    /// What a task reads, and which nodes have it, for --strategy fast: 10GiB@rack=r7
+    #[arg(long = "input", value_parser = input, value_name = "BYTES@NAME=VALUE", conflicts_with = "file")]
+    inputs: Vec<Input>,
+    /// A variable of its environment
+    #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE", conflicts_with = "file")]
+    env: Vec<(String, String)>,
+    /// The program and its arguments: all that follows
+    #[arg(
+        long,
+        num_args = 1..,
+        allow_hyphen_values = true,
+        value_name = "PROGRAM",
+        conflicts_with = "file"
+    )]
+    command: Vec<String>,
+}
+
+/// Argument IDs of the fields of `ResourceArgs`.
+const RESOURCE_ARG_IDS: [&str; 13] = [
+    "cores",
+    "memory",
+    "gpus",
+    "gpu_share",
+    "gpu_model",
+    "gpu_memory",
+    "disk",
+    "bandwidth",
+    "ports",
+    "licences",
+    "constraints",
+    "priority",
+    "queue",
+];
+
+/// What is asked for, and how it compares with what others ask for.
+#[derive(Args)]
+pub(super) struct ResourceArgs {
+    /// Cores that each task needs, such as 0.5 [default: 1]
+    #[arg(long, value_parser = units::parse_cores, value_name = "COUNT")]
+    cores: Option<u64>,
+    /// Memory that each task needs and may use, such as 300MiB or 2GiB [default: 512MiB]
+    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+    memory: Option<u64>,
+    /// GPUs that each task needs
+    #[arg(long, value_name = "COUNT")]
+    gpus: Option<u32>,
+    /// Only a part of each GPU, such as 0.5: others may have the rest [default: 1]
+    #[arg(long, value_parser = units::parse_share, value_name = "SHARE")]
+    gpu_share: Option<u32>,
+    /// Only GPUs with this in their model's name: V100, or 'V100|A100'
+    #[arg(long, value_name = "MODEL")]
+    gpu_model: Option<String>,
+    /// Only GPUs with so much memory, such as 15GiB
+    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+    gpu_memory: Option<u64>,
+    /// Disk space that each task needs, such as 10GiB
+    #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
+    disk: Option<u64>,
+    /// Bandwidth that each task needs, such as 100Mbit
+    #[arg(long, value_parser = units::parse_bandwidth, value_name = "BITS")]
+    bandwidth: Option<u64>,
+    /// A port that each task listens on: this one, or any. The task finds it in SYNOD_PORT_NAME
+    #[arg(long = "port", value_parser = port, value_name = "NAME[=NUMBER]")]
+    ports: Vec<Port>,
+    /// Licences of the cluster that each task needs (`synod job licence`)
+    #[arg(long = "licence", value_parser = licence, value_name = "NAME[=COUNT]")]
+    licences: Vec<(String, u64)>,
+    /// Only on nodes whose attribute has this value, or has not: node=n1, node!=n1
+    #[arg(long = "where", value_parser = parse_constraint, value_name = "NAME=VALUE")]
+    constraints: Vec<JobConstraint>,
+    /// 0 to 100: who comes first in a queue; with ten more, others make room [default: 50]
+    #[arg(long, value_name = "NUMBER")]
+    priority: Option<u8>,
+    /// Queues share the cluster fairly [default: default]
+    #[arg(long, value_name = "NAME")]
+    queue: Option<String>,
+}
+
+impl ResourceArgs {
+    /// Returns a default job with these resources.
+    pub fn job(self) -> Job {
+        self.apply(Job::default())
+    }
+
+    /// Overrides the job's resources with the flags that were given.
+    pub fn apply(&self, job: Job) -> Job {
+        let given = self.extra_resources();
+        let was = job.more;
+        let more = ExtraResources {
+            disk: self.disk.unwrap_or(was.disk),
+            bandwidth: self.bandwidth.unwrap_or(was.bandwidth),
+            gpus: if self.requests_gpus() { given.gpus } else { was.gpus },
+            ports: if given.ports.is_empty() { was.ports } else { given.ports },
+            licences: if given.licences.is_empty() { was.licences } else { given.licences },
+        };
+        let constraints = match self.constraints.is_empty() {
+            true => job.constraints,
+            false => self.constraints.clone(),
+        };
+        Job {
+            cores_milli: self.cores.unwrap_or(job.cores_milli),
+            memory: self.memory.unwrap_or(job.memory),
+            priority: self.priority.unwrap_or(job.priority),
+            queue: self.queue.clone().unwrap_or(job.queue),
+            more,
+            constraints,
+            ..job
+        }
+    }
+
+    fn requests_gpus(&self) -> bool {
+        self.gpus.is_some()
+            || self.gpu_share.is_some()
+            || self.gpu_model.is_some()
+            || self.gpu_memory.is_some()
+    }
+
+    fn extra_resources(&self) -> ExtraResources {
+        let default = GpuRequest::default();
+        let asks = self.requests_gpus();
+        let gpus = GpuRequest {
+            count: self.gpus.unwrap_or(default.count),
+            milli: self.gpu_share.unwrap_or(default.milli),
+            model: self.gpu_model.clone().unwrap_or_default(),
+            memory: self.gpu_memory.unwrap_or(0),
+        };
+        ExtraResources {
+            disk: self.disk.unwrap_or(0),
+            bandwidth: self.bandwidth.unwrap_or(0),
+            gpus: (asks && gpus.count > 0).then_some(gpus),
+            ports: self.ports.clone(),
+            licences: self.licences.iter().cloned().collect(),
+        }
+    }
+}
+
+/// Parses a duration into whole seconds.
+pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
+    let duration = humantime::parse_duration(text).ok().filter(|d| d.as_secs() > 0);
+    duration
+        .map(|d| d.as_secs())
+        .ok_or_else(|| format!("{text:?} is no duration such as 90s or 2h"))
+}
+
+fn parse_constraint(text: &str) -> Result<JobConstraint, String> {
+    let (attribute, is, value) = match (text.split_once("!="), text.split_once('=')) {
+        (Some((name, value)), _) => (name, false, value),
+        (None, Some((name, value))) => (name, true, value),
+        _ => return Err(format!("{text:?} is not NAME=VALUE or NAME!=VALUE")),
+    };
+    Ok(JobConstraint { attribute: attribute.into(), is, value: value.into() })
+}
+
+pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
+    match text {
+        "dense" => Ok(Strategy::Dense),
+        "fast" => Ok(Strategy::Fast),
+        _ => Err(format!("{text:?}: dense and fast are known")),
+    }
+}
+
+/// Default weight of an affinity.
+pub(super) const DEFAULT_WEIGHT: i32 = 50;
+
+fn default_affinity(constraint: JobConstraint) -> Affinity {
+    Affinity { to: constraint.into(), weight: DEFAULT_WEIGHT }
+}
+
+fn input(text: &str) -> Result<Input, String> {
+    let (size, at) =
+        text.split_once('@').ok_or_else(|| format!("{text:?} is not BYTES@NAME=VALUE"))?;
+    Ok(Input { bytes: parse_bytes(size)?, at: parse_constraint(at)?.into() })
+}
+
+/// Parses a percentage into thousandths.
+pub(super) fn parse_percent(text: &str) -> Result<u32, String> {
+    let percent: Option<f64> = text.trim_end_matches('%').trim().parse().ok();
+    let percent = percent.filter(|percent| (0.0..=100.0).contains(percent));
+    percent
+        .map(|percent| (percent * 10.0).round() as u32)
+        .ok_or_else(|| format!("{text:?} is not 0% to 100%"))
+}
+
+fn port(text: &str) -> Result<Port, String> {
+    let (name, number) = text.split_once('=').map_or((text, None), |(name, n)| (name, Some(n)));
+    let number = number.map(str::parse).transpose();
+    let number = number.map_err(|_| format!("{text:?} is not NAME or NAME=NUMBER"))?;
+    Ok(Port { name: name.into(), number })
+}
+
+fn licence(text: &str) -> Result<(String, u64), String> {
+    let (name, count) = text.split_once('=').unwrap_or((text, "1"));
+    let count = count.parse().map_err(|_| format!("{text:?} is not NAME or NAME=COUNT"))?;
+    Ok((name.into(), count))
+}
+
+pub(super) fn parse_variable(text: &str) -> Result<(String, String), String> {
+    let (name, value) =
+        text.split_once('=').ok_or_else(|| format!("{text:?} is not NAME=VALUE"))?;
+    Ok((name.into(), value.into()))
+}
+
+impl JobSpecArgs {
+    pub fn job(self, view: &JobSnapshot) -> Outcome<Job> {
+        let like = self.like.as_ref().map(|name| {
+            let known = view.jobs.get(name).filter(|known| known.record.job.stays);
+            known.map(|known| one_off_job(&known.record.job)).ok_or_else(|| deploy::not_a_service(name))
+        });
+        let like = like.transpose()?;
+        let job = match &self.file {
+            Some(path) => {
+                let file = jobspec::read(path, false)?;
+                if let Some(host) = file.hosts.first() {
+                    return Err(format!(
+                        "in {file}: host = {host:?} needs `synod deploy {file}`",
+                        file = path.display()
+                    ));
+                }
+                file.job
+            }
+            None => self.apply_flags(like.unwrap_or_default()),
+        };
+        job.validate()?;
+        Ok(job)
+    }
+
+    fn apply_flags(self, base: Job) -> Job {
+        let requested = self.resources.apply(base);
+        // The default name is the base name of the image or program.
+        let image = self.image.as_deref().and_then(|image| image.split('@').next());
+        let named = image.or(self.command.first().map(String::as_str));
+        let program = named.and_then(|named| named.rsplit('/').next()).unwrap_or_default();
+        let program = program.split(':').next().filter(|_| image.is_some()).unwrap_or(program);
+        Job {
+            // Add a random suffix, because other jobs may run the same program.
+            name: self.name.unwrap_or_else(|| {
+                format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
+            }),
+            count: self.count.unwrap_or(requested.count),
+            together: self.together,
+            run_s: self.run_time,
+            reruns: self.reruns.unwrap_or(requested.reruns),
+            keeps: self.keep.unwrap_or(requested.keeps),
+            wishes: Preferences {
+                strategy: self.strategy.unwrap_or_default(),
+                affinities: self.affinities.into_iter().map(default_affinity).collect(),
+                kind: self.kind.unwrap_or_default(),
+                work_ms: self.work.unwrap_or(0).saturating_mul(1_000),
+                inputs: self.inputs,
+            },
+            env: requested.env.clone().into_iter().chain(self.env).collect(),
+            command: self.command,
+            image: self.image.map(|name| PinnedImage { name, digest: None }).or(requested.image.clone()),
+            ..requested
+        }
+    }
+}
+
+/// Returns a one-off job with a service's image, environment, resources and constraints.
+fn one_off_job(service: &Job) -> Job {
+    let Job { cores_milli, memory, memory_max, .. } = *service;
+    let (env, env_from) = (service.env.clone(), service.env_from.clone());
+    let (image, constraints) = (service.image.clone(), service.constraints.clone());
+    Job { cores_milli, memory, memory_max, env, env_from, image, constraints, ..Job::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_typed_is_read() {
+        assert_eq!(parse_seconds("2m"), Ok(120));
+        assert!(parse_seconds("10ms").is_err());
+        assert_eq!(
+            parse_constraint("node!=a=b"),
+            Ok(JobConstraint { attribute: "node".into(), is: false, value: "a=b".into() })
+        );
+        assert_eq!((parse_percent("20%"), parse_percent("12.5")), (Ok(200), Ok(125)));
+        assert!(parse_percent("101%").is_err() && parse_percent("x").is_err());
+        assert_eq!(input("1GiB@rack=r7").map(|input| input.bytes), Ok(1 << 30));
+        assert!(input("1GiB").is_err() && strategy("best").is_err());
+        assert_eq!(port("web"), Ok(Port { name: "web".into(), number: None }));
+        assert_eq!(port("db=5432"), Ok(Port { name: "db".into(), number: Some(5_432) }));
+        assert!(port("db=x").is_err() && port("db=70000").is_err());
+        assert_eq!((licence("a"), licence("a=3")), (Ok(("a".into(), 1)), Ok(("a".into(), 3))));
+    }
+}

@@ -1,0 +1,75 @@
+//! `synod mapreduce explain slow`: explains why a finished or running job is slow.
+
+use super::screen::count;
+use super::{Backend, job_file};
+use crate::Outcome;
+use serde_json::json;
+use std::path::Path;
+use synod_agent::printable;
+use synod_mapreduce::SlowCause;
+use synod_streaming::load_summary;
+
+/// Prints what cost the most time in the job that writes to `output`.
+pub fn run(output: &str, as_json: bool) -> Outcome {
+    if output.ends_with(".toml") && Path::new(output).is_file() {
+        let spec = job_file::read(Path::new(output), &Backend::Local).map_err(|e| e.to_string())?;
+        let own = Path::new(&spec.output);
+        let named = if spec.output.contains("://") { own.into() } else { spec.base.join(own) };
+        return run(&named.to_string_lossy(), as_json);
+    }
+    let summary = load_summary(output)?;
+    let found = summary.diagnose();
+    if as_json {
+        let found = found.iter().map(|finding| {
+            let mut entry = json!(finding);
+            entry["text"] = finding.to_string().into();
+            entry
+        });
+        let (job, took_ms) = (&summary.id, summary.took_ms);
+        println!(
+            "{}",
+            json!({ "job": job, "took_ms": took_ms, "found": found.collect::<Vec<_>>() })
+        );
+        return Ok(());
+    }
+    let (maps, reduces) = summary.tasks;
+    let all = maps as usize + reduces as usize;
+    let state = match summary.done.len() {
+        done if done < all => format!("{done} of {all} tasks are done after"),
+        _ => "done in".into(),
+    };
+    println!(
+        "{}: {} and {}, {state} {:.1} s",
+        printable(output),
+        count(maps.into(), "map"),
+        count(reduces.into(), "reducer"),
+        summary.took_ms as f64 / 1_000.0
+    );
+    if let Some(task) = failed_task(output) {
+        println!(
+            "  it has failed at {task}: `synod mapreduce replay {} {task}` runs that again",
+            printable(output)
+        );
+        return Ok(());
+    }
+    found.iter().map(SlowCause::to_string).for_each(|text| println!("  {}", printable(&text)));
+    if found.is_empty() {
+        let tasks: u64 = summary.done.iter().map(|ran| ran.report.times.all_ms).sum();
+        println!(
+            "  no task and no node stands out: {}",
+            match tasks < summary.took_ms / 2 {
+                true =>
+                    "most of the time went into starting its tasks, so a small job is faster on one machine",
+                false => "more nodes would make it faster",
+            }
+        );
+    }
+    Ok(())
+}
+
+/// Returns the task at which the job failed, if any.
+fn failed_task(output: &str) -> Option<String> {
+    let dir = Path::new(output).join("_temporary/failed");
+    let first = std::fs::read_dir(dir).ok()?.flatten().next()?;
+    Some(first.path().file_stem()?.to_string_lossy().into_owned())
+}

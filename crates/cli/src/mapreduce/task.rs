@@ -1,0 +1,115 @@
+//! `synod mapreduce task`: runs one attempt on a cluster node.
+
+use super::VERSION;
+use super::locality::prefer_local_node;
+use super::replay::plan_paths;
+use crate::Outcome;
+use std::io::Write;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use synod_agent::note;
+use synod_mapreduce::{Attempt, Plan};
+use synod_streaming::{WorkDir, AttemptBatch, SharedStore, TaskContext, CancelHandle, s3_client_for};
+
+/// Exit code of a task whose job cannot run on its node.
+pub const EXIT_CANNOT_RUN: i32 = 78;
+/// Environment variable with the job directory's name, if it is on a shared file system.
+pub const JOB_DIR_ENV: &str = "SYNOD_MAPREDUCE_FOLDER";
+/// Working directory, within the task's private directory that the node cleans up.
+const WORK_DIR: &str = "job";
+/// Interval between progress reports.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// This node's assignment.
+struct Assignment {
+    plan: Plan,
+    round: AttemptBatch,
+    attempt: Attempt,
+}
+
+fn read(shared: &SharedStore, round: u32, number: usize) -> std::io::Result<Assignment> {
+    let (plan, round) = (shared.read_plan()?, shared.read_round(round)?);
+    let attempt = round.attempts.get(number).cloned();
+    let attempt = attempt.ok_or_else(|| std::io::Error::other("it has no such attempt"))?;
+    Ok(Assignment { plan, round, attempt })
+}
+
+/// Reports the number of bytes read on stdout, which the submitter polls.
+#[derive(Default)]
+struct ProgressReporter {
+    read: AtomicU64,
+    last: Mutex<Option<Instant>>,
+}
+
+impl ProgressReporter {
+    fn add(&self, bytes: u64) {
+        let read = self.read.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        if last.is_none_or(|last| last.elapsed() > REPORT_INTERVAL) {
+            *last = Some(Instant::now());
+            // A failed write only loses a progress update.
+            let _ = writeln!(std::io::stdout(), "{read}");
+        }
+    }
+}
+
+/// Runs this task's attempt in a round. `place` is the location of the job's shared data, or its
+/// parent directory.
+pub fn run(location: &str, round: u32) -> Outcome {
+    let dir = std::env::var(JOB_DIR_ENV).map(|dir| format!("{location}/{dir}"));
+    let location = &dir.unwrap_or_else(|_| location.to_owned());
+    let variable = |name: &str| std::env::var(name).unwrap_or_default();
+    let (node, token) = (variable("SYNOD_NODE"), variable("SYNOD_TOKEN"));
+    let number = variable("SYNOD_TASK").parse();
+    let number = number.map_err(|_| "this command is for jobs of `synod mapreduce run`")?;
+    let not_here = |why: String| -> ! {
+        note(&why);
+        std::process::exit(EXIT_CANNOT_RUN)
+    };
+    let s3 = s3_client_for([location]).map_err(|e| e.to_string())?;
+    s3.iter().for_each(prefer_local_node);
+    let shared = SharedStore::open(location, s3.as_ref());
+    let Assignment { mut plan, round, attempt } = match read(&shared, round, number) {
+        Ok(order) if order.plan.version == VERSION => order,
+        Ok(order) => {
+            let theirs = order.plan.version;
+            not_here(format!("{node} runs synod {VERSION}, and the job is by {theirs}"))
+        }
+        Err(e) if s3.is_some() => not_here(format!(
+            "{node} cannot read what the job keeps beside its output ({e}): nodes ask for buckets at \
+             the same address as you (AWS_ENDPOINT_URL)"
+        )),
+        Err(e) => not_here(format!(
+            "{node} cannot read {e}: a job on the cluster needs its input and output in \
+             folders that all nodes see, or in buckets (s3://BUCKET/PREFIX)"
+        )),
+    };
+    let work = std::env::current_dir().map_err(|e| format!("the task's folder: {e}"))?.join(WORK_DIR);
+    plan.folder = work.display().to_string();
+    shared.fetch_files(&WorkDir::from_path(&work)).map_err(|e| format!("the job's files: {e}"))?;
+    let s3 = match s3 {
+        None => s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?.inspect(prefer_local_node),
+        some => some,
+    };
+    let log = |_, line: &[u8]| {
+        let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
+    };
+    let (stop, told, suffix) = (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
+    let read = |_, bytes| told.add(bytes);
+    let (plan, map_outputs, s3) = (&plan, &|| round.maps.clone(), s3.as_ref());
+    let site =
+        TaskContext { plan, shared: &shared, s3, map_outputs, suffix, cancel: &stop, log: &log, on_read: &read };
+    let told = match site.run(&attempt) {
+        Ok(mut report) => {
+            report.times.node = node;
+            shared.write_outcome(attempt.task, false, &report)
+        }
+        Err(failure) => {
+            let told = shared.write_outcome(attempt.task, true, &failure);
+            told.map_err(|e| format!("telling why the task failed: {e}"))?;
+            return Err(format!("{} has failed", attempt.task));
+        }
+    };
+    told.map_err(|e| format!("telling what the task did: {e}"))
+}

@@ -1,0 +1,48 @@
+//! Minimal HTTP/1.1 client for a node's HTTP endpoints.
+
+use crate::{Access, WENT_AWAY, address_of};
+use std::io::{Error, Result};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+
+/// An HTTP response: status, head and body.
+pub type Page = (u16, String, Vec<u8>);
+
+impl Access {
+    /// Sends a GET request to a node.
+    pub async fn get(&self, url: &str, path: &str) -> Result<Page> {
+        let authorization = self.header_at(url).map(|authorization| format!("Authorization: {authorization}\r\n"));
+        let (authorization, address) = (authorization.unwrap_or_default(), address_of(url));
+        match self.connect_in_process() {
+            Some(stream) => read_page(stream, address, path, &authorization).await,
+            None => read_page(self.dial(url, "http/1.1").await?, address, path, &authorization).await,
+        }
+    }
+}
+
+/// Sends a GET request over `stream`. `who` is an extra header line, or empty.
+pub async fn read_page(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    address: &str,
+    path: &str,
+    authorization: &str,
+) -> Result<Page> {
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n");
+    stream.write_all(request.as_bytes()).await?;
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(response.len());
+    let head = String::from_utf8_lossy(&response[..end]).into_owned();
+    let status = head.split_ascii_whitespace().nth(1).and_then(|s| s.parse().ok());
+    let length = head.lines().find_map(|line| {
+        let (name, value) = line.split_once(':')?;
+        name.eq_ignore_ascii_case("content-length").then(|| value.trim().parse::<usize>().ok())?
+    });
+    if response.is_empty() || length.is_some_and(|length| response.len() < end + 4 + length) {
+        return Err(Error::other(WENT_AWAY));
+    }
+    match status {
+        Some(status) if end < response.len() => Ok((status, head, response.split_off(end + 4))),
+        _ => Err(Error::other("it does not speak HTTP in the plain: does it want TLS?")),
+    }
+}

@@ -1,0 +1,47 @@
+//! The vote tally of a campaign.
+
+use crate::membership::Membership;
+use crate::event::VoteRefusal;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_base::NodeId;
+
+/// A campaign for one ballot.
+#[derive(Debug)]
+pub struct VoteTally {
+    /// The requested ballot (Raft: term).
+    pub term: u64,
+    pub granted: BTreeSet<NodeId>,
+    pub refused: BTreeMap<NodeId, VoteRefusal>,
+}
+
+impl VoteTally {
+    /// Starts a tally with the candidate's own vote.
+    pub fn new(term: u64, id: NodeId) -> VoteTally {
+        VoteTally { term, granted: BTreeSet::from([id]), refused: BTreeMap::new() }
+    }
+
+    /// Records a response. A granted vote is never revoked.
+    pub fn record(&mut self, from: NodeId, refused: Option<VoteRefusal>) {
+        match refused {
+            None => {
+                self.refused.remove(&from);
+                self.granted.insert(from);
+            }
+            Some(why) if !self.granted.contains(&from) => {
+                self.refused.insert(from, why);
+            }
+            Some(_) => {}
+        }
+    }
+
+    pub fn is_won(&self, members: &Membership) -> bool {
+        members.is_quorum(|id| self.granted.contains(&id))
+    }
+
+    /// Returns whether the campaign can no longer win. Expects no vote from the disconnected leader
+    /// `gone`, because waiting for it would turn a split vote into a full timeout.
+    pub fn is_lost(&self, members: &Membership, gone: Option<NodeId>) -> bool {
+        let may_come = |id| !self.refused.contains_key(&id) && gone != Some(id);
+        !self.refused.is_empty() && !members.is_quorum(may_come)
+    }
+}

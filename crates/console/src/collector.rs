@@ -1,0 +1,259 @@
+//! Collects each member's signals, either directly or through another member that can still reach
+//! it. A member that shuts down reports its reason.
+
+use crate::sampler::{SignalSampler, format_id, unix_ms};
+use crate::{FetchFn, SIGNALS_PATH};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+use synod_diagnose::{NodeExit, Node, Signals};
+use synod_host::MemberHandle;
+use tokio::net::TcpStream;
+
+/// How long a member's last signals are reused while it is too busy to respond but peers still hear
+/// from it.
+const SIGNALS_TTL: Duration = Duration::from_secs(10);
+/// How long a stopping node waits for the others to fetch its shutdown reason.
+const NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
+/// A member that peers still hear from this long after it announced its shutdown is considered
+/// running again. It may only be slow to stop, so its reason is kept until `SHUTDOWN_TTL`.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
+const SHUTDOWN_TTL: Duration = Duration::from_secs(60);
+/// Timeout of the closed-port probe. A host refuses a connection immediately.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// A client for querying the cluster's members.
+#[derive(Clone)]
+pub(crate) struct SignalCollector {
+    pub handle: MemberHandle,
+    pub sampler: SignalSampler,
+    pub fetch: FetchFn,
+    /// Shutdown reason and time of each stopped member, by ID.
+    shutdowns: Arc<Mutex<BTreeMap<String, (String, Instant)>>>,
+    /// Each member's last signals and the time they were received.
+    last_reports: Arc<Mutex<BTreeMap<String, (Node, Instant)>>>,
+    /// Members that are starting, with the time this was first seen.
+    starting: Arc<Mutex<BTreeMap<String, Instant>>>,
+}
+
+/// Returns whether a connection to this URL is refused.
+async fn is_closed(url: &str) -> bool {
+    let address = url.split_once("://").map_or(url, |(_, address)| address);
+    let dialled = tokio::time::timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+    dialled.is_ok_and(|dialled| dialled.is_err_and(|e| e.kind() == ErrorKind::ConnectionRefused))
+}
+
+/// Replaces the member IDs in an event with member names.
+pub(crate) fn replace_ids(event: String, nodes: &[Node]) -> String {
+    let known = nodes.iter().filter(|node| !node.name.is_empty());
+    known.fold(event, |event, node| event.replace(&format!("n{}", node.id), &node.name))
+}
+
+impl SignalCollector {
+    pub fn new(handle: MemberHandle, sampler: SignalSampler, fetch: FetchFn) -> SignalCollector {
+        let (shutdowns, last_reports, starting) = Default::default();
+        SignalCollector { handle, sampler, fetch, shutdowns, last_reports, starting }
+    }
+
+    fn shutdowns(&self) -> MutexGuard<'_, BTreeMap<String, (String, Instant)>> {
+        self.shutdowns.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last_reports(&self) -> MutexGuard<'_, BTreeMap<String, (Node, Instant)>> {
+        self.last_reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn retain_members(&self, list: &[Node]) {
+        let listed = |id: &String| list.iter().any(|node| node.id == *id);
+        self.shutdowns().retain(|id, _| listed(id));
+        self.last_reports().retain(|id, _| listed(id));
+    }
+
+    /// Returns each member's ID, name and client URL, sorted by name.
+    pub fn list(&self) -> Vec<Node> {
+        let published = self.handle.published();
+        let all = published.members().values().map(|member| {
+            let url = member.client_urls.first().cloned().unwrap_or_default();
+            Node {
+                id: format_id(Some(member.id)),
+                name: member.name.clone(),
+                url: url.trim_end_matches('/').to_owned(),
+                ..Node::default()
+            }
+        });
+        let mut all: Vec<Node> = all.collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+
+    /// Returns all members, with the signals of those reachable directly or through another member.
+    pub async fn nodes(&self) -> Vec<Node> {
+        let list = self.list();
+        self.retain_members(&list);
+        let mut nodes = self.poll_all(list, |node| format!("{}{SIGNALS_PATH}", node.url)).await;
+        // Other members may reach a node that this one cannot.
+        let reaches = |node: &Node, other: &Node| {
+            let peers = node.signals.iter().flat_map(|signals| &signals.peers);
+            peers.into_iter().any(|p| p.id == other.id && p.connected && !p.suspected)
+        };
+        for i in 0..nodes.len() {
+            let ago = Duration::from_millis(nodes[i].ended.as_ref().map_or(0, |end| end.ago_ms));
+            if ago > SHUTDOWN_GRACE && nodes.iter().any(|by| reaches(by, &nodes[i])) {
+                nodes[i].ended = None;
+                if ago > SHUTDOWN_TTL {
+                    self.shutdowns().remove(&nodes[i].id);
+                }
+            }
+        }
+        let relays: BTreeMap<String, (String, String)> = nodes
+            .iter()
+            .filter(|node| node.signals.is_none() && node.ended.is_none())
+            .filter_map(|node| {
+                let by = nodes.iter().find(|by| !self.is_local(by) && reaches(by, node))?;
+                let url = format!("{}{SIGNALS_PATH}?of={}", by.url, node.id);
+                Some((node.id.clone(), (by.name.clone(), url)))
+            })
+            .collect();
+        if !relays.is_empty() {
+            let direct: BTreeMap<String, String> =
+                nodes.iter().map(|node| (node.id.clone(), node.instead.clone())).collect();
+            let (silent, others) = nodes.into_iter().partition(|n| relays.contains_key(&n.id));
+            let relayed = self.poll_all(silent, |node| relays[&node.id].1.clone()).await;
+            let relayed = relayed.into_iter().map(|node| {
+                let by = node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
+                let instead = direct.get(&node.id).cloned().unwrap_or_default();
+                Node { by, instead, ..node }
+            });
+            nodes = relayed.chain(others).collect();
+            nodes.sort_by(|a, b| a.name.cmp(&b.name));
+        }
+        self.mark_starting(&mut nodes).await;
+        let mut last = self.last_reports();
+        for node in &mut nodes {
+            if node.signals.is_some() {
+                last.insert(node.id.clone(), (node.clone(), Instant::now()));
+            } else if relays.contains_key(&node.id)
+                && node.starts_ms.is_none()
+                && node.instead.is_empty()
+                && let Some((before, at)) = last.get(&node.id)
+                && at.elapsed() < SIGNALS_TTL
+            {
+                node.clone_from(before);
+            }
+        }
+        nodes
+    }
+
+    /// Marks members that are starting. A node opens its peer port first, and its client port after
+    /// loading its data. A stalled node has both open, and a stopped node neither.
+    async fn mark_starting(&self, nodes: &mut [Node]) {
+        let own =
+            nodes.iter().find(|node| self.is_local(node)).and_then(|node| node.signals.as_ref());
+        let peers = own.map(|own| own.peers.clone()).unwrap_or_default();
+        let mut starts = Vec::new();
+        for node in nodes.iter().filter(|node| node.signals.is_none()) {
+            let Some(peer) = peers.iter().find(|peer| peer.id == node.id) else { continue };
+            // A stopping node also has only its peer port open, since it closes the ports in
+            // reverse order.
+            let stops = node.ended.is_some() && !peer.mute;
+            if !peer.refused && !peer.another && !stops && is_closed(&node.url).await {
+                starts.push(node.id.clone());
+            }
+        }
+        let mut starting = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        starting.retain(|id, _| starts.contains(id));
+        for node in nodes.iter_mut().filter(|node| starts.contains(&node.id)) {
+            let since = starting.entry(node.id.clone()).or_insert_with(Instant::now);
+            node.starts_ms = Some(since.elapsed().as_millis() as u64);
+        }
+    }
+
+    /// Returns the recent decisions and slow requests of the named member.
+    pub async fn events(&self, name: &str) -> Option<Bytes> {
+        let text = self.fetch_page(name, "/synod/events").await?;
+        Some(replace_ids(String::from_utf8_lossy(&text).into_owned(), &self.list()).into())
+    }
+
+    /// Fetches `path` from the named member. The request uses member credentials, which have full
+    /// access.
+    pub async fn fetch_page(&self, name: &str, path: &'static str) -> Option<Bytes> {
+        let node = self.list().into_iter().find(|node| node.name == name)?;
+        (self.fetch)(format!("{}{path}", node.url)).await
+    }
+
+    pub fn is_local(&self, node: &Node) -> bool {
+        node.id == format_id(Some(self.handle.id()))
+    }
+
+    async fn poll_all(&self, nodes: Vec<Node>, url: impl Fn(&Node) -> String) -> Vec<Node> {
+        let tasks = nodes.into_iter().map(|node| {
+            let (members, url) = (self.clone(), url(&node));
+            tokio::spawn(async move { members.poll(node, url).await })
+        });
+        let tasks: Vec<_> = tasks.collect();
+        let mut nodes = Vec::new();
+        for one in tasks {
+            nodes.extend(one.await);
+        }
+        nodes
+    }
+
+    /// Fetches a member's signals and remembers any shutdown reason.
+    async fn poll(&self, node: Node, url: String) -> Node {
+        if self.is_local(&node) {
+            return Node { signals: Some(self.sampler.signals()), ..node };
+        }
+        let sent_ms = unix_ms(SystemTime::now());
+        let response = (self.fetch)(url).await;
+        let signals = response.and_then(|a| serde_json::from_slice::<Signals>(&a).ok());
+        // After a disk loss, a different member responds at the same address.
+        let instead = signals.as_ref().map(|reported| reported.id.clone()).filter(|id| *id != node.id);
+        let instead = instead.unwrap_or_default();
+        let signals = signals.filter(|_| instead.is_empty());
+        // Assume that the member read its clock halfway through the round trip.
+        let middle = sent_ms.midpoint(unix_ms(SystemTime::now())) as i64;
+        let reported = signals.as_ref().map_or(0, |signals| signals.clock_ms) as i64;
+        let ahead_ms = if reported > 0 { reported - middle } else { 0 };
+        let mut ended = self.shutdowns();
+        match &signals {
+            Some(signals) if !signals.ends.is_empty() => {
+                ended.insert(node.id.clone(), (signals.ends.clone(), Instant::now()));
+            }
+            Some(_) => drop(ended.remove(&node.id)),
+            None => {}
+        }
+        let end = ended
+            .get(&node.id)
+            .map(|(reason, at)| NodeExit { why: reason.clone(), ago_ms: at.elapsed().as_millis() as u64 });
+        let signals = signals.filter(|_| end.is_none());
+        Node { signals, ahead_ms, ended: end, instead, ..node }
+    }
+
+    /// Fetches one member's signals. The caller is either a node that cannot reach the member, or
+    /// the member itself, which wants its shutdown reason fetched before it exits.
+    pub async fn signals_of(&self, id: &str) -> Option<Signals> {
+        let node = self.list().into_iter().find(|node| node.id == id)?;
+        let url = format!("{}{SIGNALS_PATH}", node.url);
+        // Spawn, so that the fetch continues if the stopping member disconnects.
+        let members = self.clone();
+        tokio::spawn(async move { members.poll(node, url).await }).await.ok()?.signals
+    }
+
+    /// Announces this node's shutdown reason to the other members.
+    pub async fn announce_shutdown(&self, reason: &str) {
+        self.sampler.set_exit_reason(reason);
+        let own = format_id(Some(self.handle.id()));
+        let others = self.list().into_iter().filter(|node| node.id != own);
+        let requests =
+            others.map(|node| tokio::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own}", node.url))));
+        let requests: Vec<_> = requests.collect();
+        let all = async {
+            for one in requests {
+                let _ = one.await;
+            }
+        };
+        let _ = tokio::time::timeout(NOTIFY_TIMEOUT, all).await;
+    }
+}

@@ -1,0 +1,388 @@
+//! Records the members' signals on this node's disk once a second, so that a dead node or a past
+//! moment can still be diagnosed.
+
+use crate::changes::{self, TrackedObjects};
+use crate::collector::{SignalCollector, replace_ids};
+use crate::registry::ServiceView;
+use crate::sampler::unix_ms;
+use crate::{ConsoleConfig, json};
+use http::Response;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant, SystemTime};
+use synod_base::NodeId;
+use synod_diagnose::{
+    ChangeEvent, Diagnosis, IncidentHistory, NO_INODES, IncidentRecord, ClusterRecord, ServiceSummary, Timeline, diagnosis, trim_history,
+    pick_successor,
+};
+use synod_host::MemberHandle;
+use synod_http::Body;
+use synod_recorder::Recorder;
+
+const RECORD_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum time, in seconds, between a record and the later moment it is used for.
+const GAP_MAX_S: u64 = 10;
+/// Capacity of the write queue. If the disk hangs, later records are dropped instead of blocking.
+const QUEUE_MAX: usize = 8;
+/// The interval between keyspace scans is this multiple of the scan's duration, up to `SCAN_DELAY_MAX`.
+const SCAN_DELAY_FACTOR: u32 = 200;
+const SCAN_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Interval for saving the incidents while any is open.
+const INCIDENT_SAVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for writing the final record at shutdown.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
+/// The recording uses at most the disk size divided by this value. It is created only if
+/// `FREE_SPACE_FACTOR` its size is free.
+const DISK_SHARE_DIVISOR: u64 = 100;
+const FREE_SPACE_FACTOR: u64 = 10;
+
+/// Time in milliseconds that a leader must be unhealthy before it transfers leadership.
+const UNHEALTHY_MIN_MS: u64 = 5_000;
+/// Minimum interval between transfers, so that two unhealthy nodes do not pass leadership back and
+/// forth.
+const TRANSFER_COOLDOWN: Duration = Duration::from_secs(60);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A handle to a running node's recording.
+#[derive(Clone)]
+pub struct Recording(Arc<Shared>);
+
+/// A message to the writer thread.
+enum WriterMessage {
+    /// A record, and optionally a channel to notify once it is written.
+    Record(ClusterRecord, Option<SyncSender<()>>),
+    Timeline(Timeline),
+    /// The incidents and the current time.
+    Incidents(Vec<Value>, u64),
+}
+
+struct Shared {
+    name: String,
+    members: SignalCollector,
+    dir: PathBuf,
+    history: Mutex<IncidentHistory>,
+    /// Incidents from earlier runs.
+    prior_incidents: Vec<Value>,
+    timeline: Mutex<Timeline>,
+    registry: ServiceView,
+    /// Channel to the writer thread, or `None` if recording is disabled.
+    writer: Option<SyncSender<WriterMessage>>,
+}
+
+/// Paces a keyspace scan: it repeats only after a write, and slower scans repeat less often.
+struct ScanPacer {
+    applied: Option<u64>,
+    next: Instant,
+}
+
+impl ScanPacer {
+    fn new() -> ScanPacer {
+        ScanPacer { applied: None, next: Instant::now() }
+    }
+
+    /// Starts a scan if one is due, and returns its start time.
+    fn begin(&mut self, handle: &MemberHandle) -> Option<Instant> {
+        let (now, applied) = (Instant::now(), Some(handle.published().applied()));
+        (now >= self.next && std::mem::replace(&mut self.applied, applied) != applied)
+            .then_some(now)
+    }
+
+    fn end(&mut self, opened: Instant) {
+        self.next = opened + (opened.elapsed() * SCAN_DELAY_FACTOR).min(SCAN_DELAY_MAX);
+    }
+}
+
+impl Recording {
+    pub(crate) fn start(members: &SignalCollector, config: &ConsoleConfig) -> Recording {
+        let handle = &members.handle;
+        let dir = handle.data_dir().join("recorder");
+        let (all, free) = synod_host::machine::disk(handle.data_dir()).unwrap_or_default();
+        let mut bytes = config.record_bytes.min(all / DISK_SHARE_DIVISOR);
+        if !dir.exists() && free < bytes * FREE_SPACE_FACTOR {
+            tracing::warn!(free_bytes = free, "nothing is recorded: the disk is too full");
+            bytes = 0;
+        }
+        let published = handle.published();
+        let name = published.members().get(&handle.id()).map(|member| member.name.clone());
+        let writer = (bytes > 0).then(|| {
+            // The writer thread logs an error if the directory cannot be created.
+            let _ = std::fs::create_dir_all(&dir);
+            let _ = members.sampler.new_settings.set(changes::changed_settings(&dir, &config.settings));
+            let (to, records) = sync_channel(QUEUE_MAX);
+            let (dir, before) = (dir.clone(), members.sampler.previous_exit.clone());
+            let write = move || {
+                synod_host::contain_panics();
+                write_loop(&dir, bytes, &records, |end| drop(before.set(end)));
+            };
+            match std::thread::Builder::new().name("recorder".into()).spawn(write) {
+                Ok(_) => Some(to),
+                Err(e) => {
+                    tracing::warn!(error = %e, "nothing is recorded");
+                    None
+                }
+            }
+        });
+        let history = Mutex::default();
+        let (name, members) = (name.unwrap_or_default(), members.clone());
+        let writer = writer.flatten();
+        let timeline = Mutex::new(changes::load_timeline(&dir));
+        let registry = ServiceView::new(handle.clone());
+        let prior_incidents = changes::load_incidents(&dir);
+        let shared = Shared { name, members, dir, history, prior_incidents, timeline, registry, writer };
+        let recording = Recording(Arc::new(shared));
+        tokio::spawn(recording.clone().record_loop(config.heal, config.tracked_objects));
+        recording
+    }
+
+    async fn record_loop(self, heal: bool, objects: fn(&MemberHandle) -> TrackedObjects) {
+        let handle = &self.0.members.handle;
+        let mut transferred_at: Option<Instant> = None;
+        let (mut since, mut saved_at) = (handle.started(), Instant::now());
+        let mut all_services: Vec<ServiceSummary> = Vec::new();
+        let (mut service_scan, mut object_scan, mut applied) = (ScanPacer::new(), ScanPacer::new(), None);
+        loop {
+            tokio::time::sleep(RECORD_INTERVAL).await;
+            // A flapping check can settle without any write, so force a rescan.
+            if all_services.iter().any(|service| !service.flapping.is_empty()) {
+                service_scan.applied = None;
+            }
+            if let Some(opened) = service_scan.begin(handle) {
+                all_services = self.0.registry.services();
+                service_scan.end(opened);
+            }
+            let all = self.0.members.nodes().await;
+            let now = SystemTime::now();
+            self.timeline().observe_nodes(unix_ms(now), &all);
+            let mut seen = TrackedObjects::new();
+            if changes::is_caught_up(handle, &all, &mut applied) {
+                seen = changes::tracked_objects(handle, &all_services);
+                if let Some(opened) = object_scan.begin(handle) {
+                    let handle = handle.clone();
+                    seen.extend(
+                        tokio::task::spawn_blocking(move || objects(&handle))
+                            .await
+                            .unwrap_or_default(),
+                    );
+                    object_scan.end(opened);
+                }
+            }
+            self.track_changes(unix_ms(now), seen);
+            let diagnosis = analyze(all, &all_services);
+            let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
+            let is_due = !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
+            if is_due || !opened.is_empty() || !ended.is_empty() {
+                saved_at = Instant::now();
+                self.enqueue(|| WriterMessage::Incidents(self.incidents(), unix_ms(now)));
+            }
+            for IncidentRecord { incident, .. } in opened {
+                tracing::warn!(
+                    cause = incident.cause.as_str(),
+                    node = incident.node,
+                    "an incident began"
+                );
+            }
+            for IncidentRecord { incident, .. } in ended {
+                tracing::info!(
+                    cause = incident.cause.as_str(),
+                    node = incident.node,
+                    "an incident is over"
+                );
+            }
+            let events = handle.events_after(since);
+            since = events.last().map_or(since, |event| event.at);
+            let describe = |event: String| replace_ids(event, &diagnosis.nodes);
+            let events = events.into_iter().map(|e| (unix_ms(e.at), describe(e.event.to_string())));
+            let mut events: Vec<(u64, String)> = events.collect();
+            if heal && transferred_at.is_none_or(|at| at.elapsed() > TRANSFER_COOLDOWN) {
+                let done = self.transfer_if_unhealthy(handle, &diagnosis).await;
+                transferred_at = done.as_ref().map(|_| Instant::now()).or(transferred_at);
+                events.extend(done.map(|what| (unix_ms(now), what)));
+            }
+            let record = ClusterRecord {
+                at_ms: unix_ms(now),
+                by: self.0.name.clone(),
+                nodes: diagnosis.nodes,
+                services: all_services.clone(),
+                events,
+                end: String::new(),
+            };
+            self.enqueue(|| WriterMessage::Record(record, None));
+        }
+    }
+
+    /// Queues a write if recording is enabled. The write is dropped if the disk hangs and the queue
+    /// is full.
+    fn enqueue(&self, what: impl FnOnce() -> WriterMessage) {
+        if let Some(writer) = &self.0.writer {
+            let _ = writer.try_send(what());
+        }
+    }
+
+    /// Adds any changes in `things` to the timeline, and saves the timeline if it changed.
+    fn track_changes(&self, at_ms: u64, objects: TrackedObjects) {
+        let mut timeline = self.timeline();
+        objects.into_iter().for_each(|(kind, all)| timeline.observe_objects(at_ms, kind, all));
+        if timeline.take_unsaved() {
+            self.enqueue(|| WriterMessage::Timeline(timeline.clone()));
+        }
+    }
+
+    /// Transfers leadership if this node is unhealthy and another is healthy. Returns a description
+    /// of the transfer.
+    async fn transfer_if_unhealthy(&self, handle: &MemberHandle, diagnosis: &Diagnosis) -> Option<String> {
+        if !handle.is_leader() {
+            return None;
+        }
+        let (incident, to) = pick_successor(diagnosis, &self.0.name)?;
+        // Ignore transient incidents.
+        self.history()
+            .since(incident)
+            .filter(|since| unix_ms(SystemTime::now()) > since + UNHEALTHY_MIN_MS)?;
+        let id = u64::from_str_radix(&to.id, 16).ok()?;
+        let done = tokio::time::timeout(TRANSFER_TIMEOUT, handle.transfer(Some(NodeId(id)))).await;
+        let (cause, to) = (incident.cause.as_str(), &to.name);
+        match done {
+            Ok(Ok(())) => {
+                tracing::warn!(cause, node = to, "handed leadership over, since this node is sick");
+                Some(format!("handed leadership over to {to}, since it is sick: {cause}"))
+            }
+            _ => None,
+        }
+    }
+
+    fn history(&self) -> std::sync::MutexGuard<'_, IncidentHistory> {
+        self.0.history.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn timeline(&self) -> std::sync::MutexGuard<'_, Timeline> {
+        self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn registry(&self) -> &ServiceView {
+        &self.0.registry
+    }
+
+    /// Returns the name and free disk bytes of each node that reports them.
+    pub async fn free_disks(&self) -> Vec<(String, u64)> {
+        let nodes = self.0.members.nodes().await.into_iter();
+        nodes.filter_map(|node| Some((node.name, node.signals?.disk?.0))).collect()
+    }
+
+    /// Records the shutdown reason and announces it to the other members.
+    pub async fn record_shutdown(&self, reason: &str) {
+        // The OS returns the same error for running out of space and out of inodes.
+        let inodes = synod_host::machine::inodes(self.0.members.handle.data_dir());
+        let lacks = reason.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
+        let reason = &if lacks { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
+        self.0.members.announce_shutdown(reason).await;
+        let Some(writer) = &self.0.writer else { return };
+        let (at_ms, by) = (unix_ms(SystemTime::now()), self.0.name.clone());
+        let record = ClusterRecord { at_ms, by, end: reason.to_owned(), ..ClusterRecord::default() };
+        let (done, written) = sync_channel(1);
+        if writer.try_send(WriterMessage::Record(record, Some(done))).is_ok() {
+            let _ = written.recv_timeout(FINAL_WRITE_TIMEOUT);
+        }
+    }
+
+    /// Returns the open and recently ended incidents, newest first.
+    pub(crate) fn incidents(&self) -> Vec<Value> {
+        let mut all = self.history().all();
+        let timeline = self.timeline();
+        for past in &mut all {
+            past.incident.change = timeline.find_suspect(&past.incident, past.from_ms);
+        }
+        let config = all.iter().map(|past| serde_json::json!(past));
+        let (mut all, over): (Vec<Value>, Vec<Value>) =
+            config.chain(self.0.prior_incidents.iter().cloned()).partition(|past| past["until_ms"].is_null());
+        all.extend(trim_history(over, |past| past["cause"].as_str().unwrap_or_default()));
+        all.sort_by_key(|past| std::cmp::Reverse(past["from_ms"].as_u64()));
+        all
+    }
+
+    /// Returns the changes, newest first.
+    pub(crate) fn changes(&self) -> Vec<ChangeEvent> {
+        self.timeline().all()
+    }
+
+    /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
+    pub(crate) async fn diagnose_now(&self) -> Diagnosis {
+        let mut diagnosis = analyze(self.0.members.nodes().await, &self.0.registry.services());
+        let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
+        diagnosis.incidents.iter_mut().for_each(|incident| incident.since_ms = history.since(incident));
+        drop(history);
+        self.timeline().attach_suspects(&mut diagnosis, now_ms);
+        diagnosis
+    }
+
+    /// Diagnoses the cluster at a past time from the recording.
+    pub(crate) async fn diagnose_at(&self, at_ms: u64) -> Result<Response<Body>, String> {
+        let dir = self.0.dir.clone();
+        let diagnosis = tokio::task::spawn_blocking(move || synod_recorder::find(&dir, at_ms)).await;
+        let diagnosis = diagnosis.map_err(|e| e.to_string())?;
+        let diagnosis = diagnosis.map_err(|e| format!("the record of this node cannot be read: {e}"))?;
+        let record = diagnosis.ok_or("this node has no record of that time")?;
+        let missing_s = at_ms.saturating_sub(record.at_ms) / 1_000;
+        if missing_s > GAP_MAX_S {
+            return Err(format!(
+                "this node noted nothing then, and last {missing_s} s before: ask another one"
+            ));
+        }
+        let record: ClusterRecord = serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
+        let (at_ms, events) = (record.at_ms, record.events);
+        let mut diagnosis = analyze(record.nodes, &record.services);
+        self.timeline().attach_suspects(&mut diagnosis, at_ms);
+        let mut body = serde_json::to_value(&diagnosis).map_err(|e| e.to_string())?;
+        body["at_ms"] = at_ms.into();
+        body["events"] = serde_json::json!(events);
+        Ok(json(&body))
+    }
+}
+
+/// Writes records until the channel closes. First passes the previous run's shutdown reason to
+/// `before`.
+fn write_loop(
+    dir: &std::path::Path,
+    bytes: u64,
+    records: &Receiver<WriterMessage>,
+    before: impl FnOnce(String),
+) {
+    let mut recorder = match Recorder::open(dir, bytes) {
+        Ok(recorder) => recorder,
+        Err(e) => {
+            tracing::warn!(file = %dir.display(), error = %e, "nothing is recorded");
+            return;
+        }
+    };
+    let last = synod_recorder::find(dir, u64::MAX).ok().flatten();
+    if let Some(last) = last.and_then(|last| serde_json::from_slice::<ClusterRecord>(&last.bytes).ok()) {
+        before(match last.end.is_empty() {
+            true => "without a word: it was killed, or lost power".into(),
+            false => last.end,
+        });
+    }
+    let (mut failed, mut end) = (false, String::new());
+    while let Ok(next) = records.recv() {
+        let (written, done) = match next {
+            WriterMessage::Timeline(timeline) => (changes::save_timeline(dir, &timeline), None),
+            WriterMessage::Incidents(all, now_ms) => (changes::save_incidents(dir, all, now_ms), None),
+            WriterMessage::Record(mut record, done) => {
+                // Recording continues while clients drain, so repeat the shutdown reason to keep it
+                // in the last record.
+                end = if record.end.is_empty() { end } else { record.end };
+                record.end = end.clone();
+                let Ok(text) = serde_json::to_vec(&record) else { continue };
+                (recorder.write(record.at_ms, &text), done)
+            }
+        };
+        if let Err(e) = written
+            && !std::mem::replace(&mut failed, true)
+        {
+            tracing::warn!(file = %dir.display(), error = %e, "a record was not written");
+        }
+        if let Some(done) = done {
+            let _ = done.send(());
+        }
+    }
+}

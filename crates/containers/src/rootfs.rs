@@ -1,0 +1,65 @@
+//! Sets up a task's root file system: the image plus a writable overlay.
+
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+use std::ffi::CString;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::Command;
+
+/// The overlay's mount point, upper directory and work directory.
+pub(crate) const ROOT: &str = "root";
+pub(crate) const UPPER: &str = "upper";
+pub(crate) const WORK: &str = "work";
+const NOT_RUNNABLE: i32 = 126;
+
+/// Mounts the image with an overlay at the bundle's `root` directory, and executes the command.
+/// Returns only on failure, with an exit code and a message.
+///
+/// The mount lives in a private mount namespace, so it needs no cleanup.
+pub fn exec_in_rootfs(image: &Path, bundle: &Path, command: &[String]) -> (i32, String) {
+    let prepared = mount_overlay(image, bundle).or_else(|_| copy_image(image, &bundle.join(ROOT)));
+    if let Err(e) = prepared {
+        return (NOT_RUNNABLE, format!("the image's files cannot be shown: {e}"));
+    }
+    let Some((program, arguments)) = command.split_first() else {
+        return (NOT_RUNNABLE, "there is no command".into());
+    };
+    let e = Command::new(program).args(arguments).exec();
+    (NOT_RUNNABLE, format!("cannot run {program}: {e}"))
+}
+
+#[allow(unsafe_code)]
+fn mount_overlay(image: &Path, bundle: &Path) -> io::Result<()> {
+    // SAFETY: this thread unshares only its mount namespace, and keeps its file descriptor table.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS)? };
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    let mut options = Vec::new();
+    for (name, dir) in [
+        ("lowerdir=", image),
+        (",upperdir=", &bundle.join(UPPER)),
+        (",workdir=", &bundle.join(WORK)),
+    ] {
+        let dir = dir.as_os_str().as_bytes();
+        // These characters are special in overlayfs mount options.
+        if dir.iter().any(|byte| b",:\\".contains(byte)) {
+            return Err(io::ErrorKind::InvalidInput.into());
+        }
+        options.extend_from_slice(name.as_bytes());
+        options.extend_from_slice(dir);
+    }
+    let options = CString::new(options)?;
+    Ok(mount("overlay", bundle.join(ROOT), "overlay", MountFlags::empty(), Some(&*options))?)
+}
+
+/// Copies the image, as a fallback where overlayfs is unavailable.
+fn copy_image(image: &Path, root: &Path) -> io::Result<()> {
+    let mut command = Command::new("cp");
+    command.args(["--archive", "--reflink=auto"]).arg(image.join(".")).arg(root);
+    match command.status()?.success() {
+        true => Ok(()),
+        false => Err(io::Error::other("they cannot be copied")),
+    }
+}

@@ -1,0 +1,8 @@
+//! Caller identities, authorization, and the keys that permissions apply to.
+
+pub(crate) mod permission_keys;
+pub(crate) mod reserved_keys;
+pub(crate) mod identity;
+pub(crate) mod authorize;
+pub(crate) mod access;
+

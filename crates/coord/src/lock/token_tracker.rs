@@ -1,0 +1,61 @@
+//! Lets a recipient reject stale sequencers locally, without calling the cluster.
+
+use crate::lock::sequencer::{Mode, Sequencer};
+use std::collections::BTreeMap;
+
+/// The highest fencing tokens seen for each lock. Tokens only increase, so a lower token means that
+/// its holder has lost the lock. The check is only as current as the recipient's input; a watch on
+/// the holders' writes reveals each holder in turn.
+#[derive(Clone, Default, Debug)]
+pub struct Newest(BTreeMap<Vec<u8>, Seen>);
+
+#[derive(Clone, Copy, Default, Debug)]
+struct Seen {
+    any: i64,
+    exclusive: i64,
+}
+
+impl Newest {
+    /// Records a request's sequencer. Returns `false` if its holder is known to have lost the lock,
+    /// in which case the request must be dropped.
+    ///
+    /// An exclusive holder is ordered against all other holders. Shared holders may arrive in any
+    /// order among themselves.
+    pub fn admit(&mut self, s: &Sequencer) -> bool {
+        let before = self.0.get(&s.name).copied().unwrap_or_default();
+        let is_stale = match s.mode {
+            Mode::Exclusive => s.token < before.any,
+            Mode::Shared => s.token < before.exclusive,
+        };
+        if is_stale {
+            return false;
+        }
+        let exclusive = match s.mode {
+            Mode::Exclusive => s.token,
+            Mode::Shared => before.exclusive,
+        };
+        self.0.insert(s.name.clone(), Seen { any: before.any.max(s.token), exclusive });
+        true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_comes_late_is_known_by_what_was_seen() {
+        let mut newest = Newest::default();
+        let mut admit = |text: &str| newest.admit(&text.parse().expect("a sequencer"));
+        assert!(admit("5:exclusive:1:a") && admit("5:exclusive:1:a"));
+        // Another lock's tokens say nothing.
+        assert!(admit("3:exclusive:1:b"));
+        assert!(admit("9:exclusive:2:a") && !admit("5:exclusive:1:a"));
+        assert!(admit("9:exclusive:2:a"), "it holds still, as far as is known");
+        // Those that share know each other not; who holds alone ends them all.
+        assert!(admit("12:shared:3:a") && admit("11:shared:4:a") && admit("12:shared:3:a"));
+        assert!(!admit("9:exclusive:2:a") && !admit("8:shared:5:a"));
+        assert!(admit("20:exclusive:6:a"));
+        assert!(!admit("12:shared:3:a") && admit("20:exclusive:6:a"));
+    }
+}

@@ -1,0 +1,179 @@
+//! Detects repeated client mistakes in an otherwise healthy cluster.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident, reporting};
+use crate::signals::{ClientPattern, ClientErrors, Node, SeriesUsage, Signals};
+use std::collections::BTreeMap;
+
+/// The threshold for requests with bad credentials, per second. A mistyped password causes fewer.
+const CREDENTIALS_RATE: f64 = 2.0;
+/// The threshold for watches from a compacted revision, per second. A correct client sends one and
+/// then rereads.
+const COMPACTED_RATE: f64 = 5.0;
+/// The thresholds for large reads: per second, and in flight. A backup reads only once.
+const LARGE_RATE: f64 = 1.0;
+const LARGE_IN_FLIGHT: f64 = 0.2;
+/// The fraction of the per-address connection limit that triggers an incident. Limits below
+/// `CONNECTIONS_MIN` are ignored.
+const CONNECTIONS_RATIO: f64 = 0.9;
+const CONNECTIONS_MIN: u64 = 20;
+
+/// Returns all client mistakes, starting with those that affect other clients.
+pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
+    let reads = top_pattern(nodes, |all| &all.large_reads);
+    let reads = reads.filter(|pattern| pattern.rate >= LARGE_RATE && pattern.open >= LARGE_IN_FLIGHT);
+    let credentials = top_pattern(nodes, |all| &all.credentials).filter(|a| a.rate >= CREDENTIALS_RATE);
+    let compacted = top_pattern(nodes, |all| &all.compacted).filter(|a| a.rate >= COMPACTED_RATE);
+    let mut found = Vec::from_iter(reads.map(large_reads));
+    found.extend(reporting(nodes).filter_map(|(node, s)| Some(series_limit(&node.name, s.series.as_ref()?))));
+    found.extend(reporting(nodes).filter_map(connections));
+    found.extend(credentials.map(bad_credentials));
+    found.extend(compacted.map(stale_watch));
+    found
+}
+
+/// Returns the most frequent request pattern with a mistake, summed over all nodes.
+fn top_pattern(nodes: &[Node], of: fn(&ClientErrors) -> &Vec<ClientPattern>) -> Option<ClientPattern> {
+    let mut sums: BTreeMap<_, ClientPattern> = BTreeMap::new();
+    for pattern in reporting(nodes).flat_map(|(_, signals)| of(&signals.mistakes)) {
+        let sum = sums.entry((&pattern.client, &pattern.call, &pattern.keys));
+        let sum = sum.or_insert_with(|| ClientPattern { rate: 0.0, open: 0.0, ..pattern.clone() });
+        (sum.rate, sum.open) = (sum.rate + pattern.rate, sum.open + pattern.open);
+    }
+    sums.into_values().max_by(|a, b| a.rate.total_cmp(&b.rate))
+}
+
+fn large_reads(ClientPattern { client, keys, rate, open, .. }: ClientPattern) -> Incident {
+    Incident {
+        cause: Cause::LargeReads,
+        what: format!("{client} reads all keys below \"{keys}\" again and again"),
+        certainty: Certainty::Certain,
+        harm: "each answer takes a node's memory and processor, and other requests wait".into(),
+        evidence: vec![format!(
+            "{rate:.1} reads a second return over 4 MiB each, and {open:.1} are open at a time"
+        )],
+        remedy: format!("let {client} read once, in pages, and then watch these keys"),
+        node: client,
+        since_ms: None,
+        change: None,
+    }
+}
+
+fn bad_credentials(ClientPattern { client, call, rate, .. }: ClientPattern) -> Incident {
+    Incident {
+        cause: Cause::BadCredentials,
+        what: format!("{client} keeps asking with credentials that are not valid"),
+        certainty: Certainty::Certain,
+        harm: "these requests are refused".into(),
+        evidence: vec![format!("{rate:.0} requests a second for {call} are refused for that")],
+        remedy: format!(
+            "give {client} the present password or key pair; if it is no client of yours, keep it out by a firewall"
+        ),
+        node: client,
+        since_ms: None,
+        change: None,
+    }
+}
+
+fn stale_watch(ClientPattern { client, keys, rate, .. }: ClientPattern) -> Incident {
+    Incident {
+        cause: Cause::WatchIsCompacted,
+        what: format!("{client} keeps watching \"{keys}\" from a revision that was compacted"),
+        certainty: Certainty::Likely,
+        harm: "it learns of no change, and goes on with old values".into(),
+        evidence: vec![format!("{rate:.0} of its watches a second are cancelled for that")],
+        remedy: format!(
+            "restart {client}; after such a cancellation it has to read the keys, and watch from the \
+             revision of that answer"
+        ),
+        node: client,
+        since_ms: None,
+        change: None,
+    }
+}
+
+fn connections((node, signals): (&Node, &Signals)) -> Option<Incident> {
+    let (client, open, allowed) = signals.mistakes.connections.as_ref()?;
+    let name = &node.name;
+    (*allowed >= CONNECTIONS_MIN && *open as f64 >= *allowed as f64 * CONNECTIONS_RATIO).then(|| Incident {
+        cause: Cause::TooManyConnections,
+        node: client.clone(),
+        what: format!("{client} has nearly all connections to {name} that one address may have"),
+        certainty: Certainty::Certain,
+        harm: format!("at the limit, {name} closes each new connection from there"),
+        evidence: vec![format!("{open} of {allowed} are open")],
+        remedy: format!(
+            "see on {client} which program has them (`ss -tnp`), and let it close or share them; if it \
+             is a proxy, raise max-connections-per-address"
+        ),
+        since_ms: None,
+        change: None,
+    })
+}
+
+fn series_limit(name: &str, SeriesUsage { count, limit, metric, label }: &SeriesUsage) -> Incident {
+    let ((metric, its), (label, values)) = (metric, label);
+    let mut evidence = vec![format!("it has {count} of {limit} series, and {its} are of {metric}")];
+    let is_cause = *its * 2 > *count && *values > 1;
+    evidence.extend(is_cause.then(|| format!("the label {label} of {metric} has {values} values")));
+    Incident {
+        cause: Cause::TooManySeries,
+        node: name.into(),
+        what: format!("{name} has no room for more series"),
+        certainty: Certainty::Certain,
+        harm: "at the limit it refuses new series, so graphs and alerts miss them".into(),
+        evidence,
+        remedy: match is_cause {
+            true => format!("drop the label {label} where {metric} is made, or by relabelling"),
+            false => "raise monitor-series, or scrape less".into(),
+        },
+        since_ms: None,
+        change: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::tests::cluster;
+
+    /// Causes and places if each of three nodes tells this.
+    fn with(mistakes: ClientErrors) -> Vec<(Cause, String)> {
+        let mut nodes = cluster();
+        for node in &mut nodes {
+            node.signals.as_mut().expect("it answers").mistakes = mistakes.clone();
+        }
+        incidents(&nodes).into_iter().map(|found| (found.cause, found.node)).collect()
+    }
+
+    #[test]
+    fn a_mistake_counts_if_it_is_repeated_at_whichever_nodes() {
+        let at = |rate: f64| {
+            let pattern = vec![ClientPattern { client: "a".into(), rate, open: 1.0, ..ClientPattern::default() }];
+            let (credentials, compacted) = (pattern.clone(), pattern.clone());
+            with(ClientErrors { credentials, compacted, large_reads: pattern, connections: None })
+        };
+        assert_eq!(at(0.1), []);
+        let all = [Cause::LargeReads, Cause::BadCredentials, Cause::WatchIsCompacted];
+        assert_eq!(at(2.0), all.map(|cause| (cause, "a".to_owned())));
+    }
+
+    #[test]
+    fn connections_are_too_many_near_the_limit() {
+        let of = |open, allowed| {
+            with(ClientErrors { connections: Some(("a".into(), open, allowed)), ..ClientErrors::default() })
+        };
+        assert_eq!((of(100, 200), of(4, 4)), (vec![], vec![]));
+        assert_eq!(of(190, 200)[0], (Cause::TooManyConnections, "a".into()));
+    }
+
+    #[test]
+    fn a_label_is_blamed_only_if_its_metric_has_most_series() {
+        let remedy = |its| {
+            let (metric, label) = (("hits".into(), its), ("id".into(), its));
+            series_limit("n1", &SeriesUsage { count: 1_000, limit: 1_000, metric, label }).remedy
+        };
+        assert!(remedy(900).starts_with("drop the label id"));
+        assert!(remedy(50).starts_with("raise monitor-series"));
+    }
+}

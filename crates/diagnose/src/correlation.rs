@@ -1,0 +1,155 @@
+//! Links incidents to the changes that may have caused them. A suspect is not proof: it is a recent
+//! change whose kind and location fit the incident.
+
+use crate::cause::Cause;
+use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
+use crate::diagnosis::{Diagnosis, Incident};
+
+/// The time a change remains a suspect, ms.
+const SUSPECT_WINDOW_MS: u64 = 15 * 60_000;
+/// The maximum delay between a polled change's effect and its detection, ms.
+const DETECTION_LAG_MS: u64 = 6_000;
+/// A load that ended this long before an incident is not a suspect, ms.
+const LOAD_GRACE_MS: u64 = 30_000;
+
+/// Returns the kinds of change that can lead to `cause`: at the same location, and anywhere.
+fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind]) {
+    use ChangeKind::*;
+    match cause {
+        Cause::ServiceDown
+        | Cause::BadVersion
+        | Cause::CheckFlaps
+        | Cause::InstanceFailsRequests => (&[Service, Deployment], &[]),
+        Cause::NoQuorum | Cause::NoLeader => (&[], &[Stop, Member, Setting, Version, Certificate]),
+        Cause::NodeDown | Cause::LeaderDown => (&[Stop, Member], &[]),
+        Cause::NodeEnded | Cause::NodeStartsSlowly | Cause::NodeStandsStill => {
+            (&[Setting, Version], &[])
+        }
+        Cause::LinkCut | Cause::NodeCutOff => (&[Setting, Version, Certificate, Member], &[]),
+        Cause::WrongAddress => (&[Start, Setting, Member], &[]),
+        Cause::MemberReturns | Cause::PromisesForgotten => (&[Start], &[]),
+        Cause::DataDiffer => (&[], &[Version, Start]),
+        Cause::CertificateEnded => (&[Certificate, Clock], &[]),
+        Cause::ClockDiffers | Cause::ClocksWentBack => (&[Clock], &[]),
+        Cause::ShortOfCpu
+        | Cause::ShortOfMemory
+        | Cause::OpenFiles
+        | Cause::Overload
+        | Cause::DiskNearlyFull => (&[Setting, Version], &[Load, Deployment]),
+        Cause::SlowDisk => (&[Setting, Version], &[]),
+        Cause::QuotaUsedUp => (&[], &[Setting, Cell, Load]),
+        Cause::LeasesRenewedLate => (&[Load], &[Deployment]),
+        Cause::WritesCollide => (&[], &[Load, Deployment]),
+        Cause::LeasesEnded | Cause::Deadlock => (&[], &[Deployment]),
+        Cause::LargeReads | Cause::TooManyConnections | Cause::TooManySeries => {
+            (&[], &[Deployment])
+        }
+        Cause::BadCredentials => (&[], &[Users]),
+        Cause::ObjectsLost => (&[], &[Member]),
+        Cause::ZookeeperRefuses | Cause::ZookeeperSessionsLost => {
+            (&[], &[Users, Certificate, Setting])
+        }
+        Cause::NoWorkers | Cause::NoScheduler => (&[], &[Drain, Stop, Setting]),
+        Cause::NodeStoodStill
+        | Cause::SlowLink
+        | Cause::PacketsLost
+        | Cause::LargePacketsLost
+        | Cause::InodesUsedUp
+        | Cause::ClientDoesNotRead
+        | Cause::WatchIsCompacted => (&[], &[]),
+    }
+}
+
+/// Returns whether `place` is the changed object or one of its links. An empty place means the
+/// whole cluster.
+fn is_at(location: &str, change: &ChangeEvent) -> bool {
+    let object = &change.thing;
+    let is_of_node = !matches!(change.kind, ChangeKind::Service | ChangeKind::Deployment | ChangeKind::Load);
+    let is_end = location.starts_with(&format!("{object}-")) || location.ends_with(&format!("-{object}"));
+    location.is_empty() || location == object || is_of_node && is_end
+}
+
+impl Timeline {
+    /// Attaches the suspect change to each incident.
+    pub fn attach_suspects(&self, diagnosis: &mut Diagnosis, at_ms: u64) {
+        for incident in &mut diagnosis.incidents {
+            incident.change = self.find_suspect(incident, incident.since_ms.unwrap_or(at_ms));
+        }
+    }
+
+    /// Returns the latest change that fits an incident which began at `began_ms`.
+    pub fn find_suspect(&self, incident: &Incident, began_ms: u64) -> Option<ChangeEvent> {
+        let (here, anywhere) = suspect_kinds(incident.cause);
+        let fits = |change: &&ChangeEvent| {
+            // Nodes report exact times, so a restart made in response to the incident is not
+            // blamed.
+            let is_exact =
+                matches!(change.kind, ChangeKind::Start | ChangeKind::Stop | ChangeKind::Setting | ChangeKind::Version);
+            let until_ms = began_ms + if is_exact { 0 } else { DETECTION_LAG_MS };
+            (began_ms.saturating_sub(SUSPECT_WINDOW_MS)..=until_ms).contains(&change.at_ms)
+                && (anywhere.contains(&change.kind)
+                    || here.contains(&change.kind) && is_at(&incident.node, change))
+        };
+        // A stop is no suspect after the next start, nor a load after it ends.
+        let holds = |change: &&ChangeEvent| {
+            let undoes = |later: &ChangeEvent| {
+                (later.kind, &later.thing) == (ChangeKind::Start, &change.thing)
+                    && (change.at_ms..=began_ms).contains(&later.at_ms)
+            };
+            match change.kind {
+                ChangeKind::Stop => !self.changes().iter().any(undoes),
+                ChangeKind::Load => self.load_seen_ms(change) + LOAD_GRACE_MS >= began_ms,
+                _ => true,
+            }
+        };
+        self.changes().iter().filter(fits).filter(holds).max_by_key(|change| change.at_ms).cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::tests::cluster;
+    use crate::exhaustion::inode_incident;
+    use crate::signals::ClientPattern;
+
+    #[test]
+    fn the_last_change_of_the_right_kind_and_place_is_named() {
+        let mut timeline = Timeline::default();
+        for (minute, kind, object) in [
+            (1, ChangeKind::Deployment, "web"),
+            (2, ChangeKind::Setting, "n2"),
+            (3, ChangeKind::Deployment, "web"),
+            (4, ChangeKind::Deployment, "web-2"),
+            (5, ChangeKind::Stop, "n3"),
+            (7, ChangeKind::Start, "n3"),
+            (12, ChangeKind::Deployment, "web"),
+        ] {
+            timeline.record(minute * 60_000, kind, object, String::new());
+        }
+        let minute = |cause, node: &str, began: u64| {
+            let incident = Incident { cause, ..inode_incident(node, String::new(), String::new()) };
+            timeline.find_suspect(&incident, began * 60_000).map(|change| change.at_ms / 60_000)
+        };
+        assert_eq!(minute(Cause::ServiceDown, "web", 10), Some(3));
+        assert_eq!(minute(Cause::ServiceDown, "web-3", 10), None);
+        assert_eq!(minute(Cause::ServiceDown, "web", 30), None, "it is too long ago");
+        assert_eq!(minute(Cause::LinkCut, "n1-n2", 10), Some(2));
+        assert_eq!(minute(Cause::LinkCut, "n1-n3", 10), None);
+        assert_eq!(minute(Cause::NodeDown, "n3", 6), Some(5));
+        assert_eq!(minute(Cause::NodeDown, "n3", 10), None, "it has run since");
+        assert_eq!(minute(Cause::PacketsLost, "n2", 10), None);
+    }
+
+    #[test]
+    fn a_load_that_is_over_is_no_suspect() {
+        let (mut timeline, mut nodes) = (Timeline::default(), cluster());
+        let pattern = ClientPattern { client: "a".into(), rate: 500.0, ..ClientPattern::default() };
+        nodes[0].signals.as_mut().expect("it answers").asks = vec![pattern];
+        [1_000, 100_000].into_iter().for_each(|at_ms| timeline.observe_nodes(at_ms, &nodes));
+        let overload =
+            Incident { cause: Cause::Overload, ..inode_incident("", String::new(), String::new()) };
+        let named = |began_ms| timeline.find_suspect(&overload, began_ms).map(|change| change.at_ms);
+        assert_eq!([named(99_000), named(200_000)], [Some(1_000), None]);
+    }
+}

@@ -1,0 +1,164 @@
+//! Detects expiry and exhaustion: certificates, inodes, quota taken by old versions, and object
+//! replicas.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident, Warning, reporting};
+use crate::signals::{Node, Signals};
+
+/// The fraction of the quota that counts as nearly full.
+const USED_RATIO: f64 = 0.8;
+/// The fraction of usage in old versions that makes compaction worthwhile.
+const OLD_RATIO: f64 = 0.3;
+/// Inodes are exhausted when the free count is below both this number and this fraction.
+const INODES_MIN: u64 = 1_000;
+const INODES_RATIO: f64 = 0.02;
+/// The suffix of a node's exit reason when it ran out of inodes.
+pub const NO_INODES: &str = "its disk has no inodes left";
+
+/// Reports inode exhaustion, which prevents new files even if space is free.
+pub(crate) fn inodes(node: &Node) -> Option<Incident> {
+    let ((free, all), name) = (node.signals.as_ref()?.inodes?, &node.name);
+    (free < INODES_MIN && (free as f64) < all as f64 * INODES_RATIO).then(|| {
+        let what = format!("{name}'s disk has hardly any inodes left");
+        inode_incident(name, what, format!("{free} of {all} inodes are free"))
+    })
+}
+
+pub(crate) fn inode_incident(name: &str, what: String, evidence: String) -> Incident {
+    Incident {
+        cause: Cause::InodesUsedUp,
+        node: name.into(),
+        what,
+        certainty: Certainty::Certain,
+        harm: format!("{name} cannot run without new files, however many bytes are free"),
+        evidence: vec![evidence],
+        remedy: format!(
+            "find the many small files on that disk (`du --inodes -x`), and move those that are not in \
+             {name}'s data directory; start {name} again if it has ended"
+        ),
+        since_ms: None,
+        change: None,
+    }
+}
+
+/// Reports expired certificates, which both clients and peers reject.
+pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
+    let has_ended = |(_, signals): &(&Node, &Signals)| {
+        let now_s = (signals.clock_ms / 1_000) as i64;
+        signals.certificate_ends_s > 0 && now_s > 0 && signals.certificate_ends_s <= now_s
+    };
+    let ended: Vec<&str> = reporting(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
+    (!ended.is_empty()).then(|| Incident {
+        cause: Cause::CertificateEnded,
+        node: if ended.len() == 1 { ended[0].to_owned() } else { String::new() },
+        what: format!("The certificate of {} has ended", ended.join(", ")),
+        certainty: Certainty::Certain,
+        harm: "clients and the other members refuse who shows it: without a majority nothing is written"
+            .into(),
+        evidence: ended.iter().map(|name| format!("{name} shows one that was good until now")).collect(),
+        remedy: "write a new one to the files that cert-file and peer-cert-file name: nodes read them again by \
+                 themselves. With a cluster file, restart the node"
+            .into(),
+        since_ms: None,
+        change: None,
+    })
+}
+
+/// Reports objects whose replica a node could not repair, and which may be lost.
+pub(crate) fn lost_objects(nodes: &[Node]) -> Vec<Incident> {
+    let lost = reporting(nodes).filter(|(_, signals)| signals.lost_copies > 0);
+    let one = |(node, signals): (&Node, &Signals)| {
+        let objects = match signals.lost_copies {
+            1 => "an object".to_owned(),
+            many => format!("{many} objects"),
+        };
+        Incident {
+            cause: Cause::ObjectsLost,
+            node: node.name.clone(),
+            what: format!("{} could not restore its copy of {objects}", node.name),
+            certainty: Certainty::Likely,
+            harm: "whoever reads them may get an error".into(),
+            evidence: vec!["none of the other nodes has given it one that is whole".into()],
+            remedy: "`synod object scrub` says of which and why: start the nodes that have other copies, or \
+                     write the objects anew"
+                .into(),
+            since_ms: None,
+            change: None,
+        }
+    };
+    lost.map(one).collect()
+}
+
+/// Warns when old versions fill the quota. Compaction removes them without data loss.
+pub(crate) fn old_versions(nodes: &[Node]) -> Option<Warning> {
+    let (_, signals) = reporting(nodes).max_by_key(|(_, signals)| signals.applied)?;
+    let (used, quota, old) = (signals.used_bytes, signals.quota_bytes, signals.old_bytes);
+    let part = |of: u64, all: u64| of as f64 / all.max(1) as f64;
+    if quota == 0 || part(used, quota) < USED_RATIO || part(old, used) < OLD_RATIO {
+        return None;
+    }
+    Some(Warning {
+        what: format!(
+            "The keyspace uses {:.0} % of its quota, and {:.0} % of that are old versions",
+            part(used, quota) * 100.0,
+            part(old, used) * 100.0
+        ),
+        remedy: "`synod compact` up to the present revision removes them and costs no data; the setting \
+                 auto-compaction-s does it from now on"
+            .into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::analyze;
+
+    fn node(signals: Signals) -> Node {
+        let name = String::from("n1");
+        Node { id: name.clone(), name, signals: Some(signals), ..Node::default() }
+    }
+
+    #[test]
+    fn what_has_ended_is_the_headline() {
+        let ended = |ends_s| Signals {
+            clock_ms: 2_000_000,
+            certificate_ends_s: ends_s,
+            leader: "n1".into(),
+            ..Signals::default()
+        };
+        let judged = analyze(vec![node(ended(1_999))], &[]);
+        assert!(
+            judged.summary.starts_with("The certificate of n1 has ended"),
+            "{}",
+            judged.summary
+        );
+        assert_eq!(certificates(&[node(ended(2_001))]), None);
+        assert_eq!(certificates(&[node(ended(0))]), None);
+        let lost = Signals { lost_copies: 1, leader: "n1".into(), ..Signals::default() };
+        let judged = analyze(vec![node(lost)], &[]);
+        assert!(judged.summary.starts_with("n1 could not restore its copy of an object"));
+    }
+
+    #[test]
+    fn old_versions_are_named_before_the_quota_is_used_up() {
+        let full = |used_bytes, old_bytes| {
+            old_versions(&[node(Signals {
+                used_bytes,
+                old_bytes,
+                quota_bytes: 100,
+                ..Signals::default()
+            })])
+        };
+        let reports = full(93, 80).expect("a warning");
+        assert_eq!(
+            reports.what,
+            "The keyspace uses 93 % of its quota, and 86 % of that are old versions"
+        );
+        assert_eq!((full(93, 10), full(50, 49)), (None, None));
+        assert_eq!(
+            old_versions(&[node(Signals { used_bytes: 9, old_bytes: 9, ..Signals::default() })]),
+            None
+        );
+    }
+}

@@ -1,0 +1,62 @@
+//! Reports members that lost their consensus promises, because an old copy of their data was
+//! restored or their disk lost synced writes. They rejoin as new members.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident, Warning, reporting};
+use crate::signals::Node;
+
+/// The time the warning stays visible after the member starts.
+const WARNING_TTL_MS: u64 = 3_600_000;
+const REMEDY: &str = "if somebody put a copy of its data back, do not: a member fetches what it lacks from the \
+                      others; if nobody did, look at the disk: it loses what it says is written";
+
+/// Reports the members that are not voters yet.
+pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
+    let learners = reporting(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
+    let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
+        cause: Cause::PromisesForgotten,
+        node: node.name.clone(),
+        what: format!("{} had forgotten what it promised, and is made anew", node.name),
+        certainty: Certainty::Certain,
+        harm: "it has no vote until it has all data: one node less may fail meanwhile".into(),
+        evidence: vec![signals.forgot.clone()],
+        remedy: REMEDY.into(),
+        since_ms: None,
+        change: None,
+    };
+    learners.map(incident).collect()
+}
+
+/// Warns about the members that are voters again.
+pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
+    let recent = reporting(nodes).filter(|(_, signals)| {
+        !signals.forgot.is_empty() && signals.votes && signals.up_ms < WARNING_TTL_MS
+    });
+    let warning = |(node, signals): (&Node, &crate::Signals)| Warning {
+        what: format!("{} was made anew: {}", node.name, signals.forgot),
+        remedy: REMEDY.into(),
+    };
+    recent.map(warning).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Signals;
+
+    #[test]
+    fn it_is_told_of_until_it_votes_and_an_hour_longer() {
+        let forgot = "its data are older than what it has promised".to_owned();
+        let node = |votes, up_ms| {
+            let signals = Signals { forgot: forgot.clone(), votes, up_ms, ..Signals::default() };
+            [Node { name: "n2".into(), signals: Some(signals), ..Node::default() }]
+        };
+        let found = incidents(&node(false, 1_000));
+        assert_eq!((found[0].cause, &*found[0].node), (Cause::PromisesForgotten, "n2"));
+        assert_eq!(found[0].evidence, std::slice::from_ref(&forgot));
+        assert_eq!(warnings(&node(false, 1_000)), []);
+        assert_eq!(incidents(&node(true, 1_000)), []);
+        assert!(warnings(&node(true, 1_000))[0].what.contains(&forgot));
+        assert_eq!(warnings(&node(true, WARNING_TTL_MS)), []);
+    }
+}

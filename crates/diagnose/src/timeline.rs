@@ -1,0 +1,316 @@
+//! A timeline of cluster changes, detected by comparing successive observations.
+//!
+//! **Invariant**: the first observation is the baseline and yields no changes.
+
+use crate::diagnosis::{GRACEFUL_STOP, reporting};
+use crate::signals::{Node, Signals};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// Maximum changes retained. Eviction takes from the most frequent kind, so a noisy kind cannot
+/// displace the others.
+const CHANGES_MAX: usize = 1_000;
+/// Maximum objects tracked per kind.
+const OBJECTS_MAX: usize = 5_000;
+/// The requests per second at which a client's request pattern counts as a new load.
+const LOAD_RATE: f64 = 20.0;
+/// A load that was absent this long counts as new again, ms.
+const LOAD_TTL_MS: u64 = 3_600_000;
+/// The drift between wall clock and process uptime that counts as a clock jump, ms.
+const CLOCK_JUMP_MS: u64 = 2_000;
+
+/// The kind of a change.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ChangeKind {
+    /// A node started.
+    Start,
+    /// A node was stopped gracefully.
+    Stop,
+    /// A node's settings changed.
+    Setting,
+    /// A node's version changed.
+    Version,
+    /// A node's certificate changed.
+    Certificate,
+    /// A node's clock jumped.
+    Clock,
+    /// The leader changed.
+    Leader,
+    /// Membership or a member's address changed.
+    Member,
+    /// A cell or its quota changed.
+    Cell,
+    /// Users, roles or permissions changed.
+    Users,
+    /// The versions of a registered service changed.
+    Service,
+    /// A deployed service changed.
+    Deployment,
+    /// A node drain started or ended.
+    Drain,
+    /// A load balancer route changed.
+    Route,
+    /// A bucket changed.
+    Bucket,
+    /// A client began a new, frequent request pattern.
+    Load,
+}
+
+/// One change.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ChangeEvent {
+    /// The time of the change, or of its detection if that is unknown; Unix time, ms.
+    pub at_ms: u64,
+    /// The kind of change.
+    pub kind: ChangeKind,
+    /// The name of the changed object.
+    pub thing: String,
+    /// A one-sentence description.
+    pub what: String,
+}
+
+/// The fields of a node's last report that are tracked for changes.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct NodeBaseline {
+    started_ms: u64,
+    version: String,
+    certificate_ends_s: i64,
+    /// The wall clock minus the uptime.
+    zero_ms: u64,
+    stopped: bool,
+}
+
+/// The recorded changes, and the baseline for detecting further ones.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Timeline {
+    /// In order of detection.
+    changes: Vec<ChangeEvent>,
+    things: BTreeMap<ChangeKind, BTreeMap<String, String>>,
+    nodes: BTreeMap<String, NodeBaseline>,
+    leader: String,
+    /// The time each load was last seen.
+    loads: BTreeMap<String, u64>,
+    #[serde(skip)]
+    unsaved: bool,
+}
+
+impl Timeline {
+    /// Returns all changes, newest first.
+    pub fn all(&self) -> Vec<ChangeEvent> {
+        let mut all = self.changes.clone();
+        all.sort_by_key(|change| change.at_ms);
+        all.reverse();
+        all
+    }
+
+    pub(crate) fn changes(&self) -> &[ChangeEvent] {
+        &self.changes
+    }
+
+    /// Returns the time the load behind a change was last seen.
+    pub(crate) fn load_seen_ms(&self, change: &ChangeEvent) -> u64 {
+        self.loads.get(&change.what).copied().unwrap_or_default()
+    }
+
+    /// Returns and clears the flag for unsaved state.
+    pub fn take_unsaved(&mut self) -> bool {
+        std::mem::take(&mut self.unsaved)
+    }
+
+    pub(crate) fn record(&mut self, at_ms: u64, kind: ChangeKind, object: &str, what: String) {
+        if self.changes.len() >= CHANGES_MAX {
+            let mut counts = BTreeMap::<ChangeKind, usize>::new();
+            self.changes.iter().for_each(|change| *counts.entry(change.kind).or_default() += 1);
+            let most = counts.into_iter().max_by_key(|(_, count)| *count).map(|(kind, _)| kind);
+            let oldest = self.changes.iter().position(|change| Some(change.kind) == most);
+            self.changes.remove(oldest.unwrap_or_default());
+        }
+        self.changes.push(ChangeEvent { at_ms, kind, thing: object.into(), what });
+        self.unsaved = true;
+    }
+
+    /// Records the changes in all objects of a kind, given as pairs of name and state description.
+    pub fn observe_objects(&mut self, at_ms: u64, kind: ChangeKind, now: Vec<(String, String)>) {
+        let now: BTreeMap<String, String> = now.into_iter().take(OBJECTS_MAX).collect();
+        let Some(previous) = self.things.insert(kind, now.clone()) else {
+            self.unsaved = true;
+            return;
+        };
+        let noun = format!("{kind:?}");
+        // At the limit, objects enter and leave the tracked set without changing.
+        let is_whole = now.len().max(previous.len()) < OBJECTS_MAX;
+        for (object, state) in &now {
+            let name = format!("{noun} {object}");
+            let name = name.trim_end();
+            let what = match previous.get(object) {
+                None if !is_whole => continue,
+                None if state.is_empty() => format!("{name} is new"),
+                None => format!("{name} is new: {state}"),
+                Some(before) if before == state => continue,
+                Some(before) if before.is_empty() => format!("{name}: {state}"),
+                Some(before) if state.is_empty() => format!("{name}: no longer {before}"),
+                Some(before) => format!("{name}: {state} (before: {before})"),
+            };
+            self.record(at_ms, kind, object, what);
+        }
+        // A service that lost its instances is a fault, not a deliberate change.
+        let gone = previous.keys().filter(|object| !now.contains_key(*object));
+        for object in gone.filter(|_| is_whole && kind != ChangeKind::Service) {
+            self.record(at_ms, kind, object, format!("{noun} {object} was removed"));
+        }
+    }
+
+    /// Records the changes in the members' reports.
+    pub fn observe_nodes(&mut self, at_ms: u64, nodes: &[Node]) {
+        for node in nodes {
+            match (&node.signals, &node.ended, self.nodes.get_mut(&node.name)) {
+                (Some(signals), ..) => self.observe_node(at_ms, node, signals),
+                (None, Some(end), Some(previous)) if end.why == GRACEFUL_STOP && !previous.stopped => {
+                    previous.stopped = true;
+                    let what = format!("{} was told to stop", node.name);
+                    self.record(at_ms.saturating_sub(end.ago_ms), ChangeKind::Stop, &node.name, what);
+                }
+                _ => {}
+            }
+        }
+        self.nodes.retain(|name, _| nodes.is_empty() || nodes.iter().any(|n| n.name == *name));
+        let leads = reporting(nodes).filter(|(node, signals)| signals.leader == node.id);
+        if let Some((Node { name, .. }, _)) = leads.max_by_key(|(_, signals)| signals.term) {
+            let before = std::mem::replace(&mut self.leader, name.clone());
+            if !before.is_empty() && before != *name {
+                self.record(at_ms, ChangeKind::Leader, name, format!("{name} leads instead of {before}"));
+            }
+        }
+        self.observe_clients(at_ms, nodes);
+    }
+
+    fn observe_node(&mut self, at_ms: u64, node: &Node, signals: &Signals) {
+        let name = &node.name;
+        let now = NodeBaseline {
+            started_ms: signals.started_ms,
+            version: signals.version.clone(),
+            certificate_ends_s: signals.certificate_ends_s,
+            zero_ms: signals.clock_ms.saturating_sub(signals.up_ms),
+            stopped: false,
+        };
+        let Some(previous) = self.nodes.insert(name.clone(), now.clone()) else {
+            self.unsaved = true;
+            return;
+        };
+        let is_new = previous.started_ms != now.started_ms;
+        let at_ms = if is_new { at_ms.saturating_sub(signals.up_ms) } else { at_ms };
+        let mut note = |kind, what: String| self.record(at_ms, kind, name, what);
+        if is_new {
+            note(ChangeKind::Start, format!("{name} started"));
+            if !signals.new_settings.is_empty() {
+                note(
+                    ChangeKind::Setting,
+                    format!("{name} started with {}", signals.new_settings.join(", ")),
+                );
+            }
+        } else if now.zero_ms.abs_diff(previous.zero_ms) >= CLOCK_JUMP_MS {
+            let direction = if now.zero_ms > previous.zero_ms { "forward" } else { "back" };
+            let seconds = (now.zero_ms.abs_diff(previous.zero_ms) + 500) / 1_000;
+            note(ChangeKind::Clock, format!("{name}'s clock jumped {seconds} s {direction}"));
+        }
+        if now.version != previous.version {
+            note(ChangeKind::Version, format!("{name} runs {} instead of {}", now.version, previous.version));
+        }
+        if now.certificate_ends_s != previous.certificate_ends_s {
+            let left_s = now.certificate_ends_s - (signals.clock_ms / 1_000) as i64;
+            let which = match (now.certificate_ends_s, left_s) {
+                (0, _) => "no certificate any more".into(),
+                (_, ..=0) => "another certificate, which has ended".into(),
+                _ => format!("another certificate, good for {} days", left_s / 86_400),
+            };
+            note(ChangeKind::Certificate, format!("{name} shows {which}"));
+        }
+    }
+
+    /// Records new request patterns, which reveal a new client program or key layout.
+    fn observe_clients(&mut self, at_ms: u64, nodes: &[Node]) {
+        self.loads.retain(|_, seen| at_ms.abs_diff(*seen) < LOAD_TTL_MS);
+        let all = reporting(nodes).flat_map(|(_, signals)| &signals.asks);
+        for pattern in all.filter(|pattern| pattern.rate >= LOAD_RATE) {
+            let keys =
+                if pattern.keys.is_empty() { String::new() } else { format!(" for {}", pattern.keys) };
+            let what = format!("{} began to send many {}{keys}", pattern.client, pattern.call);
+            let has_room = self.loads.len() < OBJECTS_MAX || self.loads.contains_key(&what);
+            if has_room && self.loads.insert(what.clone(), at_ms).is_none() {
+                self.record(at_ms, ChangeKind::Load, &pattern.client, what);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::tests::cluster;
+    use crate::signals::{ClientPattern, NodeExit};
+
+    fn words(timeline: &Timeline) -> Vec<&str> {
+        timeline.changes.iter().map(|change| &*change.what).collect()
+    }
+
+    #[test]
+    fn things_are_compared_with_what_they_were() {
+        let mut timeline = Timeline::default();
+        let mut look = |at, all: &[(&str, &str)]| {
+            let all = all.iter().map(|(object, state)| ((*object).into(), (*state).into()));
+            timeline.observe_objects(at, ChangeKind::Deployment, all.collect());
+        };
+        look(1, &[("db", "version 1"), ("web", "version 1")]);
+        look(2, &[("db", "version 1"), ("web", "version 1")]);
+        look(3, &[("api", "version 1"), ("web", "version 2")]);
+        let all = [
+            "Deployment api is new: version 1",
+            "Deployment web: version 2 (before: version 1)",
+            "Deployment db was removed",
+        ];
+        assert_eq!(words(&timeline), all);
+    }
+
+    #[test]
+    fn what_nodes_tell_becomes_changes_once() {
+        let (mut timeline, mut nodes) = (Timeline::default(), cluster());
+        timeline.observe_nodes(1_000, &nodes);
+        let before = nodes[1].signals.take().expect("it answers");
+        nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 500 });
+        (2..4).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
+        nodes[1].signals = Some(Signals {
+            started_ms: 7,
+            up_ms: 800,
+            new_settings: vec!["election-ms 100 (before: 1000)".into()],
+            asks: vec![ClientPattern {
+                client: "a".into(),
+                call: "KV/Put".into(),
+                rate: 90.0,
+                ..ClientPattern::default()
+            }],
+            ..before
+        });
+        nodes[2].signals.as_mut().expect("it answers").clock_ms = 37_000;
+        (5..7).for_each(|s| timeline.observe_nodes(s * 1_000, &nodes));
+        let all = [
+            "n2 was told to stop",
+            "n2 started",
+            "n2 started with election-ms 100 (before: 1000)",
+            "n3's clock jumped 37 s forward",
+            "a began to send many KV/Put",
+        ];
+        assert_eq!(words(&timeline), all);
+        assert_eq!((timeline.changes[0].at_ms, timeline.changes[1].at_ms), (1_500, 4_200));
+    }
+
+    #[test]
+    fn a_flood_of_one_kind_leaves_the_others() {
+        let mut timeline = Timeline::default();
+        timeline.record(0, ChangeKind::Member, "n4", String::new());
+        (0..2 * CHANGES_MAX).for_each(|_| timeline.record(1, ChangeKind::Bucket, "b", String::new()));
+        assert_eq!((timeline.changes.len(), timeline.changes[0].kind), (CHANGES_MAX, ChangeKind::Member));
+    }
+}

@@ -1,0 +1,10 @@
+//! Scraping: service discovery, targets, the scrape loop and the exposition formats.
+
+pub(crate) mod targets;
+pub(crate) mod scraper;
+pub(crate) mod manager;
+pub(crate) mod protobuf;
+pub(crate) mod cache;
+pub(crate) mod exposition;
+pub(crate) mod discovery;
+

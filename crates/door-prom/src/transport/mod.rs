@@ -1,0 +1,6 @@
+//! Outgoing HTTP: the client, its proxies and OAuth 2.0.
+
+pub(crate) mod proxy;
+pub(crate) mod oauth;
+pub(crate) mod client;
+

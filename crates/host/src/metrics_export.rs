@@ -1,0 +1,176 @@
+//! Exports member, process and machine metrics to the metrics page.
+
+use crate::MemberHandle;
+use std::time::UNIX_EPOCH;
+use synod_base::NodeId;
+use synod_consensus::Role;
+use synod_metrics::{Family, MetricsPage, counter, gauge};
+
+/// The metric families.
+pub const METRICS: &[Family] = &[
+    gauge("process_start_time_seconds", "Start of the process."),
+    counter("process_cpu_seconds_total", "CPU time, user and system."),
+    gauge("process_resident_memory_bytes", "Resident memory."),
+    gauge("os_fd_used", "Open file descriptors."),
+    gauge("os_fd_limit", "Most file descriptors."),
+    gauge("process_open_fds", "Open file descriptors."),
+    gauge("process_max_fds", "Most file descriptors."),
+    counter(
+        "synod_host_pressure_seconds_total",
+        "Time that some or all tasks of the machine waited for a resource.",
+    ),
+    gauge("synod_host_memory_bytes", "Memory of the machine."),
+    gauge("synod_host_memory_available_bytes", "Memory of the machine that could be had."),
+    gauge("synod_host_load1", "Mean number of tasks that ran or wanted to, over a minute."),
+    gauge("synod_host_cpu_cores", "Logical cores that the process may use."),
+    gauge("synod_host_disk_bytes", "Size of the disk with the data."),
+    gauge("synod_host_disk_free_bytes", "What is free of it."),
+    gauge("synod_build_info", "This program, as labels."),
+    gauge("synod_consensus_term", "The present ballot."),
+    gauge("synod_consensus_role", "1 for the role that this member has."),
+    gauge("synod_consensus_first_index", "First index of the log that is kept in memory."),
+    gauge("synod_consensus_last_index", "Last index of the log."),
+    gauge("synod_consensus_persisted_index", "Last index durable here."),
+    gauge("synod_consensus_peer_lag_entries", "On a leader: entries a member lacks."),
+    gauge("synod_peer_connected", "Whether a peer takes messages from this member."),
+    gauge(
+        "synod_peer_silence_seconds",
+        "Time since a peer's last heartbeat, which comes every 250 ms.",
+    ),
+    gauge(
+        "synod_peer_phi",
+        "How sure this member is, by the rhythm of its heartbeats, that a peer has failed: 8 is suspicion.",
+    ),
+    gauge("synod_peer_suspected", "Whether a peer is suspected to have failed."),
+    counter("synod_peer_suspicions_total", "Times that a peer was suspected."),
+    counter("synod_journal_bytes_total", "Bytes of records appended."),
+    gauge(
+        "synod_journal_write_age_seconds",
+        "Age of the journal write in flight, 0: none. Grows while a disk stalls.",
+    ),
+    counter("synod_core_turns_total", "Turns of the core's loop."),
+    counter(
+        "synod_core_tick_late_seconds_total",
+        "Lateness of ticks that came after the next one was due, in all.",
+    ),
+    gauge("synod_store_runs", "Sorted runs of the state's store that wait to be merged."),
+    gauge(
+        "synod_store_sealed_buffers",
+        "Full buffers of the state's store that wait to be written.",
+    ),
+    counter(
+        "synod_store_commits_slowed_seconds_total",
+        "How long commits were held back in all because merging or writing was behind.",
+    ),
+    counter("synod_snapshots_installed_total", "Snapshots taken over from peers."),
+];
+
+impl MemberHandle {
+    /// Writes all host metrics to `page`.
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        page.describe(METRICS);
+        self.write_process_metrics(page);
+        self.write_machine_metrics(page);
+        self.write_consensus_metrics(page);
+        self.write_peer_metrics(page);
+        let m = self.metrics();
+        page.scalar("synod_journal_bytes_total", m.journal_bytes.get());
+        page.scalar("synod_journal_write_age_seconds", m.journal_writing.age().as_secs_f64());
+        page.scalar("synod_core_turns_total", m.turns.get());
+        page.scalar("synod_core_tick_late_seconds_total", m.tick_late_us.get() as f64 / 1e6);
+        page.scalar("synod_store_runs", m.store_runs.get());
+        page.scalar("synod_store_sealed_buffers", m.store_buffers.get());
+        let slowed = m.store_throttled_us.get() as f64 / 1e6;
+        page.scalar("synod_store_commits_slowed_seconds_total", slowed);
+        page.scalar("synod_snapshots_installed_total", m.snapshots_installed.get());
+    }
+
+    fn write_process_metrics(&self, page: &mut MetricsPage) {
+        let started = self.started().duration_since(UNIX_EPOCH).unwrap_or_default();
+        page.scalar("process_start_time_seconds", started.as_secs_f64());
+        let Some((cpu_seconds, resident_bytes)) = process_usage() else { return };
+        let Some((open, limit)) = crate::machine::file_descriptors() else { return };
+        page.scalar("process_cpu_seconds_total", cpu_seconds);
+        page.scalar("process_resident_memory_bytes", resident_bytes);
+        page.scalar("os_fd_used", open);
+        page.scalar("os_fd_limit", limit);
+        page.scalar("process_open_fds", open);
+        page.scalar("process_max_fds", limit);
+    }
+
+    fn write_machine_metrics(&self, page: &mut MetricsPage) {
+        let machine = crate::machine::read(self.data_dir());
+        let pressures = machine.pressures.iter();
+        let pressures = pressures
+            .map(|p| (format!("resource=\"{}\",kind=\"{}\"", p.resource, p.kind), p.seconds));
+        page.samples("synod_host_pressure_seconds_total", pressures);
+        if let Some((all, available)) = machine.memory {
+            page.scalar("synod_host_memory_bytes", all);
+            page.scalar("synod_host_memory_available_bytes", available);
+        }
+        if let Some((all, free)) = machine.disk {
+            page.scalar("synod_host_disk_bytes", all);
+            page.scalar("synod_host_disk_free_bytes", free);
+        }
+        if let Some(load) = machine.load {
+            page.scalar("synod_host_load1", load);
+        }
+        page.scalar("synod_host_cpu_cores", machine.cores);
+    }
+
+    fn write_consensus_metrics(&self, page: &mut MetricsPage) {
+        let consensus = &self.status().consensus;
+        let (version, protocol) = (env!("CARGO_PKG_VERSION"), self.protocol());
+        let build = format!("version=\"{version}\",protocol=\"{protocol}\"");
+        page.samples("synod_build_info", [(build, 1)]);
+        page.scalar("synod_consensus_term", self.term());
+        let roles = [
+            ("role=\"follower\"", Role::Follower),
+            ("role=\"precandidate\"", Role::PreCandidate),
+            ("role=\"candidate\"", Role::Candidate),
+            ("role=\"leader\"", Role::Leader),
+            ("role=\"learner\"", Role::Learner),
+        ];
+        let roles = roles.map(|(label, role)| (label, u8::from(consensus.role == role)));
+        page.samples("synod_consensus_role", roles);
+        page.scalar("synod_consensus_first_index", consensus.first);
+        page.scalar("synod_consensus_last_index", consensus.last);
+        page.scalar("synod_consensus_persisted_index", consensus.persisted);
+        let lags = consensus.matched.iter();
+        let lags =
+            lags.map(|(id, at)| (format!("peer=\"{id}\""), consensus.last.saturating_sub(*at)));
+        page.samples("synod_consensus_peer_lag_entries", lags);
+    }
+
+    /// Writes the connection and failure detector metrics of each peer.
+    fn write_peer_metrics(&self, page: &mut MetricsPage) {
+        let (connected, suspicions, published) =
+            (self.connected(), self.suspicions(), self.published());
+        let peers = self.metrics().peers().clone();
+        let mut family = |name: &str, value: &dyn Fn(&NodeId) -> f64| {
+            let rows = peers.keys().map(|id| {
+                // Escape the name, which may contain any character.
+                let peer = published.members().get(id).map_or("", |m| &*m.name);
+                let peer = peer.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+                (format!("peer=\"{:x}\",name=\"{peer}\"", id.0), value(id))
+            });
+            page.samples(name, rows);
+        };
+        let suspicion = |id: &NodeId| suspicions.get(id).copied().unwrap_or_default();
+        family("synod_peer_connected", &|id| f64::from(u8::from(connected.contains(id))));
+        family("synod_peer_silence_seconds", &|id| suspicion(id).silence_ms as f64 / 1e3);
+        family("synod_peer_phi", &|id| suspicion(id).phi);
+        family("synod_peer_suspected", &|id| f64::from(u8::from(suspicion(id).suspected)));
+        family("synod_peer_suspicions_total", &|id| peers[id].suspicions.get() as f64);
+    }
+}
+
+/// Returns the process's CPU seconds and resident bytes, or `None` if `/proc` is unavailable.
+fn process_usage() -> Option<(f64, u64)> {
+    let stat = std::fs::read_to_string("/proc/self/stat").ok()?;
+    // The command name in parentheses may contain spaces, so count fields after it.
+    let fields: Vec<&str> = stat.rsplit_once(')')?.1.split_whitespace().collect();
+    let field = |number: usize| fields.get(number)?.parse::<u64>().ok();
+    let seconds = (field(11)? + field(12)?) as f64 / rustix::param::clock_ticks_per_second() as f64;
+    Some((seconds, field(21)? * rustix::param::page_size() as u64))
+}

@@ -1,0 +1,119 @@
+//! Adopts the tasks of a previous agent that was reloaded, stopped or killed. Each task's directory
+//! holds a run manifest, and the new agent rebinds the task's grant to its own session.
+//!
+//! **Invariants**
+//! - The manifest exists from before the task starts until its end is recorded in the cluster.
+//! - A grant is rebound only if it still exists, so the task cannot have been placed elsewhere.
+
+use crate::agent::shim::{FINAL_REPORT, SOCKET, WORK_DIR};
+use crate::agent::shim_handle::ShimHandle;
+use crate::model::keys::{self, Key};
+use crate::agent::task_runner::run_name;
+use crate::{Grant, Job};
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+use std::{fs, io};
+use synod_client::{Change, Client, Condition, Entry, Error};
+
+/// The file name of the run manifest.
+const MANIFEST_FILE: &str = "run";
+/// Maximum grants rebound per transaction. A server accepts 128 conditions.
+const REBINDS_MAX: usize = 100;
+
+/// A run manifest. Later releases must be able to read it.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct RunManifest {
+    pub job: Job,
+    pub task: u32,
+    pub token: i64,
+    pub grant: Grant,
+    /// The keeper's PID.
+    pub keeper: i32,
+}
+
+impl RunManifest {
+    pub fn save(&self, dir: &Path) -> io::Result<()> {
+        let mut options = fs::File::options();
+        // Owner-only, because the manifest contains the task's environment.
+        let options = options.write(true).create(true).truncate(true).mode(0o600);
+        io::Write::write_all(&mut options.open(dir.join(MANIFEST_FILE))?, &serde_json::to_vec(self)?)
+    }
+}
+
+/// Removes everything but the output from a task's directory.
+pub(crate) fn clean_run_dir(dir: &Path) {
+    let _ = fs::remove_dir_all(dir.join(WORK_DIR));
+    for file in [SOCKET, FINAL_REPORT, MANIFEST_FILE] {
+        let _ = fs::remove_file(dir.join(file));
+    }
+}
+
+/// Adoptable tasks and their keepers, by run name.
+pub(crate) type AdoptableRuns = BTreeMap<String, (RunManifest, ShimHandle)>;
+
+/// Finds the tasks in a node's directory that are running or whose end is unreported.
+pub(crate) fn find(dir: &Path) -> AdoptableRuns {
+    let mut runs = AdoptableRuns::new();
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
+        let dir = entry.path();
+        let Ok(text) = fs::read(dir.join(MANIFEST_FILE)) else { continue };
+        let manifest = serde_json::from_slice::<RunManifest>(&text).ok();
+        match manifest.and_then(|manifest| Some((ShimHandle::find(&dir, manifest.keeper)?, manifest))) {
+            Some((shim, manifest)) => {
+                runs.insert(run_name(&manifest.job.name, manifest.task, manifest.token), (manifest, shim));
+            }
+            // The scheduler marks the task lost when its grant expires.
+            None => clean_run_dir(&dir),
+        }
+    }
+    runs
+}
+
+/// Yields the run name, key and entry of each grant that belongs to `runs`.
+pub(crate) fn grants_of<'a>(
+    entries: &'a BTreeMap<Bytes, Entry>,
+    node: &'a str,
+    runs: &'a BTreeSet<String>,
+) -> impl Iterator<Item = (String, String, &'a Entry)> {
+    entries.iter().filter_map(move |(key, entry)| {
+        let Key::Grant(at, job, task) = keys::parse(key)? else { return None };
+        let run = run_name(&job, task, entry.created);
+        (at == node && runs.contains(&run)).then(|| (run, keys::grant(node, &job, task), entry))
+    })
+}
+
+/// Rebinds a grant to another session, preserving its token.
+pub(crate) fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
+    let same = Condition::Modified(key.clone(), grant.modified);
+    (same, Change::Put(key, grant.value.clone(), session))
+}
+
+/// Rebinds the grants of `runs` to `session`. Returns the runs that still have a grant, each with
+/// its previous session.
+pub(crate) async fn take_over(
+    client: &Client,
+    node: &str,
+    runs: &BTreeSet<String>,
+    session: i64,
+) -> Result<BTreeMap<String, i64>, Error> {
+    let mut before = BTreeMap::new();
+    if runs.is_empty() {
+        return Ok(before);
+    }
+    loop {
+        let (_, entries) = client.read_all(&keys::grants(node)).await?;
+        let (mut granted, mut rebinds) = (BTreeMap::new(), Vec::new());
+        for (run, key, grant) in grants_of(&entries, node, runs) {
+            granted.insert(run.clone(), *before.entry(run).or_insert(grant.session));
+            rebinds.extend((grant.session != session).then(|| rebind(key, grant, session)));
+        }
+        if rebinds.is_empty() {
+            return Ok(granted);
+        }
+        let (conditions, changes) = rebinds.into_iter().take(REBINDS_MAX).unzip();
+        client.write_if(conditions, changes, None).await?;
+    }
+}

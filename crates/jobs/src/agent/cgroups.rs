@@ -1,0 +1,318 @@
+//! Cgroups, used to limit and kill all of a task's processes together. Without cgroups, a task's
+//! processes are found by ancestry.
+
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::BTreeSet;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+use synod_base::hash64;
+use synod_schedule::memory_high;
+
+/// Maximum processes and threads per task.
+const PROCESSES_MAX: u64 = 4_096;
+/// Timeout for a killed cgroup to become empty.
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The mechanism that enforces a task's limits.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Enforcement {
+    /// Cgroup v2.
+    CgroupV2,
+    /// Cgroup v1.
+    CgroupV1,
+    /// No cgroups, so no limit covers all of a task's processes.
+    Unlimited,
+}
+
+impl Enforcement {
+    /// Returns the value of the node attribute `limits`.
+    pub fn name(self) -> &'static str {
+        match self {
+            Enforcement::CgroupV2 => "cgroup2",
+            Enforcement::CgroupV1 => "cgroup1",
+            Enforcement::Unlimited => "none",
+        }
+    }
+
+    /// Returns a description for users.
+    pub fn description(self) -> &'static str {
+        match self {
+            Enforcement::CgroupV2 | Enforcement::CgroupV1 => {
+                "memory, cores and processes of each task are limited by control groups"
+            }
+            Enforcement::Unlimited => {
+                "tasks are not held to the memory and cores that they ask for: this process may \
+                 not make control groups"
+            }
+        }
+    }
+}
+
+/// The parent cgroup of a node's tasks.
+#[derive(Debug)]
+pub struct ParentCgroup {
+    level: Enforcement,
+    /// One directory for v2, or one per hierarchy for v1.
+    dirs: Vec<PathBuf>,
+    /// This process's own memory limit, bytes.
+    memory_limit: Option<u64>,
+}
+
+/// A task's resource limits.
+#[derive(Clone, Copy, Debug)]
+pub struct ResourceLimits {
+    /// The CPU weight under contention, in millicores.
+    pub cores_milli: u64,
+    /// Requested memory, bytes.
+    pub memory: u64,
+    /// The hard memory limit, bytes.
+    pub memory_max: u64,
+}
+
+/// The v2 cgroup of the node's own process, a sibling of its tasks' parent cgroup.
+const SERVER_CGROUP: &str = "synod-server";
+/// The controllers in use.
+const CONTROLLERS: [&str; 3] = ["memory", "cpu", "pids"];
+
+/// Returns this process's cgroup directory for a v1 controller, or for v2 if `None`.
+fn own_cgroup_dir(controller: Option<&str>) -> Option<PathBuf> {
+    let mounts = std::fs::read_to_string("/proc/self/mounts").ok()?;
+    let mount = mounts.lines().find_map(|line| {
+        let mut fields = line.split(' ');
+        let (dir, kind, options) = (fields.nth(1)?, fields.next()?, fields.next()?);
+        let found = match controller {
+            Some(name) => kind == "cgroup" && options.split(',').any(|option| option == name),
+            None => kind == "cgroup2",
+        };
+        found.then_some(dir)
+    })?;
+    let groups = std::fs::read_to_string("/proc/self/cgroup").ok()?;
+    let group = groups.lines().find_map(|line| {
+        let (_, rest) = line.split_once(':')?;
+        let (names, group) = rest.split_once(':')?;
+        let found = match controller {
+            Some(name) => names.split(',').any(|n| n == name),
+            None => names.is_empty(),
+        };
+        found.then_some(group)
+    })?;
+    let dir = Path::new(mount).join(group.trim_start_matches('/'));
+    // Inside a container, the path may be relative to the host's root.
+    Some(if dir.exists() { dir } else { mount.into() })
+}
+
+fn read_number(file: &Path) -> Option<u64> {
+    std::fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+fn write(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
+    let file = dir.join(file);
+    let with_path = |e: io::Error| io::Error::new(e.kind(), format!("{}: {e}", file.display()));
+    std::fs::write(&file, value.to_string()).map_err(with_path)
+}
+
+impl ParentCgroup {
+    /// Detects cgroup support and creates the node's parent cgroup. Its name derives from `folder`,
+    /// because node names can repeat across clusters.
+    pub fn prepare(dir: &Path) -> ParentCgroup {
+        let name = format!("synod-jobs-{:016x}", hash64(&[dir.as_os_str().as_bytes()]));
+        // The process is already in `SERVER_CGROUP` after a reload, or if systemd started it there.
+        let own = own_cgroup_dir(None).map(|own| match own.parent() {
+            Some(above) if own.ends_with(SERVER_CGROUP) => above.to_owned(),
+            _ => own,
+        });
+        let limit2 = own.as_ref().and_then(|own| read_number(&own.join("memory.max")));
+        if let Some(dir) = own.and_then(|own| create_v2_parent(&own, &name).ok()) {
+            return ParentCgroup { level: Enforcement::CgroupV2, dirs: vec![dir], memory_limit: limit2 };
+        }
+        let own = CONTROLLERS.map(|controller| own_cgroup_dir(Some(controller)));
+        let memory = own[0].as_ref().map(|own| own.join("memory.limit_in_bytes"));
+        let memory_limit = memory.and_then(|file| read_number(&file)).or(limit2);
+        let dir = |own: Option<PathBuf>| {
+            let dir = own?.join(&name);
+            std::fs::create_dir_all(&dir).ok()?;
+            // On a read-only mount, the directory may exist without being a cgroup.
+            dir.join("cgroup.procs").exists().then_some(dir)
+        };
+        let dirs: Option<Vec<PathBuf>> = own.into_iter().map(dir).collect();
+        match dirs {
+            Some(dirs) => ParentCgroup { level: Enforcement::CgroupV1, dirs, memory_limit },
+            None => ParentCgroup { level: Enforcement::Unlimited, dirs: Vec::new(), memory_limit },
+        }
+    }
+
+    /// Returns the enforcement mechanism.
+    pub fn level(&self) -> Enforcement {
+        self.level
+    }
+
+    /// Returns the name of the parent cgroup, if there is one.
+    pub fn name(&self) -> Option<String> {
+        Some(self.dirs.first()?.file_name()?.to_string_lossy().into_owned())
+    }
+
+    /// Returns the memory limit of this process and its descendants in bytes, if any.
+    pub fn memory_limit(&self) -> Option<u64> {
+        self.memory_limit
+    }
+
+    /// Creates a task's cgroup.
+    pub fn create(&self, task: &str, limits: &ResourceLimits) -> io::Result<Cgroup> {
+        let dirs = self.dirs.iter().map(|dir| dir.join(task)).collect();
+        let group = Cgroup { level: self.level, dirs };
+        for dir in &group.dirs {
+            std::fs::create_dir_all(dir)?;
+        }
+        match self.level {
+            Enforcement::CgroupV2 => set_limits_v2(&group.dirs[0], limits)?,
+            Enforcement::CgroupV1 => set_limits_v1(&group.dirs, limits)?,
+            Enforcement::Unlimited => {}
+        }
+        Ok(group)
+    }
+
+    /// Kills the tasks left by a previous process of this node, except those in `stay`.
+    pub fn kill_leftovers(&self, adopted: &BTreeSet<String>) {
+        let Some(dir) = self.dirs.first() else { return };
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let task = entry.file_name();
+            if entry.path().is_dir() && !adopted.contains(&*task.to_string_lossy()) {
+                let dirs = self.dirs.iter().map(|dir| dir.join(&task)).collect();
+                Cgroup { level: self.level, dirs }.kill();
+            }
+        }
+    }
+}
+
+impl Drop for ParentCgroup {
+    /// Removes the parent cgroups, unless a task is still in them.
+    fn drop(&mut self) {
+        for dir in &self.dirs {
+            let _ = std::fs::remove_dir(dir);
+        }
+        // The container runtime creates the same directory under every controller.
+        let Some(name) = self.name() else { return };
+        let groups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        for controllers in groups.lines().filter_map(|line| line.split(':').nth(1)) {
+            let controller = controllers.split(',').next().filter(|one| !one.is_empty());
+            let _ = own_cgroup_dir(controller).map(|own| std::fs::remove_dir(own.join(&name)));
+        }
+    }
+}
+
+/// Creates the tasks' parent cgroup below this process's own v2 cgroup, if permitted.
+fn create_v2_parent(own: &Path, name: &str) -> io::Result<PathBuf> {
+    let has = std::fs::read_to_string(own.join("cgroup.controllers"))?;
+    if !CONTROLLERS.iter().all(|wanted| has.split_whitespace().any(|c| c == *wanted)) {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    // A cgroup that enables controllers for its children cannot contain processes. The root, which
+    // has no `cgroup.type`, is exempt.
+    if own.join("cgroup.type").exists() {
+        let inside = std::fs::read_to_string(own.join("cgroup.procs"))?;
+        let me = std::process::id().to_string();
+        if inside.lines().any(|pid| pid != me) {
+            // Never move other processes.
+            return Err(io::ErrorKind::PermissionDenied.into());
+        }
+        let server = own.join(SERVER_CGROUP);
+        std::fs::create_dir_all(&server)?;
+        write(&server, "cgroup.procs", 0)?;
+    }
+    write(own, "cgroup.subtree_control", "+memory +cpu +pids")?;
+    let dir = own.join(name);
+    std::fs::create_dir_all(&dir)?;
+    write(&dir, "cgroup.subtree_control", "+memory +cpu +pids")?;
+    Ok(dir)
+}
+
+fn set_limits_v2(dir: &Path, limits: &ResourceLimits) -> io::Result<()> {
+    write(dir, "memory.max", limits.memory_max)?;
+    write(dir, "memory.low", limits.memory)?;
+    if let Some(high) = memory_high(limits.memory, limits.memory_max) {
+        write(dir, "memory.high", high)?;
+    }
+    // An OOM kill takes the whole task, not just one process.
+    write(dir, "memory.oom.group", 1)?;
+    // Swapped memory would escape the limit. Without swap, the file does not exist.
+    let _ = write(dir, "memory.swap.max", 0);
+    write(dir, "cpu.weight", (limits.cores_milli / 10).clamp(1, 10_000))?;
+    write(dir, "pids.max", PROCESSES_MAX)
+}
+
+fn set_limits_v1(dirs: &[PathBuf], limits: &ResourceLimits) -> io::Result<()> {
+    let [memory, cpu, pids] = dirs else { return Ok(()) };
+    write(memory, "memory.limit_in_bytes", limits.memory_max)?;
+    // Include swap, if swap accounting is on.
+    let _ = write(memory, "memory.memsw.limit_in_bytes", limits.memory_max);
+    write(cpu, "cpu.shares", (limits.cores_milli * 1_024 / 1_000).clamp(2, 262_144))?;
+    write(pids, "pids.max", PROCESSES_MAX)
+}
+
+/// A task's cgroup. Does nothing if cgroups are unavailable.
+#[derive(Debug)]
+pub struct Cgroup {
+    level: Enforcement,
+    dirs: Vec<PathBuf>,
+}
+
+impl Cgroup {
+    /// Returns the `cgroup.procs` files. A process joins, with its future children, by writing `0`
+    /// to each.
+    pub fn procs_files(&self) -> Vec<PathBuf> {
+        self.dirs.iter().map(|dir| dir.join("cgroup.procs")).collect()
+    }
+
+    /// Returns the path relative to this process's cgroup; empty without cgroups.
+    pub fn path(&self) -> String {
+        let names = self.dirs.first().into_iter().flat_map(|dir| dir.iter().rev().take(2));
+        let names: Vec<_> = names.map(|name| name.to_string_lossy()).collect();
+        names.into_iter().rev().collect::<Vec<_>>().join("/")
+    }
+
+    /// Returns whether the OOM killer killed a process in this cgroup.
+    pub fn was_oom_killed(&self) -> bool {
+        let file = match self.level {
+            Enforcement::CgroupV2 => "memory.events",
+            Enforcement::CgroupV1 => "memory.oom_control",
+            Enforcement::Unlimited => return false,
+        };
+        let text = std::fs::read_to_string(self.dirs[0].join(file)).unwrap_or_default();
+        let killed = text.lines().find_map(|line| line.strip_prefix("oom_kill "));
+        killed.and_then(|count| count.trim().parse::<u64>().ok()).unwrap_or(0) > 0
+    }
+
+    /// Kills all processes in the cgroup and removes it.
+    pub fn kill(self) {
+        let Some(dir) = self.dirs.first() else { return };
+        if let [_, _, pids] = &self.dirs[..] {
+            // Prevent further forks.
+            let _ = write(pids, "pids.max", 0);
+        }
+        let deadline = Instant::now() + KILL_TIMEOUT;
+        loop {
+            // Without `cgroup.kill`, kill processes one by one. The next pass catches any child
+            // forked in between.
+            if write(dir, "cgroup.kill", 1).is_err() {
+                let inside = std::fs::read_to_string(dir.join("cgroup.procs"));
+                for pid in inside.unwrap_or_default().lines() {
+                    if let Some(pid) = pid.parse().ok().and_then(Pid::from_raw) {
+                        let _ = kill_process(pid, Signal::KILL);
+                    }
+                }
+            }
+            // Removal fails while a process remains.
+            let remaining = self.dirs.iter().filter(|dir| {
+                let removed = std::fs::remove_dir(dir);
+                removed.is_err_and(|e| e.kind() != io::ErrorKind::NotFound)
+            });
+            if remaining.count() == 0 || Instant::now() > deadline {
+                return;
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Tasks that run in container images.
+
+use crate::model::run_outcome::RunOutcome;
+use crate::agent::cgroups::{Cgroup, ParentCgroup, Enforcement};
+use crate::agent::shim::{LaunchSpec, WORK_DIR};
+use crate::agent::task_runner::{TaskCommand, AgentContext};
+use crate::{RunEnd, Job, StopReason, JobError};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use synod_client::Client;
+use synod_containers::{Image, ImageCache, Registry, PinnedImage, ContainerRuntime, ContainerTask};
+use tokio::sync::mpsc;
+
+/// The subcommand that launches a task's container ([`synod_containers::contain`]).
+const CONTAIN_COMMAND: [&str; 2] = ["job", "contain"];
+/// Subdirectories for the image cache and the container runtime.
+const IMAGES_DIR: &str = "images";
+const RUNTIME_DIR: &str = "containers";
+/// The directory of a task's writable layer.
+const LAYER_DIR: &str = "container";
+/// Host environment variables that containers do not inherit.
+const HOST_ONLY_VARIABLES: [&str; 4] = ["HOME", "LANG", "PATH", "TZ"];
+/// Exit codes above this mean termination by a signal.
+const SIGNAL_EXIT_BASE: i32 = 128;
+
+/// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
+/// same image even if the tag moves.
+pub(crate) async fn pin_image(client: &Client, mut job: Job) -> Result<Job, JobError> {
+    let Some(PinnedImage { name, digest: None }) = job.image.take_if(|image| image.digest.is_none())
+    else {
+        return Ok(job);
+    };
+    let registry = Registry::discover(client, "").await.map_err(JobError::Invalid)?;
+    let reference = name.clone();
+    let digest = tokio::task::spawn_blocking(move || registry.resolve(&reference)).await;
+    let digest = digest.map_err(|e| e.to_string()).and_then(|found| found);
+    job.image = Some(PinnedImage { name, digest: Some(digest.map_err(JobError::Invalid)?) });
+    Ok(job)
+}
+
+/// A node's image cache and container runtime.
+#[derive(Clone)]
+pub(crate) struct ContainerSupport {
+    images: Arc<ImageCache>,
+    runtime: ContainerRuntime,
+}
+
+impl ContainerSupport {
+    /// Checks that this node can run containers. Leaves the containers of the runs in `stay` alone.
+    pub async fn detect(
+        dir: &Path,
+        cgroups: &ParentCgroup,
+        adopted: &BTreeSet<String>,
+    ) -> Result<ContainerSupport, String> {
+        let cgroups = match (cgroups.level(), cgroups.name()) {
+            (Enforcement::CgroupV1 | Enforcement::CgroupV2, Some(name)) => name,
+            _ => return Err("this process may not make control groups".into()),
+        };
+        let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
+        let runtime = ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &cgroups, adopted).await?;
+        Ok(ContainerSupport { images: Arc::new(images), runtime })
+    }
+}
+
+/// The result of preparing a placed task.
+pub(crate) enum Prepared {
+    /// The task can start, in a container if its job has an image.
+    Start(Option<Container>, Box<LaunchSpec>),
+    /// The task was stopped during the image pull, or the image cannot run.
+    Abort(Result<Option<RunOutcome>, String>),
+}
+
+impl Prepared {
+    /// Waits for the job's image, if it has one.
+    pub async fn wait_for_image(
+        shared: &AgentContext,
+        job: &Job,
+        cgroup: &Cgroup,
+        mut spec: LaunchSpec,
+        commands: &mut mpsc::Receiver<TaskCommand>,
+        stop_reason: &mut Option<StopReason>,
+    ) -> Prepared {
+        let container = tokio::select! {
+            container = Container::prepare(shared, job, cgroup, &mut spec) => container,
+            command = commands.recv(), if job.image.is_some() => {
+                return Prepared::Abort(Ok(match command {
+                    Some(TaskCommand::Stop(why)) => {
+                        *stop_reason = Some(why);
+                        let error = "it was to end before its image was here".into();
+                        let end = RunEnd::NotStarted { error };
+                        Some(RunOutcome::Ended { end, stderr: String::new() })
+                    }
+                    Some(TaskCommand::Shutdown | TaskCommand::Restart | TaskCommand::HandOver) | None => None,
+                }));
+            }
+        };
+        match container {
+            Ok(container) => Prepared::Start(container, Box::new(spec)),
+            Err(why) => Prepared::Abort(Err(why)),
+        }
+    }
+}
+
+/// A task's container.
+pub(crate) struct Container {
+    runtime: ContainerRuntime,
+    name: String,
+    image: String,
+    dir: PathBuf,
+    /// Pins the image while the task runs.
+    _pinned_image: Option<Arc<Image>>,
+}
+
+impl Container {
+    /// Pulls the job's image and rewrites `order` to start it. Returns `None` if the job has no
+    /// image.
+    async fn prepare(
+        shared: &AgentContext,
+        job: &Job,
+        cgroup: &Cgroup,
+        spec: &mut LaunchSpec,
+    ) -> Result<Option<Container>, String> {
+        let Some(image) = &job.image else { return Ok(None) };
+        let containers = shared.containers.as_ref().ok_or("this node cannot run images")?;
+        let failed = |why: String| format!("image {}: {why}", image.name);
+        let digest = image.digest.as_ref().ok_or("nobody has looked which image it is")?;
+        let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
+        let registry = async move { Registry::discover(&client, &local_node).await };
+        let files = containers.images.get(digest, registry).await.map_err(failed)?;
+        let name = spec.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let dir = spec.folder.join(WORK_DIR).join(LAYER_DIR);
+        let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
+        let is_explicit = |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
+        env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
+        let task = ContainerTask {
+            name: &name,
+            bundle_dir: &dir,
+            command: &job.command,
+            env: &env,
+            cgroup: &cgroup.path(),
+        };
+        let (start, env) = containers.runtime.prepare(&files, &task).map_err(failed)?;
+        let show = |path: &Path| path.display().to_string();
+        let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
+        let paths = [show(&files.root), show(&dir), "--".into()];
+        spec.command = contain.chain(paths).chain(start).collect();
+        spec.env = env;
+        // The runtime moves only the container's process into the cgroups.
+        spec.entrances = Vec::new();
+        spec.stop_signal = files.config.stop_signal();
+        spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
+        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
+        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files) }))
+    }
+
+    /// Returns the container of an adopted task, if its job has an image.
+    pub async fn adopt(shared: &AgentContext, job: &Job, task: &Path) -> Option<Container> {
+        let (containers, image) = (shared.containers.as_ref()?, job.image.as_ref()?);
+        let (client, local_node) = (shared.client.clone(), shared.settings.name.clone());
+        let registry = async move { Registry::discover(&client, &local_node).await };
+        let files = containers.images.get(image.digest.as_ref()?, registry).await.ok();
+        let (runtime, image) = (containers.runtime.clone(), image.name.clone());
+        let name = task.file_name()?.to_string_lossy().into_owned();
+        let dir = task.join(WORK_DIR).join(LAYER_DIR);
+        Some(Container { runtime, name, image, dir, _pinned_image: files })
+    }
+
+    /// Translates the runtime's exit status into that of the contained program.
+    pub fn translate_outcome(&self, run: RunOutcome) -> RunOutcome {
+        let RunOutcome::Ended { end, stderr } = run else { return run };
+        RunOutcome::Ended { end: self.translate_end(end), stderr }
+    }
+
+    fn translate_end(&self, end: RunEnd) -> RunEnd {
+        match end {
+            RunEnd::Exited { code: 0 } => end,
+            RunEnd::Exited { code } => match self.runtime.start_error(&self.dir) {
+                Some(why) => RunEnd::NotStarted { error: format!("image {}: {why}", self.image) },
+                None if code > SIGNAL_EXIT_BASE => RunEnd::Signalled { signal: code - SIGNAL_EXIT_BASE },
+                None => RunEnd::Exited { code },
+            },
+            other => other,
+        }
+    }
+
+    /// Deletes the container.
+    pub async fn delete(&self) {
+        self.runtime.delete(&self.name).await;
+    }
+}

@@ -1,0 +1,257 @@
+//! Task output, stored in rotating files named after their starting offset in the stream. A reader
+//! can thus resume at an offset and detect gaps.
+
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::{Path, PathBuf};
+use synod_disk::{EvictableCache, SpaceClaim, WriteClass, CacheEntry};
+
+/// Maximum file size, bytes.
+const FILE_BYTES: u64 = 4 << 20;
+/// Maximum files per stream. Rotation removes the oldest.
+const FILES_MAX: usize = 4;
+/// Maximum bytes returned by one read.
+pub const READ_MAX: usize = 1 << 20;
+
+/// One of a task's two streams.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OutputStream {
+    /// Its standard output.
+    Stdout,
+    /// Its standard error.
+    Stderr,
+}
+
+impl OutputStream {
+    /// Returns the name used in file names and URLs.
+    pub fn name(self) -> &'static str {
+        match self {
+            OutputStream::Stdout => "stdout",
+            OutputStream::Stderr => "stderr",
+        }
+    }
+}
+
+fn file_path(dir: &Path, stream: OutputStream, start: u64) -> PathBuf {
+    dir.join(format!("{}.{start:020}", stream.name()))
+}
+
+/// Returns the sorted starting offsets of a stream's files.
+fn file_offsets(dir: &Path, stream: OutputStream) -> io::Result<Vec<u64>> {
+    let mut starts = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        let name = entry?.file_name();
+        let start = name.to_str().and_then(|name| name.strip_prefix(stream.name()));
+        starts.extend(start.and_then(|s| s.strip_prefix('.')?.parse::<u64>().ok()));
+    }
+    starts.sort_unstable();
+    Ok(starts)
+}
+
+/// A rotating writer for one stream.
+pub struct OutputWriter {
+    dir: PathBuf,
+    stream: OutputStream,
+    /// The current offset in the stream.
+    written: u64,
+    file: Option<File>,
+    file_bytes: u64,
+}
+
+impl OutputWriter {
+    /// Creates a writer at offset 0.
+    pub fn new(dir: &Path, stream: OutputStream) -> OutputWriter {
+        OutputWriter::with_file_size(dir, stream, FILE_BYTES)
+    }
+
+    fn with_file_size(dir: &Path, stream: OutputStream, file_bytes: u64) -> OutputWriter {
+        OutputWriter { dir: dir.to_owned(), stream, written: 0, file: None, file_bytes }
+    }
+
+    /// Appends bytes. Bytes that cannot be written are skipped, leaving a gap in the offsets.
+    pub fn write(&mut self, mut bytes: &[u8]) -> io::Result<()> {
+        while !bytes.is_empty() {
+            let room = self.file_bytes - self.written % self.file_bytes;
+            let (now, rest) = bytes.split_at(bytes.len().min(room as usize));
+            let done = self.write_into_file(now);
+            self.written += now.len() as u64;
+            if done.is_err() || self.written.is_multiple_of(self.file_bytes) {
+                // Start a new file, so that its name matches the offset.
+                self.file = None;
+            }
+            if done.is_err() {
+                self.written += rest.len() as u64;
+                return done;
+            }
+            bytes = rest;
+        }
+        Ok(())
+    }
+
+    /// Claims disk space, evicting the stream's older files if needed. This process can evict
+    /// nothing else.
+    fn claim(&self, bytes: usize) -> io::Result<SpaceClaim> {
+        loop {
+            let full = match synod_disk::claim(&self.dir, WriteClass::Logs, bytes as u64) {
+                Err(e) if e.kind() == io::ErrorKind::StorageFull => e,
+                claimed => return claimed,
+            };
+            let [oldest, _, ..] = file_offsets(&self.dir, self.stream)?[..] else {
+                return Err(full);
+            };
+            self.remove(oldest)?;
+        }
+    }
+
+    fn remove(&self, start: u64) -> io::Result<()> {
+        match std::fs::remove_file(file_path(&self.dir, self.stream, start)) {
+            // The agent has evicted it.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    fn write_into_file(&mut self, bytes: &[u8]) -> io::Result<()> {
+        let _claim = self.claim(bytes.len())?;
+        let file = match &mut self.file {
+            Some(file) => file,
+            None => {
+                let all = file_offsets(&self.dir, self.stream)?;
+                for old in all.iter().take((all.len() + 1).saturating_sub(FILES_MAX)) {
+                    self.remove(*old)?;
+                }
+                let new = File::create(file_path(&self.dir, self.stream, self.written))?;
+                self.file.insert(new)
+            }
+        };
+        file.write_all(bytes)
+    }
+}
+
+/// The output of all of a node's tasks, evictable when the disk is nearly full.
+pub(crate) struct OutputCache(pub PathBuf);
+
+impl EvictableCache for OutputCache {
+    fn dir(&self) -> &Path {
+        &self.0
+    }
+
+    fn entries(&self) -> Vec<CacheEntry> {
+        let mut entries = Vec::new();
+        for task in std::fs::read_dir(&self.0).into_iter().flatten().flatten() {
+            let dir = task.path();
+            for stream in [OutputStream::Stdout, OutputStream::Stderr] {
+                let mut starts = file_offsets(&dir, stream).unwrap_or_default();
+                if may_be_running(&dir) {
+                    // Its keeper writes to the last file.
+                    starts.pop();
+                }
+                let files = starts.into_iter().map(|start| file_path(&dir, stream, start));
+                entries.extend(files.filter_map(|path| {
+                    let file = path.metadata().ok()?;
+                    Some(CacheEntry {
+                        path,
+                        last_used: file.modified().ok()?,
+                        unique_bytes: Some(file.len()),
+                    })
+                }));
+            }
+        }
+        entries
+    }
+
+    fn evict(&self, entry: &Path) -> io::Result<bool> {
+        std::fs::remove_file(entry).map(|()| true)
+    }
+}
+
+/// Returns whether the task in `folder` may still be running. Its keeper's socket is removed only
+/// after it ends.
+pub(crate) fn may_be_running(dir: &Path) -> bool {
+    dir.join(crate::agent::shim::SOCKET).try_exists().unwrap_or(true)
+}
+
+/// Returns the total number of bytes written to a stream.
+pub fn length(dir: &Path, stream: OutputStream) -> io::Result<u64> {
+    let Some(start) = file_offsets(dir, stream)?.pop() else { return Ok(0) };
+    Ok(start + std::fs::metadata(file_path(dir, stream, start))?.len())
+}
+
+/// Reads at most [`READ_MAX`] bytes at offset `from`. Also returns the actual offset, which is
+/// later if the requested data is gone.
+pub fn read(dir: &Path, stream: OutputStream, from: u64) -> io::Result<(u64, Vec<u8>)> {
+    let starts = file_offsets(dir, stream)?;
+    let mut at = from;
+    for (number, start) in starts.iter().enumerate() {
+        if starts.get(number + 1).is_some_and(|next| *next <= at) {
+            continue;
+        }
+        at = at.max(*start);
+        let mut file = match File::open(file_path(dir, stream, *start)) {
+            // The file was just rotated away.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        file.seek(SeekFrom::Start(at - start))?;
+        let mut bytes = Vec::new();
+        file.take(READ_MAX as u64).read_to_end(&mut bytes)?;
+        if !bytes.is_empty() {
+            return Ok((at, bytes));
+        }
+    }
+    Ok((at, Vec::new()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_output_can_be_evicted_except_the_file_that_a_task_writes() {
+        let node = tempfile::tempdir().expect("a folder");
+        let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
+        for task in [&ended, &running] {
+            std::fs::create_dir(task).expect("a folder");
+            OutputWriter::with_file_size(task, OutputStream::Stdout, 10).write(&[0; 25]).expect("room");
+        }
+        std::fs::write(running.join(crate::agent::shim::SOCKET), "").expect("a file");
+        let cache = OutputCache(node.path().to_owned());
+        for entry in cache.entries() {
+            assert!(cache.evict(&entry.path).expect("it is removed"));
+        }
+        let left = [&ended, &running].map(|task| file_offsets(task, OutputStream::Stdout).expect("a folder"));
+        assert_eq!(left, [vec![], vec![20]]);
+    }
+
+    #[test]
+    fn the_latest_is_kept_and_read_from_any_place() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let dir = dir.path();
+        let mut writer = OutputWriter::with_file_size(dir, OutputStream::Stdout, 10);
+        let all: Vec<u8> = (0..=255).collect();
+        for piece in all.chunks(7) {
+            writer.write(piece).expect("it is written");
+        }
+        let files = file_offsets(dir, OutputStream::Stdout).expect("files");
+        assert_eq!(files, [220, 230, 240, 250]);
+        assert_eq!(length(dir, OutputStream::Stdout).expect("a length"), 256);
+        let read_all = |mut at: u64| {
+            let first = read(dir, OutputStream::Stdout, at).expect("it is read").0;
+            let mut got = Vec::new();
+            loop {
+                let (from, bytes) = read(dir, OutputStream::Stdout, at).expect("it is read");
+                if bytes.is_empty() {
+                    return (first, got);
+                }
+                at = from + bytes.len() as u64;
+                got.extend(bytes);
+            }
+        };
+        for from in [0u64, 220, 229, 230, 255, 256] {
+            let (first, got) = read_all(from);
+            assert_eq!(first, from.max(220));
+            assert_eq!(got, all[first as usize..]);
+        }
+        assert!(read(dir, OutputStream::Stderr, 3).expect("nothing").1.is_empty());
+    }
+}

@@ -1,0 +1,198 @@
+//! The node agent: publishes the node's offer and runs the tasks it has grants for.
+
+use crate::agent::adopt::{RunManifest, AdoptableRuns};
+use crate::node::AgentStop;
+use crate::agent::output::{OutputCache, may_be_running};
+use crate::model::records::encode;
+use crate::agent::task_runner::{TaskCommand, AgentContext, Handover, TaskRunner, run_name};
+use crate::{JobEvent, Stored, JobSnapshot, model::keys};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use synod_client::{Change, Error};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+
+/// Delay before retrying a failed read or write.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for handing tasks over during a reload. Shorter than their session's TTL.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Capacity of a task's command channel.
+const COMMANDS_MAX: usize = 4;
+/// Maximum number of finished runs whose output is kept.
+const OUTPUT_DIRS_MAX: usize = 500;
+/// How often old output is evicted if the disk is nearly full.
+const EVICT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Keeps disk space free for the keepers, which write task output. Runs until dropped.
+async fn keep_headroom(dir: PathBuf) {
+    let cache = Arc::new(OutputCache(dir));
+    let registered = cache.clone();
+    // Registering waits for an eviction that is under way.
+    let _ = tokio::task::spawn_blocking(move || synod_disk::register(&registered)).await;
+    loop {
+        let cache = cache.clone();
+        let evict = move || synod_disk::keep_headroom(&cache.0);
+        if let Ok(Err(e)) = tokio::task::spawn_blocking(evict).await {
+            tracing::debug!(error = %e, "cannot measure the free disk space");
+        }
+        tokio::time::sleep(EVICT_INTERVAL).await;
+    }
+}
+
+/// A node's agent, for one session.
+pub(crate) struct Agent {
+    shared: Arc<AgentContext>,
+    /// Command channels by run name ([`run_name`]). An entry lives as long as its grant.
+    commands: BTreeMap<String, mpsc::Sender<TaskCommand>>,
+    runners: JoinSet<Option<Handover>>,
+}
+
+impl Agent {
+    /// Creates an agent that adopts the tasks in `left`, and stops those that are no longer
+    /// `granted`.
+    pub fn new(shared: Arc<AgentContext>, adoptable: AdoptableRuns, granted: impl Fn(&str) -> bool) -> Agent {
+        let mut agent = Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new() };
+        for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
+            let (shared, name) = (agent.shared.clone(), job.name.clone());
+            let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
+            if granted(&run) {
+                JobEvent::Adopted { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .log();
+                agent.commands.insert(run, sender);
+            } else {
+                JobEvent::Orphaned { job: name.clone(), task, node: shared.settings.name.clone() }
+                    .log();
+                drop(sender);
+            }
+            let runner = TaskRunner { shared, job: name, task, token, grant };
+            agent.runners.spawn(runner.adopt(job, shim, receiver));
+        }
+        agent
+    }
+
+    /// Runs tasks until the session ends. Keepers kill the tasks that must not outlive the session.
+    pub async fn run(&mut self) {
+        let shared = self.shared.clone();
+        let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+        let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
+        let mut evicting = JoinSet::new();
+        evicting.spawn(keep_headroom(shared.settings.dir.clone()));
+        loop {
+            let result = tokio::select! {
+                () = shared.session.over() => return,
+                Some(_) = self.runners.join_next(), if !self.runners.is_empty() => Ok(()),
+                result = offers.changed() => match result {
+                    Ok(()) => {
+                        let offered = self.publish_offer(&JobSnapshot::from_entries(offers.entries())).await;
+                        if offered.is_err() {
+                            // A new mirror triggers another read and another attempt.
+                            offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                        }
+                        offered
+                    }
+                    Err(e) => Err(e),
+                },
+                result = grants.changed() => result.map(|()| self.reconcile(&JobSnapshot::from_entries(grants.entries()))),
+            };
+            if let Err(e) = result {
+                tracing::debug!(error = %e, "the agent for jobs tries again");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Publishes the node's offer if the stored one is missing or out of date.
+    async fn publish_offer(&self, view: &JobSnapshot) -> Result<(), Error> {
+        let session = self.shared.session.id();
+        let name = &self.shared.settings.name;
+        let is_current =
+            |stored: &Stored<_>| stored.session == session && stored.record == self.shared.offer();
+        if view.offers.get(name).is_some_and(is_current) {
+            return Ok(());
+        }
+        let put = Change::Put(keys::offer(name), encode(&self.shared.offer()), session);
+        self.shared.client.write_if(Vec::new(), vec![put], None).await.map(drop)
+    }
+
+    /// Starts tasks newly granted to this session, and forwards stop requests to running ones.
+    fn reconcile(&mut self, view: &JobSnapshot) {
+        let session = self.shared.session.id();
+        // Grants issued in one transaction share a token.
+        let own: BTreeMap<String, _> = (view.grants.iter())
+            .filter(|(_, stored)| stored.session == session)
+            .map(|((_, job, task), stored)| {
+                (run_name(job, *task, stored.created), (job, task, stored))
+            })
+            .collect();
+        // A task that lost its grant may soon be rescheduled elsewhere.
+        self.commands.retain(|run, _| own.contains_key(run));
+        for (run, (job, task, stored)) in own {
+            let sender = self.commands.entry(run).or_insert_with(|| {
+                let (shared, job, grant) = (self.shared.clone(), job.clone(), stored.record.clone());
+                let runner = TaskRunner { shared, job, task: *task, token: stored.created, grant };
+                let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
+                self.runners.spawn(runner.run(receiver));
+                sender
+            });
+            if let Some(leave) = &stored.record.leave {
+                // If the channel is full, the task already has the request.
+                let _ = sender.try_send(TaskCommand::Stop(leave.clone()));
+            }
+        }
+        self.prune_output();
+    }
+
+    /// Removes the output of the oldest runs beyond [`OUTPUT_DIRS_MAX`].
+    fn prune_output(&self) {
+        let mut all: Vec<(i64, PathBuf)> = Vec::new();
+        let dir = &self.shared.settings.dir;
+        for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let token = name.rsplit_once('.').and_then(|(_, token)| token.parse().ok());
+            let over = token.filter(|_| !self.commands.contains_key(&name));
+            all.extend(over.map(|token| (token, entry.path())));
+        }
+        all.sort();
+        let oldest = all.iter().take(all.len().saturating_sub(OUTPUT_DIRS_MAX));
+        // A task that lost its grant may still be shutting down.
+        for (_, dir) in oldest.filter(|(_, dir)| !may_be_running(dir)) {
+            if let Err(e) = std::fs::remove_dir_all(dir) {
+                let file = dir.display();
+                tracing::warn!(%file, error = %e, "old output of a task cannot be removed");
+            }
+        }
+    }
+
+    /// Stops tasks and waits for them. Returns the tasks handed over to the next agent.
+    pub async fn shut_down(mut self, stop: AgentStop) -> Vec<Handover> {
+        let _ = self.shared.closing.set(Instant::now());
+        let command = match stop {
+            AgentStop::Shutdown => TaskCommand::Shutdown,
+            AgentStop::Restart => TaskCommand::Restart,
+            AgentStop::Reload => TaskCommand::HandOver,
+        };
+        for sender in self.commands.values() {
+            let _ = sender.try_send(command.clone());
+        }
+        let mut handovers = Vec::new();
+        let all = async {
+            while let Some(result) = self.runners.join_next().await {
+                handovers.extend(result.ok().flatten());
+            }
+        };
+        if stop != AgentStop::Reload {
+            all.await;
+        } else if tokio::time::timeout(HANDOVER_TIMEOUT, all).await.is_err() {
+            // A slow task (one blocked on the cluster, say) must not delay the others. It may be
+            // running, so it keeps its grant too.
+            self.runners.shutdown().await;
+            let slow =
+                self.commands.into_keys().filter(|run| handovers.iter().all(|handover| handover.run != *run));
+            let slow: Vec<_> = slow.map(|run| Handover { run, registered: None }).collect();
+            handovers.extend(slow);
+        }
+        handovers
+    }
+}

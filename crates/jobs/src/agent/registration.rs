@@ -1,0 +1,359 @@
+//! Registers and health-checks a task as a service instance. Before the task is stopped, its
+//! connections are drained and it is deregistered.
+
+use std::time::{Duration, Instant};
+use synod_agent::health_check::{Check, CheckFlags, CheckPass};
+use synod_client::{
+    Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
+};
+use synod_coord::{HealthTracker, ServiceMode};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinHandle;
+
+/// The TTL of a registration, equal to that of the node's session.
+const TTL: Duration = Duration::from_secs(6);
+/// Delay before retrying a cluster request.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Timeout for deregistering.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time balancers need to learn that an instance is draining.
+const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
+/// Poll interval for open connections.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The kernel's TCP socket tables.
+const SOCKET_TABLES: [&str; 2] = ["/proc/net/tcp", "/proc/net/tcp6"];
+/// Minimum interval between reports of a failing check whose error has changed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Maximum length of a health check error, characters.
+const ERROR_MAX: usize = 200;
+/// State codes in the socket tables.
+const ESTABLISHED: &str = "01";
+const LISTEN: &str = "0A";
+
+/// The parameters of a registration.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct InstanceSpec {
+    pub service: String,
+    pub instance: String,
+    /// The service version.
+    pub version: u64,
+    /// The host and port it listens on.
+    pub host: String,
+    pub port: u16,
+    /// The HTTP health check path, or `None` for a TCP check.
+    pub path: Option<String>,
+}
+
+/// Returns an instance name that is valid in the registry.
+pub(crate) fn instance_name(task: u32, node: &str) -> String {
+    let plain = |c: char| if c.is_ascii_graphic() && c != '/' { c } else { '-' };
+    let node: String = node.chars().map(plain).take(100).collect();
+    format!("{task}@{node}")
+}
+
+/// Extracts the host from a node's address.
+pub(crate) fn host_of(address: &str) -> String {
+    let plain = address_of(address);
+    let host = plain.rsplit_once(':').map_or(plain, |(host, _)| host);
+    if host.is_empty() { "127.0.0.1".into() } else { host.into() }
+}
+
+/// An instance's health: `None` until known, then `Ok` or the check's error.
+pub(crate) type CheckStatus = Option<Result<(), String>>;
+
+/// A handle to a running task's registration.
+pub(crate) struct Registration {
+    port: u16,
+    health: watch::Receiver<CheckStatus>,
+    /// Whether it was ever healthy, and so may have requests in flight.
+    served: bool,
+    stop: watch::Sender<Directive>,
+    registrar: JoinHandle<Option<Session>>,
+}
+
+/// A command to the registration task.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Directive {
+    Run,
+    /// Stop receiving new requests.
+    Drain,
+    /// Deregister.
+    Deregister,
+    /// Stay registered for the next agent.
+    HandOver,
+}
+
+impl Registration {
+    /// Registers the instance and keeps it registered across session loss. `served` means it was
+    /// healthy under a previous agent, whose registration may still exist.
+    pub fn start(client: Client, spec: InstanceSpec, served: bool) -> Registration {
+        let (port, at) = (spec.port, format!("{}:{}", spec.host, spec.port));
+        let check = match &spec.path {
+            Some(path) => Check::Http { authority: at.clone(), path: path.clone() },
+            None => Check::Tcp(at.clone()),
+        };
+        let checks = CheckFlags::with_defaults(vec![check]);
+        let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
+        let record = InstanceRecord { address: at, mode, version, ..Default::default() };
+        let (status, health) = watch::channel(None);
+        let (stop, stopped) = watch::channel(Directive::Run);
+        let (results, checked) = (checks.run(None, None), checks.health());
+        let agent =
+            Registrar { client, spec, resumes: served, record, results, health: checked, status, stopped };
+        Registration { port, health, served, stop, registrar: tokio::spawn(agent.run()) }
+    }
+
+    /// Hands the registration over to the next agent. Returns its session, which is renewed until
+    /// dropped.
+    pub async fn hand_over(self) -> Option<Session> {
+        let _ = self.stop.send(Directive::HandOver);
+        self.registrar.await.ok().flatten()
+    }
+
+    /// Waits for the instance's health to change.
+    pub async fn health_changed(&mut self) -> CheckStatus {
+        if self.health.changed().await.is_err() {
+            // The registration task has exited because the instance is stopping.
+            std::future::pending::<()>().await;
+        }
+        let checked = self.health.borrow_and_update().clone();
+        self.served |= checked == Some(Ok(()));
+        checked
+    }
+
+    /// Deregisters the instance, first draining it for at most `within` if it has served. Balancers
+    /// treat a deregistered instance as lost and retry its requests elsewhere.
+    pub async fn deregister(self, timeout: Duration) {
+        if self.served || *self.health.borrow() == Some(Ok(())) {
+            let _ = self.stop.send(Directive::Drain);
+            let (port, heard) = (self.port, PROPAGATION_DELAY.min(timeout));
+            let quiet = async {
+                tokio::time::sleep(heard).await;
+                while has_socket(port, ESTABLISHED) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            };
+            let _ = tokio::time::timeout(timeout, quiet).await;
+        }
+        let _ = self.stop.send(Directive::Deregister);
+        let _ = self.registrar.await;
+    }
+}
+
+fn has_socket(port: u16, state: &str) -> bool {
+    let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
+    SOCKET_TABLES.iter().any(|file| count_sockets(&read(file), port, state) > 0)
+}
+
+/// Counts the sockets with this local port and state in a kernel socket table.
+fn count_sockets(list: &str, port: u16, state: &str) -> usize {
+    let of_port = |line: &&str| {
+        let mut fields = line.split_whitespace().skip(1);
+        let local = fields.next().and_then(|local| local.rsplit_once(':'));
+        let is_here = local.is_some_and(|(_, p)| u16::from_str_radix(p, 16) == Ok(port));
+        is_here && fields.nth(1) == Some(state)
+    };
+    list.lines().skip(1).filter(of_port).count()
+}
+
+fn options(name: &str) -> SessionOptions {
+    SessionOptions { ttl: TTL, grace: Duration::MAX, ..SessionOptions::named(name) }
+}
+
+/// Resumes and keeps renewing a session that holds no locks.
+pub(crate) async fn resume_session(
+    client: &Client,
+    id: i64,
+    options: SessionOptions,
+) -> Result<Session, Error> {
+    client.resume_session(LeftSession { id, acquisitions: 0 }, options).await
+}
+
+/// The background task that keeps an instance registered.
+struct Registrar {
+    client: Client,
+    spec: InstanceSpec,
+    /// Whether it still has to look for a previous agent's registration.
+    resumes: bool,
+    record: InstanceRecord,
+    results: mpsc::Receiver<Result<CheckPass, String>>,
+    health: HealthTracker,
+    status: watch::Sender<CheckStatus>,
+    stopped: watch::Receiver<Directive>,
+}
+
+impl Registrar {
+    async fn open(&mut self) -> Result<Session, Error> {
+        let InstanceSpec { service, instance, .. } = &self.spec;
+        let options = options(&format!("{service}/{instance}"));
+        if self.resumes {
+            let all = self.client.instances(Some(service)).await?.into_iter();
+            let mut own = all.filter(|known| known.record.address == self.record.address);
+            if let Some(own) = own.find(|known| known.instance == *instance) {
+                match resume_session(&self.client, own.session, options.clone()).await {
+                    Ok(session) => {
+                        (self.resumes, self.record) = (false, own.record);
+                        return Ok(session);
+                    }
+                    Err(e @ Error::Unavailable(_)) => return Err(e),
+                    Err(_) => {}
+                }
+            }
+            self.resumes = false;
+        }
+        self.client.open_session(options).await
+    }
+
+    async fn run(mut self) -> Option<Session> {
+        let mut stopped = self.stopped.clone();
+        let stop = async move {
+            let ends = |stop: &Directive| matches!(stop, Directive::Deregister | Directive::HandOver);
+            let stop = stopped.wait_for(ends).await;
+            stop.map_or(Directive::Deregister, |stop| *stop)
+        };
+        let mut stop = std::pin::pin!(stop);
+        loop {
+            let opened = tokio::select! {
+                opened = self.open() => opened,
+                _ = &mut stop => return None,
+            };
+            let Ok(session) = opened else {
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let stops = tokio::select! {
+                () = self.maintain(&session) => Directive::Run,
+                stops = &mut stop => stops,
+            };
+            if stops == Directive::HandOver {
+                return Some(session);
+            }
+            let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
+            if stops == Directive::Deregister {
+                return None;
+            }
+        }
+    }
+
+    /// Keeps the registration up to date until `session` ends.
+    async fn maintain(&mut self, session: &Session) {
+        let InstanceSpec { service, instance, .. } = &self.spec;
+        let mut directives = self.stopped.clone();
+        // A starting instance is not failing, so register it only once it is healthy.
+        let (mut registered, mut last_error) = (self.record.healthy.is_none(), String::new());
+        let mut reported_at = Instant::now();
+        loop {
+            if !registered {
+                match self.client.register(service, instance, session.id(), &self.record).await {
+                    Ok(()) => {
+                        registered = true;
+                        if self.record.active {
+                            // Report healthy only now that the instance can receive requests.
+                            self.status.send_replace(Some(Ok(())));
+                        }
+                    }
+                    Err(Error::SessionOver) => return,
+                    // Retry later. Balancers keep using their cached tables.
+                    Err(Error::Unavailable(_)) => {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                    Err(e) => {
+                        // An old instance of the same name may have to expire first.
+                        let why = e.to_string();
+                        if why != last_error {
+                            tracing::warn!(
+                                service,
+                                instance,
+                                error = why,
+                                "an instance is not registered yet"
+                            );
+                            let why = format!("it is not registered: {why}");
+                            self.status.send_replace(Some(Err(why)));
+                            last_error = e.to_string();
+                        }
+                        tokio::time::sleep(RETRY_DELAY).await;
+                        continue;
+                    }
+                }
+            }
+            let result = tokio::select! {
+                () = session.over() => return,
+                () = async { drop(directives.wait_for(|stop| *stop == Directive::Drain).await) },
+                    if self.record.weight.is_none() =>
+                {
+                    (self.record.weight, registered) = (Some(0), self.record.healthy.is_none());
+                    continue;
+                }
+                Some(result) = self.results.recv() => result.map(drop),
+            };
+            let (is_healthy, why) = (result.is_ok(), explain_failure(result, self.spec.port));
+            let changed = match &*self.status.borrow() {
+                Some(Err(before)) => !is_healthy && *before != why && reported_at.elapsed() > REPORT_INTERVAL,
+                _ => false,
+            };
+            if let Some(healthy) = self.health.record_check(is_healthy).or(changed.then_some(false)) {
+                if !healthy {
+                    reported_at = Instant::now();
+                    self.status.send_replace(Some(Err(why.clone())));
+                }
+                if healthy || self.record.healthy.is_some() {
+                    let record = &mut self.record;
+                    (record.healthy, record.active) = (Some(healthy), healthy);
+                    record.why = why;
+                    registered = false;
+                }
+            }
+        }
+    }
+}
+
+/// Returns a health check's error, with a hint for the most common mistakes.
+fn explain_failure(result: Result<(), String>, port: u16) -> String {
+    let mut why: String = result.err().unwrap_or_default().chars().take(ERROR_MAX).collect();
+    if why.ends_with("refused") || why.contains("refused (os error") {
+        why += match has_socket(port, LISTEN) {
+            true => ": it listens on that port at another address; have it listen at all, 0.0.0.0",
+            false => ": nothing listens there; programs find their port in $PORT",
+        };
+    }
+    why
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_is_connected_is_seen() {
+        let list = "  sl  local_address rem_address   st tx_queue rx_queue\n\
+            0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
+            1: 0100007F:1F90 0100007F:9C40 01 00000000:00000000 00:00000000 00000000\n\
+            2: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000\n\
+            3: 0100007F:1F90 0100007F:9C42 06 00000000:00000000 00:00000000 00000000\n";
+        assert_eq!([8_080, 40_000, 80].map(|port| count_sockets(list, port, ESTABLISHED)), [1, 1, 0]);
+    }
+
+    #[test]
+    fn a_program_at_the_wrong_address_is_told_from_one_at_the_wrong_port() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let why = || explain_failure(Err("Connection refused (os error 111)".into()), port);
+        assert!(why().contains("at another address"), "{}", why());
+        drop(listener);
+        assert!(why().contains("nothing listens there"), "{}", why());
+    }
+
+    #[test]
+    fn an_instance_is_where_its_node_is() {
+        for (address, host) in [
+            ("http://10.0.0.1:2379", "10.0.0.1"),
+            ("https://[::1]:2379/", "[::1]"),
+            ("n1.local:2379", "n1.local"),
+            ("", "127.0.0.1"),
+        ] {
+            assert_eq!(host_of(address), host);
+        }
+        assert_eq!(instance_name(3, "rack/7 a"), "3@rack-7-a");
+    }
+}

@@ -1,0 +1,319 @@
+//! The keeper: a per-task shim process that starts the task, captures its output, and kills its
+//! process tree on request or at a deadline that the agent must keep extending.
+//!
+//! A keeper outlives its agent, so it listens on a socket in the task's directory for the next
+//! agent. The protocol is one JSON value per line. The next agent may be a later release, so
+//! messages can only be added.
+
+use crate::RunEnd;
+use crate::agent::main_process;
+use crate::agent::output::{OutputStream, OutputWriter};
+use rustix::process::{Pid, Signal};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::PathBuf;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::Duration;
+use synod_client::since_boot_ms;
+use synod_keeper::{GroupGuard, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, Program, Tracking, exit_code_of, process_tree};
+use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::process::{ChildStderr, ChildStdout};
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::mpsc;
+
+/// The keeper's process name.
+pub(crate) const PROCESS_NAME: &str = "job-keeper";
+/// Entries in a task's directory: the keeper's socket, its final report, and the working directory.
+pub(crate) const SOCKET: &str = "keeper";
+pub(crate) const FINAL_REPORT: &str = "ended";
+pub(crate) const WORK_DIR: &str = "work";
+/// The size of the stderr tail kept in a task's record, bytes.
+const STDERR_MAX: usize = 4 << 10;
+/// Timeout for draining a task's output after it exits.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Maximum sleep, since timers do not count time spent in system suspend.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum message size, bytes. Fits an escaped command and environment.
+const LINE_MAX: u64 = 4 << 20;
+
+/// A message from the agent to a keeper.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum ShimCommand {
+    /// Start the task. Always the first message.
+    Start(LaunchSpec),
+    /// Set the task's deadline, on the [`since_boot_ms`] clock.
+    Until(u64),
+    /// Stop the task gracefully.
+    Leave,
+}
+
+/// The launch spec of a task.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct LaunchSpec {
+    /// The program and its arguments.
+    pub command: Vec<String>,
+    /// The complete environment.
+    pub env: BTreeMap<String, String>,
+    /// The directory for output. The task starts in its `work` subdirectory.
+    pub folder: PathBuf,
+    /// The `cgroup.procs` files to join before starting.
+    pub entrances: Vec<PathBuf>,
+    /// The run time limit, s.
+    pub run_s: Option<u64>,
+    /// The initial deadline.
+    pub until: u64,
+    /// Maximum time to run without an agent, ms.
+    pub alone_ms: u64,
+    /// The stop signal, if not TERM.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stop_signal: Option<i32>,
+    /// If the command is a container runtime: the file to which it writes the ID of the main process.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pid_file: Option<PathBuf>,
+}
+
+/// A message from a keeper to the agent.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum ShimReport {
+    /// The task has started. Sent to every agent that connects.
+    Began,
+    /// Some output was lost, for this reason.
+    Gap(String),
+    /// The task and all its descendants have exited.
+    Ended {
+        /// The outcome.
+        end: RunEnd,
+        /// The tail of its stderr.
+        stderr: String,
+    },
+    /// The agent did not extend the deadline in time, so the task and its descendants were killed.
+    Alone,
+}
+
+/// Joins the cgroups and execs the command. Returns only on failure.
+pub fn exec_task(procs_files: &[PathBuf], command: &[String]) -> (i32, String) {
+    for procs_file in procs_files {
+        if let Err(e) = std::fs::write(procs_file, "0") {
+            return (EXIT_NOT_EXECUTABLE, format!("cannot enter {}: {e}", procs_file.display()));
+        }
+    }
+    // Die with the keeper, which may have been killed already.
+    let dies = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if dies.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
+        return (EXIT_NOT_EXECUTABLE, "its keeper has ended".into());
+    }
+    // Unlike the node's own files, a task's files are world-readable.
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
+    // Make the OOM killer prefer tasks to servers. Some kernels lack this file.
+    let _ = std::fs::write("/proc/self/oom_score_adj", "500");
+    let Some((program, arguments)) = command.split_first() else {
+        return (EXIT_NOT_EXECUTABLE, "there is no command".into());
+    };
+    let e = Command::new(program).args(arguments).exec();
+    let code = exit_code_of(&e);
+    let hint = match code == EXIT_NOT_FOUND && program.contains('/') && !program.starts_with('/') {
+        true => "; a task begins in an empty folder: name the program by its whole path",
+        false => "",
+    };
+    (code, format!("cannot run {program}: {e}{hint}"))
+}
+
+/// Runs a keeper until its task has ended. `start` holds the arguments that invoke [`exec_task`], up to
+/// the cgroup paths.
+pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
+    let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
+    let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
+    let mut agent = AgentConnection::from_stdin().map_err(by_hand)?;
+    let spec = loop {
+        match agent.next().await {
+            AgentEvent::Connected => {}
+            AgentEvent::Command(ShimCommand::Start(spec)) => break spec,
+            // The agent exited before sending `Start`.
+            AgentEvent::Command(_) | AgentEvent::Disconnected => return Ok(()),
+        }
+    };
+    let report = run_task(exec_args, &spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
+        end: RunEnd::NotStarted { error: e.to_string() },
+        stderr: String::new(),
+    });
+    // Report both ways: the agent may be gone, or the disk full.
+    let _ = std::fs::write(spec.folder.join(FINAL_REPORT), encode_line(&report));
+    agent.send(&report).await;
+    Ok(())
+}
+
+fn encode_line(report: &ShimReport) -> String {
+    serde_json::to_string(report).unwrap_or_default() + "\n"
+}
+
+/// The connection to the current agent.
+struct AgentConnection {
+    listener: UnixListener,
+    stream: Option<BufReader<UnixStream>>,
+    /// A partially read line.
+    line: Vec<u8>,
+}
+
+enum AgentEvent {
+    Connected,
+    Command(ShimCommand),
+    Disconnected,
+}
+
+impl AgentConnection {
+    /// Uses stdin as the listening socket.
+    fn from_stdin() -> io::Result<AgentConnection> {
+        let socket = io::stdin().as_fd().try_clone_to_owned()?;
+        let listener = std::os::unix::net::UnixListener::from(socket);
+        listener.local_addr()?;
+        listener.set_nonblocking(true)?;
+        Ok(AgentConnection { listener: UnixListener::from_std(listener)?, stream: None, line: Vec::new() })
+    }
+
+    /// Waits for the next message or connection change. Cancel safe.
+    async fn next(&mut self) -> AgentEvent {
+        // A node has one agent at a time, so accept only after the current one disconnects.
+        while let Some(stream) = &mut self.stream {
+            let read = stream.take(LINE_MAX).read_until(b'\n', &mut self.line).await;
+            let line = std::mem::take(&mut self.line);
+            if read.is_err() || !line.ends_with(b"\n") {
+                self.stream = None;
+                return AgentEvent::Disconnected;
+            }
+            if let Ok(message) = serde_json::from_slice(&line) {
+                return AgentEvent::Command(message);
+            }
+        }
+        loop {
+            match self.listener.accept().await {
+                Ok((stream, _)) => {
+                    self.stream = Some(BufReader::new(stream));
+                    return AgentEvent::Connected;
+                }
+                Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn send(&mut self, report: &ShimReport) {
+        if let Some(stream) = &mut self.stream {
+            let _ = stream.write_all(encode_line(report).as_bytes()).await;
+        }
+    }
+}
+
+async fn run_task(exec_args: &[String], spec: &LaunchSpec, agent: &mut AgentConnection) -> io::Result<ShimReport> {
+    if spec.until <= since_boot_ms() {
+        return Ok(ShimReport::Alone);
+    }
+    let work = spec.folder.join(WORK_DIR);
+    std::fs::create_dir_all(&work)
+        .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
+    let mut command = Command::new("/proc/self/exe");
+    command.args(exec_args).args(&spec.entrances).arg("--").args(&spec.command);
+    command.env_clear().envs(&spec.env).current_dir(&work);
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut program = Program::start(&mut command, Tracking::All)?;
+    // If the keeper is killed, the parent-death signal reaches only the task's first process.
+    let _guard = program.pid().map(GroupGuard::new).transpose()?;
+    let (gap, gaps) = mpsc::channel(1);
+    let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
+    let stdout = copy_output(stdout, OutputWriter::new(&spec.folder, OutputStream::Stdout), gap.clone());
+    let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
+    let stderr = copy_output(stderr, OutputWriter::new(&spec.folder, OutputStream::Stderr), gap);
+    let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });
+    agent.send(&ShimReport::Began).await;
+    tokio::spawn(process_tree::reap_orphans());
+    let end = tokio::select! {
+        end = supervise(&program, spec, agent, gaps) => end,
+        never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
+    };
+    program.kill();
+    let _ = program.exited().await;
+    let Some(end) = end? else { return Ok(ShimReport::Alone) };
+    let tail = tokio::time::timeout(DRAIN_TIMEOUT, copied).await;
+    Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
+}
+
+fn end_of(status: ExitStatus) -> RunEnd {
+    match (status.code(), status.signal()) {
+        (Some(code), _) => RunEnd::Exited { code },
+        (None, signal) => RunEnd::Signalled { signal: signal.unwrap_or(0) },
+    }
+}
+
+/// Waits for the task to exit. Returns `None` if it may not run any longer.
+async fn supervise(
+    program: &Program,
+    spec: &LaunchSpec,
+    agent: &mut AgentConnection,
+    mut gaps: mpsc::Receiver<String>,
+) -> io::Result<Option<RunEnd>> {
+    let time_limit = tokio::time::sleep(spec.run_s.map_or(Duration::MAX, Duration::from_secs));
+    tokio::pin!(time_limit);
+    let mut terminate = signal(SignalKind::terminate())?;
+    let stop = spec.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
+    let (mut deadline, mut timed_out, mut terminated) = (spec.until, None, false);
+    loop {
+        let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
+        tokio::select! {
+            biased;
+            status = program.exited() => {
+                // If the keeper got SIGTERM, the task did not exit on its own and is rerun.
+                return Ok(Some(timed_out.unwrap_or(end_of(status?))).filter(|_| !terminated));
+            }
+            event = agent.next() => match event {
+                AgentEvent::Connected => agent.send(&ShimReport::Began).await,
+                AgentEvent::Command(ShimCommand::Until(0)) => return Ok(None),
+                AgentEvent::Command(ShimCommand::Until(later)) => deadline = later,
+                AgentEvent::Command(ShimCommand::Leave) => program.terminate(stop),
+                AgentEvent::Command(ShimCommand::Start(_)) => {}
+                AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.alone_ms)),
+            },
+            Some(why) = gaps.recv() => agent.send(&ShimReport::Gap(why)).await,
+            _ = terminate.recv() => {
+                terminated = true;
+                program.terminate(stop);
+            }
+            () = &mut time_limit, if timed_out.is_none() => {
+                timed_out = Some(RunEnd::TimeOver { limit_s: spec.run_s.unwrap_or(0) });
+                program.terminate(stop);
+            }
+            () = tokio::time::sleep(remaining.min(POLL_INTERVAL)) => {
+                // If the node's data directory was removed, no agent can find this keeper.
+                let is_lost = agent.stream.is_none() && !spec.folder.join(SOCKET).exists();
+                if is_lost || deadline <= since_boot_ms() {
+                    return Ok(None);
+                }
+            }
+        }
+    }
+}
+
+/// Copies a pipe to the output files, and returns the tail.
+async fn copy_output(
+    pipe: Option<impl AsyncRead + Unpin>,
+    mut writer: OutputWriter,
+    gap: mpsc::Sender<String>,
+) -> String {
+    let Some(mut pipe) = pipe else { return String::new() };
+    let (mut bytes, mut tail) = (vec![0; 64 << 10], VecDeque::new());
+    let mut failed = false;
+    while let Ok(count @ 1..) = pipe.read(&mut bytes).await {
+        // A full disk leaves a gap in the output but does not stop the task.
+        if let (Err(e), false) = (writer.write(&bytes[..count]), failed) {
+            let _ = gap.try_send(e.to_string());
+            failed = true;
+        }
+        tail.extend(&bytes[..count]);
+        let old = tail.len().saturating_sub(STDERR_MAX);
+        tail.drain(..old);
+    }
+    String::from_utf8_lossy(tail.make_contiguous()).into_owned()
+}

@@ -1,0 +1,134 @@
+//! The agent's handle to a keeper, either newly started or adopted.
+
+use crate::agent::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimReport, ShimCommand};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitOptions, waitpid};
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::{UnixListener, UnixStream as BlockingStream};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::UnixStream;
+
+/// A handle to a keeper. Dropping it leaves the keeper and its task running.
+pub(crate) struct ShimHandle {
+    pub pid: i32,
+    dir: PathBuf,
+    /// `None` if the keeper has exited.
+    stream: Option<UnixStream>,
+    /// Received bytes not yet parsed.
+    unread: Vec<u8>,
+}
+
+/// Calls `act` with a short path to the keeper's socket, since the real path may exceed the limit
+/// for socket addresses.
+fn with_socket_path<T>(dir: &Path, act: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+    let dir = File::open(dir)?;
+    act(Path::new(&format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd())))
+}
+
+fn connect(dir: &Path) -> io::Result<UnixStream> {
+    let stream = with_socket_path(dir, |socket| BlockingStream::connect(socket))?;
+    stream.set_nonblocking(true)?;
+    UnixStream::from_std(stream)
+}
+
+impl ShimHandle {
+    /// Starts a keeper for the task in `folder` by running this binary with `arguments`.
+    pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
+        fs::create_dir_all(dir)?;
+        let listener = with_socket_path(dir, |socket| UnixListener::bind(socket))?;
+        fs::set_permissions(dir.join(SOCKET), Permissions::from_mode(0o600))?;
+        let stream = Some(connect(dir)?);
+        // `/proc/self/exe` works even if the binary was replaced. The distinct name spares keepers
+        // when nodes are killed by name, so they can still stop their tasks.
+        let mut command = Command::new("/proc/self/exe");
+        command.arg0(PROCESS_NAME).args(arguments).process_group(0);
+        // Keepers outlive the node, so they must not hold its log pipe open.
+        command.stdin(OwnedFd::from(listener)).stdout(Stdio::null()).stderr(Stdio::null());
+        let pid = Pid::from_child(&command.spawn()?).as_raw_pid();
+        Ok(ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() })
+    }
+
+    /// Returns the keeper in `folder`, if it is running or left a final report.
+    pub fn find(dir: &Path, pid: i32) -> Option<ShimHandle> {
+        let stream = connect(dir).ok();
+        if stream.is_none() {
+            // After a reload by `exec`, the keeper is still our child and must be reaped.
+            let _ = Pid::from_raw(pid).map(|pid| waitpid(Some(pid), WaitOptions::NOHANG));
+        }
+        let shim = ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() };
+        (shim.stream.is_some() || shim.final_report().is_some()).then_some(shim)
+    }
+
+    fn final_report(&self) -> Option<ShimReport> {
+        serde_json::from_slice(&fs::read(self.dir.join(FINAL_REPORT)).ok()?).ok()
+    }
+
+    pub async fn send(&mut self, command: &ShimCommand) {
+        let mut line = serde_json::to_vec(command).unwrap_or_default();
+        line.push(b'\n');
+        if let Some(stream) = &mut self.stream {
+            // If the keeper is gone, the next read detects it.
+            let _ = stream.write_all(&line).await;
+        }
+    }
+
+    /// Receives the next message, or `None` if the keeper was killed. Cancel safe.
+    pub async fn recv(&mut self) -> Option<ShimReport> {
+        while let Some(stream) = &mut self.stream {
+            if let Some(end) = self.unread.iter().position(|byte| *byte == b'\n') {
+                let line: Vec<u8> = self.unread.drain(..=end).collect();
+                // Skip unknown messages from another release.
+                if let Ok(report) = serde_json::from_slice(&line) {
+                    return Some(report);
+                }
+            } else if stream.read_buf(&mut self.unread).await.unwrap_or(0) == 0 {
+                break;
+            }
+        }
+        self.final_report()
+    }
+
+    /// Kills the task if it is still running, and waits for the task and the keeper to exit.
+    pub async fn kill(mut self) {
+        self.send(&ShimCommand::Until(0)).await;
+        let Some(mut stream) = self.stream else { return };
+        let _ = tokio::io::copy(&mut stream, &mut tokio::io::sink()).await;
+        // An adopted keeper may not be our child.
+        let Some(pid) = Pid::from_raw(self.pid) else { return };
+        let wait = move || retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty()));
+        let _ = tokio::task::spawn_blocking(wait).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[tokio::test]
+    async fn a_keeper_is_found_by_its_folder() {
+        let all = tempfile::tempdir().expect("a folder");
+        // Longer than the address of a socket.
+        let dir = all.path().join("x".repeat(200));
+        fs::create_dir(&dir).expect("a folder");
+        let listener = with_socket_path(&dir, |socket| UnixListener::bind(socket)).expect("a socket");
+        let mut shim = ShimHandle::find(&dir, 0).expect("it listens");
+        let (mut stream, _) = listener.accept().expect("its agent");
+        stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").expect("written");
+        drop((stream, listener));
+        assert_eq!(shim.recv().await, Some(ShimReport::Began));
+        assert_eq!(shim.recv().await, None, "it was killed");
+        fs::remove_file(dir.join(SOCKET)).expect("removed");
+        assert!(ShimHandle::find(&dir, 0).is_none());
+
+        fs::write(dir.join(FINAL_REPORT), "\"alone\"").expect("written");
+        let mut shim = ShimHandle::find(&dir, 0).expect("it has said how its task ended");
+        assert_eq!(shim.recv().await, Some(ShimReport::Alone));
+    }
+}

@@ -1,0 +1,657 @@
+//! The lifecycle of one task on this node, from its grant to the record of its end.
+
+use crate::agent::container::{Container, ContainerSupport, Prepared};
+use crate::model::run_outcome::{self, RunInfo, RestartPolicy, RunOutcome};
+use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
+use crate::agent::shim::{LaunchSpec, ShimReport, WORK_DIR, ShimCommand};
+use crate::agent::shim_handle::ShimHandle;
+use crate::agent::adopt::{self, RunManifest};
+use crate::model::records::{decode, encode};
+use crate::agent::registration::{CheckStatus, Registration, InstanceSpec, host_of, instance_name};
+use crate::{
+    Attempt, RunEnd, JobEvent, Grant, Job, JobRecord, StopReason, NodeSettings, NodeOffer, TaskRecord, TaskState,
+};
+use crate::{S3_URL_VARIABLE, model::keys, now_ms};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use synod_client::{Change, Client, Condition, Error, Session, SessionState, since_boot_ms};
+use tokio::sync::mpsc;
+
+/// Delay before retrying a failed read or write.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Minimum timer interval for sending the deadline to a keeper.
+const DEADLINE_INTERVAL_MIN: Duration = Duration::from_millis(50);
+/// The time a stopping node keeps trying to record its tasks' outcomes.
+const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Connection drain timeouts for a service instance: normally, and at node shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
+const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// A task's default `DEFAULT_PATH`, used if this process has none.
+const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
+
+/// A command to a running task.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum TaskCommand {
+    /// Stop, and record this reason.
+    Stop(StopReason),
+    /// Stop because the node is shutting down.
+    Shutdown,
+    /// Keep running for the next agent if the task needs no session; otherwise stop.
+    Restart,
+    /// Keep running for the next agent, which starts immediately.
+    HandOver,
+}
+
+/// State shared by all tasks of a node.
+pub(crate) struct AgentContext {
+    pub settings: NodeSettings,
+    pub client: Client,
+    pub session: Arc<Session>,
+    pub cgroups: Arc<ParentCgroup>,
+    pub offer: Mutex<NodeOffer>,
+    /// The container runtime, if available.
+    pub containers: Option<ContainerSupport>,
+    /// The time the agent began shutting down.
+    pub closing: OnceLock<Instant>,
+}
+
+impl AgentContext {
+    /// Returns whether to stop retrying, because the session expired or shutdown has timed out.
+    /// Without a quorum the session stays alive, so retries continue.
+    fn should_give_up(&self) -> bool {
+        *self.session.state().borrow() == SessionState::Expired
+            || self.closing.get().is_some_and(|since| since.elapsed() >= SHUTDOWN_WRITE_TIMEOUT)
+    }
+
+    /// Returns the node's current offer.
+    pub fn offer(&self) -> NodeOffer {
+        self.offer.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Removes the ports up to and including `port` from the offer, and returns the offer.
+    fn exclude_ports_up_to(&self, port: u16) -> NodeOffer {
+        let mut offer = self.offer.lock().unwrap_or_else(PoisonError::into_inner);
+        offer.ports.0 = offer.ports.0.max(port.saturating_add(1));
+        offer.clone()
+    }
+}
+
+/// Returns the first of `ports` that a process outside the scheduler's control has bound.
+fn first_busy_port(ports: &[u16]) -> Option<u16> {
+    let used = |port: &u16| {
+        // Leave permission errors on privileged ports to the task.
+        let listens = TcpListener::bind((Ipv4Addr::UNSPECIFIED, *port));
+        listens.is_err_and(|e| e.kind() == std::io::ErrorKind::AddrInUse)
+    };
+    ports.iter().copied().find(used)
+}
+
+/// A task placed on this node.
+pub(crate) struct TaskRunner {
+    pub shared: Arc<AgentContext>,
+    pub job: String,
+    pub task: u32,
+    /// The grant's create revision.
+    pub token: i64,
+    pub grant: Grant,
+}
+
+/// A running task handed over to the next agent.
+pub(crate) struct Handover {
+    /// The run name.
+    pub run: String,
+    /// The session of its service registration.
+    pub registered: Option<Session>,
+}
+
+/// Returns the unique name of a run, based on its fencing token.
+pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
+    format!("{job}.{task}.{token}")
+}
+
+impl TaskRunner {
+    /// Returns the name of the run's directory and cgroup.
+    fn name(&self) -> String {
+        run_name(&self.job, self.task, self.token)
+    }
+
+    /// Adopts a task started by a previous agent.
+    pub async fn adopt(
+        self,
+        job: Job,
+        shim: ShimHandle,
+        commands: mpsc::Receiver<TaskCommand>,
+    ) -> Option<Handover> {
+        let previous = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
+        self.execute(&job, previous.as_ref(), Some(shim), commands).await
+    }
+
+    /// Runs the task. `asks` closes when the grant is gone, which stops the task.
+    pub async fn run(self, commands: mpsc::Receiver<TaskCommand>) -> Option<Handover> {
+        let (job, previous) = self.prepare().await?;
+        self.execute(&job, previous.as_ref(), None, commands).await
+    }
+
+    /// Reads the job and the task's record. Releases the grant and returns `None` if the task
+    /// cannot start.
+    async fn prepare(&self) -> Option<(Job, Option<TaskRecord>)> {
+        let Some(job) = self.read::<JobRecord>(&keys::job(&self.job)).await else {
+            // The job was deleted manually.
+            self.write(Vec::new(), true).await;
+            return None;
+        };
+        let previous = self.read::<TaskRecord>(&keys::task(&self.job, self.task)).await;
+        if self.grant.version != 0 && self.grant.version != job.rollout.version {
+            // The job changed since placement and may need a different node.
+            let waits = encode(&TaskRecord::transition(previous.as_ref(), TaskState::Waiting));
+            let key = keys::task(&self.job, self.task);
+            self.write(vec![Change::Put(key, waits, 0)], true).await;
+            return None;
+        }
+        if let Some(port) = first_busy_port(&self.grant.more.ports) {
+            self.handle_busy_port(&job.job, previous.as_ref(), port).await;
+            return None;
+        }
+        Some((job.job, previous))
+    }
+
+    async fn execute(
+        &self,
+        job: &Job,
+        previous: Option<&TaskRecord>,
+        shim: Option<ShimHandle>,
+        mut commands: mpsc::Receiver<TaskCommand>,
+    ) -> Option<Handover> {
+        let mut stop_reason = None;
+        let run = match self.attempt(job, previous, shim, &mut commands, &mut stop_reason).await {
+            Ok(Outcome::Finished(run)) => Some(run),
+            Ok(Outcome::Abandoned) => None,
+            Ok(Outcome::HandedOver(handover)) => return Some(*handover),
+            Err(error) => {
+                Some(RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr: String::new() })
+            }
+        };
+        if let Some(run) = run {
+            let record = self.finish_record(job, previous, run, stop_reason);
+            let put = Change::Put(keys::task(&self.job, self.task), encode(&record), 0);
+            self.write(vec![put], true).await;
+        }
+        adopt::clean_run_dir(&self.dir());
+        None
+    }
+
+    /// Handles a port taken by a foreign process. A static port fails the run; a dynamic one is
+    /// replaced by rescheduling.
+    async fn handle_busy_port(&self, job: &Job, previous: Option<&TaskRecord>, port: u16) {
+        let node = self.shared.settings.name.clone();
+        let error = format!("port {port} of {node} is used by a program that is no task");
+        let end = RunEnd::NotStarted { error };
+        let key = keys::task(&self.job, self.task);
+        if job.more.ports.iter().any(|wanted| wanted.number == Some(port)) {
+            let run = RunOutcome::Ended { end, stderr: String::new() };
+            let record = self.finish_record(job, previous, run, None);
+            return self.write(vec![Change::Put(key, encode(&record), 0)], true).await;
+        }
+        let (job, task) = (self.job.clone(), self.task);
+        JobEvent::Ended { job, task, node: node.clone(), end: end.clone() }.log();
+        let attempt = Attempt::new(&node, end, now_ms());
+        let record = TaskRecord::transition(previous, TaskState::Waiting).with_attempt(attempt);
+        let offer = encode(&self.shared.exclude_ports_up_to(port));
+        let changes = vec![
+            Change::Put(key, encode(&record), 0),
+            Change::Put(keys::offer(&node), offer, self.shared.session.id()),
+        ];
+        self.write(changes, true).await;
+    }
+
+    fn finish_record(
+        &self,
+        job: &Job,
+        previous: Option<&TaskRecord>,
+        run: RunOutcome,
+        stop_reason: Option<StopReason>,
+    ) -> TaskRecord {
+        let ran = RunInfo {
+            node: self.shared.settings.name.clone(),
+            address: self.shared.settings.address.clone(),
+            token: self.token,
+            since_ms: self.grant.since_ms,
+            at_ms: now_ms(),
+            version: self.grant.version,
+        };
+        let reruns = RestartPolicy { max_reruns: job.reruns, is_service: job.stays };
+        let node = ran.node.clone();
+        let (end, record) = run_outcome::task_record(run, stop_reason, previous, reruns, ran);
+        JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
+        record
+    }
+
+    /// Runs the task once, or supervises an adopted run until it ends.
+    async fn attempt(
+        &self,
+        job: &Job,
+        previous: Option<&TaskRecord>,
+        shim: Option<ShimHandle>,
+        commands: &mut mpsc::Receiver<TaskCommand>,
+        stop_reason: &mut Option<StopReason>,
+    ) -> Result<Outcome, String> {
+        let limits = ResourceLimits {
+            cores_milli: self.grant.cores_milli,
+            memory: self.grant.memory,
+            memory_max: job.memory_max.unwrap_or(self.grant.memory),
+        };
+        let cgroup = self.shared.cgroups.create(&self.name(), &limits);
+        let cgroup = cgroup.map_err(|e| format!("its limits cannot be set: {e}"))?;
+        let (container, done) = match shim {
+            Some(shim) => {
+                let container = Container::adopt(&self.shared, job, &self.dir()).await;
+                (container, Ok(self.supervise(job, previous, shim, commands, stop_reason).await))
+            }
+            None => self.launch(job, previous, &cgroup, commands, stop_reason).await,
+        };
+        if let Ok(Outcome::HandedOver(_)) = &done {
+            return done;
+        }
+        let oom_killed = cgroup.was_oom_killed();
+        let done = done.map(|done| match (&container, done) {
+            (Some(container), Outcome::Finished(run)) => Outcome::Finished(container.translate_outcome(run)),
+            (_, done) => done,
+        });
+        let work = self.dir().join(WORK_DIR);
+        let clean = move || {
+            // Processes remain only if the keeper was killed.
+            cgroup.kill();
+            let _ = std::fs::remove_dir_all(work);
+        };
+        let _ = tokio::task::spawn_blocking(clean).await;
+        if let Some(container) = container {
+            container.delete().await;
+        }
+        let mut done = done?;
+        if let Outcome::Finished(RunOutcome::Ended { end, .. }) = &mut done
+            && oom_killed
+            && !end.is_success()
+        {
+            *end = RunEnd::OutOfMemory { limit: limits.memory_max };
+        }
+        Ok(done)
+    }
+
+    /// Starts and supervises the task, in a container if it has an image.
+    async fn launch(
+        &self,
+        job: &Job,
+        previous: Option<&TaskRecord>,
+        cgroup: &Cgroup,
+        commands: &mut mpsc::Receiver<TaskCommand>,
+        stop_reason: &mut Option<StopReason>,
+    ) -> (Option<Container>, Result<Outcome, String>) {
+        let mut env = self.environment(job);
+        match self.read_env(job).await {
+            Ok(secret) => env.extend(secret),
+            Err(why) => return (None, Err(why)),
+        }
+        let spec = self.launch_spec(job, env, cgroup);
+        match Prepared::wait_for_image(&self.shared, job, cgroup, spec, commands, stop_reason).await {
+            Prepared::Start(container, spec) => {
+                let done = match self.start_shim(job, *spec).await {
+                    Ok(shim) => Ok(self.supervise(job, previous, shim, commands, stop_reason).await),
+                    Err(e) => Err(format!("no keeper can be started: {e}")),
+                };
+                (container, done)
+            }
+            Prepared::Abort(done) => (None, done.map(|run| run.map_or(Outcome::Abandoned, Outcome::Finished))),
+        }
+    }
+
+    /// Starts the task under a keeper, and saves the manifest for the next agent.
+    async fn start_shim(&self, job: &Job, spec: LaunchSpec) -> std::io::Result<ShimHandle> {
+        let mut shim = ShimHandle::start(&self.shared.settings.shim_args, &spec.folder)?;
+        let (task, token, grant) = (self.task, self.token, self.grant.clone());
+        let manifest = RunManifest { job: job.clone(), task, token, grant, keeper: shim.pid };
+        if let Err(e) = manifest.save(&spec.folder) {
+            shim.kill().await;
+            return Err(e);
+        }
+        // Refresh the deadline, since the image pull may have been slow.
+        shim.send(&ShimCommand::Start(LaunchSpec { until: self.may_run_until_ms(job), ..spec })).await;
+        Ok(shim)
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.shared.settings.dir.join(self.name())
+    }
+
+    fn launch_spec(&self, job: &Job, env: BTreeMap<String, String>, cgroup: &Cgroup) -> LaunchSpec {
+        LaunchSpec {
+            command: job.command.clone(),
+            env,
+            folder: self.dir(),
+            entrances: cgroup.procs_files(),
+            run_s: job.run_s,
+            until: self.may_run_until_ms(job),
+            alone_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
+            stop_signal: None,
+            pid_file: None,
+        }
+    }
+
+    /// Supervises the task until it ends or is handed over to the next agent.
+    async fn supervise(
+        &self,
+        job: &Job,
+        previous: Option<&TaskRecord>,
+        mut shim: ShimHandle,
+        commands: &mut mpsc::Receiver<TaskCommand>,
+        stop_reason: &mut Option<StopReason>,
+    ) -> Outcome {
+        let (mut started, mut health) = self.recorded_status(previous);
+        // A task adopted without a grant only needs to be stopped.
+        let had_grant = !commands.is_closed();
+        let mut instance = started.filter(|_| had_grant).and_then(|_| self.register(job, &health));
+        let (mut shutting_down, mut is_dirty, mut is_granted) = (false, false, true);
+        // The pending status write. A slow cluster must not block supervision.
+        let mut status_write: PendingFuture<'_> = None;
+        // The connection drain that precedes the stop signal.
+        let mut draining: PendingFuture<'_> = None;
+        let outcome = loop {
+            if let (true, None, Some(since_ms)) = (is_dirty, &status_write, started) {
+                is_dirty = false;
+                status_write = Some(Box::pin(self.report_running(previous, since_ms, health.clone())));
+            }
+            let until = self.may_run_until_ms(job);
+            if had_grant {
+                shim.send(&ShimCommand::Until(until)).await;
+            }
+            let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
+            tokio::select! {
+                report = shim.recv() => match report {
+                    Some(ShimReport::Began) if started.is_some() || !had_grant => {}
+                    Some(ShimReport::Began) => {
+                        self.log_start();
+                        (started, is_dirty) = (Some(now_ms()), true);
+                        if !shutting_down && stop_reason.is_none() {
+                            instance = self.register(job, &health);
+                        }
+                        if job.stays && self.grant.more.ports.is_empty() {
+                            // Without a port to check, running counts as healthy.
+                            health.since_ms = started;
+                        }
+                    }
+                    Some(ShimReport::Gap(error)) => {
+                        let (job, task) = (&*self.job, self.task);
+                        tracing::warn!(job, task, error, "a task's output is not kept");
+                    }
+                    report => break self.outcome(report, shutting_down || !had_grant, started.is_some()),
+                },
+                () = await_pending(&mut status_write) => status_write = None,
+                checked = next_health(&mut instance) => {
+                    (health, is_dirty) = (health.updated(checked), true);
+                }
+                () = await_pending(&mut draining) => {
+                    draining = None;
+                    shim.send(&ShimCommand::Leave).await;
+                }
+                command = commands.recv(), if is_granted => match resolve_command(command, job, stop_reason.is_some() || shutting_down) {
+                    Some(TaskCommand::HandOver) => return self.hand_over(instance).await,
+                    Some(command) => {
+                        // The task may already be placed elsewhere. Allow a short drain.
+                        is_granted = !commands.is_closed();
+                        shutting_down |= command == TaskCommand::Shutdown;
+                        // A stopping node cannot wait long.
+                        let timeout = if shutting_down { SHUTDOWN_DRAIN_TIMEOUT } else { DRAIN_TIMEOUT };
+                        if let Some(instance) = instance.take() {
+                            draining = Some(Box::pin(instance.deregister(timeout)));
+                        } else if draining.is_none() || shutting_down {
+                            draining = None;
+                            shim.send(&ShimCommand::Leave).await;
+                        }
+                        if let TaskCommand::Stop(why) = command {
+                            *stop_reason = Some(why);
+                        }
+                    }
+                    None => break Outcome::Abandoned,
+                },
+                () = tokio::time::sleep((left / 4).max(DEADLINE_INTERVAL_MIN)) => {}
+            }
+        };
+        drop(instance);
+        shim.kill().await;
+        outcome
+    }
+
+    /// Derives the outcome from the keeper's final message.
+    fn outcome(&self, report: Option<ShimReport>, shutting_down: bool, started: bool) -> Outcome {
+        match report {
+            // Stopped by node shutdown, so the task is rescheduled elsewhere.
+            Some(ShimReport::Ended { .. }) | None if shutting_down => Outcome::Abandoned,
+            Some(ShimReport::Ended { end, stderr }) => Outcome::Finished(RunOutcome::Ended { end, stderr }),
+            Some(_) => Outcome::Finished(RunOutcome::Stalled { started }),
+            None if self.shared.should_give_up() => Outcome::Abandoned,
+            // The keeper was killed, and the task with it.
+            None => {
+                let end = RunEnd::Signalled { signal: 9 };
+                Outcome::Finished(RunOutcome::Ended { end, stderr: String::new() })
+            }
+        }
+    }
+
+    /// Returns the start time and health that a previous agent recorded for this run.
+    fn recorded_status(&self, record: Option<&TaskRecord>) -> (Option<u64>, TaskHealth) {
+        match record.map(|record| (&record.state, record)) {
+            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
+                (Some(*since_ms), TaskHealth { since_ms: record.healthy_ms, error: record.unwell.clone() })
+            }
+            _ => (None, TaskHealth::default()),
+        }
+    }
+
+    /// Hands the task over to the next agent.
+    async fn hand_over(&self, instance: Option<Registration>) -> Outcome {
+        let registered = match instance {
+            Some(instance) => instance.hand_over().await,
+            None => None,
+        };
+        Outcome::HandedOver(Box::new(Handover { run: self.name(), registered }))
+    }
+
+    /// Returns the task's current deadline, on the [`since_boot_ms`] clock.
+    fn may_run_until_ms(&self, job: &Job) -> u64 {
+        match survives_partition(job) {
+            true => u64::MAX,
+            false => self.shared.session.may_run_until_ms(),
+        }
+    }
+
+    fn environment(&self, job: &Job) -> BTreeMap<String, String> {
+        let settings = &self.shared.settings;
+        let own = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
+        let mut all = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
+        all.extend(["PATH", "LANG", "TZ"].into_iter().filter_map(own));
+        all.insert("HOME".into(), self.dir().join(WORK_DIR).display().to_string());
+        let ports = || job.more.ports.iter().zip(&self.grant.more.ports);
+        if let Some((_, first)) = ports().next() {
+            // A convention that many servers follow.
+            all.insert("PORT".into(), first.to_string());
+        }
+        all.extend(job.near.s3_url(&settings.name).map(|url| (S3_URL_VARIABLE.into(), url.into())));
+        all.extend(job.env.clone());
+        all.extend(ports().map(|(port, number)| (port.variable(), number.to_string())));
+        if !self.shared.offer().gpus.is_empty() {
+            // Without this variable, a program would use every GPU.
+            let gpus: Vec<&str> = self.grant.more.gpus.iter().map(|part| &*part.id).collect();
+            all.insert("CUDA_VISIBLE_DEVICES".into(), gpus.join(","));
+        }
+        let of_task = [
+            ("SYNOD_JOB", self.job.clone()),
+            ("SYNOD_TASK", self.task.to_string()),
+            ("SYNOD_TASKS", job.count.to_string()),
+            ("SYNOD_TOKEN", self.token.to_string()),
+            ("SYNOD_NODE", settings.name.clone()),
+            ("SYNOD_ENDPOINTS", settings.endpoints.join(",")),
+        ];
+        all.extend(of_task.map(|(name, value)| (name.to_owned(), value)));
+        all
+    }
+
+    /// Reads `env_from` values from cluster files, which keeps them out of the job's records.
+    async fn read_env(&self, job: &Job) -> Result<BTreeMap<String, String>, String> {
+        let mut all = BTreeMap::new();
+        for (name, file) in &job.env_from {
+            let describe = |why: String| format!("{name}: the cluster's file {file:?} {why}");
+            let node = self.shared.session.files().get(file).await;
+            let node = node.map_err(|e| describe(format!("was not read: {e}")))?;
+            let node = node.ok_or_else(|| {
+                describe(format!("is not there; `synod file set {file} VALUE --parents` makes it"))
+            })?;
+            let value = String::from_utf8(node.contents.to_vec());
+            let value = value.map_err(|_| describe("is not UTF-8".into()))?;
+            if value.contains('\0') {
+                return Err(describe("has a zero byte, which no variable can have".into()));
+            }
+            // Editors add a trailing newline.
+            let value = value.strip_suffix('\n').unwrap_or(&value);
+            all.insert(name.clone(), value.to_owned());
+        }
+        Ok(all)
+    }
+
+    fn log_start(&self) {
+        let (job, task) = (self.job.clone(), self.task);
+        JobEvent::Started { job, task, node: self.shared.settings.name.clone() }.log();
+    }
+
+    /// Registers the task if it is a service with a port.
+    fn register(&self, job: &Job, health: &TaskHealth) -> Option<Registration> {
+        let port = *self.grant.more.ports.first().filter(|_| job.stays)?;
+        let settings = &self.shared.settings;
+        let spec = InstanceSpec {
+            service: self.job.clone(),
+            instance: instance_name(self.task, &settings.name),
+            version: self.grant.version,
+            host: host_of(&settings.address),
+            port,
+            path: job.check_path.clone(),
+        };
+        Some(Registration::start(self.shared.client.clone(), spec, health.since_ms.is_some()))
+    }
+
+    /// Records that the task is running, and its health.
+    async fn report_running(&self, previous: Option<&TaskRecord>, since_ms: u64, health: TaskHealth) {
+        let settings = &self.shared.settings;
+        let (node, address, token) = (settings.name.clone(), settings.address.clone(), self.token);
+        let running = TaskState::Running { node, address, token, since_ms };
+        let record = TaskRecord {
+            healthy_ms: health.since_ms,
+            unwell: health.error,
+            ..TaskRecord::transition(previous, running)
+        };
+        let record = encode(&record);
+        self.write(vec![Change::Put(keys::task(&self.job, self.task), record, 0)], false).await;
+    }
+
+    /// Reads a record, retrying until the agent gives up.
+    async fn read<T: serde::de::DeserializeOwned>(&self, key: &str) -> Option<T> {
+        loop {
+            match self.shared.client.get(key).await {
+                Ok(value) => return value.and_then(|value: Bytes| decode(&value)),
+                Err(_) if self.shared.should_give_up() => return None,
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+        }
+    }
+
+    /// Writes `changes` if the grant still exists. With `ended`, also releases the grant.
+    async fn write(&self, changes: Vec<Change>, ended: bool) {
+        let key = keys::grant(&self.shared.settings.name, &self.job, self.task);
+        let back = ended.then(|| Change::Delete(key.clone()));
+        let mut changes: Vec<Change> = changes.into_iter().chain(back).collect();
+        let conditions = vec![Condition::Created(key, self.token)];
+        loop {
+            let write = self.shared.client.write_if(conditions.clone(), changes.clone(), None);
+            match write.await {
+                // A failed condition means the grant is gone, perhaps released by an earlier
+                // attempt.
+                Ok(_) => return,
+                Err(Error::Unavailable(_)) if !self.shared.should_give_up() => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(e) => {
+                    let (job, task) = (&*self.job, self.task);
+                    tracing::warn!(job, task, error = %e, "what became of a task is not written");
+                    if !ended || changes.len() == 1 || self.shared.should_give_up() {
+                        return;
+                    }
+                    // While the grant exists, the task would count as running and could not be
+                    // stopped. Release only the grant; the scheduler then records the task as lost.
+                    changes = changes.split_off(changes.len() - 1);
+                }
+            }
+        }
+    }
+}
+
+/// Returns whether a task keeps running while its node is cut off from the cluster.
+fn survives_partition(job: &Job) -> bool {
+    job.stays && !job.once
+}
+
+/// Resolves a command, or a closed channel, into the action for this task. `None` means kill.
+fn resolve_command(command: Option<TaskCommand>, job: &Job, is_stopping: bool) -> Option<TaskCommand> {
+    match command {
+        Some(TaskCommand::Restart) if survives_partition(job) && !is_stopping => Some(TaskCommand::HandOver),
+        Some(TaskCommand::Restart) => Some(TaskCommand::Shutdown),
+        None if survives_partition(job) => Some(TaskCommand::Shutdown),
+        command => command,
+    }
+}
+
+/// An optional pending future.
+type PendingFuture<'a> = Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>;
+
+/// The outcome of a task on this node.
+enum Outcome {
+    Finished(RunOutcome),
+    /// The task gives up or has lost its grant, and the scheduler records its state.
+    Abandoned,
+    /// The task is handed over to the next agent.
+    HandedOver(Box<Handover>),
+}
+
+/// A task's last known health.
+#[derive(Clone, Debug, Default)]
+struct TaskHealth {
+    /// The time it became healthy, if it is.
+    since_ms: Option<u64>,
+    /// The health check's error.
+    error: String,
+}
+
+impl TaskHealth {
+    fn updated(&self, checked: CheckStatus) -> TaskHealth {
+        let is_healthy = matches!(checked, Some(Ok(())));
+        let since_ms = is_healthy.then(|| self.since_ms.unwrap_or_else(now_ms));
+        TaskHealth { since_ms, error: checked.and_then(Result::err).unwrap_or_default() }
+    }
+}
+
+/// Waits for an instance's health to change, or forever if there is no instance.
+async fn next_health(instance: &mut Option<Registration>) -> CheckStatus {
+    match instance {
+        Some(instance) => instance.health_changed().await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Awaits the future, or waits forever if there is none.
+async fn await_pending(future: &mut PendingFuture<'_>) {
+    match future {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}

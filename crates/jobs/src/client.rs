@@ -1,0 +1,331 @@
+//! The client API for jobs.
+
+use crate::agent::container::pin_image;
+use crate::model::records::encode;
+use crate::{Job, JobRecord, Stored, LicencePool, JobSnapshot, model::keys, now_ms};
+use std::fmt;
+use std::time::Duration;
+use synod_client::{Change, Client, Condition, Error, Mirror};
+use synod_schedule::{QueueShare, RunningTask, Explanation, validate_name, plan, explain};
+
+/// Maximum attempts at a write that conflicts with concurrent changes.
+const ATTEMPTS_MAX: usize = 10;
+/// Poll interval while waiting for a stopped job to end.
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// An error from the jobs API.
+#[derive(Debug)]
+pub enum JobError {
+    /// The job or request is invalid.
+    Invalid(String),
+    /// A job with this name is still active.
+    StillActive(String),
+    /// The job is stopping.
+    Stopping(String),
+    /// There is no job of this name.
+    NotFound(String),
+    /// Every attempt conflicted with a concurrent change.
+    Contended(String),
+    /// The request to the cluster failed.
+    Cluster(Error),
+}
+
+impl fmt::Display for JobError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            JobError::Invalid(why) => write!(f, "{why}"),
+            JobError::StillActive(name) => write!(
+                f,
+                "job {name:?} has not ended; stop it first (`synod job stop {name}`) or take \
+                 another name"
+            ),
+            JobError::Stopping(name) => {
+                write!(f, "job {name:?} is being stopped: try again in some seconds")
+            }
+            JobError::NotFound(name) => {
+                write!(f, "there is no job {name:?} (`synod job list` shows all)")
+            }
+            JobError::Contended(name) => {
+                write!(f, "job {name:?} was changed by others meanwhile; try again")
+            }
+            JobError::Cluster(e) => write!(f, "{e}"),
+        }
+    }
+}
+
+impl std::error::Error for JobError {}
+
+impl From<Error> for JobError {
+    fn from(e: Error) -> JobError {
+        JobError::Cluster(e)
+    }
+}
+
+/// A client for the cluster's jobs.
+#[derive(Clone)]
+pub struct JobClient {
+    client: Client,
+}
+
+impl JobClient {
+    /// Wraps a cluster client.
+    pub fn new(client: Client) -> JobClient {
+        JobClient { client }
+    }
+
+    /// Returns the underlying cluster client.
+    pub fn client(&self) -> Client {
+        self.client.clone()
+    }
+
+    /// Reads a snapshot of all job state.
+    pub async fn view(&self) -> Result<JobSnapshot, JobError> {
+        Ok(JobSnapshot::from_entries(&self.client.read_all(keys::ROOT).await?.1))
+    }
+
+    /// Watches all job state. Parse the entries with [`JobSnapshot::from_entries`].
+    pub fn follow(&self) -> Mirror {
+        self.client.mirror(keys::ROOT)
+    }
+
+    /// Submits a job, replacing a finished job of the same name.
+    pub async fn submit(&self, job: &Job) -> Result<(), JobError> {
+        job.validate().map_err(JobError::Invalid)?;
+        let job = &pin_image(&self.client, job.clone()).await?;
+        let key = keys::job(&job.name);
+        for _ in 0..ATTEMPTS_MAX {
+            let view = self.view().await?;
+            let before = view.jobs.get(&job.name);
+            if let Some(stored) = before.filter(|stored| !view.has_ended(&stored.record)) {
+                let name = job.name.clone();
+                return Err(if stored.record.stopped {
+                    JobError::Stopping(name)
+                } else {
+                    JobError::StillActive(name)
+                });
+            }
+            let previous = before.map_or(0, |stored| stored.modified);
+            let record = JobRecord::submitted(job, before.map(|stored| &stored.record), now_ms());
+            let old = Change::DeleteAll(keys::tasks(&job.name));
+            let changes = vec![old, Change::Put(key.clone(), encode(&record), 0)];
+            let conditions = vec![Condition::Modified(key.clone(), previous)];
+            if self.client.write_if(conditions, changes, None).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(JobError::Contended(job.name.clone()))
+    }
+
+    /// Creates or updates a service, and returns its version. `change` maps the current spec, if
+    /// any, to the new one. `anew` restarts all instances even if the spec is unchanged.
+    pub async fn deploy(
+        &self,
+        name: &str,
+        force_restart: bool,
+        change: impl Fn(Option<&Job>) -> Result<Job, String>,
+    ) -> Result<u64, JobError> {
+        let key = keys::job(name);
+        for _ in 0..ATTEMPTS_MAX {
+            let view = self.view().await?;
+            let before = view.jobs.get(name);
+            let active = before.filter(|stored| !view.has_ended(&stored.record));
+            match active.map(|stored| &stored.record) {
+                Some(record) if record.stopped => return Err(JobError::Stopping(name.into())),
+                Some(record) if !record.job.stays => return Err(JobError::StillActive(name.into())),
+                _ => {}
+            }
+            // Retry a failed version, since the cause may have been external.
+            let fails = |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
+            let force_restart = force_restart || active.is_some_and(fails);
+            let previous = before.map(|stored| &stored.record).filter(|record| record.job.stays);
+            let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;
+            job.validate().map_err(JobError::Invalid)?;
+            let job = pin_image(&self.client, job).await?;
+            let (record, old) = match active {
+                Some(stored) => (stored.record.updated(&job, force_restart, now_ms()), None),
+                None => {
+                    let old = Change::DeleteAll(keys::tasks(name));
+                    (JobRecord::submitted(&job, previous, now_ms()), Some(old))
+                }
+            };
+            let put = Change::Put(key.clone(), encode(&record), 0);
+            let seen = before.map_or(0, |stored| stored.modified);
+            let conditions = vec![Condition::Modified(key.clone(), seen)];
+            let changes = old.into_iter().chain([put]).collect();
+            if self.client.write_if(conditions, changes, None).await?.is_some() {
+                return Ok(record.rollout.version);
+            }
+        }
+        Err(JobError::Contended(name.into()))
+    }
+
+    /// Rolls a service back to version `to`, or to the previous one. Returns the resulting version
+    /// number.
+    pub async fn revert(&self, name: &str, to: Option<u64>) -> Result<u64, JobError> {
+        let key = keys::job(name);
+        for _ in 0..ATTEMPTS_MAX {
+            let view = self.view().await?;
+            let stored = view.jobs.get(name).filter(|stored| stored.record.job.stays);
+            let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
+            if stored.record.stopped {
+                return Err(JobError::Stopping(name.into()));
+            }
+            let record = stored.record.reverted(to, now_ms()).map_err(JobError::Invalid)?;
+            let conditions = vec![Condition::Modified(key.clone(), stored.modified)];
+            let put = Change::Put(key.clone(), encode(&record), 0);
+            if self.client.write_if(conditions, vec![put], None).await?.is_some() {
+                return Ok(record.rollout.version);
+            }
+        }
+        Err(JobError::Contended(name.into()))
+    }
+
+    /// Stops a job's running tasks and prevents the rest from starting.
+    pub async fn stop(&self, name: &str) -> Result<(), JobError> {
+        let key = keys::job(name);
+        for _ in 0..ATTEMPTS_MAX {
+            let view = self.view().await?;
+            let Some(stored) = view.jobs.get(name) else {
+                return Err(JobError::NotFound(name.into()));
+            };
+            if stored.record.stopped || view.has_ended(&stored.record) {
+                return Ok(());
+            }
+            let record = JobRecord { stopped: true, ..stored.record.clone() };
+            let conditions = vec![Condition::Modified(key.clone(), stored.modified)];
+            let put = Change::Put(key.clone(), encode(&record), 0);
+            if self.client.write_if(conditions, vec![put], None).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(JobError::Contended(name.into()))
+    }
+
+    /// Restarts all tasks of a job.
+    ///
+    /// A service gets a rolling restart, whose version is returned. A batch job is stopped, then
+    /// resubmitted once it has ended; if this future is dropped in between, the job stays stopped.
+    pub async fn restart(&self, name: &str) -> Result<Option<u64>, JobError> {
+        let unknown = || JobError::NotFound(name.into());
+        let previous = self.view().await?.jobs.remove(name).ok_or_else(unknown)?.record;
+        if previous.job.stays {
+            let same = |job: Option<&Job>| job.cloned().ok_or_else(|| unknown().to_string());
+            return self.deploy(name, true, same).await.map(Some);
+        }
+        self.stop(name).await?;
+        loop {
+            match self.submit(&previous.job).await {
+                Err(JobError::Stopping(_)) => tokio::time::sleep(STOP_POLL_INTERVAL).await,
+                done => return done.map(|()| None),
+            }
+        }
+    }
+
+    /// Sets the size of a licence pool; 0 deletes the pool. Running tasks keep their licences even
+    /// if the pool shrinks below the number in use.
+    pub async fn set_licences(&self, name: &str, count: u64) -> Result<(), JobError> {
+        validate_name("licence", name).map_err(JobError::Invalid)?;
+        let key = keys::licences(name);
+        self.write_setting(match count {
+            0 => Change::Delete(key),
+            count => Change::Put(key, encode(&LicencePool { count }), 0),
+        })
+        .await
+    }
+
+    /// Sets a queue's share of the cluster.
+    pub async fn set_queue(&self, name: &str, share: QueueShare) -> Result<(), JobError> {
+        validate_name("queue", name).and_then(|()| share.validate()).map_err(JobError::Invalid)?;
+        let key = keys::queue(name);
+        self.write_setting(match share == QueueShare::default() {
+            true => Change::Delete(key),
+            false => Change::Put(key, encode(&share), 0),
+        })
+        .await
+    }
+
+    /// Writes a cluster-wide scheduling setting.
+    pub(crate) async fn write_setting(&self, change: Change) -> Result<(), JobError> {
+        // Invalidate placements computed from the old setting.
+        let turn = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms()), 0);
+        self.client.write_if(Vec::new(), vec![change, turn], None).await?;
+        Ok(())
+    }
+}
+
+/// The result of a scheduling dry run.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct DryRun {
+    /// The tasks that would start now, and their nodes.
+    pub placements: Vec<(u32, String)>,
+    /// The tasks that would be preempted: job, task number and node.
+    pub victims: Vec<(String, u32, String)>,
+    /// The reason the remaining tasks would wait.
+    pub pending_reason: Option<Explanation>,
+}
+
+impl JobSnapshot {
+    /// Runs the scheduler for a job without writing anything.
+    pub fn dry_run(&self, job: &Job) -> DryRun {
+        let job = &job.to_stored();
+        let mut state = self.cluster_state(now_ms());
+        let others = state.pending.len();
+        let all = 0..job.count;
+        let tasks = if job.together { vec![all.collect()] } else { all.map(|n| vec![n]).collect() };
+        state
+            .pending
+            .extend(tasks.into_iter().map(|tasks: Vec<u32>| self.request(job, tasks, u64::MAX)));
+        let plan = plan(&state, usize::MAX);
+        let mut forecast = DryRun::default();
+        for placement in plan.placements.iter().filter(|placement| placement.request >= others) {
+            let tasks = &state.pending[placement.request].tasks;
+            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
+            forecast.placements.extend(tasks.iter().copied().zip(nodes));
+        }
+        for preemption in plan.preemptions.iter().filter(|p| p.request >= others) {
+            let victims = preemption.victims.iter().map(|victim| &state.running[*victim]);
+            forecast.victims.extend(victims.map(|v| (v.job.clone(), v.task, v.node.clone())));
+        }
+        let pending = (others..state.pending.len())
+            .find(|request| !plan.placements.iter().any(|placement| placement.request == *request));
+        // Tasks that would start now also consume resources.
+        let started = plan.placements.iter().flat_map(|placement| {
+            let request = &state.pending[placement.request];
+            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
+            let given = nodes.zip(&placement.allocations);
+            request.tasks.iter().zip(given).map(|(task, (node, holds))| RunningTask {
+                job: request.job.clone(),
+                task: *task,
+                node,
+                allocation: holds.clone(),
+                queue: request.queue.clone(),
+                ends_ms: request.run_ms.map(|run| state.now_ms.saturating_add(run)),
+                ..RunningTask::default()
+            })
+        });
+        let started: Vec<RunningTask> = started.collect();
+        let pending = pending.map(|pending| state.pending[pending].clone());
+        state.running.extend(started);
+        state.pending.clear();
+        forecast.pending_reason = pending.and_then(|pending| explain(&state, &pending));
+        forecast
+    }
+
+    /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to
+    /// start.
+    pub fn explain_pending(&self, job: &Stored<JobRecord>) -> Option<Explanation> {
+        let state = self.cluster_state(now_ms());
+        let pending = state.pending.iter().find(|request| request.job == job.record.job.name)?;
+        explain(&state, pending)
+    }
+
+    /// Explains why a job could not start now if it were submitted.
+    pub fn explain_unplaceable(&self, job: &Job) -> Option<Explanation> {
+        let job = &job.to_stored();
+        let mut state = self.cluster_state(now_ms());
+        let tasks = if job.together { (0..job.count).collect() } else { vec![0] };
+        let request = self.request(job, tasks, u64::MAX);
+        state.pending.push(request.clone());
+        explain(&state, &request)
+    }
+}

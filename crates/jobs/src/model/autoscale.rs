@@ -1,0 +1,389 @@
+//! Autoscaling by in-flight requests, latency and custom queries, computed from current reports and
+//! recent recommendations.
+//!
+//! **Invariants**
+//! - `min <= count <= max`, whatever is reported.
+//! - A service never scales down while no balancer reports, nor before it has been observed for
+//!   [`STABILIZATION_MS`].
+
+use crate::model::decide::Transaction;
+use crate::model::spec::TASKS_MAX;
+use crate::model::autoscale_latency::{LatencyProbe, Recommendation};
+use crate::model::records::encode;
+use crate::{RequestCounts, JobEvent, Job, JobRecord, Stored, Latency, CustomMetric, ScalingSignal, JobSnapshot, model::keys};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, VecDeque};
+use synod_base::planted;
+use synod_client::{Change, Client, Condition, Error};
+
+/// A service at most doubles within this time.
+const DOUBLING_PERIOD_MS: u64 = 15_000;
+/// The stabilization window: a service scales down only to the highest recommendation within it.
+const STABILIZATION_MS: u64 = 300_000;
+/// The interval between evaluations when no key changes.
+const EVALUATION_INTERVAL_MS: u64 = 5_000;
+/// Relative differences up to this are ignored.
+const TOLERANCE: f64 = 0.1;
+/// The default target of in-flight requests per instance.
+pub const DEFAULT_TARGET_REQUESTS: u32 = 20;
+
+/// A service's autoscaling policy.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct ScalingPolicy {
+    /// The minimum instance count.
+    pub min: u32,
+    /// The maximum instance count.
+    pub max: u32,
+    /// The target of in-flight requests per instance.
+    pub requests: u32,
+    /// The target for the 95th percentile of the time to first byte, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub latency_ms: Option<u32>,
+    /// An additional custom metric. The highest recommendation wins.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measure: Option<CustomMetric>,
+}
+
+impl ScalingPolicy {
+    /// Validates the policy. Errors are user-facing messages.
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        let ScalingPolicy { min, max, requests, latency_ms, measure } = self;
+        if *min == 0 || min > max || *max > TASKS_MAX {
+            return Err(format!(
+                "scaling from {min} to {max} instances: say 1 to {TASKS_MAX}, the smaller number first"
+            ));
+        }
+        measure.as_ref().map_or(Ok(()), CustomMetric::validate)?;
+        if *latency_ms == Some(0) {
+            return Err("scaling: a latency is 1 ms at least".into());
+        }
+        match requests {
+            0 => Err("scaling: an instance has at least one request".into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Clamps `count` to the allowed range.
+    pub fn clamp_count(&self, count: u32) -> u32 {
+        count.clamp(self.min, self.max)
+    }
+
+    /// Rounds a fractional recommendation up, or keeps `count` if it is within the tolerance.
+    fn desired(&self, exact: f64, count: u32) -> u32 {
+        let differs = (exact - f64::from(count)).abs() > TOLERANCE * f64::from(count)
+            || planted("size: small differences count");
+        // Cap the value before the cast.
+        let desired = if differs { exact.ceil().min(f64::from(TASKS_MAX)) as u32 } else { count };
+        self.clamp_count(desired)
+    }
+}
+
+/// Maximum failing instances reported to the diagnosis.
+const FAILING_MAX: usize = 5;
+
+/// A balancer's load report. Expires with the balancer's session.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
+pub struct BalancerLoad {
+    /// In-flight requests per service, averaged over the last 30 s.
+    pub open: BTreeMap<String, f64>,
+    /// Latency per service over the last 15 s, if there were enough samples.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub latency: BTreeMap<String, Latency>,
+    /// Request counts of the last 30 s by service and version, while several versions served.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub answers: BTreeMap<String, BTreeMap<u64, RequestCounts>>,
+    /// Instances that answered most requests of the last 30 s with a 5xx status, by service and
+    /// instance name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub failing: BTreeMap<String, BTreeMap<String, RequestCounts>>,
+}
+
+impl BalancerLoad {
+    /// Publishes the report under the balancer's name, bound to its session.
+    pub async fn publish(&self, client: &Client, balancer: &str, session: i64) -> Result<(), Error> {
+        let put = Change::Put(keys::load(balancer), encode(self), session);
+        client.write_if(Vec::new(), vec![put], None).await.map(drop)
+    }
+}
+
+impl JobSnapshot {
+    /// Sums a service's in-flight requests over all balancers. Returns `None` if no balancer
+    /// reports.
+    pub fn in_flight(&self, service: &str) -> Option<f64> {
+        let reports = self.loads.values().map(|load| load.record.open.get(service).copied());
+        // Ignore invalid values.
+        let reports = reports.flatten().filter(|open| open.is_finite() && *open > 0.0);
+        let has_reports = !self.loads.is_empty() || planted("size: silence counts as no load");
+        has_reports.then_some(reports.fold(0.0, |sum, open| sum + open))
+    }
+
+    /// Returns the first few entries of [`BalancerLoad::failing`], summed over all balancers.
+    pub(crate) fn failing_instances(&self) -> Vec<(String, String, RequestCounts)> {
+        let mut sums: BTreeMap<(&String, &String), RequestCounts> = BTreeMap::new();
+        for (service, instances) in self.loads.values().flat_map(|load| &load.record.failing) {
+            for (instance, counts) in instances {
+                let sum = sums.entry((service, instance)).or_default();
+                *sum = sum.plus(*counts);
+            }
+        }
+        let first = sums.into_iter().take(FAILING_MAX);
+        first.map(|((service, instance), sum)| (service.clone(), instance.clone(), sum)).collect()
+    }
+
+    /// Returns the time until the next autoscaling evaluation, ms.
+    pub(crate) fn autoscale_timer_ms(&self) -> Option<u64> {
+        self.autoscaled().next().map(|_| EVALUATION_INTERVAL_MS)
+    }
+
+    /// Returns the autoscaled services.
+    fn autoscaled(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>, ScalingPolicy)> {
+        self.jobs
+            .iter()
+            .filter(|(_, stored)| !stored.record.stopped)
+            .filter_map(|(name, stored)| Some((name, stored, stored.record.job.scaling.clone()?)))
+    }
+}
+
+/// A service's recent scaling recommendations.
+#[derive(Default)]
+struct ScalingHistory {
+    since_ms: u64,
+    /// A sliding-window maximum: `(time, count)` pairs with strictly decreasing counts.
+    window_max: VecDeque<(u64, u32)>,
+    /// The start of the latest scale-up, and the count at that time.
+    last_scale_up: (u64, u32),
+    /// A version and its latency probing history.
+    probe: (u64, LatencyProbe),
+}
+
+impl ScalingHistory {
+    /// Returns the latency-based recommendation and its reason, if the service has a latency
+    /// target.
+    fn recommend_by_latency(&mut self, view: &JobSnapshot, job: &JobRecord, now_ms: u64) -> Option<(Recommendation, ScalingSignal)> {
+        let (target_ms, count) = (job.job.scaling.as_ref()?.latency_ms?, job.job.count);
+        if self.probe.0 != job.rollout.version {
+            self.probe = (job.rollout.version, LatencyProbe::default());
+        }
+        let seen = view.latency(&job.job.name);
+        let by = ScalingSignal::Latency { ms: seen.unwrap_or_default().p95_ms.round() as u64, target_ms };
+        let seen = seen.filter(|_| view.healthy_count(job) == count as usize);
+        Some((self.probe.1.recommend(now_ms, target_ms, count, seen), by))
+    }
+
+    fn record(&mut self, now_ms: u64, desired: u32) {
+        while self.window_max.back().is_some_and(|(_, before)| *before <= desired) {
+            self.window_max.pop_back();
+        }
+        self.window_max.push_back((now_ms, desired));
+        while self.window_max.front().is_some_and(|(at, _)| at.saturating_add(STABILIZATION_MS) < now_ms) {
+            self.window_max.pop_front();
+        }
+    }
+
+    /// Returns the next instance count, applying the rate limit and the stabilization window.
+    fn next_count(&mut self, now_ms: u64, count: u32, desired: u32) -> u32 {
+        if desired > count {
+            if self.last_scale_up.0.saturating_add(DOUBLING_PERIOD_MS) <= now_ms || self.last_scale_up.1 > count {
+                self.last_scale_up = (now_ms, count);
+            }
+            return desired.min(self.last_scale_up.1.saturating_mul(2)).max(count);
+        }
+        if planted("size: it shrinks at once") {
+            return desired;
+        }
+        let stable = self.since_ms.saturating_add(STABILIZATION_MS) <= now_ms;
+        let most = self.window_max.front().map_or(count, |(_, most)| *most);
+        if stable { most.min(count) } else { count }
+    }
+}
+
+/// The autoscaler's in-memory state. A new leader has no history, so at first it only scales up.
+#[derive(Default)]
+pub(crate) struct Autoscaler(BTreeMap<String, ScalingHistory>);
+
+impl Autoscaler {
+    /// Returns the autoscaling transactions of all services.
+    pub fn transactions(&mut self, view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
+        self.0.retain(|name, _| view.autoscaled().any(|(scaled, ..)| scaled == name));
+        let mut txns = Vec::new();
+        for (name, stored, scaling) in view.autoscaled() {
+            let (record, open) = (&stored.record, view.in_flight(name));
+            let count = record.job.count;
+            let new = || ScalingHistory { since_ms: now_ms, ..ScalingHistory::default() };
+            let history = self.0.entry(name.clone()).or_insert_with(new);
+            // Missing data is no reason to scale down.
+            let recommended = |exact: Option<f64>| exact.map_or(count, |n| scaling.desired(n, count));
+            let each = scaling.requests;
+            let by = ScalingSignal::Requests { open: open.unwrap_or(0.0).round() as u64, each };
+            let of_requests = (recommended(open.map(|open| open / f64::from(each))), by);
+            let of_query = scaling.measure.as_ref().map(|measure| {
+                let exact = view.query_results.get(name).map(|value| value / measure.target);
+                (recommended(exact), ScalingSignal::Query(exact.map_or(count, |n| n.ceil() as u32)))
+            });
+            let of_latency = history.recommend_by_latency(view, record, now_ms).map(|(recommended, by)| match recommended {
+                Recommendation::ScaleTo(desired) => (scaling.clamp_count(desired), by),
+                Recommendation::Ineffective => {
+                    let events = vec![JobEvent::ScaleUpIneffective { job: name.clone(), count }];
+                    txns.push(Transaction { events, conditions: Vec::new(), changes: Vec::new() });
+                    (count, by)
+                }
+            });
+            let all = [of_requests].into_iter().chain(of_query).chain(of_latency);
+            let (desired, by) = all.max_by_key(|(desired, _)| *desired).unwrap_or(of_requests);
+            history.record(now_ms, desired);
+            let next = scaling.clamp_count(history.next_count(now_ms, count, desired));
+            if next == count {
+                continue;
+            }
+            let job = Job { count: next, ..record.job.clone() };
+            let event = JobEvent::Scaled { job: name.clone(), from: count, to: next, by };
+            let key = keys::job(name);
+            txns.push(Transaction {
+                events: vec![event],
+                conditions: vec![Condition::Modified(key.clone(), stored.modified)],
+                changes: vec![Change::Put(key, encode(&JobRecord { job, ..record.clone() }), 0)],
+            });
+        }
+        txns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::fake_keyspace::FakeKeyspace;
+    use synod_base::Rng;
+
+    const SCALING: ScalingPolicy =
+        ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: None, measure: None };
+
+    struct World {
+        keys: FakeKeyspace,
+        sizes: Autoscaler,
+        now: u64,
+        changes: Vec<(u64, u32)>,
+    }
+
+    impl World {
+        fn new() -> World {
+            let mut keys = FakeKeyspace::default();
+            let job = Job { name: "web".into(), stays: true, count: 2, ..Job::default() };
+            let job = Job { scaling: Some(SCALING), ..job };
+            keys.put(keys::job("web"), encode(&JobRecord::submitted(&job, None, 0)), 0);
+            World { keys, sizes: Autoscaler::default(), now: 1_000_000, changes: Vec::new() }
+        }
+
+        fn count(&self) -> u32 {
+            self.keys.snapshot().jobs["web"].record.job.count
+        }
+
+        /// So many requests are open for so long; `None`: nobody tells.
+        fn load(&mut self, seconds: u64, mut open: impl FnMut() -> Option<f64>) {
+            for _ in 0..seconds / 5 {
+                self.now += 5_000;
+                match open() {
+                    Some(open) => {
+                        let open = [("web".to_owned(), open)].into();
+                        self.keys.put(
+                            keys::load("p"),
+                            encode(&BalancerLoad { open, ..BalancerLoad::default() }),
+                            7,
+                        );
+                    }
+                    None => self.keys.end_session(7),
+                }
+                for step in self.sizes.transactions(&self.keys.snapshot(), self.now) {
+                    assert!(self.keys.write(&step.conditions, step.changes));
+                    self.changes.push((self.now, self.count()));
+                }
+                assert!((SCALING.min..=SCALING.max).contains(&self.count()));
+            }
+        }
+    }
+
+    /// Whoever changes these rules breaks one of these tests.
+    #[cfg(feature = "planted")]
+    #[test]
+    fn planted_bugs_are_found() {
+        let bugs: [(&str, fn()); 3] = [
+            ("size: small differences count", a_little_more_changes_nothing),
+            ("size: it shrinks at once", it_does_not_flap),
+            ("size: silence counts as no load", nobody_tells_and_it_stays),
+        ];
+        bugs.into_iter().for_each(crate::model::fake_keyspace::assert_bug_found);
+    }
+
+    #[test]
+    fn it_grows_at_once_and_shrinks_when_all_is_calm() {
+        let mut world = World::new();
+        world.load(600, || Some(10.0));
+        assert_eq!((world.count(), world.changes.len()), (2, 0));
+        world.load(5, || Some(190.0));
+        assert_eq!(world.count(), 4, "to the double at once");
+        world.load(60, || Some(190.0));
+        assert_eq!(world.count(), 10);
+        world.load(290, || Some(10.0));
+        assert_eq!(world.count(), 10, "it may come again");
+        world.load(60, || Some(10.0));
+        assert_eq!(world.count(), 2);
+    }
+
+    #[test]
+    fn it_does_not_flap() {
+        let (mut world, rng) = (World::new(), &mut Rng::new(7));
+        // Around 100 requests, by up to 30 more or fewer.
+        world.load(7_200, || Some(70.0 + rng.below(60) as f64));
+        let turns =
+            world.changes.windows(3).filter(|all| (all[0].1 < all[1].1) != (all[1].1 < all[2].1));
+        assert!(turns.count() <= 2, "{:?}", world.changes);
+        assert!((5..=7).contains(&world.count()), "{:?}", world.changes);
+    }
+
+    #[test]
+    fn a_little_more_changes_nothing() {
+        let mut world = World::new();
+        world.load(60, || Some(100.0));
+        world.load(60, || Some(109.0));
+        assert_eq!(world.count(), 5);
+        world.load(60, || Some(111.0));
+        assert_eq!(world.count(), 6);
+    }
+
+    #[test]
+    fn the_larger_wish_counts() {
+        let mut world = World::new();
+        let mut record = world.keys.snapshot().jobs["web"].record.clone();
+        let measure = Some(CustomMetric { query: "queue".into(), target: 50.0 });
+        record.job.scaling = Some(ScalingPolicy { measure, ..SCALING });
+        world.keys.put(keys::job("web"), encode(&record), 0);
+        let measured = |world: &mut World, value: f64| {
+            let all = BTreeMap::from([("web".to_owned(), value)]);
+            world.keys.put(keys::QUERY_RESULTS.into(), encode(&all), 8);
+        };
+        measured(&mut world, 320.0);
+        world.load(60, || Some(10.0));
+        assert_eq!(world.count(), 7);
+        measured(&mut world, 0.0);
+        world.load(700, || Some(95.0));
+        assert_eq!(world.count(), 5);
+        // Without a number it may still be needed.
+        world.keys.end_session(8);
+        world.load(700, || Some(10.0));
+        assert_eq!(world.count(), 5);
+    }
+
+    #[test]
+    fn nobody_tells_and_it_stays() {
+        let mut world = World::new();
+        world.load(600, || Some(150.0));
+        let before = world.count();
+        world.load(3_600, || None);
+        assert_eq!((before, world.count()), (8, 8));
+        // Another scheduler does not know what was wanted before.
+        world.sizes = Autoscaler::default();
+        world.load(290, || Some(0.0));
+        assert_eq!(world.count(), 8);
+        world.load(60, || Some(0.0));
+        assert_eq!(world.count(), 2);
+    }
+}

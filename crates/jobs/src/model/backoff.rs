@@ -1,0 +1,84 @@
+//! Exponential backoff for restarting service tasks.
+
+use crate::model::spec::is_zero;
+use serde::{Deserialize, Serialize};
+
+/// A run this long resets the backoff.
+const RESET_AFTER_MS: u64 = 600_000;
+/// Maximum restart delay.
+const DELAY_MAX_MS: u64 = 60_000;
+
+/// A service task's restart backoff, with details of its last run.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct RestartBackoff {
+    /// The service version of the last run.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+    /// The number of consecutive short runs.
+    pub ends: u32,
+    /// The earliest start of the next run, Unix time, ms.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub from_ms: u64,
+    /// The HTTP address that serves the last run's output.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// The last run's fencing token.
+    #[serde(default)]
+    pub token: i64,
+    /// The tail of the last run's stderr.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub stderr: String,
+}
+
+/// Returns the delay after `ends` consecutive exits: none after the first, then 1, 2, 4 s and so
+/// on.
+fn delay_ms(ends: u32) -> u64 {
+    match ends {
+        0 | 1 => 0,
+        more => DELAY_MAX_MS.min(1_000 << (more - 2).min(6)),
+    }
+}
+
+impl RestartBackoff {
+    /// Returns the backoff after a run of `version` that lasted `ran_ms`.
+    pub(crate) fn after_run(previous: Option<&RestartBackoff>, version: u64, ran_ms: u64, at_ms: u64) -> RestartBackoff {
+        let same = |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
+        let in_a_row = previous.filter(same).map_or(0, |previous| previous.ends);
+        let ends = in_a_row.saturating_add(1);
+        RestartBackoff { version, ends, from_ms: at_ms.saturating_add(delay_ms(ends)), ..RestartBackoff::default() }
+    }
+
+    /// Returns the remaining delay, ms.
+    pub fn remaining_ms(&self, now_ms: u64) -> u64 {
+        let remaining = self.from_ms.saturating_sub(now_ms);
+        // A longer delay means that the writer's clock is wrong.
+        if remaining > DELAY_MAX_MS { 0 } else { remaining }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pauses_grow_and_begin_anew_after_a_good_run() {
+        let (mut again, mut pauses) = (None, Vec::new());
+        for _ in 0..100 {
+            let next = RestartBackoff::after_run(again.as_ref(), 1, 5, 1_000);
+            pauses.push(next.remaining_ms(1_000) / 1_000);
+            again = Some(next);
+        }
+        assert_eq!(pauses[..10], [0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
+        assert!(pauses[10..].iter().all(|pause| *pause == 60), "it never gives up");
+        let well = RestartBackoff::after_run(again.as_ref(), 1, RESET_AFTER_MS, 1_000);
+        assert_eq!((well.ends, well.remaining_ms(1_000)), (1, 0));
+        // Another version is not to blame for this one.
+        assert_eq!(RestartBackoff::after_run(again.as_ref(), 2, 5, 1_000).ends, 1);
+    }
+
+    #[test]
+    fn a_clock_that_goes_wrong_holds_nothing_up() {
+        let ahead = RestartBackoff::after_run(Some(&RestartBackoff { ends: 3, ..RestartBackoff::default() }), 0, 5, 7_200_000);
+        assert_eq!((ahead.remaining_ms(0), ahead.remaining_ms(7_200_000)), (0, 4_000));
+    }
+}

@@ -1,0 +1,482 @@
+//! Computes the scheduler's transactions from a snapshot, without a clock or I/O.
+
+use crate::model::records::encode;
+use crate::model::snapshot::reservation_id;
+use crate::{
+    Attempt, RunEnd, JobEvent, Grant, Stored, StopReason, ExtraAllocation, TaskRecord, TaskState, JobSnapshot, model::drain, model::keys,
+    model::rollout,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use synod_client::{Change, Condition};
+use synod_schedule::{GrantedReservation, Allocation, Plan, PlacementRequest, ClusterState, plan};
+
+/// Maximum placements per transaction. Each needs two writes and up to three conditions, and a
+/// server accepts 128 of each.
+const PLACEMENTS_MAX: usize = 40;
+/// Maximum transactions per scheduling round. The rest wait for the next round.
+const TRANSACTIONS_MAX: usize = 200;
+/// A task that ran this long is not what crashes its nodes, so its loss count resets.
+const LOSS_RESET_MS: u64 = 600_000;
+/// Maximum number of finished jobs retained.
+const FINISHED_JOBS_MAX: usize = 1_000;
+/// A loss recorded this long after the node's process started proves that the process survived it.
+/// A restarted process starts within seconds of the loss being recorded.
+const STALL_PROOF_MS: u64 = 30_000;
+
+/// One atomic transaction.
+#[derive(Clone, PartialEq, Debug)]
+pub(crate) struct Transaction {
+    pub events: Vec<JobEvent>,
+    pub conditions: Vec<Condition>,
+    pub changes: Vec<Change>,
+}
+
+/// Returns the transactions to write now. They are independent of each other.
+pub(crate) fn decide(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
+    let mut txns = handle_lost_tasks(view, now_ms);
+    txns.extend(refund_stalled_runs(view));
+    txns.extend(release_reservations(view));
+    txns.extend(stop_unwanted_tasks(view));
+    txns.extend(drain::transactions(view));
+    txns.extend(rollout::transactions(view, now_ms));
+    // Place tasks only after lost ones have been marked as pending.
+    if txns.is_empty() {
+        let state = view.cluster_state(now_ms);
+        let plan = plan(&state, PLACEMENTS_MAX);
+        txns.extend(preempt_victims(view, &state, &plan));
+        txns.extend(place_tasks(view, &state, &plan));
+    }
+    txns.extend(prune_finished_jobs(view));
+    txns.truncate(TRANSACTIONS_MAX);
+    txns
+}
+
+/// Handles tasks whose grant expired with the agent's session. Their processes were killed before
+/// that.
+fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
+    let granted: BTreeSet<(&String, u32)> =
+        view.grants.keys().map(|(_, job, number)| (job, *number)).collect();
+    let txn = |((job, number), task): (&(String, u32), &Stored<TaskRecord>)| {
+        let (node, address, token) = match &task.record.state {
+            TaskState::Granted { node } => (node, "", 0),
+            TaskState::Running { node, address, token, .. } => (node, &**address, *token),
+            TaskState::Waiting | TaskState::Ended { .. } => return None,
+        };
+        if granted.contains(&(job, *number)) {
+            return None;
+        }
+        let stored = view.jobs.get(job)?;
+        // Occasional node failures must not exhaust the reruns of a task that runs for years.
+        let ran_long = match &task.record.state {
+            TaskState::Running { since_ms, .. } => now_ms.saturating_sub(*since_ms) >= LOSS_RESET_MS,
+            _ => false,
+        };
+        let lost = if ran_long { 0 } else { task.record.lost };
+        let spec = &stored.record.job;
+        let rescheduled = (lost < spec.reruns || spec.stays) && !stored.record.stopped;
+        let state = match rescheduled {
+            true => TaskState::Waiting,
+            false => TaskState::Ended {
+                node: node.clone(),
+                address: address.to_owned(),
+                token,
+                at_ms: now_ms,
+                end: if stored.record.stopped { RunEnd::Stopped } else { RunEnd::NodeLost },
+                stderr: String::new(),
+                ran_ms: 0,
+            },
+        };
+        let attempt = Attempt::new(node, RunEnd::NodeLost, now_ms);
+        let attempt = Attempt { address: address.to_owned(), token, ..attempt };
+        let record = TaskRecord { lost, ..TaskRecord::transition(Some(&task.record), state) };
+        let record = if rescheduled { record.with_attempt(attempt) } else { record };
+        let key = keys::task(job, *number);
+        let (job, task_number, node) = (job.clone(), *number, node.clone());
+        Some(Transaction {
+            events: vec![JobEvent::Lost { job, task: task_number, node, rescheduled }],
+            conditions: vec![Condition::Modified(key.clone(), task.modified)],
+            changes: vec![Change::Put(key, encode(&record), 0)],
+        })
+    };
+    view.tasks.iter().filter_map(txn).collect()
+}
+
+/// Refunds the rerun of each task whose node was declared lost but only stalled, and came back as
+/// the same process.
+fn refund_stalled_runs(view: &JobSnapshot) -> Vec<Transaction> {
+    let paused = |attempt: &Attempt| {
+        let begun = view.offers.get(&attempt.node).map_or(0, |stored| stored.record.begun_ms);
+        begun != 0 && begun.saturating_add(STALL_PROOF_MS) < attempt.at_ms
+    };
+    let txn = |((job, number), task): (&(String, u32), &Stored<TaskRecord>)| {
+        if let TaskState::Ended { .. } = task.record.state {
+            return None;
+        }
+        let record = task.record.refund_stalls(paused)?;
+        let key = keys::task(job, *number);
+        Some(Transaction {
+            events: Vec::new(),
+            conditions: vec![Condition::Modified(key.clone(), task.modified)],
+            changes: vec![Change::Put(key, encode(&record), 0)],
+        })
+    };
+    view.tasks.iter().filter_map(txn).collect()
+}
+
+/// Frees the reservations of programs that released them or lost their session.
+fn release_reservations(view: &JobSnapshot) -> Vec<Transaction> {
+    let gone = view.reservations.iter().filter(|(id, _)| !view.reservation_requests.contains_key(*id));
+    let txn = |(id, stored): (&String, &Stored<GrantedReservation>)| {
+        let GrantedReservation { owner, node, .. } = stored.record.clone();
+        let key = keys::reservation(id);
+        Transaction {
+            events: vec![JobEvent::Released { owner, node }],
+            conditions: vec![
+                Condition::Modified(key.clone(), stored.modified),
+                Condition::Modified(keys::reservation_request(id), 0),
+            ],
+            changes: vec![Change::Delete(key)],
+        }
+    };
+    gone.map(txn).collect()
+}
+
+/// Builds the transaction that asks a task to stop.
+pub(crate) fn request_stop(placement: &(String, String, u32), grant: &Stored<Grant>, reason: StopReason) -> Transaction {
+    let (node, job, task) = placement.clone();
+    let key = keys::grant(&node, &job, task);
+    let record = Grant { leave: Some(reason.clone()), ..grant.record.clone() };
+    Transaction {
+        events: vec![JobEvent::StopRequested { job, task, node, why: reason }],
+        conditions: vec![Condition::Modified(key.clone(), grant.modified)],
+        changes: vec![Change::Put(key, encode(&record), grant.session)],
+    }
+}
+
+/// Stops the tasks of stopped or deleted jobs.
+fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
+    let wanted = |job: &String| view.jobs.get(job).is_some_and(|stored| !stored.record.stopped);
+    let is_stopping = |grant: &Stored<Grant>| matches!(grant.record.leave, Some(StopReason::Stopped));
+    let over = view.grants.iter().filter(|((_, job, _), grant)| !wanted(job) && !is_stopping(grant));
+    over.map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped)).collect()
+}
+
+fn preempt_victims(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Vec<Transaction> {
+    let txn = |by: &String, victim: usize| {
+        let victim = &state.running[victim];
+        let placement = (victim.node.clone(), victim.job.clone(), victim.task);
+        let grant = view.grants.get(&placement)?;
+        Some(request_stop(&placement, grant, StopReason::Preempted { by: by.clone() }))
+    };
+    let each = plan.preemptions.iter().flat_map(|preemption| {
+        let by = &state.pending[preemption.request].job;
+        preemption.victims.iter().filter_map(move |victim| txn(by, *victim))
+    });
+    each.collect()
+}
+
+/// Builds one transaction for all placements. It fails if an offer, job or task has changed, or if
+/// other placements were made since, perhaps by a transaction presumed lost.
+fn place_tasks(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Option<Transaction> {
+    let mut builder = PlacementBuilder::new(view, state.now_ms);
+    for placement in &plan.placements {
+        let request = &state.pending[placement.request];
+        let given = placement.nodes.iter().map(|node| &*state.offers[*node].node).zip(&placement.allocations);
+        match reservation_id(request) {
+            Some(id) => given.for_each(|(node, allocation)| builder.reserve(id, node, allocation)),
+            None => (request.tasks.iter().zip(given))
+                .for_each(|(number, (node, allocation))| builder.place_task(request, *number, node, allocation)),
+        }
+    }
+    let PlacementBuilder { expected, mut changes, events, .. } = builder;
+    if changes.is_empty() {
+        return None;
+    }
+    changes.push(Change::Put(keys::PLACEMENT_FENCE.into(), encode(&state.now_ms), 0));
+    let conditions = expected.into_iter().map(|(key, at)| Condition::Modified(key, at)).collect();
+    Some(Transaction { events, conditions, changes })
+}
+
+/// A builder for the placement transaction.
+struct PlacementBuilder<'a> {
+    view: &'a JobSnapshot,
+    now_ms: u64,
+    /// The expected modification revision of each key.
+    expected: BTreeMap<String, i64>,
+    changes: Vec<Change>,
+    events: Vec<JobEvent>,
+}
+
+impl<'a> PlacementBuilder<'a> {
+    fn new(view: &'a JobSnapshot, now_ms: u64) -> PlacementBuilder<'a> {
+        let expected = BTreeMap::from([(keys::PLACEMENT_FENCE.to_owned(), view.fence_revision)]);
+        PlacementBuilder { view, now_ms, expected, changes: Vec::new(), events: Vec::new() }
+    }
+
+    /// Places a task on a node.
+    fn place_task(&mut self, request: &PlacementRequest, number: u32, node: &str, allocation: &Allocation) {
+        let PlacementRequest { job, queue, priority, run_ms, .. } = request;
+        let (Some(offer), Some(stored)) = (self.view.offers.get(node), self.view.jobs.get(job))
+        else {
+            return;
+        };
+        self.expected.insert(keys::offer(node), offer.modified);
+        self.expected.insert(keys::job(job), stored.modified);
+        let before = self.view.tasks.get(&(job.clone(), number));
+        let key = keys::task(job, number);
+        self.expected.insert(key.clone(), before.map_or(0, |stored| stored.modified));
+        let state = TaskState::Granted { node: node.to_owned() };
+        let record = TaskRecord::transition(before.map(|stored| &stored.record), state);
+        let grant = Grant {
+            cores_milli: allocation.amounts.cores,
+            memory: allocation.amounts.memory,
+            queue: queue.clone(),
+            priority: *priority,
+            since_ms: self.now_ms,
+            ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
+            leave: None,
+            version: stored.record.rollout.version,
+            more: ExtraAllocation::from_allocation(allocation),
+        };
+        // The grant expires with the agent's session.
+        let placement = keys::grant(node, job, number);
+        self.changes.push(Change::Put(placement, encode(&grant), offer.session));
+        self.changes.push(Change::Put(key, encode(&record), 0));
+        let (job, node, extras) = (job.clone(), node.to_owned(), grant.more);
+        let near = request.preferred_nodes.clone();
+        self.events.push(JobEvent::Placed { job, task: number, node, extras, near });
+    }
+
+    /// Reserves resources for a program that is not a job.
+    fn reserve(&mut self, id: &str, node: &str, allocation: &Allocation) {
+        let (Some(offer), Some(ask)) = (self.view.offers.get(node), self.view.reservation_requests.get(id)) else {
+            return;
+        };
+        self.expected.insert(keys::offer(node), offer.modified);
+        self.expected.insert(keys::reservation_request(id), ask.modified);
+        let (owner, queue) = (ask.record.owner.clone(), ask.record.queue.clone());
+        let held = GrantedReservation {
+            node: node.to_owned(),
+            machine: offer.record.machine.clone(),
+            holds: allocation.clone(),
+            owner: owner.clone(),
+            queue,
+            since_ms: self.now_ms,
+        };
+        // Another user's session cannot be named here. The request expires with that session, and
+        // `returned` then deletes this key.
+        self.changes.push(Change::Put(keys::reservation(id), encode(&held), 0));
+        let (node, extras) = (node.to_owned(), ExtraAllocation::from_allocation(allocation));
+        self.events.push(JobEvent::Reserved { owner, node, extras });
+    }
+}
+
+/// Deletes the oldest finished jobs beyond the retention limit.
+fn prune_finished_jobs(view: &JobSnapshot) -> Vec<Transaction> {
+    if view.jobs.len() <= FINISHED_JOBS_MAX {
+        return Vec::new();
+    }
+    let mut ended: Vec<_> =
+        view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record)).collect();
+    ended.sort_by_key(|(_, stored)| stored.modified);
+    let old = ended.len().saturating_sub(FINISHED_JOBS_MAX);
+    let txn = |(job, stored): &(&String, &Stored<_>)| Transaction {
+        events: vec![JobEvent::Pruned { job: (*job).clone() }],
+        conditions: vec![Condition::Modified(keys::job(job), stored.modified)],
+        changes: vec![Change::Delete(keys::job(job)), Change::DeleteAll(keys::tasks(job))],
+    };
+    ended[..old].iter().map(txn).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::fake_keyspace::FakeKeyspace;
+    use crate::{Job, JobRecord, NodeOffer, Rollout};
+    use synod_base::Rng;
+
+    const NODES: i64 = 4;
+
+    /// Nodes 0 and 1 share a machine of 4 cores, the others have one each.
+    fn offer(keys: &mut FakeKeyspace, node: i64, session: i64) {
+        let machine = node.max(1).to_string();
+        let offer = NodeOffer { machine, cores_milli: 4_000, memory: 4 << 30, ..NodeOffer::default() };
+        keys.put(keys::offer(&node.to_string()), encode(&offer), session);
+    }
+
+    fn submit(keys: &mut FakeKeyspace, rng: &mut Rng, name: String) {
+        let job = Job {
+            name: name.clone(),
+            command: vec!["true".into()],
+            count: 1 + rng.below(6) as u32,
+            together: rng.below(4) == 0,
+            cores_milli: 500 + 500 * rng.below(4),
+            memory: 1 << 28,
+            priority: rng.below(100) as u8,
+            reruns: 1_000,
+            ..Job::default()
+        };
+        let record =
+            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        keys.put(keys::job(&name), encode(&record), 0);
+    }
+
+    /// An agent writes what became of a task, if it still has the grant.
+    fn end(keys: &mut FakeKeyspace, placement: &(String, String, u32), grant: &Stored<Grant>) {
+        let (node, job, task) = placement.clone();
+        let (key, token) = (keys::grant(&node, &job, task), grant.created);
+        let state = match &grant.record.leave {
+            Some(StopReason::Preempted { .. }) => TaskState::Waiting,
+            _ => TaskState::Ended {
+                node,
+                address: String::new(),
+                token,
+                at_ms: 0,
+                end: RunEnd::Exited { code: 0 },
+                stderr: String::new(),
+                ran_ms: 0,
+            },
+        };
+        let record = encode(&TaskRecord::transition(None, state));
+        let changes =
+            vec![Change::Put(keys::task(&job, task), record, 0), Change::Delete(key.clone())];
+        assert!(keys.write(&[Condition::Created(key, token)], changes));
+    }
+
+    fn check(view: &JobSnapshot, seed: u64) {
+        let (mut cores, mut granted) = (BTreeMap::new(), BTreeSet::new());
+        for ((node, job, task), grant) in &view.grants {
+            assert!(granted.insert((job, task)), "seed {seed}: {job}/{task} has two places");
+            let machine = node.parse::<i64>().expect("a number").max(1);
+            *cores.entry(machine).or_insert(0) += grant.record.cores_milli;
+        }
+        assert!(cores.values().all(|cores| *cores <= 4_000), "seed {seed}: {cores:?}");
+    }
+
+    /// Schedulers that know an old state, transactions that come late, nodes that are lost: no
+    /// room is given out twice, no task has two places, and all jobs come to their end.
+    #[test]
+    fn no_room_and_no_task_is_given_out_twice() {
+        let (mut given, mut late, mut lost, mut preempted) = (0, 0, 0, 0);
+        for seed in 0..30 {
+            let (rng, mut keys) = (&mut Rng::new(seed), FakeKeyspace::default());
+            (0..NODES).for_each(|node| offer(&mut keys, node, 100 + node));
+            let (mut old, mut txns, mut session) = (keys.clone(), Vec::new(), 1_000);
+            for turn in 0..300 {
+                match rng.below(10) {
+                    0 if turn < 150 => submit(&mut keys, rng, format!("j{turn}")),
+                    1 if turn < 200 => {
+                        // A session ends, with all that is bound to it, and another begins.
+                        let node = rng.below(NODES as u64) as i64;
+                        let name = keys::offer(&node.to_string());
+                        let over = keys.entries[name.as_bytes()].session;
+                        keys.entries.retain(|_, entry| entry.session != over);
+                        session += 1;
+                        offer(&mut keys, node, session);
+                    }
+                    2 => old = keys.clone(),
+                    3 | 4 => txns.extend(decide(&old.snapshot(), turn)),
+                    5 | 6 => {
+                        let view = keys.snapshot();
+                        view.grants
+                            .iter()
+                            .filter(|_| rng.below(3) == 0)
+                            .for_each(|(placement, grant)| end(&mut keys, placement, grant));
+                    }
+                    _ => txns.extend(decide(&keys.snapshot(), turn)),
+                }
+                while !txns.is_empty() && rng.below(3) > 0 {
+                    let txn = txns.swap_remove(rng.below(txns.len() as u64) as usize);
+                    let events = txn.events.clone();
+                    if !keys.write(&txn.conditions, txn.changes) {
+                        late += 1;
+                        continue;
+                    }
+                    for event in events {
+                        given += u32::from(matches!(event, JobEvent::Placed { .. }));
+                        lost += u32::from(matches!(event, JobEvent::Lost { .. }));
+                        let reason =
+                            matches!(event, JobEvent::StopRequested { why: StopReason::Preempted { .. }, .. });
+                        preempted += u32::from(reason);
+                    }
+                    check(&keys.snapshot(), seed);
+                }
+            }
+            // Without faults all that was asked for is done.
+            for turn in 0..1_000 {
+                for txn in decide(&keys.snapshot(), turn) {
+                    keys.write(&txn.conditions, txn.changes);
+                }
+                let view = keys.snapshot();
+                check(&view, seed);
+                if view.jobs.values().all(|stored| view.has_ended(&stored.record)) {
+                    break;
+                }
+                view.grants.iter().for_each(|(placement, grant)| end(&mut keys, placement, grant));
+            }
+            let view = keys.snapshot();
+            let open = view.jobs.values().find(|stored| !view.has_ended(&stored.record));
+            assert_eq!(open, None, "seed {seed}");
+        }
+        let seen = [given, late, lost, preempted];
+        assert!(seen.iter().all(|count| *count > 30), "{seen:?}");
+    }
+
+    /// A node that stands still for longer than its session lives, again and again, is back as the
+    /// same process each time: its task goes on to wait. A process that was begun anew is another.
+    #[test]
+    fn a_node_that_stood_still_was_not_lost() {
+        for (expected, ends) in [(true, false), (false, true)] {
+            let mut keys = FakeKeyspace::default();
+            let job = Job { name: "a".into(), reruns: 3, ..Job::default() };
+            let record =
+                JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+            keys.put(keys::job("a"), encode(&record), 0);
+            for turn in 1..=20 {
+                let now = turn * 60_000;
+                let begun_ms = if expected { 1 } else { now - 1_000 };
+                let offer =
+                    NodeOffer { cores_milli: 4_000, memory: 4 << 30, begun_ms, ..NodeOffer::default() };
+                keys.put(keys::offer("n1"), encode(&offer), turn as i64);
+                for _ in 0..3 {
+                    for txn in decide(&keys.snapshot(), now) {
+                        assert!(keys.write(&txn.conditions, txn.changes));
+                    }
+                }
+                keys.end_session(turn as i64);
+                for txn in decide(&keys.snapshot(), now + 6_000) {
+                    assert!(keys.write(&txn.conditions, txn.changes));
+                }
+            }
+            let view = keys.snapshot();
+            assert_eq!(view.has_ended(&view.jobs["a"].record), ends, "{:?}", view.tasks);
+        }
+    }
+
+    #[test]
+    fn a_lost_task_runs_again_unless_its_job_forbids_it() {
+        for (reruns, stopped, rerun) in [(1, false, true), (0, false, false), (1, true, false)] {
+            let mut keys = FakeKeyspace::default();
+            offer(&mut keys, 0, 7);
+            let job = Job { name: "a".into(), reruns, ..Job::default() };
+            let record =
+                JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+            keys.put(keys::job("a"), encode(&record), 0);
+            for txn in decide(&keys.snapshot(), 1) {
+                assert!(keys.write(&txn.conditions, txn.changes));
+            }
+            assert_eq!(keys.snapshot().grants.len(), 1);
+            keys.put(keys::job("a"), encode(&JobRecord { stopped, ..record }), 0);
+            keys.entries.retain(|_, entry| entry.session != 7);
+            let txns = decide(&keys.snapshot(), 2);
+            let lost = |event: &JobEvent| matches!(event, JobEvent::Lost { rescheduled: a, .. } if *a == rerun);
+            assert!(txns.len() == 1 && txns[0].events.iter().all(lost), "{txns:?}");
+            for txn in txns {
+                assert!(keys.write(&txn.conditions, txn.changes));
+            }
+            let view = keys.snapshot();
+            assert_eq!(view.is_pending(&view.jobs["a"].record, 0), rerun);
+            assert_eq!(view.has_ended(&view.jobs["a"].record), !rerun);
+        }
+    }
+}

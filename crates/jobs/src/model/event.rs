@@ -1,0 +1,346 @@
+//! Log events that record each decision and its reason.
+
+use crate::model::drain::DRAIN_PREEMPTOR;
+use crate::{RunEnd, RolloutFailure, StopReason, ExtraAllocation};
+use std::fmt;
+
+/// A scheduler decision or an agent's observation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum JobEvent {
+    /// A task was placed.
+    Placed {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+        /// Resources allocated besides cores and memory.
+        extras: ExtraAllocation,
+        /// The nodes that hold the task's data.
+        near: Vec<String>,
+    },
+    /// A task's node was lost.
+    Lost {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+        /// Whether the task is rescheduled.
+        rescheduled: bool,
+    },
+    /// A task was asked to stop.
+    StopRequested {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+        /// The reason.
+        why: StopReason,
+    },
+    /// Resources were reserved for a program that is not a job.
+    Reserved {
+        /// The reservation's owner.
+        owner: String,
+        /// The node.
+        node: String,
+        /// Resources allocated besides cores and memory.
+        extras: ExtraAllocation,
+    },
+    /// A reservation was freed because its owner released it or lost its session.
+    Released {
+        /// The former owner.
+        owner: String,
+        /// The node.
+        node: String,
+    },
+    /// A finished job was deleted to stay within the retention limit.
+    Pruned {
+        /// The job name.
+        job: String,
+    },
+    /// A service instance is being replaced by another version.
+    Replaced {
+        /// The service name.
+        job: String,
+        /// The instance's number.
+        task: u32,
+        /// The node.
+        node: String,
+        /// The replacing version.
+        version: u64,
+    },
+    /// A service instance is being moved off a draining node.
+    Moved {
+        /// The service name.
+        job: String,
+        /// The instance's number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
+    /// The autoscaler changed a service's instance count.
+    Scaled {
+        /// The service name.
+        job: String,
+        /// The old count.
+        from: u32,
+        /// The new count.
+        to: u32,
+        /// The signal that required the most instances.
+        by: ScalingSignal,
+    },
+    /// Scaling up did not improve a service's latency, so the autoscaler stops adding instances.
+    ScaleUpIneffective {
+        /// The service name.
+        job: String,
+        /// The current instance count.
+        count: u32,
+    },
+    /// A surplus service instance is being stopped.
+    Surplus {
+        /// The service name.
+        job: String,
+        /// The instance's number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
+    /// A rollout finished: all instances run the new version and are healthy.
+    Updated {
+        /// The service name.
+        job: String,
+        /// The version.
+        version: u64,
+    },
+    /// A service is rolling back from a failed version.
+    RollingBack {
+        /// The service name.
+        job: String,
+        /// The version being restored.
+        to: u64,
+        /// The failure.
+        failed: RolloutFailure,
+    },
+    /// A task started.
+    Started {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
+    /// An agent adopted a task started by a previous agent.
+    Adopted {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
+    /// An agent found a previous agent's task whose grant has expired.
+    Orphaned {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+    },
+    /// A task's run ended.
+    Ended {
+        /// The job name.
+        job: String,
+        /// The task number.
+        task: u32,
+        /// The node.
+        node: String,
+        /// The outcome.
+        end: RunEnd,
+    },
+}
+
+/// The signal behind an autoscaling decision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ScalingSignal {
+    /// In-flight requests.
+    Requests {
+        /// The total over all balancers.
+        open: u64,
+        /// The target per instance.
+        each: u32,
+    },
+    /// A custom query, with the instance count it requires.
+    Query(u32),
+    /// Response latency.
+    Latency {
+        /// The 95th percentile, ms.
+        ms: u64,
+        /// The target for the 95th percentile, ms.
+        target_ms: u32,
+    },
+}
+
+impl fmt::Display for ScalingSignal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ScalingSignal::Requests { open, each } => {
+                write!(f, "{open} requests are open, and an instance is to have {each}")
+            }
+            ScalingSignal::Query(count) => write!(f, "its query asks for {count}"),
+            ScalingSignal::Latency { ms, target_ms } => {
+                write!(f, "its latency is {ms} ms, and may be {target_ms} ms")
+            }
+        }
+    }
+}
+
+impl JobEvent {
+    fn name(&self) -> &'static str {
+        match self {
+            JobEvent::Placed { .. } => "task_placed",
+            JobEvent::Lost { .. } => "task_lost",
+            JobEvent::StopRequested { .. } => "task_leaves",
+            JobEvent::Pruned { .. } => "job_forgotten",
+            JobEvent::Reserved { .. } => "resources_granted",
+            JobEvent::Released { .. } => "resources_returned",
+            JobEvent::Replaced { .. } => "task_replaced",
+            JobEvent::Moved { .. } => "task_moved",
+            JobEvent::Scaled { .. } => "service_resized",
+            JobEvent::ScaleUpIneffective { .. } => "service_grew_in_vain",
+            JobEvent::Surplus { .. } => "task_surplus",
+            JobEvent::Updated { .. } => "service_updated",
+            JobEvent::RollingBack { .. } => "service_returns",
+            JobEvent::Started { .. } => "task_began",
+            JobEvent::Adopted { .. } => "task_adopted",
+            JobEvent::Orphaned { .. } => "task_outlived",
+            JobEvent::Ended { .. } => "task_ended",
+        }
+    }
+
+    /// Returns the job, task and node that the event concerns.
+    fn subject(&self) -> (Option<&str>, Option<u32>, Option<&str>) {
+        match self {
+            JobEvent::Placed { job, task, node, .. }
+            | JobEvent::Lost { job, task, node, .. }
+            | JobEvent::StopRequested { job, task, node, .. }
+            | JobEvent::Replaced { job, task, node, .. }
+            | JobEvent::Moved { job, task, node }
+            | JobEvent::Surplus { job, task, node }
+            | JobEvent::Started { job, task, node }
+            | JobEvent::Adopted { job, task, node }
+            | JobEvent::Orphaned { job, task, node }
+            | JobEvent::Ended { job, task, node, .. } => (Some(job), Some(*task), Some(node)),
+            JobEvent::Pruned { job }
+            | JobEvent::Updated { job, .. }
+            | JobEvent::RollingBack { job, .. }
+            | JobEvent::ScaleUpIneffective { job, .. }
+            | JobEvent::Scaled { job, .. } => (Some(job), None, None),
+            JobEvent::Reserved { node, .. } | JobEvent::Released { node, .. } => (None, None, Some(node)),
+        }
+    }
+
+    /// Logs the event.
+    pub(crate) fn log(&self) {
+        let (job, task, node) = self.subject();
+        let event = self;
+        tracing::info!(target: "synod::job", event = self.name(), job, task, node, "{event}");
+    }
+}
+
+/// Formats the allocated GPUs and ports for a log message.
+fn format_extras(more: &ExtraAllocation) -> String {
+    let gpus = more.gpus.iter().map(|part| format!("GPU {}", part.id));
+    let ports = more.ports.iter().map(|port| format!("port {port}"));
+    let all: Vec<String> = gpus.chain(ports).collect();
+    if all.is_empty() { String::new() } else { format!(" with {}", all.join(", ")) }
+}
+
+impl fmt::Display for JobEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            JobEvent::Placed { job, task, node, extras, near } => {
+                write!(f, "{job}/{task} gets a place at {node}{}: ", format_extras(extras))?;
+                if near.contains(node) {
+                    return write!(f, "it has the task's data");
+                }
+                write!(f, "the first in the order with room")?;
+                if near.is_empty() {
+                    return Ok(());
+                }
+                write!(f, "; its data are at {}, where it cannot begin now", near.join(", "))
+            }
+            JobEvent::Reserved { owner, node, extras } => {
+                let with = format_extras(extras);
+                write!(
+                    f,
+                    "{owner:?} gets resources of {node}{with}: the first in the order with room"
+                )
+            }
+            JobEvent::Released { owner, node } => {
+                write!(
+                    f,
+                    "{owner:?} has no resources of {node} any more: it has let go, or its session is over"
+                )
+            }
+            JobEvent::Lost { job, task, node, rescheduled } => {
+                let next = if *rescheduled { "it runs again" } else { "it was lost too often" };
+                write!(f, "{job}/{task} was lost with the session of {node}: {next}")
+            }
+            JobEvent::StopRequested { job, task, node, why: StopReason::Stopped } => {
+                write!(f, "{job}/{task} at {node} is to end: its job was stopped")
+            }
+            JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } } if by == DRAIN_PREEMPTOR => {
+                write!(f, "{job}/{task} at {node} is to end: its node is to be empty at once")
+            }
+            JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } } => {
+                write!(f, "{job}/{task} at {node} is to end: {by} is more important")
+            }
+            JobEvent::Pruned { job } => {
+                write!(f, "job {job} is forgotten: it has ended, and there are too many")
+            }
+            JobEvent::Replaced { job, task, node, version } => {
+                write!(f, "{job}/{task} at {node} is to end: version {version} takes its place")
+            }
+            JobEvent::Moved { job, task, node } => {
+                write!(
+                    f,
+                    "{job}/{task} at {node} is to end: its node is to be empty, and others serve"
+                )
+            }
+            JobEvent::Scaled { job, from, to, by } => {
+                write!(f, "{job} is to have {to} instances, not {from}: {by}")
+            }
+            JobEvent::ScaleUpIneffective { job, count } => {
+                write!(f, "{job} is no faster with {count} instances: look at what it waits for")
+            }
+            JobEvent::Surplus { job, task, node } => {
+                write!(f, "{job}/{task} at {node} is to end: there are enough others")
+            }
+            JobEvent::Updated { job, version } => {
+                write!(f, "all instances of {job} are well with version {version}")
+            }
+            JobEvent::RollingBack { job, to, failed } => {
+                let (version, why) = (failed.version, failed.describe(job));
+                write!(
+                    f,
+                    "version {to} of {job} returns, since version {version} is a bad one: {why}"
+                )
+            }
+            JobEvent::Started { job, task, node } => write!(f, "{job}/{task} begins at {node}"),
+            JobEvent::Adopted { job, task, node } => {
+                write!(f, "{job}/{task} goes on at {node}: the node is back in time")
+            }
+            JobEvent::Orphaned { job, task, node } => {
+                write!(f, "{job}/{task} at {node} is to end: the node was away for too long")
+            }
+            JobEvent::Ended { job, task, node, end } => write!(f, "{job}/{task} at {node}: {end}"),
+        }
+    }
+}

@@ -1,0 +1,68 @@
+//! An in-memory keyspace for tests.
+
+use crate::JobSnapshot;
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use synod_client::{Change, Condition, Entry};
+
+/// A fake keyspace with conditional writes and sessions.
+#[derive(Clone, Default)]
+pub(crate) struct FakeKeyspace {
+    pub entries: BTreeMap<Bytes, Entry>,
+    revision: i64,
+}
+
+impl FakeKeyspace {
+    pub fn write(&mut self, conditions: &[Condition], changes: Vec<Change>) -> bool {
+        let at = |key: &String| self.entries.get(key.as_bytes());
+        let holds = |condition: &Condition| match condition {
+            Condition::Created(key, revision) => at(key).map_or(0, |e| e.created) == *revision,
+            Condition::Modified(key, revision) => at(key).map_or(0, |e| e.modified) == *revision,
+        };
+        assert!(conditions.len() <= 128 && changes.len() <= 128, "a server would refuse it");
+        if !conditions.iter().all(holds) {
+            return false;
+        }
+        self.revision += 1;
+        for change in changes {
+            match change {
+                Change::Put(key, value, session) => {
+                    let created = create_revision_or(&self.entries, &key, self.revision);
+                    let entry = Entry { value, created, modified: self.revision, session };
+                    self.entries.insert(key.into(), entry);
+                }
+                Change::Delete(key) => drop(self.entries.remove(key.as_bytes())),
+                Change::DeleteAll(prefix) => {
+                    self.entries.retain(|key, _| !key.starts_with(prefix.as_bytes()));
+                }
+            }
+        }
+        true
+    }
+
+    pub fn put(&mut self, key: String, value: Bytes, session: i64) {
+        assert!(self.write(&[], vec![Change::Put(key, value, session)]));
+    }
+
+    pub fn snapshot(&self) -> JobSnapshot {
+        JobSnapshot::from_entries(&self.entries)
+    }
+
+    /// Ends a session and deletes its keys.
+    pub fn end_session(&mut self, session: i64) {
+        self.entries.retain(|_, entry| entry.session != session);
+    }
+}
+
+fn create_revision_or(entries: &BTreeMap<Bytes, Entry>, key: &str, revision: i64) -> i64 {
+    entries.get(key.as_bytes()).map_or(revision, |entry| entry.created)
+}
+
+/// Asserts that a test fails with the injected bug.
+#[cfg(feature = "planted")]
+pub(crate) fn assert_bug_found((bug, test): (&'static str, fn())) {
+    synod_base::plant(bug);
+    let found = std::panic::catch_unwind(test).is_err();
+    synod_base::plant("");
+    assert!(found, "{bug}");
+}

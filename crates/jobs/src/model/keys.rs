@@ -1,0 +1,172 @@
+//! The key layout for job state.
+
+/// The scheduler's leader lock.
+pub use synod_coord::JOB_LEADER_LOCK as OFFICE;
+/// The prefix of all job keys. Client locks cannot use it.
+pub use synod_coord::JOBS as ROOT;
+use synod_coord::{RESOURCE_REQUESTS, RESOURCE_GRANTS};
+
+/// Written with every placement and every change of cluster settings, so placements from a stale
+/// snapshot fail.
+pub const PLACEMENT_FENCE: &str = "synod/job/turn";
+
+/// The latest results of the autoscaling queries.
+pub const QUERY_RESULTS: &str = "synod/job/measured";
+
+const OFFERS: &str = "synod/job/offer/";
+const JOBS: &str = synod_coord::JOB_RECORDS;
+const TASKS: &str = "synod/job/task/";
+const GRANTS: &str = "synod/job/grant/";
+const LICENCES: &str = "synod/job/licence/";
+const QUEUES: &str = "synod/job/queue/";
+const DRAINS: &str = "synod/job/drain/";
+const LOADS: &str = "synod/job/load/";
+
+/// A parsed key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) enum Key {
+    /// The time of the last placement.
+    PlacementFence,
+    /// A node's offer.
+    Offer(String),
+    /// A job, by name.
+    Job(String),
+    /// A task, by job and number.
+    Task(String, u32),
+    /// A grant, by node, job and task number.
+    Grant(String, String, u32),
+    /// A licence pool.
+    Licences(String),
+    /// A queue's share.
+    Queue(String),
+    /// A node's drain request.
+    Drain(String),
+    /// A balancer's load report.
+    Load(String),
+    /// The latest results of the autoscaling queries.
+    QueryResults,
+    /// A reservation request, by ID.
+    ReservationRequest(String),
+    /// A granted reservation, by the same ID.
+    Reservation(String),
+}
+
+pub(crate) fn offer(node: &str) -> String {
+    format!("{OFFERS}{node}")
+}
+
+pub(crate) fn job(name: &str) -> String {
+    format!("{JOBS}{name}")
+}
+
+/// Returns the key prefix of a job's tasks.
+pub(crate) fn tasks(job: &str) -> String {
+    format!("{TASKS}{job}/")
+}
+
+pub(crate) fn task(job: &str, number: u32) -> String {
+    format!("{TASKS}{job}/{number}")
+}
+
+/// Returns the key prefix of a node's grants.
+pub(crate) fn grants(node: &str) -> String {
+    format!("{GRANTS}{node}/")
+}
+
+pub(crate) fn grant(node: &str, job: &str, number: u32) -> String {
+    format!("{GRANTS}{node}/{job}/{number}")
+}
+
+pub(crate) fn licences(name: &str) -> String {
+    format!("{LICENCES}{name}")
+}
+
+pub(crate) fn queue(name: &str) -> String {
+    format!("{QUEUES}{name}")
+}
+
+pub(crate) fn drain(node: &str) -> String {
+    format!("{DRAINS}{node}")
+}
+
+pub(crate) fn load(balancer: &str) -> String {
+    format!("{LOADS}{balancer}")
+}
+
+pub(crate) fn reservation_request(id: &str) -> String {
+    format!("{RESOURCE_REQUESTS}{id}")
+}
+
+pub(crate) fn reservation(id: &str) -> String {
+    format!("{RESOURCE_GRANTS}{id}")
+}
+
+/// Parses a key. Returns `None` for the leader lock and for unknown keys.
+pub(crate) fn parse(key: &[u8]) -> Option<Key> {
+    let key = std::str::from_utf8(key).ok()?;
+    if key == PLACEMENT_FENCE {
+        return Some(Key::PlacementFence);
+    }
+    if key == QUERY_RESULTS {
+        return Some(Key::QueryResults);
+    }
+    if let Some(node) = key.strip_prefix(OFFERS) {
+        return Some(Key::Offer(node.into()));
+    }
+    if let Some(name) = key.strip_prefix(JOBS) {
+        return Some(Key::Job(name.into()));
+    }
+    if let Some(name) = key.strip_prefix(LICENCES) {
+        return Some(Key::Licences(name.into()));
+    }
+    if let Some(name) = key.strip_prefix(QUEUES) {
+        return Some(Key::Queue(name.into()));
+    }
+    if let Some(node) = key.strip_prefix(DRAINS) {
+        return Some(Key::Drain(node.into()));
+    }
+    if let Some(balancer) = key.strip_prefix(LOADS) {
+        return Some(Key::Load(balancer.into()));
+    }
+    if let Some(id) = key.strip_prefix(RESOURCE_REQUESTS) {
+        return Some(Key::ReservationRequest(id.into()));
+    }
+    if let Some(id) = key.strip_prefix(RESOURCE_GRANTS) {
+        return Some(Key::Reservation(id.into()));
+    }
+    if let Some(rest) = key.strip_prefix(TASKS) {
+        let (job, number) = rest.rsplit_once('/')?;
+        return Some(Key::Task(job.into(), number.parse().ok()?));
+    }
+    // Node names may contain slashes; job names cannot.
+    let (rest, number) = key.strip_prefix(GRANTS)?.rsplit_once('/')?;
+    let (node, job) = rest.rsplit_once('/')?;
+    Some(Key::Grant(node.into(), job.into(), number.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_tells_what_it_is_about() {
+        let grant = Key::Grant("rack/7".into(), "a".into(), 3);
+        let all = [
+            (offer("rack/7"), Key::Offer("rack/7".into())),
+            (job("a"), Key::Job("a".into())),
+            (task("a", 3), Key::Task("a".into(), 3)),
+            (super::grant("rack/7", "a", 3), grant),
+            (licences("x"), Key::Licences("x".into())),
+            (queue("x"), Key::Queue("x".into())),
+            (drain("rack/7"), Key::Drain("rack/7".into())),
+            (load("a:80"), Key::Load("a:80".into())),
+            (reservation_request("1f/2"), Key::ReservationRequest("1f/2".into())),
+            (reservation("1f/2"), Key::Reservation("1f/2".into())),
+        ];
+        for (key, about) in all {
+            assert_eq!(parse(key.as_bytes()), Some(about), "{key}");
+        }
+        assert_eq!(parse(format!("{OFFICE}/1f").as_bytes()), None);
+        assert_eq!(parse(b"synod/job/task/a/x"), None);
+    }
+}

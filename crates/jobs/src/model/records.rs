@@ -1,0 +1,410 @@
+//! The JSON records stored in the keys.
+
+use crate::model::drain::DRAIN_PREEMPTOR;
+use crate::model::spec::is_zero;
+use crate::model::rollout::VERSION_SEPARATOR;
+use crate::{RestartBackoff, Job, Rollout};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+use synod_schedule::{Resources, Gpu, GpuAllocation, Allocation};
+
+/// The resources a node offers. Expires with the node's session.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct NodeOffer {
+    /// The node's HTTP address.
+    pub address: String,
+    /// The machine, which other nodes may share.
+    pub machine: String,
+    /// The machine's CPU, millicores.
+    pub cores_milli: u64,
+    /// The machine's memory, bytes.
+    pub memory: u64,
+    /// Attributes for constraints.
+    pub attributes: BTreeMap<String, String>,
+    /// Disk space for tasks, bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub disk: u64,
+    /// Bandwidth, bits per second.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub bandwidth: u64,
+    /// The machine's GPUs.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<Gpu>,
+    /// The dynamic port range, inclusive; `(0, 0)` if there is none.
+    #[serde(default)]
+    pub ports: (u16, u16),
+    /// The start time of the node's process; 0 if unknown.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub begun_ms: u64,
+}
+
+/// A cluster-wide licence pool.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LicencePool {
+    /// The number of licences.
+    pub count: u64,
+}
+
+/// A stored job.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct JobRecord {
+    /// The job spec.
+    pub job: Job,
+    /// The submission time.
+    pub submitted_ms: u64,
+    /// Whether a user stopped the job.
+    #[serde(default)]
+    pub stopped: bool,
+    /// A service's versions and rollout progress.
+    #[serde(default, skip_serializing_if = "Rollout::is_none")]
+    pub rollout: Rollout,
+}
+
+/// Allocated resources besides cores and memory.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct ExtraAllocation {
+    /// Disk space, bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub disk: u64,
+    /// Bandwidth, bits per second.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub bandwidth: u64,
+    /// GPUs, or shares of them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gpus: Vec<GpuAllocation>,
+    /// Ports, in request order.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<u16>,
+    /// Licence counts by pool name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub licences: BTreeMap<String, u64>,
+}
+
+impl ExtraAllocation {
+    pub(crate) fn from_allocation(allocation: &Allocation) -> ExtraAllocation {
+        ExtraAllocation {
+            disk: allocation.amounts.disk,
+            bandwidth: allocation.amounts.bandwidth,
+            gpus: allocation.gpus.clone(),
+            ports: allocation.ports.clone(),
+            licences: allocation.licences.clone(),
+        }
+    }
+
+    /// Adds cores and memory, and converts to the scheduler's type.
+    pub(crate) fn to_allocation(&self, cores: u64, memory: u64) -> Allocation {
+        let ExtraAllocation { disk, bandwidth, gpus, ports, licences } = self;
+        let in_all = gpus.iter().map(|part| u64::from(part.milli)).sum();
+        Allocation {
+            amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: in_all },
+            gpus: gpus.clone(),
+            ports: ports.clone(),
+            licences: licences.clone(),
+        }
+    }
+}
+
+/// A task's allocation on a node. The key's create revision is its fencing token.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Grant {
+    /// Allocated CPU, millicores.
+    pub cores_milli: u64,
+    /// Allocated memory, bytes.
+    pub memory: u64,
+    /// The job's queue.
+    pub queue: String,
+    /// The job's priority.
+    pub priority: u8,
+    /// The time of placement.
+    pub since_ms: u64,
+    /// The latest time the task can end, if known.
+    pub ends_ms: Option<u64>,
+    /// Set when the task has been asked to stop.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub leave: Option<StopReason>,
+    /// The service version to run; 0 means the stored spec.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+    /// Other allocated resources.
+    #[serde(flatten)]
+    pub more: ExtraAllocation,
+}
+
+/// The reason a task is asked to stop.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(tag = "why", rename_all = "snake_case")]
+pub enum StopReason {
+    /// Its job was stopped.
+    Stopped,
+    /// A higher-priority job needs its resources.
+    Preempted {
+        /// The preempting job.
+        by: String,
+    },
+}
+
+/// The outcome of a task's run.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(tag = "why", rename_all = "snake_case")]
+pub enum RunEnd {
+    /// The process exited.
+    Exited {
+        /// Its exit code.
+        code: i32,
+    },
+    /// A signal killed the process.
+    Signalled {
+        /// The signal's number.
+        signal: i32,
+    },
+    /// The task exceeded its memory limit.
+    OutOfMemory {
+        /// The limit, bytes.
+        limit: u64,
+    },
+    /// The task exceeded its run time limit.
+    TimeOver {
+        /// The limit, s.
+        limit_s: u64,
+    },
+    /// Its job was stopped.
+    Stopped,
+    /// The task was preempted.
+    Preempted {
+        /// The preempting job.
+        by: String,
+    },
+    /// The task's node was lost.
+    NodeLost,
+    /// It could not be started.
+    NotStarted {
+        /// The error message.
+        error: String,
+    },
+}
+
+impl RunEnd {
+    /// Returns whether the task exited with code 0.
+    pub fn is_success(&self) -> bool {
+        *self == RunEnd::Exited { code: 0 }
+    }
+}
+
+impl fmt::Display for RunEnd {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RunEnd::Exited { code: 0 } => write!(f, "done"),
+            RunEnd::Exited { code } => write!(f, "failed with exit code {code}"),
+            RunEnd::Signalled { signal } => write!(f, "ended by signal {signal}"),
+            RunEnd::OutOfMemory { limit } => {
+                let limit = synod_schedule::format_bytes(*limit);
+                write!(f, "out of memory: it may use {limit} (--memory)")
+            }
+            RunEnd::TimeOver { limit_s } => write!(f, "run time over: {limit_s} s (--run-time)"),
+            RunEnd::Stopped => write!(f, "stopped"),
+            RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => write!(f, "its node is to be empty"),
+            RunEnd::Preempted { by } => match by.split_once(VERSION_SEPARATOR) {
+                Some((_, version)) => write!(f, "version {version} took its place"),
+                None => write!(f, "made room for job {by}"),
+            },
+            RunEnd::NodeLost => write!(f, "its node was lost"),
+            RunEnd::NotStarted { error } => write!(f, "not started: {error}"),
+        }
+    }
+}
+
+/// An earlier run of a task that was then requeued.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Attempt {
+    /// The node it ran on.
+    pub node: String,
+    /// The outcome.
+    pub end: RunEnd,
+    /// The end time.
+    pub at_ms: u64,
+    /// Whether the node only stalled. Such a run does not count against `reruns`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub paused: bool,
+    /// The HTTP address that serves the output; empty if the run never started.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// The grant's fencing token, which identifies the output.
+    #[serde(default)]
+    pub token: i64,
+    /// The service version; 0 if unknown.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+}
+
+impl Attempt {
+    /// Creates an attempt without output or version.
+    pub(crate) fn new(node: &str, end: RunEnd, at_ms: u64) -> Attempt {
+        let (node, address) = (node.to_owned(), String::new());
+        Attempt { node, end, at_ms, paused: false, address, token: 0, version: 0 }
+    }
+
+    /// Returns the node address and run name that locate the output, if the run started.
+    pub fn output_location(&self, job: &str, task: u32) -> Option<(String, String)> {
+        let started = !self.address.is_empty() && !matches!(self.end, RunEnd::NotStarted { .. });
+        started.then(|| (self.address.clone(), crate::agent::task_runner::run_name(job, task, self.token)))
+    }
+}
+
+impl fmt::Display for Attempt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.paused {
+            true => write!(f, "its node stood still"),
+            false => write!(f, "{}", self.end),
+        }
+    }
+}
+
+/// A task's state and history. A task that was never placed has no record.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct TaskRecord {
+    /// The current state.
+    pub state: TaskState,
+    /// Earlier runs, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub before: Vec<Attempt>,
+    /// The number of runs lost with their node.
+    #[serde(default)]
+    pub lost: u32,
+    /// A service task's restart backoff, once a run has ended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub again: Option<RestartBackoff>,
+    /// The time a running task's health checks began to pass, Unix time, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub healthy_ms: Option<u64>,
+    /// The reason a running task's health checks fail, if they do.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub unwell: String,
+}
+
+/// A task's lifecycle state.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+#[serde(tag = "state", rename_all = "snake_case")]
+pub enum TaskState {
+    /// Requeued and waiting for placement.
+    Waiting,
+    /// Placed and about to start.
+    Granted {
+        /// The node.
+        node: String,
+    },
+    /// Running.
+    Running {
+        /// The node.
+        node: String,
+        /// The HTTP address that serves the output.
+        address: String,
+        /// The grant's fencing token.
+        token: i64,
+        /// The start time.
+        since_ms: u64,
+    },
+    /// Finished, and will not run again.
+    Ended {
+        /// The node it ran on.
+        node: String,
+        /// The HTTP address that serves the output.
+        address: String,
+        /// The grant's fencing token.
+        token: i64,
+        /// The end time.
+        at_ms: u64,
+        /// The outcome.
+        end: RunEnd,
+        /// The tail of its stderr.
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        stderr: String,
+        /// The time from placement to end, ms; 0 if unknown.
+        #[serde(default, skip_serializing_if = "is_zero")]
+        ran_ms: u64,
+    },
+}
+
+/// Maximum earlier runs kept in a task's record.
+const ATTEMPTS_MAX: usize = 8;
+
+impl TaskRecord {
+    /// Creates a record in `state` that keeps the history of `before`.
+    pub(crate) fn transition(before: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
+        let (lost, again) = before.map_or((0, None), |b| (b.lost, b.again.clone()));
+        let before = before.map_or_else(Vec::new, |b| b.before.clone());
+        TaskRecord { state, before, lost, again, healthy_ms: None, unwell: String::new() }
+    }
+
+    /// Appends an attempt to the history.
+    pub(crate) fn with_attempt(mut self, attempt: Attempt) -> TaskRecord {
+        self.lost += u32::from(attempt.end == RunEnd::NodeLost && !attempt.paused);
+        self.before.push(attempt);
+        let old = self.before.len().saturating_sub(ATTEMPTS_MAX);
+        self.before.drain(..old);
+        self
+    }
+
+    /// Reclassifies the node losses matched by `paused` as stalls. Returns `None` if nothing
+    /// changes.
+    pub(crate) fn refund_stalls(&self, paused: impl Fn(&Attempt) -> bool) -> Option<TaskRecord> {
+        let mut record = self.clone();
+        let wrong = |a: &&mut Attempt| a.end == RunEnd::NodeLost && !a.paused && paused(a);
+        for attempt in record.before.iter_mut().filter(wrong) {
+            attempt.paused = true;
+            record.lost = record.lost.saturating_sub(1);
+        }
+        (record != *self).then_some(record)
+    }
+}
+
+pub(crate) fn encode<T: Serialize>(record: &T) -> bytes::Bytes {
+    // Serialization cannot fail: all map keys are valid in JSON.
+    serde_json::to_vec(record).unwrap_or_default().into()
+}
+
+pub(crate) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+    serde_json::from_slice(value).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn records_of_older_releases_are_read() {
+        let offer = r#"{"address":"http://a","machine":"m","cores_milli":2000,"memory":5,"attributes":{"os":"linux"}}"#;
+        let offer: NodeOffer = decode(offer.as_bytes()).expect("an offer");
+        assert_eq!((offer.cores_milli, offer.gpus.len(), offer.ports), (2_000, 0, (0, 0)));
+        let grant = r#"{"cores_milli":1000,"memory":5,"queue":"default","priority":50,"since_ms":7,"ends_ms":null}"#;
+        let grant: Grant = decode(grant.as_bytes()).expect("a grant");
+        assert_eq!((grant.cores_milli, grant.more), (1_000, ExtraAllocation::default()));
+        let job = r#"{"job":{"name":"a","command":["true"],"count":1,"together":false,"cores_milli":1000,
+            "memory":5,"priority":50,"queue":"default","reruns":10},"submitted_ms":1,"stopped":false}"#;
+        let job: JobRecord = decode(job.as_bytes()).expect("a job");
+        assert_eq!(job.job.more, crate::ExtraResources::default());
+    }
+
+    #[test]
+    fn what_is_held_is_read_as_it_was_written() {
+        let gpus = vec![GpuAllocation { id: "GPU-7f".into(), milli: 500 }];
+        let licences = [("x".to_owned(), 2)].into();
+        let more =
+            ExtraAllocation { disk: 1 << 40, bandwidth: 7, gpus, ports: vec![80, 20_000], licences };
+        let grant = Grant {
+            cores_milli: 500,
+            memory: u64::MAX,
+            queue: "q".into(),
+            priority: 1,
+            since_ms: 2,
+            ends_ms: Some(3),
+            leave: Some(StopReason::Stopped),
+            version: 2,
+            more,
+        };
+        assert_eq!(decode::<Grant>(&encode(&grant)), Some(grant.clone()));
+        let allocation = grant.more.to_allocation(grant.cores_milli, grant.memory);
+        assert_eq!((allocation.amounts.gpus, ExtraAllocation::from_allocation(&allocation)), (500, grant.more));
+    }
+}

@@ -1,0 +1,256 @@
+//! Cluster-wide job status, which any member can compute from its local replica.
+
+use crate::{RunEnd, JobRecord, TaskState, JobSnapshot};
+use serde::Serialize;
+use std::collections::BTreeSet;
+use synod_schedule::{Resources, unschedulable, capacity, explain};
+
+/// Maximum jobs in a report; the newest are kept.
+const JOBS_MAX: usize = 200;
+/// Maximum pending jobs that get an explanation.
+const EXPLANATIONS_MAX: usize = 20;
+
+/// The status of nodes, queues and jobs.
+#[derive(Serialize, Clone, PartialEq, Debug, Default)]
+pub struct ClusterReport {
+    /// Each node's capacity.
+    pub nodes: Vec<NodeReport>,
+    /// Queues that hold resources or have settings.
+    pub queues: Vec<QueueReport>,
+    /// Jobs, newest first.
+    pub jobs: Vec<JobReport>,
+}
+
+/// A node that accepts jobs.
+#[derive(Serialize, Clone, PartialEq, Debug)]
+pub struct NodeReport {
+    /// Its name.
+    pub node: String,
+    /// The machine's total resources.
+    pub whole: Resources,
+    /// The unallocated resources.
+    pub free: Resources,
+}
+
+/// A queue.
+#[derive(Serialize, Clone, PartialEq, Debug)]
+pub struct QueueReport {
+    /// Its name.
+    pub queue: String,
+    /// Its current share of the cluster, 0 to 1.
+    pub share: f64,
+}
+
+/// A job.
+#[derive(Serialize, Clone, PartialEq, Debug)]
+pub struct JobReport {
+    /// Its name.
+    pub job: String,
+    /// A one-word status.
+    pub state: &'static str,
+    /// Its queue.
+    pub queue: String,
+    /// When it was submitted, Unix time, ms.
+    pub submitted_ms: u64,
+    /// Pending tasks.
+    pub waiting: usize,
+    /// Running tasks.
+    pub running: usize,
+    /// Running tasks whose health checks fail.
+    pub unwell: usize,
+    /// Succeeded tasks.
+    pub done: usize,
+    /// Failed tasks.
+    pub failed: usize,
+    /// The reason it is pending; empty if it is not, or if too many jobs are.
+    pub why: String,
+}
+
+/// Totals over all jobs.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct JobTotals {
+    /// Nodes that accept jobs.
+    pub nodes: usize,
+    /// Placed tasks and reservations.
+    pub running: usize,
+    /// Pending tasks and reservations.
+    pub waiting: usize,
+    /// The time the oldest of them became pending, Unix time, ms.
+    pub since_ms: Option<u64>,
+    /// The first few unschedulable jobs, services first, each with the reason.
+    pub unschedulable: Vec<(String, String)>,
+    /// Pending tasks in all unschedulable jobs.
+    pub unschedulable_tasks: usize,
+    /// Services with a crash-looping or unhealthy instance, each with a description.
+    pub crashing: Vec<(String, String)>,
+    /// Instances that fail most requests: service, instance name and request counts.
+    pub failing: Vec<(String, String, crate::RequestCounts)>,
+    /// The status of each service.
+    pub services: Vec<ServiceStatus>,
+    /// The cluster's total resources.
+    pub total: Resources,
+    /// The unallocated resources.
+    pub free: Resources,
+    /// Each queue's current share of the cluster, 0 to 1.
+    pub queues: Vec<(String, f64)>,
+}
+
+/// The status of a service.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ServiceStatus {
+    /// Its name.
+    pub service: String,
+    /// The desired instance count.
+    pub desired: u32,
+    /// Healthy instances of any version.
+    pub healthy: usize,
+    /// In-flight requests, if any balancer reports.
+    pub in_flight: Option<f64>,
+}
+
+/// Maximum services reported.
+const SERVICES_MAX: usize = 500;
+/// Maximum unschedulable jobs reported.
+const UNSCHEDULABLE_MAX: usize = 5;
+
+impl JobSnapshot {
+    /// Counts a job's pending, running, succeeded and failed tasks.
+    pub fn task_counts(&self, job: &JobRecord) -> [usize; 4] {
+        let mut counts = [0; 4];
+        for number in 0..job.job.count {
+            let index = match self.task(&job.job.name, number).map(|task| &task.state) {
+                None | Some(TaskState::Waiting) if job.stopped => 3,
+                None | Some(TaskState::Waiting) => 0,
+                Some(TaskState::Granted { .. } | TaskState::Running { .. }) => 1,
+                Some(TaskState::Ended { .. }) if job.job.stays && !job.stopped => 0,
+                Some(TaskState::Ended { end, .. }) if end.is_success() => 2,
+                // Being stopped is a service's normal end.
+                Some(TaskState::Ended { end: RunEnd::Stopped, .. }) if job.job.stays => 2,
+                Some(TaskState::Ended { .. }) => 3,
+            };
+            counts[index] += 1;
+        }
+        counts
+    }
+
+    /// Returns a job's one-word status from its task counts.
+    pub fn status_word(job: &JobRecord, [waiting, running, _, failed]: [usize; 4]) -> &'static str {
+        match (waiting, running, failed) {
+            (_, 1.., _) if job.stopped => "stopping",
+            (_, 1.., _) => "runs",
+            (1.., ..) => "waits",
+            _ if job.stopped => "stopped",
+            (0, 0, 0) => "done",
+            _ => "failed",
+        }
+    }
+
+    /// Builds a report of the jobs that match `is_wanted`.
+    pub fn report(&self, now_ms: u64, mut is_wanted: impl FnMut(&JobRecord) -> bool) -> ClusterReport {
+        let state = self.cluster_state(now_ms);
+        let left = free_capacity(&state);
+        let node = |(offer, left): (&synod_schedule::Offer, &synod_schedule::NodeCapacity)| {
+            NodeReport { node: offer.node.clone(), whole: left.total, free: left.free }
+        };
+        let mut all: Vec<_> = self.jobs.values().map(|stored| &stored.record).collect();
+        all.retain(|job| is_wanted(job));
+        all.sort_by_key(|job| std::cmp::Reverse(job.submitted_ms));
+        let mut explained = 0;
+        let mut describe = |name: &str| {
+            explained += 1;
+            let pending = state.pending.iter().find(|request| request.job == name);
+            let pending = pending.filter(|_| explained <= EXPLANATIONS_MAX);
+            pending.and_then(|pending| explain(&state, pending)).map_or(String::new(), |why| why.to_string())
+        };
+        let job = |job: &JobRecord| {
+            let counts = self.task_counts(job);
+            let [waiting, running, done, failed] = counts;
+            let is_unhealthy = |number: &u32| {
+                self.task(&job.job.name, *number).is_some_and(|task| {
+                    matches!(task.state, TaskState::Running { .. }) && !task.unwell.is_empty()
+                })
+            };
+            JobReport {
+                job: job.job.name.clone(),
+                state: JobSnapshot::status_word(job, counts),
+                queue: job.job.queue.clone(),
+                submitted_ms: job.submitted_ms,
+                waiting,
+                running,
+                unwell: (0..job.job.count).filter(is_unhealthy).count(),
+                done,
+                failed,
+                why: if waiting > 0 { describe(&job.job.name) } else { String::new() },
+            }
+        };
+        let queue = |(queue, share)| QueueReport { queue, share: share as f64 / 1e9 };
+        ClusterReport {
+            nodes: state.offers.iter().zip(&left.nodes).map(node).collect(),
+            queues: left.queues.into_iter().map(queue).collect(),
+            jobs: all.into_iter().take(JOBS_MAX).map(job).collect(),
+        }
+    }
+
+    fn service_statuses(&self) -> Vec<ServiceStatus> {
+        let services = self.jobs.values().map(|stored| &stored.record);
+        let services = services.filter(|record| record.job.stays && !record.stopped).take(SERVICES_MAX);
+        let serving = self.serving_counts();
+        let load = |record: &JobRecord| {
+            let name = &*record.job.name;
+            ServiceStatus {
+                service: name.to_owned(),
+                desired: record.job.count,
+                healthy: serving.get(name).copied().unwrap_or(0),
+                in_flight: self.in_flight(name),
+            }
+        };
+        services.map(load).collect()
+    }
+
+    /// Returns totals over all jobs.
+    pub fn totals(&self, now_ms: u64) -> JobTotals {
+        let state = self.cluster_state(now_ms);
+        let left = free_capacity(&state);
+        // Count a machine once, even if several nodes share it.
+        let mut machines: Vec<&str> = Vec::new();
+        let (mut total, mut free) = (Resources::default(), Resources::default());
+        for (offer, node) in state.offers.iter().zip(&left.nodes) {
+            if !machines.contains(&&*offer.machine) {
+                machines.push(&offer.machine);
+                (total, free) = (total.plus(&node.total), free.plus(&node.free));
+            }
+        }
+        let pending = |stored: &&crate::Stored<JobRecord>| self.task_counts(&stored.record)[0] > 0;
+        let jobs = self.jobs.values().filter(pending).map(|stored| self.pending_since(&stored.record));
+        let asks = self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
+        let since_ms = jobs.chain(asks.map(|(_, stored)| stored.record.asked_ms)).min();
+        let mut hopeless: Vec<_> = unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
+        let is_service = |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.stays);
+        hopeless.sort_by_key(|request| !is_service(&request.job));
+        let names: BTreeSet<&str> = hopeless.iter().map(|request| &*request.job).collect();
+        let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));
+        let lacks = |request: &&synod_schedule::PlacementRequest| {
+            let why = explain(&state, request)
+                .and_then(|why| why.to_string().lines().next().map(str::to_owned));
+            (request.job.clone(), why.unwrap_or_default())
+        };
+        JobTotals {
+            nodes: state.offers.len(),
+            running: state.running.len(),
+            waiting: state.pending.iter().map(|request| request.tasks.len()).sum(),
+            since_ms,
+            crashing: self.crashing_services(now_ms),
+            failing: self.failing_instances(),
+            services: self.service_statuses(),
+            unschedulable: hopeless.iter().take(UNSCHEDULABLE_MAX).map(lacks).collect(),
+            unschedulable_tasks: blocked.map(|request| request.tasks.len()).sum(),
+            total,
+            free,
+            queues: left
+                .queues
+                .into_iter()
+                .map(|(queue, share)| (queue, share as f64 / 1e9))
+                .collect(),
+        }
+    }
+}

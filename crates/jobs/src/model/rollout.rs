@@ -1,0 +1,527 @@
+//! Zero-downtime rolling updates, computed from a snapshot.
+//!
+//! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
+//! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
+//! others are healthy.
+
+use crate::model::canary::CanaryComparison;
+use crate::model::decide::{Transaction, request_stop};
+use crate::model::drain::DRAIN_PREEMPTOR;
+use crate::model::spec::is_zero;
+use crate::model::records::encode;
+use crate::model::snapshot::GrantKey;
+use crate::{JobEvent, Grant, Job, JobRecord, Stored, StopReason, TaskRecord, TaskState, JobSnapshot, model::keys};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_base::planted;
+use synod_client::{Change, Condition};
+
+/// Separates service name and version in the preemptor name of a replaced instance.
+pub(crate) const VERSION_SEPARATOR: &str = ", version ";
+/// Consecutive exits of one instance that fail a version.
+const CRASHES_MAX: u32 = 3;
+/// Limits on the history of healthy versions: count and total bytes.
+const HISTORY_MAX: usize = 10;
+const HISTORY_BYTES_MAX: usize = 256 << 10;
+/// Maximum crashing services reported.
+const CRASHING_MAX: usize = 5;
+/// An instance that is not healthy this long after starting fails its version.
+const HEALTHY_DEADLINE_MS: u64 = 300_000;
+/// An instance whose checks fail this long after starting is reported.
+const UNHEALTHY_REPORT_MS: u64 = 30_000;
+/// Time the canary must be healthy before other instances are replaced.
+const MIN_HEALTHY_MS: u64 = 5_000;
+/// Replaces `MIN_HEALTHY_MS` while the canary's error rate is suspicious.
+const SUSPECT_HEALTHY_MS: u64 = 30_000;
+
+/// A service's desired version and rollout progress.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
+pub struct Rollout {
+    /// The version number; 0 for a batch job.
+    pub version: u64,
+    /// Whether the rollout is in progress: not all instances have been healthy on this version yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub open: bool,
+    /// The version to roll back to if this one fails.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub before: Option<Box<ServiceVersion>>,
+    /// The last version that was rolled back.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub failed: Option<RolloutFailure>,
+    /// Earlier healthy versions, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub past: Vec<ServiceVersion>,
+}
+
+/// A version of a service.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct ServiceVersion {
+    /// Its number.
+    pub number: u64,
+    /// The job spec of that version.
+    pub job: Job,
+}
+
+/// The reason a version failed.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct RolloutFailure {
+    /// The version number.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub version: u64,
+    /// The task that failed.
+    pub task: u32,
+    /// The node it last ran on; empty if no single task was at fault.
+    pub node: String,
+    /// A description of the failure.
+    pub why: String,
+    /// The tail of the task's stderr.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub stderr: String,
+}
+
+impl RolloutFailure {
+    /// Describes the failure and where it occurred.
+    pub fn describe(&self, job: &str) -> String {
+        let RolloutFailure { task, node, why, .. } = self;
+        if node.is_empty() { why.clone() } else { format!("{job}/{task} at {node}: {why}") }
+    }
+}
+
+impl Rollout {
+    pub(crate) fn is_none(&self) -> bool {
+        self.version == 0
+    }
+
+    /// Completes the rollout of `job` and moves the previous version to the history.
+    fn complete(&mut self, job: &Job) {
+        self.open = false;
+        let differs = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
+        // A mere restart is not a useful rollback target.
+        if let Some(before) = self.before.take().filter(|before| differs(before)) {
+            self.past.insert(0, *before);
+        }
+        let mut bytes = 0;
+        let fits = self.past.iter().take(HISTORY_MAX).take_while(|version| {
+            bytes += encode(*version).len();
+            bytes <= HISTORY_BYTES_MAX
+        });
+        self.past.truncate(fits.count());
+    }
+
+    /// Returns the next version number. Numbers are never reused.
+    fn next_version(&self) -> u64 {
+        self.version.max(self.failed.as_ref().map_or(0, |failed| failed.version)) + 1
+    }
+}
+
+impl JobRecord {
+    /// Creates the record of a new job, replacing the finished job `was`.
+    pub(crate) fn submitted(job: &Job, previous: Option<&JobRecord>, now_ms: u64) -> JobRecord {
+        let version = if job.stays { previous.map_or(1, |previous| previous.rollout.next_version()) } else { 0 };
+        let rollout = Rollout { version, open: job.stays, ..Rollout::default() };
+        JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout }
+    }
+
+    /// Returns the record after updating a running service to `job`. A change of size alone keeps
+    /// the version, unless `anew` forces a restart.
+    pub(crate) fn updated(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
+        let job = job.to_stored();
+        if !force_restart && job.with_size_of(&self.job) == self.job {
+            return JobRecord { job, ..self.clone() };
+        }
+        let rollout = &self.rollout;
+        let now = || Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() });
+        let before = if rollout.open { rollout.before.clone() } else { Some(now()) };
+        let (failed, past) = (rollout.failed.clone(), rollout.past.clone());
+        let rollout = Rollout { version: rollout.next_version(), open: true, before, failed, past };
+        JobRecord { job, submitted_ms: now_ms, stopped: false, rollout }
+    }
+
+    /// Returns the record after rolling back the failed version.
+    fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
+        let before = self.rollout.before.as_ref()?;
+        let job = before.job.with_size_of(&self.job);
+        let (version, past) = (before.number, self.rollout.past.clone());
+        let rollout = Rollout { version, open: true, before: None, failed: Some(failed), past };
+        Some(JobRecord { job, rollout, ..self.clone() })
+    }
+}
+
+impl JobRecord {
+    /// Returns the record after a manual rollback, abandoning any rollout in progress.
+    pub(crate) fn reverted(&self, to: Option<u64>, now_ms: u64) -> Result<JobRecord, String> {
+        let Rollout { version, open, before, past, .. } = &self.rollout;
+        let name = &self.job.name;
+        let before = before.as_ref().filter(|_| *open);
+        if before.is_some_and(|before| to.is_none_or(|to| to == before.number)) {
+            let why = "it was taken back".into();
+            let failed = RolloutFailure { version: *version, why, ..RolloutFailure::default() };
+            return self.rolled_back(failed).ok_or_else(|| format!("{name} has no earlier version"));
+        }
+        let stored = || before.into_iter().map(|before| &**before).chain(past);
+        let found = stored().find(|stored| to.is_none_or(|to| to == stored.number));
+        let Some(found) = found else {
+            let stored: Vec<String> = stored().map(|version| version.number.to_string()).collect();
+            return Err(match stored.is_empty() {
+                true => format!("{name} has run nothing else that was well"),
+                false => format!("{name} can go back to versions {} only", stored.join(", ")),
+            });
+        };
+        Ok(self.updated(&found.job.with_size_of(&self.job), false, now_ms))
+    }
+}
+
+/// A placed task of a service.
+struct Instance<'a> {
+    number: u32,
+    key: &'a GrantKey,
+    grant: &'a Stored<Grant>,
+    record: Option<&'a TaskRecord>,
+    /// Whether its node is draining.
+    draining: bool,
+}
+
+impl Instance<'_> {
+    fn is_stopping(&self) -> bool {
+        self.grant.record.leave.is_some()
+    }
+
+    /// Returns the time it became healthy, unless it is unhealthy or stopping.
+    fn healthy_since(&self) -> Option<u64> {
+        let record = self.record.filter(|_| !self.is_stopping())?;
+        match record.state {
+            // Ignore the record of an earlier run.
+            TaskState::Running { token, .. } if token == self.grant.created => record.healthy_ms,
+            _ => None,
+        }
+    }
+}
+
+/// Returns the time left until `since_ms + long_ms`. Clock skew cannot extend it beyond `long_ms`.
+fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
+    let remaining = since_ms.saturating_add(duration_ms).saturating_sub(now_ms);
+    if remaining > duration_ms { 0 } else { remaining }
+}
+
+impl JobSnapshot {
+    /// Returns the services that have not been stopped.
+    fn services(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>)> {
+        self.jobs.iter().filter(|(_, stored)| stored.record.job.stays && !stored.record.stopped)
+    }
+
+    /// Returns the instances of each service.
+    fn instances(&self) -> BTreeMap<&str, Vec<Instance<'_>>> {
+        let mut all: BTreeMap<&str, Vec<Instance<'_>>> =
+            self.services().map(|(name, _)| (&**name, Vec::new())).collect();
+        for (key, grant) in &self.grants {
+            let (_, job, number) = key;
+            if let Some(instances) = all.get_mut(&**job) {
+                let record = self.task(job, *number);
+                let draining = self.drains.contains_key(&key.0);
+                instances.push(Instance { number: *number, key, grant, record, draining });
+            }
+        }
+        all
+    }
+
+    /// Returns each service's current task count, including a rollout's extra task.
+    pub(crate) fn service_task_counts(&self) -> BTreeMap<&str, u32> {
+        let mut all = BTreeMap::new();
+        for (name, instances) in self.instances() {
+            let stored = self.jobs.get(name);
+            all.extend(stored.map(|stored| (name, task_count(&stored.record, &instances))));
+        }
+        all
+    }
+
+    /// Counts each service's healthy instances of any version, excluding those that are stopping.
+    pub(crate) fn serving_counts(&self) -> BTreeMap<String, usize> {
+        let serve = |instances: Vec<Instance<'_>>| {
+            instances.iter().filter(|instance| instance.healthy_since().is_some()).count()
+        };
+        let all = self.instances().into_iter();
+        all.map(|(name, instances)| (name.to_owned(), serve(instances))).collect()
+    }
+
+    /// Returns the number of tasks to display, including a rollout's extra task.
+    pub fn shown_tasks(&self, job: &JobRecord) -> u32 {
+        let extra = job.job.stays && self.task(&job.job.name, job.job.count).is_some();
+        job.job.count + u32::from(extra)
+    }
+
+    /// Returns the version that an instance runs, if it is placed.
+    pub fn version_of(&self, job: &str, number: u32) -> Option<u64> {
+        let mut grants = self.grants.iter();
+        let grant = grants.find(|((_, name, task), _)| name == job && *task == number);
+        grant.map(|(_, grant)| grant.record.version)
+    }
+
+    /// Counts a service's healthy instances of the desired version.
+    pub fn healthy_count(&self, job: &JobRecord) -> usize {
+        let all = self.instances();
+        let of_job = all.get(&*job.job.name).into_iter().flatten();
+        let healthy = |instance: &&Instance<'_>| {
+            instance.number < job.job.count && is_current(job, instance) && instance.healthy_since().is_some()
+        };
+        of_job.filter(healthy).count()
+    }
+
+    /// Returns the evidence that a service's current version has failed, if any.
+    pub fn failure(&self, job: &JobRecord, now_ms: u64) -> Option<RolloutFailure> {
+        let version = job.rollout.version;
+        let of_task = |number: u32| {
+            let record = self.task(&job.job.name, number)?;
+            let backoff = record.again.as_ref().filter(|backoff| backoff.version == version);
+            if let Some(backoff) = backoff.filter(|backoff| backoff.ends >= CRASHES_MAX) {
+                let last = record.before.last();
+                let node = last.map_or_else(String::new, |last| last.node.clone());
+                let end = last.map_or_else(String::new, |last| last.end.to_string());
+                let why = format!("it ended {} times in a row: {end}", backoff.ends);
+                return Some(RolloutFailure {
+                    version,
+                    task: number,
+                    node,
+                    why,
+                    stderr: backoff.stderr.clone(),
+                });
+            }
+            let TaskState::Running { node, since_ms, .. } = &record.state else { return None };
+            let late = remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms) == 0;
+            let runs = self.grants.iter().any(|((_, name, n), grant)| {
+                *name == job.job.name && *n == number && grant.record.version == version
+            });
+            (record.healthy_ms.is_none() && late && runs).then(|| RolloutFailure {
+                version,
+                task: number,
+                node: node.clone(),
+                why: format!(
+                    "its checks did not pass within {} min: {}",
+                    HEALTHY_DEADLINE_MS / 60_000,
+                    record.unwell
+                ),
+                stderr: String::new(),
+            })
+        };
+        (0..=job.job.count).find_map(of_task).or_else(|| {
+            let why = self.compare_canary(job).filter(CanaryComparison::is_worse)?.to_string();
+            Some(RolloutFailure { version, why, ..RolloutFailure::default() })
+        })
+    }
+
+    /// Returns the first few services with a crash-looping or unhealthy instance, each with a
+    /// description.
+    pub(crate) fn crashing_services(&self, now_ms: u64) -> Vec<(String, String)> {
+        let of_job = |(name, stored): (&String, &Stored<JobRecord>)| {
+            let version = stored.record.rollout.version;
+            let task = |number: u32| {
+                let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
+                if let TaskState::Running { node, since_ms, .. } = &record.state
+                    && !record.unwell.is_empty()
+                    && remaining_ms(*since_ms, UNHEALTHY_REPORT_MS, now_ms) == 0
+                {
+                    let why = &record.unwell;
+                    return Some((name.clone(), format!("{name}/{number} at {node}: {why}")));
+                }
+                let backoff = record.again.as_ref().filter(|backoff| backoff.version == version)?;
+                let last = record.before.last().filter(|_| backoff.ends >= CRASHES_MAX)?;
+                let how = format!(
+                    "{name}/{number} at {}: {} ({} times)",
+                    last.node, last.end, backoff.ends
+                );
+                Some((name.clone(), how))
+            };
+            (0..=stored.record.job.count).find_map(task)
+        };
+        self.services().filter_map(of_job).take(CRASHING_MAX).collect()
+    }
+
+    /// Returns the time a job's tasks became pending, which for a service can be long after
+    /// submission.
+    pub(crate) fn pending_since(&self, job: &JobRecord) -> u64 {
+        let waits = (0..job.job.count).filter(|number| job.job.stays && self.is_pending(job, *number));
+        let ended = |number: u32| {
+            let record = self.task(&job.job.name, number)?;
+            let due = record.again.as_ref().map_or(0, |backoff| backoff.from_ms);
+            record.before.last().map(|last| last.at_ms.max(due))
+        };
+        let since = waits.map(|number| ended(number).unwrap_or(job.submitted_ms)).min();
+        since.unwrap_or(job.submitted_ms)
+    }
+
+    /// Returns the time until the next rollout timer fires, ms.
+    pub(crate) fn rollout_timer_ms(&self, now_ms: u64) -> Option<u64> {
+        let changes = |stored: &Stored<JobRecord>, all: &[Instance<'_>]| {
+            stored.record.rollout.open || all.iter().any(|i| i.draining)
+        };
+        let all = self.instances();
+        let of_job = self.services().filter_map(|(name, stored)| {
+            all.get(&**name).filter(|instances| changes(stored, instances))
+        });
+        let of_job = of_job.flatten();
+        let due =
+            of_job.filter_map(|instance| match (&instance.record?.state, instance.healthy_since()) {
+                (_, Some(since)) => [MIN_HEALTHY_MS, SUSPECT_HEALTHY_MS]
+                    .into_iter()
+                    .map(|duration_ms| remaining_ms(since, duration_ms, now_ms))
+                    .find(|remaining| *remaining > 0),
+                (TaskState::Running { since_ms, .. }, None) => {
+                    Some(remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms))
+                }
+                _ => None,
+            });
+        due.filter(|remaining| *remaining > 0).min()
+    }
+}
+
+fn is_current(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    instance.grant.record.version == job.rollout.version
+}
+
+/// Returns whether an instance runs the desired version on a node that is not draining.
+fn is_settled(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    is_current(job, instance) && !instance.draining
+}
+
+/// Returns a service's current task count: one extra from the start of replacements until all
+/// instances are healthy.
+fn task_count(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
+    let count = job.job.count;
+    if job.job.once && !planted("service: an update makes one too many") {
+        return count;
+    }
+    let old = instances.iter().any(|i| i.number < count && !is_settled(job, i));
+    let extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
+    let healthy = |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
+    let all_healthy = instances.iter().filter(healthy).count() == count as usize;
+    count + u32::from(old || !all_healthy && instances.iter().any(extra))
+}
+
+/// Returns the rollout transactions of all services.
+pub(crate) fn transactions(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
+    let all = view.instances();
+    let mut moving = view.is_move_in_progress();
+    let of_job = |(name, stored): (&String, &Stored<JobRecord>)| {
+        let instances = all.get(&**name).map_or(&[][..], |all| all);
+        let steps = advance(view, stored, instances, now_ms);
+        if steps.is_empty() {
+            next(view, stored, instances, now_ms, &mut moving).into_iter().collect()
+        } else {
+            steps
+        }
+    };
+    view.services().flat_map(of_job).collect()
+}
+
+fn update_job(stored: &Stored<JobRecord>, record: &JobRecord, event: JobEvent) -> Transaction {
+    let key = keys::job(&stored.record.job.name);
+    Transaction {
+        events: vec![event],
+        conditions: vec![Condition::Modified(key.clone(), stored.modified)],
+        changes: vec![Change::Put(key, encode(record), 0)],
+    }
+}
+
+/// Completes or rolls back a rollout, and removes surplus tasks and their records.
+fn advance(
+    view: &JobSnapshot,
+    stored: &Stored<JobRecord>,
+    instances: &[Instance<'_>],
+    now_ms: u64,
+) -> Vec<Transaction> {
+    let record = &stored.record;
+    let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
+    if record.rollout.open {
+        if record.rollout.before.is_some()
+            && !planted("service: a bad version stays")
+            && let Some(failed) = view.failure(record, now_ms)
+            && let Some(rollback) = record.rolled_back(failed.clone())
+        {
+            let event = JobEvent::RollingBack { job: name.clone(), to: rollback.rollout.version, failed };
+            return vec![update_job(stored, &rollback, event)];
+        }
+        let healthy = |i: &&Instance<'_>| i.number < count && is_current(record, i) && i.healthy_since().is_some();
+        if instances.iter().filter(healthy).count() == count as usize {
+            let mut done = record.clone();
+            done.rollout.complete(&record.job);
+            return vec![update_job(stored, &done, JobEvent::Updated { job: name.clone(), version })];
+        }
+    }
+    let wanted = task_count(record, instances);
+    let surplus = instances.iter().filter(|i| i.number >= wanted && !i.is_stopping());
+    let mut steps: Vec<Transaction> = surplus
+        .map(|instance| {
+            let (node, job, task) = instance.key.clone();
+            let events = vec![JobEvent::Surplus { job, task, node }];
+            Transaction { events, ..request_stop(instance.key, instance.grant, StopReason::Stopped) }
+        })
+        .collect();
+    let beyond = view.tasks.range((name.clone(), wanted)..=(name.clone(), u32::MAX));
+    for ((_, number), task) in beyond {
+        if instances.iter().all(|instance| instance.number != *number) {
+            let key = keys::task(name, *number);
+            steps.push(Transaction {
+                events: Vec::new(),
+                conditions: vec![
+                    Condition::Modified(key.clone(), task.modified),
+                    Condition::Modified(keys::job(name), stored.modified),
+                ],
+                changes: vec![Change::Delete(key)],
+            });
+        }
+    }
+    steps
+}
+
+/// Stops the next instance that is due for replacement, if any. `moving` is set while an instance
+/// of a `once` service is leaving a draining node.
+fn next(
+    view: &JobSnapshot,
+    stored: &Stored<JobRecord>,
+    instances: &[Instance<'_>],
+    now_ms: u64,
+    moving: &mut bool,
+) -> Option<Transaction> {
+    let record = &stored.record;
+    let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
+    let steady_ms = if suspicious { SUSPECT_HEALTHY_MS } else { MIN_HEALTHY_MS };
+    let proven = |i: &Instance<'_>| {
+        is_settled(record, i) && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)
+    };
+    let count = record.job.count;
+    let old = || instances.iter().filter(|i| !is_settled(record, i) && !i.is_stopping());
+    let enough = instances.iter().filter(|i| i.healthy_since().is_some()).count() > count as usize
+        || planted("service: an old instance does not wait for the next");
+    // Replace unhealthy instances first, since they serve no traffic.
+    let next = match instances.iter().any(proven) {
+        // No extra task: each instance stops before its replacement starts, while the others serve.
+        _ if record.job.once => {
+            let waits = |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !proven(i);
+            let all_there = instances.len() == count as usize && !instances.iter().any(waits);
+            let mut due =
+                old().filter(|i| i.healthy_since().is_none()).chain(old().filter(|_| all_there));
+            let found =
+                due.find(|i| !i.draining || !*moving && view.has_room_elsewhere(i.key, now_ms));
+            *moving |= found.is_some_and(|i| i.draining);
+            found
+        }
+        true => old().find(|i| i.healthy_since().is_none()).or_else(|| old().next().filter(|_| enough)),
+        // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
+        // draining node can also move at once.
+        false => old().find(|i| {
+            let is_extra = i.number >= count && !is_current(record, i);
+            is_extra && enough || i.healthy_since().is_none() && (is_extra || is_current(record, i))
+        }),
+    }?;
+    let (job, version) = (record.job.name.clone(), record.rollout.version);
+    // Like any preempted task, the instance is requeued once it has stopped.
+    let moved = is_current(record, next);
+    let by = if moved { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
+    let mut step = request_stop(next.key, next.grant, StopReason::Preempted { by });
+    step.conditions.push(Condition::Modified(keys::job(&job), stored.modified));
+    let (node, task) = (next.key.0.clone(), next.number);
+    step.events = vec![match moved {
+        true => JobEvent::Moved { job, task, node },
+        false => JobEvent::Replaced { job, task, node, version },
+    }];
+    Some(step)
+}

@@ -1,0 +1,452 @@
+//! Rollout tests that run the real scheduler on an in-memory keyspace. They check that capacity
+//! never drops, bad versions roll back, and services converge.
+
+use crate::model::decide::decide;
+use crate::model::run_outcome::{self, RunInfo, RestartPolicy, RunOutcome};
+use crate::model::fake_keyspace::FakeKeyspace;
+use crate::model::records::encode;
+use crate::{
+    Drain, RunEnd, JobEvent, Grant, Job, JobRecord, Stored, ExtraResources, NodeOffer, Port, TaskRecord, TaskState, model::keys,
+};
+use std::collections::BTreeMap;
+use synod_client::{Change, Condition};
+
+const NODES: u32 = 3;
+/// The time an instance takes to become healthy, ms.
+const HEALTHY_AFTER_MS: u64 = 700;
+const TICK_MS: u64 = 200;
+
+/// The behavior of a simulated program.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Program {
+    Good,
+    Crashes,
+    /// Runs, but never passes its health checks.
+    NeverHealthy,
+}
+
+pub(crate) struct World {
+    pub keys: FakeKeyspace,
+    pub now: u64,
+    /// Programs by name.
+    programs: BTreeMap<String, Program>,
+    /// The start time and command of each run, by task and token.
+    runs: BTreeMap<(u32, i64), (u64, String)>,
+    pub events: Vec<JobEvent>,
+}
+
+pub(crate) fn job(command: &str, count: u32) -> Job {
+    let ports = vec![Port { name: "http".into(), number: None }];
+    Job {
+        name: "web".into(),
+        command: vec![command.into()],
+        count,
+        cores_milli: 100,
+        memory: 1 << 20,
+        stays: true,
+        more: ExtraResources { ports, ..ExtraResources::default() },
+        ..Job::default()
+    }
+}
+
+impl World {
+    pub fn new() -> World {
+        let programs =
+            [("v1", Program::Good), ("v2", Program::Good), ("crashes", Program::Crashes)];
+        let mut all: BTreeMap<String, Program> =
+            programs.into_iter().map(|(name, program)| (name.to_owned(), program)).collect();
+        all.insert("sick".into(), Program::NeverHealthy);
+        let mut keys = FakeKeyspace::default();
+        for node in 0..NODES {
+            let (name, value) = crate::model::spec::SERVICES_ATTRIBUTE;
+            let offer = NodeOffer {
+                machine: node.to_string(),
+                cores_milli: 4_000,
+                memory: 4 << 30,
+                ports: (1_000, 1_100),
+                attributes: [(name.to_owned(), value.to_owned())].into(),
+                ..NodeOffer::default()
+            };
+            keys.put(keys::offer(&format!("n{node}")), encode(&offer), i64::from(node) + 1);
+        }
+        World { keys, now: 1_000, programs: all, runs: BTreeMap::new(), events: Vec::new() }
+    }
+
+    pub fn record(&self) -> JobRecord {
+        self.keys.snapshot().jobs["web"].record.clone()
+    }
+
+    pub fn deploy(&mut self, job: &Job, force_restart: bool) {
+        let record = match self.keys.snapshot().jobs.get("web") {
+            Some(stored) => stored.record.updated(job, force_restart, self.now),
+            None => JobRecord::submitted(job, None, self.now),
+        };
+        self.keys.put(keys::job("web"), encode(&record), 0);
+    }
+
+    /// Simulates the agent of one instance.
+    fn step_agent(&mut self, (node, name, task): (String, String, u32), grant: &Stored<Grant>) {
+        let view = self.keys.snapshot();
+        let record = &view.jobs[&name].record;
+        let (token, version) = (grant.created, grant.record.version);
+        let before = view.task(&name, task).cloned();
+        let begun = self.runs.entry((task, token)).or_insert_with(|| {
+            assert_eq!(version, record.rollout.version, "it begins with what is wanted");
+            (self.now, record.job.command[0].clone())
+        });
+        let (since_ms, command) = begun.clone();
+        let program = self.programs[&command];
+        let end = match (program, &grant.record.leave) {
+            (_, Some(_)) => Some(RunEnd::Signalled { signal: 15 }),
+            (Program::Crashes, _) => Some(RunEnd::Exited { code: 7 }),
+            _ => None,
+        };
+        let key = keys::task(&name, task);
+        let grants = keys::grant(&node, &name, task);
+        let mut changes = Vec::new();
+        let record = match end {
+            Some(end) => {
+                let run = RunOutcome::Ended { end, stderr: "it was me".into() };
+                let (at_ms, address) = (self.now, "http://n".to_owned());
+                let ran = RunInfo { node, address, token, since_ms, at_ms, version };
+                let reruns = RestartPolicy { max_reruns: 0, is_service: true };
+                changes.push(Change::Delete(grants.clone()));
+                run_outcome::task_record(run, grant.record.leave.clone(), before.as_ref(), reruns, ran).1
+            }
+            None => {
+                let healthy = program == Program::Good && self.now >= since_ms + HEALTHY_AFTER_MS;
+                let was = before.as_ref().and_then(|before| before.healthy_ms);
+                let healthy_ms = healthy.then(|| was.unwrap_or(self.now));
+                let state = TaskState::Running { node, address: String::new(), token, since_ms };
+                TaskRecord { healthy_ms, ..TaskRecord::transition(before.as_ref(), state) }
+            }
+        };
+        changes.push(Change::Put(key, encode(&record), 0));
+        assert!(self.keys.write(&[Condition::Created(grants, token)], changes));
+    }
+
+    /// Advances one tick, and returns the number of serving instances.
+    pub fn step(&mut self) -> usize {
+        self.now += TICK_MS;
+        for step in decide(&self.keys.snapshot(), self.now) {
+            if self.keys.write(&step.conditions, step.changes) {
+                self.events.extend(step.events);
+            }
+        }
+        for (place, grant) in self.keys.snapshot().grants {
+            self.step_agent(place, &grant);
+        }
+        let view = self.keys.snapshot();
+        let serves = |((_, name, task), grant): &(&(String, String, u32), &Stored<Grant>)| {
+            grant.record.leave.is_none()
+                && view.task(name, *task).is_some_and(|task| task.healthy_ms.is_some())
+        };
+        view.grants.iter().filter(serves).count()
+    }
+
+    /// Runs until the service converges. Returns the minimum number of serving instances.
+    pub fn settle(&mut self) -> usize {
+        let mut fewest = usize::MAX;
+        for _ in 0..3_000 {
+            fewest = fewest.min(self.step());
+            let (view, record) = (self.keys.snapshot(), self.record());
+            let count = record.job.count as usize;
+            let over = !record.rollout.open && view.healthy_count(&record) == count;
+            if over && view.grants.len() == count && view.tasks.len() == count {
+                return fewest;
+            }
+        }
+        panic!("it does not come to its end: {:?}", self.record());
+    }
+
+    /// Returns whether the instances are evenly spread over the nodes.
+    fn is_spread(&self) -> bool {
+        let view = self.keys.snapshot();
+        let on = |node: u32| view.grants.keys().filter(|(n, ..)| *n == format!("n{node}")).count();
+        let most = self.record().job.count.div_ceil(NODES) as usize;
+        (0..NODES).all(|node| on(node) <= most)
+    }
+
+    /// Returns the running commands, ordered by task number.
+    pub fn commands(&self) -> Vec<String> {
+        let view = self.keys.snapshot();
+        let mut all: Vec<_> =
+            view.grants.iter().map(|((_, _, task), g)| (*task, g.created)).collect();
+        all.sort_unstable();
+        all.iter().map(|run| self.runs[run].1.clone()).collect()
+    }
+}
+
+#[test]
+fn an_update_has_all_instances_serve_all_the_time() {
+    for count in [1, 3, 7] {
+        let mut world = World::new();
+        world.deploy(&job("v1", count), false);
+        world.settle();
+        assert!(world.is_spread());
+
+        world.deploy(&job("v2", count), false);
+        assert_eq!(world.settle(), count as usize, "none is missing");
+        assert_eq!(world.commands(), vec!["v2"; count as usize]);
+        assert!(world.is_spread());
+        let updated = |event: &&JobEvent| matches!(event, JobEvent::Updated { version: 2, .. });
+        assert_eq!(world.events.iter().filter(updated).count(), 1);
+
+        // Redeploying the same spec does nothing unless forced.
+        let before = world.runs.len();
+        world.deploy(&job("v2", count), false);
+        world.settle();
+        assert_eq!(world.runs.len(), before);
+        world.deploy(&job("v2", count), true);
+        assert_eq!(world.settle(), count as usize);
+        assert_eq!(world.runs.len(), before + count as usize + 1);
+    }
+}
+
+/// A `once` service never exceeds its instance count, whatever is deployed.
+#[test]
+fn there_are_never_two_where_one_is_asked_for() {
+    for count in [1, 3] {
+        let mut world = World::new();
+        let once = |command: &str| Job { once: true, ..job(command, count) };
+        for command in ["v1", "v2", "sick", "v2", "crashes", "v1"] {
+            world.deploy(&once(command), false);
+            let steps = if command == "sick" { 20 } else { 250 };
+            for _ in 0..steps {
+                world.step();
+                assert!(world.keys.snapshot().grants.len() <= count as usize);
+            }
+        }
+        world.settle();
+        assert_eq!(world.commands(), vec!["v1"; count as usize]);
+        // Drain one node.
+        let node = world.keys.snapshot().grants.keys().next().expect("one runs").0.clone();
+        world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
+        for _ in 0..500 {
+            world.step();
+            assert!(world.keys.snapshot().grants.len() <= count as usize);
+        }
+        assert!(world.keys.snapshot().remaining_on(&node).is_empty());
+    }
+}
+
+/// Checks that these tests catch the injected bugs.
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    let bugs: [(&str, fn()); 3] = [
+        ("service: an update makes one too many", there_are_never_two_where_one_is_asked_for),
+        (
+            "service: an old instance does not wait for the next",
+            an_update_has_all_instances_serve_all_the_time,
+        ),
+        ("service: a bad version stays", a_bad_version_goes_and_the_good_one_stays),
+    ];
+    bugs.into_iter().for_each(crate::model::fake_keyspace::assert_bug_found);
+}
+
+#[test]
+fn a_bad_version_goes_and_the_good_one_stays() {
+    for bad in ["crashes", "sick"] {
+        let mut world = World::new();
+        world.deploy(&job("v1", 3), false);
+        world.settle();
+        let before = world.runs.clone();
+        world.deploy(&job(bad, 3), false);
+        assert_eq!(world.settle(), 3, "{bad}: none is missing");
+        assert_eq!(world.commands(), ["v1"; 3]);
+        let failed = world.record().rollout.failed.expect("it has failed");
+        assert_eq!((failed.version, failed.task), (2, 3), "{failed:?}");
+        assert!(failed.why.contains(if bad == "sick" { "checks" } else { "exit code 7" }));
+        let stay = before.keys().filter(|(task, token)| {
+            world.keys.snapshot().grants.iter().any(|((_, _, n), g)| (*n, g.created) == (*task, *token))
+        });
+        assert_eq!(stay.count(), 3, "those that were well were left alone");
+        world.deploy(&job("v2", 3), false);
+        assert_eq!((world.settle(), world.record().rollout.version), (3, 3));
+        let past = world.record().rollout.past;
+        assert_eq!(past.iter().map(|version| version.number).collect::<Vec<_>>(), [1]);
+    }
+}
+
+/// A new deployment or a rollback supersedes a stuck rollout at once.
+#[test]
+fn a_later_version_does_not_wait_for_an_update_that_hangs() {
+    for taken_back in [false, true] {
+        let mut world = World::new();
+        world.deploy(&job("v1", 3), false);
+        world.settle();
+        let mut fewest = 3;
+        for hangs in ["sick", "v2", "sick"] {
+            world.deploy(&job(hangs, 3), false);
+            fewest = (0..10).map(|_| world.step()).min().expect("steps").min(fewest);
+        }
+        let begun = world.now;
+        if taken_back {
+            let record = world.record().reverted(None, world.now).expect("it has run something");
+            world.keys.put(keys::job("web"), encode(&record), 0);
+        } else {
+            world.deploy(&job("v2", 3), false);
+        }
+        assert_eq!((world.settle().min(fewest), world.now - begun < 60_000), (3, true));
+        assert_eq!(world.commands(), [if taken_back { "v1" } else { "v2" }; 3]);
+        // Version numbers are never reused.
+        world.deploy(&job("v2", 3), true);
+        assert!(world.record().rollout.version >= 5, "{:?}", world.record().rollout);
+    }
+}
+
+#[test]
+fn who_goes_back_finds_another_version() {
+    let mut world = World::new();
+    for (command, force_restart) in [("v1", false), ("v2", false), ("v2", true), ("v2", true)] {
+        world.deploy(&job(command, 1), force_restart);
+        world.settle();
+    }
+    let mut back = |to| {
+        let record = world.record().reverted(to, world.now)?;
+        world.keys.put(keys::job("web"), encode(&record), 0);
+        world.settle();
+        Ok::<_, String>(world.commands().remove(0))
+    };
+    assert_eq!(back(None), Ok("v1".into()));
+    assert_eq!(back(Some(4)), Ok("v2".into()));
+    assert!(back(Some(77)).is_err_and(|why| why.contains("versions")));
+}
+
+/// Spreading ignores the rollout's extra instance, which is removed at the end.
+#[test]
+fn what_came_together_is_spread_by_an_update() {
+    let mut world = World::new();
+    let all = world.keys.entries.clone();
+    (2..=i64::from(NODES)).for_each(|session| world.keys.end_session(session));
+    world.deploy(&job("v1", 3), false);
+    world.settle();
+    assert!(!world.is_spread());
+    for (key, entry) in all.into_iter().filter(|(_, entry)| entry.session > 1) {
+        let key = String::from_utf8(key.to_vec()).expect("a key");
+        world.keys.put(key, entry.value, entry.session);
+    }
+    world.deploy(&job("v2", 3), false);
+    assert_eq!(world.settle(), 3);
+    assert!(world.is_spread());
+}
+
+#[test]
+fn more_and_fewer_instances() {
+    let mut world = World::new();
+    world.deploy(&job("v1", 2), false);
+    world.settle();
+    let first: Vec<_> = world.runs.keys().copied().collect();
+    for (count, runs) in [(5, 5), (1, 5), (2, 6)] {
+        world.deploy(&job("v1", count), false);
+        assert!(world.settle() >= 1);
+        assert_eq!((world.commands().len(), world.runs.len()), (count as usize, runs));
+    }
+    assert!(first.iter().all(|run| world.runs.contains_key(run)));
+    let surplus = |event: &&JobEvent| matches!(event, JobEvent::Surplus { .. });
+    assert_eq!(world.events.iter().filter(surplus).count(), 4);
+}
+
+#[test]
+fn a_first_version_that_crashes_is_tried_again() {
+    let mut world = World::new();
+    world.deploy(&job("crashes", 1), false);
+    for _ in 0..100 {
+        world.step();
+    }
+    let (view, record) = (world.keys.snapshot(), world.record());
+    let failed = view.failure(&record, world.now).expect("it is a bad one");
+    assert_eq!((failed.version, &*failed.stderr), (1, "it was me"));
+    let crashing = view.totals(world.now).crashing;
+    assert!(crashing.len() == 1 && crashing[0].1.contains("exit code 7"), "{crashing:?}");
+    assert!(record.rollout.open && world.runs.len() > 4, "{}", world.runs.len());
+    // A new version skips the restart backoff.
+    world.deploy(&job("v1", 1), false);
+    let begun = world.now;
+    world.settle();
+    assert!(world.now - begun < 3_000, "{}", world.now - begun);
+}
+
+/// Instances on a draining node stop only after their replacements run.
+#[test]
+fn a_node_is_empty_and_nobody_missed_it() {
+    for count in [1, 3, 6] {
+        let mut world = World::new();
+        world.deploy(&job("v1", count), false);
+        world.settle();
+        let (node, ..) = world.keys.snapshot().grants.keys().next().expect("one runs").clone();
+        let here = world.keys.snapshot().remaining_on(&node).len();
+        world.keys.put(keys::drain(&node), encode(&Drain::default()), 0);
+        let mut fewest = usize::MAX;
+        for _ in 0..500 {
+            fewest = fewest.min(world.step());
+        }
+        assert_eq!(world.settle(), count as usize);
+        assert_eq!((fewest, world.keys.snapshot().remaining_on(&node).len()), (count as usize, 0));
+        let moved = |event: &&JobEvent| matches!(event, JobEvent::Moved { .. });
+        assert_eq!(world.events.iter().filter(moved).count(), here);
+        assert_eq!(world.record().rollout.version, 1);
+        // Ending the drain makes the node schedulable, but moves nothing back.
+        world.keys.write(&[], vec![Change::Delete(keys::drain(&node))]);
+        let runs = world.runs.len();
+        world.settle();
+        assert_eq!(world.runs.len(), runs);
+        world.deploy(&job("v1", 9), false);
+        world.settle();
+        assert!(!world.keys.snapshot().remaining_on(&node).is_empty());
+    }
+}
+
+#[test]
+fn a_drain_does_not_stop_a_once_service_that_has_nowhere_to_go() {
+    let mut world = World::new();
+    let label = |world: &mut World, node: &str| {
+        let Stored { mut record, session, .. } = world.keys.snapshot().offers[node].clone();
+        record.attributes.insert("disk".into(), "ssd".into());
+        world.keys.put(keys::offer(node), encode(&record), session);
+    };
+    label(&mut world, "n0");
+    let ssd = crate::JobConstraint { attribute: "disk".into(), is: true, value: "ssd".into() };
+    world.deploy(&Job { once: true, constraints: vec![ssd], ..job("v1", 1) }, false);
+    world.settle();
+
+    world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
+    for _ in 0..100 {
+        assert_eq!(world.step(), 1, "it keeps serving");
+    }
+    assert_eq!(world.keys.snapshot().remaining_on("n0"), ["web/0"]);
+    assert!(world.keys.snapshot().explain_blocked_drain("web", world.now).is_some());
+
+    label(&mut world, "n1");
+    assert!(world.keys.snapshot().explain_blocked_drain("web", world.now).is_none());
+    for _ in 0..100 {
+        world.step();
+    }
+    assert_eq!(world.keys.snapshot().remaining_on("n1"), ["web/0"]);
+}
+
+#[test]
+fn two_once_services_do_not_stop_for_the_same_room() {
+    let mut world = World::new();
+    // Only n0 exists at first, and both services fill it.
+    let spare = world.keys.snapshot().offers["n1"].clone();
+    (2..=i64::from(NODES)).for_each(|session| world.keys.end_session(session));
+    for name in ["db", "web"] {
+        let job = Job { name: name.into(), once: true, cores_milli: 2_000, ..job("v1", 1) };
+        world.keys.put(keys::job(name), encode(&JobRecord::submitted(&job, None, world.now)), 0);
+    }
+    for _ in 0..100 {
+        world.step();
+    }
+    assert_eq!(world.keys.snapshot().remaining_on("n0").len(), 2);
+
+    let small = NodeOffer { cores_milli: 2_000, ..spare.record };
+    world.keys.put(keys::offer("n1"), encode(&small), spare.session);
+    world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
+    for _ in 0..100 {
+        world.step();
+    }
+    let view = world.keys.snapshot();
+    assert_eq!((view.remaining_on("n0").len(), view.remaining_on("n1").len()), (1, 1));
+}

@@ -1,0 +1,289 @@
+//! A snapshot of all job state at one revision.
+
+use crate::model::keys::{self, Key};
+use crate::model::records::decode;
+use crate::{
+    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState, model::drain,
+};
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeMap;
+use std::time::{SystemTime, UNIX_EPOCH};
+use synod_client::Entry;
+use synod_schedule::{Resources, ReservationRequest, Constraint, GrantedReservation, QueueShare, PlacementRequest, RunningTask, ClusterState, Preferences};
+
+/// Returns the Unix time in milliseconds, as used in records.
+pub fn now_ms() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// A record with its key's metadata.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Stored<T> {
+    /// The decoded value.
+    pub record: T,
+    /// The key's create revision.
+    pub created: i64,
+    /// The revision of its last write.
+    pub modified: i64,
+    /// The session the key is bound to, or 0.
+    pub session: i64,
+}
+
+fn decode_entry<T: DeserializeOwned>(entry: &Entry) -> Option<Stored<T>> {
+    let Entry { created, modified, session, .. } = *entry;
+    decode(&entry.value).map(|record| Stored { record, created, modified, session })
+}
+
+/// A placement: node, job and task number.
+pub(crate) type GrantKey = (String, String, u32);
+
+/// A snapshot of all job state. Undecodable records, such as manual edits, are skipped.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct JobSnapshot {
+    /// The revision of the last placement; 0 if there was none.
+    pub fence_revision: i64,
+    /// Offers by node name.
+    pub offers: BTreeMap<String, Stored<NodeOffer>>,
+    /// Jobs by name.
+    pub jobs: BTreeMap<String, Stored<JobRecord>>,
+    /// Task records by job and number. Tasks that were never placed are absent.
+    pub tasks: BTreeMap<(String, u32), Stored<TaskRecord>>,
+    /// Grants by node, job and task number.
+    pub grants: BTreeMap<GrantKey, Stored<Grant>>,
+    /// Licence pools by name.
+    pub licences: BTreeMap<String, LicencePool>,
+    /// Queue shares by name. Absent queues have the default share.
+    pub queues: BTreeMap<String, QueueShare>,
+    /// Draining nodes.
+    pub drains: BTreeMap<String, Drain>,
+    /// Load reports by balancer name.
+    pub loads: BTreeMap<String, Stored<BalancerLoad>>,
+    /// The latest autoscaling query results, by service name.
+    pub query_results: BTreeMap<String, f64>,
+    /// Reservation requests of programs that are not jobs, by ID.
+    pub reservation_requests: BTreeMap<String, Stored<ReservationRequest>>,
+    /// Granted reservations, by the same ID.
+    pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
+}
+
+/// The prefix that marks a scheduler request as a reservation. No job name starts with it.
+const RESERVATION_PREFIX: char = '~';
+
+/// Returns the reservation ID, if the request is a reservation.
+pub(crate) fn reservation_id(request: &PlacementRequest) -> Option<&str> {
+    request.job.strip_prefix(RESERVATION_PREFIX)
+}
+
+impl JobSnapshot {
+    /// Builds a snapshot from raw entries.
+    pub fn from_entries(entries: &BTreeMap<Bytes, Entry>) -> JobSnapshot {
+        let mut view = JobSnapshot::default();
+        for (key, entry) in entries {
+            match keys::parse(key) {
+                Some(Key::PlacementFence) => view.fence_revision = entry.modified,
+                Some(Key::Offer(node)) => view.offers.extend(decode_entry(entry).map(|k| (node, k))),
+                Some(Key::Job(name)) => view.jobs.extend(decode_entry(entry).map(|k| (name, k))),
+                Some(Key::Task(job, n)) => view.tasks.extend(decode_entry(entry).map(|k| ((job, n), k))),
+                Some(Key::Grant(node, job, n)) => {
+                    view.grants.extend(decode_entry(entry).map(|k| ((node, job, n), k)));
+                }
+                Some(Key::Licences(name)) => {
+                    view.licences.extend(decode(&entry.value).map(|licences| (name, licences)));
+                }
+                Some(Key::Queue(name)) => {
+                    view.queues.extend(decode(&entry.value).map(|queue| (name, queue)));
+                }
+                Some(Key::Drain(node)) => {
+                    view.drains.extend(decode(&entry.value).map(|drain| (node, drain)));
+                }
+                Some(Key::Load(name)) => view.loads.extend(decode_entry(entry).map(|k| (name, k))),
+                Some(Key::QueryResults) => view.query_results = decode(&entry.value).unwrap_or_default(),
+                Some(Key::ReservationRequest(id)) => view.reservation_requests.extend(decode_entry(entry).map(|k| (id, k))),
+                Some(Key::Reservation(id)) => view.reservations.extend(decode_entry(entry).map(|k| (id, k))),
+                None => {}
+            }
+        }
+        view
+    }
+
+    /// Returns a task's record, if it was ever placed.
+    pub fn task(&self, job: &str, number: u32) -> Option<&TaskRecord> {
+        self.tasks.get(&(job.to_owned(), number)).map(|stored| &stored.record)
+    }
+
+    /// Returns whether a task is pending.
+    pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
+        let state = self.task(&job.job.name, number).map(|task| &task.state);
+        let ended = matches!(state, Some(TaskState::Ended { .. }));
+        !job.stopped && (matches!(state, None | Some(TaskState::Waiting)) || job.job.stays && ended)
+    }
+
+    /// Returns a pending task's remaining restart backoff, ms.
+    fn backoff_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
+        let version = self.jobs.get(job).map_or(0, |stored| stored.record.rollout.version);
+        let backoff = self.task(job, number).and_then(|task| task.again.as_ref());
+        // A new version does not inherit the old one's backoff.
+        backoff.filter(|backoff| backoff.version == version).map_or(0, |backoff| backoff.remaining_ms(now_ms))
+    }
+
+    /// Returns the time until the scheduler's next timer fires, ms.
+    pub(crate) fn next_timer_ms(&self, now_ms: u64) -> Option<u64> {
+        let pending = self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
+        let pause = |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
+        let pauses = pending.map(pause).filter(|pause| *pause > 0);
+        pauses.chain(self.rollout_timer_ms(now_ms)).chain(self.autoscale_timer_ms()).min()
+    }
+
+    /// Returns whether none of a job's tasks will run again.
+    pub fn has_ended(&self, job: &JobRecord) -> bool {
+        if job.job.stays {
+            return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
+        }
+        let over = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
+            Some(TaskState::Ended { .. }) => true,
+            Some(TaskState::Granted { .. } | TaskState::Running { .. }) => false,
+            Some(TaskState::Waiting) | None => job.stopped,
+        };
+        (0..job.job.count).all(over)
+    }
+
+    /// Returns the median run time of each job's successful tasks.
+    fn median_run_ms(&self) -> BTreeMap<&str, u64> {
+        let mut all: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+        for ((job, _), stored) in &self.tasks {
+            if let TaskState::Ended { end, ran_ms: ran_ms @ 1.., .. } = &stored.record.state
+                && end.is_success()
+            {
+                all.entry(job).or_default().push(*ran_ms);
+            }
+        }
+        let median = |(job, mut ran): (_, Vec<u64>)| {
+            ran.sort_unstable();
+            (job, ran[ran.len() / 2])
+        };
+        all.into_iter().map(median).collect()
+    }
+
+    /// Builds the input for the placement algorithm.
+    pub fn cluster_state(&self, now_ms: u64) -> ClusterState {
+        let medians = self.median_run_ms();
+        let running = |((node, job, task), stored): (&GrantKey, &Stored<Grant>)| RunningTask {
+            job: job.clone(),
+            task: *task,
+            node: node.clone(),
+            allocation: stored.record.more.to_allocation(stored.record.cores_milli, stored.record.memory),
+            queue: stored.record.queue.clone(),
+            priority: stored.record.priority,
+            since: stored.created.unsigned_abs(),
+            ends_ms: stored.record.ends_ms,
+            expected_end_ms: medians.get(&**job).map(|ms| stored.record.since_ms.saturating_add(*ms)),
+            protected_tasks: self.jobs.get(job).map_or(0, |stored| stored.record.job.keeps),
+            stopping: stored.record.leave.is_some(),
+            // A rollout's extra task is temporary.
+            temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),
+            // Not needed: the grant expires together with its node's offer.
+            machine: String::new(),
+            is_reservation: false,
+        };
+        let held = |stored: &Stored<GrantedReservation>| RunningTask {
+            // For display only.
+            job: stored.record.owner.chars().filter(|c| !c.is_control()).collect(),
+            node: stored.record.node.clone(),
+            allocation: stored.record.holds.clone(),
+            queue: stored.record.queue.clone(),
+            since: stored.created.unsigned_abs(),
+            machine: stored.record.machine.clone(),
+            is_reservation: true,
+            ..RunningTask::default()
+        };
+        let asks = self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
+        let services = self.service_task_counts();
+        let waiting = self.jobs.values().flat_map(|stored| {
+            let job = &stored.record.job;
+            let count = services.get(&*job.name).copied().unwrap_or(job.count);
+            let numbers = (0..count).filter(|number| {
+                self.is_pending(&stored.record, *number) && self.backoff_ms(&job.name, *number, now_ms) == 0
+            });
+            // A batch job's record is written only at submission and when it is stopped.
+            let since = stored.modified.unsigned_abs();
+            match job.together {
+                true => {
+                    let tasks: Vec<u32> = numbers.collect();
+                    Vec::from_iter((!tasks.is_empty()).then(|| self.request(job, tasks, since)))
+                }
+                false => numbers.map(|number| self.request(job, vec![number], since)).collect(),
+            }
+        });
+        let offers = self.offers.iter().map(|(node, stored)| {
+            let mut offer = offer(node, &stored.record);
+            offer.attributes.extend(self.drains.get(node).map(|_| drain::attribute()));
+            offer
+        });
+        ClusterState {
+            offers: offers.collect(),
+            running: self.grants.iter().map(running).chain(self.reservations.values().map(held)).collect(),
+            pending: waiting.chain(asks.map(|(id, stored)| self.reservation_request(id, stored))).collect(),
+            queues: self.queues.clone(),
+            licences: self.licences.iter().map(|(name, l)| (name.clone(), l.count)).collect(),
+            now_ms,
+        }
+    }
+
+    /// Returns the constraint that excludes draining nodes, if there are any.
+    fn drain_constraint(&self) -> Option<Constraint> {
+        (!self.drains.is_empty()).then(drain::not_draining)
+    }
+
+    /// Builds the placement request for some of a job's tasks.
+    pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> PlacementRequest {
+        PlacementRequest {
+            job: job.name.clone(),
+            preferred_nodes: tasks.first().map(|task| job.near.preferred_nodes(*task)).unwrap_or_default(),
+            tasks,
+            needs: job.resources(),
+            constraints: job.constraints().into_iter().chain(self.drain_constraint()).collect(),
+            queue: job.queue.clone(),
+            priority: job.priority,
+            since,
+            run_ms: job.run_s.map(|s| s.saturating_mul(1_000)),
+            preferences: job.wishes.clone(),
+            spread: job.stays,
+        }
+    }
+
+    fn reservation_request(&self, id: &str, stored: &Stored<ReservationRequest>) -> PlacementRequest {
+        let ask = &stored.record;
+        PlacementRequest {
+            job: format!("{RESERVATION_PREFIX}{id}"),
+            tasks: vec![0],
+            needs: ask.needs.clone(),
+            constraints: ask.constraints.iter().cloned().chain(self.drain_constraint()).collect(),
+            queue: ask.queue.clone(),
+            priority: ask.priority,
+            since: stored.created.unsigned_abs(),
+            run_ms: None,
+            preferences: Preferences::default(),
+            spread: false,
+            preferred_nodes: Vec::new(),
+        }
+    }
+}
+
+fn offer(node: &str, offer: &NodeOffer) -> synod_schedule::Offer {
+    synod_schedule::Offer {
+        node: node.to_owned(),
+        machine: offer.machine.clone(),
+        total: Resources {
+            cores: offer.cores_milli,
+            memory: offer.memory,
+            disk: offer.disk,
+            bandwidth: offer.bandwidth,
+            gpus: 0,
+        },
+        gpus: offer.gpus.clone(),
+        ports: offer.ports,
+        attributes: offer.attributes.clone(),
+    }
+}

@@ -1,0 +1,342 @@
+//! The job spec.
+
+use crate::{DataLocality, ScalingPolicy};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_containers::PinnedImage;
+use synod_oci::ImageReference;
+use synod_schedule::{Resources, Constraint, GpuRequest, IMAGES_ATTRIBUTE, Requirements, Operator, Preferences, validate_name};
+
+/// Maximum tasks per job.
+pub const TASKS_MAX: u32 = 10_000;
+/// Maximum tasks in a gang-scheduled job, which is placed in one transaction.
+pub const GANG_MAX: u32 = 40;
+/// The attribute by which a node advertises support for services.
+pub(crate) const SERVICES_ATTRIBUTE: (&str, &str) = ("synod.services", "1");
+/// Maximum length of a health check path, bytes.
+const CHECK_PATH_MAX: usize = 1_024;
+/// Maximum combined size of a job's command and environment, bytes.
+const COMMAND_BYTES_MAX: usize = 256 << 10;
+
+/// A job: a command that runs as one task or as many.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct Job {
+    /// The job's unique name.
+    pub name: String,
+    /// The program and its arguments, run without a shell.
+    pub command: Vec<String>,
+    /// Environment variables.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env: BTreeMap<String, String>,
+    /// The number of tasks.
+    pub count: u32,
+    /// Gang scheduling: the tasks start together or not at all.
+    pub together: bool,
+    /// CPU per task, millicores.
+    pub cores_milli: u64,
+    /// Memory per task, bytes.
+    pub memory: u64,
+    /// The hard memory limit in bytes, if higher than `memory`.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub memory_max: Option<u64>,
+    /// The priority within the queue, 0 to 100.
+    pub priority: u8,
+    /// The fair-share queue.
+    pub queue: String,
+    /// The run time limit per task, s.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub run_s: Option<u64>,
+    /// Maximum reruns of a task after node loss.
+    pub reruns: u32,
+    /// Placement constraints on node attributes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub constraints: Vec<JobConstraint>,
+    /// Additional resources per task.
+    #[serde(flatten)]
+    pub more: ExtraResources,
+    /// Placement preferences.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub wishes: Preferences,
+    /// The nodes that hold the objects its tasks read.
+    #[serde(default, skip_serializing_if = "DataLocality::is_empty")]
+    pub near: DataLocality,
+    /// The number of tasks protected from preemption.
+    #[serde(default, skip_serializing_if = "is_zero_count")]
+    pub keeps: u32,
+    /// Whether this is a service, whose tasks restart after any exit.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stays: bool,
+    /// At-most-once execution: a task is killed before its grant can expire, so it never overlaps
+    /// with its replacement.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub once: bool,
+    /// The HTTP health check path of a service with a port. `None` means a TCP check of the first
+    /// port.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub check_path: Option<String>,
+    /// A service's autoscaling policy.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub scaling: Option<ScalingPolicy>,
+    /// Environment variables read from cluster files: variable name to file path.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub env_from: BTreeMap<String, String>,
+    /// The container image. With an image, the command may be empty.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub image: Option<PinnedImage>,
+}
+
+fn is_default(wishes: &Preferences) -> bool {
+    *wishes == Preferences::default()
+}
+
+fn is_zero_count(count: &u32) -> bool {
+    *count == 0
+}
+
+/// Resources a task needs besides cores and memory.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct ExtraResources {
+    /// Disk space, bytes.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub disk: u64,
+    /// Bandwidth, bits per second.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub bandwidth: u64,
+    /// GPUs.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub gpus: Option<GpuRequest>,
+    /// Ports to listen on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ports: Vec<Port>,
+    /// Licence counts by pool name.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub licences: BTreeMap<String, u64>,
+}
+
+pub(crate) fn is_zero(amount: &u64) -> bool {
+    *amount == 0
+}
+
+/// A port that a task listens on.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Port {
+    /// The name, which determines the port's environment variable.
+    pub name: String,
+    /// A static port number, or `None` for a dynamic port.
+    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    pub number: Option<u16>,
+}
+
+/// A constraint on a node attribute.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct JobConstraint {
+    /// The attribute's name.
+    pub attribute: String,
+    /// Whether the attribute must equal the value or differ from it.
+    pub is: bool,
+    /// The value.
+    pub value: String,
+}
+
+impl Default for Job {
+    fn default() -> Job {
+        Job {
+            name: String::new(),
+            command: Vec::new(),
+            env: BTreeMap::new(),
+            count: 1,
+            together: false,
+            cores_milli: 1_000,
+            memory: 512 << 20,
+            memory_max: None,
+            priority: 50,
+            queue: "default".into(),
+            run_s: None,
+            reruns: 10,
+            constraints: Vec::new(),
+            more: ExtraResources::default(),
+            wishes: Preferences::default(),
+            near: DataLocality::default(),
+            keeps: 0,
+            stays: false,
+            once: false,
+            check_path: None,
+            scaling: None,
+            env_from: BTreeMap::new(),
+            image: None,
+        }
+    }
+}
+
+impl Port {
+    /// Returns the name of the environment variable that holds the port number.
+    pub fn variable(&self) -> String {
+        let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
+        format!("SYNOD_PORT_{}", self.name.chars().map(plain).collect::<String>())
+    }
+}
+
+impl Job {
+    /// Validates the job. Errors are user-facing messages.
+    pub fn validate(&self) -> Result<(), String> {
+        validate_name("name", &self.name)?;
+        validate_name("queue", &self.queue)?;
+        if let Some(image) = &self.image {
+            image.name.parse::<ImageReference>()?;
+            if self.more.gpus.is_some() {
+                return Err(format!("job {:?}: images cannot use GPUs yet", self.name));
+            }
+        } else if self.command.first().is_none_or(String::is_empty) {
+            return Err(format!("job {:?} has no command", self.name));
+        }
+        let variables = self.env.iter().chain(&self.env_from);
+        let variables = variables.flat_map(|(name, value)| [name, value]);
+        let strings = || self.command.iter().chain(variables.clone());
+        if strings().any(|word| word.contains('\0')) {
+            return Err(format!("job {:?}: no program can be given a zero byte", self.name));
+        }
+        let mut names = self.env.keys().chain(self.env_from.keys());
+        if let Some(name) = names.find(|name| name.is_empty() || name.contains('=')) {
+            return Err(format!("env: {name:?} is no name of a variable"));
+        }
+        let bytes: usize = strings().map(String::len).sum();
+        if bytes > COMMAND_BYTES_MAX {
+            return Err(format!(
+                "job {:?}: its command and environment have {bytes} bytes, at most {COMMAND_BYTES_MAX} are \
+                 taken; give it a file instead",
+                self.name
+            ));
+        }
+        let max_tasks = if self.together { GANG_MAX } else { TASKS_MAX };
+        let together = if self.together { " that begin together" } else { "" };
+        if self.count == 0 || self.count > max_tasks {
+            return Err(format!("count {}: a job has 1 to {max_tasks} tasks{together}", self.count));
+        }
+        if self.cores_milli == 0 || self.memory == 0 {
+            return Err("cores and memory: a task needs more than none".into());
+        }
+        if let Some(max) = self.memory_max.filter(|max| *max < self.memory) {
+            return Err(format!("memory_max ({max}) is less than memory ({})", self.memory));
+        }
+        if self.priority > 100 {
+            return Err(format!("priority {}: it is 0 to 100", self.priority));
+        }
+        if self.run_s == Some(0) {
+            return Err("a task cannot run for 0 s".into());
+        }
+        if self.stays && (self.together || self.run_s.is_some()) {
+            return Err(format!(
+                "job {:?} is a service: its tasks begin one by one, and have no run time",
+                self.name
+            ));
+        }
+        if let Some(path) = &self.check_path {
+            let plain = path.starts_with('/') && path.chars().all(|c| c.is_ascii_graphic());
+            if !plain || path.len() > CHECK_PATH_MAX {
+                return Err(format!(
+                    "check path {path:?}: it begins with / and has at most {CHECK_PATH_MAX} plain characters"
+                ));
+            }
+            if !self.stays || self.more.ports.is_empty() {
+                return Err("only a service with a port can have a check".into());
+            }
+        }
+        if let Some(scaling) = &self.scaling {
+            scaling.validate()?;
+            if !self.stays || self.more.ports.is_empty() {
+                return Err("only a service with a port can follow its load".into());
+            }
+        }
+        for (index, port) in self.more.ports.iter().enumerate() {
+            validate_name("port", &port.name)?;
+            let same = |other: &Port| port.variable() == other.variable();
+            if self.more.ports[..index].iter().any(same) {
+                return Err(format!("port {:?}: another has this name", port.name));
+            }
+        }
+        self.wishes.validate()?;
+        self.resources().validate()
+    }
+
+    /// Returns this job with the count and autoscaling policy of `other`.
+    pub fn with_size_of(&self, other: &Job) -> Job {
+        Job { count: other.count, scaling: other.scaling.clone(), ..self.clone() }
+    }
+
+    /// Returns the resources each task needs.
+    pub fn resources(&self) -> Requirements {
+        let ExtraResources { disk, bandwidth, gpus, ports, licences } = &self.more;
+        let (cores, memory) = (self.cores_milli, self.memory);
+        Requirements {
+            amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: 0 },
+            gpus: gpus.clone(),
+            ports: ports.iter().map(|port| port.number).collect(),
+            licences: licences.clone(),
+        }
+    }
+
+    /// Returns the job in its stored form, with constraints that exclude nodes lacking support for
+    /// services or images. An older node would run a service only once.
+    pub(crate) fn to_stored(&self) -> Job {
+        let mut job = self.clone();
+        for ((name, value), is_needed) in [(SERVICES_ATTRIBUTE, job.stays), (IMAGES_ATTRIBUTE, job.image.is_some())] {
+            let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
+            job.constraints.retain(|existing| *existing != supports);
+            job.constraints.extend(is_needed.then_some(supports));
+        }
+        job
+    }
+
+    pub(crate) fn constraints(&self) -> Vec<Constraint> {
+        self.constraints.iter().cloned().map(Constraint::from).collect()
+    }
+}
+
+impl From<JobConstraint> for Constraint {
+    fn from(JobConstraint { attribute, is, value }: JobConstraint) -> Constraint {
+        Constraint { attribute, test: if is { Operator::Is } else { Operator::IsNot }, value }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_run_is_refused_by_name() {
+        let good = Job { name: "a".into(), command: vec!["true".into()], ..Job::default() };
+        assert_eq!(good.validate(), Ok(()));
+        type Spoil = fn(&mut Job);
+        let port = |name: &str, number| Port { name: name.into(), number };
+        for (other, wanted) in [("db", "port 80 is asked for twice"), ("WEB", "has this name")] {
+            let ports = vec![port("web", Some(80)), port(other, Some(80))];
+            let more = ExtraResources { ports, ..ExtraResources::default() };
+            let why = Job { more, ..good.clone() }.validate().expect_err("two alike");
+            assert!(why.contains(wanted), "{why}");
+        }
+        let bad: [(&str, Spoil); 14] = [
+            ("name", |job| job.name = "a/b".into()),
+            ("name", |job| job.name = "..".into()),
+            ("queue", |job| job.queue = String::new()),
+            ("no command", |job| job.command.clear()),
+            ("zero byte", |job| job.command.push("\0".into())),
+            ("variable", |job| drop(job.env.insert("A=B".into(), String::new()))),
+            ("262145 bytes", |job| job.command = vec!["x".repeat((256 << 10) + 1)]),
+            ("40 tasks that begin together", |job| (job.count, job.together) = (41, true)),
+            ("priority", |job| job.priority = 101),
+            ("memory_max", |job| job.memory_max = Some(1)),
+            ("1 to 64", |job| job.more.gpus = Some(GpuRequest { count: 65, ..GpuRequest::default() })),
+            ("gpu share 1.5", |job| {
+                job.more.gpus = Some(GpuRequest { milli: 1_500, ..GpuRequest::default() });
+            }),
+            ("licence \"a b\"", |job| job.more.licences = [("a b".into(), 1)].into()),
+            ("needs one", |job| job.more.licences = [("a".into(), 0)].into()),
+        ];
+        for (wanted, spoil) in bad {
+            let mut job = good.clone();
+            spoil(&mut job);
+            let why = job.validate().expect_err(wanted);
+            assert!(why.contains(wanted), "{why}");
+        }
+    }
+}

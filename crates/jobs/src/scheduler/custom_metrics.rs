@@ -1,0 +1,169 @@
+//! Custom autoscaling metrics: PromQL queries evaluated by a node's monitoring. The scheduler
+//! stores the results so that users can see why a service has its size.
+
+use crate::model::records::encode;
+use crate::{NodeSettings, JobSnapshot, model::keys};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::Duration;
+use synod_client::{Change, Client};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+const QUERY_INTERVAL: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Maximum concurrent queries.
+const CONCURRENT_QUERIES_MAX: usize = 16;
+/// Relative changes up to this are not written.
+const TOLERANCE: f64 = 0.02;
+/// Maximum query length, bytes.
+const QUERY_MAX: usize = 2_000;
+
+/// A custom autoscaling metric.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct CustomMetric {
+    /// A PromQL query that returns one number.
+    pub query: String,
+    /// The target value per instance.
+    pub target: f64,
+}
+
+impl CustomMetric {
+    pub(crate) fn validate(&self) -> Result<(), String> {
+        if self.query.trim().is_empty() || self.query.len() > QUERY_MAX {
+            return Err(format!("scaling: a query has 1 to {QUERY_MAX} characters"));
+        }
+        match self.target.is_finite() && self.target > 0.0 {
+            true => Ok(()),
+            false => Err("scaling: the target of a query is more than 0".into()),
+        }
+    }
+}
+
+/// Queries by service name.
+pub(crate) type Queries = BTreeMap<String, String>;
+
+impl JobSnapshot {
+    /// Returns the queries of all active services.
+    pub(crate) fn queries(&self) -> Queries {
+        let all = self.jobs.iter().filter(|(_, stored)| !stored.record.stopped);
+        let query = |job: &crate::Job| Some(job.scaling.as_ref()?.measure.as_ref()?.query.clone());
+        all.filter_map(|(name, stored)| Some((name.clone(), query(&stored.record.job)?))).collect()
+    }
+}
+
+/// Periodically evaluates the queries and stores the results, until dropped.
+pub(crate) async fn run(
+    client: &Client,
+    session: i64,
+    settings: &NodeSettings,
+    mut queries: watch::Receiver<Queries>,
+) {
+    let mut published: Option<BTreeMap<String, f64>> = None;
+    loop {
+        if queries.wait_for(|all| !all.is_empty() || published.is_some()).await.is_err() {
+            return;
+        }
+        let all = queries.borrow_and_update().clone();
+        let mut values = BTreeMap::new();
+        let all: Vec<_> = all.into_iter().collect();
+        for batch in all.chunks(CONCURRENT_QUERIES_MAX) {
+            // Run concurrently, so that a slow query does not block the others.
+            let mut pending = JoinSet::new();
+            for (service, query) in batch.iter().cloned() {
+                let settings = settings.clone();
+                pending.spawn(async move { (service, evaluate(&settings, &query).await) });
+            }
+            for (service, response) in pending.join_all().await {
+                match response {
+                    Ok(value) => drop(values.insert(service, value)),
+                    Err(why) => {
+                        tracing::debug!(job = service, error = why, "a query gives no number");
+                    }
+                }
+            }
+        }
+        if published.as_ref().is_none_or(|published| differs(published, &values)) {
+            let change = match values.is_empty() {
+                true => Change::Delete(keys::QUERY_RESULTS.into()),
+                false => Change::Put(keys::QUERY_RESULTS.into(), encode(&values), session),
+            };
+            let written = client.write_if(Vec::new(), vec![change], None).await.is_ok();
+            published = (written && !values.is_empty()).then_some(values);
+        }
+        tokio::time::sleep(QUERY_INTERVAL).await;
+    }
+}
+
+fn differs(old: &BTreeMap<String, f64>, new: &BTreeMap<String, f64>) -> bool {
+    let moved = |(service, now): (&String, &f64)| {
+        old.get(service).is_none_or(|was| (now - was).abs() > TOLERANCE * was.abs())
+    };
+    old.len() != new.len() || new.iter().any(moved)
+}
+
+/// Tries each endpoint until one returns a number.
+async fn evaluate(settings: &NodeSettings, query: &str) -> Result<f64, String> {
+    let query = form_urlencoded::byte_serialize(query.as_bytes()).collect::<String>();
+    let path = format!("/api/v1/query?query={query}");
+    let mut why = String::new();
+    for endpoint in &settings.endpoints {
+        let response = tokio::time::timeout(QUERY_TIMEOUT, settings.access.get(endpoint, &path)).await;
+        why = match response {
+            Ok(Ok((_, _, body))) => match parse_value(&body) {
+                Ok(number) => return Ok(number),
+                Err(why) => why,
+            },
+            Ok(Err(e)) => e.to_string(),
+            Err(_) => "no answer in time".into(),
+        };
+    }
+    Err(why)
+}
+
+/// Extracts the single value from a Prometheus query response.
+fn parse_value(body: &[u8]) -> Result<f64, String> {
+    let response: Value = serde_json::from_slice(body).map_err(|e| format!("no JSON: {e}"))?;
+    if let Some(why) = response["error"].as_str() {
+        return Err(why.into());
+    }
+    let result = &response["data"]["result"];
+    let sample = match (response["data"]["resultType"].as_str(), result.as_array()) {
+        (Some("scalar"), _) => result,
+        (_, Some(series)) if series.len() == 1 => &series[0]["value"],
+        (_, series) => {
+            return Err(format!("it gives {} series, not one", series.map_or(0, Vec::len)));
+        }
+    };
+    let number = sample[1].as_str().and_then(|text| text.parse().ok());
+    number.filter(|number: &f64| number.is_finite()).ok_or_else(|| "it gives no number".into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_number_is_read() {
+        let response = |kind: &str, result: &str| {
+            let text = format!(
+                r#"{{"status":"success","data":{{"resultType":"{kind}","result":{result}}}}}"#
+            );
+            parse_value(text.as_bytes())
+        };
+        assert_eq!(response("scalar", r#"[1.5,"7"]"#), Ok(7.0));
+        assert_eq!(response("vector", r#"[{"metric":{},"value":[1.5,"0.5"]}]"#), Ok(0.5));
+        for (kind, result) in [
+            ("vector", "[]"),
+            ("vector", r#"[{"value":[1,"1"]},{"value":[1,"2"]}]"#),
+            ("vector", r#"[{"value":[1,"NaN"]}]"#),
+            ("matrix", r#"[{"values":[[1,"1"]]}]"#),
+        ] {
+            assert!(response(kind, result).is_err(), "{result}");
+        }
+        let refused = parse_value(br#"{"status":"error","error":"parse error"}"#);
+        assert_eq!(refused, Err("parse error".into()));
+        assert!(parse_value(b"<html>").is_err());
+    }
+}

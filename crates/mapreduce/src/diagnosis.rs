@@ -1,0 +1,358 @@
+//! Explains a slow job by applying heuristics to its task reports.
+
+use crate::{Phase, Compression, Plan, TaskReport, TaskId};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// A task is a straggler if it takes this many times the median.
+const STRAGGLER_FACTOR: u64 = 2;
+/// Shorter durations are not reported, ms.
+const MIN_REPORTED_MS: u64 = 1_000;
+/// The percentage of a reducer's input that makes a key hot.
+const HOT_KEY_PERCENT: u64 = 20;
+/// The percentage of time that counts as dominant.
+const DOMINANT_PERCENT: u64 = 50;
+/// Splits are too small if there are `MANY_MAPS` maps with a median below `TINY_MAP_MS`.
+const MANY_MAPS: usize = 50;
+const TINY_MAP_MS: u64 = 200;
+
+/// The job statistics kept for this analysis.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct JobSummary {
+    /// The run ID.
+    pub id: String,
+    /// The job's duration so far, ms.
+    pub took_ms: u64,
+    /// The numbers of maps and reducers.
+    pub tasks: (u32, u32),
+    /// Memory per task, bytes.
+    pub memory: u64,
+    /// The completed tasks.
+    pub done: Vec<CompletedTask>,
+}
+
+/// A completed task.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+pub struct CompletedTask {
+    /// The task's ID.
+    pub task: TaskId,
+    /// The input path, if it read a single file.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub input: String,
+    /// The task's report.
+    #[serde(flatten)]
+    pub report: TaskReport,
+}
+
+/// A cause of slowness. Its `Display` form includes advice.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+#[serde(tag = "why", rename_all = "snake_case")]
+pub enum SlowCause {
+    /// One task had to read a whole compressed file.
+    Packed {
+        /// The task.
+        task: TaskId,
+        /// The file.
+        file: String,
+        /// The task's duration.
+        ms: u64,
+        /// The median task duration.
+        usual_ms: u64,
+    },
+    /// A large share of a reducer's input has one key.
+    HotKey {
+        /// The reducer.
+        task: TaskId,
+        /// The start of the key.
+        key: String,
+        /// The key's percentage of the reducer's input.
+        percent: u64,
+        /// The reducer's duration.
+        ms: u64,
+    },
+    /// The only reducer is the bottleneck.
+    OneReducer {
+        /// Its percentage of the job's duration.
+        percent: u64,
+    },
+    /// A node is slower than others.
+    SlowNode {
+        /// The node.
+        node: String,
+        /// The median read rate of its maps, bytes per second.
+        rate: u64,
+        /// The median read rate on the other nodes.
+        usual: u64,
+    },
+    /// The user's programs take most of the time.
+    Programs {
+        /// The phase: map or reduce.
+        of: Phase,
+        /// The percentage of task time.
+        percent: u64,
+    },
+    /// Reading takes most of the time.
+    Input {
+        /// The percentage of task time.
+        percent: u64,
+    },
+    /// Maps had too little memory.
+    Memory {
+        /// The number of maps that spilled.
+        maps: usize,
+        /// Memory per task, bytes.
+        memory: u64,
+    },
+    /// Task startup takes longer than the work.
+    Tiny {
+        /// The number of maps.
+        maps: usize,
+        /// Their median duration, ms.
+        usual_ms: u64,
+    },
+    /// A straggler without a known cause.
+    Late {
+        /// The task.
+        task: TaskId,
+        /// The task's duration.
+        ms: u64,
+        /// The median task duration.
+        usual_ms: u64,
+    },
+}
+
+fn median_of(mut all: Vec<u64>) -> u64 {
+    all.sort_unstable();
+    all.get(all.len() / 2).copied().unwrap_or(0)
+}
+
+fn percent(part: u64, of: u64) -> u64 {
+    part.saturating_mul(100) / of.max(1)
+}
+
+impl JobSummary {
+    /// Summarizes a job from the reports of its completed tasks.
+    pub fn from_reports(plan: &Plan, reports: &BTreeMap<TaskId, TaskReport>, took_ms: u64) -> JobSummary {
+        let completed = |(task, report): (&TaskId, &TaskReport)| {
+            let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map);
+            let input =
+                split.and_then(|split| Some(split.single_range()?.path.clone())).unwrap_or_default();
+            let report = TaskReport { left: Default::default(), ..report.clone() };
+            CompletedTask { task: *task, input, report }
+        };
+        JobSummary {
+            id: plan.id.clone(),
+            took_ms,
+            tasks: (plan.maps(), plan.job.reduces),
+            memory: plan.job.memory,
+            done: reports.iter().map(completed).collect(),
+        }
+    }
+
+    fn tasks_in_phase(&self, kind: Phase) -> Vec<&CompletedTask> {
+        self.done.iter().filter(|completed| completed.task.kind == kind).collect()
+    }
+
+    /// Returns the causes of slowness; empty if nothing stands out.
+    pub fn diagnose(&self) -> Vec<SlowCause> {
+        let (maps, reduces) = (self.tasks_in_phase(Phase::Map), self.tasks_in_phase(Phase::Reduce));
+        let mut found = Vec::new();
+        self.find_stragglers(&maps, &mut found);
+        self.find_stragglers(&reduces, &mut found);
+        if let ([one], true) = (&reduces[..], self.tasks.1 == 1) {
+            let ms = one.report.times.all_ms;
+            let share = percent(ms, self.took_ms);
+            if ms > MIN_REPORTED_MS && share >= DOMINANT_PERCENT && one.report.times.hot.is_none() {
+                found.push(SlowCause::OneReducer { percent: share });
+            }
+        }
+        found.extend(slow_nodes(&maps));
+        let full = maps.iter().filter(|completed| completed.report.times.runs > 1).count();
+        if full > 0 {
+            found.push(SlowCause::Memory { maps: full, memory: self.memory });
+        }
+        let median_ms = median_of(maps.iter().map(|completed| completed.report.times.all_ms).collect());
+        if maps.len() >= MANY_MAPS && median_ms < TINY_MAP_MS {
+            found.push(SlowCause::Tiny { maps: maps.len(), usual_ms: median_ms });
+        }
+        found.extend([(Phase::Map, &maps), (Phase::Reduce, &reduces)].into_iter().filter_map(dominant_cost));
+        found
+    }
+
+    /// Finds stragglers among tasks of one kind, and their causes.
+    fn find_stragglers(&self, all: &[&CompletedTask], found: &mut Vec<SlowCause>) {
+        let median_ms = median_of(all.iter().map(|completed| completed.report.times.all_ms).collect());
+        let alone = all.len() == 1;
+        for completed in all {
+            let (task, times) = (completed.task, &completed.report.times);
+            let ms = times.all_ms;
+            if ms < MIN_REPORTED_MS || (!alone && ms < STRAGGLER_FACTOR * median_ms) {
+                continue;
+            }
+            let hot = times.hot.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
+            if let Some((hot, percent)) = hot.filter(|(_, percent)| *percent >= HOT_KEY_PERCENT) {
+                found.push(SlowCause::HotKey { task, key: hot.key.clone(), percent, ms });
+            } else if alone {
+                // A single task has no baseline.
+            } else if Compression::from_path(&completed.input).is_some() {
+                found.push(SlowCause::Packed { task, file: completed.input.clone(), ms, usual_ms: median_ms });
+            } else {
+                found.push(SlowCause::Late { task, ms, usual_ms: median_ms });
+            }
+        }
+    }
+}
+
+/// Finds nodes whose maps read at less than half the rate of the others.
+fn slow_nodes(maps: &[&CompletedTask]) -> Vec<SlowCause> {
+    let mut rates: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
+    // Short tasks give unreliable rates.
+    for completed in maps.iter().filter(|completed| completed.report.times.all_ms >= TINY_MAP_MS) {
+        let times = &completed.report.times;
+        let rate = completed.report.read.saturating_mul(1_000) / times.all_ms.max(1);
+        rates.entry(&times.node).or_default().push(rate);
+    }
+    let slow = rates.iter().filter_map(|(node, own)| {
+        let others = rates.iter().filter(|(other, _)| *other != node).flat_map(|(_, rates)| rates);
+        let (rate, median) = (median_of(own.clone()), median_of(others.copied().collect()));
+        (rate < median / STRAGGLER_FACTOR).then(|| SlowCause::SlowNode { node: (*node).into(), rate, usual: median })
+    });
+    slow.collect()
+}
+
+/// Reports whether input or the user's programs dominate a phase's time.
+fn dominant_cost((of, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCause> {
+    let sum = |part: fn(&TaskReport) -> u64| all.iter().map(|completed| part(&completed.report)).sum::<u64>();
+    let (time, input) = (sum(|r| r.times.all_ms), sum(|r| r.times.input_ms));
+    let output = sum(|r| r.times.output_ms);
+    if time < MIN_REPORTED_MS || input + output == 0 {
+        return None;
+    }
+    let programs = percent(time.saturating_sub(input + output), time);
+    match percent(input, time) {
+        percent if percent >= DOMINANT_PERCENT && of == Phase::Map => Some(SlowCause::Input { percent }),
+        _ if programs >= DOMINANT_PERCENT => Some(SlowCause::Programs { of, percent: programs }),
+        _ => None,
+    }
+}
+
+fn seconds(ms: u64) -> String {
+    format!("{}.{} s", ms / 1_000, ms % 1_000 / 100)
+}
+
+fn mib(bytes: u64) -> String {
+    format!("{}.{} MiB", bytes >> 20, ((bytes % (1 << 20)) * 10) >> 20)
+}
+
+impl fmt::Display for SlowCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            SlowCause::Packed { task, file, ms, usual_ms: median_ms } => write!(
+                f,
+                "{task} took {}, others {}: it read all of {file}, which is compressed and cannot be \
+                 cut; write it as several files",
+                seconds(*ms),
+                seconds(*median_ms)
+            ),
+            SlowCause::HotKey { task, key, percent, ms } => write!(
+                f,
+                "{task} took {}: {percent} % of its lines have the key {key:?}; a combiner makes them \
+                 fewer, a longer key spreads them",
+                seconds(*ms)
+            ),
+            SlowCause::OneReducer { percent } => write!(
+                f,
+                "the only reducer took {percent} % of the time; with `reduces = 4`, say, several work \
+                 at once"
+            ),
+            SlowCause::SlowNode { node, rate, usual: median } => write!(
+                f,
+                "{node} is slow: its maps read {} a second, those of others {}; `synod explain` looks \
+                 for the cause",
+                mib(*rate),
+                mib(*median)
+            ),
+            SlowCause::Programs { of, percent } => {
+                let role = if *of == Phase::Map { "mapper" } else { "reducer" };
+                write!(f, "{percent} % of the tasks' time is the {role}'s: make it faster")
+            }
+            SlowCause::Input { percent } => write!(
+                f,
+                "the maps waited for their input {percent} % of the time: the disk, the network or the \
+                 store gives no more"
+            ),
+            SlowCause::Memory { maps, memory } => write!(
+                f,
+                "{maps} of the maps had too little memory to sort in one go; give them more `memory` than \
+                 {}, or a smaller `split`",
+                mib(*memory)
+            ),
+            SlowCause::Tiny { maps, usual_ms: median_ms } => write!(
+                f,
+                "{maps} maps took {} each, no longer than it takes to begin one; choose a larger `split`",
+                seconds(*median_ms)
+            ),
+            SlowCause::Late { task, ms, usual_ms: median_ms } => write!(
+                f,
+                "{task} took {}, others {}: its input is harder, or its node was busy",
+                seconds(*ms),
+                seconds(*median_ms)
+            ),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{HotKey, TaskTimings};
+
+    fn ran(task: &str, input: &str, times: TaskTimings) -> CompletedTask {
+        let report = TaskReport { read: 100 << 20, times, ..TaskReport::default() };
+        CompletedTask { task: task.parse().expect("a task"), input: input.into(), report }
+    }
+
+    fn summary(done: Vec<CompletedTask>) -> JobSummary {
+        let reduces = done.iter().filter(|completed| completed.task.kind == Phase::Reduce).count() as u32;
+        JobSummary { id: "job_1".into(), took_ms: 60_000, tasks: (3, reduces), memory: 1 << 30, done }
+    }
+
+    fn on(node: &str, all_ms: u64) -> TaskTimings {
+        TaskTimings { all_ms, node: node.into(), ..TaskTimings::default() }
+    }
+
+    #[test]
+    fn each_cause_is_found_and_a_plain_job_has_none() {
+        let first = |done| summary(done).diagnose().first().map(ToString::to_string);
+        let three = |times: [TaskTimings; 3], inputs: [&str; 3]| {
+            let all = times.into_iter().zip(inputs).enumerate();
+            all.map(|(n, (times, input))| ran(&format!("m-{n}"), input, times)).collect::<Vec<_>>()
+        };
+        let even = [on("a", 5_000), on("b", 5_100), on("c", 4_900)];
+        assert_eq!(first(three(even.clone(), ["x", "y", "z"])), None);
+        let late = [on("a", 5_000), on("a", 5_100), on("a", 14_900)];
+        let said = first(three(late.clone(), ["x", "y", "z.gz"])).expect("a cause");
+        assert!(
+            said.starts_with("m-00002 took 14.9 s, others 5.1 s: it read all of z.gz"),
+            "{said}"
+        );
+        let said = first(three(late, ["x", "y", "z"])).expect("a cause");
+        assert!(said.contains("its input is harder"), "{said}");
+        let slow = [on("a", 500), on("b", 600), on("c", 3_000)];
+        let said = summary(three(slow, ["x", "y", "z"])).diagnose();
+        let rate = |found: &SlowCause| matches!(found, SlowCause::SlowNode { node, .. } if node == "c");
+        assert!(said.iter().any(rate), "{said:?}");
+        let full = [TaskTimings { runs: 3, ..on("a", 900) }, on("a", 900), on("a", 900)];
+        let said = first(three(full, ["x", "y", "z"])).expect("a cause");
+        assert!(said.starts_with("1 of the maps had too little memory"), "{said}");
+        let hot = Some(HotKey { key: "the".into(), bytes: 60 << 20 });
+        let said = first(vec![ran("r-0", "", TaskTimings { hot, ..on("a", 50_000) })]).expect("a cause");
+        assert!(said.contains("60 % of its lines have the key \"the\""), "{said}");
+        let said = first(vec![ran("r-0", "", on("a", 50_000))]).expect("a cause");
+        assert!(said.starts_with("the only reducer took 83 %"), "{said}");
+        let busy = TaskTimings { input_ms: 100, output_ms: 200, ..on("a", 2_000) };
+        let said = first(three([busy.clone(), busy.clone(), busy], ["x"; 3])).expect("a cause");
+        assert!(said.starts_with("85 % of the tasks' time is the mapper's"), "{said}");
+    }
+}

@@ -1,0 +1,161 @@
+//! Label and date functions.
+
+use super::{Column, Evaluator, format_float};
+use crate::Error;
+use crate::labels::is_valid_name;
+use std::cmp::Ordering;
+
+pub(super) fn check_name(name: &str, which: &str, function: &str) -> Result<(), Error> {
+    if !is_valid_name(name) {
+        let reason = format!("invalid {which} label name in {function}(): {name}");
+        return Err(Error::execution(reason));
+    }
+    Ok(())
+}
+
+/// Formats a number for an `le` or `quantile` label, where integers also have a decimal point.
+pub(super) fn open_metrics_number(v: f64) -> String {
+    let text = match v.abs() {
+        _ if !v.is_finite() => return format_float(v),
+        0.0 => "0".to_owned(),
+        1e-4..1e6 => format!("{v}"),
+        _ => {
+            let text = format!("{v:e}");
+            let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+            let (sign, size) = exponent.strip_prefix('-').map_or(('+', exponent), |s| ('-', s));
+            return format!("{digits}e{sign}{size:0>2}");
+        }
+    };
+    if text.contains('.') { text } else { text + ".0" }
+}
+
+impl Evaluator<'_> {
+    /// Counts a string against the limit before building it, since nested calls can multiply its
+    /// size.
+    pub(super) fn charge_text(&self, bytes: usize) -> Result<(), Error> {
+        self.charge(bytes / size_of::<f64>())
+    }
+
+    /// Evaluates `label_replace(v, dst, replacement, src, regex)`.
+    pub(super) fn label_replace(
+        &self,
+        mut columns: Vec<Column>,
+        texts: &[String],
+    ) -> Result<Vec<Column>, Error> {
+        let [to, replacement, from, pattern] = texts else {
+            return Err(Error::execution("label_replace takes four strings"));
+        };
+        let anchored = crate::pattern::anchored(pattern).map_err(|_| {
+            let reason = format!("invalid regular expression in label_replace(): {pattern}");
+            Error::execution(reason)
+        })?;
+        check_name(to, "destination", "label_replace")?;
+        let groups = replacement.matches('$').count();
+        for column in &mut columns {
+            let source = column.labels.get(from);
+            // No capture group is longer than the source.
+            self.charge_text(source.len().saturating_mul(groups).saturating_add(replacement.len()))?;
+            if let Some(found) = anchored.captures(source) {
+                let mut value = String::new();
+                found.expand(replacement, &mut value);
+                column.labels = column.labels.with(to, &value);
+            }
+        }
+        Ok(columns)
+    }
+
+    /// Evaluates `label_join(v, dst, separator, src…)`.
+    pub(super) fn label_join(
+        &self,
+        mut columns: Vec<Column>,
+        texts: &[String],
+    ) -> Result<Vec<Column>, Error> {
+        let [to, separator, from @ ..] = texts else {
+            return Err(Error::execution("label_join takes two strings and more"));
+        };
+        check_name(to, "destination", "label_join")?;
+        for name in from {
+            check_name(name, "source", "label_join")?;
+        }
+        for column in &mut columns {
+            let values: Vec<&str> = from.iter().map(|name| column.labels.get(name)).collect();
+            self.charge_text(values.iter().map(|value| value.len() + separator.len()).sum())?;
+            column.labels = column.labels.with(to, &values.join(separator));
+        }
+        Ok(columns)
+    }
+}
+
+/// Sorts by label values in natural order.
+pub(super) fn sort_by_labels(mut columns: Vec<Column>, names: &[String], descending: bool) -> Vec<Column> {
+    columns.sort_by(|a, b| {
+        let of_one = |name: &String| natural_cmp(a.labels.get(name), b.labels.get(name));
+        let by_names = names.iter().map(of_one).find(|o| o.is_ne());
+        let order = by_names.unwrap_or_else(|| a.labels.cmp(&b.labels));
+        if descending { order.reverse() } else { order }
+    });
+    columns
+}
+
+/// Compares in natural order, so that `a2` precedes `a10`.
+fn natural_cmp(mut a: &str, mut b: &str) -> Ordering {
+    let number = |s: &str| s.starts_with(|c: char| c.is_ascii_digit());
+    let part = |s: &str| s.find(|c: char| c.is_ascii_digit() != number(s)).unwrap_or(s.len());
+    loop {
+        let ((x, after_x), (y, after_y)) = (a.split_at(part(a)), b.split_at(part(b)));
+        let order = if number(x) && number(y) {
+            let (x, y) = (x.trim_start_matches('0'), y.trim_start_matches('0'));
+            x.len().cmp(&y.len()).then_with(|| x.cmp(y))
+        } else {
+            x.cmp(y)
+        };
+        if order.is_ne() || x.is_empty() {
+            return order;
+        }
+        (a, b) = (after_x, after_y);
+    }
+}
+
+/// Returns a UTC date component of a Unix time in seconds.
+pub(super) fn date_part(part: &str, time: f64) -> f64 {
+    if !time.is_finite() {
+        return f64::NAN;
+    }
+    let time = time as i64;
+    let (days, second) = (time.div_euclid(86_400), time.rem_euclid(86_400));
+    let (year, month, day) = civil_from_days(days);
+    (match part {
+        "minute" => second / 60 % 60,
+        "hour" => second / 3_600,
+        "day_of_week" => (days + 4).rem_euclid(7),
+        "day_of_month" => day,
+        "day_of_year" => days - days_before(year, 1) + 1,
+        "days_in_month" => match month {
+            12 => 31,
+            _ => days_before(year, month + 1) - days_before(year, month),
+        },
+        "month" => month,
+        _ => year,
+    }) as f64
+}
+
+/// Returns the days from the epoch to the first of a Gregorian month. Relies on the regular lengths
+/// of 400-year cycles and of months counted from March (Richards, "Mapping Time", chapter 25).
+fn days_before(year: i64, month: i64) -> i64 {
+    let (y, m) = if month > 2 { (year, month - 3) } else { (year - 1, month + 9) };
+    365 * y + y.div_euclid(4) - y.div_euclid(100) + y.div_euclid(400) + (153 * m + 2) / 5 - 719_468
+}
+
+/// Converts days since the epoch to year, month and day. The year is estimated from the mean year
+/// length, which is off by at most one.
+fn civil_from_days(days: i64) -> (i64, i64, i64) {
+    let mut year = 1970 + (days * 400).div_euclid(146_097);
+    while days_before(year + 1, 1) <= days {
+        year += 1;
+    }
+    while days_before(year, 1) > days {
+        year -= 1;
+    }
+    let month = (1..=12).rev().find(|m| days_before(year, *m) <= days).unwrap_or(1);
+    (year, month, days - days_before(year, month) + 1)
+}

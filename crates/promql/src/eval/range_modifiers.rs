@@ -1,0 +1,390 @@
+//! The `anchored` and `smoothed` modifiers. A modified range has values at its boundaries, so it
+//! needs no extrapolation. A smoothed instant selector interpolates between samples.
+
+use super::native_histogram::Mismatch;
+use super::over_time::simple_over_time;
+use super::select::Window;
+use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Series, Windows};
+use crate::Error;
+use crate::ast::{RangeModifier, Expr, Node, Selector};
+use crate::native::{Histogram, HistogramSample, ResetHint, IncompatibleLayout};
+
+/// The functions that accept each modifier.
+const ANCHORED_FUNCTIONS: [&str; 5] = ["changes", "delta", "increase", "rate", "resets"];
+const SMOOTHED_FUNCTIONS: [&str; 3] = ["delta", "increase", "rate"];
+
+/// Returns the selector if `node` is an anchored or smoothed range.
+pub(super) fn modified_selector(node: &Node) -> Option<&Selector> {
+    match &node.expr {
+        Expr::Paren(inner) => modified_selector(inner),
+        Expr::Matrix { selector, .. } if selector.modifier != RangeModifier::Plain => Some(selector),
+        _ => None,
+    }
+}
+
+/// Checks that the function supports the range's modifier.
+pub(super) fn check(function: &str, node: &Node) -> Result<(), Error> {
+    let Some(selector) = modified_selector(node) else { return Ok(()) };
+    let supported = match selector.modifier {
+        RangeModifier::Smoothed => &SMOOTHED_FUNCTIONS[..],
+        _ => &ANCHORED_FUNCTIONS[..],
+    };
+    if supported.contains(&function) {
+        return Ok(());
+    }
+    Err(Error::execution(format!(
+        "{} modifier can only be used with: {} - not with {function}",
+        selector.modifier.name(),
+        supported.join(", ")
+    )))
+}
+
+/// A range, with the distance outside it in which samples count.
+#[derive(Clone, Copy)]
+struct RangeBounds {
+    start: i64,
+    end: i64,
+    lookback: i64,
+    smoothed: bool,
+}
+
+/// Indices of the samples within a range and of one on each side.
+struct SampleIndices {
+    before: Option<usize>,
+    first: usize,
+    /// One past the last sample within the range.
+    end: usize,
+    after: Option<usize>,
+}
+
+impl SampleIndices {
+    /// Returns `None` if there are too few samples for a result.
+    fn locate<T>(samples: &[T], span: RangeBounds, at: impl Fn(&T) -> i64) -> Option<SampleIndices> {
+        let first = samples.partition_point(|s| at(s) <= span.start);
+        let end = first + samples[first..].partition_point(|s| at(s) <= span.end);
+        let before = first.checked_sub(1).filter(|i| at(&samples[*i]) > span.start - span.lookback);
+        let near = |s: &T| span.smoothed && at(s) <= span.end + span.lookback;
+        let after = samples.get(end).is_some_and(near).then_some(end);
+        let enough = first < end || before.is_some() && after.is_some();
+        enough.then_some(SampleIndices { before, first, end, after })
+    }
+
+    /// Returns all relevant samples.
+    fn slice<'a, T>(&self, samples: &'a [T]) -> &'a [T] {
+        &samples[self.before.unwrap_or(self.first)..self.after.map_or(self.end, |i| i + 1)]
+    }
+}
+
+/// Interpolates between two samples. After a counter reset, starts from zero.
+fn interpolate(a: Sample, b: Sample, at: i64, counter: bool) -> f64 {
+    if at <= a.at || b.at == a.at {
+        return a.value;
+    }
+    let part = (at - a.at) as f64 / (b.at - a.at) as f64;
+    let from = if counter && b.value < a.value { 0.0 } else { a.value };
+    from + (b.value - from) * part
+}
+
+/// Collects a range's samples, with one added at each boundary.
+fn boundary_points(samples: &[Sample], span: RangeBounds, counter: bool, out: &mut Vec<Sample>) {
+    out.clear();
+    let Some(found) = SampleIndices::locate(samples, span, |s| s.at) else { return };
+    let left = match found.before {
+        Some(i) if span.smoothed => interpolate(samples[i], samples[i + 1], span.start, counter),
+        i => samples[i.unwrap_or(found.first)].value,
+    };
+    let right = match found.after {
+        Some(i) => interpolate(samples[i - 1], samples[i], span.end, counter),
+        None => samples[found.end - 1].value,
+    };
+    let within = samples[found.first..found.end].iter().filter(|s| s.at < span.end);
+    out.push(Sample { at: span.start, value: left });
+    out.extend(within);
+    out.push(Sample { at: span.end, value: right });
+}
+
+fn eval_points(name: &str, points: &[Sample], range: i64) -> Option<f64> {
+    let (first, last) = (points.first()?, points.last()?);
+    let pairs = points.windows(2).filter(|pair| name != "delta" && pair[1].value < pair[0].value);
+    let change = || last.value - first.value + pairs.map(|pair| pair[0].value).sum::<f64>();
+    match name {
+        "rate" => Some(change() / (range as f64 / 1_000.0)),
+        "increase" | "delta" => Some(change()),
+        _ => simple_over_time(name, points),
+    }
+}
+
+/// Like [`interpolate`], for histograms. Also returns whether there was a reset.
+fn interpolate_histograms(
+    a: &HistogramSample,
+    b: &HistogramSample,
+    at: i64,
+    counter: bool,
+) -> Result<(Histogram, bool), IncompatibleLayout> {
+    if at <= a.at || b.at == a.at {
+        return Ok((Histogram::clone(&a.value), false));
+    }
+    if a.value.is_custom() != b.value.is_custom() {
+        return Err(IncompatibleLayout);
+    }
+    let part = (at - a.at) as f64 / (b.at - a.at) as f64;
+    let next = Histogram::clone(&b.value);
+    if counter && next.is_reset_since(&a.value) {
+        return Ok((next.scaled(part), true));
+    }
+    let more = next.combined(&a.value, true).ok_or(IncompatibleLayout)?.scaled(part);
+    let mut sum = Histogram::clone(&a.value).combined(&more, false).ok_or(IncompatibleLayout)?;
+    sum.hint = a.value.hint;
+    Ok((sum, false))
+}
+
+/// Like [`boundary_points`], for histograms.
+fn histogram_points(
+    samples: &[HistogramSample],
+    span: RangeBounds,
+    counter: bool,
+) -> Result<Vec<HistogramSample>, IncompatibleLayout> {
+    let Some(found) = SampleIndices::locate(samples, span, |h| h.at) else { return Ok(Vec::new()) };
+    // A reset hint refers to the preceding sample, which may be excluded here.
+    let hinted = |at: i64, mut value: Histogram, reset: bool| {
+        if value.hint != ResetHint::Gauge {
+            value.hint = if reset { ResetHint::Reset } else { ResetHint::NoReset };
+        }
+        HistogramSample { at, value: value.into() }
+    };
+    let (left, anew) = match found.before {
+        Some(i) if span.smoothed => {
+            interpolate_histograms(&samples[i], &samples[i + 1], span.start, counter)?
+        }
+        Some(i) => (Histogram::clone(&samples[i].value), false),
+        None => (Histogram::clone(&samples[found.first].value), true),
+    };
+    let mut out = vec![HistogramSample { at: span.start, value: left.into() }];
+    out.extend(samples[found.first..found.end].iter().cloned());
+    if let Some(first) = out.get_mut(1).filter(|_| anew) {
+        *first = hinted(first.at, Histogram::clone(&first.value), false);
+    }
+    let (right, reset) = match found.after {
+        Some(i) => interpolate_histograms(&samples[i - 1], &samples[i], span.end, counter)?,
+        None => (Histogram::clone(&samples[found.end - 1].value), false),
+    };
+    let counts = reset && !(anew && found.first == found.end);
+    out.push(hinted(span.end, right, counts));
+    Ok(out)
+}
+
+impl Evaluator<'_> {
+    /// Fetches the samples in and around an anchored or smoothed range.
+    fn modified_windows(&self, node: &Node, query: QueryRange) -> Result<Windows, Error> {
+        let mut inner = node;
+        while let Expr::Paren(next) = &inner.expr {
+            inner = next;
+        }
+        let Expr::Matrix { selector, range, .. } = &inner.expr else {
+            return Err(Error::execution("a range vector is expected"));
+        };
+        let (first, last) = self.time_bounds(&selector.time, query);
+        let around = self.limits.lookback;
+        let later = if selector.modifier == RangeModifier::Smoothed { around } else { 0 };
+        let from = first.saturating_sub(*range).saturating_sub(around) + 1;
+        let series = self.fetch(selector, from, last.saturating_add(later))?;
+        Ok(self.build_windows(series, *range, &selector.time, query))
+    }
+
+    fn bounds(&self, selector: &Selector, range: i64, end: i64) -> RangeBounds {
+        let smoothed = selector.modifier == RangeModifier::Smoothed;
+        RangeBounds { start: end - range, end, lookback: self.limits.lookback, smoothed }
+    }
+
+    /// Evaluates a range function over an anchored or smoothed range.
+    pub(super) fn modified_range_function(
+        &self,
+        name: &str,
+        node: &Node,
+        selector: &Selector,
+        query: QueryRange,
+    ) -> Result<Vec<Column>, Error> {
+        check(name, node)?;
+        let windows = self.modified_windows(node, query)?;
+        self.reserve_columns(windows.series.len(), query)?;
+        let Windows { series, range, ends } = windows;
+        let (counter, mut buffer) = (name != "delta", Vec::new());
+        let pairs = matches!(name, "changes" | "resets");
+        let mut number = |samples: &[Sample], end: i64| {
+            // Estimate this window's size from the previous one.
+            if self.poll_cancelled(buffer.len()) {
+                return None;
+            }
+            boundary_points(samples, self.bounds(selector, range, end), counter, &mut buffer);
+            eval_points(name, &buffer, range)
+        };
+        let counts = matches!(name, "rate" | "increase");
+        let column = |s: Series| {
+            let labels = if counts { s.labels.clone() } else { s.labels.without_name() };
+            if s.histograms.is_empty() {
+                let values = ends.iter().map(|end| number(&s.samples, *end).unwrap_or(ABSENT));
+                return Column::new(labels, values.collect());
+            }
+            let contents = ends.iter().enumerate().map(|(step, &end)| {
+                let span = self.bounds(selector, range, end);
+                let window = if pairs { changes_window(&s, span, step) } else { around(&s, span, step) };
+                match (window.floats.is_empty(), window.histograms.is_empty()) {
+                    (true, true) => StepValue::Absent,
+                    (false, true) if !pairs => number(&s.samples, end).into(),
+                    _ if self.poll_cancelled(window.histograms.len()) => StepValue::Absent,
+                    _ => self.charge_histogram(self.modified_histograms(name, node, &s, &window, span)),
+                }
+            });
+            Column::mixed(labels, contents)
+        };
+        let columns = series.into_iter().map(column).filter(|c| !c.is_empty());
+        let mut columns: Vec<Column> = columns.collect();
+        if counts {
+            self.check_counters(node, &mut columns);
+        }
+        self.merge_columns(columns)
+    }
+
+    fn modified_histograms(
+        &self,
+        name: &str,
+        node: &Node,
+        series: &Series,
+        window: &Window<'_>,
+        span: RangeBounds,
+    ) -> StepValue {
+        if matches!(name, "changes" | "resets") {
+            return self.mixed_range_function(name, node, &series.labels, window, |_, _, _| None);
+        }
+        if !window.floats.is_empty() {
+            self.warn_mismatch(node, Mismatch::Floats, &series.labels);
+            return StepValue::Absent;
+        }
+        let counter = name != "delta";
+        let change = histogram_points(&series.histograms, span, counter).and_then(|points| {
+            self.check_hints(node, counter, &series.labels, window.histograms);
+            self.difference(node, counter, &points)
+        });
+        match change {
+            Ok(change) if name == "rate" => {
+                change.divided((span.end - span.start) as f64 / 1_000.0).into()
+            }
+            Ok(change) => change.into(),
+            Err(IncompatibleLayout) => {
+                self.warn_mismatch(node, Mismatch::Layouts, &series.labels);
+                StepValue::Absent
+            }
+        }
+    }
+
+    /// Evaluates a top-level anchored or smoothed range: its samples plus one at each boundary.
+    pub(super) fn modified_matrix(
+        &self,
+        node: &Node,
+        selector: &Selector,
+        query: QueryRange,
+    ) -> Result<Vec<Series>, Error> {
+        let Windows { series, range, ends } = self.modified_windows(node, query)?;
+        let span = self.bounds(selector, range, ends[0]);
+        let one = |mut s: Series| {
+            let mut numbers = Vec::new();
+            boundary_points(&s.samples, span, false, &mut numbers);
+            s.samples = numbers;
+            s.histograms = histogram_points(&s.histograms, span, false).unwrap_or_default();
+            s
+        };
+        Ok(series.into_iter().map(one).filter(|s| !s.is_empty()).collect())
+    }
+
+    /// Evaluates a smoothed instant selector by linear interpolation.
+    pub(super) fn smoothed(
+        &self,
+        node: &Node,
+        selector: &Selector,
+        query: QueryRange,
+    ) -> Result<Vec<Column>, Error> {
+        let (first, last) = self.time_bounds(&selector.time, query);
+        let near = self.limits.lookback;
+        let found =
+            self.fetch(selector, first.saturating_sub(near) + 1, last.saturating_add(near))?;
+        self.charge(found.len().saturating_mul(query.steps()))?;
+        let windows = self.build_windows(found, near, &selector.time, query);
+        let column = |s: Series| {
+            let at = |at: &i64| {
+                let around =
+                    RangeBounds { start: *at - near, end: *at + near, lookback: 0, smoothed: false };
+                let around = self::around(&s, around, 0);
+                if !around.floats.is_empty() && !around.histograms.is_empty() {
+                    self.warn_mismatch(node, Mismatch::Floats, &s.labels);
+                    return StepValue::Absent;
+                }
+                match (neighbors(around.floats, *at, |s| s.at), neighbors(around.histograms, *at, |h| h.at))
+                {
+                    (Some((a, b)), _) => StepValue::Float(interpolate(*a, *b, *at, false)),
+                    (None, Some((a, b))) => {
+                        let counter = b.value.hint != ResetHint::Gauge;
+                        match interpolate_histograms(a, b, *at, counter) {
+                            Ok((histogram, _)) => self.charge_histogram(histogram.into()),
+                            Err(IncompatibleLayout) => {
+                                self.warn_mismatch(node, Mismatch::Layouts, &s.labels);
+                                StepValue::Absent
+                            }
+                        }
+                    }
+                    (None, None) => StepValue::Absent,
+                }
+            };
+            let contents: Vec<StepValue> = windows.ends.iter().map(at).collect();
+            Column::mixed(s.labels.clone(), contents)
+        };
+        Ok(windows.series.into_iter().map(column).filter(|c| !c.is_empty()).collect())
+    }
+}
+
+/// Returns the samples on both sides of `moment`. After the last sample its value persists; before
+/// the first there is none.
+fn neighbors<T>(samples: &[T], moment: i64, at: impl Fn(&T) -> i64) -> Option<(&T, &T)> {
+    let next = samples.partition_point(|s| at(s) <= moment);
+    let before = samples.get(next.checked_sub(1)?)?;
+    Some((before, samples.get(next).filter(|_| at(before) < moment).unwrap_or(before)))
+}
+
+/// Returns the float and histogram samples relevant to a range.
+fn around(series: &Series, span: RangeBounds, step: usize) -> Window<'_> {
+    let mut floats: &[Sample] = &[];
+    let mut histograms: &[HistogramSample] = &[];
+    if let Some(found) = SampleIndices::locate(&series.samples, span, |s| s.at) {
+        floats = found.slice(&series.samples);
+    }
+    if let Some(found) = SampleIndices::locate(&series.histograms, span, |h| h.at) {
+        histograms = found.slice(&series.histograms);
+    }
+    Window { step, end: span.end, range: span.end - span.start, floats, histograms }
+}
+
+/// Returns the window for `changes` and `resets`: the samples in the range plus the latest one
+/// before it, whether float or histogram.
+fn changes_window(series: &Series, span: RangeBounds, step: usize) -> Window<'_> {
+    let (number, mut floats) = with_previous(&series.samples, span, |s| s.at);
+    let (histogram, mut histograms) = with_previous(&series.histograms, span, |h| h.at);
+    if number.is_some() && number < histogram {
+        floats = &floats[1..];
+    }
+    if histogram.is_some() && histogram < number {
+        histograms = &histograms[1..];
+    }
+    let before = usize::from(number.or(histogram).is_some());
+    if floats.len() + histograms.len() == before {
+        (floats, histograms) = (&[], &[]);
+    }
+    Window { step, end: span.end, range: span.end - span.start, floats, histograms }
+}
+
+/// Returns the time of the latest sample before the range, and the range's samples preceded by that
+/// one.
+fn with_previous<T>(samples: &[T], span: RangeBounds, at: impl Fn(&T) -> i64) -> (Option<i64>, &[T]) {
+    let first = samples.partition_point(|s| at(s) <= span.start);
+    let end = samples.partition_point(|s| at(s) <= span.end);
+    let before = first.checked_sub(1).filter(|i| at(&samples[*i]) > span.start - span.lookback);
+    (before.map(|i| at(&samples[i])), &samples[before.unwrap_or(first)..end])
+}

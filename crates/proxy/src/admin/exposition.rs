@@ -1,0 +1,181 @@
+//! The metrics page. It uses HAProxy's metric names so that HAProxy dashboards work.
+
+use crate::catalog::{Catalog, RegistryState};
+use crate::metrics::StatusCounters;
+use crate::upstream::service::{InstanceStatus, Service, ServiceSnapshot};
+use std::sync::Arc;
+use std::time::Duration;
+use synod_balance::Availability;
+use synod_metrics::{Family, Format, MetricsPage, counter, gauge, histogram};
+
+/// Label that HAProxy dashboards read as the frontend's name.
+const FRONTEND_LABEL: &str = "proxy=\"synod\"";
+
+const METRICS: &[Family] = &[
+    counter("haproxy_frontend_http_requests_total", "Requests of clients."),
+    counter(
+        "haproxy_frontend_http_responses_total",
+        "Answers to clients, by the class of their status.",
+    ),
+    counter("haproxy_frontend_request_errors_total", "Requests that were malformed."),
+    counter("haproxy_frontend_connections_total", "Connections of clients."),
+    gauge("haproxy_frontend_current_sessions", "Connections of clients that are open."),
+    counter("haproxy_frontend_bytes_in_total", "Bytes that clients sent."),
+    counter("haproxy_frontend_bytes_out_total", "Bytes that clients got."),
+    counter("synod_proxy_dns_queries_total", "Questions to DNS that were answered."),
+    gauge("synod_proxy_table_age_seconds", "How old the table of services is."),
+    gauge("haproxy_backend_active_servers", "Instances that get requests."),
+    gauge("haproxy_backend_current_sessions", "Requests that are open."),
+    gauge("haproxy_backend_current_queue", "Requests that wait for an instance."),
+    counter("haproxy_backend_http_requests_total", "Requests for the service."),
+    counter(
+        "haproxy_backend_retry_warnings_total",
+        "Requests that were sent again because a kept connection had ended.",
+    ),
+    counter(
+        "haproxy_backend_redispatch_warnings_total",
+        "Requests that were sent again because an instance failed.",
+    ),
+    counter(
+        "synod_proxy_ejections_total",
+        "How often an instance was left out because too much failed there.",
+    ),
+    gauge(
+        "synod_proxy_panic",
+        "Whether so many instances are suspected that suspicions are ignored.",
+    ),
+    gauge("haproxy_backend_status", "Whether any instance gets requests."),
+    counter(
+        "haproxy_backend_http_responses_total",
+        "Answers of the service, by the class of their status.",
+    ),
+    histogram(
+        "synod_proxy_request_seconds",
+        "Time from a request's head to the head of its answer.",
+    ),
+    gauge("haproxy_server_status", "Whether an instance gets requests."),
+    gauge("haproxy_server_current_sessions", "Requests that are open."),
+    gauge("haproxy_server_weight", "Its share beside the others'."),
+    counter("haproxy_server_sessions_total", "Requests that were sent there."),
+    counter("haproxy_server_connection_attempts_total", "Connections that were begun."),
+    counter("haproxy_server_connection_errors_total", "Connections that were not accepted."),
+    counter("haproxy_server_response_errors_total", "Answers that did not come, or not whole."),
+    counter(
+        "haproxy_server_http_responses_total",
+        "Answers of the instance, by the class of their status.",
+    ),
+];
+
+/// Returns the table's age, or `None` if there is no table.
+fn table_age(registry: &RegistryState) -> Option<Duration> {
+    match registry {
+        RegistryState::Unknown(_) => None,
+        RegistryState::Synced => Some(Duration::ZERO),
+        RegistryState::Stale(since, _) => Some(since.elapsed()),
+    }
+}
+
+/// Returns HAProxy's name for an endpoint state.
+fn haproxy_state(availability: Availability) -> &'static str {
+    match availability {
+        Availability::Up | Availability::Warming(_) => "UP",
+        Availability::Out | Availability::Silent | Availability::Ejected(_) => "DOWN",
+        Availability::Drained => "DRAIN",
+    }
+}
+
+/// Returns response counts by status class, with `labels`.
+fn classes(labels: &str, responses: &StatusCounters) -> Vec<(String, u64)> {
+    let each = responses.each();
+    each.map(|(class, count)| (format!("{labels},code=\"{class}\""), count)).collect()
+}
+
+/// Escapes a label value.
+fn escape_label(name: &str) -> String {
+    name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+type Services = Vec<(String, Arc<Service>, ServiceSnapshot)>;
+
+/// Renders all metrics in the Prometheus text format.
+pub(crate) fn render(catalog: &Catalog) -> String {
+    let mut page = MetricsPage::new(Format::Text);
+    page.describe(METRICS);
+    write_frontend(&mut page, catalog);
+    let with_label = |service: &Arc<Service>| {
+        (format!("proxy=\"{}\"", escape_label(&service.name)), service.clone(), service.snapshot())
+    };
+    let services: Services = catalog.services().values().map(with_label).collect();
+    write_backends(&mut page, &services);
+    write_servers(&mut page, &services);
+    page.into_text()
+}
+
+fn write_frontend(page: &mut MetricsPage, catalog: &Catalog) {
+    let f = &catalog.frontend;
+    page.samples("haproxy_frontend_http_requests_total", [(FRONTEND_LABEL, f.requests.get())]);
+    page.samples("haproxy_frontend_http_responses_total", classes(FRONTEND_LABEL, &f.responses));
+    page.samples("haproxy_frontend_request_errors_total", [(FRONTEND_LABEL, f.malformed.get())]);
+    page.samples("haproxy_frontend_connections_total", [(FRONTEND_LABEL, f.connections.get())]);
+    page.samples("haproxy_frontend_current_sessions", [(FRONTEND_LABEL, f.open.get())]);
+    page.samples("haproxy_frontend_bytes_in_total", [(FRONTEND_LABEL, f.bytes_in.get())]);
+    page.samples("haproxy_frontend_bytes_out_total", [(FRONTEND_LABEL, f.bytes_out.get())]);
+    page.scalar("synod_proxy_dns_queries_total", f.dns_queries.get());
+    if let Some(age) = table_age(&catalog.state()) {
+        page.scalar("synod_proxy_table_age_seconds", age.as_secs_f64());
+    }
+}
+
+/// Counts the instances that receive requests.
+fn count_up(view: &ServiceSnapshot) -> u64 {
+    view.endpoints.iter().filter(|s| haproxy_state(s.endpoint.availability) == "UP").count() as u64
+}
+
+/// Writes the per-service metrics.
+fn write_backends(page: &mut MetricsPage, services: &Services) {
+    let mut each = |name: &str, value: fn(&Service, &ServiceSnapshot) -> u64| {
+        page.samples(name, services.iter().map(|(label, s, view)| (label, value(s, view))));
+    };
+    each("haproxy_backend_active_servers", |_, v| count_up(v));
+    each("haproxy_backend_current_sessions", |_, v| v.open.into());
+    each("haproxy_backend_current_queue", |s, _| s.counters.waiting.get() as u64);
+    each("haproxy_backend_http_requests_total", |s, _| s.counters.requests.get());
+    each("haproxy_backend_retry_warnings_total", |s, _| s.counters.retries.get());
+    each("haproxy_backend_redispatch_warnings_total", |s, _| s.counters.redispatches.get());
+    each("synod_proxy_ejections_total", |s, _| s.counters.ejections.get());
+    each("synod_proxy_panic", |_, v| v.in_panic.into());
+    let states = services.iter().flat_map(|(label, _, view)| {
+        let is = |name| u8::from((count_up(view) > 0) == (name == "UP"));
+        ["UP", "DOWN"].map(|name| (format!("{label},state=\"{name}\""), is(name)))
+    });
+    page.samples("haproxy_backend_status", states);
+    let responses = services.iter().flat_map(|(label, s, _)| classes(label, &s.counters.responses));
+    page.samples("haproxy_backend_http_responses_total", responses);
+    let seconds = services.iter().map(|(label, service, _)| (label, &service.latency));
+    page.histograms("synod_proxy_request_seconds", seconds);
+}
+
+/// Writes the per-instance metrics.
+fn write_servers(page: &mut MetricsPage, services: &Services) {
+    let all: Vec<(String, &InstanceStatus)> = services
+        .iter()
+        .flat_map(|(label, _, view)| view.endpoints.iter().map(move |status| (label, status)))
+        .map(|(label, s)| (format!("{label},server=\"{}\"", escape_label(&s.endpoint.member.name)), s))
+        .collect();
+    let states = all.iter().flat_map(|(label, status)| {
+        let is = |name| u8::from(haproxy_state(status.endpoint.availability) == name);
+        ["DOWN", "UP", "DRAIN"].map(|name| (format!("{label},state=\"{name}\""), is(name)))
+    });
+    page.samples("haproxy_server_status", states);
+    let mut each = |name: &str, value: fn(&InstanceStatus) -> u64| {
+        page.samples(name, all.iter().map(|(label, status)| (label, value(status))));
+    };
+    each("haproxy_server_current_sessions", |s| s.endpoint.in_flight.into());
+    each("haproxy_server_weight", |s| s.endpoint.member.weight.into());
+    each("haproxy_server_sessions_total", |s| s.target.counters.requests.get());
+    each("haproxy_server_connection_attempts_total", |s| s.target.counters.connections.get());
+    each("haproxy_server_connection_errors_total", |s| s.target.counters.connection_errors.get());
+    each("haproxy_server_response_errors_total", |s| s.target.counters.response_errors.get());
+    let responses = all.iter().flat_map(|(label, s)| classes(label, &s.target.counters.responses));
+    page.samples("haproxy_server_http_responses_total", responses);
+}

@@ -1,0 +1,5 @@
+//! The admin pages: status, metrics and request traces.
+
+pub(crate) mod status;
+pub(crate) mod exposition;
+

@@ -1,0 +1,86 @@
+//! The admin pages: status overview and request traces.
+
+use crate::catalog::{Catalog, RegistryState};
+use crate::admin::exposition;
+use crate::upstream::service::InstanceStatus;
+use http::header::{self, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::Full;
+use hyper::body::{Bytes, Incoming};
+use std::fmt::Write;
+use synod_balance::Availability;
+
+/// Path prefix for looking up a request trace by ID.
+const TRACES_PATH: &str = "/requests/";
+
+pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    let reads = matches!(*request.method(), Method::GET | Method::HEAD);
+    let path = request.uri().path();
+    let (status, text) = match path {
+        _ if !reads => (StatusCode::METHOD_NOT_ALLOWED, "only GET\n".to_owned()),
+        _ if path.starts_with(TRACES_PATH) => trace_page(catalog, &path[TRACES_PATH.len()..]),
+        "/metrics" => (StatusCode::OK, exposition::render(catalog)),
+        "/" => (StatusCode::OK, overview(catalog)),
+        _ => (StatusCode::NOT_FOUND, "there are /, /metrics, /sd and /v1/\n".to_owned()),
+    };
+    let mut response = Response::new(Full::new(Bytes::from(text)));
+    *response.status_mut() = status;
+    let kind = HeaderValue::from_static(match path.starts_with(TRACES_PATH) && status.is_success() {
+        true => "application/json",
+        false => "text/plain; version=0.0.4; charset=utf-8",
+    });
+    response.headers_mut().insert(header::CONTENT_TYPE, kind);
+    response
+}
+
+/// Returns a request's trace as JSON.
+fn trace_page(catalog: &Catalog, id: &str) -> (StatusCode, String) {
+    let id = percent_encoding::percent_decode_str(id).decode_utf8_lossy();
+    match catalog.traces.lookup(catalog, &id) {
+        Some(trace) => (StatusCode::OK, format!("{trace}\n")),
+        None => {
+            let why = "no request of late has this id: X-Request-Id of an answer has it\n";
+            (StatusCode::NOT_FOUND, why.to_owned())
+        }
+    }
+}
+
+/// Describes whether an instance receives requests and, if not, why.
+pub(crate) fn describe_availability(status: &InstanceStatus) -> String {
+    match status.endpoint.availability {
+        Availability::Up => "gets requests".to_owned(),
+        Availability::Warming(ms) => format!("warms up for {} s more", ms.div_ceil(1_000)),
+        Availability::Out => format!("gets none: {}", status.why),
+        Availability::Silent => format!("is silent: {}", status.why),
+        Availability::Ejected(ms) => {
+            format!("gets none for {} s: too much failed there", ms.div_ceil(1_000))
+        }
+        Availability::Drained => "gets no new requests: its weight is 0".to_owned(),
+    }
+}
+
+fn overview(catalog: &Catalog) -> String {
+    let mut text = match catalog.state() {
+        RegistryState::Unknown(why) => format!("The services are not known yet: {why}\n"),
+        RegistryState::Synced => "The table of services is up to date.\n".into(),
+        RegistryState::Stale(since, why) => {
+            format!("The table of services is {} s old: {why}\n", since.elapsed().as_secs())
+        }
+    };
+    for service in catalog.services().values() {
+        let view = service.snapshot();
+        let _ = writeln!(text, "\n{}  {} open requests", service.name, view.open);
+        if view.in_panic {
+            text.push_str("  too many instances are suspected: suspicions are ignored\n");
+        }
+        for status in &view.endpoints {
+            let description = describe_availability(status);
+            let (name, open) = (&status.target.name, status.endpoint.in_flight);
+            let _ = writeln!(text, "  {name:<40} {open:>5} open  {description}");
+        }
+        for (at, event) in &view.events {
+            let _ = writeln!(text, "  {} s ago: {event}", at.elapsed().as_secs());
+        }
+    }
+    text
+}

@@ -1,0 +1,407 @@
+//! The service table, as last read from the registry.
+
+use crate::trace::TraceStore;
+use crate::dns::host_cache::HostCache;
+use crate::metrics::FrontendCounters;
+use crate::error::ProxyError;
+use crate::route::{RouteMatch, route, without_port};
+use crate::route_table::{ROUTES, RouteTable};
+use crate::upstream::service::Service;
+use crate::settings::{Clock, Settings};
+use crate::traffic::Traffic;
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use synod_client::{Client, Error, Instance};
+use synod_coord::{SERVICES, ServiceMode};
+use tokio::sync::watch;
+
+/// Retry delay after a registry error.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Retry delay for routes, which change rarely.
+const ROUTES_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Interval and timeout of the cluster liveness probe.
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Outage length after which sessions may have expired: agents' sessions have a 1 s TTL.
+const OUTAGE_THRESHOLD: Duration = Duration::from_millis(2_500);
+/// Grace period after an outage for owners of expired sessions to register again.
+const REREGISTER_GRACE: Duration = Duration::from_secs(5);
+
+/// Returns the Unix time in µs, which exceeds any table index of an earlier run.
+fn first_index() -> u64 {
+    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    since.as_micros().try_into().unwrap_or(1)
+}
+
+type Services = BTreeMap<String, Arc<Service>>;
+
+/// The services that a proxy sends requests to.
+pub struct Catalog {
+    pub(crate) settings: Settings,
+    pub(crate) clock: Clock,
+    pub(crate) frontend: Arc<FrontendCounters>,
+    pub(crate) traces: TraceStore,
+    services: RwLock<Arc<Services>>,
+    /// Lowercase to original name, for services with capitals: host names are case-insensitive.
+    capitalized: RwLock<BTreeMap<String, String>>,
+    rules: RwLock<Arc<RouteTable>>,
+    /// Whether the routes have been read at least once.
+    has_rules: AtomicBool,
+    /// Table version.
+    changed: watch::Sender<u64>,
+    registry: Mutex<RegistryState>,
+    contact: Mutex<Contact>,
+    /// The registry's actual contents, while the table retains instances that have yet to register
+    /// again.
+    latest: Mutex<Option<Vec<Instance>>>,
+    /// Resolved addresses of instances registered by host name.
+    pub(crate) hosts: HostCache,
+    /// Token that this proxy adds to requests to detect loops.
+    pub(crate) loop_token: String,
+}
+
+/// Times of contact with the cluster.
+#[derive(Clone, Copy)]
+struct Contact {
+    last: Instant,
+    /// First contact after the last outage.
+    reconnected: Option<Instant>,
+}
+
+/// Whether the table is up to date.
+#[derive(Clone, Debug)]
+pub(crate) enum RegistryState {
+    /// Never read, with the reason.
+    Unknown(String),
+    Synced,
+    /// Stale since this time, with the reason.
+    Stale(Instant, String),
+}
+
+impl Catalog {
+    /// Creates an empty directory.
+    pub fn new(settings: Settings) -> Arc<Catalog> {
+        let loop_token = format!("synod-{:016x}", RandomState::new().hash_one(first_index()));
+        Arc::new(Catalog {
+            loop_token,
+            contact: Mutex::new(Contact { last: Instant::now(), reconnected: None }),
+            latest: Mutex::default(),
+            hosts: HostCache::default(),
+            settings,
+            clock: Clock::start(),
+            frontend: Arc::default(),
+            traces: TraceStore::default(),
+            services: RwLock::default(),
+            capitalized: RwLock::default(),
+            rules: RwLock::default(),
+            has_rules: AtomicBool::new(false),
+            changed: watch::Sender::new(first_index()),
+            registry: Mutex::new(RegistryState::Unknown("the cluster was not heard of yet".into())),
+        })
+    }
+
+    /// Follows the registry for as long as the future is polled. The last table stays in use while
+    /// the cluster is unreachable or has no quorum.
+    pub async fn follow(&self, client: &Client) {
+        tokio::select! {
+            () = self.watch(client) => {}
+            () = self.watch_routes(client) => {}
+            () = self.probe(client) => {}
+        }
+    }
+
+    async fn watch_routes(&self, client: &Client) {
+        let (mut routes, mut warned) = (client.mirror(ROUTES), false);
+        loop {
+            match routes.changed().await {
+                Ok(()) => {
+                    warned = false;
+                    let all = routes.entries().iter();
+                    self.set_routes(all.map(|(key, entry)| (&key[..], &entry.value[..])));
+                }
+                Err(e) => {
+                    // Keep the last routes. Without read permission there are none.
+                    if matches!(e, Error::Refused(_)) && !std::mem::replace(&mut warned, true) {
+                        tracing::warn!(
+                            target: "synod::proxy",
+                            error = %e,
+                            "routes by host and path are not followed"
+                        );
+                    }
+                    tokio::time::sleep(ROUTES_RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Replaces all routes with the key-value pairs under [`ROUTES`].
+    pub fn set_routes<'a>(&self, pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) {
+        let (rules, bad) = RouteTable::parse(pairs);
+        for route in bad {
+            tracing::warn!(
+                target: "synod::proxy",
+                key = route,
+                "a route cannot be read, and is left out: set it with `synod route`"
+            );
+        }
+        *self.rules.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(rules);
+        self.has_rules.store(true, Ordering::Release);
+    }
+
+    async fn watch(&self, client: &Client) {
+        let mut instances = client.follow_instances();
+        loop {
+            match instances.next().await {
+                Ok(all) => self.set(all),
+                Err(e) => {
+                    self.mark_unreachable(e.to_string());
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    /// Replaces all instances. Shortly after a cluster outage, retains active/active instances that
+    /// have yet to register again.
+    pub fn set(&self, instances: Vec<Instance>) {
+        if matches!(*self.registry(), RegistryState::Stale(..)) {
+            self.lock_contact().reconnected = Some(Instant::now());
+        }
+        self.record_contact();
+        let mut all = instances;
+        if self.lock_contact().reconnected.is_some_and(|back| back.elapsed() < REREGISTER_GRACE) {
+            let services = self.services();
+            let before = services.values().flat_map(|service| service.instances());
+            let gone = |old: &Instance| {
+                !all.iter()
+                    .any(|new| (&old.service, &old.instance) == (&new.service, &new.instance))
+            };
+            // An active/passive instance may no longer be the active one.
+            let served =
+                before.map(|(i, _)| i).filter(|i| i.record.mode == ServiceMode::ActiveActive);
+            let returning: Vec<Instance> = served.filter(gone).collect();
+            let true_table = (!returning.is_empty()).then(|| all.clone());
+            *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = true_table;
+            all.extend(returning);
+        }
+        self.replace(all);
+    }
+
+    /// Drops retained instances once the grace period is over.
+    fn end_grace_period(&self) {
+        if self.lock_contact().reconnected.is_some_and(|back| back.elapsed() < REREGISTER_GRACE) {
+            return;
+        }
+        let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(latest) = latest {
+            self.replace(latest);
+        }
+    }
+
+    fn replace(&self, instances: Vec<Instance>) {
+        self.hosts.refresh(&instances);
+        let mut by_service: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
+        for instance in instances {
+            by_service.entry(instance.service.clone()).or_default().push(instance);
+        }
+        let before = self.services();
+        let mut services = Services::new();
+        for (name, instances) in by_service {
+            let seed = RandomState::new().hash_one(&name);
+            let new = || Service::new(&name, self.settings.balance, seed, self.clock);
+            let service = before.get(&name).cloned().unwrap_or_else(|| Arc::new(new()));
+            service.set(instances);
+            services.insert(name, service);
+        }
+        // In-flight requests may still reference a removed service.
+        for (name, service) in before.iter().filter(|(name, _)| !services.contains_key(*name)) {
+            service.set(Vec::new());
+            tracing::info!(target: "synod::proxy", service = name, "a service has no instance left");
+        }
+        let names = services.keys().map(|name| (name.to_ascii_lowercase(), name.clone()));
+        *self.capitalized.write().unwrap_or_else(PoisonError::into_inner) =
+            names.filter(|(lowercase, name)| lowercase != name).collect();
+        *self.services.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(services);
+        let was = std::mem::replace(&mut *self.registry(), RegistryState::Synced);
+        if !matches!(was, RegistryState::Synced) {
+            tracing::info!(target: "synod::proxy", "the registry is followed");
+        }
+        self.changed.send_modify(|version| *version += 1);
+    }
+
+    /// Marks the registry as unreachable.
+    pub fn mark_unreachable(&self, why: String) {
+        let mut registry = self.registry();
+        let is_new = match &mut *registry {
+            RegistryState::Unknown(before) => std::mem::replace(before, why.clone()) != why,
+            RegistryState::Stale(_, before) => {
+                *before = why.clone();
+                false
+            }
+            RegistryState::Synced => {
+                *registry = RegistryState::Stale(self.last_contact(), why.clone());
+                true
+            }
+        };
+        drop(registry);
+        if is_new {
+            tracing::warn!(
+                target: "synod::proxy",
+                error = why,
+                "the registry does not answer; the last table stays in use"
+            );
+        }
+    }
+
+    fn registry(&self) -> MutexGuard<'_, RegistryState> {
+        // Ignore poisoning: the value is replaced in one step.
+        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn state(&self) -> RegistryState {
+        let (contact, state) = (self.last_contact(), self.registry().clone());
+        match state {
+            // If all members are stalled, no error arrives.
+            RegistryState::Synced if contact.elapsed() > PROBE_TIMEOUT => {
+                RegistryState::Stale(contact, "the cluster does not answer".into())
+            }
+            state => state,
+        }
+    }
+
+    fn lock_contact(&self) -> MutexGuard<'_, Contact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn last_contact(&self) -> Instant {
+        self.lock_contact().last
+    }
+
+    fn record_contact(&self) {
+        let mut contact = self.lock_contact();
+        if contact.last.elapsed() > OUTAGE_THRESHOLD {
+            contact.reconnected = Some(Instant::now());
+        }
+        contact.last = Instant::now();
+    }
+
+    /// Probes the cluster periodically, because a stalled member looks like a registry without
+    /// changes. A failed probe makes the client fail over, and the watch moves with it.
+    async fn probe(&self, client: &Client) {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            self.end_grace_period();
+            // The watch reports errors.
+            if client.get(SERVICES).await.is_ok() {
+                self.record_contact();
+            }
+        }
+    }
+
+    pub(crate) fn services(&self) -> Arc<Services> {
+        self.services.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the traffic since the last call, omitting idle services.
+    pub fn traffic(&self) -> BTreeMap<String, Traffic> {
+        let services = self.services();
+        let all = services.iter().map(|(name, service)| (name, service.traffic()));
+        let busy = all.filter(|(_, traffic)| *traffic != Traffic::default());
+        busy.map(|(name, traffic)| (name.clone(), traffic)).collect()
+    }
+
+    /// Returns the table version, which also increases across restarts.
+    pub(crate) fn index(&self) -> u64 {
+        *self.changed.borrow()
+    }
+
+    /// Subscribes to table changes.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
+        self.changed.subscribe()
+    }
+
+    fn rules(&self) -> Arc<RouteTable> {
+        self.rules.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn route(
+        &self,
+        services: &Services,
+        host: Option<&str>,
+        path: &str,
+    ) -> Result<RouteMatch, Option<String>> {
+        let capitalized = self.capitalized.read().unwrap_or_else(PoisonError::into_inner);
+        route(host, path, |name| services.contains_key(name), &capitalized)
+    }
+
+    /// Explains how a request for this host and path is currently routed.
+    pub(crate) fn explain_route(&self, host: &str, path: &str) -> String {
+        if self.settings.service.is_some() {
+            return "the only one that this proxy serves".into();
+        }
+        if let Some((pattern, _)) = self.rules().find(without_port(host), path) {
+            return format!("by the route {pattern}");
+        }
+        match self.route(&self.services(), Some(host), path) {
+            Ok(RouteMatch { prefix: 0, .. }) => "by its host".into(),
+            Ok(_) => "by the beginning of its path".into(),
+            Err(_) => "by what was known then".into(),
+        }
+    }
+
+    /// Like [`Self::find`], but by routes alone.
+    pub(crate) fn find_routed(
+        &self,
+        host: Option<&str>,
+        path: &str,
+    ) -> Result<(Arc<Service>, usize), ProxyError> {
+        // Caches store a 404, so it must not mean "not loaded yet".
+        if !self.has_rules.load(Ordering::Acquire) {
+            return Err(ProxyError::no_table("the routes have not been read"));
+        }
+        let found = self.rules().find(without_port(host.unwrap_or_default()), path);
+        let (pattern, RouteMatch { service, prefix }) = found.ok_or_else(ProxyError::no_route)?;
+        let found = self.services().get(&service).cloned();
+        Ok((found.ok_or_else(|| ProxyError::dangling_route(&pattern, &service))?, prefix))
+    }
+
+    /// Returns a request's service and the length of the path prefix that selected it.
+    pub(crate) fn find(
+        &self,
+        host: Option<&str>,
+        path: &str,
+    ) -> Result<(Arc<Service>, usize), ProxyError> {
+        let services = self.services();
+        let found = match &self.settings.service {
+            Some(name) => Ok(RouteMatch { service: name.clone(), prefix: 0 }),
+            None => {
+                let set = self.rules().find(without_port(host.unwrap_or_default()), path);
+                let named = || self.route(&services, host, path);
+                set.map_or_else(named, |(_, route)| Ok(route))
+            }
+        };
+        let named = match found {
+            Ok(RouteMatch { service, prefix }) => match services.get(&service) {
+                Some(found) => return Ok((found.clone(), prefix)),
+                None => Some(service),
+            },
+            Err(named) => named,
+        };
+        if let RegistryState::Unknown(why) = self.state() {
+            return Err(ProxyError::no_table(&why));
+        }
+        let rules = self.rules();
+        let by_route = rules.find(without_port(host.unwrap_or_default()), path);
+        if let (None, Some((pattern, _)), Some(service)) = (&self.settings.service, by_route, &named)
+        {
+            return Err(ProxyError::dangling_route(&pattern, service));
+        }
+        let known: Vec<String> = services.keys().cloned().collect();
+        Err(ProxyError::no_service(named.as_deref(), &known))
+    }
+}

@@ -1,0 +1,5 @@
+//! Consul's HTTP API for service discovery and registration.
+
+pub(crate) mod registration;
+pub(crate) mod discovery;
+

@@ -1,0 +1,372 @@
+//! Service registration through Consul's agent API.
+
+use crate::consul::discovery::{parse_go_duration, not_implemented, text_response};
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper::body::{Bytes, Incoming};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_coord::HealthReport;
+
+/// Maximum size of a registration in bytes.
+const BODY_MAX: usize = 64 << 10;
+/// Default check interval.
+const DEFAULT_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which TTL checks are tested for expiry.
+const TTL_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Default service address: the proxy's own host.
+const DEFAULT_ADDRESS: &str = "127.0.0.1";
+const AGENT_PREFIX: &str = "/v1/agent/";
+/// Fields that select unsupported check types.
+const UNSUPPORTED_CHECKS: [&str; 9] = [
+    "args",
+    "script",
+    "grpc",
+    "dockercontainerid",
+    "aliasservice",
+    "aliasnode",
+    "h2ping",
+    "udp",
+    "osservice",
+];
+
+/// A service instance's registration.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
+pub struct Registration {
+    /// ID used to deregister.
+    pub id: String,
+    /// Service name.
+    pub service: String,
+    /// `HOST::PORT`.
+    pub address: String,
+    /// Relative load-balancing weight.
+    pub weight: Option<u32>,
+    /// Free-form tags.
+    pub tags: Vec<String>,
+    /// Version, from `Meta.version`.
+    pub version: String,
+    /// Health checks, in the `--check` syntax of `synod service register`.
+    pub checks: Vec<String>,
+    /// Check IDs, used in TTL updates.
+    pub check_ids: Vec<String>,
+    /// Whether HTTP checks fail on a redirect.
+    #[serde(default)]
+    pub no_redirects: bool,
+    /// Initial `Status` until the first report is due; critical if empty.
+    #[serde(default)]
+    pub begins: String,
+    /// Check interval.
+    pub every: Duration,
+    /// Deregisters the instance after it has failed for this long.
+    pub gone_after: Option<Duration>,
+}
+
+/// A future for the outcome of a report or registration.
+pub type RegistrarFuture = Pin<Box<dyn Future<Output = Result<(), String>> + Send>>;
+
+/// Keeps instances registered and runs their health checks.
+pub trait Registrar: Send + Sync {
+    /// Registers an instance, replacing any with the same ID.
+    fn register(&self, registration: Registration) -> Result<(), String>;
+    /// Resolves when the cluster lists the instance; fails if it refuses, or takes too long.
+    fn confirm(self: Arc<Self>, registration: Registration) -> RegistrarFuture;
+    /// Deregisters an instance and returns whether it existed.
+    fn deregister(&self, id: &str) -> Result<bool, String>;
+    /// Records an instance's own health report. A healthy report with a message is a warning.
+    fn report(&self, registration: &Registration, report: HealthReport) -> RegistrarFuture;
+    /// Returns all registrations.
+    fn all(&self) -> Vec<Registration>;
+}
+
+/// Returns whether a request is for the registration API.
+pub(crate) fn handles<T>(request: &Request<T>) -> bool {
+    let Some(path) = request.uri().path().strip_prefix(AGENT_PREFIX) else { return false };
+    let path = path.trim_end_matches('/');
+    let by_id =
+        ["service/deregister/", "check/pass/", "check/warn/", "check/fail/", "check/update/"];
+    let writes = path == "service/register" || by_id.iter().any(|prefix| path.starts_with(prefix));
+    path == "services" || (writes && request.method() == Method::PUT)
+}
+
+fn empty_ok() -> Response<Full<Bytes>> {
+    Response::new(Full::default())
+}
+
+/// Handles a registration API request.
+pub(crate) async fn handle(
+    registrar: Option<&Arc<dyn Registrar>>,
+    request: Request<Incoming>,
+) -> Response<Full<Bytes>> {
+    let Some(registrar) = registrar else {
+        let why = "this proxy registers nothing: start it with --register DIR, or use `synod service register`";
+        return text_response(StatusCode::FORBIDDEN, why);
+    };
+    let (parts, body) = request.into_parts();
+    let path = parts.uri.path().trim_start_matches(AGENT_PREFIX).trim_end_matches('/');
+    let Ok(body) = Limited::new(body, BODY_MAX).collect().await.map(|body| body.to_bytes()) else {
+        return text_response(StatusCode::PAYLOAD_TOO_LARGE, "a registration has at most 64 KiB");
+    };
+    let named = |prefix: &str| {
+        let id = path.strip_prefix(prefix)?;
+        Some(percent_encoding::percent_decode_str(id).decode_utf8_lossy().into_owned())
+    };
+    if path == "services" {
+        let mut query = form_urlencoded::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        if query.any(|(name, value)| name == "filter" && !value.is_empty()) {
+            return text_response(StatusCode::NOT_IMPLEMENTED, "filter expressions are not built");
+        }
+        return list_response(&registrar.all());
+    }
+    if path == "service/register" {
+        let read = serde_json::from_slice(&body).map_err(|e| format!("this is no JSON: {e}"));
+        return match read.and_then(|json: Value| parse_registration(&json)) {
+            Ok(registration) => register(registrar, registration).await,
+            Err(why) => text_response(StatusCode::BAD_REQUEST, &why),
+        };
+    }
+    if let Some(id) = named("service/deregister/") {
+        return match registrar.deregister(&id) {
+            Ok(true) => empty_ok(),
+            Ok(false) => {
+                text_response(StatusCode::NOT_FOUND, &format!("no service has the id {id:?} here"))
+            }
+            Err(why) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &why),
+        };
+    }
+    let note = || {
+        let query = parts.uri.query().unwrap_or_default();
+        let note = form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == "note");
+        note.map_or_else(|| "it says so itself".to_owned(), |(_, note)| note.into_owned())
+    };
+    let reported =
+        [("check/pass/", "passing"), ("check/warn/", "warning"), ("check/fail/", "critical")];
+    let by_path = reported
+        .into_iter()
+        .find_map(|(prefix, status)| Some((named(prefix)?, report(status, note()))));
+    let by_body = || {
+        let json: Value = serde_json::from_slice(&body).unwrap_or_default();
+        let output = text(&json, "output").unwrap_or_else(note);
+        Some((named("check/update/")?, report(&text(&json, "status").unwrap_or_default(), output)))
+    };
+    let (check, report) = match by_path.or_else(by_body) {
+        Some((check, Ok(report))) => (check, report),
+        Some((_, Err(why))) => return text_response(StatusCode::BAD_REQUEST, &why),
+        None => return not_implemented(),
+    };
+    let found = registrar.all().into_iter().find(|registration| registration.check_ids.contains(&check));
+    let Some(registration) = found else {
+        return text_response(StatusCode::NOT_FOUND, &format!("no check has the id {check:?} here"));
+    };
+    match registrar.report(&registration, report).await {
+        Ok(()) => empty_ok(),
+        Err(why) => text_response(StatusCode::INTERNAL_SERVER_ERROR, &why),
+    }
+}
+
+/// Converts a Consul check status into a report.
+fn report(status: &str, why: String) -> Result<HealthReport, String> {
+    match status {
+        "passing" => Ok(HealthReport { healthy: true, why: String::new() }),
+        "warning" => Ok(HealthReport { healthy: true, why }),
+        "critical" => Ok(HealthReport { healthy: false, why }),
+        _ => Err(format!("the Status {status:?} is none of passing, warning and critical")),
+    }
+}
+
+async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) -> Response<Full<Bytes>> {
+    // Repeating an identical registration keeps the current status.
+    let first = report(&registration.begins, "it has begun so".into()).ok();
+    let first = first.filter(|first| first.healthy && !registrar.all().contains(&registration));
+    if let Err(why) = registrar.register(registration.clone()) {
+        return text_response(StatusCode::BAD_REQUEST, &why);
+    }
+    if let Err(why) = registrar.clone().confirm(registration.clone()).await {
+        return text_response(StatusCode::INTERNAL_SERVER_ERROR, &why);
+    }
+    let Some(first) = first else { return empty_ok() };
+    match registrar.report(&registration, first).await {
+        Ok(()) => empty_ok(),
+        Err(why) => text_response(
+            StatusCode::INTERNAL_SERVER_ERROR,
+            &format!("it is registered, and critical: {why}"),
+        ),
+    }
+}
+
+fn list_response(all: &[Registration]) -> Response<Full<Bytes>> {
+    let registration = |registration: &Registration| {
+        let (host, port) = registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
+        let entry = json!({
+            "ID": registration.id, "Service": registration.service, "Tags": registration.tags, "Address": host,
+            "Port": port.parse::<u16>().unwrap_or(0), "Meta": {"version": registration.version},
+            "Weights": {"Passing": registration.weight.unwrap_or(1), "Warning": 1},
+        });
+        (registration.id.clone(), entry)
+    };
+    let all: serde_json::Map<String, Value> = all.iter().map(registration).collect();
+    let mut response = Response::new(Full::new(Bytes::from(Value::from(all).to_string())));
+    let json = http::HeaderValue::from_static("application/json");
+    response.headers_mut().insert(http::header::CONTENT_TYPE, json);
+    response
+}
+
+/// Looks up a field ignoring case and underscores, as Consul accepts `CheckID`, `check_id` and
+/// `checkid`.
+fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+    let same = |key: &str| key.replace('_', "").eq_ignore_ascii_case(name);
+    let (_, found) = object.as_object()?.iter().find(|(key, _)| same(key))?;
+    let is_empty = found.is_null()
+        || found == ""
+        || found.as_array().is_some_and(Vec::is_empty)
+        || found.as_object().is_some_and(serde_json::Map::is_empty);
+    (!is_empty).then_some(found)
+}
+
+fn text(object: &Value, name: &str) -> Option<String> {
+    field(object, name)?.as_str().map(str::to_owned)
+}
+
+fn duration_field(object: &Value, name: &str) -> Result<Option<Duration>, String> {
+    let read = |text: String| {
+        parse_go_duration(&text).ok_or_else(|| format!("{name} {text:?} is no duration such as 10s"))
+    };
+    text(object, name).map(read).transpose()
+}
+
+fn parse_registration(json: &Value) -> Result<Registration, String> {
+    let service = text(json, "name").ok_or("a service needs a Name")?;
+    let id = text(json, "id").unwrap_or_else(|| service.clone());
+    for mesh in ["kind", "connect", "proxy"] {
+        if field(json, mesh).is_some() {
+            return Err(format!("{mesh}: Consul's service mesh is not built"));
+        }
+    }
+    let port =
+        field(json, "port").and_then(Value::as_u64).filter(|port| (1..=65_535).contains(port));
+    let port = port.ok_or("a service needs a Port")?;
+    let host = text(json, "address").unwrap_or_else(|| DEFAULT_ADDRESS.into());
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    let strings = |name: &str| -> Vec<String> {
+        let all = field(json, name).and_then(Value::as_array).into_iter().flatten();
+        all.filter_map(Value::as_str).map(str::to_owned).collect()
+    };
+    let weight = field(json, "weights").and_then(|w| field(w, "passing")).and_then(Value::as_u64);
+    let mut registration = Registration {
+        address: format!("{host}:{port}"),
+        weight: weight.map(|weight| u32::try_from(weight).unwrap_or(u32::MAX)),
+        tags: strings("tags"),
+        version: field(json, "meta").and_then(|meta| text(meta, "version")).unwrap_or_default(),
+        checks: Vec::new(),
+        check_ids: Vec::new(),
+        no_redirects: false,
+        begins: String::new(),
+        every: DEFAULT_INTERVAL,
+        gone_after: None,
+        service,
+        id,
+    };
+    let several = field(json, "checks").and_then(Value::as_array).into_iter().flatten();
+    let checks: Vec<&Value> = field(json, "check").into_iter().chain(several).collect();
+    for (number, check) in checks.iter().enumerate() {
+        let default = match checks.len() {
+            1 => format!("service:{}", registration.id),
+            _ => format!("service:{}:{}", registration.id, number + 1),
+        };
+        registration.check_ids.push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(default));
+        registration.checks.push(parse_check(check)?);
+        registration.no_redirects |= field(check, "disableredirects").is_some_and(|json| json == true);
+        if let Some(status) = text(check, "status") {
+            report(&status, String::new())?;
+            // Other check types run immediately and need no initial status.
+            if field(check, "ttl").is_some() {
+                registration.begins = status;
+            }
+        }
+        let default = if field(check, "ttl").is_some() { TTL_POLL_INTERVAL } else { DEFAULT_INTERVAL };
+        registration.every = registration.every.min(duration_field(check, "interval")?.unwrap_or(default));
+        registration.gone_after = registration.gone_after.max(duration_field(check, "deregistercriticalserviceafter")?);
+    }
+    Ok(registration)
+}
+
+fn parse_check(check: &Value) -> Result<String, String> {
+    if let Some(ttl) = duration_field(check, "ttl")? {
+        return Ok(format!("ttl:{}", ttl.as_secs_f64()));
+    }
+    if let Some(tcp) = text(check, "tcp") {
+        return Ok(format!("tcp:{tcp}"));
+    }
+    if let Some(url) = text(check, "http") {
+        if !url.starts_with("http://") {
+            return Err(format!("a check by HTTP begins with http:// here: {url:?}"));
+        }
+        let plain = text(check, "method").is_none_or(|method| method.eq_ignore_ascii_case("GET"));
+        return match plain && field(check, "header").is_none() && field(check, "body").is_none() {
+            true => Ok(url),
+            false => {
+                Err("a check by HTTP is a GET here, without headers and body of its own".into())
+            }
+        };
+    }
+    let other = UNSUPPORTED_CHECKS.into_iter().find(|name| field(check, name).is_some());
+    Err(format!("{}: a check is HTTP, TCP or TTL here", other.unwrap_or("check")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_registration_is_read_as_clients_write_it() {
+        let json = json!({
+            "name": "web", "id": "web-1", "address": "10.0.0.7", "port": 80, "tags": ["blue"],
+            "meta": {"version": "1.8"}, "connect": null,
+            "check": {"http": "http://10.0.0.7:80/health", "interval": "5s",
+                      "deregister_critical_service_after": "1m"},
+        });
+        let registration = parse_registration(&json).expect("as python-consul writes it");
+        let wanted = Registration {
+            id: "web-1".into(),
+            service: "web".into(),
+            address: "10.0.0.7:80".into(),
+            weight: None,
+            tags: vec!["blue".into()],
+            version: "1.8".into(),
+            checks: vec!["http://10.0.0.7:80/health".into()],
+            check_ids: vec!["service:web-1".into()],
+            no_redirects: false,
+            begins: String::new(),
+            every: Duration::from_secs(5),
+            gone_after: Some(Duration::from_secs(60)),
+        };
+        assert_eq!(registration, wanted);
+        let json = json!({"Name": "db", "Port": 1, "Weights": {"Passing": 3}, "Checks": [
+            {"TTL": "30s", "CheckID": "own"}, {"TCP": "[::1]:1"}]});
+        let registration = parse_registration(&json).expect("as Consul's documentation has it");
+        assert_eq!((registration.address, registration.weight), ("127.0.0.1:1".into(), Some(3)));
+        assert_eq!(registration.checks, ["ttl:30", "tcp:[::1]:1"]);
+        assert_eq!(registration.check_ids, ["own", "service:db:2"]);
+    }
+
+    #[test]
+    fn what_is_not_built_is_refused_by_name() {
+        let refused = |more: Value| {
+            let mut json = json!({"Name": "a", "Port": 1});
+            if let (Some(all), Value::Object(more)) = (json.as_object_mut(), more) {
+                all.extend(more);
+            }
+            parse_registration(&json).err().unwrap_or_default()
+        };
+        assert_eq!(refused(json!({})), "");
+        assert!(refused(json!({"Port": 0})).contains("Port"));
+        assert!(refused(json!({"Kind": "connect-proxy"})).contains("mesh"));
+        assert!(refused(json!({"Check": {"Args": ["true"]}})).starts_with("args"));
+        assert!(refused(json!({"Check": {"HTTP": "exec:true"}})).contains("http://"));
+        assert!(refused(json!({"Check": {"TTL": "1s", "Status": "fine"}})).contains("passing"));
+        assert!(refused(json!({"Check": {"TTL": "soon"}})).contains("duration"));
+        assert!(refused(json!({"Check": {"HTTP": "http://x", "Method": "POST"}})).contains("GET"));
+    }
+}

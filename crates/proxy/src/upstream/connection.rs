@@ -1,0 +1,432 @@
+//! An HTTP/1.1 connection to an instance. It carries one request at a time and is driven by the
+//! requesting task.
+
+use crate::upstream::tcp_info::bytes_acked;
+use crate::body::{UnsentBody, RequestBody};
+use crate::headers;
+use crate::http1::server::Connection;
+use crate::http1::{MessageReader, MessageWriter};
+use crate::message::{Request, Response};
+use bytes::Bytes;
+use http::Method;
+use http_body::{Body, Frame};
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::io::{Error, ErrorKind, Result};
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::AsyncWrite;
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Maximum body bytes buffered for replay in case the instance never read them.
+const REPLAY_BYTES_MAX: usize = 256 << 10;
+/// Maximum 1xx responses per request.
+const INTERIM_MAX: usize = 1_000;
+
+/// An upstream HTTP/1.1 connection.
+pub(crate) struct Http1Connection {
+    stream: TcpStream,
+    reader: MessageReader,
+    writer: MessageWriter,
+    /// Total bytes sent.
+    sent: u64,
+    /// The peer reset the connection.
+    was_reset: bool,
+    /// Shared by all requests, because resetting a timer is much cheaper than creating one.
+    timer: Pin<Box<Sleep>>,
+    current: RequestState,
+}
+
+/// The state of the current request.
+struct RequestState {
+    /// Bytes sent before this request.
+    sent_before: u64,
+    is_head: bool,
+    /// The unsent body, its declared remaining length, and the time of its last progress.
+    upload: UnsentBody,
+    remaining: u64,
+    last_progress: Instant,
+    /// Replay buffer and its size; `None` once the body cannot be replayed.
+    replay: Option<(VecDeque<Bytes>, usize)>,
+    /// The client aborted the body or sent a malformed one.
+    lost_client: bool,
+    interim: usize,
+    /// Whether the connection is kept alive after the response.
+    keep_alive: bool,
+}
+
+impl RequestState {
+    fn new(sent_before: u64) -> RequestState {
+        RequestState {
+            sent_before,
+            is_head: false,
+            upload: UnsentBody(None),
+            remaining: 0,
+            last_progress: Instant::now(),
+            replay: Some(Default::default()),
+            lost_client: false,
+            interim: 0,
+            keep_alive: false,
+        }
+    }
+
+    /// Polls for the next request body frame. A truncated body must not look complete to the
+    /// instance.
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame<Bytes>>>> {
+        let Some(upload) = &mut self.upload.0 else { return Poll::Ready(Ok(None)) };
+        let frame = match ready!(Pin::new(upload).poll_frame(cx)) {
+            None if self.remaining > 0 => Err(Error::other("its body is shorter than its length")),
+            frame => frame.transpose(),
+        };
+        match &frame {
+            Ok(Some(frame)) => self.buffer_for_replay(frame),
+            ended => (self.upload.0, self.lost_client) = (None, ended.is_err()),
+        }
+        Poll::Ready(frame)
+    }
+
+    fn buffer_for_replay(&mut self, frame: &Frame<Bytes>) {
+        self.last_progress = Instant::now();
+        self.remaining = self.remaining.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
+        self.replay = self.replay.take().and_then(|(mut replay, bytes)| {
+            let data = frame.data_ref()?;
+            let bytes = bytes + data.len();
+            if !data.is_empty() {
+                replay.push_back(data.clone());
+            }
+            (bytes <= REPLAY_BYTES_MAX).then_some((replay, bytes))
+        });
+    }
+}
+
+impl Http1Connection {
+    pub fn new(stream: TcpStream) -> Box<Http1Connection> {
+        let (reader, writer) = Default::default();
+        let (timer, current) = (Box::pin(sleep(Duration::ZERO)), RequestState::new(0));
+        Box::new(Http1Connection { stream, reader, writer, sent: 0, was_reset: false, timer, current })
+    }
+
+    /// Returns whether the instance has neither closed the connection nor sent unsolicited data.
+    pub fn is_usable(&mut self) -> bool {
+        self.stream.try_read(&mut [0]).is_err_and(|e| e.kind() == ErrorKind::WouldBlock)
+    }
+
+    /// Returns the buffered input and the stream, for a protocol upgrade.
+    pub fn into_parts(self) -> (MessageReader, TcpStream) {
+        (self.reader, self.stream)
+    }
+
+    /// Queues a request, which is sent while its response is polled.
+    pub fn send_request(&mut self, request: &Request, body: RequestBody) {
+        self.writer.request(request);
+        self.current = RequestState {
+            is_head: request.method == Method::HEAD,
+            upload: UnsentBody(Some(body).filter(|_| request.has_body())),
+            remaining: request.length.unwrap_or(0),
+            ..RequestState::new(self.sent)
+        };
+    }
+
+    /// Waits for the response head, forwarding 1xx responses to `hints`. Returns `None` if `within`
+    /// passes without a response or upload progress.
+    pub async fn read_response(
+        &mut self,
+        timeout: Duration,
+        interim_to: Option<&Connection>,
+    ) -> Option<Result<Response>> {
+        poll_fn(|cx| {
+            if let Poll::Ready(response) = self.poll_response(cx, interim_to) {
+                return Poll::Ready(Some(response));
+            }
+            let due = self.current.last_progress + timeout;
+            if self.timer.deadline() != due {
+                self.timer.as_mut().reset(due);
+            }
+            self.timer.as_mut().poll(cx).map(|()| None)
+        })
+        .await
+    }
+
+    /// Returns whether the client caused the request to fail.
+    pub fn has_lost_client(&self) -> bool {
+        self.current.lost_client
+    }
+
+    /// Returns the body for a retry if the instance certainly read none of the request. An instance
+    /// may close a pooled connection just as it is reused, and its kernel then acknowledges nothing
+    /// more. A reset proves nothing, since data may have been read but not yet acknowledged.
+    pub fn into_unsent_body(mut self) -> Option<RequestBody> {
+        let before = self.current.sent_before;
+        let was_not_taken = || {
+            let is_silent = !self.was_reset && self.reader.buffered().is_empty();
+            before > 0 && is_silent && bytes_acked(&self.stream).is_some_and(|acked| acked <= before)
+        };
+        let is_unread = self.sent == before || was_not_taken();
+        let (replay, _) = self.current.replay.take().filter(|_| is_unread)?;
+        let rest = self.current.upload.0.take().unwrap_or(RequestBody::Empty);
+        Some(if replay.is_empty() { rest } else { RequestBody::Replay(replay, Box::new(rest)) })
+    }
+
+    /// Sends the available data; ready once the whole request is written.
+    fn poll_send(&mut self, cx: &mut Context<'_>) -> Poll<Result<()>> {
+        loop {
+            let mut waits = false;
+            while !waits && self.current.upload.0.is_some() && self.writer.has_room() {
+                match self.current.poll_frame(cx)? {
+                    Poll::Pending => waits = true,
+                    Poll::Ready(Some(frame)) => self.writer.frame(frame),
+                    Poll::Ready(None) => self.writer.end(),
+                }
+            }
+            let flushed = ready!(self.writer.poll_flush(&mut self.stream, cx, &mut self.sent));
+            flushed.map_err(|e| self.record_reset(e))?;
+            match self.current.upload.0 {
+                None => return Poll::Ready(Ok(())),
+                Some(_) if waits => return Poll::Pending,
+                Some(_) => {}
+            }
+        }
+    }
+
+    /// Remembers a reset. The kernel reports it only once, and later reads see a normal EOF.
+    fn record_reset(&mut self, e: Error) -> Error {
+        self.was_reset |= e.kind() == ErrorKind::ConnectionReset;
+        e
+    }
+
+    fn poll_response(
+        &mut self,
+        cx: &mut Context<'_>,
+        interim_to: Option<&Connection>,
+    ) -> Poll<Result<Response>> {
+        // An instance may reject a long body early and close, and that response counts. After a
+        // write error, the received data can still be read up to EOF.
+        let unsent = match self.poll_send(cx) {
+            Poll::Ready(Err(e)) if self.current.lost_client => return Poll::Ready(Err(e)),
+            Poll::Ready(Err(e)) => Some(e),
+            _ => None,
+        };
+        loop {
+            let unreadable = |why| Error::other(format!("its answer cannot be read: {why}"));
+            match self.reader.response(self.current.is_head).map_err(unreadable)? {
+                Some((mut response, _)) if response.is_interim() => {
+                    self.current.interim += 1;
+                    if self.current.interim > INTERIM_MAX {
+                        return Poll::Ready(Err(Error::other("its interim answers do not end")));
+                    }
+                    headers::rewrite_response(&mut response);
+                    interim_to.inspect(|client| client.send_interim(&response));
+                    continue;
+                }
+                Some((response, keep_alive)) => {
+                    (self.current.keep_alive, self.current.replay) = (keep_alive, None);
+                    return Poll::Ready(Ok(response));
+                }
+                None => {}
+            }
+            let filled = ready!(self.reader.poll_fill(&mut self.stream, cx));
+            if filled.map_err(|e| self.record_reset(e))? == 0 {
+                let closed =
+                    || Error::other("it closed the connection before its answer was whole");
+                return Poll::Ready(Err(unsent.unwrap_or_else(closed)));
+            }
+        }
+    }
+
+    /// Returns the remaining length of the response body, if known.
+    pub fn length(&self) -> Option<u64> {
+        self.reader.length()
+    }
+
+    /// Polls for the next response body frame.
+    pub fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>>>> {
+        // The upload may still be in progress. If it fails, the response is still valid.
+        if !self.is_sent()
+            && let Poll::Ready(Err(_)) = self.poll_send(cx)
+        {
+            (self.writer, self.current.upload, self.current.keep_alive) = Default::default();
+            // The instance may be waiting for the rest. Shutdown fails only on a closed connection.
+            let _ = Pin::new(&mut self.stream).poll_shutdown(cx);
+        }
+        self.reader.poll_frame(&mut self.stream, cx)
+    }
+
+    fn is_sent(&self) -> bool {
+        self.current.upload.0.is_none() && self.writer.is_empty()
+    }
+
+    /// Returns whether the connection can take another request.
+    pub fn is_reusable(&self) -> bool {
+        let is_read = self.reader.is_at_end() && self.reader.buffered().is_empty();
+        self.current.keep_alive && self.is_sent() && is_read
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fields::Fields;
+    use http::{StatusCode, Version};
+    use http_body_util::BodyExt;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpListener;
+
+    fn request(method: Method, length: u64) -> Request {
+        let (target, fields) = ("/a?b".to_owned(), Fields::of(&[("host", "x")]));
+        let (version, length) = (Version::HTTP_11, Some(length));
+        Request { method, target, authority: None, version, fields, length }
+    }
+
+    async fn ask(connection: &mut Http1Connection, request: &Request, body: RequestBody) -> Result<Response> {
+        connection.send_request(request, body);
+        connection.read_response(Duration::from_secs(60), None).await.expect("it is in time")
+    }
+
+    /// Asks a server that answers with these bytes, in pieces, and closes if it says so. The status, the
+    /// body and the trailers; and whether the connection can be used again.
+    async fn current(
+        method: Method,
+        response: &[u8],
+        piece: usize,
+        closes: bool,
+    ) -> Result<(StatusCode, Vec<u8>, usize, bool)> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?;
+        let response = response.to_vec();
+        let server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await?;
+            let mut request = vec![0; 1_000];
+            let count = stream.read(&mut request).await?;
+            for piece in response.chunks(piece) {
+                stream.write_all(piece).await?;
+                tokio::task::yield_now().await;
+            }
+            if !closes {
+                // Until the client has read all.
+                let _ = stream.read(&mut request[count..]).await;
+            }
+            Ok::<_, Error>(String::from_utf8_lossy(&request[..count]).into_owned())
+        });
+        let mut connection = Http1Connection::new(TcpStream::connect(address).await?);
+        let status = ask(&mut connection, &request(method, 0), RequestBody::Empty).await?.status;
+        let (mut bytes, mut trailers) = (Vec::new(), 0);
+        while let Some(frame) = poll_fn(|cx| connection.poll_frame(cx)).await {
+            match frame?.into_data() {
+                Ok(data) => bytes.extend(data),
+                Err(frame) => trailers += frame.into_trailers().map_or(0, |t| t.len()),
+            }
+        }
+        let keep_alive = connection.is_reusable();
+        drop(connection);
+        let request = server.await.map_err(Error::other)??;
+        assert!(request.contains(" /a?b HTTP/1.1\r\nhost: x\r\n\r\n"), "{request}");
+        Ok((status, bytes, trailers, keep_alive))
+    }
+
+    #[tokio::test]
+    async fn an_answer_ends_where_it_says() {
+        let chunks: &[u8] =
+            b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n\
+                       A\r\n0123456789\r\n0\r\nx-sum: 1\r\n\r\n";
+        let interim: &[u8] = b"HTTP/1.1 103 Early Hints\r\nlink: x\r\n\r\nHTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
+        type Case = (&'static [u8], bool, &'static [u8], usize, bool);
+        let cases: [Case; 7] = [
+            (b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok", false, b"ok", 0, true),
+            (chunks, false, b"abc0123456789", 1, true),
+            (interim, false, b"ok", 0, true),
+            (
+                b"HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length: 2\r\n\r\nok",
+                true,
+                b"ok",
+                0,
+                false,
+            ),
+            (b"HTTP/1.1 200 OK\r\nempty:\r\n\r\nall of it", true, b"all of it", 0, false),
+            (b"HTTP/1.0 200 OK\r\ncontent-length: 0\r\n\r\n", true, b"", 0, false),
+            (b"HTTP/1.1 204 No Content\r\n\r\n", false, b"", 0, true),
+        ];
+        for (response, closes, body, trailers, keep_alive) in cases {
+            for piece in [1, 7, 10_000] {
+                let found = current(Method::GET, response, piece, closes).await.expect("an answer");
+                let wanted = (found.0, body.to_vec(), trailers, keep_alive);
+                assert_eq!(found, wanted, "{}", String::from_utf8_lossy(response));
+            }
+        }
+        let head = b"HTTP/1.1 200 OK\r\ncontent-length: 200\r\n\r\n";
+        let found = current(Method::HEAD, head, 99, false).await.expect("an answer");
+        assert_eq!((found.1.len(), found.3), (0, true));
+    }
+
+    /// A second request on a connection that the server closes after the first answer: before it reads
+    /// more, or when it has read some of the second request; `resets`: then it does not say goodbye.
+    async fn asked_again(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("its address");
+        let server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await?;
+            for _ in 0..=u8::from(reads) {
+                let _ = stream.read(&mut [0; 1_000]).await?;
+                stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
+                if reads {
+                    // The second request is read, and not answered.
+                    let _ = stream.read(&mut [0; 10]).await?;
+                    if resets {
+                        stream.set_zero_linger()?;
+                    }
+                    break;
+                }
+            }
+            Ok::<_, Error>(())
+        });
+        let mut connection = Http1Connection::new(TcpStream::connect(address).await.expect("it listens"));
+        ask(&mut connection, &request(Method::POST, 0), RequestBody::Empty).await.expect("an answer");
+        assert!(connection.is_reusable());
+        if !reads {
+            server.await.expect("no panic").expect("closed");
+        }
+        let body = RequestBody::Replay([Bytes::from_static(b"hello")].into(), Box::new(RequestBody::Empty));
+        match ask(&mut connection, &request(Method::POST, 5), body).await {
+            Ok(_) => (Ok(()), None),
+            Err(why) => {
+                let left = connection.into_unsent_body().map(|whole| whole.collect());
+                let left = match left {
+                    Some(left) => Some(left.await.expect("a body").to_bytes().len()),
+                    None => None,
+                };
+                (Err(why), left)
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn what_was_surely_not_read_comes_back_whole() {
+        for _ in 0..20 {
+            let (done, left) = asked_again(false, false).await;
+            assert_eq!((done.is_err(), left), (true, Some(5)), "its end was on the way");
+            for resets in [false, true] {
+                let (done, left) = asked_again(true, resets).await;
+                assert_eq!((done.is_err(), left), (true, None), "it may have worked on it");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn what_could_be_read_in_two_ways_or_ends_early_is_no_answer() {
+        let cases: [&[u8]; 8] = [
+            b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok",
+            b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\ncontent-length: 3\r\n\r\nok",
+            b"HTTP/1.1 200 OK\r\ncontent-length: +2\r\n\r\nok",
+            b"HTTP/1.1 200 OK\r\ntransfer-encoding: gzip, chunked\r\n\r\n0\r\n\r\n",
+            b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nok!\r\n0\r\n\r\n",
+            b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nx\r\n",
+            b"SSH-2.0-x\r\n",
+            b"",
+        ];
+        for response in cases {
+            let found = current(Method::GET, response, 10_000, true).await;
+            assert!(found.is_err(), "{}: {found:?}", String::from_utf8_lossy(response));
+        }
+    }
+}

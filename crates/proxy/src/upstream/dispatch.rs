@@ -1,0 +1,289 @@
+//! Picks an instance for a request and retries on others.
+
+use crate::trace::Attempt;
+use crate::body::{UpstreamBody, RequestBody};
+use crate::catalog::Catalog;
+use crate::fields::Name;
+use crate::http1::server::Connection;
+use crate::message::{Request, Response};
+use crate::upstream::connection::Http1Connection;
+use crate::error::{AttemptFailure, FailureKind, ProxyError};
+use crate::upstream::service::{SLOW_RESPONSE, PickedInstance, Service, micros};
+use crate::{headers, http2};
+use http::StatusCode;
+use std::io;
+use std::sync::Arc;
+use std::time::Instant;
+use synod_balance::{EndpointId, Outcome, PickError};
+use tokio::net::TcpStream;
+use tokio::time::timeout_at;
+
+/// Maximum instances tried per request.
+const ATTEMPTS_MAX: usize = 4;
+
+/// The instance selection and retry state of one request.
+pub(crate) struct Dispatcher<'a> {
+    catalog: &'a Catalog,
+    service: &'a Arc<Service>,
+    key: u64,
+    tried: Vec<EndpointId>,
+    failures: usize,
+    last_failure: Option<AttemptFailure>,
+    attempts: &'a mut Vec<Attempt>,
+}
+
+/// The outcome of one attempt.
+enum AttemptResult {
+    Answered(Response, UpstreamBody),
+    /// The instance never saw the request, so it can be retried with this body.
+    NotDelivered(RequestBody, AttemptFailure),
+    /// The instance may have processed the request.
+    MaybeDelivered(AttemptFailure),
+    /// The client aborted or malformed the request; the instance is not to blame.
+    ClientFault(String),
+}
+
+/// Returns whether a request is safe to retry even if an instance has processed it.
+fn is_retryable(request: &Request) -> bool {
+    request.method.is_idempotent() && !request.has_body() && !headers::is_grpc(request)
+}
+
+impl<'a> Dispatcher<'a> {
+    pub fn new(
+        catalog: &'a Catalog,
+        service: &'a Arc<Service>,
+        key: u64,
+        attempts: &'a mut Vec<Attempt>,
+    ) -> Dispatcher<'a> {
+        Dispatcher { catalog, service, key, tried: Vec::new(), failures: 0, last_failure: None, attempts }
+    }
+
+    /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
+    pub async fn connect(&mut self) -> Result<(TcpStream, PickedInstance), ProxyError> {
+        loop {
+            let (pick, started) = (self.pick_instance().await?, Instant::now());
+            let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await {
+                Ok(stream) => {
+                    pick.record_outcome(Outcome::Answered(micros(started)));
+                    return Ok((stream, pick));
+                }
+                Err(failure) => failure,
+            };
+            pick.record_failure(&failure, started);
+            self.failures += 1;
+            self.tried.push(pick.id);
+            if self.failures >= ATTEMPTS_MAX {
+                return Err(self.give_up(&failure));
+            }
+            self.last_failure = Some(failure);
+            self.service.counters.redispatches.inc();
+        }
+    }
+
+    /// Sends the request, with retries, and returns the response head and body.
+    pub async fn run(
+        &mut self,
+        request: &Request,
+        mut body: RequestBody,
+        interim_to: Option<&Connection>,
+    ) -> Result<(Response, UpstreamBody, PickedInstance), ProxyError> {
+        loop {
+            let pick = self.pick_instance().await?;
+            let attempt = Attempt::start(&pick.target().name);
+            let started = attempt.started;
+            self.attempts.push(attempt);
+            let waiting = pick.start_waiting();
+            let sent = match headers::is_grpc(request) {
+                // Boxed so that other requests do not pay for this large, rare future.
+                true => Box::pin(self.send_grpc(&pick, request, body)).await,
+                false => self.send(&pick, request, body, interim_to).await,
+            };
+            waiting.disarm();
+            let (next, failure) = match sent {
+                AttemptResult::Answered(response, _)
+                    if response.status == StatusCode::SWITCHING_PROTOCOLS
+                        && !request.fields.has(Name::Upgrade) =>
+                {
+                    let why = format!("{} changed the protocol unasked", pick.target().name);
+                    (None, AttemptFailure { kind: FailureKind::Broken, why })
+                }
+                AttemptResult::Answered(response, content) => {
+                    self.finish_attempt("");
+                    pick.target().counters.responses.add(response.status);
+                    pick.record_outcome(match headers::is_unavailable(&response) {
+                        true => Outcome::Failed(micros(started)),
+                        false => Outcome::Answered(micros(started)),
+                    });
+                    return Ok((response, content, pick));
+                }
+                AttemptResult::ClientFault(why) => {
+                    self.finish_attempt("the client's request was not whole");
+                    return Err(ProxyError::malformed(&why));
+                }
+                AttemptResult::NotDelivered(unsent, failure) => (Some(unsent), failure),
+                AttemptResult::MaybeDelivered(failure) => {
+                    // Do not retry after a timeout: the client has waited long enough.
+                    let retry = is_retryable(request) && failure.kind != FailureKind::TimedOut;
+                    ((retry && self.service.try_retry()).then_some(RequestBody::Empty), failure)
+                }
+            };
+            self.finish_attempt(&failure.why);
+            pick.record_failure(&failure, started);
+            self.failures += 1;
+            self.tried.push(pick.id);
+            body = match next {
+                Some(next) if self.failures < ATTEMPTS_MAX => next,
+                _ => return Err(self.give_up(&failure)),
+            };
+            self.last_failure = Some(failure);
+            self.service.counters.redispatches.inc();
+        }
+    }
+
+    fn finish_attempt(&mut self, failure: &str) {
+        if let Some(attempt) = self.attempts.last_mut() {
+            attempt.finish(failure);
+        }
+    }
+
+    fn give_up(&self, failure: &AttemptFailure) -> ProxyError {
+        ProxyError::failed(&self.service.name, self.failures, failure)
+    }
+
+    /// Picks an untried instance. If there is none, waits briefly for one to become active.
+    async fn pick_instance(&mut self) -> Result<PickedInstance, ProxyError> {
+        let wait = self.catalog.settings.timeouts.wait;
+        let mut waiting = None;
+        loop {
+            let refusal = match self.service.pick(self.key, &self.tried) {
+                Ok(pick) => return Ok(pick),
+                Err(refusal) => refusal,
+            };
+            let Some((changes, until, _)) = &mut waiting else {
+                // Pick again after subscribing, in case the table just changed.
+                let until = tokio::time::Instant::now() + wait;
+                waiting =
+                    Some((self.catalog.subscribe(), until, self.service.counters.waiting.track()));
+                continue;
+            };
+            if timeout_at(*until, changes.changed()).await.is_err() {
+                return Err(match (&self.last_failure, refusal) {
+                    (Some(failure), _) => self.give_up(failure),
+                    (None, PickError::Full(limit)) => ProxyError::overloaded(&self.service.name, limit),
+                    (None, _) => {
+                        ProxyError::no_instance_available(&self.service.name, &self.service.unavailable_reasons(), wait)
+                    }
+                });
+            }
+            // The table changed, so failed instances may have recovered.
+            self.tried.clear();
+        }
+    }
+
+    async fn send(
+        &self,
+        pick: &PickedInstance,
+        request: &Request,
+        mut body: RequestBody,
+        interim_to: Option<&Connection>,
+    ) -> AttemptResult {
+        let (target, retryable) = (pick.target(), is_retryable(request));
+        let mut pooled = target.take_idle(retryable);
+        loop {
+            let was_pooled = pooled.is_some();
+            let mut connection = match pooled.take() {
+                Some(connection) => connection,
+                None => match Box::pin(target.connect(self.catalog.settings.timeouts.connect)).await {
+                    Ok(stream) => Http1Connection::new(stream),
+                    Err(failure) => return AttemptResult::NotDelivered(body, failure),
+                },
+            };
+            connection.send_request(request, body);
+            // Most responses arrive by then, which avoids subscribing to table changes.
+            let soon = self.catalog.settings.timeouts.first_byte.min(SLOW_RESPONSE);
+            let result = match connection.read_response(soon, interim_to).await {
+                Some(result) => Ok(result),
+                None => Box::pin(self.await_slow_response(pick, &mut connection, retryable, interim_to)).await,
+            };
+            let why = match result {
+                Ok(Ok(response)) => return AttemptResult::Answered(response, UpstreamBody::Http1(connection)),
+                Ok(Err(why)) if connection.has_lost_client() => {
+                    return AttemptResult::ClientFault(why.to_string());
+                }
+                Ok(Err(why)) => why,
+                Err(failure) => return AttemptResult::MaybeDelivered(failure),
+            };
+            // An instance may close a pooled connection at any time. That says nothing about its
+            // health, so retry on a new one.
+            let failure = || connection_broken(&target.name, &why.to_string());
+            body = match connection.into_unsent_body() {
+                Some(unsent) if was_pooled => unsent,
+                None if was_pooled && retryable => RequestBody::Empty,
+                Some(unsent) => return AttemptResult::NotDelivered(unsent, failure()),
+                None => return AttemptResult::MaybeDelivered(failure()),
+            };
+            self.service.counters.retries.inc();
+        }
+    }
+
+    /// Waits for a slow response head. Upload progress extends the timeout. A retryable request
+    /// stops waiting once the instance is unhealthy.
+    async fn await_slow_response(
+        &self,
+        pick: &PickedInstance,
+        connection: &mut Http1Connection,
+        retryable: bool,
+        interim_to: Option<&Connection>,
+    ) -> Result<io::Result<Response>, AttemptFailure> {
+        let (name, limit) = (&pick.target().name, self.catalog.settings.timeouts.first_byte);
+        tokio::select! {
+            result = connection.read_response(limit, interim_to) => result.ok_or_else(|| {
+                let why = format!("{name} did not answer within {limit:?}");
+                AttemptFailure { kind: FailureKind::TimedOut, why }
+            }),
+            () = pick.until_excluded(self.catalog.subscribe()), if retryable => {
+                let why = format!("{name} does not answer, and its checks fail");
+                Err(AttemptFailure { kind: FailureKind::Broken, why })
+            }
+        }
+    }
+
+    /// Forwards a gRPC call without a timeout: calls may run for hours and carry their own
+    /// deadline.
+    async fn send_grpc(&self, pick: &PickedInstance, request: &Request, body: RequestBody) -> AttemptResult {
+        let uri = match http2::uri(request) {
+            Ok(uri) => uri,
+            Err(e) => return AttemptResult::ClientFault(format!("its host: {e}")),
+        };
+        let target = pick.target();
+        let mut call = match target.start_call(self.catalog.settings.timeouts.connect).await {
+            Ok(call) => call,
+            Err(failure) => return AttemptResult::NotDelivered(body, failure),
+        };
+        match call.send(http2::grpc_request(request, uri, body)).await {
+            Ok(response) => {
+                let (response, body) = http2::split_response(response);
+                AttemptResult::Answered(response, UpstreamBody::Grpc(Box::new((body, call))))
+            }
+            Err(mut error) => {
+                let unsent = error.take_message();
+                let failure = connection_broken(&target.name, &cause(error.error()));
+                match unsent {
+                    Some(unsent) => AttemptResult::NotDelivered(unsent.into_body(), failure),
+                    None => AttemptResult::MaybeDelivered(failure),
+                }
+            }
+        }
+    }
+}
+
+fn connection_broken(name: &str, why: &str) -> AttemptFailure {
+    AttemptFailure { kind: FailureKind::Broken, why: format!("{name} broke off: {why}") }
+}
+
+fn cause(error: &hyper::Error) -> String {
+    match std::error::Error::source(error) {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    }
+}

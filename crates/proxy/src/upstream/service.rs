@@ -1,0 +1,401 @@
+//! A service's balancer and the connection pools of its instances.
+
+use crate::metrics::{BOUNDS_US, ServiceCounters};
+use crate::error::{AttemptFailure, FailureKind};
+use crate::settings::Clock;
+use crate::upstream::pool::{InstancePool, host_port};
+use crate::traffic::{Traffic, round_latency};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use synod_balance::{
+    Balancer, Endpoint, EndpointId, BalancerEvent, Member, BalancerOptions, Outcome, PickError, PickRequest, RegistryStatus,
+};
+use synod_base::Tick;
+use synod_coord::{Instance, ServiceMode};
+use synod_metrics::Histogram;
+use tokio::sync::watch;
+
+/// Balancer events kept for the status page.
+const EVENTS_MAX: usize = 20;
+/// Threshold for a slow response. A client that gives up sooner does not count against the
+/// instance.
+pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(1);
+/// Cap on instance weights.
+const WEIGHT_MAX: u32 = 1_000;
+/// Maximum characters shown of externally supplied text.
+const MESSAGE_MAX: usize = 200;
+
+pub(crate) struct Service {
+    pub name: String,
+    clock: Clock,
+    state: Mutex<State>,
+    pub counters: ServiceCounters,
+    /// Latency to the start of the response.
+    pub latency: Histogram,
+}
+
+struct State {
+    balancer: Balancer,
+    targets: BTreeMap<EndpointId, Arc<InstancePool>>,
+    /// Instance name, numeric version (if any) and target.
+    named: Vec<(String, Option<u64>, Arc<InstancePool>)>,
+    /// Instances as listed in the registry.
+    instances: Vec<Instance>,
+    events: VecDeque<(Instant, BalancerEvent)>,
+    /// See [`Traffic::latencies`].
+    latencies: BTreeMap<u64, u64>,
+}
+
+impl Service {
+    pub fn new(name: &str, options: BalancerOptions, seed: u64, clock: Clock) -> Service {
+        let state = State {
+            balancer: Balancer::new(options, seed),
+            targets: BTreeMap::new(),
+            named: Vec::new(),
+            instances: Vec::new(),
+            events: VecDeque::new(),
+            latencies: BTreeMap::new(),
+        };
+        let (name, state) = (name.to_owned(), Mutex::new(state));
+        let latency = Histogram::with_bounds(&BOUNDS_US);
+        Service { name, clock, state, counters: ServiceCounters::default(), latency }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        // Ignore poisoning: a balancer is consistent between calls, and no input makes it panic.
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies `change`, then records and logs the balancer's events.
+    fn update<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
+        let mut state = self.lock();
+        let done = change(&mut state);
+        let events = state.balancer.take_events();
+        for event in &events {
+            state.events.truncate(EVENTS_MAX - 1);
+            state.events.push_front((Instant::now(), event.clone()));
+        }
+        drop(state);
+        for event in events {
+            if matches!(event, BalancerEvent::Ejected { .. }) {
+                self.counters.ejections.inc();
+            }
+            tracing::info!(
+                target: "synod::proxy",
+                event = event.kind(),
+                service = self.name,
+                instance = event.instance(),
+                "{event}"
+            );
+        }
+        done
+    }
+
+    /// Replaces the instances with the registry's current list.
+    pub fn set(&self, instances: Vec<Instance>) {
+        let exclusive = instances.iter().any(|i| i.record.mode == ServiceMode::ActivePassive);
+        // If two instances appear active, the higher token wins.
+        let token = instances.iter().map(|i| i.record.token).max().unwrap_or(0);
+        let member = |i: &Instance| Member {
+            name: i.instance.clone(),
+            address: host_port(&i.record.address).unwrap_or_default().to_owned(),
+            weight: i.record.weight.unwrap_or(1).min(WEIGHT_MAX),
+            status: registry_status(i, token),
+        };
+        let members = instances.iter().map(member).collect();
+        let number = |i: &Instance| Some((i.instance.clone(), i.record.version.parse().ok()?));
+        let numbers: BTreeMap<String, u64> = instances.iter().filter_map(number).collect();
+        let now = self.clock.now();
+        self.update(|state| {
+            state.named.clear();
+            state.balancer.set_members(members, exclusive, now);
+            let mut before = std::mem::take(&mut state.targets);
+            let targets = state.balancer.endpoints(now).map(|e| {
+                let new = || Arc::new(InstancePool::new(&e.member.name, &e.member.address, self.clock));
+                let target = before.remove(&e.id).unwrap_or_else(new);
+                target.set_draining(e.member.weight == 0);
+                let name = &e.member.name;
+                state.named.push((name.clone(), numbers.get(name).copied(), target.clone()));
+                (e.id, target)
+            });
+            state.targets = targets.collect();
+            state.instances = instances;
+        });
+    }
+
+    /// Admits a request.
+    pub fn admit(self: &Arc<Service>) -> Result<InFlight, PickError> {
+        self.counters.requests.inc();
+        self.lock().balancer.admit(self.clock.now())?;
+        Ok(InFlight(self.clone()))
+    }
+
+    /// Picks an instance for a request.
+    pub fn pick(self: &Arc<Service>, key: u64, tried: &[EndpointId]) -> Result<PickedInstance, PickError> {
+        let now = self.clock.now();
+        let (id, target) = self.update(|state| {
+            let id = state.balancer.pick(now, PickRequest { key, tried })?;
+            // Every endpoint has a target, because both are set together.
+            let target = state.targets.get(&id).cloned().ok_or(PickError::AllTried)?;
+            Ok((id, target))
+        })?;
+        target.counters.requests.inc();
+        Ok(PickedInstance { service: self.clone(), id, target })
+    }
+
+    /// Asks the balancer whether a possibly processed request may be retried.
+    pub fn try_retry(&self) -> bool {
+        self.lock().balancer.try_retry(self.clock.now())
+    }
+
+    /// Returns all instances, each with whether it should receive traffic.
+    pub fn instances(&self) -> Vec<(Instance, bool)> {
+        let state = self.lock();
+        let token = state.instances.iter().map(|i| i.record.token).max().unwrap_or(0);
+        let offered = |i: &Instance| registry_status(i, token) == RegistryStatus::Active && i.record.weight != Some(0);
+        state.instances.iter().map(|i| (i.clone(), offered(i))).collect()
+    }
+
+    /// Closes long-idle connections.
+    pub fn sweep(&self) {
+        let targets: Vec<_> = self.lock().targets.values().cloned().collect();
+        targets.iter().for_each(|target| target.sweep());
+    }
+
+    /// Returns the traffic since the last call.
+    pub fn traffic(&self) -> Traffic {
+        let mut state = self.lock();
+        let latencies = std::mem::take(&mut state.latencies);
+        let (mut versions, mut instances) = (BTreeMap::new(), BTreeMap::new());
+        for (name, version, target) in &state.named {
+            let [requests, failed, errors] = target.counters.take_deltas();
+            if let Some(version) = version {
+                let sum = versions.entry(*version).or_insert((0, 0));
+                *sum = (sum.0 + requests, sum.1 + failed);
+            }
+            instances.extend((requests + errors > 0).then(|| (name.clone(), (requests, errors))));
+        }
+        if versions.len() < 2 {
+            versions.clear();
+        }
+        Traffic { open: state.balancer.in_flight(), latencies, versions, instances }
+    }
+
+    /// Returns a snapshot for the status page and metrics.
+    pub fn snapshot(&self) -> ServiceSnapshot {
+        let now = self.clock.now();
+        let state = self.lock();
+        let endpoint = |e: Endpoint| {
+            let target = state.targets.get(&e.id)?.clone();
+            let same = |i: &&Instance| i.instance == e.member.name;
+            let why = state.instances.iter().find(same).map(exclusion_reason).unwrap_or_default();
+            Some(InstanceStatus { endpoint: e, target, why })
+        };
+        ServiceSnapshot {
+            open: state.balancer.in_flight(),
+            in_panic: state.balancer.is_in_panic(),
+            endpoints: state.balancer.endpoints(now).filter_map(endpoint).collect(),
+            events: state.events.iter().cloned().collect(),
+        }
+    }
+
+    /// Returns the reason why each instance is unavailable.
+    pub fn unavailable_reasons(&self) -> Vec<String> {
+        let state = self.lock();
+        let why = |i: &Instance| match exclusion_reason(i) {
+            why if why.is_empty() => "too much failed there".into(),
+            why => why,
+        };
+        state.instances.iter().map(|i| format!("{}: {}", i.instance, why(i))).collect()
+    }
+}
+
+/// A snapshot of a service for the status page and metrics.
+pub(crate) struct ServiceSnapshot {
+    pub open: u32,
+    pub in_panic: bool,
+    pub endpoints: Vec<InstanceStatus>,
+    pub events: Vec<(Instant, BalancerEvent)>,
+}
+
+pub(crate) struct InstanceStatus {
+    pub endpoint: Endpoint,
+    pub target: Arc<InstancePool>,
+    /// Reason why the registry excludes the instance, if it does.
+    pub why: String,
+}
+
+fn registry_status(i: &Instance, newest: i64) -> RegistryStatus {
+    let silent = i.silent.is_some();
+    match i.record.mode {
+        _ if host_port(&i.record.address).is_err() => RegistryStatus::Out,
+        ServiceMode::ActivePassive if i.is_active() && i.record.token == newest => RegistryStatus::Active,
+        ServiceMode::ActivePassive => RegistryStatus::Out,
+        ServiceMode::ActiveActive if i.is_active() => RegistryStatus::Active,
+        ServiceMode::ActiveActive if i.record.active && silent => RegistryStatus::Silent,
+        ServiceMode::ActiveActive => RegistryStatus::Out,
+    }
+}
+
+fn exclusion_reason(i: &Instance) -> String {
+    let plain = |text: &str| -> String {
+        text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(MESSAGE_MAX).collect()
+    };
+    match (host_port(&i.record.address), &i.silent, i.record.healthy) {
+        (Err(why), _, _) => plain(&why),
+        (_, Some(why), _) => plain(why),
+        (_, _, Some(false)) => format!("its checks fail: {}", plain(&i.record.why)),
+        (_, _, None) => "it is not checked yet".into(),
+        (_, _, Some(true)) if i.is_active() && i.record.weight == Some(0) => {
+            "its weight is 0".into()
+        }
+        (_, _, Some(true)) if i.is_active() => String::new(),
+        (_, _, Some(true)) => "it is passive".into(),
+    }
+}
+
+/// Guard for a request in flight at a service.
+pub(crate) struct InFlight(Arc<Service>);
+
+impl Drop for InFlight {
+    fn drop(&mut self) {
+        self.0.lock().balancer.finish();
+    }
+}
+
+/// Guard for a request in flight at an instance.
+pub(crate) struct PickedInstance {
+    service: Arc<Service>,
+    pub id: EndpointId,
+    target: Arc<InstancePool>,
+}
+
+impl PickedInstance {
+    pub fn target(&self) -> &Arc<InstancePool> {
+        &self.target
+    }
+
+    /// Starts timing the wait for a response.
+    pub fn start_waiting(&self) -> ResponseWait<'_> {
+        ResponseWait {
+            pick: self,
+            since: self.service.clock.now(),
+            started: Instant::now(),
+            ended: false,
+        }
+    }
+
+    /// Reports an attempt's outcome and latency to the balancer.
+    pub fn record_outcome(&self, outcome: Outcome) {
+        if matches!(outcome, Outcome::Answered(_)) {
+            self.target.record_response();
+        }
+        let now = self.service.clock.now();
+        self.service.update(|state| {
+            if let Outcome::Answered(us @ 1..) | Outcome::Failed(us @ 1..) = outcome {
+                *state.latencies.entry(round_latency(us)).or_default() += 1;
+            }
+            state.balancer.record_outcome(self.id, now, outcome);
+        });
+    }
+
+    /// Waits until the instance is no longer the active one of an active/passive service.
+    pub async fn until_deposed(&self, mut changes: watch::Receiver<u64>) {
+        while !self.service.lock().balancer.is_deposed(self.id) {
+            if changes.changed().await.is_err() {
+                // The table will never change again.
+                std::future::pending().await
+            }
+        }
+    }
+
+    /// Waits until the registry excludes the instance, for example because its checks fail.
+    pub async fn until_excluded(&self, mut changes: watch::Receiver<u64>) {
+        while !self.service.lock().balancer.is_out(self.id) {
+            if changes.changed().await.is_err() {
+                std::future::pending().await
+            }
+        }
+    }
+
+    pub fn record_failure(&self, failure: &AttemptFailure, started: Instant) {
+        match failure.kind {
+            FailureKind::NotConnected => self.target.counters.connection_errors.inc(),
+            FailureKind::Broken | FailureKind::TimedOut => self.target.counters.response_errors.inc(),
+        }
+        self.record_outcome(Outcome::Failed(micros(started)));
+    }
+
+    /// Records a truncated response.
+    pub fn record_truncation(&self) {
+        self.target.counters.response_errors.inc();
+        self.record_outcome(Outcome::Failed(0));
+    }
+}
+
+/// Guard for a request awaiting a response, which detects clients that give up first.
+pub(crate) struct ResponseWait<'a> {
+    pick: &'a PickedInstance,
+    since: Tick,
+    started: Instant,
+    ended: bool,
+}
+
+impl ResponseWait<'_> {
+    /// Disarms the guard because the attempt succeeded or failed.
+    pub fn disarm(mut self) {
+        self.ended = true;
+    }
+}
+
+impl Drop for ResponseWait<'_> {
+    fn drop(&mut self) {
+        let long = self.started.elapsed() >= SLOW_RESPONSE;
+        // Clients disconnect for many reasons. Do not blame an instance that answered others
+        // meanwhile.
+        if !self.ended && long && !self.pick.target.has_answered_since(self.since) {
+            self.pick.target.counters.response_errors.inc();
+            self.pick.record_outcome(Outcome::Failed(micros(self.started)));
+        }
+    }
+}
+
+pub(crate) fn micros(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_micros()).unwrap_or(u64::MAX)
+}
+
+impl Drop for PickedInstance {
+    fn drop(&mut self) {
+        self.service.lock().balancer.release(self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_client::InstanceRecord;
+
+    #[test]
+    fn the_words_of_the_registry() {
+        let instance = |mode, active, token, in_office, silent: Option<&str>| {
+            let (address, healthy) = ("x:1".into(), Some(true));
+            let record =
+                InstanceRecord { address, mode, healthy, active, token, ..Default::default() };
+            Instance { record, in_office, silent: silent.map(Into::into), ..Default::default() }
+        };
+        let (one, all) = (ServiceMode::ActivePassive, ServiceMode::ActiveActive);
+        assert_eq!(registry_status(&instance(one, true, 7, true, None), 7), RegistryStatus::Active);
+        // Silence says nothing for certain, and there is no other.
+        assert_eq!(registry_status(&instance(one, true, 7, true, Some("late")), 7), RegistryStatus::Active);
+        assert_eq!(registry_status(&instance(one, true, 7, true, None), 9), RegistryStatus::Out, "another is later");
+        assert_eq!(registry_status(&instance(one, true, 7, false, None), 7), RegistryStatus::Out);
+        assert_eq!(registry_status(&instance(all, true, 0, false, None), 0), RegistryStatus::Active);
+        assert_eq!(registry_status(&instance(all, true, 0, false, Some("late")), 0), RegistryStatus::Silent);
+        assert_eq!(registry_status(&instance(all, false, 0, false, None), 0), RegistryStatus::Out);
+        let mut nowhere = instance(all, true, 0, false, None);
+        nowhere.record.address = "x".into();
+        assert_eq!(registry_status(&nowhere, 0), RegistryStatus::Out);
+        assert_eq!(exclusion_reason(&nowhere), "its address \"x\" is not HOST:PORT");
+    }
+}

@@ -1,0 +1,203 @@
+//! What clients must not lose: requests on connections that end, and answers to uploads that nobody
+//! wants. `SYNOD_REQUESTS` says how many of each are tried. If `SYNOD_HAPROXY` names that program, it gets
+//! the same requests, and what it loses is printed.
+
+use crate::backends::{Web, proxy};
+use std::net::SocketAddr;
+use std::os::fd::AsFd;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+use synod_client::Instance;
+use synod_proxy::Settings;
+use synod_testkit::scaled;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+
+const CLIENTS: usize = 8;
+
+fn count() -> usize {
+    std::env::var("SYNOD_REQUESTS").map_or(400, |count| count.parse().expect("a number"))
+}
+
+/// Reads until there is a whole head; gives it with what came behind it.
+async fn head(stream: &mut TcpStream) -> Option<String> {
+    let mut text = Vec::new();
+    while !text.windows(4).any(|end| end == b"\r\n\r\n") {
+        let mut piece = [0; 4_096];
+        match stream.read(&mut piece).await {
+            Ok(count @ 1..) => text.extend_from_slice(&piece[..count]),
+            _ => return None,
+        }
+    }
+    Some(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// An instance for which each connection is served by this.
+async fn instance<F: Future<Output = ()> + Send + 'static>(
+    serve: impl Fn(TcpStream) -> F + Send + 'static,
+) -> Instance {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("its address").to_string();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            tokio::spawn(serve(stream));
+        }
+    });
+    let mut instance = Web::plain("a").await.instance("web");
+    instance.record.address = address;
+    instance
+}
+
+/// Requests by several clients, each at a time of its own; gives how each went wrong that did.
+async fn all(
+    at: SocketAddr,
+    one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
+) -> Vec<String> {
+    let local = tokio::task::LocalSet::new();
+    local
+        .run_until(async move {
+            let mut clients = JoinSet::new();
+            for client in 0..CLIENTS {
+                clients.spawn_local(async move {
+                    let mut lost = Vec::new();
+                    for n in (client..count()).step_by(CLIENTS) {
+                        let answer = one(at, n).await;
+                        if !answer.is_empty() {
+                            lost.push(format!("{n}: {answer}"));
+                        }
+                    }
+                    lost
+                });
+            }
+            clients.join_all().await.concat()
+        })
+        .await
+}
+
+/// Ended when dropped.
+struct Peer(Child);
+
+impl Drop for Peer {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// HAProxy in front of an instance, with the connections to it shared as Synod's are.
+async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
+    let program = std::env::var_os("SYNOD_HAPROXY")?;
+    let at =
+        TcpListener::bind("127.0.0.1:0").await.and_then(|free| free.local_addr()).expect("a port");
+    let settings = format!(
+        "listen web\n mode http\n timeout connect 2s\n timeout client 60s\n timeout server 60s\n \
+         http-reuse always\n bind {at}\n server a {}\n",
+        instance.record.address
+    );
+    let file = std::env::temp_dir().join(format!("synod-haproxy-{}.cfg", at.port()));
+    std::fs::write(&file, settings).expect("written");
+    let mut command = Command::new(program);
+    let peer = Peer(
+        command.args(["-db", "-f"]).arg(&file).stdin(Stdio::null()).spawn().expect("it starts"),
+    );
+    let listens = async {
+        while TcpStream::connect(at).await.is_err() {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(scaled(crate::backends::LONG), listens).await.expect("it listens");
+    std::fs::remove_file(file).expect("it is there");
+    Some((peer, at))
+}
+
+/// Each request says how it went wrong, if it did.
+async fn none_is_lost(
+    instance: Instance,
+    one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
+) {
+    if let Some((_peer, at)) = haproxy(&instance).await {
+        println!("HAProxy lost {} of {}", all(at, one).await.len(), count());
+    }
+    let (proxy, _directory) = proxy(Settings::default(), vec![instance]).await;
+    let lost = all(proxy.address(), one).await;
+    assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
+}
+
+/// Whether nothing has come, as the kernel knows it. A server that closes a connection with a request that it
+/// has not looked at loses that for everybody: nobody can tell that it did not read it.
+fn is_quiet(stream: &TcpStream) -> bool {
+    let same = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
+    same.and_then(|same| same.peek(&mut [0])).is_err()
+}
+
+/// Its idle connections end after 10 to 20 ms, and requests come as often.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_post_is_lost_on_a_connection_that_ends() {
+    let serve = async |mut stream: TcpStream| {
+        for n in 0_u64.. {
+            let within = Duration::from_millis(10 + n % 11);
+            if tokio::time::timeout(within, stream.readable()).await.is_err() && is_quiet(&stream) {
+                return;
+            }
+            let Some(request) = head(&mut stream).await else { return };
+            let mut body = request.split_once("\r\n\r\n").map_or(0, |(_, body)| body.len());
+            while body < 5 {
+                body += stream.read(&mut [0; 5]).await.unwrap_or(5);
+            }
+            let answer = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
+            if stream.write_all(answer).await.is_err() {
+                return;
+            }
+        }
+    };
+    none_is_lost(instance(serve).await, async |at, n| {
+        tokio::time::sleep(Duration::from_millis((n % 23) as u64)).await;
+        let mut stream = TcpStream::connect(at).await.expect("it listens");
+        let post =
+            b"POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello";
+        stream.write_all(post).await.expect("sent");
+        let answer = head(&mut stream).await.unwrap_or_default();
+        if answer.starts_with("HTTP/1.1 200") { String::new() } else { format!("{answer:?}") }
+    })
+    .await;
+}
+
+/// It answers at the sight of the head, and closes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_answer_to_a_refused_upload_arrives() {
+    let serve = async |mut stream: TcpStream| {
+        head(&mut stream).await;
+        let answer = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 5\r\nconnection: close\r\n\r\nlarge";
+        let _ = stream.write_all(answer).await;
+    };
+    none_is_lost(instance(serve).await, async |at, n| {
+        let mut stream = TcpStream::connect(at).await.expect("it listens");
+        let (pieces, piece) = (64, vec![b'x'; 64 << 10]);
+        let form = match n % 2 {
+            0 => format!("Content-Length: {}", pieces * piece.len()),
+            _ => "Transfer-Encoding: chunked".to_owned(),
+        };
+        let head_sent = format!("POST / HTTP/1.1\r\nHost: web\r\n{form}\r\n\r\n");
+        let sent = async {
+            stream.write_all(head_sent.as_bytes()).await?;
+            for _ in 0..pieces {
+                if n % 2 == 1 {
+                    stream.write_all(format!("{:x}\r\n", piece.len()).as_bytes()).await?;
+                }
+                stream.write_all(&piece).await?;
+                if n % 2 == 1 {
+                    stream.write_all(b"\r\n").await?;
+                }
+            }
+            if n % 2 == 1 { stream.write_all(b"0\r\n\r\n").await } else { Ok(()) }
+        };
+        let sent = sent.await;
+        let answer = head(&mut stream).await.unwrap_or_default();
+        match answer.starts_with("HTTP/1.1 413") && sent.is_ok() {
+            true => String::new(),
+            false => format!("{sent:?} {answer:?}"),
+        }
+    })
+    .await;
+}

@@ -1,0 +1,227 @@
+//! Instances that die, hang or refuse, and what clients notice.
+
+use crate::backends::{LONG, Reply, Web, get, message, proxy, split, wire};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::time::Duration;
+use synod_balance::{BalancerOptions, Policy};
+use synod_proxy::{AdminServer, Settings, Timeouts};
+use synod_testkit::scaled;
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::task::JoinSet;
+
+fn quick() -> Settings {
+    let wait = Duration::from_millis(50);
+    Settings { timeouts: Timeouts { wait, ..Timeouts::default() }, ..Settings::default() }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_that_is_killed_under_load_costs_no_failed_request() {
+    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
+    let (at, done) = (proxy.address(), Arc::new(AtomicUsize::new(0)));
+    let clients: Vec<_> = (0..16)
+        .map(|_| {
+            let done = done.clone();
+            tokio::spawn(async move {
+                let mut stream = TcpStream::connect(at).await.expect("a connection");
+                let (mut buffer, mut of_a) = (String::new(), 0);
+                for _ in 0..100 {
+                    let request = b"GET / HTTP/1.1\r\nHost: web\r\n\r\n";
+                    stream.write_all(request).await.expect("sent");
+                    let answer = message(&mut stream, &mut buffer).await.expect("an answer");
+                    let (status, body) = split(&answer);
+                    assert_eq!(status, 200, "{answer}");
+                    of_a += usize::from(body == "a");
+                    done.fetch_add(1, SeqCst);
+                }
+                of_a
+            })
+        })
+        .collect();
+    while done.load(SeqCst) < 400 {
+        tokio::task::yield_now().await;
+    }
+    a.kill().await;
+    let mut of_a = 0;
+    for client in clients {
+        of_a += client.await.expect("no failed request");
+    }
+    assert!((100..1_000).contains(&of_a), "both had their share before: {of_a}");
+}
+
+#[tokio::test]
+async fn what_an_instance_may_have_done_is_not_done_twice() {
+    let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::plain("b").await);
+    let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
+    let post = "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
+    let (status, words) = split(&wire(proxy.address(), post).await);
+    assert!(status == 502 && words.contains("a (127.0.0.1:"), "{status} {words}");
+    assert!(a.seen().len() == 1 && b.seen().is_empty());
+    // Reading may be repeated.
+    for _ in 0..4 {
+        assert_eq!(get(proxy.address(), "web", "/").await, (200, "b".into()));
+    }
+}
+
+#[tokio::test]
+async fn what_was_not_sent_goes_elsewhere_with_its_body() {
+    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let all = vec![a.instance("web"), b.instance("web")];
+    a.kill().await;
+    let (proxy, _directory) = proxy(quick(), all).await;
+    for _ in 0..8 {
+        let post =
+            "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
+        assert_eq!(split(&wire(proxy.address(), post).await), (200, "b".into()));
+    }
+    assert!(b.seen().iter().all(|r| r.ends_with("\r\n\r\nhi")), "{:?}", b.seen());
+}
+
+#[tokio::test]
+async fn a_connection_that_was_kept_too_long_is_no_failure() {
+    // Each answer is the connection's last, though it does not say so.
+    let answer = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\na";
+    let a = Web::start("a", move |_| Reply::RawThenClose(answer.into())).await;
+    let (proxy, _directory) = proxy(quick(), vec![a.exclusive("web", 7)]).await;
+    for _ in 0..20 {
+        assert_eq!(get(proxy.address(), "web", "/").await, (200, "a".into()));
+    }
+}
+
+#[tokio::test]
+async fn of_active_passive_only_the_active_one_and_requests_wait_for_the_next() {
+    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let timeouts = Timeouts { wait: LONG, ..Timeouts::default() };
+    let settings = Settings { timeouts, ..Settings::default() };
+    let (proxy, directory) =
+        proxy(settings, vec![a.exclusive("web", 7), b.exclusive("web", 0)]).await;
+    let at = proxy.address();
+    for _ in 0..4 {
+        assert_eq!(get(at, "web", "/").await.1, "a");
+    }
+    a.kill().await;
+    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    let page = || async {
+        let pages = synod_proxy::AdminServer::start("127.0.0.1:0", directory.clone()).await;
+        get(pages.expect("a port").address(), "x", "/metrics").await.1
+    };
+    while !page().await.contains("haproxy_backend_current_queue{proxy=\"web\"} 1\n") {}
+    assert!(b.seen().is_empty(), "it is passive");
+    directory.set(vec![b.exclusive("web", 9)]);
+    assert_eq!(waiting.await.expect("an answer"), (200, "b".into()));
+}
+
+#[tokio::test]
+async fn a_refusal_says_what_is_wrong() {
+    let mut a = Web::plain("a").await;
+    let mut failing = a.instance("sick");
+    (failing.record.active, failing.record.healthy) = (false, Some(false));
+    failing.record.why = "no\ndisk".into();
+    let (proxy, directory) = proxy(quick(), vec![a.instance("web"), failing]).await;
+    let ask = |host: &'static str, path: &'static str| get(proxy.address(), host, path);
+    for (host, path, wanted) in [
+        ("x", "/", "names no service; there are: sick, web."),
+        ("x", "/nope/", "no service \"nope\" is registered; there are: sick, web."),
+        ("gone.service.synod", "/web", "no service \"gone\" is registered"),
+        (
+            "sick",
+            "/",
+            "no instance of service \"sick\" gets requests, and none did within 50ms: a: its checks fail: no disk",
+        ),
+    ] {
+        let (status, words) = ask(host, path).await;
+        assert!(status == 503 && words.contains(wanted), "{status} {words}");
+    }
+    a.kill().await;
+    let (status, words) = ask("web", "/").await;
+    assert!(status == 502 && words.contains("cannot connect to a (127.0.0.1:"), "{status} {words}");
+    directory.set(Vec::new());
+    assert!(ask("web", "/").await.1.contains("`synod service register`"));
+}
+
+/// Clients rarely wait until the proxy itself gives up.
+#[tokio::test]
+async fn one_that_hangs_is_left_out_though_clients_give_up_first() {
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let balance = BalancerOptions { policy: Policy::RoundRobin, ..BalancerOptions::default() };
+    let settings = Settings { balance, ..quick() };
+    let (proxy, directory) = proxy(settings, vec![a.instance("web"), b.instance("web")]).await;
+    let at = proxy.address();
+    let ask = async move |id: usize| {
+        let request = format!(
+            "GET / HTTP/1.1\r\nHost: web\r\nX-Request-Id: r{id}\r\nConnection: close\r\n\r\n"
+        );
+        tokio::time::timeout(Duration::from_millis(1_200), wire(at, &request)).await.is_ok()
+    };
+    let mut asking = JoinSet::new();
+    (0..16).for_each(|id| drop(asking.spawn(async move { (id, ask(id).await) })));
+    let all = asking.join_all().await;
+    let lost = all.iter().find(|(_, answered)| !answered);
+    let (lost, _) = lost.expect("some went to the one that hangs");
+    // The proxy hears a moment later that they have gone.
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let gone = async {
+        while !get(pages.address(), "x", "/").await.1.contains("too much failed there") {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(scaled(Duration::from_secs(10)), gone).await.expect("it is left out");
+    for id in 100..110 {
+        assert!(ask(id).await, "the other one answers");
+    }
+    let (_, told) = get(pages.address(), "x", &format!("/requests/r{lost}")).await;
+    assert!(told.contains("499") && told.contains("the client went before it answered"), "{told}");
+}
+
+#[tokio::test]
+async fn a_circle_ends() {
+    let (proxy, directory) = proxy(quick(), Vec::new()).await;
+    let mut own = Web::plain("a").await.instance("web");
+    own.record.address = proxy.address().to_string();
+    directory.set(vec![own]);
+    let (status, words) = get(proxy.address(), "web", "/").await;
+    assert!(status == 508 && words.contains("this proxy's own address"), "{status} {words}");
+}
+
+#[tokio::test]
+async fn who_has_yet_to_register_again_is_not_forgotten() {
+    let a = Web::plain("a").await;
+    let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
+    directory.mark_unreachable("no quorum".into());
+    // All sessions have ended meanwhile.
+    directory.set(Vec::new());
+    assert_eq!(get(proxy.address(), "web", "/").await, (200, "a".into()));
+    directory.set(vec![a.instance("web")]);
+    assert_eq!(get(proxy.address(), "web", "/").await, (200, "a".into()));
+}
+
+#[tokio::test]
+async fn what_can_be_repeated_leaves_an_instance_whose_checks_fail() {
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
+    let at = proxy.address();
+    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    while a.seen().is_empty() {
+        tokio::task::yield_now().await;
+    }
+    let mut sick = a.instance("web");
+    (sick.record.active, sick.record.healthy) = (false, Some(false));
+    directory.set(vec![sick, b.instance("web")]);
+    let answer =
+        tokio::time::timeout(scaled(LONG), waiting).await.expect("not only after a minute");
+    assert_eq!(answer.expect("an answer"), (200, "b".into()));
+}
+
+#[tokio::test]
+async fn an_answer_that_breaks_off_is_told_of() {
+    let short = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf";
+    let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;
+    let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
+    let request = "GET / HTTP/1.1\r\nHost: web\r\nX-Request-Id: r\r\nConnection: close\r\n\r\n";
+    assert!(wire(proxy.address(), request).await.ends_with("half"));
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let (_, told) = get(pages.address(), "x", "/requests/r").await;
+    assert!(told.contains("ended before it was whole"), "{told}");
+}

@@ -1,0 +1,186 @@
+//! HTTP/2, and gRPC over it.
+
+use crate::backends::{LONG, Web, proxy};
+use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
+use http_body_util::{BodyExt, Empty, Full};
+use hyper::body::{Body, Bytes, Frame, Incoming};
+use hyper::client::conn::http2::{SendRequest, handshake};
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::task::{Context, Poll};
+use synod_proxy::Settings;
+use synod_testkit::scaled;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+
+type Answer = http_body_util::combinators::BoxBody<Bytes, hyper::Error>;
+
+/// A server of gRPC. `/echo.Echo/Both` sends back what comes while it comes; `/echo.Echo/Wait`
+/// never answers; others end with trailers.
+async fn calls() -> (Web, Arc<AtomicUsize>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    // Only its name and address are used.
+    let mut web = Web::plain("calls").await;
+    web.address = listener.local_addr().expect("an address");
+    let (open, connections) = (Arc::new(AtomicUsize::new(0)), web.connections.clone());
+    let count = open.clone();
+    tokio::spawn(async move {
+        loop {
+            let (stream, _) = listener.accept().await.expect("a connection");
+            connections.fetch_add(1, SeqCst);
+            let count = count.clone();
+            let answer = service_fn(move |request| answer(request, count.clone()));
+            let server = http2::Builder::new(TokioExecutor::new());
+            tokio::spawn(server.serve_connection(TokioIo::new(stream), answer));
+        }
+    });
+    (web, open)
+}
+
+async fn answer(
+    request: Request<Incoming>,
+    open: Arc<AtomicUsize>,
+) -> Result<Response<Answer>, Infallible> {
+    open.fetch_add(1, SeqCst);
+    let (parts, body) = request.into_parts();
+    assert_eq!(parts.headers.get("te").map(HeaderValue::as_bytes), Some(&b"trailers"[..]));
+    assert_eq!(parts.uri.authority().map(|a| a.as_str()), Some("echo"));
+    let body = match parts.uri.path() {
+        "/echo.Echo/Both" => body.boxed(),
+        "/echo.Echo/Wait" => std::future::pending().await,
+        path => {
+            let words = Full::new(Bytes::from(path.to_owned())).map_err(|never| match never {});
+            let mut trailers = HeaderMap::new();
+            trailers.insert("grpc-status", HeaderValue::from_static("0"));
+            words.with_trailers(async { Some(Ok(trailers)) }).boxed()
+        }
+    };
+    Ok(Response::new(body))
+}
+
+/// What is sent comes from a channel.
+struct Sent(mpsc::Receiver<Bytes>);
+
+impl Body for Sent {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        self.0.poll_recv(cx).map(|piece| Some(Ok(Frame::data(piece?))))
+    }
+}
+
+async fn connect<B>(to: SocketAddr) -> SendRequest<B>
+where
+    B: Body<Data = Bytes, Error = Infallible> + Send + Unpin + 'static,
+{
+    let stream = TcpStream::connect(to).await.expect("a connection");
+    let (sender, connection) =
+        handshake(TokioExecutor::new(), TokioIo::new(stream)).await.expect("HTTP/2");
+    tokio::spawn(connection);
+    sender
+}
+
+fn call<B>(path: &str, body: B) -> Request<B> {
+    Request::post(format!("http://echo{path}"))
+        .header("content-type", "application/grpc+proto")
+        .header("te", "trailers")
+        .body(body)
+        .expect("a request")
+}
+
+#[tokio::test]
+async fn a_call_ends_with_trailers() {
+    let (web, _) = calls().await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
+    let mut client = connect(proxy.address()).await;
+    for _ in 0..3 {
+        let request = call("/echo.Echo/Once", Full::new(Bytes::from_static(b"hi")));
+        let answer = client.send_request(request).await.expect("an answer");
+        let whole = answer.into_body().collect().await.expect("all of it");
+        assert_eq!(whole.trailers().map(|t| t["grpc-status"].as_bytes()), Some(&b"0"[..]));
+        assert_eq!(whole.to_bytes(), "/echo.Echo/Once");
+    }
+    assert_eq!(web.connections.load(SeqCst), 1);
+}
+
+#[tokio::test]
+async fn both_sides_speak_at_once() {
+    let (web, _) = calls().await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
+    let mut client = connect(proxy.address()).await;
+    let (words, body) = mpsc::channel(1);
+    words.send(Bytes::from_static(b"0")).await.expect("sent");
+    let answer = client.send_request(call("/echo.Echo/Both", Sent(body))).await.expect("a head");
+    let mut answer = answer.into_body();
+    for n in 0..5 {
+        let frame = tokio::time::timeout(scaled(LONG), answer.frame()).await.expect("soon");
+        let data = frame.expect("more").expect("a frame").into_data().expect("data");
+        assert_eq!(data, n.to_string());
+        words.send((n + 1).to_string().into()).await.expect("sent");
+    }
+    drop(words);
+    let rest = answer.collect().await.expect("the end");
+    assert_eq!(rest.to_bytes(), "5");
+}
+
+/// Instances allow so many calls on a connection; those that wait must not hold the others up.
+#[tokio::test]
+async fn calls_that_wait_do_not_fill_a_connection() {
+    let (web, open) = calls().await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
+    let client = connect(proxy.address()).await;
+    for _ in 0..250 {
+        let mut client = client.clone();
+        tokio::spawn(async move {
+            client.send_request(call("/echo.Echo/Wait", Full::new(Bytes::new()))).await.map(drop)
+        });
+    }
+    let all = async {
+        while open.load(SeqCst) < 250 {
+            tokio::task::yield_now().await;
+        }
+    };
+    tokio::time::timeout(scaled(LONG), all).await.expect("all are open");
+    assert_eq!(web.connections.load(SeqCst), 3);
+}
+
+#[tokio::test]
+async fn a_call_that_goes_nowhere_has_a_status_of_its_own() {
+    let (proxy, _directory) = proxy(Settings::default(), Vec::new()).await;
+    let mut client = connect(proxy.address()).await;
+    let answer = client.send_request(call("/echo.Echo/Once", Empty::<Bytes>::new())).await;
+    let answer = answer.expect("an answer");
+    assert_eq!(
+        (answer.status(), answer.headers()["grpc-status"].as_bytes()),
+        (StatusCode::OK, &b"14"[..])
+    );
+    let why = answer.headers()["grpc-message"].to_str().expect("text");
+    assert!(why.contains("no service \"echo.Echo\" is registered"), "{why}");
+}
+
+#[tokio::test]
+async fn an_instance_of_http_1_serves_clients_of_http_2() {
+    let a = Web::plain("a").await;
+    let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
+    let mut client = connect(proxy.address()).await;
+    let request = Request::get("http://web/x").header("cookie", "a=1").header("cookie", "b=2");
+    let request = request.body(Empty::<Bytes>::new()).expect("a request");
+    let answer = client.send_request(request).await.expect("an answer");
+    assert_eq!(answer.into_body().collect().await.expect("all of it").to_bytes(), "a");
+    let seen = a.seen().remove(0);
+    assert!(
+        seen.starts_with("GET /x HTTP/1.1\r\n") && seen.contains("\r\nhost: web\r\n"),
+        "{seen}"
+    );
+    assert!(seen.contains("\r\ncookie: a=1; b=2\r\n"), "{seen}");
+}

@@ -1,0 +1,82 @@
+//! What the proxy shows of itself.
+
+use crate::backends::{Web, get, proxy, wire};
+use synod_proxy::{Catalog, AdminServer, Proxy, Settings};
+
+#[tokio::test]
+async fn numbers_have_the_names_that_dashboards_know() {
+    let (a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let mut sick = b.instance("we\"b");
+    (sick.record.active, sick.record.healthy) = (false, Some(false));
+    let (proxy, directory) = proxy(Settings::default(), vec![a.instance("we\"b"), sick]).await;
+    for _ in 0..3 {
+        assert_eq!(get(proxy.address(), "x", "/we\"b").await.0, 200);
+    }
+    wire(proxy.address(), "GET / HTTP/1.1\r\n\r\n").await;
+    wire(proxy.address(), "GET / HTTP\r\n\r\n").await;
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let (_, text) = get(pages.address(), "x", "/metrics").await;
+    for line in [
+        r#"haproxy_frontend_http_requests_total{proxy="synod"} 4"#,
+        r#"haproxy_frontend_request_errors_total{proxy="synod"} 2"#,
+        r#"haproxy_backend_status{proxy="we\"b",state="UP"} 1"#,
+        r#"haproxy_backend_active_servers{proxy="we\"b"} 1"#,
+        r#"haproxy_backend_http_responses_total{proxy="we\"b",code="2xx"} 3"#,
+        r#"haproxy_server_status{proxy="we\"b",server="a",state="UP"} 1"#,
+        r#"haproxy_server_status{proxy="we\"b",server="b",state="UP"} 0"#,
+        r#"haproxy_server_status{proxy="we\"b",server="b",state="DOWN"} 1"#,
+        r#"haproxy_server_http_responses_total{proxy="we\"b",server="a",code="2xx"} 3"#,
+        r#"synod_proxy_request_seconds_count{proxy="we\"b"} 3"#,
+        "synod_proxy_table_age_seconds 0",
+    ] {
+        assert!(text.lines().any(|l| l == line), "no {line}:\n{text}");
+    }
+    assert_eq!(get(pages.address(), "x", "/other").await.0, 404);
+}
+
+#[tokio::test]
+async fn without_the_registry_the_last_table_stays_and_its_age_is_shown() {
+    let a = Web::plain("a").await;
+    let directory = Catalog::new(Settings::default());
+    let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.expect("a port");
+    let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
+    directory.mark_unreachable("nobody there".into());
+    let (status, words) = get(proxy.address(), "web", "/").await;
+    assert!(status == 503 && words.contains("not known yet: nobody there"), "{words}");
+    directory.set(vec![a.instance("web")]);
+    assert!(get(pages.address(), "x", "/").await.1.contains("is up to date"));
+    directory.mark_unreachable("no quorum".into());
+    assert_eq!(get(proxy.address(), "web", "/").await, (200, "a".into()));
+    let (_, text) = get(pages.address(), "x", "/").await;
+    assert!(text.contains("is 0 s old: no quorum") && text.contains("gets requests"), "{text}");
+    let (_, text) = get(pages.address(), "x", "/metrics").await;
+    let age = text.lines().find_map(|l| l.strip_prefix("synod_proxy_table_age_seconds "));
+    assert!(age.is_some_and(|age| age.parse::<f64>().is_ok_and(|age| age > 0.0)), "{text}");
+}
+
+#[tokio::test]
+async fn a_request_tells_by_its_id_which_way_it_took() {
+    let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
+    let (proxy, directory) =
+        proxy(Settings::default(), vec![a.instance("web"), b.instance("web")]).await;
+    a.kill().await;
+    let request = "GET /x HTTP/1.1\r\nHost: web\r\nX-Request-Id: mine\r\nConnection: close\r\n\r\n";
+    // One of the first two is for the instance that is gone.
+    let answers = [wire(proxy.address(), request).await, wire(proxy.address(), request).await];
+    assert!(
+        answers.iter().all(|answer| answer.contains("\r\nx-request-id: mine\r\n")),
+        "{answers:?}"
+    );
+    assert!(b.seen().iter().all(|head| head.contains("\r\nx-request-id: mine\r\n")));
+    let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
+    let told = async |id: &str| get(pages.address(), "x", &format!("/requests/{id}")).await;
+    let (status, text) = told("mine").await;
+    assert!(status == 200 && text.contains("by its host"), "{text}");
+    assert_eq!(told("another").await.0, 404);
+    // Whoever chose no id is told the proxy's.
+    let answer =
+        wire(proxy.address(), "GET /x HTTP/1.1\r\nHost: none\r\nConnection: close\r\n\r\n").await;
+    let id = answer.split("x-request-id: ").nth(1).and_then(|rest| rest.split("\r\n").next());
+    let (_, text) = told(id.expect("an id")).await;
+    assert!(text.contains(r#""status":503"#) && text.contains("no service"), "{text}");
+}

@@ -1,0 +1,233 @@
+//! Evaluates one action of one caller against roles, the bucket's policy and ACLs.
+
+use super::acl::{Grant, Grantee, Permission};
+use super::actions::{self, AclTarget};
+use super::condition_keys::ConditionKeys;
+use super::policy::{PolicyRequest, BucketPolicy, Statement};
+use super::{BucketAccess, Ownership, ImpliedAction, AccessDecision, AccessRequest};
+use crate::error::S3Result;
+use crate::metadata::versioning::find_version;
+use crate::metadata::keyspace::{self as keys, ObjectMeta, UploadRecord};
+use crate::api::router::S3Request;
+use crate::auth::identity::{Identity, RevisionPin, Requester};
+use synod_coord::{DenialReason, ResourcePolicy};
+
+/// Everything that the decision depends on, read beforehand.
+pub struct Evaluator<'a> {
+    access: &'a BucketAccess,
+    policy: &'a BucketPolicy,
+    call: &'a S3Request,
+    caller: Identity<'a>,
+    request: AccessRequest<'a>,
+    /// The role that allows the action, or why none does.
+    role: Result<String, String>,
+    /// The existing object with its revision. It is read only if it can matter.
+    object: Option<(ObjectMeta, i64)>,
+    /// The multipart upload that the request names, likewise.
+    upload: Option<UploadRecord>,
+}
+
+fn allow(rule: impl Into<String>) -> AccessDecision {
+    AccessDecision { allowed: true, rule: rule.into(), pin: None }
+}
+
+fn deny(rule: String) -> AccessDecision {
+    AccessDecision { allowed: false, rule, pin: None }
+}
+
+fn allow_by_statement(statement: &Statement) -> AccessDecision {
+    allow(format!("the bucket's policy allows it by its statement {}", statement.name))
+}
+
+impl<'a> Evaluator<'a> {
+    pub async fn new(
+        access: &'a BucketAccess,
+        call: &'a S3Request,
+        who: &'a Requester,
+        request: AccessRequest<'a>,
+    ) -> S3Result<Evaluator<'a>> {
+        let (ctx, bucket, policy) = (&call.ctx, &access.bucket, access.policy()?);
+        let role = who.check_role(ctx, bucket, !actions::is_read_only(request.action)).map_err(|e| e.message);
+        let (mut object, mut upload) = (None, None);
+        let needs_tags = policy.statements().any(Statement::needs_tags);
+        if !request.key.is_empty() && (role.is_err() || needs_tags) {
+            // A put replaces the current version, whichever version its URL names.
+            let version = request.version.filter(|_| request.action != "PutObject");
+            let found = find_version(ctx, bucket, request.key, version).await?;
+            object = found.filter(|f| !f.head.marker).map(|found| (found.head, found.revision));
+        }
+        if let Some(id) = call.query.get("uploadId").filter(|_| role.is_err()) {
+            let pair = ctx.keys.get(keys::upload(bucket, request.key, id)).await?;
+            upload = pair.map(|pair| keys::decode(&pair)).transpose()?;
+        }
+        let caller = ctx.identity(who).await?;
+        Ok(Evaluator { access, policy, call, caller, request, role, object, upload })
+    }
+
+    /// Decides the wanted action.
+    pub fn evaluate(&self) -> AccessDecision {
+        let AccessRequest { action, key, .. } = self.request;
+        self.decide(action, key, || {
+            // Do not reveal that an object is missing to a caller who may not list the bucket.
+            if self.object.is_none() && ["GetObject", "GetObjectVersion"].contains(&action) {
+                return self.decide("ListBucket", "", || self.by_policy_or_acl("ListBucket", ""));
+            }
+            self.by_policy_or_acl(action, key)
+        })
+    }
+
+    /// Decides whether a new object may get a property. The overwritten object's ACL is ignored.
+    pub fn evaluate_implied(&self, implied: &ImpliedAction) -> AccessDecision {
+        self.decide(implied.action, self.request.key, || self.implied_by_policy_or_acl(implied))
+    }
+
+    fn implied_by_policy_or_acl(&self, implied: &ImpliedAction) -> AccessDecision {
+        let (action, key) = (implied.action, self.request.key);
+        let demands = |one: &Statement| one.requires_key(&implied.condition_prefix);
+        let statement = self.find_allow(action, key, |_| true);
+        match statement.or_else(|| self.find_allow("PutObject", key, demands)) {
+            Some(statement) => allow_by_statement(statement),
+            None if implied.allowed_by_acl && self.bucket_grants(Permission::Write).next().is_some() => {
+                allow("the bucket's ACL allows it")
+            }
+            None => self.implicit_deny(),
+        }
+    }
+
+    fn with_request<T>(&self, action: &str, key: &str, evaluate: impl FnOnce(&PolicyRequest<'_>) -> T) -> T {
+        let (call, requester, bucket) = (self.call, self.caller.requester, &self.access.bucket);
+        let resource = if key.is_empty() { bucket.clone() } else { format!("{bucket}/{key}") };
+        let tags = self.object.as_ref().map(|(head, _)| &head.tags);
+        let lookup = ConditionKeys { call, requester, version: self.request.version, tags };
+        let (caller, is_root) = (self.caller, requester.is_root(&call.ctx));
+        let lookup = &|key: &str| lookup.get(key);
+        evaluate(&PolicyRequest { caller, is_root, is_hypothetical: false, action, resource: &resource, lookup })
+    }
+
+    /// Combines the roles with the bucket's rules. `grants` looks for a rule that allows the action.
+    fn decide(&self, action: &str, key: &str, grants: impl FnOnce() -> AccessDecision) -> AccessDecision {
+        let denial = self.with_request(action, key, |request| self.policy.find_deny(request));
+        let (policy, verdict) = match (denial, &self.role) {
+            (Some(Statement { name, .. }), _) => {
+                let reason = format!("the bucket's policy denies s3:{action} by its statement {name}");
+                (ResourcePolicy::Denies, deny(reason))
+            }
+            (None, Ok(role)) => (ResourcePolicy::Abstains, allow(role)),
+            (None, Err(_)) => match grants() {
+                verdict if verdict.allowed => (ResourcePolicy::Allows, verdict),
+                verdict => (ResourcePolicy::Abstains, verdict),
+            },
+        };
+        let by_roles = if self.role.is_ok() { Ok(()) } else { Err(DenialReason::NoPermission) };
+        AccessDecision { allowed: policy.combine(by_roles).is_ok(), ..verdict }
+    }
+
+    fn find_allow(
+        &self,
+        action: &str,
+        key: &str,
+        filter: impl Fn(&Statement) -> bool,
+    ) -> Option<&'a Statement> {
+        let restricted = self.access.block().restricts && *self.caller.requester == Requester::Anonymous;
+        let filter = |one: &Statement| filter(one) && !(restricted && one.is_public());
+        self.with_request(action, key, |request| self.policy.find_allow(request, filter))
+    }
+
+    fn by_policy_or_acl(&self, action: &str, key: &str) -> AccessDecision {
+        if let Some(statement) = self.find_allow(action, key, |_| true) {
+            return allow_by_statement(statement);
+        }
+        match actions::acl_permission(action) {
+            Some((AclTarget::Bucket, permission)) if self.bucket_grants(permission).next().is_some() => {
+                match permission {
+                    Permission::Write => self.by_write_grant(action),
+                    _ => allow("the bucket's ACL allows it"),
+                }
+            }
+            Some((AclTarget::Object, permission)) if self.object_acl_allows(permission) => {
+                allow("the object's ACL allows it")
+            }
+            _ => self.implicit_deny(),
+        }
+    }
+
+    fn implicit_deny(&self) -> AccessDecision {
+        deny(match (self.caller.requester, &self.role) {
+            (Requester::User(..), Err(reason)) => {
+                format!("{reason} Nor does the bucket's policy or an ACL allow it")
+            }
+            _ => "neither the bucket's policy nor an ACL allows it without a signature".into(),
+        })
+    }
+
+    fn acls_enabled(&self) -> bool {
+        self.access.rules.ownership != Some(Ownership::BucketOwnerEnforced)
+    }
+
+    fn grant_allows(&self, grant: &Grant, permission: Permission) -> bool {
+        let is_ignored = self.access.block().ignores_acls && grant.to.is_public();
+        self.acls_enabled() && !is_ignored && grant.allows(self.caller, permission)
+    }
+
+    /// Returns the grants in the bucket's ACL that give the caller a permission.
+    fn bucket_grants(&self, permission: Permission) -> impl Iterator<Item = &Grant> {
+        self.access.rules.grants.iter().flatten().filter(move |grant| self.grant_allows(grant, permission))
+    }
+
+    fn owns(&self, owner: Option<&str>, number: u64) -> bool {
+        owner.is_some_and(|owner| self.caller.is_user(owner, number))
+    }
+
+    /// `WRITE` on a bucket creates objects, and replaces or deletes only the grantee's own.
+    fn by_write_grant(&self, action: &str) -> AccessDecision {
+        let verdict = allow("the bucket's ACL allows it");
+        let foreign = |what: &str| {
+            deny(format!("the bucket's ACL allows writing, but the {what} has another owner"))
+        };
+        // An upload keeps its initiator's number even if the bucket's owner is to own the object.
+        let began = |upload: &UploadRecord| {
+            self.owns(upload.owner.as_deref(), upload.owner_number)
+                || upload.owner.is_none() && upload.owner_number == self.caller.requester.number()
+        };
+        if self.upload.as_ref().is_some_and(|upload| !began(upload)) {
+            return foreign("upload");
+        }
+        // Anonymous writers own nothing, so a publicly writable bucket has no owners to protect
+        // from each other, and a put may replace any object.
+        let is_open = self.bucket_grants(Permission::Write).any(|g| g.to == Grantee::Everybody);
+        if !(action == "DeleteObject" || action == "PutObject" && !is_open) {
+            return verdict;
+        }
+        let revision = match &self.object {
+            None => 0,
+            Some((head, at)) if self.owns(head.owner.as_deref(), head.owner_number) => *at,
+            Some(_) => return foreign("object"),
+        };
+        let key = keys::object(&self.access.bucket, self.request.key);
+        AccessDecision { pin: Some(RevisionPin { key, revision }), ..verdict }
+    }
+
+    /// Returns whether any rule still lets the caller write the object.
+    fn may_write(&self) -> bool {
+        let by_policy = |request: &PolicyRequest<'_>| {
+            self.policy.find_allow(&PolicyRequest { is_hypothetical: true, ..*request }, |_| true).is_some()
+        };
+        self.caller.requester.check_role(&self.call.ctx, &self.access.bucket, true).is_ok()
+            || self.with_request("PutObject", self.request.key, by_policy)
+            || self.bucket_grants(Permission::Write).next().is_some()
+    }
+
+    /// An owner's rights come from the right to write the object, and end with it. That includes
+    /// grants to the owner, which the owner could have made.
+    fn object_acl_allows(&self, permission: Permission) -> bool {
+        let Some((head, _)) = self.object.as_ref().filter(|_| self.acls_enabled()) else {
+            return false;
+        };
+        let is_owner = self.owns(head.owner.as_deref(), head.owner_number) && self.may_write();
+        let Some(grants) = &head.acl else { return is_owner };
+        let to_owner = Grantee::from_owner(&head.owner);
+        let mut grants = grants.iter().filter(|grant| is_owner || grant.to != to_owner);
+        is_owner && matches!(permission, Permission::ReadAcp | Permission::WriteAcp)
+            || grants.any(|grant| self.grant_allows(grant, permission))
+    }
+}

@@ -1,0 +1,386 @@
+//! Handlers for bucket policies, ACLs, public access blocks and ownership controls.
+
+use super::acl::{self, HeaderAcl, Grant, Grantee, Owner};
+use super::policy::BucketPolicy;
+use super::{BucketAccess, PublicAccessBlock, Ownership, AccessRules, AccessRequest, rules_key, policy};
+use crate::error::{S3Result, S3Error};
+use crate::metadata::versioning::{update_version, require_version};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, WriteBatch, ObjectMeta};
+use crate::api::payload::Payload;
+use crate::metadata::commit::require_bucket;
+use crate::api::router::{S3Request, xml_response};
+use crate::api::bucket_config::{read_xml_body, no_content};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::auth::identity::Requester;
+use crate::api::xml::{self, Element, XmlWriter};
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{Response, StatusCode};
+use hyper::body::Incoming;
+use serde::{Deserialize, Serialize};
+use synod_coord::txn::{key_exists, written_at};
+use synod_http::Body;
+
+/// S3's size limit for a policy. An ACL with 100 grants is smaller.
+const MAX_DOCUMENT_BYTES: usize = 20 << 10;
+/// The retry limit for conflicting updates of the rules.
+const MAX_ATTEMPTS: usize = 200;
+const CANNED_ACL_HEADER: &str = "x-amz-acl";
+const OWNER_FULL_CONTROL: &str = "bucket-owner-full-control";
+/// The actions that `explain` reports on.
+const EXPLAINED_ACTIONS: [&str; 3] = ["GetObject", "PutObject", "DeleteObject"];
+
+/// An authorization decision for one action on an object.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct ActionDecision {
+    /// The policy action name.
+    pub action: String,
+    /// Whether the action is allowed.
+    pub allowed: bool,
+    /// The deciding rule.
+    pub rule: String,
+}
+
+/// Returns a user's permissions on the requested object. An empty name means anonymous.
+pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<ActionDecision>> {
+    let who = match user {
+        "" => Requester::Anonymous,
+        name => call.ctx.find_user(name)?,
+    };
+    let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
+    let mut all = Vec::new();
+    for action in EXPLAINED_ACTIONS {
+        let wanted = AccessRequest { action, key: &call.key, version: call.version() };
+        let found = access.evaluate(call, &who, wanted).await?;
+        let (action, rule) = (format!("s3:{action}"), found.rule);
+        all.push(ActionDecision { action, allowed: found.allowed, rule });
+    }
+    Ok(all)
+}
+
+/// Updates a bucket's access rules, retrying on conflicts.
+async fn update_rules(call: &S3Request, set: impl Fn(&mut AccessRules) -> S3Result<()>) -> S3Result<()> {
+    for _ in 0..MAX_ATTEMPTS {
+        require_bucket(&call.ctx, &call.bucket).await?;
+        let BucketAccess { mut rules, revision, .. } = BucketAccess::load(&call.ctx, &call.bucket).await?;
+        set(&mut rules)?;
+        let mut change = WriteBatch::default();
+        change.conditions.push(key_exists(keys::bucket(&call.bucket)));
+        change.conditions.push(written_at(rules_key(&call.bucket), revision));
+        change.put(rules_key(&call.bucket), &rules);
+        if call.ctx.keys.commit(change).await? {
+            return Ok(());
+        }
+    }
+    let message = format!("The rules of {:?} are being changed; try again.", call.bucket);
+    Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
+}
+
+async fn load_rules(call: &S3Request) -> S3Result<AccessRules> {
+    require_bucket(&call.ctx, &call.bucket).await?;
+    Ok(BucketAccess::load(&call.ctx, &call.bucket).await?.rules)
+}
+
+fn not_configured(call: &S3Request, what: &str, code: &'static str) -> S3Error {
+    let message = format!("The bucket {:?} has no {what}.", call.bucket);
+    S3Error::new(StatusCode::NOT_FOUND, code, message)
+}
+
+fn user_lookup(ctx: &StoreContext) -> impl Fn(&str) -> bool + '_ {
+    |name| ctx.keys.user_number(name).is_some()
+}
+
+fn user_number(ctx: &StoreContext, user: &str) -> Option<u64> {
+    ctx.keys.user_number(user)
+}
+
+/// Binds each grant to the current user of that name.
+fn bind_grants(ctx: &StoreContext, mut grants: Option<Vec<Grant>>) -> Option<Vec<Grant>> {
+    for grant in grants.iter_mut().flatten() {
+        if let Grantee::User(name) = &grant.to {
+            grant.number = user_number(ctx, name).unwrap_or_default();
+        }
+    }
+    grants
+}
+
+impl AccessRules {
+    /// Rejects an ACL that the bucket's settings forbid.
+    fn check_acl(&self, grants: Option<&[Grant]>) -> S3Result<()> {
+        if self.ownership == Some(Ownership::BucketOwnerEnforced) {
+            let message =
+                "The bucket's owner owns all objects (BucketOwnerEnforced): no ACL counts.";
+            return Err(S3Error::bad_request("AccessControlListNotSupported", message));
+        }
+        if self.block.unwrap_or_default().acls && grants.is_some_and(acl::is_public) {
+            let message = "The bucket's public access block refuses ACLs for everybody.";
+            return Err(S3Error::denied("AccessDenied", message));
+        }
+        Ok(())
+    }
+}
+
+/// Returns a new object's owner and requested ACL.
+pub async fn new_object_acl(call: &S3Request) -> S3Result<(Owner, Option<Vec<Grant>>)> {
+    let rules = BucketAccess::load(&call.ctx, &call.bucket).await?.rules;
+    let writer = call.requester.name().map(str::to_owned);
+    let gives = call.header(CANNED_ACL_HEADER) == Some(OWNER_FULL_CONTROL);
+    match rules.ownership {
+        Some(Ownership::BucketOwnerEnforced | Ownership::BucketOwnerPreferred) if gives => {
+            return Ok((None, None));
+        }
+        _ => {}
+    }
+    match acl::from_headers(&call.head.headers, &writer, true, &user_lookup(&call.ctx))? {
+        HeaderAcl::Absent if rules.ownership == Some(Ownership::BucketOwnerEnforced) => {
+            Ok((None, None))
+        }
+        HeaderAcl::Absent => Ok((writer, None)),
+        HeaderAcl::Acl(grants) => {
+            rules.check_acl(grants.as_deref()).map(|()| (writer, bind_grants(&call.ctx, grants)))
+        }
+    }
+}
+
+/// Returns the access rules requested for a new bucket.
+pub fn new_bucket_rules(call: &S3Request) -> S3Result<AccessRules> {
+    let ownership = call.header("x-amz-object-ownership").map(parse_ownership).transpose()?;
+    let mut rules = AccessRules { ownership, ..AccessRules::default() };
+    if let HeaderAcl::Acl(grants) =
+        acl::from_headers(&call.head.headers, &None, false, &user_lookup(&call.ctx))?
+    {
+        rules.check_acl(grants.as_deref())?;
+        rules.grants = bind_grants(&call.ctx, grants);
+    }
+    Ok(rules)
+}
+
+/// Applies the requested ACL when an existing bucket is created again.
+pub async fn reapply_bucket_acl(call: &S3Request, new: &AccessRules) -> S3Result<()> {
+    let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
+    if access.rules.grants == new.grants {
+        return Ok(());
+    }
+    access.require(call, AccessRequest { action: "PutBucketAcl", key: "", version: None }).await?;
+    let set = |rules: &mut AccessRules| {
+        if new.grants.is_some() {
+            rules.check_acl(new.grants.as_deref())?;
+        }
+        rules.grants.clone_from(&new.grants);
+        Ok(())
+    };
+    update_rules(call, set).await
+}
+
+/// Parses the ACL from the request's headers or body.
+fn requested_acl(call: &S3Request, list: Option<&Element>, owner: &Owner) -> S3Result<Option<Vec<Grant>>> {
+    let user_exists = user_lookup(&call.ctx);
+    let of_headers = acl::from_headers(&call.head.headers, owner, !call.key.is_empty(), &user_exists)?;
+    match (of_headers, list) {
+        (HeaderAcl::Acl(grants), None) => Ok(bind_grants(&call.ctx, grants)),
+        (HeaderAcl::Absent, Some(list)) => {
+            let (grants, named) = acl::from_xml(list, &user_exists)?;
+            let own = owner.as_deref().unwrap_or(crate::api::buckets::OWNER);
+            if let Some(other) = named.filter(|named| named != own) {
+                let message = format!("The owner is {own:?}, and an ACL cannot make it {other:?}.");
+                return Err(S3Error::denied("AccessDenied", message));
+            }
+            Ok(bind_grants(&call.ctx, Some(grants)))
+        }
+        (HeaderAcl::Absent, None) => {
+            let message = format!("There is no ACL, neither in {CANNED_ACL_HEADER} nor in the body.");
+            Err(S3Error::bad_request("MissingSecurityHeader", message))
+        }
+        (HeaderAcl::Acl(_), Some(_)) => {
+            Err(S3Error::bad_request("UnexpectedContent", "There are ACLs in the headers and in the body."))
+        }
+    }
+}
+
+/// PutBucketAcl and PutObjectAcl.
+pub async fn put_acl(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+    let payload = Payload::new(body, &call.head.headers, verified, None)?;
+    let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
+    let list = match text.is_empty() {
+        true => None,
+        false => Some(xml::parse_document(&text, "AccessControlPolicy")?),
+    };
+    if call.key.is_empty() {
+        let set = |rules: &mut AccessRules| {
+            let grants = requested_acl(call, list.as_ref(), &None)?;
+            rules.check_acl(grants.as_deref())?;
+            rules.grants = grants;
+            Ok(())
+        };
+        update_rules(call, set).await?;
+        return Ok(Response::new(Body::empty()));
+    }
+    let rules = load_rules(call).await?;
+    let set = |head: &mut ObjectMeta| {
+        let grants = requested_acl(call, list.as_ref(), &head.owner)?;
+        rules.check_acl(grants.as_deref())?;
+        head.acl = grants;
+        Ok(())
+    };
+    update_version(call, set).await
+}
+
+/// GetBucketAcl and GetObjectAcl.
+pub async fn get_acl(call: &S3Request) -> S3Result<Response<Body>> {
+    let rules = load_rules(call).await?;
+    if call.key.is_empty() {
+        return Ok(xml_response(acl::to_xml(rules.grants.as_deref(), &None)));
+    }
+    let head = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?.head;
+    Ok(xml_response(acl::to_xml(head.acl.as_deref(), &head.owner)))
+}
+
+/// PutBucketPolicy.
+pub async fn put_policy(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+    let payload = Payload::new(body, &call.head.headers, verified, None)?;
+    let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
+    let text = String::from_utf8(text.to_vec());
+    let text = text.map_err(|_| policy::malformed("it is no text"))?;
+    // The policy may name users that were just created through another node.
+    call.ctx.keys.barrier().await?;
+    let policy = BucketPolicy::parse_new(&call.bucket, &text, |name| user_number(&call.ctx, name))?;
+    let is_public = policy.statements().any(policy::Statement::is_public);
+    let set = |rules: &mut AccessRules| {
+        if is_public && rules.block.unwrap_or_default().policies {
+            let message = "The bucket's public access block refuses policies for everybody.";
+            return Err(S3Error::denied("AccessDenied", message));
+        }
+        (rules.policy, rules.policy_number) = (Some(text.clone()), Some(policy.number));
+        Ok(())
+    };
+    update_rules(call, set).await?;
+    Ok(no_content())
+}
+
+/// GetBucketPolicy.
+pub async fn get_policy(call: &S3Request) -> S3Result<Response<Body>> {
+    let policy = load_rules(call).await?.policy;
+    let policy = policy.ok_or_else(|| not_configured(call, "policy", "NoSuchBucketPolicy"))?;
+    let mut response = Response::new(Body::from(policy));
+    let kind = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    Ok(response)
+}
+
+/// Unsets one of the rules.
+async fn clear_rule(call: &S3Request, unset: impl Fn(&mut AccessRules)) -> S3Result<Response<Body>> {
+    let set = |rules: &mut AccessRules| {
+        unset(rules);
+        Ok(())
+    };
+    update_rules(call, set).await?;
+    Ok(no_content())
+}
+
+/// DeleteBucketPolicy.
+pub async fn delete_policy(call: &S3Request) -> S3Result<Response<Body>> {
+    clear_rule(call, |rules| (rules.policy, rules.policy_number) = (None, None)).await
+}
+
+/// GetBucketPolicyStatus: reports whether the policy or ACL makes the bucket public.
+pub async fn get_policy_status(call: &S3Request) -> S3Result<Response<Body>> {
+    require_bucket(&call.ctx, &call.bucket).await?;
+    let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
+    let by_acl = access.rules.grants.as_deref().is_some_and(acl::is_public);
+    let is_public = access.policy()?.statements().any(policy::Statement::is_public)
+        || by_acl && !access.block().ignores_acls;
+    let mut xml = XmlWriter::new("PolicyStatus");
+    xml.value("IsPublic", is_public);
+    Ok(xml_response(xml))
+}
+
+/// PutPublicAccessBlock.
+pub async fn put_public_access_block(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+    let request = read_xml_body(call, body, verified, "PublicAccessBlockConfiguration").await?;
+    let is = |name: &str| match request.get(name).unwrap_or("false") {
+        text if text.eq_ignore_ascii_case("true") => Ok(true),
+        text if text.eq_ignore_ascii_case("false") => Ok(false),
+        text => {
+            let message = format!("{name} is {text:?}, not true or false.");
+            Err(S3Error::bad_request("MalformedXML", message))
+        }
+    };
+    let block = PublicAccessBlock {
+        acls: is("BlockPublicAcls")?,
+        ignores_acls: is("IgnorePublicAcls")?,
+        policies: is("BlockPublicPolicy")?,
+        restricts: is("RestrictPublicBuckets")?,
+    };
+    let set = |rules: &mut AccessRules| {
+        rules.block = Some(block);
+        Ok(())
+    };
+    update_rules(call, set).await?;
+    Ok(Response::new(Body::empty()))
+}
+
+/// GetPublicAccessBlock.
+pub async fn get_public_access_block(call: &S3Request) -> S3Result<Response<Body>> {
+    let block = load_rules(call).await?.block.ok_or_else(|| {
+        not_configured(call, "public access block", "NoSuchPublicAccessBlockConfiguration")
+    })?;
+    let mut xml = XmlWriter::new("PublicAccessBlockConfiguration");
+    xml.value("BlockPublicAcls", block.acls).value("IgnorePublicAcls", block.ignores_acls);
+    xml.value("BlockPublicPolicy", block.policies).value("RestrictPublicBuckets", block.restricts);
+    Ok(xml_response(xml))
+}
+
+/// DeletePublicAccessBlock.
+pub async fn delete_public_access_block(call: &S3Request) -> S3Result<Response<Body>> {
+    clear_rule(call, |rules| rules.block = None).await
+}
+
+fn parse_ownership(text: &str) -> S3Result<Ownership> {
+    let all =
+        [Ownership::ObjectWriter, Ownership::BucketOwnerPreferred, Ownership::BucketOwnerEnforced];
+    let found = all.into_iter().find(|known| format!("{known:?}") == text);
+    found.ok_or_else(|| {
+        let message = format!("{text:?} does not say who owns the objects: {all:?} can be.");
+        S3Error::bad_request("InvalidArgument", message)
+    })
+}
+
+/// PutBucketOwnershipControls.
+pub async fn put_ownership(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
+    let request = read_xml_body(call, body, verified, "OwnershipControls").await?;
+    let named = request.child("Rule").and_then(|rule| rule.get("ObjectOwnership"));
+    let named = named.ok_or_else(|| {
+        S3Error::bad_request("MalformedXML", "There is no Rule with an ObjectOwnership in it.")
+    })?;
+    let ownership = parse_ownership(named)?;
+    let set = |rules: &mut AccessRules| {
+        if ownership == Ownership::BucketOwnerEnforced && rules.grants.is_some() {
+            let message = "The bucket's ACL gives rights to others: make it private first.";
+            return Err(S3Error::bad_request("InvalidBucketAclWithObjectOwnership", message));
+        }
+        rules.ownership = Some(ownership);
+        Ok(())
+    };
+    update_rules(call, set).await?;
+    Ok(Response::new(Body::empty()))
+}
+
+/// GetBucketOwnershipControls.
+pub async fn get_ownership(call: &S3Request) -> S3Result<Response<Body>> {
+    let ownership = load_rules(call)
+        .await?
+        .ownership
+        .ok_or_else(|| not_configured(call, "ownership controls", "OwnershipControlsNotFoundError"))?;
+    let mut xml = XmlWriter::new("OwnershipControls");
+    xml.open("Rule").text("ObjectOwnership", &format!("{ownership:?}"));
+    Ok(xml_response(xml))
+}
+
+/// DeleteBucketOwnershipControls.
+pub async fn delete_ownership(call: &S3Request) -> S3Result<Response<Body>> {
+    clear_rule(call, |rules| rules.ownership = None).await
+}

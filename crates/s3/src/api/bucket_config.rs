@@ -1,0 +1,99 @@
+//! Shared helpers for parsing and storing bucket configuration.
+
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
+use crate::api::payload::Payload;
+use crate::metadata::commit::{find_bucket, require_bucket};
+use crate::api::router::S3Request;
+use crate::auth::sigv4::VerifiedSignature;
+use crate::api::xml::{self, Element};
+use http::{Response, StatusCode};
+use hyper::body::Incoming;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use synod_coord::txn::{key_exists, single_key, written_at};
+use synod_http::Body;
+
+/// Enough for a thousand rules with long prefixes and tags.
+const MAX_DOCUMENT_BYTES: usize = 4 << 20;
+/// The keyspace's maximum value size.
+const SETTING_MAX: usize = 1 << 20;
+/// The retry limit for conflicting updates of a bucket.
+const MAX_ATTEMPTS: usize = 20;
+
+/// Parses the request's XML body.
+pub async fn read_xml_body(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+    root: &str,
+) -> S3Result<Element> {
+    let payload = Payload::new(body, &call.head.headers, verified, None)?;
+    xml::parse_document(&payload.read_all(MAX_DOCUMENT_BYTES).await?, root)
+}
+
+/// Updates a bucket's record, retrying on conflicts.
+pub async fn update_bucket(call: &S3Request, set: impl Fn(&mut BucketRecord) -> S3Result<()>) -> S3Result<()> {
+    for _ in 0..MAX_ATTEMPTS {
+        call.ctx.keys.barrier().await?;
+        let (mut bucket, revision) = find_bucket(&call.ctx, &call.bucket).await?;
+        set(&mut bucket)?;
+        let (key, mut change) = (keys::bucket(&call.bucket), WriteBatch::default());
+        change.conditions.push(written_at(key.clone(), revision));
+        change.put(key, &bucket);
+        if call.ctx.keys.commit(change).await? {
+            return Ok(());
+        }
+    }
+    let message = format!("The bucket {:?} is being changed; try again.", call.bucket);
+    Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
+}
+
+/// Reads a setting that is stored under its own key.
+pub async fn read<T: DeserializeOwned>(ctx: &StoreContext, bucket: &str, name: &str) -> S3Result<Option<T>> {
+    let pair = ctx.keys.get(keys::setting(bucket, name)).await?;
+    Ok(pair.map(|pair| keys::decode(&pair)).transpose()?)
+}
+
+/// Reads a setting for a client, and fails with the error `code` if it is unset.
+pub async fn require<T: DeserializeOwned>(call: &S3Request, name: &str, code: &'static str) -> S3Result<T> {
+    require_bucket(&call.ctx, &call.bucket).await?;
+    let found = read(&call.ctx, &call.bucket, name).await?;
+    found.ok_or_else(|| {
+        let message = format!("The bucket {:?} has no {name}.", call.bucket);
+        S3Error::new(StatusCode::NOT_FOUND, code, message)
+    })
+}
+
+/// Writes a setting under its own key.
+pub async fn write(call: &S3Request, name: &str, record: &impl Serialize) -> S3Result<()> {
+    call.ctx.keys.barrier().await?;
+    let mut change = WriteBatch::default();
+    change.conditions.push(key_exists(keys::bucket(&call.bucket)));
+    change.put(keys::setting(&call.bucket, name), record);
+    let length = change.puts.iter().map(|(_, value)| value.len()).max().unwrap_or_default();
+    if length > SETTING_MAX {
+        let message = format!("These settings take {length} bytes, more than {SETTING_MAX}.");
+        return Err(S3Error::bad_request("InvalidRequest", message));
+    }
+    match call.ctx.keys.commit(change).await? {
+        true => Ok(()),
+        false => Err(S3Error::no_such_bucket(&call.bucket)),
+    }
+}
+
+/// Removes a setting if it exists.
+pub async fn remove(call: &S3Request, name: &str) -> S3Result<Response<Body>> {
+    require_bucket(&call.ctx, &call.bucket).await?;
+    let deletes = vec![single_key(keys::setting(&call.bucket, name))];
+    call.ctx.keys.commit(WriteBatch { deletes, ..WriteBatch::default() }).await?;
+    Ok(no_content())
+}
+
+/// Returns a `204 No Content` response.
+pub fn no_content() -> Response<Body> {
+    let mut response = Response::new(Body::empty());
+    *response.status_mut() = StatusCode::NO_CONTENT;
+    response
+}

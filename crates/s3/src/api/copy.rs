@@ -1,0 +1,253 @@
+//! Server-side copies of objects and parts.
+
+use crate::access::{self, BucketAccess, ImpliedAction, AccessRequest};
+use crate::disk::blob_id::hex;
+use crate::api::preconditions::{Preconditions, parse_range};
+use crate::replicas::writer::{BlobWriter, WrittenBlob};
+use crate::error::{S3Result, S3Error};
+use crate::metadata::versioning::{is_version_id, require_version};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::ObjectMeta;
+use crate::api::etag::EtagHasher;
+use crate::api::multipart;
+use crate::api::objects::{MAX_PUT_BYTES, stored_headers, commit_blob, reject_unsupported, set_version};
+use crate::api::payload::BodyChecksums;
+use crate::metadata::commit::{WriteResult, require_bucket};
+use crate::api::query::decode;
+use crate::api::router::{S3Request, xml_response};
+use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
+use crate::api::xml::XmlWriter;
+use crate::{api::object_lock, replicas::reader, api::tagging, time};
+use http::{Response, StatusCode};
+use std::sync::Arc;
+use synod_http::Body;
+
+/// The source of a copy.
+struct CopySource {
+    head: ObjectMeta,
+    /// Whether the source is also the destination.
+    is_target: bool,
+    /// The version ID, or `None` in an unversioned bucket.
+    version: Option<String>,
+}
+
+/// The object that `x-amz-copy-source` names, decoded.
+pub struct CopySourceName<'a> {
+    pub bucket: String,
+    pub key: String,
+    pub version: Option<&'a str>,
+}
+
+/// Parses `x-amz-copy-source`. Policies see this normalized result, however the client spelled it.
+pub fn parse_source(call: &S3Request) -> S3Result<CopySourceName<'_>> {
+    let text = call.header("x-amz-copy-source").unwrap_or_default();
+    let (path, id) = text.split_once("?versionId=").map_or((text, None), |(p, id)| (p, Some(id)));
+    // S3 reads `+` as a space here, though not in paths.
+    let path = decode(&path.replace('+', " "))?;
+    let name = path.strip_prefix('/').unwrap_or(&path).split_once('/');
+    let Some((bucket, key)) = name.filter(|(_, key)| !key.is_empty() && id.is_none_or(is_version_id))
+    else {
+        let message = format!("x-amz-copy-source is {text:?}, not BUCKET/KEY of an object.");
+        return Err(S3Error::bad_request("InvalidArgument", message));
+    };
+    Ok(CopySourceName { bucket: bucket.to_owned(), key: key.to_owned(), version: id })
+}
+
+/// Finds the source, if the caller may read it. `with_tags`: the copy gets the source's tags.
+async fn find_source(call: &S3Request, with_tags: bool) -> S3Result<CopySource> {
+    let name = parse_source(call)?;
+    let (bucket, key, id) = (&*name.bucket, &*name.key, name.version);
+    let record = require_bucket(&call.ctx, bucket).await?;
+    let action = if id.is_some() { "GetObjectVersion" } else { "GetObject" };
+    let access = BucketAccess::load(&call.ctx, bucket).await?;
+    access.require(call, AccessRequest { action, key, version: id }).await?;
+    let head = match require_version(&call.ctx, bucket, key, id).await {
+        Err(error) if error.status == StatusCode::METHOD_NOT_ALLOWED => {
+            return Err(S3Error::bad_request("InvalidRequest", error.message));
+        }
+        found => found?.head,
+    };
+    if with_tags && !head.tags.is_empty() {
+        let action = if id.is_some() { "GetObjectVersionTagging" } else { "GetObjectTagging" };
+        access.require(call, AccessRequest { action, key, version: id }).await?;
+        let target = BucketAccess::load(&call.ctx, &call.bucket).await?;
+        target.require_implied(call, &ImpliedAction::tags()).await?;
+    }
+    if !Preconditions::from_headers(&call.head.headers, "x-amz-copy-source-").check_read(&head)? {
+        return Err(S3Error::precondition_failed("x-amz-copy-source-if-none-match"));
+    }
+    let is_target = id.is_none() && (bucket, key) == (&*call.bucket, &*call.key);
+    let version = record.versions.map(|_| head.version().to_owned());
+    Ok(CopySource { head, is_target, version })
+}
+
+/// Sets the version ID headers of the source and the copy.
+fn set_version_headers(response: &mut Response<Body>, source: Option<&str>, done: &WriteResult) {
+    set_version(response.headers_mut(), done);
+    if let Some(version) = source.and_then(|version| version.parse().ok()) {
+        response.headers_mut().insert("x-amz-copy-source-version-id", version);
+    }
+}
+
+/// Copies bytes `from..to` of the source into a new blob.
+async fn copy_range(
+    call: &S3Request,
+    ctx: &Arc<StoreContext>,
+    source: &ObjectMeta,
+    (from, to): (u64, u64),
+    algorithm: Option<ChecksumAlgorithm>,
+) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
+    if to - from > MAX_PUT_BYTES {
+        let message = format!("More than {MAX_PUT_BYTES} bytes at once: copy it in parts.");
+        return Err(S3Error::bad_request("InvalidRequest", message));
+    }
+    let (mut md5, mut sum) = (EtagHasher::new(), algorithm.map(ChecksumHasher::new));
+    let mut written = None;
+    if from < to {
+        let permit = call.ctx.acquire_transfer()?;
+        let name = (&*call.bucket, &*call.key);
+        let mut writer = BlobWriter::begin(ctx, name, Some(to - from)).await?;
+        let mut stream = reader::read_range(&call.ctx, source.pieces.clone(), from, to, permit);
+        while let Some(data) = stream.next().await {
+            let data = data?;
+            md5.update(&data).await?;
+            if let Some(sum) = &mut sum {
+                sum.update(&data);
+            }
+            writer.write(data).await?;
+        }
+        let done = writer.finish().await?;
+        if done.size != to - from {
+            return Err(S3Error::internal("The source ended too early."));
+        }
+        written = Some(done);
+    }
+    let checksums = sum.into_iter().map(|sum| (sum.algorithm, sum.finish())).collect();
+    Ok((written, BodyChecksums { md5: md5.finish().await?, checksums }))
+}
+
+/// Returns whether the directive header is `REPLACE` rather than `COPY_BATCH`.
+fn is_replace(call: &S3Request, directive: &str) -> S3Result<bool> {
+    match call.header(directive).unwrap_or("COPY") {
+        "COPY" => Ok(false),
+        "REPLACE" => Ok(true),
+        other => {
+            let message = format!("{directive} is {other:?}, not COPY or REPLACE.");
+            Err(S3Error::bad_request("InvalidArgument", message))
+        }
+    }
+}
+
+/// CopyObject.
+pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
+    let headers = &call.head.headers;
+    reject_unsupported(headers)?;
+    let own_tags = is_replace(call, "x-amz-tagging-directive")?;
+    let CopySource { head: source, is_target, version } = find_source(call, !own_tags).await?;
+    let replace = is_replace(call, "x-amz-metadata-directive")?;
+    let tags = match own_tags {
+        true => tagging::from_headers(headers)?,
+        false => source.tags.clone(),
+    };
+    if !replace && is_target {
+        let message = "The copy of an object onto itself must replace its metadata.";
+        return Err(S3Error::bad_request("InvalidRequest", message));
+    }
+    let bucket = require_bucket(&call.ctx, &call.bucket).await?;
+    let locked = object_lock::from_headers(headers, &bucket)?;
+    let (owner, acl) = access::new_object_acl(call).await?;
+    let algorithm = call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
+    let (written, sums) = copy_range(call, &call.ctx, &source, (0, source.size), algorithm).await?;
+    let mut head = ObjectMeta {
+        size: source.size,
+        etag: hex(&sums.md5),
+        modified: time::now(),
+        headers: if replace { stored_headers(headers)? } else { source.headers.clone() },
+        pieces: written.iter().map(|written| (written.blob, written.size)).collect(),
+        tags,
+        kept: locked,
+        owner,
+        owner_number: call.requester.number(),
+        acl,
+        ..ObjectMeta::default()
+    };
+    head.sums.extend(sums.checksums.iter().map(|(algorithm, sum)| (*algorithm, checksum::encode(sum))));
+    if head.sums.is_empty() {
+        // Full-object checksums also hold for the copy.
+        head.sums.extend(source.sums.into_iter().filter(|(_, sum)| !sum.contains('-')));
+    }
+    let conditions = Preconditions::from_headers(headers, "");
+    let name = (&*call.bucket, &*call.key);
+    let done = commit_blob(&call.ctx, name, &head, written, &conditions).await?;
+    let mut xml = XmlWriter::new("CopyObjectResult");
+    xml.text("LastModified", &time::iso(head.modified));
+    xml.text("ETag", &format!("\"{}\"", head.etag));
+    for (algorithm, sum) in &head.sums {
+        xml.text(&algorithm.element(), sum);
+    }
+    let mut response = xml_response(xml);
+    set_version_headers(&mut response, version.as_deref(), &done);
+    Ok(response)
+}
+
+/// Parses a copy's source range. Unlike a read's range, it must lie entirely within the object.
+fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
+    let found = parse_range(text, size)?.ok_or_else(|| {
+        let message = format!("x-amz-copy-source-range is {text:?}, not bytes=FIRST-LAST.");
+        S3Error::bad_request("InvalidArgument", message)
+    })?;
+    let last = text.rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
+    let is_there = match text.contains("=-") {
+        true => last.is_none_or(|bytes| bytes <= size),
+        false => last.is_none_or(|last| last < size),
+    };
+    if !is_there {
+        let message = format!("The source has {size} bytes, and {text:?} asks for more.");
+        return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
+    }
+    Ok(found)
+}
+
+/// UploadPartCopy.
+pub async fn upload_part_copy(call: &S3Request) -> S3Result<Response<Body>> {
+    let (number, upload) = multipart::find_upload(call).await?;
+    let CopySource { head: source, version, .. } = find_source(call, false).await?;
+    let bytes = match call.header("x-amz-copy-source-range") {
+        None => (0, source.size),
+        Some(text) => parse_source_range(text, source.size)?,
+    };
+    let ctx = call.ctx.for_part(multipart::upload_id(call), number);
+    let (written, sums) =
+        copy_range(call, &ctx, &source, bytes, upload.sum.map(|(algorithm, _)| algorithm)).await?;
+    let part = multipart::record_part(call, number, written, &sums).await?;
+    let mut xml = XmlWriter::new("CopyPartResult");
+    xml.text("LastModified", &time::iso(part.modified));
+    xml.text("ETag", &format!("\"{}\"", part.etag));
+    for (algorithm, sum) in &part.sums {
+        xml.text(&algorithm.element(), sum);
+    }
+    let mut response = xml_response(xml);
+    set_version_headers(&mut response, version.as_deref(), &WriteResult::default());
+    Ok(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::parse_source_range;
+
+    #[test]
+    fn a_copy_has_all_bytes_that_were_asked_for() {
+        for (text, found) in [
+            ("bytes=0-99", Ok((0, 100))),
+            ("bytes=5-", Ok((5, 100))),
+            ("bytes=-100", Ok((0, 100))),
+            ("bytes=0-100", Err("InvalidRange")),
+            ("bytes=100-200", Err("InvalidRange")),
+            ("bytes=-101", Err("InvalidRange")),
+            ("bytes=0-99999999999999999999", Err("InvalidArgument")),
+            ("0-5", Err("InvalidArgument")),
+        ] {
+            assert_eq!(parse_source_range(text, 100).map_err(|error| error.code), found, "{text}");
+        }
+    }
+}

@@ -1,0 +1,167 @@
+//! MD5, which clients expect as an object's ETag.
+//!
+//! MD5 dominates the cost of a large upload and is inherently serial. A dedicated thread therefore
+//! hashes several uploads at once in SIMD lanes.
+
+use crate::error::{S3Result, S3Error};
+use bytes::{Buf, Bytes};
+use std::collections::VecDeque;
+use std::sync::OnceLock;
+use std::sync::mpsc::{Receiver, Sender, channel};
+use synod_md5::{BLOCK_BYTES, LANES, Level, Md5State, update_lanes};
+use tokio::sync::oneshot;
+
+/// The minimum batch size that justifies waking the thread.
+const BATCH_BYTES: usize = 256 << 10;
+
+/// A batch of data to hash.
+struct HashJob {
+    sum: Md5State,
+    data: VecDeque<Bytes>,
+    done: oneshot::Sender<Md5State>,
+}
+
+/// A streaming MD5 hasher.
+pub struct EtagHasher {
+    /// `None` while the hashing thread has the state.
+    sum: Option<Md5State>,
+    pending: Option<oneshot::Receiver<Md5State>>,
+    queued: VecDeque<Bytes>,
+    bytes: usize,
+}
+
+impl EtagHasher {
+    pub fn new() -> EtagHasher {
+        EtagHasher { sum: Some(Md5State::default()), pending: None, queued: VecDeque::new(), bytes: 0 }
+    }
+
+    /// Appends data, and waits if the hashing thread is behind.
+    pub async fn update(&mut self, data: &Bytes) -> S3Result<()> {
+        self.queued.push_back(data.clone());
+        self.bytes += data.len();
+        if self.bytes < BATCH_BYTES {
+            return Ok(());
+        }
+        let (done, pending) = oneshot::channel();
+        let job = HashJob { sum: self.take_state().await?, data: std::mem::take(&mut self.queued), done };
+        (self.pending, self.bytes) = (Some(pending), 0);
+        // If the thread is gone, the next wait for the state reports the error.
+        let _ = hash_queue().send(job);
+        Ok(())
+    }
+
+    async fn take_state(&mut self) -> S3Result<Md5State> {
+        let sum = match self.pending.take() {
+            Some(pending) => pending.await.ok(),
+            None => self.sum.take(),
+        };
+        sum.ok_or_else(|| S3Error::internal("MD5 sums are not computed any more"))
+    }
+
+    /// Returns the digest.
+    pub async fn finish(mut self) -> S3Result<[u8; 16]> {
+        let mut sum = self.take_state().await?;
+        self.queued.iter().for_each(|data| sum.update(data));
+        Ok(sum.finish())
+    }
+}
+
+/// Returns the queue of the process-wide hashing thread.
+fn hash_queue() -> &'static Sender<HashJob> {
+    static THREAD: OnceLock<Sender<HashJob>> = OnceLock::new();
+    THREAD.get_or_init(|| {
+        let (jobs, taken) = channel();
+        let work = move || run_hasher(&taken);
+        if let Err(e) = std::thread::Builder::new().name("objects-md5".into()).spawn(work) {
+            tracing::warn!(error = %e, "no uploads are taken: their sums cannot be computed");
+        }
+        jobs
+    })
+}
+
+impl HashJob {
+    /// Returns the next run of whole blocks, or `None` when the job is done.
+    fn next_blocks(&mut self) -> Option<Bytes> {
+        loop {
+            let piece = self.data.front_mut()?;
+            if piece.is_empty() {
+                self.data.pop_front();
+            } else if self.sum.buffered_len() > 0 || piece.len() < BLOCK_BYTES {
+                let batch = piece.split_to(piece.len().min(BLOCK_BYTES - self.sum.buffered_len()));
+                self.sum.update(&batch);
+            } else {
+                return Some(piece.slice(..piece.len() / BLOCK_BYTES * BLOCK_BYTES));
+            }
+        }
+    }
+}
+
+fn run_hasher(jobs: &Receiver<HashJob>) {
+    let level = Level::new();
+    let mut open: Vec<HashJob> = Vec::new();
+    loop {
+        if open.is_empty() {
+            match jobs.recv() {
+                Ok(job) => open.push(job),
+                Err(_) => return,
+            }
+        }
+        open.extend(jobs.try_iter().take(LANES - open.len()));
+        let (mut next, mut blocks) = (Vec::new(), Vec::new());
+        for mut job in open.drain(..) {
+            match job.next_blocks() {
+                Some(batch) => {
+                    blocks.push(batch);
+                    next.push(job);
+                }
+                // The upload may have been aborted.
+                None => drop(job.done.send(job.sum)),
+            }
+        }
+        open = next;
+        let Some(length) = blocks.iter().map(Bytes::len).min() else { continue };
+        if let ([job], [all]) = (&mut open[..], &blocks[..]) {
+            job.sum.update(all);
+        } else {
+            // Unused lanes duplicate the first, since using only some lanes would be slower.
+            let lane = |at: usize| if at < blocks.len() { at } else { 0 };
+            let data = std::array::from_fn(|at| blocks[lane(at)][..length].as_chunks().0);
+            let mut sums: [Md5State; LANES] = std::array::from_fn(|at| open[lane(at)].sum);
+            update_lanes(level, &mut sums, data);
+            open.iter_mut().zip(sums).for_each(|(job, sum)| job.sum = sum);
+        }
+        for job in &mut open {
+            if let Some(piece) = job.data.front_mut() {
+                piece.advance(length);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn sums_of_many_uploads_are_those_of_each() {
+        let uploads = (0..20_usize).map(|number| {
+            tokio::spawn(async move {
+                let byte = |at: usize| (at * (number + 3) / 7) as u8;
+                let all: Vec<u8> = (0..number * 170_001).map(byte).collect();
+                let (mut sum, mut left) = (EtagHasher::new(), Bytes::from(all.clone()));
+                // Pieces of all lengths, some shorter than a block.
+                for length in (1..).map(|n| n * n * 37 % 60_000 + 1) {
+                    if left.is_empty() {
+                        break;
+                    }
+                    let piece = left.split_to(length.min(left.len()));
+                    sum.update(&piece).await.expect("taken");
+                }
+                assert_eq!(sum.finish().await.expect("a sum"), ::md5::compute(&all).0, "{number}");
+            })
+        });
+        for upload in uploads.collect::<Vec<_>>() {
+            upload.await.expect("equal");
+        }
+    }
+}

@@ -1,0 +1,115 @@
+//! Reports the location and health of an object's replicas and shards.
+
+use crate::access::{self, ActionDecision};
+use crate::error::{S3Result, S3Error};
+use crate::metadata::versioning::require_version;
+use crate::metadata::keyspace::{self as keys, BlobRecord};
+use crate::metadata::commit::require_bucket;
+use crate::api::router::S3Request;
+use crate::{replicas::peer_server, time};
+use http::Response;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use serde::{Deserialize, Serialize};
+use synod_blob::{ReplicaState, BlobHealth, assess_health};
+use synod_http::Body;
+
+/// The maximum number of pieces checked, since every holder reads each in full.
+const PIECES_MAX: usize = 100;
+
+/// A diagnostic report on an object.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct ObjectReport {
+    /// The size in bytes.
+    pub size: u64,
+    /// The ETag, without quotes.
+    pub etag: String,
+    /// The modification time, as in `1994-11-06T08:49:37.000Z`.
+    pub modified: String,
+    /// The keyspace revision of the last write.
+    pub revision: i64,
+    /// The total number of pieces, which may exceed those listed.
+    pub count: usize,
+    /// The pieces, in order.
+    pub pieces: Vec<PieceReport>,
+    /// A user's permissions on the object, with the deciding rules.
+    #[serde(default)]
+    pub rights: Vec<ActionDecision>,
+}
+
+/// One piece of an object's bytes.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct PieceReport {
+    /// The blob ID, which is also the file name.
+    pub blob: String,
+    /// The size in bytes.
+    pub size: u64,
+    /// A human-readable health summary.
+    pub verdict: String,
+    /// One entry per assigned holder.
+    pub copies: Vec<ReplicaReport>,
+}
+
+/// One replica or shard of a piece.
+#[derive(Serialize, Deserialize, Debug)]
+pub struct ReplicaReport {
+    /// The holder's name.
+    pub node: String,
+    /// `whole`, `missing`, `damaged` or `unknown`.
+    pub state: String,
+    /// The reason for the state.
+    pub why: String,
+}
+
+/// Has all holders verify the object's files, and returns the report.
+pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
+    require_bucket(&call.ctx, &call.bucket).await?;
+    let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
+    let (head, revision) = (found.head, found.revision);
+    let (count, modified) = (head.pieces.len(), time::iso(head.modified));
+    let mut pieces = Vec::new();
+    for (blob, size) in head.pieces.into_iter().take(PIECES_MAX) {
+        let record = call.ctx.keys.get(keys::blob(blob)).await?;
+        let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
+        let (mut replicas, mut states) = (Vec::new(), Vec::new());
+        let needed = record.as_ref().map_or(1, |record| record.data);
+        let what = if needed > 1 { "parts" } else { "copies" };
+        let nodes = record.map(|record| record.nodes).unwrap_or_default();
+        for (node, shard) in nodes.into_iter().zip(0..) {
+            let shard = (needed > 1).then_some(shard);
+            let (state, reason) = match node == call.ctx.name {
+                true => peer_server::verify_local(&call.ctx, blob, shard).await,
+                false => match call.ctx.peers.check(&node, blob, shard).await {
+                    Ok(message) => parse_check_response(&String::from_utf8_lossy(&message)),
+                    Err(e) => (ReplicaState::Unknown, e),
+                },
+            };
+            states.push(state);
+            replicas.push(ReplicaReport { node, state: format!("{state:?}").to_lowercase(), why: reason });
+        }
+        let verdict = match assess_health(&states, needed) {
+            BlobHealth::Healthy => format!("all {what} are whole"),
+            BlobHealth::Degraded(count) => {
+                format!("it can be read; {count} {what} are not known to be whole")
+            }
+            BlobHealth::Unreadable => "it cannot be read until a node answers again".to_owned(),
+            BlobHealth::Lost => format!("it is lost: too few {what} are whole"),
+        };
+        pieces.push(PieceReport { blob: blob.to_string(), size, verdict, copies: replicas });
+    }
+    let permissions = access::explain_permissions(call, call.query.get("synod-explain").unwrap_or_default()).await?;
+    let explained =
+        ObjectReport { size: head.size, etag: head.etag, modified, revision, count, pieces, rights: permissions };
+    let text = serde_json::to_string(&explained).map_err(|e| S3Error::internal(e.to_string()))?;
+    let mut response = Response::new(Body::from(text));
+    let kind = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    Ok(response)
+}
+
+/// Parses a peer's response to a check request.
+fn parse_check_response(message: &str) -> (ReplicaState, String) {
+    let (state, reason) = message.split_once(' ').unwrap_or((message, ""));
+    let known = [ReplicaState::Whole, ReplicaState::Missing, ReplicaState::Damaged];
+    let state = known.into_iter().find(|known| format!("{known:?}") == state);
+    (state.unwrap_or(ReplicaState::Unknown), reason.to_owned())
+}

@@ -1,0 +1,414 @@
+//! Bucket lifecycle rules, which `expire.rs` enforces.
+
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::ObjectMeta;
+use crate::api::objects::set as set_header;
+use crate::api::query::encode;
+use crate::api::router::{S3Request, xml_response};
+use crate::api::bucket_config::{self, read_xml_body};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::api::tagging::{Tags, parse_tag};
+use crate::time::{self, DAY_MS};
+use crate::api::xml::{Element, XmlWriter};
+use http::{HeaderMap, Response};
+use hyper::body::Incoming;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use synod_http::Body;
+
+/// S3's limits on rules per bucket, ID length and retained noncurrent versions.
+const RULES_MAX: usize = 1_000;
+const ID_MAX: usize = 255;
+const MAX_NEWER_NONCURRENT: u32 = 100;
+/// The name of the setting.
+pub const SETTING: &str = "lifecycle";
+
+/// A rule's filter. All conditions must match.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+struct Filter {
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    prefix: Option<String>,
+    #[serde(default, skip_serializing_if = "Tags::is_empty")]
+    tags: Tags,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    larger_than: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    smaller_than: Option<u64>,
+}
+
+/// The filter's original XML form, preserved because clients compare it with what they sent.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+enum FilterForm {
+    /// A `Prefix` without a `Filter` element.
+    Bare,
+    /// A `Filter` with at most one condition.
+    One,
+    /// A `Filter` with `And`.
+    And,
+}
+
+/// An expiration action.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+enum Expiration {
+    /// Expire this many days after the write.
+    Days(u32),
+    /// Expire from this date on (Unix ms).
+    From(u64),
+    /// Remove delete markers that have no other versions.
+    LoneMarkers,
+}
+
+/// A lifecycle rule.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct LifecycleRule {
+    id: String,
+    on: bool,
+    filter: Filter,
+    written: FilterForm,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    objects: Option<Expiration>,
+    /// `NoncurrentDays` and `NewerNoncurrentVersions`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    old: Option<(u32, u32)>,
+    /// `DaysAfterInitiation` for aborting incomplete uploads.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    uploads: Option<u32>,
+}
+
+fn malformed(reason: impl Into<String>) -> S3Error {
+    S3Error::bad_request("MalformedXML", reason)
+}
+
+fn invalid(reason: impl Into<String>) -> S3Error {
+    S3Error::bad_request("InvalidArgument", reason)
+}
+
+/// Parses a positive number of days or versions.
+fn parse_positive(element: &Element, name: &str) -> S3Result<Option<u32>> {
+    let Some(text) = element.get(name) else { return Ok(None) };
+    let number = text.parse::<i64>().map_err(|_| malformed(format!("{name} is no number.")))?;
+    let number = i32::try_from(number).ok().filter(|number| *number > 0);
+    let number = number.ok_or_else(|| invalid(format!("{name} is {text}, not from 1 on.")))?;
+    Ok(Some(number.unsigned_abs()))
+}
+
+impl Filter {
+    fn from_xml(element: &Element) -> S3Result<Filter> {
+        let bytes = |name: &str| {
+            let text = element.get(name);
+            let number = text.map(|text| text.parse::<u64>());
+            number.transpose().map_err(|_| malformed(format!("{name} is no number of bytes.")))
+        };
+        let tags = element.children.iter().filter(|child| child.name == "Tag");
+        let tags = tags.map(|tag| parse_tag(tag).ok_or_else(|| malformed("A Tag needs Key and Value.")));
+        let tags: Vec<(String, String)> = tags.collect::<S3Result<_>>()?;
+        let count = tags.len();
+        let tags = Tags::from_iter(tags);
+        if tags.len() < count {
+            return Err(invalid("A filter names the same tag twice."));
+        }
+        Ok(Filter {
+            prefix: element.get_untrimmed("Prefix").map(str::to_owned),
+            tags,
+            larger_than: bytes("ObjectSizeGreaterThan")?,
+            smaller_than: bytes("ObjectSizeLessThan")?,
+        })
+    }
+
+    fn write_xml(&self, xml: &mut XmlWriter) {
+        if let Some(prefix) = &self.prefix {
+            xml.text("Prefix", prefix);
+        }
+        for (name, value) in &self.tags {
+            xml.open("Tag").text("Key", name).text("Value", value).close();
+        }
+        if let Some(size) = self.larger_than {
+            xml.value("ObjectSizeGreaterThan", size);
+        }
+        if let Some(size) = self.smaller_than {
+            xml.value("ObjectSizeLessThan", size);
+        }
+    }
+
+    /// Returns the number of conditions.
+    fn count(&self) -> usize {
+        let sizes = [self.larger_than, self.smaller_than].iter().flatten().count();
+        self.tags.len() + sizes + usize::from(self.prefix.is_some())
+    }
+
+    fn matches(&self, key: &str, head: &ObjectMeta) -> bool {
+        key.starts_with(self.prefix.as_deref().unwrap_or_default())
+            && self.tags.iter().all(|(name, value)| head.tags.get(name) == Some(value))
+            && self.larger_than.is_none_or(|size| head.size > size)
+            && self.smaller_than.is_none_or(|size| head.size < size)
+    }
+}
+
+impl Expiration {
+    fn from_xml(element: &Element) -> S3Result<Expiration> {
+        let days = parse_positive(element, "Days")?.map(Expiration::Days);
+        let date = match element.get("Date") {
+            None => None,
+            Some(text) => {
+                let date = time::parse_iso(text).ok_or_else(|| malformed("The Date is none."))?;
+                if date % DAY_MS != 0 {
+                    return Err(invalid("The Date is not at midnight, UTC."));
+                }
+                Some(Expiration::From(date))
+            }
+        };
+        let markers = element.get("ExpiredObjectDeleteMarker").filter(|text| *text == "true");
+        let markers = markers.map(|_| Expiration::LoneMarkers);
+        match (days, date, markers) {
+            (Some(expiration), None, None) | (None, Some(expiration), None) | (None, None, Some(expiration)) => {
+                Ok(expiration)
+            }
+            _ => Err(malformed("An Expiration has one of Days, Date, ExpiredObjectDeleteMarker.")),
+        }
+    }
+}
+
+impl LifecycleRule {
+    fn from_xml(element: &Element) -> S3Result<LifecycleRule> {
+        for name in ["Transition", "NoncurrentVersionTransition"] {
+            if element.child(name).is_some() {
+                return Err(S3Error::not_implemented("other storage classes, which a Transition needs"));
+            }
+        }
+        let on = match element.get("Status") {
+            Some("Enabled") => true,
+            Some("Disabled") => false,
+            other => {
+                return Err(malformed(format!("The Status {other:?} is not Enabled or Disabled.")));
+            }
+        };
+        let (filter, written) = match (element.child("Filter"), element.get_untrimmed("Prefix")) {
+            (None, Some(prefix)) => {
+                (Filter { prefix: Some(prefix.to_owned()), ..Filter::default() }, FilterForm::Bare)
+            }
+            (Some(filter), None) => match filter.child("And") {
+                Some(and) if filter.children.len() == 1 => (Filter::from_xml(and)?, FilterForm::And),
+                Some(_) => return Err(malformed("Beside And there is something in a Filter.")),
+                None => (Filter::from_xml(filter)?, FilterForm::One),
+            },
+            _ => return Err(malformed("A rule needs a Filter, which may be empty.")),
+        };
+        if written == FilterForm::One && filter.count() > 1 {
+            return Err(malformed("A Filter with several conditions needs And."));
+        }
+        let id = match element.get("ID").filter(|id| !id.is_empty()) {
+            Some(id) if id.chars().count() > ID_MAX => {
+                return Err(invalid(format!(
+                    "The ID of a rule has more than {ID_MAX} characters."
+                )));
+            }
+            Some(id) => id.to_owned(),
+            None => hex(&random::<16>()),
+        };
+        let old = match element.child("NoncurrentVersionExpiration") {
+            None => None,
+            Some(old) => {
+                let days = parse_positive(old, "NoncurrentDays")?;
+                let days = days.ok_or_else(|| malformed("There are no NoncurrentDays."))?;
+                let newer = parse_positive(old, "NewerNoncurrentVersions")?.unwrap_or_default();
+                if newer > MAX_NEWER_NONCURRENT {
+                    let message = format!("NewerNoncurrentVersions is more than {MAX_NEWER_NONCURRENT}.");
+                    return Err(invalid(message));
+                }
+                Some((days, newer))
+            }
+        };
+        let uploads = match element.child("AbortIncompleteMultipartUpload") {
+            None => None,
+            Some(uploads) => {
+                let days = parse_positive(uploads, "DaysAfterInitiation")?;
+                Some(days.ok_or_else(|| malformed("There are no DaysAfterInitiation."))?)
+            }
+        };
+        let objects = element.child("Expiration").map(Expiration::from_xml).transpose()?;
+        let rule = LifecycleRule { id, on, filter, written, objects, old, uploads };
+        rule.check().map(|()| rule)
+    }
+
+    fn check(&self) -> S3Result<()> {
+        let reject = |message: &str| Err(S3Error::bad_request("InvalidRequest", message));
+        if self.objects.is_none() && self.old.is_none() && self.uploads.is_none() {
+            return reject("A rule must have an action.");
+        }
+        let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());
+        if of_objects && (self.uploads.is_some() || self.objects == Some(Expiration::LoneMarkers)) {
+            return reject("Uploads and delete markers have no tags and no size to go by.");
+        }
+        Ok(())
+    }
+
+    fn write_xml(&self, xml: &mut XmlWriter) {
+        xml.open("Rule");
+        match &self.objects {
+            Some(Expiration::Days(days)) => {
+                xml.open("Expiration").value("Days", days).close();
+            }
+            Some(Expiration::From(date)) => {
+                xml.open("Expiration").text("Date", &time::iso(*date)).close();
+            }
+            Some(Expiration::LoneMarkers) => {
+                xml.open("Expiration").value("ExpiredObjectDeleteMarker", true).close();
+            }
+            None => {}
+        }
+        xml.text("ID", &self.id);
+        match self.written {
+            FilterForm::Bare => self.filter.write_xml(xml),
+            FilterForm::One => {
+                xml.open("Filter");
+                self.filter.write_xml(xml);
+                xml.close();
+            }
+            FilterForm::And => {
+                xml.open("Filter").open("And");
+                self.filter.write_xml(xml);
+                xml.close().close();
+            }
+        }
+        xml.text("Status", if self.on { "Enabled" } else { "Disabled" });
+        if let Some((days, newer)) = self.old {
+            xml.open("NoncurrentVersionExpiration").value("NoncurrentDays", days);
+            if newer > 0 {
+                xml.value("NewerNoncurrentVersions", newer);
+            }
+            xml.close();
+        }
+        if let Some(days) = self.uploads {
+            xml.open("AbortIncompleteMultipartUpload").value("DaysAfterInitiation", days).close();
+        }
+        xml.close();
+    }
+
+    /// Creates a rule that aborts incomplete uploads after `days`.
+    pub fn abort_uploads(id: &str, days: u32) -> LifecycleRule {
+        LifecycleRule {
+            id: id.into(),
+            on: true,
+            filter: Filter { prefix: Some(String::new()), ..Filter::default() },
+            written: FilterForm::One,
+            objects: None,
+            old: None,
+            uploads: Some(days),
+        }
+    }
+
+    /// Returns the rule's key prefix.
+    pub fn prefix(&self) -> &str {
+        self.filter.prefix.as_deref().unwrap_or_default()
+    }
+
+    pub fn is_enabled(&self) -> bool {
+        self.on
+    }
+
+    /// Returns when a current version expires, if the rule applies to it.
+    fn expires_at(&self, key: &str, head: &ObjectMeta) -> Option<u64> {
+        let end = match self.objects? {
+            Expiration::Days(days) => days_after(head.modified, days),
+            Expiration::From(date) => date,
+            Expiration::LoneMarkers => return None,
+        };
+        (!head.marker && self.filter.matches(key, head)).then_some(end)
+    }
+
+    /// Returns whether a current version has expired.
+    pub fn expires_object(&self, key: &str, head: &ObjectMeta, now: u64) -> bool {
+        self.expires_at(key, head).is_some_and(|end| end <= now)
+    }
+
+    /// Returns whether a delete marker has expired, provided that it has no other versions.
+    pub fn expires_marker(&self, key: &str, head: &ObjectMeta, now: u64) -> bool {
+        let due = match self.objects {
+            Some(Expiration::Days(days)) => is_past(head.modified, days, now),
+            Some(Expiration::LoneMarkers) => true,
+            Some(Expiration::From(_)) | None => false,
+        };
+        due && head.marker && self.filter.matches(key, head)
+    }
+
+    /// Returns whether a noncurrent version has expired, given when it was replaced and the number
+    /// of newer noncurrent versions.
+    pub fn expires_noncurrent(&self, key: &str, head: &ObjectMeta, replaced: u64, newer: u32, now: u64) -> bool {
+        let due = |(days, stay)| is_past(replaced, days, now) && newer >= stay;
+        self.old.is_some_and(due) && self.filter.matches(key, head)
+    }
+
+    /// Returns whether an incomplete upload has expired.
+    pub fn expires_upload(&self, key: &str, started: u64, now: u64) -> bool {
+        self.uploads.is_some_and(|days| is_past(started, days, now))
+            && key.starts_with(self.prefix())
+    }
+}
+
+/// Adds `days` and rounds up to midnight UTC.
+fn days_after(since: u64, days: u32) -> u64 {
+    let end = since.saturating_add(u64::from(days) * DAY_MS);
+    end.div_ceil(DAY_MS).saturating_mul(DAY_MS)
+}
+
+/// Returns whether `days` have passed, rounded up to midnight UTC.
+fn is_past(since: u64, days: u32, now: u64) -> bool {
+    days_after(since, days) <= now
+}
+
+/// Sets `x-amz-expiration` to the object's earliest expiry and its rule.
+pub async fn set_expiration_header(call: &S3Request, head: &ObjectMeta, headers: &mut HeaderMap) -> S3Result<()> {
+    let rules = load_rules(&call.ctx, &call.bucket).await?;
+    let ends = rules.iter().filter(|rule| rule.on);
+    let ends = ends.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
+    if let Some((end, rule)) = ends.min_by_key(|(end, _)| *end) {
+        let (date, id) = (time::http(end), encode(&rule.id));
+        set_header(
+            headers,
+            "x-amz-expiration",
+            &format!("expiry-date=\"{date}\", rule-id=\"{id}\""),
+        );
+    }
+    Ok(())
+}
+
+/// Reads a bucket's lifecycle rules.
+pub async fn load_rules(ctx: &StoreContext, bucket: &str) -> S3Result<Vec<LifecycleRule>> {
+    Ok(bucket_config::read(ctx, bucket, SETTING).await?.unwrap_or_default())
+}
+
+/// PutBucketLifecycleConfiguration.
+pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+    let request = read_xml_body(call, body, verified, "LifecycleConfiguration").await?;
+    let rules = request.children.iter().filter(|child| child.name == "Rule");
+    let count = rules.clone().count();
+    if count == 0 || count > RULES_MAX {
+        return Err(malformed(format!("There are {count} rules, not 1 to {RULES_MAX}.")));
+    }
+    let rules = rules.map(LifecycleRule::from_xml).collect::<S3Result<Vec<_>>>()?;
+    let ids: BTreeSet<&str> = rules.iter().map(|rule| rule.id.as_str()).collect();
+    if ids.len() < count {
+        return Err(invalid("Two rules have the same ID."));
+    }
+    bucket_config::write(call, SETTING, &rules).await?;
+    Ok(Response::new(Body::empty()))
+}
+
+/// GetBucketLifecycleConfiguration.
+pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
+    let rules: Vec<LifecycleRule> = bucket_config::require(call, SETTING, "NoSuchLifecycleConfiguration").await?;
+    let mut xml = XmlWriter::new("LifecycleConfiguration");
+    rules.iter().for_each(|rule| rule.write_xml(&mut xml));
+    Ok(xml_response(xml))
+}
+
+/// DeleteBucketLifecycle.
+pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
+    bucket_config::remove(call, SETTING).await
+}
+
+#[cfg(test)]
+#[path = "lifecycle_tests.rs"]
+mod tests;

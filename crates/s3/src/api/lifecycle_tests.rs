@@ -1,0 +1,105 @@
+//! Lifecycle rules round-trip unchanged, and invalid ones are rejected.
+
+use super::*;
+use crate::test_nodes::TestCluster;
+
+fn rule(inner: &str) -> String {
+    format!("<Rule><Status>Enabled</Status>{inner}</Rule>")
+}
+
+fn all(rules: &str) -> String {
+    format!("<LifecycleConfiguration>{rules}</LifecycleConfiguration>")
+}
+
+const DAYS: &str = "<Expiration><Days>1</Days></Expiration>";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rules_come_back_as_they_were_sent() {
+    let nodes = TestCluster::start().await;
+    let path = "/b?lifecycle=";
+    let and = "<Filter><And><Prefix>a/</Prefix><Tag><Key>k</Key><Value>v</Value></Tag>\
+        <ObjectSizeGreaterThan>5</ObjectSizeGreaterThan></And></Filter>";
+    let old = "<NoncurrentVersionExpiration><NoncurrentDays>3</NoncurrentDays>\
+        <NewerNoncurrentVersions>2</NewerNoncurrentVersions></NoncurrentVersionExpiration>";
+    let uploads = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>7</DaysAfterInitiation>\
+        </AbortIncompleteMultipartUpload>";
+    let date = "<Expiration><Date>2030-01-01T00:00:00.000Z</Date></Expiration>";
+    let markers =
+        "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>";
+    let rules = [
+        rule(&format!("<ID>one</ID>{and}{DAYS}{old}")),
+        rule(&format!("<ID>two</ID><Prefix>b</Prefix>{uploads}{date}")),
+        rule(&format!("<ID>three</ID><Filter></Filter>{markers}")),
+    ];
+    nodes
+        .assert_responses(&[
+            ("GET", path, "", 404, "NoSuchLifecycleConfiguration"),
+            ("PUT", path, &all(&rules.concat()), 200, ""),
+        ])
+        .await;
+    let (_, _, words) = nodes.request_text("GET", path, &[], "").await;
+    for part in [
+        and,
+        DAYS,
+        old,
+        uploads,
+        date,
+        markers,
+        "<ID>two</ID><Prefix>b</Prefix>",
+        "<ID>three</ID><Filter></Filter>",
+    ] {
+        assert!(words.contains(part), "{part}: {words}");
+    }
+    nodes.assert_responses(&[("DELETE", path, "", 204, ""), ("GET", path, "", 404, "")]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn who_writes_and_reads_an_object_hears_of_its_end() {
+    let nodes = TestCluster::start().await;
+    let date = "<Expiration><Date>2130-01-01T00:00:00.000Z</Date></Expiration>";
+    let rules = rule(&format!("<ID>a b</ID><Filter><Prefix>log/</Prefix></Filter>{date}"));
+    nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(&rules), 200, "")]).await;
+    for method in ["PUT", "GET", "HEAD"] {
+        let (_, headers, _) = nodes.request_text(method, "/b/log/x", &[], "").await;
+        let end = "expiry-date=\"Sun, 01 Jan 2130 00:00:00 GMT\", rule-id=\"a%20b\"";
+        assert_eq!(headers["x-amz-expiration"], end, "{method}");
+        assert!(!nodes.request_text("PUT", "/b/x", &[], "").await.1.contains_key("x-amz-expiration"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_is_no_rule_is_refused() {
+    let nodes = TestCluster::start().await;
+    let put = async |rules: &str, status: u16, says: &str| {
+        nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(rules), status, says)]).await;
+    };
+    let filter = "<Filter/>";
+    let good = rule(&format!("{filter}{DAYS}"));
+    put(&good, 200, "").await;
+    put(&good.repeat(1_000), 200, "").await;
+    put(&good.repeat(1_001), 400, "MalformedXML").await;
+    put("", 400, "MalformedXML").await;
+    put(&good.replace("Enabled", "enabled"), 400, "MalformedXML").await;
+    put(&rule(DAYS), 400, "MalformedXML").await;
+    put(&rule(filter), 400, "InvalidRequest").await;
+    put(&rule(&format!("<ID>a</ID>{filter}{DAYS}")).repeat(2), 400, "InvalidArgument").await;
+    put(&good.replace("<Days>1", "<Days>0"), 400, "InvalidArgument").await;
+    put(&good.replace("<Days>1", "<Days>x"), 400, "MalformedXML").await;
+    let noon = "<Expiration><Date>2030-01-01T12:00:00Z</Date></Expiration>";
+    put(&rule(&format!("{filter}{noon}")), 400, "InvalidArgument").await;
+    let both = DAYS.replace("</Days>", "</Days><Date>2030-01-01</Date>");
+    put(&rule(&format!("{filter}{both}")), 400, "MalformedXML").await;
+    let two = "<Filter><Prefix>a</Prefix><Tag><Key>k</Key><Value>v</Value></Tag></Filter>";
+    put(&rule(&format!("{two}{DAYS}")), 400, "MalformedXML").await;
+    let class = "<Transition><Days>1</Days><StorageClass>GLACIER</StorageClass></Transition>";
+    put(&rule(&format!("{filter}{class}")), 501, "NotImplemented").await;
+    let id = format!("<ID>{}</ID>", "i".repeat(256));
+    put(&rule(&format!("{id}{filter}{DAYS}")), 400, "InvalidArgument").await;
+}
+
+#[test]
+fn days_end_at_midnight() {
+    let noon = DAY_MS / 2;
+    assert!(!is_past(noon, 1, noon + DAY_MS) && is_past(noon, 1, 2 * DAY_MS));
+    assert!(is_past(0, 1, DAY_MS) && !is_past(0, 1, DAY_MS - 1) && !is_past(u64::MAX, 9, 5));
+}

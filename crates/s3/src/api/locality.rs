@@ -1,0 +1,98 @@
+//! Data locality queries: the nodes that hold an object's data, and their addresses.
+//!
+//! Only the keyspace is read. `explain` checks whether the files are intact.
+
+use crate::error::{S3Result, S3Error};
+use crate::metadata::versioning::require_version;
+use crate::metadata::keyspace::{self as keys, BlobRecord};
+use crate::api::router::S3Request;
+use http::Response;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_http::Body;
+
+/// The query parameter that requests an object's [`ObjectHolders`], or the node addresses if its value is
+/// [`NODES`].
+pub(crate) const HOLDERS_PARAM: &str = "synod-holders";
+pub(crate) const NODES: &str = "nodes";
+/// The header that marks the response. Other stores ignore the parameter and return the object.
+pub(crate) const HOLDERS_HEADER: &str = "x-synod-holders";
+
+/// The holders of each piece of an object, in order.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct ObjectHolders(Vec<PieceHolders>);
+
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+struct PieceHolders {
+    bytes: u64,
+    /// The holders of replicas or data shards, but not of parity.
+    nodes: Vec<String>,
+    /// The number of data shards; 1 for replicas.
+    parts: u64,
+}
+
+impl ObjectHolders {
+    /// Returns the nodes that hold bytes in `from..to`, with their byte counts. A node may appear
+    /// more than once.
+    pub fn in_range(&self, from: u64, to: u64) -> impl Iterator<Item = (&str, u64)> {
+        let mut end = 0_u64;
+        self.0.iter().flat_map(move |piece| {
+            let begin = end;
+            end = end.saturating_add(piece.bytes);
+            let each = to.min(end).saturating_sub(from.max(begin)) / piece.parts.max(1);
+            piece.nodes.iter().filter(move |_| each > 0).map(move |node| (&**node, each))
+        })
+    }
+}
+
+/// Handles a request with the [`HOLDERS_PARAM`] parameter.
+pub(crate) async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
+    let text = match call.query.get(HOLDERS_PARAM) {
+        Some(NODES) => {
+            let nodes = call.ctx.peers.nodes().await?.into_iter().filter(|(_, node)| !node.lost);
+            let urls: BTreeMap<_, _> = nodes.map(|(name, node)| (name, node.url)).collect();
+            serde_json::to_string(&urls)
+        }
+        _ => serde_json::to_string(&object_holders(call).await?),
+    };
+    let mut response =
+        Response::new(Body::from(text.map_err(|e| S3Error::internal(e.to_string()))?));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(HOLDERS_HEADER, HeaderValue::from_static("1"));
+    Ok(response)
+}
+
+async fn object_holders(call: &S3Request) -> S3Result<ObjectHolders> {
+    let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
+    let mut pieces = Vec::new();
+    for (blob, bytes) in found.head.pieces {
+        let record = call.ctx.keys.get(keys::blob(blob)).await?;
+        let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
+        let (mut nodes, data_shards) = record.map_or((Vec::new(), 1), |blob| (blob.nodes, blob.data));
+        if data_shards > 1 {
+            nodes.truncate(data_shards);
+        }
+        pieces.push(PieceHolders { bytes, nodes, parts: data_shards as u64 });
+    }
+    Ok(ObjectHolders(pieces))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_shared_out_among_those_who_have_its_pieces() {
+        let piece = |nodes: [&str; 2], data_shards| PieceHolders {
+            bytes: 100,
+            nodes: nodes.map(String::from).into(),
+            parts: data_shards,
+        };
+        let holders = ObjectHolders(vec![piece(["a", "b"], 1), piece(["b", "c"], 2)]);
+        let of = |from, to| holders.in_range(from, to).collect::<Vec<_>>();
+        assert_eq!(of(10, 100), [("a", 90), ("b", 90)]);
+        assert_eq!(of(90, u64::MAX), [("a", 10), ("b", 10), ("b", 50), ("c", 50)]);
+        assert_eq!(of(200, 300), []);
+    }
+}

@@ -1,0 +1,154 @@
+//! Locked versions cannot be deleted.
+
+use super::*;
+use crate::test_nodes::TestCluster;
+
+const HOUR: u64 = 3_600_000;
+
+fn until(mode: &str, ms: u64) -> String {
+    let date = time::iso(time::now() + ms);
+    format!("<Retention><Mode>{mode}</Mode><RetainUntilDate>{date}</RetainUntilDate></Retention>")
+}
+
+fn configuration(rule: &str) -> String {
+    let on = "<ObjectLockEnabled>Enabled</ObjectLockEnabled>";
+    format!("<ObjectLockConfiguration>{on}{rule}</ObjectLockConfiguration>")
+}
+
+fn default(rule: &str) -> String {
+    configuration(&format!("<Rule><DefaultRetention>{rule}</DefaultRetention></Rule>"))
+}
+
+/// Puts an object and returns its version ID.
+async fn put(nodes: &TestCluster, path: &str, headers: &[(&str, &str)]) -> String {
+    let (status, head, words) = nodes.request_text("PUT", path, headers, "data").await;
+    assert_eq!(status, 200, "{words}");
+    head["x-amz-version-id"].to_str().expect("text").to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn kept_versions_are_removed_by_nobody_before_their_time() {
+    let nodes = TestCluster::start().await;
+    let locks = [("x-amz-bucket-object-lock-enabled", "true")];
+    assert_eq!(nodes.request_text("PUT", "/locked", &locks, "").await.0, 200);
+    let version = put(&nodes, "/locked/x", &[]).await;
+    let one = format!("/locked/x?versionId={version}");
+    let retention = format!("/locked/x?retention=&versionId={version}");
+    let passes = [("x-amz-bypass-governance-retention", "true")];
+    let long = until("GOVERNANCE", 2 * HOUR);
+    nodes
+        .assert_responses(&[
+            ("GET", &retention, "", 404, "NoSuchObjectLockConfiguration"),
+            (
+                "PUT",
+                &retention,
+                "<Retention><Mode>GOVERNANCE</Mode></Retention>",
+                400,
+                "MalformedXML",
+            ),
+            ("PUT", &retention, &until("NONE", HOUR), 400, "MalformedXML"),
+            ("PUT", &retention, &long.replace("20", "19"), 400, "InvalidArgument"),
+            ("PUT", &retention, &until("GOVERNANCE", HOUR), 200, ""),
+            ("PUT", &retention, &long, 200, ""),
+            ("GET", &retention, "", 200, "<Mode>GOVERNANCE</Mode>"),
+            ("PUT", &retention, &until("GOVERNANCE", HOUR), 403, "AccessDenied"),
+            ("PUT", &retention, &until("COMPLIANCE", 3 * HOUR), 403, "AccessDenied"),
+            ("PUT", &retention, "<Retention/>", 403, "AccessDenied"),
+            ("DELETE", &one, "", 403, "is kept until"),
+            // This adds a delete marker and removes nothing.
+            ("DELETE", "/locked/x", "", 204, ""),
+            ("GET", &one, "", 200, "data"),
+            (
+                "PUT",
+                "/locked?versioning=",
+                "<VersioningConfiguration><Status>Suspended</Status></VersioningConfiguration>",
+                409,
+                "InvalidBucketState",
+            ),
+        ])
+        .await;
+    let (_, head, _) = nodes.request_text("HEAD", &one, &[], "").await;
+    assert!(head[MODE_HEADER] == "GOVERNANCE" && head.contains_key(RETAIN_UNTIL_HEADER) && !head.contains_key(LEGAL_HOLD_HEADER));
+    let object = format!("<Object><Key>x</Key><VersionId>{version}</VersionId></Object>");
+    let request = format!("<Delete>{object}</Delete>");
+    let (_, _, words) = nodes.request_text("POST", "/locked?delete=", &[], &request).await;
+    assert!(words.contains("<Code>AccessDenied</Code>"), "{words}");
+
+    let strict = until("COMPLIANCE", HOUR);
+    assert_eq!(nodes.request_text("PUT", &retention, &passes, &strict).await.0, 200);
+    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 403);
+    assert_eq!(nodes.request_text("PUT", &retention, &passes, "<Retention/>").await.0, 403);
+
+    // A legal hold protects a version until it is lifted.
+    let version = put(&nodes, "/locked/y", &[(LEGAL_HOLD_HEADER, "ON")]).await;
+    let one = format!("/locked/y?versionId={version}");
+    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 403);
+    nodes
+        .assert_responses(&[
+            ("GET", "/locked/y?legal-hold=", "", 200, "<Status>ON</Status>"),
+            ("PUT", "/locked/y?legal-hold=", "<LegalHold/>", 400, "MalformedXML"),
+            (
+                "PUT",
+                "/locked/y?legal-hold=",
+                "<LegalHold><Status>OFF</Status></LegalHold>",
+                200,
+                "",
+            ),
+            ("GET", "/locked/y?legal-hold=", "", 200, "<Status>OFF</Status>"),
+            ("DELETE", &one, "", 204, ""),
+        ])
+        .await;
+    let date = time::iso(time::now() + HOUR);
+    let version = put(&nodes, "/locked/z", &[(MODE_HEADER, "GOVERNANCE"), (RETAIN_UNTIL_HEADER, &date)]).await;
+    let one = format!("/locked/z?versionId={version}");
+    assert_eq!(nodes.request_text("DELETE", &one, &[], "").await.0, 403);
+    assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 204);
+    for headers in [&[(MODE_HEADER, "GOVERNANCE")][..], &[(MODE_HEADER, "X"), (RETAIN_UNTIL_HEADER, &date)], &[(LEGAL_HOLD_HEADER, "on")]] {
+        let (status, _, words) = nodes.request_text("PUT", "/locked/z", headers, "data").await;
+        assert!(status == 400 && words.contains("InvalidArgument"), "{words}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_bucket_has_a_default_for_new_versions() {
+    let nodes = TestCluster::start().await;
+    let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
+    let days = default("<Mode>COMPLIANCE</Mode><Days>1</Days>");
+    nodes
+        .assert_responses(&[
+            ("GET", "/b?object-lock=", "", 404, "ObjectLockConfigurationNotFoundError"),
+            ("PUT", "/b?object-lock=", &days, 409, "InvalidBucketState"),
+            ("PUT", "/b?versioning=", on, 200, ""),
+            ("PUT", "/b/x", "data", 200, ""),
+            ("PUT", "/b/x?retention=", &until("GOVERNANCE", HOUR), 400, "InvalidRequest"),
+            ("GET", "/b/x?legal-hold=", "", 400, "InvalidRequest"),
+            ("PUT", "/b?object-lock=", "<ObjectLockConfiguration/>", 400, "MalformedXML"),
+            ("PUT", "/b?object-lock=", &configuration("<Rule/>"), 400, "MalformedXML"),
+            ("PUT", "/b?object-lock=", &days.replace("COMPLIANCE", "X"), 400, "MalformedXML"),
+            ("PUT", "/b?object-lock=", &days.replace('1', "0"), 400, "InvalidRetentionPeriod"),
+            ("PUT", "/b?object-lock=", &days.replace('1', "-1"), 400, "InvalidRetentionPeriod"),
+            (
+                "PUT",
+                "/b?object-lock=",
+                &days.replace("</Days>", "</Days><Years>1</Years>"),
+                400,
+                "MalformedXML",
+            ),
+            ("PUT", "/b?object-lock=", &configuration(""), 200, ""),
+            ("GET", "/b?object-lock=", "", 200, "Enabled</ObjectLockEnabled></Object"),
+            ("PUT", "/b?object-lock=", &days, 200, ""),
+            ("GET", "/b?object-lock=", "", 200, "<Mode>COMPLIANCE</Mode><Days>1</Days>"),
+        ])
+        .await;
+    let (status, _, words) = nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
+    assert_eq!(status, 200, "{words}");
+    let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
+    let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).expect("a time");
+    assert!(until.abs_diff(time::now() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
+    // Existing objects get no retention.
+    let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
+    assert!(!head.contains_key(MODE_HEADER));
+    assert_eq!(nodes.request_text("PUT", "/other", &[], "").await.0, 200);
+    let (status, _, words) = nodes.request_text("PUT", "/other/x", &[(LEGAL_HOLD_HEADER, "ON")], "").await;
+    assert!(status == 400 && words.contains("InvalidRequest"), "{words}");
+}

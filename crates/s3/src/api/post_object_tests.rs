@@ -1,0 +1,155 @@
+//! Browser form uploads, split at every position.
+
+use super::*;
+use crate::test_nodes::{TestCluster, element_text};
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+const MARK: &[u8] = b"\r\n--xYz";
+
+fn form(fields: &[(&str, &str)], file: Option<&str>) -> String {
+    let field = |(name, value): &(&str, &str)| {
+        format!("--xYz\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
+    };
+    let mut all: String = fields.iter().map(field).collect();
+    if let Some(file) = file {
+        all +=
+            "--xYz\r\nContent-Disposition: form-data; name=\"file\"; filename=\"C:\\a;b.txt\"\r\n";
+        all += &format!("Content-Type: text/plain\r\n\r\n{file}\r\n");
+    }
+    all + "--xYz--\r\n"
+}
+
+#[test]
+fn fields_and_the_file_are_found_wherever_a_form_is_cut() {
+    let file = "one\r\n--xY\r\n--\r\n\r\n--xYtwo";
+    let form = form(&[("Key", "a\r\nb"), ("x", "")], Some(file));
+    let form = form.as_bytes();
+    let (found, length) = parse_fields(form, MARK).expect("a form").expect("all fields");
+    assert_eq!(found.values, [("key", "a\r\nb"), ("x", "")].map(|(n, v)| (n.into(), v.into())).into());
+    assert_eq!(found.filename, "a;b.txt");
+    for cut in 0..length {
+        assert!(parse_fields(&form[..cut], MARK).expect("a form so far").is_none(), "cut at {cut}");
+    }
+    for step in 1..40 {
+        let (mut decoder, mut data) = (FormFileDecoder::new(MARK), Vec::new());
+        for piece in form[length..].chunks(step) {
+            decoder.feed(piece).expect("a form");
+            while let Some(some) = decoder.next() {
+                data.extend_from_slice(&some);
+            }
+        }
+        assert!(decoder.finish().is_ok() && data == file.as_bytes(), "steps of {step}");
+    }
+    let mut cut = FormFileDecoder::new(MARK);
+    cut.feed(&form[length..form.len() - 10]).expect("a form so far");
+    assert!(cut.finish().is_err());
+}
+
+#[test]
+fn what_is_no_form_is_refused() {
+    let code = |text: &str| parse_fields(text.as_bytes(), MARK).err().map_or("", |refused| refused.code);
+    assert_eq!(code(&form(&[("a", "b")], None)), "InvalidArgument");
+    assert_eq!(code(&form(&[("a", "b"), ("A", "b")], Some(""))), "MalformedPOSTRequest");
+    assert_eq!(code("--other\r\n\r\n"), "MalformedPOSTRequest");
+    assert_eq!(code("--xYz\r\nContent-Type: a/b\r\n\r\nx\r\n--xYz--"), "MalformedPOSTRequest");
+    let mut file = FormFileDecoder::new(MARK);
+    file.feed(b"x\r\n--xYz\r\n").expect("the file");
+    assert!(file.feed(&vec![b'x'; MAX_TRAILING_BYTES + 1]).is_err());
+}
+
+fn policy(conditions: &str) -> String {
+    let all = format!(
+        "{{\"expiration\":\"2100-01-01T00:00:00Z\",\"conditions\":[{{\"bucket\":\"b\"}},{conditions}]}}"
+    );
+    BASE64_STANDARD.encode(all)
+}
+
+/// Returns the fields of a form signed with version 4.
+fn signed(nodes: &TestCluster, conditions: &str) -> Vec<(&'static str, String)> {
+    let date = time::compact(time::now() / 1_000);
+    let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
+    let credential = format!("{}/{scope}", nodes.access.access_key);
+    let own = ["x-amz-algorithm", "x-amz-credential", "x-amz-date"];
+    let own = own.map(|name| format!("[\"starts-with\",\"${name}\",\"\"]")).join(",");
+    let policy = policy(&format!("{own},{conditions}"));
+    let signature = crate::auth::sigv4::sign_policy(&nodes.access, &date, &scope, &policy);
+    vec![
+        ("x-amz-algorithm", "AWS4-HMAC-SHA256".into()),
+        ("x-amz-credential", credential),
+        ("x-amz-date", date),
+        ("policy", policy),
+        ("x-amz-signature", signature),
+    ]
+}
+
+async fn post(
+    nodes: &TestCluster,
+    signed: &[(&str, String)],
+    more: &[(&str, &str)],
+    file: Option<&str>,
+) -> (u16, HeaderMap, String) {
+    let mut fields: Vec<(&str, &str)> = signed.iter().map(|(n, v)| (*n, v.as_str())).collect();
+    fields.extend(more);
+    let kind = [("content-type", "multipart/form-data; boundary=xYz")];
+    nodes.request_unsigned("POST", "/b", &kind, form(&fields, file).as_bytes()).await
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn browsers_upload_what_the_policy_allows() {
+    let nodes = TestCluster::start().await;
+    let rules = "[\"starts-with\",\"$key\",\"up/\"],[\"content-length-range\",2,5],\
+        {\"success_action_status\":\"201\"},[\"starts-with\",\"$Content-Type\",\"text/\"]";
+    let signed = signed(&nodes, rules);
+    let key = ("key", "up/${filename}");
+    let status = ("success_action_status", "201");
+    let kind = ("Content-Type", "text/x");
+    let right = [key, status, kind];
+    let (code, head, words) = post(&nodes, &signed, &right, Some("12345")).await;
+    assert!(code == 201 && element_text(&words, "Key") == "up/a;b.txt", "{code}: {words}");
+    assert!(head.contains_key("etag") && head.contains_key("location"));
+    let (_, head, words) = nodes.request_text("GET", "/b/up/a%3Bb.txt", &[], "").await;
+    assert!(head["content-type"] == "text/x" && words == "12345");
+
+    let mut other = signed.clone();
+    other[4].1 = "00".repeat(32);
+    for (signed, fields, file, code, says) in [
+        (&signed, &right[..], Some("123456"), 400, "EntityTooLarge"),
+        (&signed, &right, Some("1"), 400, "EntityTooSmall"),
+        (&signed, &right, None, 400, "InvalidArgument"),
+        (&signed, &[status, kind], Some("123"), 403, "AccessDenied"),
+        (&signed, &[("key", "x"), status, kind], Some("123"), 403, "AccessDenied"),
+        (&signed, &[key, status, kind, ("acl", "private")], Some("123"), 403, "AccessDenied"),
+        (&other, &right, Some("123"), 403, "SignatureDoesNotMatch"),
+        (&vec![], &right, Some("123"), 403, "AccessDenied"),
+    ] {
+        let (found, _, words) = post(&nodes, signed, fields, file).await;
+        assert!(found == code && words.contains(says), "{fields:?}: {found}: {words}");
+    }
+    let fields = [("x", &*"y".repeat(MAX_FIELDS_BYTES))];
+    let (code, _, words) = post(&nodes, &signed, &fields, Some("123")).await;
+    assert!(code == 400 && words.contains("MaxPostPreDataLengthExceeded"), "{words}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_signatures_redirects_and_large_files_work() {
+    let nodes = TestCluster::start().await;
+    let policy = policy(
+        "[\"starts-with\",\"$key\",\"\"],[\"starts-with\",\"$success_action_redirect\",\"\"]",
+    );
+    let key = ring::hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY;
+    let key = ring::hmac::Key::new(key, nodes.access.secret_key.as_bytes());
+    let signature = BASE64_STANDARD.encode(ring::hmac::sign(&key, policy.as_bytes()));
+    let own = nodes.access.access_key.clone();
+    let signed = [("AWSAccessKeyId", own), ("policy", policy), ("signature", signature)];
+    let large = "0123456789".repeat(200_000);
+    let next = ("success_action_redirect", "http://page/done?x=1");
+    let (code, head, words) = post(&nodes, &signed, &[("key", "a b"), next], Some(&large)).await;
+    assert_eq!(code, 303, "{words}");
+    let place = head["location"].to_str().expect("text");
+    assert!(place.starts_with("http://page/done?x=1&bucket=b&key=a%20b&etag=%22"), "{place}");
+    let (_, _, words) = nodes.request_text("GET", "/b/a%20b", &[], "").await;
+    assert!(words == large, "{} bytes", words.len());
+    // An empty file is valid.
+    assert_eq!(post(&nodes, &signed, &[("key", "empty")], Some("")).await.0, 204);
+    nodes.assert_responses(&[("GET", "/b/empty", "", 200, "")]).await;
+}

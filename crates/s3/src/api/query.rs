@@ -1,0 +1,60 @@
+//! Percent-encoding and query strings.
+
+use crate::error::{S3Result, S3Error};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+/// The characters to escape in signatures and listings: all but RFC 3986's unreserved ones.
+const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const PATH_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
+
+/// Percent-encodes a query parameter.
+pub fn encode(text: &str) -> String {
+    utf8_percent_encode(text, QUERY_ESCAPES).to_string()
+}
+
+/// Percent-encodes a path, preserving slashes.
+pub fn encode_path(text: &str) -> String {
+    utf8_percent_encode(text, PATH_ESCAPES).to_string()
+}
+
+/// Decodes percent-encoded UTF-8.
+pub fn decode(text: &str) -> S3Result<String> {
+    let decoded = percent_decode_str(text).decode_utf8();
+    decoded.map(Into::into).map_err(|_| {
+        S3Error::bad_request("InvalidURI", format!("{text:?} is not UTF-8 in percent-encoding."))
+    })
+}
+
+/// A request's decoded query parameters, in order.
+#[derive(Clone, Default, Debug)]
+pub struct Query(pub Vec<(String, String)>);
+
+impl Query {
+    pub fn parse(text: &str) -> S3Result<Query> {
+        let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            // `+` means a space in queries, but not in paths.
+            Ok((decode(&name.replace('+', " "))?, decode(&value.replace('+', " "))?))
+        });
+        pairs.collect::<S3Result<_>>().map(Query)
+    }
+
+    /// Returns a parameter's first value.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.get(name).is_some()
+    }
+
+    /// Parses a numeric parameter that defaults to and is capped at `most`.
+    pub fn number(&self, name: &str, limit: usize) -> S3Result<usize> {
+        let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(limit) };
+        let number = text.parse::<u64>().ok().filter(|number| *number <= i32::MAX as u64);
+        let number = number.ok_or_else(|| {
+            S3Error::bad_request("InvalidArgument", format!("{name}={text} is not a number from 0 on."))
+        })?;
+        Ok(usize::try_from(number).unwrap_or(limit).min(limit))
+    }
+}

@@ -1,0 +1,364 @@
+//! Routes, authenticates and authorizes S3 requests.
+
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Result, S3Error};
+use crate::metadata::versioning::is_version_id;
+use crate::context::StoreContext;
+use crate::api::payload;
+use crate::replicas::peer_client::PEER_PATH_PREFIX;
+use crate::api::query::{Query, decode};
+use crate::auth::sigv4::{self, VerifiedSignature};
+use crate::auth::identity::Requester;
+use crate::api::xml::XmlWriter;
+use crate::{
+    access, api::attributes, api::buckets, api::copy, api::cors, api::delete_objects, api::explain, api::post_object, api::lifecycle, api::list, api::object_lock,
+};
+use crate::{auth::audit, auth::credentials, auth::query_headers, auth::sigv2};
+use crate::{api::multipart, api::objects, registry, repair::scrub, replicas::peer_server, api::tagging, time, api::unsupported, api::versions};
+use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
+use http::request::Parts;
+use http::{Method, Response, StatusCode, Version};
+use http_body::Body as _;
+use hyper::body::Incoming;
+use std::sync::Arc;
+use synod_http::{Body, Caller, Request};
+
+const KEY_BYTES_MAX: usize = 1_024;
+
+/// Subresource parameters that select an operation. Unimplemented ones must be rejected, since
+/// ignoring them would run a different operation.
+const SUBRESOURCES: [&str; 51] = [
+    "abac",
+    "accelerate",
+    "acl",
+    "analytics",
+    "annotation",
+    "append",
+    "attributes",
+    "cors",
+    "default-storage-class",
+    "delete",
+    "domain",
+    "encryption",
+    "intelligent-tiering",
+    "inventory",
+    "legal-hold",
+    "lifecycle",
+    "location",
+    "logging",
+    "metadataAnnotationTable",
+    "metadataConfiguration",
+    "metadataInventoryTable",
+    "metadataJournalTable",
+    "metadataTable",
+    "metrics",
+    "notification",
+    "object-lock",
+    "ownershipControls",
+    "part",
+    "policy",
+    "policyStatus",
+    "publicAccessBlock",
+    "renameObject",
+    "replication",
+    "requestPayment",
+    "restore",
+    "retention",
+    "select",
+    "session",
+    "synod-explain",
+    "synod-holders",
+    "synod-key",
+    "synod-rotate",
+    "synod-quarantine",
+    "synod-scrub",
+    "tagging",
+    "torrent",
+    "uploadId",
+    "uploads",
+    "versioning",
+    "versions",
+    "website",
+];
+
+/// Parameters that only qualify a write, in addition to those starting with `x-`.
+const WRITE_QUALIFIERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "partNumber", "Signature", "versionId"];
+
+/// Returns whether a parameter selects an operation.
+pub fn is_subresource(name: &str) -> bool {
+    SUBRESOURCES.contains(&name)
+}
+
+/// Returns the parameter that selects the operation, or `""`. On a write, an unknown parameter
+/// counts too, since it may be a newer S3 operation.
+pub fn subresource_of<'q>(method: &Method, query: &'q Query) -> &'q str {
+    let writes = method != Method::GET && method != Method::HEAD;
+    let is_qualifier = |name: &str| {
+        WRITE_QUALIFIERS.contains(&name) || name.get(..2).is_some_and(|x| x.eq_ignore_ascii_case("x-"))
+    };
+    let names = query.0.iter().map(|(name, _)| name.as_str());
+    let operations = names.filter(|n| SUBRESOURCES.contains(n) || writes && !is_qualifier(n));
+    operations.min_by_key(|name| (SUBRESOURCES.contains(name), *name)).unwrap_or_default()
+}
+
+/// An authenticated request.
+pub struct S3Request {
+    pub ctx: Arc<StoreContext>,
+    pub head: Parts,
+    pub query: Query,
+    pub bucket: String,
+    pub key: String,
+    pub requester: Requester,
+}
+
+impl S3Request {
+    /// Returns a header's value as text.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.head.headers.get(name)?.to_str().ok()
+    }
+
+    /// Returns the scheme and host that the request was sent to.
+    pub fn origin(&self) -> String {
+        let encrypted = self.head.extensions.get::<Caller>().is_some_and(|caller| caller.encrypted);
+        let host = self.header("host").or(self.head.uri.authority().map(|host| host.as_str()));
+        let scheme = if encrypted { "https" } else { "http" };
+        format!("{scheme}://{}", host.unwrap_or_default())
+    }
+
+    /// Returns the requested version ID, or `None` for the latest.
+    pub fn version(&self) -> Option<&str> {
+        self.query.get("versionId").filter(|id| !id.is_empty())
+    }
+}
+
+/// Handles a request from a client or another node.
+pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Body> {
+    let path = request.uri().path().to_owned();
+    if path.starts_with(PEER_PATH_PREFIX) {
+        return peer_server::handle(&ctx, request).await;
+    }
+    let id = hex(&random::<8>()).to_uppercase();
+    let with_body = *request.method() != Method::HEAD;
+    let waits = request.version() == Version::HTTP_11 && request.headers().contains_key(EXPECT);
+    let is_empty = request.body().is_end_stream();
+    let cors_request = cors::CorsRequest::from_request(&request).filter(|_| *request.method() != Method::OPTIONS);
+    let is_registry = registry::is_registry_path(&path);
+    let attempt = audit::AuditContext::attach(&mut request);
+    let result = match is_registry {
+        true => registry::handle(ctx.clone(), request).await,
+        false => dispatch(ctx.clone(), request).await,
+    };
+    let mut response = match result {
+        Ok(response) => response,
+        Err(refused) => {
+            attempt.log_denial(&refused);
+            if refused.status.is_server_error() && refused.status != StatusCode::NOT_IMPLEMENTED {
+                let (code, error) = (refused.code, &refused.message);
+                tracing::warn!(path, code, error, "a request for an object failed");
+            }
+            match is_registry {
+                true => registry::error_response(&refused, with_body),
+                false => refused.into_response(&path, &id, with_body),
+            }
+        }
+    };
+    // A client that gets a final response instead of `100 Continue` may have started sending the
+    // body. Botocore also hangs on the next response on such a connection.
+    if waits && (is_empty || !response.status().is_success()) {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
+    if let Some(cors_request) = cors_request {
+        cors_request.add_headers(&ctx, &mut response).await;
+    }
+    if let Ok(id) = HeaderValue::from_str(&id) {
+        response.headers_mut().insert("x-amz-request-id", id);
+    }
+    response
+}
+
+async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response<Body>> {
+    let (head, body) = request.into_parts();
+    if head.method == Method::OPTIONS {
+        return cors::preflight(&ctx, &head).await;
+    }
+    if post_object::is_form(&head) {
+        return post_object::post(ctx, head, body).await;
+    }
+    let waits = head.headers.contains_key(EXPECT);
+    let (call, checked) = match authenticate(ctx, head).await {
+        Ok(admitted) => admitted,
+        Err(refused) => {
+            payload::drain_rejected(waits, body).await;
+            return Err(refused);
+        }
+    };
+    let subresource = subresource_of(&call.head.method, &call.query);
+    let is_copy = call.head.headers.contains_key("x-amz-copy-source");
+    match (call.bucket.is_empty(), call.key.is_empty()) {
+        (true, _) => route_service(&call, subresource, body).await,
+        (false, true) => route_bucket(&call, subresource, body, checked).await,
+        (false, false) if is_copy => route_copy(&call, subresource, body).await,
+        (false, false) => route_object(&call, subresource, body, checked).await,
+    }
+}
+
+async fn route_service(call: &S3Request, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+    match (call.head.method.as_str(), subresource) {
+        ("GET", "") => buckets::list(call).await,
+        ("GET", "synod-key") => credentials::get_user_key(call).await,
+        ("POST", "synod-rotate") => credentials::rotate(call).await,
+        ("POST", "synod-quarantine") => crate::repair::quarantine::handle(call, body).await,
+        ("GET" | "POST", "synod-scrub") => scrub::handle(call).await,
+        _ => unsupported(call, "the service", subresource, body).await,
+    }
+}
+
+async fn route_bucket(
+    call: &S3Request,
+    subresource: &str,
+    body: Incoming,
+    checked: VerifiedSignature,
+) -> S3Result<Response<Body>> {
+    match (call.head.method.as_str(), subresource) {
+        ("PUT", "") => buckets::create(call, body, checked).await,
+        ("HEAD", "") => buckets::head(call).await,
+        ("DELETE", "") => buckets::delete(call).await,
+        ("GET", "") => list::list_objects(call).await,
+        ("GET", "location") => buckets::location(call).await,
+        ("GET", "uploads") => multipart::list_uploads(call).await,
+        ("POST", "delete") => delete_objects::handle(call, body, checked).await,
+        ("GET", "versions") => versions::list_versions(call).await,
+        ("GET", "versioning") => versions::get_versioning(call).await,
+        ("PUT", "versioning") => versions::put_versioning(call, body, checked).await,
+        ("GET", "tagging") => tagging::get_bucket(call).await,
+        ("PUT", "tagging") => tagging::put_bucket(call, body, checked).await,
+        ("DELETE", "tagging") => tagging::delete_bucket(call).await,
+        ("GET", "object-lock") => object_lock::get_config(call).await,
+        ("PUT", "object-lock") => object_lock::put_config(call, body, checked).await,
+        ("GET", "lifecycle") => lifecycle::get(call).await,
+        ("PUT", "lifecycle") => lifecycle::put(call, body, checked).await,
+        ("DELETE", "lifecycle") => lifecycle::delete(call).await,
+        ("GET", "cors") => cors::get(call).await,
+        ("PUT", "cors") => cors::put(call, body, checked).await,
+        ("DELETE", "cors") => cors::delete(call).await,
+        ("GET", "acl") => access::get_acl(call).await,
+        ("PUT", "acl") => access::put_acl(call, body, checked).await,
+        ("GET", "policy") => access::get_policy(call).await,
+        ("PUT", "policy") => access::put_policy(call, body, checked).await,
+        ("DELETE", "policy") => access::delete_policy(call).await,
+        ("GET", "policyStatus") => access::get_policy_status(call).await,
+        ("GET", "publicAccessBlock") => access::get_public_access_block(call).await,
+        ("PUT", "publicAccessBlock") => access::put_public_access_block(call, body, checked).await,
+        ("DELETE", "publicAccessBlock") => access::delete_public_access_block(call).await,
+        ("GET", "ownershipControls") => access::get_ownership(call).await,
+        ("PUT", "ownershipControls") => access::put_ownership(call, body, checked).await,
+        ("DELETE", "ownershipControls") => access::delete_ownership(call).await,
+        ("GET", subresource) if unsupported::handles(subresource) => unsupported::get(call, subresource).await,
+        _ => unsupported(call, "a bucket", subresource, body).await,
+    }
+}
+
+async fn route_copy(call: &S3Request, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+    match (call.head.method.as_str(), subresource) {
+        ("PUT", "") => copy::copy_object(call).await,
+        ("PUT", "uploadId") => copy::upload_part_copy(call).await,
+        _ => unsupported(call, "the copy of an object", subresource, body).await,
+    }
+}
+
+async fn route_object(
+    call: &S3Request,
+    subresource: &str,
+    body: Incoming,
+    checked: VerifiedSignature,
+) -> S3Result<Response<Body>> {
+    match (call.head.method.as_str(), subresource) {
+        ("GET", "") => objects::get(call, true).await,
+        ("HEAD", "") => objects::get(call, false).await,
+        ("PUT", "") => objects::put(call, body, checked).await,
+        ("DELETE", "") => objects::delete(call).await,
+        ("GET", "attributes") => attributes::get(call).await,
+        ("GET", "synod-explain") => explain::explain_object(call).await,
+        ("GET", "synod-holders") => crate::api::locality::handle(call).await,
+        ("POST", "uploads") => multipart::create(call).await,
+        ("PUT", "uploadId") => multipart::upload_part(call, body, checked).await,
+        ("GET", "uploadId") => multipart::list_parts(call).await,
+        ("POST", "uploadId") => multipart::complete(call, body, checked).await,
+        ("DELETE", "uploadId") => multipart::abort(call).await,
+        ("GET", "tagging") => tagging::get(call).await,
+        ("PUT", "tagging") => tagging::put(call, body, checked).await,
+        ("DELETE", "tagging") => tagging::delete(call).await,
+        ("GET", "retention") => object_lock::get_retention(call).await,
+        ("PUT", "retention") => object_lock::put_retention(call, body, checked).await,
+        ("GET", "legal-hold") => object_lock::get_legal_hold(call).await,
+        ("PUT", "legal-hold") => object_lock::put_legal_hold(call, body, checked).await,
+        ("GET", "acl") => access::get_acl(call).await,
+        ("PUT", "acl") => access::put_acl(call, body, checked).await,
+        _ => unsupported(call, "an object", subresource, body).await,
+    }
+}
+
+async fn unsupported(call: &S3Request, what: &str, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+    payload::drain_rejected(call.head.headers.contains_key(EXPECT), body).await;
+    let subresource = if subresource.is_empty() { String::new() } else { format!(" with ?{subresource}") };
+    let method = &call.head.method;
+    Err(S3Error::not_implemented(&format!("the operation {method} on {what}{subresource}")))
+}
+
+/// Parses, authenticates and authorizes a request.
+async fn authenticate(ctx: Arc<StoreContext>, mut head: Parts) -> S3Result<(S3Request, VerifiedSignature)> {
+    let query = Query::parse(head.uri.query().unwrap_or_default())?;
+    let (bucket, key) = split_path(head.uri.path())?;
+    // Version 2 signs headers in the query as headers, and version 4 as parameters.
+    if sigv2::is_presigned(&query) || sigv2::parse_header(&head).is_some() {
+        query_headers::copy_to_headers(&query, &mut head.headers)?;
+    }
+    let (requester, checked) = match sigv4::is_signed(&head, &query) {
+        false => (Requester::Anonymous, sigv4::unsigned(&head)?),
+        true => {
+            let access_key = sigv4::claimed_key(&head, &query);
+            audit::record_access_key(&head, access_key.as_deref());
+            let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
+            (requester, sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?)
+        }
+    };
+    query_headers::copy_to_headers(&query, &mut head.headers)?;
+    if let Some(id) = query.get("versionId").filter(|id| !id.is_empty() && !is_version_id(id)) {
+        let message = format!("versionId={id} cannot be a version.");
+        return Err(S3Error::bad_request("InvalidArgument", message));
+    }
+    Ok((access::authorize(S3Request { ctx, head, query, bucket, key, requester }).await?, checked))
+}
+
+/// Splits a path into bucket and key, either of which may be empty.
+pub fn split_path(path: &str) -> S3Result<(String, String)> {
+    // No normalization: `//`, `..` and a trailing slash are part of the key.
+    let path = decode(path)?;
+    let path = path.strip_prefix('/').unwrap_or(&path);
+    let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
+    check_key(key)?;
+    if bucket.contains('\0') {
+        return Err(S3Error::bad_request("InvalidBucketName", "A bucket's name cannot have a zero byte."));
+    }
+    Ok((bucket.to_owned(), key.to_owned()))
+}
+
+/// Validates an object key.
+pub fn check_key(key: &str) -> S3Result<()> {
+    if key.len() > KEY_BYTES_MAX {
+        let message = format!("The key has {} bytes, more than {KEY_BYTES_MAX}.", key.len());
+        return Err(S3Error::bad_request("KeyTooLongError", message));
+    }
+    if key.contains('\0') {
+        return Err(S3Error::bad_request("InvalidArgument", "A key cannot have a zero byte."));
+    }
+    Ok(())
+}
+
+/// Builds an XML response.
+pub fn xml_response(xml: XmlWriter) -> Response<Body> {
+    let mut response = Response::new(Body::from(xml.finish()));
+    let kind = HeaderValue::from_static("application/xml");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    response
+}

@@ -1,0 +1,401 @@
+//! Request identities. The cluster's key pair has full access. A user's access to a bucket is that
+//! of the user's roles on the key prefix `synod/s3/BUCKET/`.
+//!
+//! **Invariants**
+//! - User key pairs are not stored. The secret key is derived from the cluster secret and the user
+//!   number, which is never reused and changes with the password.
+//! - A user's write commits only if the user still has permission at commit time.
+
+use crate::access;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair};
+use crate::metadata::keyspace::{ClusterSecret, Snapshot};
+use crate::api::query::{decode, encode};
+use http::StatusCode;
+use ring::hmac;
+use std::sync::Arc;
+use synod_coord::txn::written_at;
+use synod_coord::{AuthAction, RequiredAccess, S3_USERS, UserId, Principal, check_roles, prefix_range};
+use synod_mvcc::{KeyPermission, AuthStore};
+
+/// The prefix of a user's access key. The user name follows.
+const USER_KEY_PREFIX: &str = "user-";
+/// Hex digits in a secret key (160 bits).
+const SECRET_DIGITS: usize = 40;
+
+/// The authenticated caller.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Requester {
+    /// The holder of the cluster's key pair.
+    Cluster,
+    /// A cluster user, with the user number.
+    User(String, u64),
+    /// An anonymous caller.
+    Anonymous,
+}
+
+/// A caller, as owners, grants and policies are matched against them.
+#[derive(Clone, Copy)]
+pub struct Identity<'a> {
+    pub requester: &'a Requester,
+    /// The revision of users just before this user was added, if that was recorded.
+    pub added_after: Option<u64>,
+}
+
+impl Identity<'_> {
+    /// Returns whether a record that names a user means this caller. `number` is the user number in
+    /// the record. A new password raises the user number, so it is compared with `added_after`, not
+    /// with the caller's current number.
+    pub fn is_user(&self, name: &str, number: u64) -> bool {
+        self.requester.name() == Some(name) && self.added_after.is_none_or(|added| number > added)
+    }
+}
+
+/// An object's record at the revision on which a permission depends; 0: there was none.
+pub struct RevisionPin {
+    pub key: Vec<u8>,
+    pub revision: i64,
+}
+
+/// Returns the user whom an access key names.
+pub fn user_of_key(access_key: &str) -> Option<String> {
+    decode(access_key.strip_prefix(USER_KEY_PREFIX)?).ok()
+}
+
+/// Derives a user's pair from the stored value of the secret. `None`: the value is damaged.
+pub fn user_key_pair(secret: &[u8], user: &str, number: u64) -> Option<KeyPair> {
+    Some(derive_key_pair(&serde_json::from_slice(secret).ok()?, user, number))
+}
+
+/// Derives a user's key pair. The name is percent-encoded, since some clients cannot send all
+/// characters.
+fn derive_key_pair(secret: &ClusterSecret, user: &str, number: u64) -> KeyPair {
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
+    let text = format!("the objects of a user\n{number}\n{user}");
+    let mut secret_key = hex(hmac::sign(&key, text.as_bytes()).as_ref());
+    secret_key.truncate(SECRET_DIGITS);
+    KeyPair { access_key: format!("{USER_KEY_PREFIX}{}", encode(user)), secret_key }
+}
+
+/// Asks the common authorizer whether a principal's roles give a right on a bucket. Only root has
+/// rights on the empty bucket name, which stands for the service.
+fn roles_allow(users: &AuthStore, principal: &Principal, bucket: &str, right: KeyPermission) -> bool {
+    // Permissions on the store's metadata keys must not apply to a bucket of the same name.
+    if bucket.is_empty() || keys::RECORD_KINDS.contains(&bucket) {
+        return check_roles(users, principal, AuthAction::Call(RequiredAccess::Root)).is_ok();
+    }
+    let range = prefix_range(keys::bucket_grant_prefix(bucket).as_bytes());
+    check_roles(users, principal, AuthAction::Keys(&range, right)).is_ok()
+}
+
+/// Returns whether a user's roles allow writing a bucket. This is the check for [`WriteBatch::author`].
+pub fn may_write(users: &AuthStore, user: &str, bucket: &str) -> bool {
+    let principal = Principal::User(UserId::current(users, user.into()));
+    roles_allow(users, &principal, bucket, KeyPermission::Write)
+}
+
+impl StoreContext {
+    /// Returns the key pair and identity against which to verify a request that claims this access
+    /// key.
+    pub async fn resolve_signer(&self, access_key: Option<&str>) -> S3Result<(KeyPair, Requester)> {
+        let known = self.cluster_key_pair().await?;
+        let Some(access_key) = access_key.filter(|key| *key != known.access_key) else {
+            return Ok((known, Requester::Cluster));
+        };
+        // A user may have been removed, or the secrets rotated, just before the request.
+        self.keys.barrier().await?;
+        let cluster = self.cluster_key_pair().await?;
+        if let Some(user) = user_of_key(access_key).filter(|_| access_key != cluster.access_key)
+            && let Some((access, number)) = self.user_credentials(&user).await?
+        {
+            return Ok((access, Requester::User(user, number)));
+        }
+        Ok((cluster, Requester::Cluster))
+    }
+
+    async fn cluster_key_pair(&self) -> S3Result<KeyPair> {
+        let pair = self.keys.get(keys::KEY_PAIR_KEY.into()).await?;
+        let pair = pair.ok_or_else(|| S3Error::unavailable("This node has just started; try again."))?;
+        Ok(keys::decode(&pair)?)
+    }
+
+    /// Looks up the data that distinguishes the caller from earlier users of the same name.
+    pub async fn identity<'a>(&self, requester: &'a Requester) -> S3Result<Identity<'a>> {
+        let mark = match requester.name() {
+            Some(name) => self.keys.get(format!("{S3_USERS}{name}").into_bytes()).await?,
+            None => None,
+        };
+        Ok(Identity { requester, added_after: mark.map(|mark| keys::decode(&mark)).transpose()? })
+    }
+
+    /// Looks up a user by name.
+    pub fn find_user(&self, name: &str) -> S3Result<Requester> {
+        let number = self.keys.user_number(name).ok_or_else(|| no_such_user(name))?;
+        Ok(Requester::User(name.to_owned(), number))
+    }
+
+    /// Returns a user's key pair and user number.
+    pub async fn user_credentials(&self, user: &str) -> S3Result<Option<(KeyPair, u64)>> {
+        let Some(number) = self.keys.user_number(user) else { return Ok(None) };
+        let secret = self.keys.get(keys::SECRET_KEY.into()).await?;
+        let secret = secret.map(|secret| keys::decode::<ClusterSecret>(&secret)).transpose()?;
+        Ok(secret.map(|secret| (derive_key_pair(&secret, user, number), number)))
+    }
+}
+
+impl Requester {
+    /// Returns the user's name, if this is a user.
+    pub fn name(&self) -> Option<&str> {
+        match self {
+            Requester::User(name, _) => Some(name),
+            Requester::Cluster | Requester::Anonymous => None,
+        }
+    }
+
+    /// Returns the user's number, or 0 if this is no user.
+    pub fn number(&self) -> u64 {
+        match self {
+            Requester::User(_, number) => *number,
+            Requester::Cluster | Requester::Anonymous => 0,
+        }
+    }
+
+    /// Returns the principal that the caller's key pair stands for. A user's pair ends with the
+    /// password that it was derived for.
+    fn principal(&self, users: &AuthStore) -> Principal {
+        match self {
+            Requester::Cluster => Principal::Member,
+            Requester::User(name, number) => {
+                let id = UserId::current(users, name.as_str().into());
+                if id.number() == *number { Principal::User(id) } else { Principal::Anonymous }
+            }
+            Requester::Anonymous => Principal::Anonymous,
+        }
+    }
+
+    fn has(&self, ctx: &StoreContext, bucket: &str, right: KeyPermission) -> bool {
+        let users = ctx.keys.users();
+        roles_allow(&users, &self.principal(&users), bucket, right)
+    }
+
+    /// Returns whether the caller has full access.
+    pub fn is_root(&self, ctx: &StoreContext) -> bool {
+        self.has(ctx, "", KeyPermission::Write)
+    }
+
+    /// Rejects a caller without full access.
+    pub fn require_root(&self, ctx: &StoreContext, what: &str) -> S3Result<()> {
+        if self.is_root(ctx) {
+            return Ok(());
+        }
+        let message =
+            format!("Only the cluster's key pair, or a user with the role root, can {what}.");
+        Err(S3Error::denied("AccessDenied", message))
+    }
+
+    /// Returns whether a bucket is visible to the caller.
+    pub fn can_see(&self, ctx: &StoreContext, bucket: &str) -> bool {
+        self.has(ctx, bucket, KeyPermission::Read) || self.has(ctx, bucket, KeyPermission::Write)
+    }
+
+    /// Checks that a role allows reading or writing the bucket, and describes the permission.
+    pub fn check_role(&self, ctx: &StoreContext, bucket: &str, writes: bool) -> S3Result<String> {
+        let Requester::User(user, _) = self else {
+            return match self {
+                Requester::Cluster => Ok("the cluster's key pair may do everything".into()),
+                _ => {
+                    let message = "The request is not signed; `synod object key` shows the keys to sign with.";
+                    Err(S3Error::denied("AccessDenied", message))
+                }
+            };
+        };
+        let allowed = self.has(ctx, bucket, if writes { KeyPermission::Write } else { KeyPermission::Read });
+        let (right, keys) = (if writes { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
+        if allowed {
+            return Ok(format!("a role of {user:?} has {right} on the keys {keys}"));
+        }
+        let message = format!("None of the roles of {user:?} has {right} on the keys {keys}.");
+        Err(S3Error::denied("AccessDenied", message))
+    }
+
+    /// Returns a hub whose commits are authorized as this caller: by roles, or by the bucket's
+    /// rules if they are still at revision `rules`.
+    pub fn restrict(&self, ctx: Arc<StoreContext>, bucket: &str, rules: Option<i64>) -> Arc<StoreContext> {
+        self.restrict_pinned(ctx, bucket, rules, Vec::new())
+    }
+
+    /// Like [`Self::restrict`], but pinned objects can be written only while they are unchanged.
+    pub fn restrict_pinned(
+        &self,
+        ctx: Arc<StoreContext>,
+        bucket: &str,
+        rules_revision: Option<i64>,
+        pins: Vec<RevisionPin>,
+    ) -> Arc<StoreContext> {
+        match self {
+            Requester::Cluster => ctx,
+            Requester::User(..) | Requester::Anonymous => {
+                let all = ctx.clone();
+                let (requester, bucket) = (self.clone(), bucket.to_owned());
+                let limited = AuthorizedKeyspace { ctx, requester, bucket, rules_revision, pins };
+                Arc::new(all.with_keys(Arc::new(limited)))
+            }
+        }
+    }
+}
+
+/// A keyspace view that authorizes each commit as one caller.
+struct AuthorizedKeyspace {
+    ctx: Arc<StoreContext>,
+    requester: Requester,
+    bucket: String,
+    /// The revision of the bucket rules that authorized the request. With `None`, only roles apply.
+    rules_revision: Option<i64>,
+    pins: Vec<RevisionPin>,
+}
+
+impl Keyspace for AuthorizedKeyspace {
+    fn barrier(&self) -> KeyspaceFuture<'_, ()> {
+        self.ctx.keys.barrier()
+    }
+
+    fn get(&self, key: Vec<u8>) -> KeyspaceFuture<'_, Option<KvPair>> {
+        self.ctx.keys.get(key)
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        self.ctx.keys.snapshot()
+    }
+
+    fn commit(&self, mut change: WriteBatch) -> KeyspaceFuture<'_, bool> {
+        if self.requester.has(&self.ctx, &self.bucket, KeyPermission::Write) {
+            if let Requester::User(user, _) = &self.requester {
+                change.author = Some((user.clone(), self.bucket.clone()));
+            }
+            return self.ctx.keys.commit(change);
+        }
+        let Some(revision) = self.rules_revision else {
+            return Box::pin(async { Err(KeyspaceError::Forbidden) });
+        };
+        let touched = |pin: &&RevisionPin| {
+            change.puts.iter().any(|(key, _)| *key == pin.key)
+                || change.deletes.iter().any(|range| range.key == pin.key)
+        };
+        let pins = self.pins.iter().filter(touched).map(|pin| (pin.key.clone(), pin.revision));
+        let premises: Vec<_> = pins.chain([(access::rules_key(&self.bucket), revision)]).collect();
+        change.conditions.extend(premises.iter().map(|(key, at)| written_at(key.clone(), *at)));
+        Box::pin(async move {
+            if self.ctx.keys.commit(change).await? {
+                return Ok(true);
+            }
+            for (key, revision) in premises {
+                if self.ctx.keys.get(key).await?.map_or(0, |pair| pair.revision) != revision {
+                    let reason = "the bucket's policy or ACL, or the object, was changed";
+                    return Err(KeyspaceError::Unavailable(reason.into()));
+                }
+            }
+            Ok(false)
+        })
+    }
+
+    fn users(&self) -> Arc<AuthStore> {
+        self.ctx.keys.users()
+    }
+
+    fn is_member(&self, node: &str) -> bool {
+        self.ctx.keys.is_member(node)
+    }
+}
+
+pub fn no_such_user(name: &str) -> S3Error {
+    let message = format!("The cluster has no user {name:?}.");
+    S3Error::new(StatusCode::NOT_FOUND, "NoSuchEntity", message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_nodes::{TestCluster, Rights};
+
+    async fn pair_of(nodes: &TestCluster, user: &str) -> KeyPair {
+        let path = format!("/?synod-key={}", encode(user));
+        let (status, _, message) = nodes.request_text("GET", &path, &[], "").await;
+        assert_eq!(status, 200, "{message}");
+        serde_json::from_str(&message).expect("a pair")
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn users_do_what_their_roles_may_do_in_a_bucket() {
+        let mut nodes = TestCluster::start().await;
+        nodes.assert_responses(&[("PUT", "/b/x", "data", 200, ""), ("PUT", "/other", "", 200, "")]).await;
+        nodes.assert_responses(&[("PUT", "/object", "", 200, ""), ("PUT", "/b/y", "data", 200, "")]).await;
+        nodes.assert_responses(&[("GET", "/?synod-key=ann", "", 404, "NoSuchEntity")]).await;
+        let read = Rights { number: 5, read: true, ..Rights::default() };
+        let both = Rights { write: true, ..read };
+        let user = "ann ä";
+        nodes.keys.allow(user, "b", Some(read));
+        nodes.keys.allow(user, "object", Some(both));
+        let cluster = nodes.access.clone();
+        let ann = pair_of(&nodes, user).await;
+        nodes.access = ann.clone();
+        let delete = "<Delete><Object><Key>x</Key></Object></Delete>";
+        nodes
+            .assert_responses(&[
+                ("GET", "/b/x", "", 200, "data"),
+                ("GET", "/b", "", 200, "<Key>x</Key>"),
+                ("PUT", "/b/x", "new", 403, "WRITE on the keys synod/s3/b/"),
+                ("DELETE", "/b/x", "", 403, "AccessDenied"),
+                ("POST", "/b?delete=", delete, 200, "AccessDenied"),
+                ("PUT", "/b?versioning=", "", 403, "AccessDenied"),
+                ("GET", "/other", "", 403, "AccessDenied"),
+                // That right is on heads of objects.
+                ("GET", "/object", "", 403, "AccessDenied"),
+                ("PUT", "/new", "", 403, "AccessDenied"),
+                ("GET", "/?synod-key=root", "", 403, "AccessDenied"),
+                ("GET", "/", "", 200, "<Buckets><Bucket><Name>b</Name>"),
+            ])
+            .await;
+        let (_, _, message) = nodes.request_text("GET", "/", &[], "").await;
+        assert!(!message.contains("other"), "{message}");
+
+        nodes.keys.allow(user, "b", Some(both));
+        nodes.keys.allow(user, "new", Some(both));
+        nodes.assert_responses(&[("PUT", "/b/x", "new", 200, ""), ("PUT", "/new", "", 200, "")]).await;
+        // A copy needs the right to read its source.
+        for (source, status) in [("b/x", 200), ("other/x", 403)] {
+            let found = nodes.request_text("PUT", "/new/x", &[("x-amz-copy-source", source)], "").await.0;
+            assert_eq!(found, status, "{source}");
+        }
+        // Another password, or another user of that name, has another pair.
+        nodes.keys.allow(user, "b", Some(Rights { number: 6, ..both }));
+        nodes.keys.allow(user, "", Some(Rights { number: 6, ..Rights::default() }));
+        nodes.assert_responses(&[("GET", "/b/x", "", 403, "SignatureDoesNotMatch")]).await;
+        nodes.access = cluster.clone();
+        let next = pair_of(&nodes, user).await;
+        assert!(next.access_key == ann.access_key && next.secret_key != ann.secret_key);
+        nodes.access = next;
+        nodes.assert_responses(&[("GET", "/b/x", "", 200, "new")]).await;
+        nodes.keys.allow(user, "", None);
+        nodes.assert_responses(&[("GET", "/b/x", "", 403, "InvalidAccessKeyId")]).await;
+        nodes.access = cluster;
+        nodes.assert_responses(&[("GET", "/b/x", "", 200, "new")]).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn what_is_agreed_on_when_the_right_is_gone_changes_nothing() {
+        let nodes = TestCluster::start().await;
+        let both = Rights { number: 5, read: true, write: true };
+        nodes.keys.allow("ann", "b", Some(both));
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = crate::disk::store::BlobStore::open(dir.path()).expect("a store");
+        let (ctx, _damaged) = StoreContext::new("d", nodes.keys.clone(), crate::replicas::connector::PeerConnector(None), store);
+        let ctx = Requester::User("ann".into(), 5).restrict(Arc::new(ctx), "b", None);
+        let mut change = WriteBatch::default();
+        change.put(keys::object("b", "x"), &());
+        assert_eq!(ctx.keys.commit(change.clone()).await, Ok(true));
+        nodes.keys.allow("ann", "b", Some(Rights { write: false, ..both }));
+        assert_eq!(ctx.keys.commit(change).await, Err(KeyspaceError::Forbidden));
+    }
+}

@@ -1,0 +1,511 @@
+//! AWS Signature Version 4 for headers, presigned URLs, body chunks and trailers.
+
+use crate::disk::blob_id::hex;
+use crate::error::{S3Result, S3Error};
+use crate::api::virtual_host::original_path;
+use crate::metadata::keyspace::KeyPair;
+use crate::api::query::{Query, decode, encode, encode_path};
+use crate::auth::sigv2;
+use crate::time;
+use http::Method;
+use http::header::{AUTHORIZATION, DATE, HOST, HeaderValue};
+use http::request::Parts;
+use ring::{digest, hmac};
+use std::collections::BTreeMap;
+
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// The tolerated clock skew, in seconds.
+const MAX_SKEW_SECS: u64 = 15 * 60;
+/// The maximum lifetime of a presigned URL, in seconds.
+const EXPIRES_MAX: u64 = 7 * 86_400;
+const UNSIGNED_PAYLOAD: &str = "UNSIGNED-PAYLOAD";
+
+/// The encoding and signing mode of a request body.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PayloadMode {
+    /// An unsigned body.
+    Unsigned,
+    /// A body with this hex SHA-256.
+    Hashed(String),
+    /// An `aws-chunked` body.
+    Chunked {
+        /// Whether each chunk has a chained signature.
+        signed: bool,
+    },
+}
+
+impl PayloadMode {
+    fn parse(text: &str) -> S3Result<PayloadMode> {
+        Ok(match text {
+            UNSIGNED_PAYLOAD => PayloadMode::Unsigned,
+            "STREAMING-UNSIGNED-PAYLOAD-TRAILER" => PayloadMode::Chunked { signed: false },
+            "STREAMING-AWS4-HMAC-SHA256-PAYLOAD" | "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => {
+                PayloadMode::Chunked { signed: true }
+            }
+            _ if text.len() == 64 && text.bytes().all(|b| b.is_ascii_hexdigit()) => {
+                PayloadMode::Hashed(text.to_ascii_lowercase())
+            }
+            _ if text.starts_with("STREAMING-") => {
+                return Err(S3Error::not_implemented(&format!("the signature of bodies {text:?}")));
+            }
+            _ => {
+                let message = format!("x-amz-content-sha256 is {text:?}, which is no SHA-256.");
+                return Err(S3Error::bad_request("InvalidArgument", message));
+            }
+        })
+    }
+}
+
+/// The signing key, date and scope, which all chunks of a body share.
+#[derive(Clone)]
+pub struct SigningKey {
+    key: hmac::Key,
+    date: String,
+    scope: String,
+}
+
+impl SigningKey {
+    /// Derives the signing key. `date` looks like `20130524T000000Z`, and `scope` like
+    /// `20130524/us-east-1/s3/aws4_request`.
+    fn new(secret: &str, date: &str, scope: &str) -> SigningKey {
+        let mut key = format!("AWS4{secret}").into_bytes();
+        for part in scope.split('/') {
+            key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
+                .as_ref()
+                .to_vec();
+        }
+        let key = hmac::Key::new(hmac::HMAC_SHA256, &key);
+        SigningKey { key, date: date.to_owned(), scope: scope.to_owned() }
+    }
+
+    fn string_to_sign(&self, algorithm: &str, rest: &str) -> String {
+        format!("{algorithm}\n{}\n{}\n{rest}", self.date, self.scope)
+    }
+
+    fn sign_request(&self, canonical: &[u8]) -> String {
+        let text = self.string_to_sign(ALGORITHM, &sha256(canonical));
+        hex(hmac::sign(&self.key, text.as_bytes()).as_ref())
+    }
+
+    fn verify(&self, text: &str, signature: &str) -> bool {
+        // Compared in constant time.
+        let given = (0..signature.len()).step_by(2).map(|at| {
+            signature.get(at..at + 2).and_then(|digits| u8::from_str_radix(digits, 16).ok())
+        });
+        let given = given.collect::<Option<Vec<u8>>>().unwrap_or_default();
+        hmac::verify(&self.key, text.as_bytes(), &given).is_ok()
+    }
+}
+
+/// A verifier of chunk signatures, each of which covers the previous one.
+pub struct ChunkVerifier {
+    signing: SigningKey,
+    last: String,
+}
+
+impl ChunkVerifier {
+    /// Verifies the next chunk's signature, given the chunk's SHA-256.
+    pub fn verify_chunk(&mut self, sha256_of_chunk: &str, signature: &str) -> bool {
+        let rest = format!("{}\n{}\n{sha256_of_chunk}", self.last, sha256(b""));
+        self.verify_next("AWS4-HMAC-SHA256-PAYLOAD", &rest, signature)
+    }
+
+    /// Verifies the signature of the trailers.
+    pub fn verify_trailer(&mut self, lines: &str, signature: &str) -> bool {
+        let rest = format!("{}\n{}", self.last, sha256(lines.as_bytes()));
+        self.verify_next("AWS4-HMAC-SHA256-TRAILER", &rest, signature)
+    }
+
+    fn verify_next(&mut self, algorithm: &str, rest: &str, signature: &str) -> bool {
+        let valid = self.signing.verify(&self.signing.string_to_sign(algorithm, rest), signature);
+        self.last = signature.to_owned();
+        valid
+    }
+}
+
+/// The result of verifying a request's signature.
+pub struct VerifiedSignature {
+    /// The body's encoding.
+    pub mode: PayloadMode,
+    /// The chunk verifier, if chunks are signed.
+    pub verifier: Option<ChunkVerifier>,
+}
+
+/// The signature fields of a request.
+struct SignatureFields {
+    access_key: String,
+    scope: String,
+    date: String,
+    headers: String,
+    signature: String,
+    payload: String,
+}
+
+/// Returns whether a request claims to be signed.
+pub fn is_signed(head: &Parts, query: &Query) -> bool {
+    let in_url = ["X-Amz-Credential", "X-Amz-Signature"].iter().any(|name| query.has(name));
+    in_url || sigv2::is_presigned(query) || head.headers.contains_key(AUTHORIZATION)
+}
+
+/// Returns the access key that a request claims. [`check`] verifies the claim.
+pub fn claimed_key(head: &Parts, query: &Query) -> Option<String> {
+    if sigv2::is_presigned(query) {
+        return query.get("AWSAccessKeyId").map(str::to_owned);
+    }
+    if let Some((key, _)) = sigv2::parse_header(head) {
+        return Some(key.to_owned());
+    }
+    let credential = query.get("X-Amz-Credential").or_else(|| {
+        let text = header(head, AUTHORIZATION.as_str())?;
+        text.split_once("Credential=")?.1.split(',').next()
+    });
+    split_credential(credential?.trim()).ok().map(|(key, _)| key)
+}
+
+/// Returns the access key that a form claims. Field names must be lowercase.
+pub fn claimed_form_key(fields: &BTreeMap<String, String>) -> Option<String> {
+    match fields.get("awsaccesskeyid") {
+        Some(key) => Some(key.clone()),
+        None => split_credential(fields.get("x-amz-credential")?).ok().map(|(key, _)| key),
+    }
+}
+
+/// Determines the body encoding of an unsigned request.
+pub fn unsigned(head: &Parts) -> S3Result<VerifiedSignature> {
+    let mode = PayloadMode::parse(header(head, "x-amz-content-sha256").unwrap_or(UNSIGNED_PAYLOAD))?;
+    match mode {
+        PayloadMode::Chunked { signed: true } => {
+            Err(S3Error::denied("AccessDenied", "The chunks are signed, and the request is not."))
+        }
+        mode => Ok(VerifiedSignature { mode, verifier: None }),
+    }
+}
+
+/// Verifies a request's signature. `now` is in Unix seconds.
+pub fn verify_request(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) -> S3Result<VerifiedSignature> {
+    if sigv2::is_presigned(query) {
+        sigv2::verify_presigned(head, query, key_pair, now)?;
+        return Ok(VerifiedSignature { mode: PayloadMode::Unsigned, verifier: None });
+    }
+    if sigv2::parse_header(head).is_some() {
+        sigv2::verify_header(head, query, key_pair, now)?;
+        return unsigned(head);
+    }
+    let in_url = query.has("X-Amz-Signature");
+    let claimed = if in_url { parse_query_auth(head, query, now)? } else { parse_header_auth(head, now)? };
+    if claimed.access_key != key_pair.access_key {
+        let message = format!(
+            "The access key {:?} is not known; `synod object key` shows the one that is.",
+            claimed.access_key
+        );
+        return Err(S3Error::denied("InvalidAccessKeyId", message));
+    }
+    let date = claimed.date.get(..8).unwrap_or_default();
+    let parts: Vec<&str> = claimed.scope.split('/').collect();
+    if parts.len() != 4 || parts[0] != date || parts[2..] != ["s3", "aws4_request"] {
+        let message = format!(
+            "The credential's scope {:?} is not {date}/REGION/s3/aws4_request.",
+            claimed.scope
+        );
+        return Err(S3Error::bad_request("AuthorizationHeaderMalformed", message));
+    }
+    require_signed_headers(head, &claimed.headers, in_url)?;
+    let signing = SigningKey::new(&key_pair.secret_key, &claimed.date, &claimed.scope);
+    let sent = original_path(head);
+    // Accept the path as sent or in S3's canonical encoding, since a proxy may have re-encoded it.
+    let paths = [sent.to_owned(), encode_path(&decode(sent)?)];
+    let valid = paths.iter().any(|path| {
+        let canonical = canonical_request(head, path, query, &claimed.headers, &claimed.payload);
+        let text = signing.string_to_sign(ALGORITHM, &sha256(&canonical));
+        signing.verify(&text, &claimed.signature)
+    });
+    if !valid {
+        let host = head.headers.get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
+        let message = format!(
+            "The signature is not the one of this request with this key. Is the secret key right, and was it \
+             signed for the host {host:?}, at which it came?"
+        );
+        return Err(S3Error::denied("SignatureDoesNotMatch", message));
+    }
+    let mode = PayloadMode::parse(&claimed.payload)?;
+    let signed = mode == PayloadMode::Chunked { signed: true };
+    let verifier = signed.then_some(ChunkVerifier { signing, last: claimed.signature });
+    Ok(VerifiedSignature { mode, verifier })
+}
+
+/// Verifies a form's signature, which covers its policy. Field names must be lowercase.
+pub fn verify_form(fields: &BTreeMap<String, String>, policy: &str, key_pair: &KeyPair) -> S3Result<()> {
+    let field = |name: &str| {
+        let message = format!("The form has a policy and no field {name:?}.");
+        let value = fields.get(name).map(String::as_str);
+        value.ok_or_else(|| S3Error::bad_request("InvalidArgument", message))
+    };
+    let is_v2 = fields.contains_key("awsaccesskeyid");
+    let (key, scope) = match is_v2 {
+        true => (field("awsaccesskeyid")?.to_owned(), String::new()),
+        false => split_credential(field("x-amz-credential")?)?,
+    };
+    if key != key_pair.access_key {
+        let message = format!("The access key {key:?} is not known.");
+        return Err(S3Error::denied("InvalidAccessKeyId", message));
+    }
+    let valid = match is_v2 {
+        true => sigv2::verify_signature(key_pair, policy, field("signature")?),
+        false => {
+            let signing = SigningKey::new(&key_pair.secret_key, field("x-amz-date")?, &scope);
+            signing.verify(policy, field("x-amz-signature")?)
+        }
+    };
+    match valid {
+        true => Ok(()),
+        false => {
+            let message = "The form's signature is not the one of its policy with this key.";
+            Err(S3Error::denied("SignatureDoesNotMatch", message))
+        }
+    }
+}
+
+/// Requires `host` and all `x-amz-` headers to be signed. Otherwise the holder of a presigned URL
+/// could turn it into another request, such as a copy of any object.
+fn require_signed_headers(head: &Parts, signed: &str, in_url: bool) -> S3Result<()> {
+    let is_signed = |name: &str| signed.split(';').any(|known| known == name);
+    let mut needed =
+        head.headers.keys().map(http::HeaderName::as_str).filter(|name| {
+            name.starts_with("x-amz-") && !(in_url && *name == "x-amz-content-sha256")
+        });
+    match needed.find(|name| !is_signed(name)).or(Some("host").filter(|host| !is_signed(host))) {
+        None => Ok(()),
+        Some(name) => {
+            let message = format!("The header {name} is not signed.");
+            Err(S3Error::denied("AccessDenied", message))
+        }
+    }
+}
+
+fn malformed(message: impl Into<String>) -> S3Error {
+    S3Error::bad_request("AuthorizationHeaderMalformed", message)
+}
+
+fn header<'a>(head: &'a Parts, name: &str) -> Option<&'a str> {
+    head.headers.get(name)?.to_str().ok()
+}
+
+fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
+    let Some(text) = head.headers.get(AUTHORIZATION) else {
+        let message = "The request is not signed; `synod object key` shows the keys to sign with.";
+        return Err(S3Error::denied("AccessDenied", message));
+    };
+    let text = text.to_str().map_err(|_| malformed("Authorization is not ASCII."))?;
+    let rest = text.strip_prefix(ALGORITHM).ok_or_else(|| {
+        let message =
+            format!("Authorization does not begin with {ALGORITHM}: sign with version 4.");
+        S3Error::bad_request("InvalidArgument", message)
+    })?;
+    let field = |name: &str| {
+        let mut fields = rest.split(',').filter_map(|field| field.trim().split_once('='));
+        let value = fields.find(|(known, _)| *known == name).map(|(_, value)| value.to_owned());
+        value.ok_or_else(|| malformed(format!("Authorization has no {name}=.")))
+    };
+    let credential = field("Credential")?;
+    let (access_key, scope) = split_credential(&credential)?;
+    let date = match header(head, "x-amz-date") {
+        Some(date) => date.to_owned(),
+        None => {
+            let date = head.headers.get(DATE).and_then(|date| time::parse_http(date.to_str().ok()?));
+            time::compact(date.ok_or_else(|| malformed("There is no x-amz-date."))?)
+        }
+    };
+    let at = time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is no date."))?;
+    if at.abs_diff(now) > MAX_SKEW_SECS {
+        let message = format!(
+            "The request was signed at {date}, and here it is {}: set the clocks.",
+            time::compact(now)
+        );
+        return Err(S3Error::denied("RequestTimeTooSkewed", message));
+    }
+    let payload = header(head, "x-amz-content-sha256").ok_or_else(|| {
+        S3Error::bad_request("MissingSecurityHeader", "There is no x-amz-content-sha256.")
+    })?;
+    Ok(SignatureFields {
+        access_key,
+        scope,
+        date,
+        headers: field("SignedHeaders")?,
+        signature: field("Signature")?,
+        payload: payload.to_owned(),
+    })
+}
+
+fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<SignatureFields> {
+    let wrong = |message: String| S3Error::bad_request("AuthorizationQueryParametersError", message);
+    let field = |name: &str| {
+        let value = query.get(name).map(str::to_owned);
+        value.ok_or_else(|| wrong(format!("The URL has no {name}.")))
+    };
+    if field("X-Amz-Algorithm")? != ALGORITHM {
+        return Err(wrong(format!("X-Amz-Algorithm is not {ALGORITHM}.")));
+    }
+    let (access_key, scope) = split_credential(&field("X-Amz-Credential")?)?;
+    let date = field("X-Amz-Date")?;
+    let at = time::parse_compact(&date).ok_or_else(|| wrong("X-Amz-Date is no date.".into()))?;
+    let expires = field("X-Amz-Expires")?.parse::<u64>().ok().filter(|s| *s <= EXPIRES_MAX);
+    let expires = expires
+        .ok_or_else(|| wrong(format!("X-Amz-Expires is not from 0 to {EXPIRES_MAX} seconds.")))?;
+    if at > now + MAX_SKEW_SECS {
+        let message = format!("The URL is good from {date} on, and here it is before that.");
+        return Err(S3Error::denied("AccessDenied", message));
+    }
+    if now >= at + expires {
+        let message = format!("The URL was good until {}.", time::compact(at + expires));
+        return Err(S3Error::denied("AccessDenied", message));
+    }
+    let payload = header(head, "x-amz-content-sha256").or(query.get("X-Amz-Content-Sha256"));
+    Ok(SignatureFields {
+        access_key,
+        scope,
+        date,
+        headers: field("X-Amz-SignedHeaders")?,
+        signature: field("X-Amz-Signature")?,
+        payload: payload.unwrap_or(UNSIGNED_PAYLOAD).to_owned(),
+    })
+}
+
+/// Splits `KEY/20130524/us-east-1/s3/aws4_request` into key and scope. The key may contain slashes.
+fn split_credential(credential: &str) -> S3Result<(String, String)> {
+    let at = credential.rmatch_indices('/').nth(3).map(|(at, _)| at);
+    let at = at.ok_or_else(|| malformed(format!("The credential {credential:?} has no scope.")))?;
+    Ok((credential[..at].to_owned(), credential[at + 1..].to_owned()))
+}
+
+fn sha256(bytes: &[u8]) -> String {
+    hex(digest::digest(&digest::SHA256, bytes).as_ref())
+}
+
+/// Builds the canonical request.
+fn canonical_request(head: &Parts, path: &str, query: &Query, signed: &str, payload: &str) -> Vec<u8> {
+    let pairs = query.0.iter().filter(|(name, _)| name != "X-Amz-Signature");
+    let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();
+    pairs.sort();
+    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let mut out = format!("{}\n{path}\n{}\n", head.method, pairs.join("&")).into_bytes();
+    for name in signed.split(';') {
+        out.extend_from_slice(name.as_bytes());
+        out.push(b':');
+        let values = head.headers.get_all(name);
+        let mut values: Vec<&[u8]> = values.iter().map(HeaderValue::as_bytes).collect();
+        // HTTP/2 carries the host in `authority`.
+        if name == HOST.as_str() && values.is_empty() {
+            values.extend(head.uri.authority().map(|host| host.as_str().as_bytes()));
+        }
+        for (number, value) in values.iter().enumerate() {
+            if number > 0 {
+                out.push(b',');
+            }
+            let tokens = value.split(|byte| *byte == b' ').filter(|word| !word.is_empty());
+            out.extend_from_slice(&tokens.collect::<Vec<_>>().join(&b' '));
+        }
+        out.push(b'\n');
+    }
+    out.extend_from_slice(format!("\n{signed}\n{payload}").as_bytes());
+    out
+}
+
+/// Returns a presigned path and query that is valid for `expires` seconds from `now`.
+pub fn presign(
+    key_pair: &KeyPair,
+    method: &Method,
+    host: &str,
+    path: &str,
+    extra_params: &[(&str, &str)],
+    now: u64,
+    expires: u64,
+) -> String {
+    let date = time::compact(now);
+    let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
+    let credential = format!("{}/{scope}", key_pair.access_key);
+    let expires = expires.to_string();
+    let own = [
+        ("X-Amz-Algorithm", ALGORITHM),
+        ("X-Amz-Credential", &credential),
+        ("X-Amz-Date", &date),
+        ("X-Amz-Expires", &expires),
+        ("X-Amz-SignedHeaders", "host"),
+    ];
+    let mut pairs: Vec<(String, String)> =
+        own.iter().chain(extra_params).map(|(name, value)| (encode(name), encode(value))).collect();
+    pairs.sort();
+    let pairs: Vec<String> = pairs.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let (path, query) = (encode_path(path), pairs.join("&"));
+    let canonical = format!("{method}\n{path}\n{query}\nhost:{host}\n\nhost\n{UNSIGNED_PAYLOAD}");
+    let signature =
+        SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(canonical.as_bytes());
+    format!("{path}?{query}&X-Amz-Signature={signature}")
+}
+
+/// Signs an outgoing request, covering all headers and the body.
+pub fn sign_outgoing(
+    head: &mut Parts,
+    key_pair: &KeyPair,
+    region: &str,
+    body: &[u8],
+    now: u64,
+) -> Result<(), String> {
+    let (date, payload) = (time::compact(now), sha256(body));
+    let value = |text: &str| HeaderValue::from_str(text).map_err(|e| e.to_string());
+    head.headers.insert("x-amz-date", value(&date)?);
+    head.headers.insert("x-amz-content-sha256", value(&payload)?);
+    let mut names: Vec<&str> = head.headers.keys().map(http::HeaderName::as_str).collect();
+    names.sort_unstable();
+    let names = names.join(";");
+    let query = Query::parse(head.uri.query().unwrap_or_default()).map_err(|e| e.to_string())?;
+    let canonical = canonical_request(head, head.uri.path(), &query, &names, &payload);
+    let scope = format!("{}/{region}/s3/aws4_request", &date[..8]);
+    let signature = SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(&canonical);
+    let credential = format!("Credential={}/{scope}", key_pair.access_key);
+    let own = format!("{ALGORITHM} {credential}, SignedHeaders={names}, Signature={signature}");
+    head.headers.insert(AUTHORIZATION, value(&own)?);
+    Ok(())
+}
+
+/// Signs a form's policy.
+#[cfg(test)]
+pub fn sign_policy(key_pair: &KeyPair, date: &str, scope: &str, policy: &str) -> String {
+    let signing = SigningKey::new(&key_pair.secret_key, date, scope);
+    hex(hmac::sign(&signing.key, policy.as_bytes()).as_ref())
+}
+
+/// Returns the signed headers for a request whose path needs no encoding.
+#[cfg(test)]
+pub fn signed_headers(
+    key_pair: &KeyPair,
+    method: &http::Method,
+    host: &str,
+    path: &str,
+    headers: &[(&str, &str)],
+    now: u64,
+) -> Vec<(String, String)> {
+    let date = time::compact(now);
+    let own = [("host", host), ("x-amz-content-sha256", UNSIGNED_PAYLOAD), ("x-amz-date", &date)];
+    let mut all: Vec<(String, String)> =
+        own.iter().chain(headers).map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
+    all.sort();
+    let names: Vec<&str> = all.iter().map(|(name, _)| name.as_str()).collect();
+    let names = names.join(";");
+    let (path, query) = path.split_once('?').unwrap_or((path, ""));
+    let mut query: Vec<&str> = query.split('&').collect();
+    query.sort_unstable();
+    let query = query.join("&");
+    let lines: String = all.iter().map(|(name, value)| format!("{name}:{value}\n")).collect();
+    let canonical = format!("{method}\n{path}\n{query}\n{lines}\n{names}\n{UNSIGNED_PAYLOAD}");
+    let scope = format!("{}/us-east-1/s3/aws4_request", &date[..8]);
+    let signature =
+        SigningKey::new(&key_pair.secret_key, &date, &scope).sign_request(canonical.as_bytes());
+    let credential = format!("Credential={}/{scope}", key_pair.access_key);
+    let value = format!("{ALGORITHM} {credential}, SignedHeaders={names}, Signature={signature}");
+    all.push(("authorization".into(), value));
+    all
+}
+
+#[cfg(test)]
+#[path = "sigv4_tests.rs"]
+mod tests;

@@ -1,0 +1,182 @@
+//! Mark-and-sweep garbage collection of the registry. Runs on one node at a time.
+//!
+//! **Invariants**
+//! - Manifests referenced by a tag, or by digest in a job's keys, are kept with everything they
+//!   reference.
+//! - Anything written or untagged within the last day is kept, since a push may be about to
+//!   reference it.
+//! - If any of these cannot be read, nothing is deleted.
+//! - Nothing is deleted while a restore has left registry files in quarantine, since they may be
+//!   tags.
+
+use super::{BUCKET, blobs};
+use crate::api::preconditions::Preconditions;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, WriteBatch, KeyspaceError, ObjectMeta, Snapshot};
+use crate::metadata::commit::{ObjectWrite, find_object, prepare};
+use crate::time::{self, DAY_MS};
+use http::StatusCode;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use synod_coord::txn::written_at;
+use synod_oci::{Digest, MEDIA_TYPES, MANIFEST_MAX, Manifest};
+
+const GC_INTERVAL: Duration = Duration::from_secs(3_600);
+const PAGE_SIZE: usize = 1_000;
+/// The maximum number of deletions per round.
+const MAX_CANDIDATES: usize = 10_000;
+const TAGS: &str = "tags/";
+const BLOBS: &str = "blobs/sha256/";
+
+/// A cache of each manifest's references. Manifests are immutable.
+type ReferenceCache = BTreeMap<Digest, Vec<Digest>>;
+
+/// Collects garbage periodically until dropped. `jobs` is the key prefix of job records.
+pub async fn run(ctx: Arc<StoreContext>, jobs: String) {
+    let mut cache = ReferenceCache::new();
+    loop {
+        tokio::time::sleep(GC_INTERVAL).await;
+        match collect_garbage(&ctx, &jobs, &mut cache, time::now()).await {
+            Ok(0) => {}
+            Ok(count) => tracing::info!(count, "layers and manifests went that no image needs"),
+            Err(e) => tracing::debug!(error = %e, "what no image needs goes later"),
+        }
+    }
+}
+
+/// The registry's state in one snapshot.
+#[derive(Default)]
+struct RegistryScan {
+    tags: Vec<String>,
+    /// The roots other than tags: recent manifests and digests in jobs.
+    roots: Vec<Digest>,
+    /// The deletion candidates, with their revisions.
+    candidates: Vec<(Digest, i64)>,
+}
+
+/// Calls `each` for every pair under `prefix`.
+fn for_each_pair(
+    snapshot: &dyn Snapshot,
+    prefix: &[u8],
+    mut each: impl FnMut(String, &keys::KvPair) -> Result<(), KeyspaceError>,
+) -> Result<(), KeyspaceError> {
+    let (mut from, end) = (prefix.to_vec(), keys::prefix_end(prefix));
+    loop {
+        let pairs = snapshot.page(&from, &end, PAGE_SIZE)?;
+        let Some(last) = pairs.last() else { return Ok(()) };
+        from = keys::successor(&last.key);
+        for pair in &pairs {
+            each(String::from_utf8_lossy(&pair.key[prefix.len()..]).into_owned(), pair)?;
+        }
+    }
+}
+
+/// Finds all digests in arbitrary text.
+fn find_digests(text: &[u8]) -> impl Iterator<Item = Digest> {
+    let digest =
+        |at: usize| std::str::from_utf8(text.get(at..at + Digest::LENGTH)?).ok()?.parse().ok();
+    memchr::memmem::find_iter(text, "sha256:").filter_map(digest)
+}
+
+fn manifest_type(head: &ObjectMeta) -> Option<&str> {
+    let kind = head.headers.get("content-type").map(String::as_str);
+    kind.filter(|kind| MEDIA_TYPES.contains(kind))
+}
+
+fn scan_registry(snapshot: &dyn Snapshot, jobs: &str, before: u64) -> Result<RegistryScan, KeyspaceError> {
+    let mut found = RegistryScan::default();
+    for_each_pair(snapshot, &keys::object(BUCKET, BLOBS), |hex, pair| {
+        let Ok(digest) = format!("sha256:{hex}").parse::<Digest>() else { return Ok(()) };
+        let head: ObjectMeta = keys::decode(pair)?;
+        if head.modified >= before {
+            found.roots.extend(manifest_type(&head).map(|_| digest));
+        } else {
+            found.candidates.push((digest, pair.revision));
+        }
+        Ok(())
+    })?;
+    if found.candidates.is_empty() {
+        return Ok(found);
+    }
+    for_each_pair(snapshot, &keys::object(BUCKET, TAGS), |name, _| {
+        found.tags.push(format!("{TAGS}{name}"));
+        Ok(())
+    })?;
+    for_each_pair(snapshot, jobs.as_bytes(), |_, pair| {
+        found.roots.extend(find_digests(&pair.value));
+        Ok(())
+    })?;
+    Ok(found)
+}
+
+/// Runs one collection, and returns the number of blobs deleted.
+async fn collect_garbage(ctx: &Arc<StoreContext>, jobs: &str, cache: &mut ReferenceCache, now: u64) -> S3Result<u64> {
+    ctx.keys.barrier().await?;
+    let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
+    let found = ctx.keys.read(move |now| scan_registry(now, &jobs, before)).await?;
+    if found.candidates.is_empty() {
+        return Ok(0);
+    }
+    let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
+    if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
+        tracing::info!(
+            "unused layers stay until the quarantined files of the registry are decided"
+        );
+        return Ok(0);
+    }
+    let mut left = found.roots;
+    for tag in &found.tags {
+        let text = none_if_missing(blobs::read(ctx, tag, Digest::LENGTH).await)?.unwrap_or_default();
+        left.extend(find_digests(&text));
+    }
+    let mut needed = BTreeSet::new();
+    while let Some(digest) = left.pop() {
+        if needed.insert(digest.clone()) {
+            if !cache.contains_key(&digest)
+                && let Some(named) = manifest_references(ctx, &digest).await?
+            {
+                cache.insert(digest.clone(), named);
+            }
+            left.extend(cache.get(&digest).into_iter().flatten().cloned());
+        }
+    }
+    cache.retain(|digest, _| needed.contains(digest));
+    let mut removed = 0;
+    for (digest, revision) in garbage(&found.candidates, &needed) {
+        let (key, mut change) = (super::blob_key(digest), WriteBatch::default());
+        change.conditions.push(written_at(keys::object(BUCKET, &key), *revision));
+        let name = (BUCKET, &*key);
+        prepare(ctx, name, ObjectWrite::Delete, &Preconditions::default(), &mut change).await?;
+        removed += u64::from(!change.is_empty() && ctx.keys.commit(change).await?);
+    }
+    Ok(removed)
+}
+
+/// Returns one round's deletions. The limit applies after the reachability check, so that
+/// referenced blobs cannot hide unreferenced ones.
+fn garbage<'a>(old: &'a [(Digest, i64)], needed: &BTreeSet<Digest>) -> Vec<&'a (Digest, i64)> {
+    old.iter().filter(|(digest, _)| !needed.contains(digest)).take(MAX_CANDIDATES).collect()
+}
+
+fn none_if_missing<T>(found: S3Result<T>) -> S3Result<Option<T>> {
+    match found {
+        Err(S3Error { status: StatusCode::NOT_FOUND, .. }) => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+/// Returns a manifest's references, or `None` if the blob is missing or not a manifest.
+async fn manifest_references(ctx: &Arc<StoreContext>, digest: &Digest) -> S3Result<Option<Vec<Digest>>> {
+    let key = super::blob_key(digest);
+    let Some((head, _)) = find_object(ctx, BUCKET, &key).await? else { return Ok(None) };
+    let Some(kind) = manifest_type(&head) else { return Ok(None) };
+    let Some(text) = none_if_missing(blobs::read(ctx, &key, MANIFEST_MAX).await)? else { return Ok(None) };
+    let manifest = Manifest::parse(kind, &text).map_err(S3Error::internal)?;
+    Ok(Some(manifest.required_blobs().into_iter().map(|needed| needed.digest.clone()).collect()))
+}
+
+#[cfg(test)]
+#[path = "gc_tests.rs"]
+mod tests;

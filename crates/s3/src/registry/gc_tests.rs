@@ -1,0 +1,63 @@
+//! Only unreferenced blobs are collected, and only after a day.
+
+use super::*;
+use crate::replicas::connector::PeerConnector;
+use crate::registry::tests::{Docker, manifest};
+use crate::disk::store::BlobStore;
+use serde_json::json;
+
+/// Runs a collection `hours` in the future, and returns the number of blobs deleted.
+async fn after(docker: &Docker, hours: u64) -> u64 {
+    let dir = tempfile::tempdir().expect("a folder");
+    let store = BlobStore::open(dir.path()).expect("a store");
+    let (hub, _damaged) = StoreContext::new("d", docker.0.keys.clone(), PeerConnector(None), store);
+    let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());
+    collect_garbage(&Arc::new(hub), "jobs/", &mut known, now).await.expect("a round")
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn what_no_image_needs_goes_after_a_day() {
+    let docker = Docker::start().await;
+    let mut texts = Vec::new();
+    for name in ["a", "b", "c"] {
+        let (config, layer) = (
+            docker.push(name, &format!("{{{name}")).await,
+            docker.push("x", &format!("layer {name}")).await,
+        );
+        let text = manifest(&config, &[layer]);
+        let put = docker.ask("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;
+        assert_eq!(put.0, 201, "{}", put.2);
+        texts.push(text);
+    }
+    docker.push("x", "nobody's").await;
+    assert_eq!(after(&docker, 23).await, 0);
+    assert_eq!(after(&docker, 25).await, 1);
+    // One image is in an index, one is used by a job, and one is unreferenced.
+    let digest = |text: &String| super::super::tests::digest(text);
+    let entry = json!({ "mediaType": MEDIA_TYPES[0], "digest": digest(&texts[0]), "size": 1 });
+    let list = json!({ "schemaVersion": 2, "manifests": [entry] }).to_string();
+    assert_eq!(docker.ask("PUT", "/v2/all/manifests/1", MEDIA_TYPES[2], &list).await.0, 201);
+    let mut job = WriteBatch::default();
+    job.put(b"jobs/x".into(), &json!({ "image": { "digest": digest(&texts[1]) } }));
+    assert!(docker.0.keys.apply(job));
+    for name in ["a", "b", "c"] {
+        assert_eq!(docker.ask("DELETE", &format!("/v2/{name}/manifests/1"), "", "").await.0, 202);
+    }
+    assert_eq!(after(&docker, 23).await, 0);
+    assert_eq!(after(&docker, 25).await, 3);
+    assert_eq!(after(&docker, 1_000).await, 0);
+    for (text, status) in texts.iter().zip([200, 200, 404]) {
+        let path = format!("/v2/x/manifests/{}", digest(text));
+        assert_eq!(docker.ask("GET", &path, "", "").await.0, status);
+    }
+}
+
+#[test]
+fn referenced_blobs_do_not_count_against_the_limit_of_a_round() {
+    let blob = |n: usize| (format!("sha256:{n:064x}").parse::<Digest>().expect("a digest"), 1);
+    let old: Vec<(Digest, i64)> = (0..=MAX_CANDIDATES).map(blob).collect();
+    let needed: BTreeSet<Digest> =
+        old[..MAX_CANDIDATES].iter().map(|(digest, _)| digest.clone()).collect();
+    assert_eq!(garbage(&old, &needed), [&old[MAX_CANDIDATES]]);
+    assert_eq!(garbage(&old, &BTreeSet::new()).len(), MAX_CANDIDATES);
+}

@@ -1,0 +1,192 @@
+//! Enforces bucket lifecycle rules. Runs on one node at a time.
+//!
+//! **Invariants**
+//! - Each batch examines a bounded number of objects, so clients hardly notice the load.
+//! - An object that was written or locked since it was examined is kept.
+
+use crate::api::preconditions::Preconditions;
+use crate::error::S3Result;
+use crate::metadata::versioning::find_version;
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, WriteBatch, UploadRecord};
+use crate::api::lifecycle::{LifecycleRule, load_rules};
+use crate::api::multipart::abort_upload;
+use crate::metadata::commit::{ObjectWrite, prepare};
+use crate::time;
+use crate::metadata::version_cursor::{VersionEntry, VersionCursor};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use synod_coord::txn::{between, key_exists, range_is_empty, written_at};
+
+/// Versions, uploads or buckets examined per batch.
+const BATCH_SIZE: usize = 1_000;
+const BATCH_INTERVAL: Duration = Duration::from_millis(200);
+/// The interval between full scans. Rules have a granularity of days.
+const SCAN_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The retry delay after a failed scan.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// Runs lifecycle scans until dropped. The next leader starts over.
+pub async fn run(ctx: Arc<StoreContext>) {
+    let (mut scan, mut next) = (LifecycleScan::default(), Instant::now() + RETRY_DELAY);
+    loop {
+        tokio::time::sleep(BATCH_INTERVAL.max(next.saturating_duration_since(Instant::now()))).await;
+        match scan.step(&ctx, time::now()).await {
+            Ok(true) => continue,
+            Ok(false) => next = Instant::now() + SCAN_INTERVAL,
+            Err(e) => {
+                tracing::debug!(error = %e, "what the rules of buckets remove goes later");
+                next = Instant::now() + RETRY_DELAY;
+            }
+        }
+        if scan.removed > 0 {
+            let count = scan.removed;
+            tracing::info!(count, "objects, versions and uploads went by the rules of buckets");
+        }
+        scan = LifecycleScan::default();
+    }
+}
+
+/// The state of one scan over all buckets.
+#[derive(Default)]
+struct LifecycleScan {
+    /// The key from which to resume listing buckets.
+    from: Vec<u8>,
+    bucket: Option<BucketScan>,
+    removed: u64,
+}
+
+/// The scan state within one bucket.
+struct BucketScan {
+    bucket: String,
+    rules: Vec<LifecycleRule>,
+    /// The version cursor, or `None` once all versions are done.
+    versions: Option<VersionCursor>,
+    /// The key from which to resume listing uploads.
+    uploads: Vec<u8>,
+    /// The number of noncurrent versions seen for the current key. `written` is the previous
+    /// entry's modification time.
+    noncurrent: u32,
+    previous_modified: u64,
+}
+
+impl BucketScan {
+    fn new(bucket: String, rules: Vec<LifecycleRule>) -> BucketScan {
+        let prefix = common_prefix(&rules).to_owned();
+        let (versions, uploads) = (VersionCursor::new(&bucket, &prefix), keys::uploads(&bucket, &prefix));
+        BucketScan { bucket, rules, versions: Some(versions), uploads, noncurrent: 0, previous_modified: 0 }
+    }
+
+    /// Returns the write that expires a version, if it is due.
+    fn expiry_write<'a>(&mut self, entry: &'a VersionEntry, now: u64) -> Option<ObjectWrite<'a>> {
+        let (key, head, replaced) = (&entry.key, &entry.head, self.previous_modified);
+        self.previous_modified = head.modified;
+        let remove = |version| Some(ObjectWrite::DeleteVersion { version, bypass: false });
+        if entry.is_latest {
+            self.noncurrent = 0;
+            if self.rules.iter().any(|rule| rule.expires_object(key, head, now)) {
+                return Some(ObjectWrite::Delete);
+            }
+            let is_due = self.rules.iter().any(|rule| rule.expires_marker(key, head, now));
+            return if is_due { remove(head.version()) } else { None };
+        }
+        let newer = self.noncurrent;
+        self.noncurrent += 1;
+        let is_due = self.rules.iter().any(|rule| rule.expires_noncurrent(key, head, replaced, newer, now));
+        if is_due { remove(head.version()) } else { None }
+    }
+}
+
+/// Returns the longest common prefix of all rules.
+fn common_prefix(rules: &[LifecycleRule]) -> &str {
+    let mut all = rules.iter().map(LifecycleRule::prefix);
+    let first = all.next().unwrap_or_default();
+    all.fold(first, |common, next| {
+        let same = common.chars().zip(next.chars()).take_while(|(a, b)| a == b);
+        &common[..same.map(|(c, _)| c.len_utf8()).sum()]
+    })
+}
+
+impl LifecycleScan {
+    /// Processes one batch, and returns whether more work remains.
+    async fn step(&mut self, ctx: &StoreContext, now: u64) -> S3Result<bool> {
+        let Some(mut work) = self.bucket.take() else { return self.next_bucket(ctx).await };
+        if let Some(cursor) = &mut work.versions {
+            let entries = cursor.next_page(ctx, BATCH_SIZE).await?;
+            if entries.is_empty() {
+                work.versions = None;
+            }
+            for entry in &entries {
+                if let Some(write) = work.expiry_write(entry, now) {
+                    self.removed += u64::from(expire_version(ctx, &work.bucket, entry, write).await?);
+                }
+            }
+            self.bucket = Some(work);
+            return Ok(true);
+        }
+        let end = keys::prefix_end(&keys::uploads(&work.bucket, common_prefix(&work.rules)));
+        let uploads = ctx.keys.page(work.uploads.clone(), end, BATCH_SIZE).await?;
+        let Some(last) = uploads.last() else { return Ok(true) };
+        work.uploads = keys::successor(&last.key);
+        let root = keys::uploads(&work.bucket, "").len();
+        for pair in &uploads {
+            let name = String::from_utf8_lossy(&pair.key[root..]).into_owned();
+            let Some((key, id)) = name.split_once('\0') else { continue };
+            let upload: UploadRecord = keys::decode(pair)?;
+            if work.rules.iter().any(|rule| rule.expires_upload(key, upload.started, now)) {
+                self.removed += u64::from(abort_upload(ctx, (&work.bucket, key), id).await?);
+            }
+        }
+        self.bucket = Some(work);
+        Ok(true)
+    }
+
+    /// Searches the next batch of buckets for one with enabled rules.
+    async fn next_bucket(&mut self, ctx: &StoreContext) -> S3Result<bool> {
+        let all = keys::bucket("");
+        let from = all.clone().max(std::mem::take(&mut self.from));
+        let buckets = ctx.keys.page(from, keys::prefix_end(&all), BATCH_SIZE).await?;
+        for pair in &buckets {
+            self.from = keys::successor(&pair.key);
+            let bucket = String::from_utf8_lossy(&pair.key[all.len()..]).into_owned();
+            let mut rules = load_rules(ctx, &bucket).await?;
+            rules.retain(LifecycleRule::is_enabled);
+            if !rules.is_empty() {
+                self.bucket = Some(BucketScan::new(bucket, rules));
+                return Ok(true);
+            }
+        }
+        Ok(!buckets.is_empty())
+    }
+}
+
+/// Expires a version unless it has changed.
+async fn expire_version(ctx: &StoreContext, bucket: &str, entry: &VersionEntry, write: ObjectWrite<'_>) -> S3Result<bool> {
+    let mut change = WriteBatch::default();
+    change.conditions.push(written_at(entry.record_key.clone(), entry.revision));
+    if entry.is_latest && entry.head.marker {
+        // Keep a delete marker while older versions exist.
+        let end = keys::prefix_end(&keys::version(bucket, &entry.key, ""));
+        change.conditions.push(range_is_empty(between(keys::successor(&entry.record_key), end)));
+    }
+    if !entry.is_latest {
+        // A delete marker that has since become the latest version must stay, because it hides
+        // older ones.
+        let newest = find_version(ctx, bucket, &entry.key, None).await?;
+        let Some(newest) = newest.filter(|newest| newest.key != entry.record_key) else {
+            return Ok(false);
+        };
+        change.conditions.push(key_exists(newest.key));
+    }
+    let (name, none) = ((bucket, &*entry.key), Preconditions::default());
+    match prepare(ctx, name, write, &none, &mut change).await {
+        Ok(_) => Ok(!change.is_empty() && ctx.keys.commit(change).await?),
+        // The version is locked, or the bucket was deleted.
+        Err(error) if error.status.is_client_error() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+#[path = "expiration_tests.rs"]
+mod tests;

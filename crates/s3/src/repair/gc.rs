@@ -1,0 +1,244 @@
+//! Garbage collection: the only code that deletes object files automatically.
+//!
+//! **Invariant**: a file is deleted only with one of these proofs.
+//! - Its object was deleted or overwritten, or its upload was rejected. The node that knows this
+//!   notifies all others, and leaves a tombstone in the keyspace for each unreachable one.
+//! - The holders in its blob's record have just verified every byte of the same data.
+//!
+//! A missing record is no proof, because the keyspace may come from an older snapshot. Such a file
+//! is quarantined: it stays in place until an operator decides (see [`crate::repair::quarantine`]).
+
+use crate::disk::blob_id::BlobId;
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, KeyspaceError};
+use crate::repair::probe::{ProbeDepth, FileReport};
+use crate::repair::repairer::MAX_UNCOMMITTED_MS;
+use crate::disk::store::run_blocking;
+use crate::{registry, time};
+use std::io;
+use std::time::Duration;
+use synod_blob::{Redundancy, StrayAction, classify_stray_replica, classify_stray_shard};
+use synod_coord::txn::{single_key, written_at};
+
+/// The age in ms after which a blob can no longer get a record. Twice the upload limit, to allow
+/// for clock skew.
+const SETTLE_AGE_MS: u64 = 2 * MAX_UNCOMMITTED_MS;
+/// The grace period for stray files, which may be replicas moving to this node.
+const SURPLUS_GRACE: Duration = Duration::from_secs(3_600);
+/// Trash entries or tombstones per read.
+const PAGE_SIZE: usize = 500;
+/// Blobs deleted per transaction and request.
+pub const DELETE_BATCH_SIZE: usize = 100;
+
+/// The outcome for a stray file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StrayOutcome {
+    Adopted,
+    Removed,
+    /// Kept until a later round.
+    Kept,
+    /// Kept, and to be rechecked soon.
+    Undecided,
+}
+
+/// The quarantined files of a node.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct QuarantineTotals {
+    pub files: u64,
+    pub bytes: u64,
+    /// Registry files that are older than this node's state.
+    pub restored_images: u64,
+}
+
+/// Returns the prefix of a node's tombstones. They sort after its repair entries, and older nodes
+/// discard them.
+pub fn tombstone_prefix(node: &str) -> Vec<u8> {
+    [keys::repairs(node), b"x-dead-".to_vec()].concat()
+}
+
+pub fn unavailable(e: io::Error) -> KeyspaceError {
+    KeyspaceError::Unavailable(e.to_string())
+}
+
+impl StoreContext {
+    /// Returns whether no upload in progress can still write a record for this blob.
+    pub fn is_settled(&self, blob: BlobId) -> bool {
+        blob.created_ms() < self.state_created_ms.max(time::now().saturating_sub(SETTLE_AGE_MS))
+    }
+
+    /// Has these nodes delete blobs that the caller knows to be dead.
+    pub async fn delete_blobs(&self, blobs: &[BlobId], nodes: &[String]) -> Result<(), KeyspaceError> {
+        let mut change = WriteBatch::default();
+        for candidate in self.peers.candidates(nodes) {
+            let node = candidate.node;
+            let done = match candidate.reachable {
+                _ if node == self.name => self.delete_dead_files(blobs).await.is_ok(),
+                true => self.peers.remove(node, blobs).await.is_ok(),
+                false => false,
+            };
+            if !done {
+                let unique = BlobId::new(time::now()).to_string();
+                change.put([tombstone_prefix(node), unique.into_bytes()].concat(), &blobs);
+            }
+        }
+        if !change.is_empty() {
+            self.keys.commit(change).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the local files of dead blobs, except blobs that still have a record.
+    pub async fn delete_dead_files(&self, blobs: &[BlobId]) -> Result<(), KeyspaceError> {
+        self.keys.barrier().await?;
+        for blob in blobs.iter().copied() {
+            if self.keys.get(keys::blob(blob)).await?.is_none() {
+                let store = self.store.clone();
+                run_blocking(move || store.remove(blob)).await.map_err(unavailable)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes the files of blobs that died while this node was unreachable.
+    pub async fn apply_tombstones(&self) -> Result<(), KeyspaceError> {
+        let prefix = tombstone_prefix(&self.name);
+        for tombstone in self.keys.page(prefix.clone(), keys::prefix_end(&prefix), PAGE_SIZE).await? {
+            self.delete_dead_files(&keys::decode::<Vec<BlobId>>(&tombstone)?).await?;
+            let deletes = vec![single_key(tombstone.key.to_vec())];
+            self.keys.commit(WriteBatch { deletes, ..WriteBatch::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the data of objects that were deleted or replaced before this time.
+    pub async fn empty_trash(&self, before: u64) -> Result<(), KeyspaceError> {
+        let (from, end) = (keys::trash_prefix(), keys::trash(before, BlobId([0; 16])));
+        // Notify all nodes, since former holders may still have a file.
+        let nodes: Vec<String> = self.peers.nodes().await?.into_iter().map(|node| node.0).collect();
+        for entries in self.keys.page(from, end, PAGE_SIZE).await?.chunks(DELETE_BATCH_SIZE) {
+            let blobs =
+                entries.iter().map(keys::decode).collect::<Result<Vec<Vec<BlobId>>, _>>()?;
+            for batch in blobs.concat().chunks(DELETE_BATCH_SIZE) {
+                let deletes = batch.iter().map(|blob| single_key(keys::blob(*blob))).collect();
+                self.keys.commit(WriteBatch { deletes, ..WriteBatch::default() }).await?;
+                self.delete_blobs(batch, &nodes).await?;
+            }
+            let deletes = entries.iter().map(|entry| single_key(entry.key.to_vec())).collect();
+            self.keys.commit(WriteBatch { deletes, ..WriteBatch::default() }).await?;
+        }
+        Ok(())
+    }
+
+    /// Reconciles local files with the records: adopts needed files, deletes surplus ones and
+    /// counts quarantined ones. Returns whether every file was resolved.
+    pub async fn reconcile_files(&self) -> Result<bool, KeyspaceError> {
+        self.keys.barrier().await?;
+        let (mut totals, mut adopted, mut decided) = (QuarantineTotals::default(), 0_u64, true);
+        for dir in 0..=u8::MAX {
+            let store = self.store.clone();
+            for blob in run_blocking(move || store.list(dir)).await.map_err(unavailable)? {
+                match self.blob_record(blob).await? {
+                    Some((record, _)) if record.nodes.contains(&self.name) => {}
+                    Some(_) => match self.resolve_stray(blob).await {
+                        Ok(StrayOutcome::Adopted) => adopted += 1,
+                        Ok(StrayOutcome::Removed | StrayOutcome::Kept) => {}
+                        Ok(StrayOutcome::Undecided) | Err(_) => decided = false,
+                    },
+                    None if self.is_settled(blob) => self.count_quarantined(blob, &mut totals).await,
+                    None => {}
+                }
+            }
+        }
+        if adopted > 0 {
+            tracing::info!(count = adopted, "adopted files that the records listed on other nodes");
+        }
+        if self.repair.set_quarantine(totals).files < totals.files {
+            tracing::warn!(
+                count = totals.files,
+                bytes = totals.bytes,
+                "files that no object refers to are quarantined: see `synod object quarantine list`"
+            );
+        }
+        Ok(decided)
+    }
+
+    async fn count_quarantined(&self, blob: BlobId, totals: &mut QuarantineTotals) {
+        let report = self.inspect_file(blob, ProbeDepth::Header).await.ok();
+        let (label, size) = report.map(|report| (report.label, report.size)).unwrap_or_default();
+        let is_image = label.is_some_and(|label| label.bucket == registry::BUCKET);
+        totals.files += 1;
+        totals.bytes += size.unwrap_or(0);
+        totals.restored_images += u64::from(is_image && blob.created_ms() < self.state_created_ms);
+    }
+
+    /// Adopts or deletes a file that the blob's record does not list on this node, or lists as
+    /// another shard.
+    pub async fn resolve_stray(&self, blob: BlobId) -> Result<StrayOutcome, KeyspaceError> {
+        let own = self.inspect_file(blob, ProbeDepth::Header).await.map_err(unavailable)?;
+        let Some((record, revision)) = self.blob_record(blob).await? else {
+            return Ok(StrayOutcome::Kept);
+        };
+        let position = record.nodes.iter().position(|node| *node == self.name);
+        let is_listed = position.is_some() && (record.data == 1 || position == own.shard());
+        if is_listed || (record.data > 1) != own.shard().is_some() {
+            return Ok(StrayOutcome::Kept);
+        }
+        let mut action = self.classify_stray(&own, &record, ProbeDepth::Header).await?;
+        if action == StrayAction::Surplus {
+            let written = self.store.path(blob).metadata().and_then(|file| file.modified());
+            let age = written.ok().and_then(|written| written.elapsed().ok()).unwrap_or_default();
+            if position.is_none() && age < SURPLUS_GRACE {
+                return Ok(StrayOutcome::Kept);
+            }
+            action = self.classify_stray(&own, &record, ProbeDepth::Content).await?;
+        }
+        match action {
+            StrayAction::Undecided => Ok(StrayOutcome::Undecided),
+            StrayAction::Adopt(nodes) => {
+                let mut change = WriteBatch::default();
+                change.conditions.push(written_at(keys::blob(blob), revision));
+                // After a swap, the other node has a new shard to check.
+                let swapped = position.map(|position| &nodes[position]);
+                if let Some(node) = swapped.filter(|node| self.keys.is_member(node)) {
+                    change.put(keys::repair(node, blob), &());
+                }
+                change.put(keys::blob(blob), &BlobRecord { nodes, ..record });
+                let adopted = self.keys.commit(change).await?;
+                Ok(if adopted { StrayOutcome::Adopted } else { StrayOutcome::Undecided })
+            }
+            StrayAction::Surplus => {
+                // The proof is valid only while the holders are unchanged.
+                self.keys.barrier().await?;
+                if self.blob_record(blob).await?.is_none_or(|(_, now)| now != revision) {
+                    return Ok(StrayOutcome::Undecided);
+                }
+                let store = self.store.clone();
+                run_blocking(move || store.remove(blob)).await.map_err(unavailable)?;
+                tracing::debug!(%blob, "deleted a surplus copy: its holders have verified theirs");
+                Ok(StrayOutcome::Removed)
+            }
+        }
+    }
+
+    async fn classify_stray(
+        &self,
+        own: &FileReport,
+        record: &BlobRecord,
+        depth: ProbeDepth,
+    ) -> Result<StrayAction, KeyspaceError> {
+        if let Some(shard) = own.shard() {
+            let state = self.holder_state((own.blob, record), shard, depth).await;
+            return Ok(classify_stray_shard(&self.name, &record.nodes, shard, state));
+        }
+        let mut states = Vec::new();
+        for position in 0..record.nodes.len() {
+            states.push(self.holder_state((own.blob, record), position, depth).await);
+        }
+        let wanted = Redundancy::default_for(self.peers.nodes().await?.len(), None).total_shards();
+        Ok(classify_stray_replica(&self.name, &record.nodes, &states, wanted))
+    }
+}
+
+#[cfg(test)]
+#[path = "gc_tests.rs"]
+mod tests;

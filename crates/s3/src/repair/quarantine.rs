@@ -1,0 +1,215 @@
+//! Quarantine: files that no record references, and the operator API for them.
+//!
+//! They result from restoring an older snapshot, or from an upload whose node died before the
+//! commit. A quarantined file stays in place, so a later restore of a newer snapshot finds it
+//! again.
+
+use crate::disk::blob_id::BlobId;
+use crate::repair::gc::{DELETE_BATCH_SIZE, unavailable};
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::disk::format::BlobLabel;
+use crate::metadata::keyspace::{self as keys, KeyspaceError};
+use crate::repair::probe::{ProbeDepth, FileReport};
+use crate::api::router::S3Request;
+use crate::disk::store::run_blocking;
+use crate::{repair::recover, time};
+use http::{Response, StatusCode};
+use hyper::body::Incoming;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_http::{Body, respond};
+
+/// A node ends its page after the subdirectory in which it reaches this many files.
+const PAGE_FILES: usize = 2_000;
+/// Enough for the 10,000 parts of the largest upload.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of blobs per discard request.
+pub const MAX_DISCARD_BLOBS: usize = DELETE_BATCH_SIZE;
+
+/// An operator's request: the body of `POST /?synod-quarantine`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum QuarantineRequest {
+    /// Lists one [`QuarantinePage`].
+    List {
+        /// 0, or the previous page's `next`.
+        from: u8,
+    },
+    /// Recovers an object from blobs; the response is a [`crate::RecoveredObject`].
+    Recover {
+        /// The object's pieces, in order.
+        blobs: Vec<BlobId>,
+        /// An existing bucket to use instead of the one in the headers.
+        into: Option<String>,
+        /// Whether an object with the same key is replaced.
+        replace: bool,
+    },
+    /// Deletes the files of blobs on all nodes; the response is their number.
+    Discard {
+        /// At most [`MAX_DISCARD_BLOBS`].
+        blobs: Vec<BlobId>,
+    },
+}
+
+/// A quarantined blob, as the headers of its files describe it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct QuarantinedBlob {
+    /// The name of its files.
+    pub blob: BlobId,
+    /// Empty if all headers are damaged.
+    pub bucket: String,
+    /// The key that it was written for.
+    pub key: String,
+    /// When its upload began, as in `1994-11-06T08:49:37.000Z`.
+    pub written: String,
+    /// Bytes of data; `None` if too little is left to recover it.
+    pub size: Option<u64>,
+    /// The multipart upload that it belongs to, and its part number.
+    pub upload: Option<(String, u32)>,
+    /// The nodes that have a file.
+    pub nodes: Vec<String>,
+}
+
+/// One page of the quarantined blobs of all nodes.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct QuarantinePage {
+    /// The blobs, in no particular order.
+    pub blobs: Vec<QuarantinedBlob>,
+    /// Where the next page begins; `None` after the last one.
+    pub next: Option<u8>,
+    /// The unreachable nodes, each with its error.
+    pub silent: BTreeMap<String, String>,
+}
+
+/// One page of a node's quarantined files.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct NodeQuarantinePage {
+    files: Vec<FileReport>,
+    next: Option<u8>,
+}
+
+/// Handles a quarantine request.
+pub async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>> {
+    let body = synod_http::read_body(body, REQUEST_BYTES_MAX).await;
+    call.requester.require_root(&call.ctx, "list, recover or discard quarantined files")?;
+    let invalid = |reason: String| S3Error::bad_request("InvalidRequest", format!("Invalid request: {reason}."));
+    let body = body.map_err(|e| invalid(e.to_string()))?;
+    let ctx = &call.ctx;
+    ctx.keys.barrier().await?;
+    let json = match serde_json::from_slice(&body).map_err(|e| invalid(e.to_string()))? {
+        QuarantineRequest::List { from } => serde_json::to_string(&list(ctx, from).await?),
+        QuarantineRequest::Recover { blobs, into, replace } => {
+            serde_json::to_string(&recover::recover(ctx, &blobs, into, replace).await?)
+        }
+        QuarantineRequest::Discard { blobs } if blobs.len() > MAX_DISCARD_BLOBS => {
+            return Err(invalid(format!("it names more than {MAX_DISCARD_BLOBS} blobs")));
+        }
+        QuarantineRequest::Discard { blobs } => serde_json::to_string(&discard(ctx, &blobs).await?),
+    };
+    let json = json.map_err(|e| S3Error::internal(e.to_string()))?;
+    Ok(respond(StatusCode::OK, "application/json", json))
+}
+
+async fn list(ctx: &StoreContext, from: u8) -> S3Result<QuarantinePage> {
+    let (mut page, mut files) = (QuarantinePage::default(), BTreeMap::<_, Vec<_>>::new());
+    for (node, _) in ctx.peers.nodes().await? {
+        let listed = match node == ctx.name {
+            true => ctx.list_quarantined(from).await.map_err(|e| format!("{e:?}")),
+            false => ctx.peers.quarantined(&node, from).await,
+        };
+        match listed {
+            Ok(listed) => {
+                page.next = page.next.into_iter().chain(listed.next).min();
+                listed.files.into_iter().for_each(|f| files.entry(f.blob).or_default().push(f));
+            }
+            Err(reason) => drop(page.silent.insert(node, reason)),
+        }
+    }
+    ctx.keys.barrier().await?;
+    for (blob, files) in files {
+        // A node that was queried later may have restored the record.
+        let is_quarantined = ctx.blob_record(blob).await?.is_none();
+        if is_quarantined && page.next.is_none_or(|next| blob.0[15] < next) {
+            let label = first_label(&files);
+            page.blobs.push(QuarantinedBlob {
+                blob,
+                bucket: label.map(|label| label.bucket.clone()).unwrap_or_default(),
+                key: label.map(|label| label.key.clone()).unwrap_or_default(),
+                written: time::iso(blob.created_ms()),
+                size: recover::record_from_files(&files).map(|record| record.size),
+                upload: label.and_then(|label| label.upload.clone()),
+                nodes: files.iter().map(|file| file.node.clone()).collect(),
+            });
+        }
+    }
+    Ok(page)
+}
+
+/// Returns the first label that names an object. A rebuilt shard's label may not.
+pub fn first_label(files: &[FileReport]) -> Option<&BlobLabel> {
+    files.iter().filter_map(|file| file.label.as_ref()).find(|label| !label.bucket.is_empty())
+}
+
+async fn discard(ctx: &StoreContext, blobs: &[BlobId]) -> S3Result<u64> {
+    let (mut count, mut failures) = (0, Vec::new());
+    for (node, _) in ctx.peers.nodes().await? {
+        let discarded = match node == ctx.name {
+            true => ctx.discard_quarantined(blobs).await.map_err(|e| format!("{e:?}")),
+            false => ctx.peers.discard(&node, blobs).await,
+        };
+        match discarded {
+            Ok(files) => count += files,
+            Err(reason) => failures.push(format!("{node}: {reason}")),
+        }
+    }
+    match failures.is_empty() {
+        true => Ok(count),
+        false => Err(S3Error::unavailable(format!("Files remain on {}.", failures.join("; ")))),
+    }
+}
+
+impl StoreContext {
+    async fn is_quarantined(&self, blob: BlobId) -> Result<bool, KeyspaceError> {
+        Ok(self.is_settled(blob) && self.keys.get(keys::blob(blob)).await?.is_none())
+    }
+
+    /// Lists this node's quarantined files, starting at subdirectory `from`.
+    pub async fn list_quarantined(&self, from: u8) -> Result<NodeQuarantinePage, KeyspaceError> {
+        if from == 0 {
+            // A file that an object refers to must not be offered for deletion, even if its record is gone.
+            self.audit_integrity().await?;
+        }
+        self.keys.barrier().await?;
+        let mut files = Vec::new();
+        for dir in from..=u8::MAX {
+            if files.len() >= PAGE_FILES {
+                return Ok(NodeQuarantinePage { files, next: Some(dir) });
+            }
+            let store = self.store.clone();
+            for blob in run_blocking(move || store.list(dir)).await.map_err(unavailable)? {
+                if self.is_quarantined(blob).await? {
+                    files.push(self.inspect_file(blob, ProbeDepth::Header).await.map_err(unavailable)?);
+                }
+            }
+        }
+        Ok(NodeQuarantinePage { files, next: None })
+    }
+
+    /// Deletes the local files of the given blobs if they are quarantined, and returns their
+    /// number.
+    pub async fn discard_quarantined(&self, blobs: &[BlobId]) -> Result<u64, KeyspaceError> {
+        self.keys.barrier().await?;
+        let mut count = 0;
+        for blob in blobs.iter().copied() {
+            if self.is_quarantined(blob).await? && self.store.path(blob).exists() {
+                let store = self.store.clone();
+                run_blocking(move || store.remove(blob)).await.map_err(unavailable)?;
+                tracing::info!(%blob, "an operator discarded a quarantined file");
+                count += 1;
+            }
+        }
+        self.repair.request_round();
+        Ok(count)
+    }
+}

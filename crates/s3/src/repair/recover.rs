@@ -1,0 +1,191 @@
+//! Recovers objects from quarantined files, using their headers.
+//!
+//! The files stay in place: recovery verifies every byte and then writes the records.
+
+use crate::disk::blob_id::{BlobId, hex};
+use crate::api::preconditions::Preconditions;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BlobRecord, BucketRecord, WriteBatch, ObjectMeta};
+use crate::api::etag::EtagHasher;
+use crate::api::multipart::PARTS_MAX;
+use crate::repair::probe::{ProbeDepth, FileReport};
+use crate::metadata::commit::{ObjectWrite, find_object, commit_write};
+use crate::repair::quarantine::first_label;
+use crate::api::checksum::{ChecksumAlgorithm, ChecksumHasher};
+use crate::{replicas::reader, registry, time};
+use http::header::{CONTENT_TYPE, IF_NONE_MATCH};
+use http::{HeaderMap, HeaderValue, StatusCode};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use synod_coord::txn::written_at;
+use synod_oci::{Digest, MEDIA_TYPES, MANIFEST_MAX, Manifest};
+
+/// An object that was recovered.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct RecoveredObject {
+    /// Its bucket.
+    pub bucket: String,
+    /// Its key.
+    pub key: String,
+    /// Its length in bytes.
+    pub size: u64,
+    /// The number of blobs that it was joined from.
+    pub parts: usize,
+}
+
+fn conflict(message: String) -> S3Error {
+    S3Error::new(StatusCode::CONFLICT, "OperationAborted", message)
+}
+
+/// Builds a blob's record from its files; `None` if too few of them are intact.
+pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
+    let intact: Vec<&FileReport> = files.iter().filter(|file| file.size.is_some()).collect();
+    let first = intact.first()?;
+    let label = first.label.as_ref()?;
+    let Some([_, data, parity]) = label.part else {
+        let nodes = intact.iter().map(|file| file.node.clone()).collect();
+        return Some(BlobRecord { size: first.size?, nodes, data: 1, object: None });
+    };
+    let file_of = |shard| intact.iter().find(|file| file.shard() == Some(shard));
+    // Older headers have no size, which is then known only if all data shards exist.
+    let size = label.size.or_else(|| (0..data).map(|shard| file_of(shard)?.size).sum())?;
+    let holder = |shard| file_of(shard).map(|file| file.node.clone()).unwrap_or_default();
+    let nodes: Vec<String> = (0..data + parity).map(holder).collect();
+    let found = nodes.iter().filter(|node| !node.is_empty()).count();
+    (found >= data).then_some(BlobRecord { size, nodes, data, object: None })
+}
+
+/// Queries all nodes for a quarantined blob. Returns its record, bucket and key.
+async fn locate(ctx: &StoreContext, nodes: &[String], blob: BlobId) -> S3Result<(BlobRecord, (String, String))> {
+    let mut files = Vec::new();
+    for node in nodes {
+        files.extend(ctx.probe(node, blob, ProbeDepth::Header).await.ok());
+    }
+    files.retain(|file| file.label.is_some());
+    if ctx.blob_record(blob).await?.is_some() || !files.iter().any(|file| file.settled) {
+        return Err(conflict(format!("The blob {blob} is not quarantined.")));
+    }
+    let name = first_label(&files).map(|label| (label.bucket.clone(), label.key.clone()));
+    let found = record_from_files(&files).zip(name);
+    found.ok_or_else(|| conflict(format!("Too few intact files of the blob {blob} were found.")))
+}
+
+/// Recovers one object by concatenating these blobs.
+pub async fn recover(
+    ctx: &Arc<StoreContext>,
+    blobs: &[BlobId],
+    into: Option<String>,
+    replace: bool,
+) -> S3Result<RecoveredObject> {
+    let invalid = |reason: String| S3Error::bad_request("InvalidRequest", reason);
+    let nodes: Vec<String> = ctx.peers.nodes().await?.into_iter().map(|node| node.0).collect();
+    let (mut records, mut head, mut name) = (BTreeMap::new(), ObjectMeta::default(), None);
+    if blobs.len() > PARTS_MAX as usize {
+        return Err(invalid(format!("An object has at most {PARTS_MAX} parts.")));
+    }
+    for blob in blobs.iter().copied() {
+        let (record, own) = locate(ctx, &nodes, blob).await?;
+        head.size += record.size;
+        head.pieces.push((blob, record.size));
+        if *name.get_or_insert_with(|| own.clone()) != own || records.insert(blob, record).is_some()
+        {
+            return Err(invalid("Name blobs of one key, and each of them once.".into()));
+        }
+    }
+    let (origin, key) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;
+    let bucket = into.clone().unwrap_or_else(|| origin.clone());
+    let content = verify(ctx, &head, &records, origin == registry::BUCKET).await?;
+    let (key, kind) = content.identify(&origin, key);
+    head.etag = content.etag;
+    head.modified = time::now();
+    head.headers.extend(kind.map(|kind| (CONTENT_TYPE.to_string(), kind.to_owned())));
+
+    let mut headers = HeaderMap::new();
+    if !replace {
+        if find_object(ctx, &bucket, &key).await?.is_some() {
+            let hint = "use --into BUCKET to keep both, or --replace";
+            return Err(conflict(format!("{bucket}/{key} exists: {hint}.")));
+        }
+        headers.insert(IF_NONE_MATCH, HeaderValue::from_static("*"));
+    }
+    if into.is_none() {
+        create_bucket(ctx, &bucket).await?;
+    }
+    let mut change = WriteBatch::default();
+    for (blob, record) in records {
+        change.conditions.push(written_at(keys::blob(blob), 0));
+        let object = Some((bucket.clone(), key.clone()));
+        change.put(keys::blob(blob), &BlobRecord { object, ..record });
+    }
+    let conditions = Preconditions::from_headers(&headers, "");
+    commit_write(ctx, (&bucket, &key), ObjectWrite::Put(&head), &conditions, &change).await?;
+    tracing::info!(key = ?format!("{bucket}/{key}"), bytes = head.size, "recovered an object");
+    // Have the holders rebuild missing replicas and recount their quarantined files.
+    ctx.repair.request_round();
+    for node in nodes.iter().filter(|node| **node != ctx.name) {
+        let _ = ctx.peers.request_round(node).await;
+    }
+    Ok(RecoveredObject { bucket, key, size: head.size, parts: blobs.len() })
+}
+
+async fn create_bucket(ctx: &StoreContext, name: &str) -> S3Result<()> {
+    if name == registry::BUCKET {
+        return registry::ensure_bucket(ctx).await;
+    }
+    if ctx.keys.get(keys::bucket(name)).await?.is_none() {
+        let mut change = WriteBatch::default();
+        change.conditions.push(written_at(keys::bucket(name), 0));
+        change.put(keys::bucket(name), &BucketRecord { created: time::now(), ..BucketRecord::default() });
+        ctx.keys.commit(change).await?;
+    }
+    Ok(())
+}
+
+/// The result of reading an object's data.
+struct VerifiedContent {
+    etag: String,
+    /// The SHA-256, only for the registry.
+    digest: Option<Digest>,
+    /// The data, if it may be a manifest of the registry.
+    text: Vec<u8>,
+}
+
+impl VerifiedContent {
+    /// Returns the object's key and content type. The registry names layers only after upload, and
+    /// recognizes manifests by content type.
+    fn identify(&self, bucket: &str, key: String) -> (String, Option<&'static str>) {
+        match self.digest.as_ref().filter(|_| bucket == registry::BUCKET) {
+            None => (key, None),
+            Some(_) if key.starts_with("tags/") => (key, Some("text/plain")),
+            Some(digest) => {
+                let kind = MEDIA_TYPES.into_iter().find(|kind| Manifest::parse(kind, &self.text).is_ok());
+                (registry::blob_key(digest), kind.or(Some("application/octet-stream")))
+            }
+        }
+    }
+}
+
+async fn verify(
+    ctx: &Arc<StoreContext>,
+    head: &ObjectMeta,
+    records: &BTreeMap<BlobId, BlobRecord>,
+    is_registry: bool,
+) -> S3Result<VerifiedContent> {
+    let (mut md5, mut sha256) = (EtagHasher::new(), is_registry.then(|| ChecksumHasher::new(ChecksumAlgorithm::Sha256)));
+    let (pieces, range, mut text) = (head.pieces.clone(), (0, head.size), Vec::new());
+    let mut data = reader::read_range_with(ctx, pieces, records.clone(), range, ctx.acquire_transfer()?);
+    while let Some(piece) = data.next().await {
+        let piece = piece.map_err(|error| conflict(error.message))?;
+        md5.update(&piece).await?;
+        if let Some(sha256) = &mut sha256 {
+            sha256.update(&piece);
+        }
+        if is_registry && head.size <= MANIFEST_MAX as u64 {
+            text.extend_from_slice(&piece);
+        }
+    }
+    let digest = sha256.map(|sha256| Digest::from_sha256(&sha256.finish()));
+    Ok(VerifiedContent { etag: hex(&md5.finish().await?), digest, text })
+}

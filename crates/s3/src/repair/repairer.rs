@@ -1,0 +1,436 @@
+//! A node's background work: repair of missing replicas and shards, garbage collection and the
+//! audit.
+
+use crate::disk::blob_id::BlobId;
+use crate::repair::gc::{StrayOutcome, tombstone_prefix};
+use crate::context::StoreContext;
+use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, KeyspaceError, NodeRecord, KvPair};
+use crate::replicas::shard_reader::rebuild_shard;
+use crate::replicas::peer_server::{RateLimiter, receive_file};
+use crate::disk::store::{run_blocking, is_lost};
+use crate::replicas::erasure::shard_size;
+use crate::time;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use synod_blob::{Redundancy, RebalanceStep, rebalance, read_order};
+use synod_coord::txn::{single_key, written_at};
+use tokio::sync::mpsc;
+
+/// The poll interval of the repair queue.
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval between full repair rounds. The first runs at startup.
+const ROUND_INTERVAL: Duration = Duration::from_secs(3_600);
+/// The retry delay after a round with failures, whose source nodes may still be starting.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+/// The interval at which one node empties the trash.
+const TRASH_INTERVAL: Duration = Duration::from_secs(30);
+/// How long deleted data is kept for reads in progress, in ms.
+const TRASH_RETENTION_MS: u64 = 3_600_000;
+/// The maximum age at which an unreferenced blob may still be committed, in ms.
+pub const MAX_UNCOMMITTED_MS: u64 = 12 * 3_600_000;
+/// The repair rate limit, which leaves disk bandwidth for clients and the journal.
+const REPAIR_BYTES_PER_SEC: u64 = 100 << 20;
+/// The background scrub period: every file is read once in 30 days.
+const SCRUB_PERIOD_HOURS: u64 = 720;
+const HOUR_MS: u64 = 3_600_000;
+const PAGE_SIZE: usize = 500;
+/// The pause between two audits is at least this many times as long as one audit.
+const AUDIT_PAUSE_FACTOR: u32 = 10;
+/// The number of failed repairs rechecked per loop iteration.
+const RECHECK_BATCH_SIZE: usize = 20;
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// A repair that has failed for this long is retried only in full rounds, since its source nodes
+/// are not merely starting.
+const LOST_AFTER: Duration = Duration::from_secs(600);
+
+/// Runs the repair loop for the lifetime of the node.
+pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
+    let scrubbed_until = time::now() / HOUR_MS - 1;
+    let mut repairer = Repairer::new(ctx, REPAIR_BYTES_PER_SEC, scrubbed_until);
+    let (mut next_round, mut known) = (Instant::now(), Vec::new());
+    let (mut last_round, mut next_audit) = (Instant::now(), Instant::now());
+    let store = repairer.ctx.store.clone();
+    tokio::spawn(run_blocking(move || store.scan_usage()));
+    loop {
+        let store = repairer.ctx.store.clone();
+        if let Ok(room) = run_blocking(move || store.disk_space()).await {
+            repairer.ctx.repair.set_disk_space(room);
+        }
+        // Rebalance when a node joins or is lost.
+        let nodes = repairer.ctx.peers.nodes().await.unwrap_or_else(|_| known.clone());
+        if nodes != known {
+            (known, next_round) = (nodes, Instant::now());
+            if let Err(e) = repairer.count_expected().await {
+                tracing::debug!(error = ?e, "missing copies are counted later");
+            }
+        }
+        if repairer.ctx.repair.take_round_request() {
+            next_round = next_round.min(last_round + RETRY_DELAY);
+        }
+        if let Err(e) = repairer.ctx.apply_tombstones().await {
+            tracing::debug!(error = ?e, "files of deleted objects are removed later");
+        }
+        if Instant::now() >= next_round || repairer.ctx.repair.scrub().is_running() {
+            match repairer.run_round().await {
+                Ok(true) => {
+                    repairer.ctx.repair.set_expected(0);
+                    next_round = Instant::now() + ROUND_INTERVAL;
+                }
+                Ok(false) => next_round = Instant::now() + RETRY_DELAY,
+                // A node that has just started may wait for a leader.
+                Err(e) => tracing::debug!(error = ?e, "copies are compared later"),
+            }
+            last_round = Instant::now();
+        }
+        if repairer.ctx.repair.suspects_loss() && Instant::now() >= next_audit {
+            let started = Instant::now();
+            if let Err(e) = repairer.ctx.audit_integrity().await {
+                tracing::debug!(error = ?e, "unreadable objects are counted later");
+            }
+            next_audit = Instant::now() + RETRY_DELAY.max(started.elapsed() * AUDIT_PAUSE_FACTOR);
+        }
+        if let Err(e) = repairer.prune_failures().await {
+            tracing::debug!(error = ?e, "lost copies are looked for later");
+        }
+        if let Err(e) = repairer.process_queue().await {
+            tracing::debug!(error = ?e, "missing copies are made later");
+        }
+        tokio::select! {
+            blob = corrupt.recv() => match blob {
+                Some(blob) if repairer.repair_reported(blob).await => {}
+                Some(_) => next_round = next_round.min(Instant::now() + RETRY_DELAY),
+                None => return,
+            },
+            () = repairer.ctx.repair.scrub_requested.notified() => {}
+            () = tokio::time::sleep(QUEUE_POLL_INTERVAL) => {}
+        }
+    }
+}
+
+/// Empties the trash periodically until dropped.
+pub async fn run_trash_gc(ctx: Arc<StoreContext>) {
+    loop {
+        tokio::time::sleep(TRASH_INTERVAL).await;
+        if let Err(e) = ctx.empty_trash(time::now().saturating_sub(TRASH_RETENTION_MS)).await {
+            tracing::warn!(error = ?e, "the data of deleted objects are removed later");
+        }
+    }
+}
+
+/// The outcome of repairing one blob.
+enum RepairOutcome {
+    /// The file was intact or does not belong on this node.
+    Intact,
+    /// This many bytes were rebuilt.
+    Rebuilt(u64),
+}
+
+struct Repairer {
+    ctx: Arc<StoreContext>,
+    limiter: RateLimiter,
+    /// The cursor for rechecking failed repairs.
+    recheck_cursor: BlobId,
+    /// The last hour that the background scrub has covered, in hours since 1970.
+    scrubbed_until: u64,
+}
+
+impl Repairer {
+    fn new(ctx: Arc<StoreContext>, bytes_per_sec: u64, scrubbed_until: u64) -> Repairer {
+        Repairer { ctx, limiter: RateLimiter::new(bytes_per_sec), recheck_cursor: BlobId([0; 16]), scrubbed_until }
+    }
+
+    /// Repairs a file that a reader reported corrupt. Returns whether it is now intact.
+    async fn repair_reported(&mut self, blob: BlobId) -> bool {
+        match self.repair_blob(blob, None, true).await {
+            Ok(RepairOutcome::Intact) => {}
+            Ok(RepairOutcome::Rebuilt(_)) => tracing::info!(%blob, "a damaged copy was replaced"),
+            Err(e) => {
+                tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Forgets a batch of failed repairs whose objects were deleted or overwritten.
+    async fn prune_failures(&mut self) -> Result<(), KeyspaceError> {
+        for blob in self.ctx.repair.failed_after(self.recheck_cursor, RECHECK_BATCH_SIZE) {
+            self.recheck_cursor = blob;
+            let record = self.ctx.keys.get(keys::blob(blob)).await?;
+            let needed = match record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()? {
+                Some(record) => self.ctx.is_referenced(blob, &record).await,
+                None => false,
+            };
+            if !needed {
+                self.ctx.repair.record_result(blob, true);
+            }
+        }
+        Ok(())
+    }
+
+    /// Processes the repair queue: replicas and shards that were late or failed at write time.
+    async fn process_queue(&mut self) -> Result<(), KeyspaceError> {
+        let prefix = keys::repairs(&self.ctx.name);
+        let entries = self.ctx.keys.page(prefix.clone(), tombstone_prefix(&self.ctx.name), PAGE_SIZE).await?;
+        self.ctx.repair.set_missing(entries.len());
+        for entry in entries {
+            let name = String::from_utf8_lossy(&entry.key[prefix.len()..]).into_owned();
+            if let Ok(blob) = name.parse::<BlobId>() {
+                if self.ctx.repair.failing_for(blob).is_some_and(|lost| lost > LOST_AFTER) {
+                    continue;
+                }
+                if let Err(e) = self.repair_blob(blob, None, true).await {
+                    tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                    continue;
+                }
+            }
+            let change = WriteBatch { deletes: vec![single_key(entry.key.to_vec())], ..WriteBatch::default() };
+            self.ctx.keys.commit(change).await?;
+        }
+        Ok(())
+    }
+
+    /// Counts the files that this node should hold, for progress reporting.
+    async fn count_expected(&mut self) -> Result<(), KeyspaceError> {
+        self.ctx.keys.barrier().await?;
+        let (mut from, end, mut wanted) = (keys::blobs(), keys::prefix_end(&keys::blobs()), 0);
+        loop {
+            let page = self.ctx.keys.page(from, end.clone(), PAGE_SIZE).await?;
+            let Some(last) = page.last() else { break };
+            from = keys::successor(&last.key);
+            for pair in &page {
+                let record = read_record(pair)?.map(|(_, record)| record);
+                wanted += u64::from(record.is_some_and(|r| r.nodes.contains(&self.ctx.name)));
+            }
+        }
+        self.ctx.repair.set_expected(wanted);
+        Ok(())
+    }
+
+    /// Runs a full round: adopts stray files, then rebuilds every missing one. Returns whether no
+    /// work remains.
+    async fn run_round(&mut self) -> Result<bool, KeyspaceError> {
+        let audit = self.ctx.audit_integrity().await?;
+        let mut decided = self.ctx.reconcile_files().await?;
+        self.ctx.keys.barrier().await?;
+        let (end, started) = (keys::prefix_end(&keys::blobs()), Instant::now());
+        let (mut from, mut last_log) = (keys::blobs(), Instant::now());
+        let (mut copies, mut bytes, mut failed) = (0_u64, 0, 0_u64);
+        // Rounds are more than an hour apart, so cover every hour since the last one.
+        let hours = (self.scrubbed_until + 1, time::now() / HOUR_MS);
+        let scrub = self.ctx.repair.scrub().is_running();
+        if scrub {
+            self.ctx.repair.scrub().reset();
+            self.ctx.record_unrecorded(&audit);
+        }
+        loop {
+            let page = self.ctx.keys.page(from, end.clone(), PAGE_SIZE).await?;
+            let Some(last) = page.last() else { break };
+            from = keys::successor(&last.key);
+            let all = self.ctx.peers.nodes().await?;
+            for pair in &page {
+                let Some((blob, record)) = read_record(pair)? else { continue };
+                let record = self.rebalance(&all, blob, record, pair.revision).await?;
+                decided &= !awaits_new_holder(&record, &all);
+                let own = record.nodes.contains(&self.ctx.name);
+                let was_lost = self.ctx.repair.failing_for(blob).is_some();
+                let deep = own && (scrub || was_lost || is_scrub_due(blob, hours));
+                if deep {
+                    self.limiter.throttle(usize::try_from(record.size).unwrap_or(usize::MAX)).await;
+                }
+                let outcome = self.repair_blob(blob, Some(record.clone()), deep).await;
+                if scrub && own {
+                    let made = outcome.as_ref().map(|outcome| matches!(outcome, RepairOutcome::Rebuilt(_)));
+                    self.ctx.record_scrubbed(blob, &record, made).await;
+                }
+                match outcome {
+                    Ok(RepairOutcome::Intact) => {}
+                    Ok(RepairOutcome::Rebuilt(size)) => (copies, bytes) = (copies + 1, bytes + size),
+                    Err(e) => {
+                        let lost = self.ctx.repair.failing_for(blob);
+                        failed += u64::from(lost.is_none_or(|lost| lost < LOST_AFTER));
+                        tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                    }
+                }
+                if last_log.elapsed() > LOG_INTERVAL {
+                    last_log = Instant::now();
+                    tracing::info!(
+                        count = copies,
+                        bytes,
+                        "missing copies of objects are being made"
+                    );
+                }
+            }
+        }
+        if copies + failed > 0 {
+            let seconds = started.elapsed().as_secs_f64();
+            tracing::info!(
+                count = copies,
+                bytes,
+                failed,
+                seconds,
+                "missing copies of objects were made"
+            );
+        }
+        self.scrubbed_until = hours.1;
+        if scrub {
+            self.ctx.repair.scrub().ended = time::now();
+        }
+        Ok(failed == 0 && decided)
+    }
+
+    /// Rebalances a blob after nodes join or leave. If several nodes try concurrently, one wins.
+    async fn rebalance(
+        &mut self,
+        all: &[(String, NodeRecord)],
+        blob: BlobId,
+        record: BlobRecord,
+        revision: i64,
+    ) -> Result<BlobRecord, KeyspaceError> {
+        let copies = (record.data == 1).then(|| Redundancy::default_for(all.len(), None).total_shards());
+        let live: Vec<String> =
+            all.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name.clone()).collect();
+        let candidates = self.ctx.peers.candidates(&live);
+        // Only the first reachable holder rebalances.
+        let order = read_order(&blob.0, "", &candidates);
+        let first = order.into_iter().find(|node| record.nodes.iter().any(|holder| holder == node));
+        if first.is_some_and(|first| first != self.ctx.name) {
+            return Ok(record);
+        }
+        let mut change = WriteBatch::default();
+        change.conditions.push(written_at(keys::blob(blob), revision));
+        let mut next = record.clone();
+        match plan_rebalance(&blob.0, &record.nodes, copies, &candidates) {
+            None => return Ok(record),
+            Some(RebalanceStep::SetHolders(nodes)) => {
+                next.nodes = nodes.into_iter().map(str::to_owned).collect();
+                for node in next.nodes.iter().filter(|node| !record.nodes.contains(node)) {
+                    change.put(keys::repair(node, blob), &());
+                }
+            }
+            Some(RebalanceStep::Move(at, to)) => {
+                let size = record.size / record.data as u64;
+                self.limiter.throttle(usize::try_from(size).unwrap_or(usize::MAX)).await;
+                if let Err(e) = self.ctx.peers.copy_from(to, blob, &record.nodes[at]).await {
+                    tracing::debug!(%blob, node = to, error = e, "a copy moves later");
+                    return Ok(record);
+                }
+                to.clone_into(&mut next.nodes[at]);
+                self.ctx.repair.record_moved();
+            }
+        }
+        change.put(keys::blob(blob), &next);
+        Ok(if self.ctx.keys.commit(change).await? { next } else { record })
+    }
+
+    /// Rebuilds the blob's local file if it is missing or corrupt. `deep` verifies every byte.
+    async fn repair_blob(
+        &mut self,
+        blob: BlobId,
+        record: Option<BlobRecord>,
+        deep: bool,
+    ) -> Result<RepairOutcome, String> {
+        let record = match record {
+            Some(record) => record,
+            None => {
+                let pair =
+                    self.ctx.keys.get(keys::blob(blob)).await.map_err(|e| format!("{e:?}"))?;
+                match pair.map(|pair| keys::decode::<BlobRecord>(&pair)) {
+                    Some(record) => record.map_err(|e| format!("{e:?}"))?,
+                    None => return Ok(RepairOutcome::Intact),
+                }
+            }
+        };
+        let mut outcome = self.try_repair(blob, &record, deep).await;
+        if outcome.is_err() && !self.ctx.is_referenced(blob, &record).await {
+            outcome = Ok(RepairOutcome::Intact);
+        }
+        self.ctx.repair.record_result(blob, outcome.is_ok());
+        outcome
+    }
+
+    async fn try_repair(
+        &mut self,
+        blob: BlobId,
+        record: &BlobRecord,
+        deep: bool,
+    ) -> Result<RepairOutcome, String> {
+        let Some(own) = record.nodes.iter().position(|node| *node == self.ctx.name) else {
+            return Ok(RepairOutcome::Intact);
+        };
+        let wanted = match record.data {
+            1 => record.size,
+            data => shard_size(record.size, data, own),
+        };
+        let (store, shard) = (self.ctx.store.clone(), (record.data > 1).then_some(own));
+        let found = run_blocking(move || match deep {
+            true => store.verify(blob, shard),
+            false => store.read_shard(blob, shard).map(|reader| reader.size),
+        });
+        match found.await {
+            Ok(size) if size == wanted => return Ok(RepairOutcome::Intact),
+            Err(e) if !is_lost(&e) => return Err(e.to_string()),
+            _ => {}
+        }
+        if record.data > 1 {
+            // A restore may have put a different shard here.
+            match self.ctx.resolve_stray(blob).await.map_err(|e| format!("{e:?}"))? {
+                StrayOutcome::Adopted => return Ok(RepairOutcome::Intact),
+                StrayOutcome::Undecided => return Err("the file here is another part".into()),
+                StrayOutcome::Removed | StrayOutcome::Kept => {}
+            }
+            let size = rebuild_shard(&self.ctx, blob, record, own, &mut self.limiter).await?;
+            self.ctx.repair.record_rebuilt(size);
+            return Ok(RepairOutcome::Rebuilt(size));
+        }
+        let others: Vec<String> =
+            record.nodes.iter().filter(|node| **node != self.ctx.name).cloned().collect();
+        let mut errors = Vec::new();
+        let candidates = self.ctx.peers.candidates(&others);
+        for node in read_order(&blob.0, &self.ctx.name, &candidates) {
+            let copied = match self.ctx.peers.fetch_file(node, blob).await {
+                Ok(mut image) => receive_file(&self.ctx, blob, &mut image, Some(&mut self.limiter))
+                    .await
+                    .map_err(|e| e.to_string()),
+                Err(e) => Err(e),
+            };
+            match copied {
+                Ok(size) => {
+                    self.ctx.repair.record_rebuilt(size);
+                    return Ok(RepairOutcome::Rebuilt(size));
+                }
+                Err(e) => errors.push(format!("{node}: {e}")),
+            }
+        }
+        Err(match errors.is_empty() {
+            true => "no other node has a copy".into(),
+            false => errors.join("; "),
+        })
+    }
+}
+
+/// Returns whether the blob is due for scrubbing in the hours `first..=last`.
+fn is_scrub_due(blob: BlobId, (first, last): (u64, u64)) -> bool {
+    let number = u64::from(u16::from_be_bytes([blob.0[14], blob.0[15]])) % SCRUB_PERIOD_HOURS;
+    // Hours from `first` until the blob's next turn.
+    let wait = (number + SCRUB_PERIOD_HOURS - first % SCRUB_PERIOD_HOURS) % SCRUB_PERIOD_HOURS;
+    first + wait <= last
+}
+
+/// Returns whether a blob lists a lost holder although another node could replace it. The
+/// replacement may have been silent, or another change of the record may have won.
+fn awaits_new_holder(record: &BlobRecord, all: &[(String, NodeRecord)]) -> bool {
+    let live = || all.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name);
+    record.nodes.iter().any(|holder| !live().any(|name| name == holder))
+        && live().any(|name| !record.nodes.contains(name))
+}
+
+fn read_record(pair: &KvPair) -> Result<Option<(BlobId, BlobRecord)>, KeyspaceError> {
+    let name = String::from_utf8_lossy(&pair.key[keys::blobs().len()..]).into_owned();
+    let Ok(blob) = name.parse() else { return Ok(None) };
+    Ok(Some((blob, keys::decode(pair)?)))
+}
+
+#[cfg(test)]
+#[path = "repairer_tests.rs"]
+pub mod tests;

@@ -1,0 +1,153 @@
+//! On-demand scrub: verifies every byte, and rebuilds missing or corrupt files.
+
+use crate::disk::blob_id::BlobId;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::disk::format::BlobLabel;
+use crate::repair::integrity::IntegrityAudit;
+use crate::metadata::keyspace::{self as keys, BlobRecord, ObjectMeta, KvPair, Snapshot};
+use crate::api::router::S3Request;
+use crate::disk::store::run_blocking;
+use crate::time;
+use http::header::{CONTENT_TYPE, HeaderValue};
+use http::{Method, Response};
+use serde::{Deserialize, Serialize};
+use synod_http::Body;
+
+/// The maximum number of failures reported by name.
+const MAX_REPORTED_FAILURES: usize = 10;
+/// Object versions per read.
+const VERSION_PAGE_SIZE: usize = 500;
+
+/// A node's scrub progress.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ScrubProgress {
+    /// The request time in Unix ms, or 0 if there was none since the node started.
+    pub asked: u64,
+    /// The end time in Unix ms, or 0 if the scrub has not ended.
+    pub ended: u64,
+    /// The number of replicas and shards checked.
+    pub checked: u64,
+    /// The number that were missing or corrupt and have been repaired.
+    pub made: u64,
+    /// The number that cannot be repaired yet.
+    pub failed: u64,
+    /// The first failures, each with its object and error.
+    pub why: Vec<String>,
+}
+
+impl ScrubProgress {
+    /// Resets the progress to start or restart the scrub.
+    pub fn reset(&mut self) {
+        *self = ScrubProgress { asked: self.asked, ..ScrubProgress::default() };
+    }
+
+    /// Returns whether a scrub was requested and has not ended.
+    pub fn is_running(&self) -> bool {
+        self.asked > 0 && self.ended == 0
+    }
+}
+
+impl StoreContext {
+    /// Starts a scrub on this node, unless one is running.
+    pub fn begin_scrub(&self) {
+        let mut scrub = self.repair.scrub();
+        if !scrub.is_running() {
+            *scrub = ScrubProgress { asked: time::now(), ..ScrubProgress::default() };
+            self.repair.scrub_requested.notify_one();
+        }
+    }
+
+    /// Records one scrubbed file. `made` is whether it was rebuilt, or the repair error.
+    pub async fn record_scrubbed(&self, blob: BlobId, record: &BlobRecord, rebuilt: Result<bool, &String>) {
+        let reported = self.repair.scrub().why.len();
+        let reason = match rebuilt {
+            Err(reason) if reported < MAX_REPORTED_FAILURES => {
+                Some(format!("{}: {reason}", self.describe_blob(blob, record).await))
+            }
+            _ => None,
+        };
+        let mut scrub = self.repair.scrub();
+        scrub.checked += 1;
+        scrub.made += u64::from(rebuilt == Ok(true));
+        scrub.failed += u64::from(rebuilt.is_err());
+        scrub.why.extend(reason);
+    }
+
+    /// Counts objects with missing blob records as failures, since they have no files to check.
+    pub fn record_unrecorded(&self, audit: &IntegrityAudit) {
+        if audit.unrecorded > 0 {
+            let mut scrub = self.repair.scrub();
+            scrub.failed += audit.unrecorded;
+            let names = audit.names.iter().take(MAX_REPORTED_FAILURES.min(audit.unrecorded as usize));
+            scrub.why.extend(names.map(|name| format!("{name}: its data is lost")));
+        }
+    }
+
+    /// Returns the blob's `BUCKET/KEY` if any holder knows it, otherwise the blob ID.
+    async fn describe_blob(&self, blob: BlobId, record: &BlobRecord) -> String {
+        let label = self.find_label(blob, record).await;
+        label.map_or_else(|| format!("blob {blob}"), |l| format!("{}/{}", l.bucket, l.key))
+    }
+
+    /// Returns whether an object may still reference the blob. Blobs of deleted or overwritten
+    /// objects linger for a while.
+    pub async fn is_referenced(&self, blob: BlobId, record: &BlobRecord) -> bool {
+        let Some(BlobLabel { bucket, key, .. }) = self.find_label(blob, record).await else { return true };
+        let has = move |pair: &KvPair| {
+            let head = keys::decode::<ObjectMeta>(pair);
+            head.map_or(true, |head| head.pieces.iter().any(|(piece, _)| *piece == blob))
+        };
+        let read = move |snapshot: &dyn Snapshot| {
+            let (object, versions) =
+                (keys::object(&bucket, &key), keys::version(&bucket, &key, ""));
+            let uploads = keys::upload(&bucket, &key, "");
+            let object = snapshot.page(&object, &keys::successor(&object), 1)?;
+            if object.iter().any(has) || !snapshot.page(&uploads, &keys::prefix_end(&uploads), 1)?.is_empty()
+            {
+                return Ok(true);
+            }
+            let (mut from, end) = (versions.clone(), keys::prefix_end(&versions));
+            loop {
+                let batch = snapshot.page(&from, &end, VERSION_PAGE_SIZE)?;
+                let Some(last) = batch.last() else { return Ok(false) };
+                if batch.iter().any(has) {
+                    return Ok(true);
+                }
+                from = keys::successor(&last.key);
+            }
+        };
+        self.keys.read(read).await.unwrap_or(true)
+    }
+
+    async fn find_label(&self, blob: BlobId, record: &BlobRecord) -> Option<BlobLabel> {
+        if let Some((bucket, key)) = record.object.clone() {
+            return Some(BlobLabel::new(blob, &bucket, &key));
+        }
+        let store = self.store.clone();
+        let mut label = run_blocking(move || store.label(blob)).await.ok();
+        for node in record.nodes.iter().filter(|node| **node != self.name) {
+            if label.is_none() {
+                label = self.peers.label(node, blob).await.ok();
+            }
+        }
+        label
+    }
+}
+
+/// Starts a scrub on all nodes (`POST`) or reports its progress.
+pub async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
+    call.requester.require_root(&call.ctx, "have all copies read")?;
+    let all = call.ctx.statuses(call.head.method == Method::POST).await;
+    let text = serde_json::to_string(&all.map_err(S3Error::unavailable)?);
+    let mut response =
+        Response::new(Body::from(text.map_err(|e| S3Error::internal(e.to_string()))?));
+    let kind = HeaderValue::from_static("application/json");
+    response.headers_mut().insert(CONTENT_TYPE, kind);
+    Ok(response)
+}
+
+#[cfg(test)]
+#[path = "scrub_tests.rs"]
+mod tests;

@@ -1,0 +1,224 @@
+//! A node's storage status: file counts, disk usage and repair progress.
+
+use crate::disk::blob_id::BlobId;
+use crate::repair::gc::QuarantineTotals;
+use crate::context::StoreContext;
+use crate::repair::integrity::IntegrityAudit;
+use crate::repair::scrub::ScrubProgress;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::ops::Bound::{Excluded, Unbounded};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+/// The maximum number of failed repairs tracked. Further ones count only as missing.
+const LOST_MAX: usize = 100_000;
+
+/// A node's repair counters and state since startup.
+#[derive(Default)]
+pub struct RepairState {
+    /// The number of files rebuilt.
+    rebuilt: AtomicU64,
+    bytes: AtomicU64,
+    /// The number of queued repairs.
+    missing: AtomicU64,
+    /// The number of files that the node should hold while it is catching up, otherwise 0.
+    expected: AtomicU64,
+    /// The number of files moved to other nodes by rebalancing.
+    moved: AtomicU64,
+    /// The bytes available to objects.
+    free: AtomicU64,
+    disk: AtomicU64,
+    scrub: Mutex<ScrubProgress>,
+    /// Failed repairs, with the time of the first failure.
+    lost: Mutex<BTreeMap<BlobId, Instant>>,
+    /// The results of the last survey and the last audit.
+    quarantine: Mutex<QuarantineTotals>,
+    audit: Mutex<IntegrityAudit>,
+    round_requested: AtomicBool,
+    /// Signals a scrub request.
+    pub scrub_requested: Notify,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RepairState {
+    pub fn scrub(&self) -> MutexGuard<'_, ScrubProgress> {
+        locked(&self.scrub)
+    }
+
+    fn lost(&self) -> MutexGuard<'_, BTreeMap<BlobId, Instant>> {
+        locked(&self.lost)
+    }
+
+    /// Stores the result of a survey, and returns the previous one.
+    pub fn set_quarantine(&self, totals: QuarantineTotals) -> QuarantineTotals {
+        std::mem::replace(&mut *locked(&self.quarantine), totals)
+    }
+
+    /// Stores the result of an audit, and returns the previous one.
+    pub fn set_audit(&self, audit: IntegrityAudit) -> IntegrityAudit {
+        std::mem::replace(&mut *locked(&self.audit), audit)
+    }
+
+    /// Returns whether any data is known or suspected to be lost.
+    pub fn suspects_loss(&self) -> bool {
+        locked(&self.audit).unreadable > 0 || !self.lost().is_empty()
+    }
+
+    /// Requests an early repair round.
+    pub fn request_round(&self) {
+        self.round_requested.store(true, Relaxed);
+    }
+
+    pub fn take_round_request(&self) -> bool {
+        self.round_requested.swap(false, Relaxed)
+    }
+
+    /// Records whether the local file is intact or its repair failed.
+    pub fn record_result(&self, blob: BlobId, intact: bool) {
+        let mut lost = self.lost();
+        if intact {
+            lost.remove(&blob);
+        } else if lost.len() < LOST_MAX {
+            lost.entry(blob).or_insert_with(Instant::now);
+        }
+    }
+
+    /// Returns how long the blob's repair has been failing, or `None` if no failure is known.
+    pub fn failing_for(&self, blob: BlobId) -> Option<Duration> {
+        self.lost().get(&blob).map(Instant::elapsed)
+    }
+
+    /// Returns up to `most` failed repairs following `after`, wrapping around.
+    pub fn failed_after(&self, after: BlobId, limit: usize) -> Vec<BlobId> {
+        let lost = self.lost();
+        let (first, next) = (lost.range(..=after), lost.range((Excluded(after), Unbounded)));
+        next.chain(first).take(limit).map(|(blob, _)| *blob).collect()
+    }
+
+    pub fn record_rebuilt(&self, bytes: u64) {
+        self.rebuilt.fetch_add(1, Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
+    }
+
+    pub fn record_moved(&self) {
+        self.moved.fetch_add(1, Relaxed);
+    }
+
+    pub fn set_disk_space(&self, (free, disk): (u64, u64)) {
+        self.free.store(free, Relaxed);
+        self.disk.store(disk, Relaxed);
+    }
+
+    pub fn set_missing(&self, count: usize) {
+        self.missing.store(count as u64, Relaxed);
+    }
+
+    pub fn set_expected(&self, count: u64) {
+        self.expected.store(count, Relaxed);
+    }
+}
+
+/// A node's storage status.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StorageStatus {
+    /// The number of replica and shard files.
+    pub copies: u64,
+    /// The total size of these files.
+    pub bytes: u64,
+    /// The disk's size in bytes.
+    pub disk: u64,
+    /// The bytes available to objects.
+    pub free: u64,
+    /// The number of files awaiting repair.
+    pub missing: u64,
+    /// The number of missing files whose repair has failed so far.
+    pub lost: u64,
+    /// The number of late, lost or corrupt files rebuilt since startup.
+    pub made: u64,
+    /// The bytes rebuilt since startup.
+    pub made_bytes: u64,
+    /// The number of files that this node has rebalanced since startup.
+    pub moved: u64,
+    /// The last on-demand scrub.
+    pub scrub: ScrubProgress,
+    /// Files that no record refers to. They stay until an operator decides.
+    pub quarantined: u64,
+    /// Bytes of data in these files.
+    pub quarantined_bytes: u64,
+    /// Quarantined registry files that predate a restore.
+    pub quarantined_image_files: u64,
+    /// Objects whose data this node has found to be lost.
+    pub unreadable: u64,
+    /// The first of these, as `BUCKET/KEY`.
+    pub unreadable_objects: Vec<String>,
+}
+
+/// A node's status as seen from another node.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeStatus {
+    /// The node's name.
+    pub name: String,
+    /// The URL of the node's object store.
+    pub url: String,
+    /// Whether the node has been unreachable for so long that others rebuild its data.
+    pub lost: bool,
+    /// `None` if the node is unreachable.
+    pub status: Option<StorageStatus>,
+    /// The error if `status` is `None`.
+    pub why: String,
+}
+
+impl StoreContext {
+    /// Returns this node's status.
+    pub fn status(&self) -> StorageStatus {
+        let (files, bytes) = self.store.usage();
+        let (of, work) = (|count: &AtomicU64| count.load(Relaxed), &self.repair);
+        let (quarantine, audit) = (*locked(&work.quarantine), locked(&work.audit).clone());
+        let lost = work.lost().len() as u64 + audit.unrecorded;
+        let missing = of(&work.missing).max(of(&work.expected).saturating_sub(files));
+        StorageStatus {
+            copies: files,
+            bytes,
+            disk: of(&work.disk),
+            free: of(&work.free),
+            missing: missing.max(lost),
+            lost,
+            made: of(&work.rebuilt),
+            made_bytes: of(&work.bytes),
+            moved: of(&work.moved),
+            scrub: work.scrub().clone(),
+            quarantined: quarantine.files,
+            quarantined_bytes: quarantine.bytes,
+            quarantined_image_files: quarantine.restored_images,
+            unreadable: audit.unreadable,
+            unreadable_objects: audit.names,
+        }
+    }
+
+    /// Returns the status of all nodes, sorted by name. `scrub` also starts a scrub on each.
+    pub async fn statuses(&self, scrub: bool) -> Result<Vec<NodeStatus>, String> {
+        let nodes = self.peers.nodes().await.map_err(|e| format!("{e:?}"))?;
+        let fetch_status = |(name, node): (String, crate::metadata::keyspace::NodeRecord)| async move {
+            let result = match name == self.name {
+                true => {
+                    if scrub {
+                        self.begin_scrub();
+                    }
+                    Ok(self.status())
+                }
+                false => self.peers.status(&name, scrub).await,
+            };
+            let reason = result.as_ref().err().cloned().unwrap_or_default();
+            NodeStatus { name, url: node.url, lost: node.lost, status: result.ok(), why: reason }
+        };
+        Ok(futures_util::future::join_all(nodes.into_iter().map(fetch_status)).await)
+    }
+}

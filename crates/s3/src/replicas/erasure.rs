@@ -1,0 +1,244 @@
+//! Erasure coding of large blobs.
+//!
+//! The data is split into frames. A stripe has one frame per data shard, plus one computed frame
+//! per parity shard (Reed-Solomon over GF(2^8)). A shard therefore has the same file format as a
+//! replica. With `k` data shards, any `k` shards reconstruct the blob.
+
+use crate::disk::blob_id::BlobId;
+use crate::disk::frame_pool::FrameBuffer;
+use crate::disk::format::{FrameEncoder, FRAME_DATA_BYTES, data_length, frames};
+use bytes::Bytes;
+use fec_rs::ReedSolomon;
+use synod_blob::Redundancy;
+
+/// One frame per shard, or `None` where the frame is missing.
+pub type Stripe = Vec<Option<Bytes>>;
+
+/// Returns the data length of one shard of a `size`-byte blob.
+pub fn shard_size(size: u64, data: usize, shard: usize) -> u64 {
+    // A parity frame is as long as its stripe's first frame, which is the longest.
+    let (all, of) = (frames(size), data as u64);
+    let shard = if shard < data { shard as u64 } else { 0 };
+    let own = (all + of - 1).saturating_sub(shard) / of;
+    let has_last = all > 0 && (all - 1) % of == shard;
+    let short = if has_last { all * FRAME_DATA_BYTES as u64 - size } else { 0 };
+    own * FRAME_DATA_BYTES as u64 - short
+}
+
+fn codec(scheme: Redundancy) -> Result<ReedSolomon, String> {
+    ReedSolomon::new(scheme.data, scheme.parity).map_err(|e| e.to_string())
+}
+
+/// A streaming encoder for all shard files of a blob. Replicas share one encoding.
+pub struct StripeEncoder {
+    scheme: Redundancy,
+    codec: Option<ReedSolomon>,
+    /// The data frames of the current stripe.
+    stripe: Vec<Bytes>,
+    shards: Vec<FrameEncoder>,
+    size: u64,
+}
+
+/// Encoded bytes and the shard that they belong to. `None` means all replicas.
+pub type ShardChunk = (Option<usize>, Bytes);
+
+impl StripeEncoder {
+    pub fn new(blob: BlobId, scheme: Redundancy) -> Result<StripeEncoder, String> {
+        let codec = if scheme.data > 1 { Some(codec(scheme)?) } else { None };
+        let count = if scheme.data > 1 { scheme.total_shards() } else { 1 };
+        let shards = (0..count).map(|_| FrameEncoder::new(blob)).collect();
+        Ok(StripeEncoder { scheme, codec, stripe: Vec::new(), shards, size: 0 })
+    }
+
+    /// Returns the number of data bytes consumed.
+    pub fn size(&self) -> u64 {
+        self.size
+    }
+
+    /// Consumes up to one frame of `data`, and returns any completed frames.
+    pub fn feed(&mut self, data: &mut Bytes) -> Result<Vec<ShardChunk>, String> {
+        let (shard, before) = (self.stripe.len(), data.len());
+        let frame = self.shards[shard].feed(data);
+        self.size += (before - data.len()) as u64;
+        match frame {
+            None => Ok(Vec::new()),
+            Some(frame) if self.codec.is_none() => Ok(vec![(None, frame)]),
+            Some(frame) => self.add(frame),
+        }
+    }
+
+    /// Adds a frame to the stripe, and computes parity once the stripe is full.
+    fn add(&mut self, frame: Bytes) -> Result<Vec<ShardChunk>, String> {
+        let mut pieces = vec![(Some(self.stripe.len()), frame.clone())];
+        self.stripe.push(frame);
+        if self.stripe.len() == self.scheme.data {
+            self.close_stripe(&mut pieces)?;
+        }
+        Ok(pieces)
+    }
+
+    /// Computes the current stripe's parity. The last stripe may be short.
+    fn close_stripe(&mut self, pieces: &mut Vec<ShardChunk>) -> Result<(), String> {
+        let frames = std::mem::take(&mut self.stripe);
+        let (Some(codec), Some(first)) = (&self.codec, frames.first()) else { return Ok(()) };
+        let longest = data_length(first);
+        let mut data: Vec<Bytes> =
+            frames.iter().map(|frame| frame.slice(..data_length(frame))).collect();
+        data.resize(self.scheme.data, Bytes::new());
+        for short in data.iter_mut().filter(|frame| frame.len() < longest) {
+            let mut padded = short.to_vec();
+            padded.resize(longest, 0);
+            *short = padded.into();
+        }
+        let mut parity: Vec<FrameBuffer> = (0..self.scheme.parity).map(|_| FrameBuffer::new(longest)).collect();
+        codec.encode_sep(&data, &mut parity).map_err(|e| e.to_string())?;
+        for (shard, parity) in (self.scheme.data..).zip(parity) {
+            pieces.push((Some(shard), self.shards[shard].encode_frame(parity)));
+        }
+        Ok(())
+    }
+
+    /// Returns the remaining frames and the footers.
+    pub fn finish(mut self) -> Result<Vec<ShardChunk>, String> {
+        let (mut pieces, shard) = (Vec::new(), self.stripe.len());
+        if self.codec.is_some() {
+            if let Some(rest) = self.shards[shard].flush() {
+                pieces = self.add(rest)?;
+            }
+            self.close_stripe(&mut pieces)?;
+        }
+        let is_replicated = self.codec.is_none();
+        for (shard, encoder) in self.shards.into_iter().enumerate() {
+            let target = if is_replicated { None } else { Some(shard) };
+            pieces.extend(encoder.finish().into_iter().map(|piece| (target, piece)));
+        }
+        Ok(pieces)
+    }
+}
+
+/// Reconstructs the missing frames of stripe `number` of a `size`-byte blob. Parity frames are
+/// rebuilt only if `all` is set.
+pub fn reconstruct_stripe(
+    scheme: Redundancy,
+    size: u64,
+    number: u64,
+    stripe: Stripe,
+    all: bool,
+) -> Result<Stripe, String> {
+    let wanted = if all { scheme.total_shards() } else { scheme.data };
+    let length = |shard: usize| frame_length(size, scheme.data, shard, number);
+    if stripe.iter().take(wanted).enumerate().all(|(shard, f)| f.is_some() || length(shard) == 0) {
+        return Ok(stripe);
+    }
+    let longest = length(0);
+    let mut stripe: Vec<Option<Vec<u8>>> =
+        stripe.into_iter().map(|frame| frame.map(Vec::from)).collect();
+    for (shard, frame) in stripe.iter_mut().enumerate() {
+        match frame {
+            Some(frame) => frame.resize(longest, 0),
+            // Frames past the end of the blob count as zeros.
+            None if length(shard) == 0 => *frame = Some(vec![0; longest]),
+            None => {}
+        }
+    }
+    let codec = codec(scheme)?;
+    let done =
+        if all { codec.reconstruct(&mut stripe) } else { codec.reconstruct_data(&mut stripe) };
+    done.map_err(|e| e.to_string())?;
+    let cut = |(shard, frame): (usize, Option<Vec<u8>>)| {
+        frame.map(|frame| Bytes::from(frame).slice(..length(shard)))
+    };
+    Ok(stripe.into_iter().enumerate().map(cut).collect())
+}
+
+/// Returns the length of a shard's frame in a stripe.
+pub fn frame_length(size: u64, data: usize, shard: usize, stripe: u64) -> usize {
+    let left = shard_size(size, data, shard).saturating_sub(stripe * FRAME_DATA_BYTES as u64);
+    usize::try_from(left).unwrap_or(usize::MAX).min(FRAME_DATA_BYTES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::format::{BlobVerifier, FOOTER_BYTES, FRAME_BYTES, BlobLabel, encode_header};
+
+    const LAYOUTS: [Redundancy; 4] = [
+        Redundancy { data: 2, parity: 2 },
+        Redundancy { data: 3, parity: 2 },
+        Redundancy { data: 4, parity: 2 },
+        Redundancy { data: 8, parity: 3 },
+    ];
+
+    /// The parts of so many bytes, as frames.
+    fn parts(of: Redundancy, data: &[u8]) -> Vec<Vec<Vec<u8>>> {
+        let blob = BlobId::new(7);
+        let label = BlobLabel::new(blob, "b", "k");
+        let mut striper = StripeEncoder::new(blob, of).expect("a codec");
+        let mut images = vec![encode_header(&label).to_vec(); of.total_shards()];
+        let mut keep = |pieces: Vec<ShardChunk>| {
+            for (shard, piece) in pieces {
+                images[shard.expect("of one part")].extend_from_slice(&piece);
+            }
+        };
+        for piece in data.chunks(100_000) {
+            let mut piece = Bytes::copy_from_slice(piece);
+            while !piece.is_empty() {
+                keep(striper.feed(&mut piece).expect("it is coded"));
+            }
+        }
+        assert_eq!(striper.size(), data.len() as u64);
+        keep(striper.finish().expect("it is coded"));
+        let frames = |(shard, image): (usize, &Vec<u8>)| {
+            let mut checker = BlobVerifier::new(blob);
+            checker.feed(image).expect("right");
+            let size = checker.finish().expect("whole");
+            assert_eq!(size, shard_size(data.len() as u64, of.data, shard), "{of:?} {shard}");
+            let inner = image[encode_header(&label).len()..image.len() - FOOTER_BYTES].chunks(FRAME_BYTES);
+            inner.map(|frame| frame[..frame.len() - 4].to_vec()).collect()
+        };
+        images.iter().enumerate().map(frames).collect()
+    }
+
+    #[test]
+    fn any_parts_give_back_the_data() {
+        for of in LAYOUTS {
+            let stripe = of.data * FRAME_DATA_BYTES;
+            for size in [1, FRAME_DATA_BYTES, stripe - 1, stripe, stripe + 1, 2 * stripe + 70_000] {
+                let data: Vec<u8> = (0..size).map(|n| (n * 31 + n / 253) as u8).collect();
+                let shards = parts(of, &data);
+                // Each part once among the lost, with its neighbours.
+                for lost in 0..of.total_shards() {
+                    let is_lost = |shard: usize| (shard + of.total_shards() - lost) % of.total_shards() < of.parity;
+                    let mut found = Vec::new();
+                    for number in 0..(size.div_ceil(stripe)) {
+                        let frame = |(shard, frames): (usize, &Vec<Vec<u8>>)| {
+                            let frame = frames.get(number).filter(|_| !is_lost(shard))?;
+                            Some(Bytes::copy_from_slice(frame))
+                        };
+                        let batch: Stripe = shards.iter().enumerate().map(frame).collect();
+                        let all =
+                            reconstruct_stripe(of, size as u64, number as u64, batch, true).expect("enough");
+                        for (shard, frame) in all.iter().enumerate() {
+                            let wanted = shards[shard].get(number).cloned().unwrap_or_default();
+                            assert_eq!(frame.clone().unwrap_or_default(), wanted, "{of:?} {shard}");
+                        }
+                        found.extend(all.into_iter().take(of.data).flatten().flatten());
+                    }
+                    assert!(found == data, "{of:?}, {size} bytes, lost from {lost} on");
+                }
+            }
+        }
+    }
+
+    /// The parity is part of the format: files of an older release are read with it.
+    #[test]
+    fn parity_stays_what_it_is() {
+        let data: Vec<u8> = (0..4 * FRAME_DATA_BYTES).map(|n| (n % 251) as u8).collect();
+        let shards = parts(Redundancy { data: 4, parity: 2 }, &data);
+        let begin = |shard: usize| shards[shard][0][..8].to_vec();
+        assert_eq!((begin(4), begin(5)), (PARITY[0].to_vec(), PARITY[1].to_vec()));
+    }
+
+    const PARITY: [[u8; 8]; 2] =
+        [[105, 243, 231, 44, 59, 82, 68, 108], [241, 229, 127, 104, 163, 177, 122, 113]];
+}

@@ -1,0 +1,309 @@
+//! The client for node-to-node requests that send, read and delete blob files.
+//!
+//! **Invariant**: each request proves knowledge of the cluster secret without sending it.
+
+use crate::disk::blob_id::{BlobId, hex};
+use crate::replicas::connector::PeerConnector;
+use crate::disk::format::{LABEL_MAX, BlobLabel};
+use crate::metadata::keyspace::{self as keys, KeyspaceError, Keyspace, NodeRecord, ClusterSecret};
+use crate::body::StreamBody;
+use crate::repair::probe::{ProbeDepth, FileReport};
+use crate::repair::quarantine::NodeQuarantinePage;
+use crate::time;
+use crate::repair::status::StorageStatus;
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::Incoming;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use ring::hmac;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+use synod_blob::Candidate;
+use synod_http::Body;
+
+/// The path prefix of internal requests. No bucket name can match it.
+pub const PEER_PATH_PREFIX: &str = "/_synod/";
+/// The header that carries the request's HMAC.
+pub const PROOF_HEADER: &str = "x-synod-proof";
+/// The maximum age of a proof in seconds, which is also the tolerated clock skew.
+const MAX_PROOF_AGE_SECS: u64 = 15 * 60;
+/// The timeout for the response headers.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for requests that scan a whole file or all records.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The maximum size of a page of quarantined files, in bytes.
+const JSON_MAX: usize = 64 << 20;
+/// The timeout for status requests.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an unreachable node is deprioritized.
+const UNREACHABLE_TTL: Duration = Duration::from_secs(5);
+/// The idle timeout of pooled connections, which is shorter than the server's.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The maximum number of nodes listed.
+const NODES_MAX: usize = 1_000;
+/// The maximum size of a status response, in bytes.
+const MAX_STATUS_BYTES: usize = 64 << 10;
+/// The maximum size of an error message, in bytes.
+const MAX_MESSAGE_BYTES: usize = 4 << 10;
+
+/// Computes the timestamped HMAC that authenticates a node's request.
+pub fn sign_request(secret: &ClusterSecret, method: &Method, path: &str, seconds: u64) -> String {
+    let text = format!("{method}\n{path}\n{seconds}");
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
+    format!("{seconds}.{}", hex(hmac::sign(&key, text.as_bytes()).as_ref()))
+}
+
+/// Returns whether a proof is valid and recent.
+pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, given: &str) -> bool {
+    let made = given.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
+    let Some(made) = made.filter(|made| made.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS) else {
+        return false;
+    };
+    // Compare HMACs of both values, so that timing reveals nothing.
+    let key = hmac::Key::new(hmac::HMAC_SHA256, secret.secret.as_bytes());
+    let wanted = hmac::sign(&key, sign_request(secret, method, path, made).as_bytes());
+    hmac::verify(&key, given.as_bytes(), wanted.as_ref()).is_ok()
+}
+
+/// A client for the other storage nodes.
+pub struct PeerClient {
+    keys: Arc<dyn Keyspace>,
+    client: Client<PeerConnector, Body>,
+    unreachable: Mutex<BTreeMap<String, Instant>>,
+}
+
+impl PeerClient {
+    pub fn new(keys: Arc<dyn Keyspace>, connector: PeerConnector) -> PeerClient {
+        let mut builder = Client::builder(TokioExecutor::new());
+        let client = builder.pool_idle_timeout(IDLE_TIMEOUT).build(connector);
+        PeerClient { keys, client, unreachable: Mutex::default() }
+    }
+
+    /// Returns all storage nodes, sorted by name.
+    pub async fn nodes(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
+        let mut nodes = self.registered().await?;
+        nodes.retain(|(name, _)| self.keys.is_member(name));
+        Ok(nodes)
+    }
+
+    /// Returns all registered nodes, including removed ones and those from a restored snapshot's
+    /// cluster.
+    pub async fn registered(&self) -> Result<Vec<(String, NodeRecord)>, KeyspaceError> {
+        let prefix = keys::node("");
+        let end = keys::prefix_end(&prefix);
+        let pairs = self.keys.page(prefix.clone(), end, NODES_MAX).await?;
+        let name = |key: &Bytes| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+        pairs.iter().map(|pair| Ok((name(&pair.key), keys::decode(pair)?))).collect()
+    }
+
+    /// Returns each node's last known reachability.
+    pub fn candidates<'a>(&self, nodes: &'a [String]) -> Vec<Candidate<'a>> {
+        let mut unreachable = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_TTL);
+        nodes.iter().map(|node| Candidate { node, reachable: !unreachable.contains_key(node) }).collect()
+    }
+
+    /// Marks a node as unreachable.
+    pub fn mark_unreachable(&self, node: &str) {
+        let mut unreachable = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
+        unreachable.insert(node.to_owned(), Instant::now());
+    }
+
+    async fn read_record<T: serde::de::DeserializeOwned>(&self, key: Vec<u8>) -> Result<T, String> {
+        let name = String::from_utf8_lossy(&key).into_owned();
+        let pair = self.keys.get(key).await.map_err(|e| format!("{e:?}"))?;
+        let pair = pair.ok_or_else(|| format!("the key {name:?} is missing"))?;
+        keys::decode(&pair).map_err(|e| format!("{e:?}"))
+    }
+
+    /// Sends a request to a node. Any status but 2xx is an error.
+    async fn request(
+        &self,
+        node: &str,
+        method: Method,
+        path: &str,
+        body: Body,
+        timeout: Option<Duration>,
+    ) -> Result<Response<Incoming>, String> {
+        let to: NodeRecord = self.read_record(keys::node(node)).await?;
+        let secret: ClusterSecret = self.read_record(keys::SECRET_KEY.into()).await?;
+        let path = format!("{PEER_PATH_PREFIX}{path}");
+        let proof = sign_request(&secret, &method, &path, time::now() / 1_000);
+        let request = Request::builder()
+            .method(method)
+            .uri(format!("{}{path}", to.url.trim_end_matches('/')))
+            .header(PROOF_HEADER, proof)
+            .body(body)
+            .map_err(|e| format!("{}: {e}", to.url))?;
+        let response = self.client.request(request);
+        let response = match timeout {
+            None => response.await,
+            Some(timeout) => tokio::time::timeout(timeout, response).await.map_err(|_| {
+                self.mark_unreachable(node);
+                format!("{} did not answer within {} s", to.url, timeout.as_secs())
+            })?,
+        };
+        let response = response.map_err(|e| {
+            self.mark_unreachable(node);
+            let cause = std::error::Error::source(&e).map(|cause| format!(": {cause}"));
+            format!("{}: {e}{}", to.url, cause.unwrap_or_default())
+        })?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response);
+        }
+        let text = http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect();
+        let text = tokio::time::timeout(RESPONSE_TIMEOUT, text).await;
+        let text = text.ok().and_then(Result::ok).map(|text| text.to_bytes());
+        let text = String::from_utf8_lossy(text.as_deref().unwrap_or_default()).into_owned();
+        Err(format!("{} answers {status}: {}", to.url, text.trim()))
+    }
+
+    /// Sends a blob file, and returns once it is durable on the node.
+    pub async fn send(&self, node: &str, blob: BlobId, file: StreamBody) -> Result<(), String> {
+        let path = format!("blob/{blob}");
+        // No timeout: the client sets the pace, and the writer drops stalled nodes.
+        self.request(node, Method::PUT, &path, Body::stream(file), None).await.map(drop)
+    }
+
+    /// Fetches frames `from..to` of a replica or shard.
+    pub async fn frames(
+        &self,
+        node: &str,
+        blob: BlobId,
+        shard: Option<usize>,
+        (from, to): (u64, u64),
+    ) -> Result<Incoming, String> {
+        let shard = shard.map(|shard| format!("&part={shard}")).unwrap_or_default();
+        let path = format!("blob/{blob}?from={from}&to={to}{shard}");
+        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
+        response.map(Response::into_body)
+    }
+
+    /// Fetches a whole blob file.
+    pub async fn fetch_file(&self, node: &str, blob: BlobId) -> Result<Incoming, String> {
+        let path = format!("image/{blob}");
+        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
+        response.map(Response::into_body)
+    }
+
+    /// Has a node verify every byte of a replica or shard, and returns its text response.
+    pub async fn check(
+        &self,
+        node: &str,
+        blob: BlobId,
+        shard: Option<usize>,
+    ) -> Result<Bytes, String> {
+        let shard = shard.map(|shard| format!("?part={shard}")).unwrap_or_default();
+        let path = format!("check/{blob}{shard}");
+        let response = self.request(node, Method::GET, &path, Body::empty(), None).await?;
+        let text = http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
+        text.map(http_body_util::Collected::to_bytes).map_err(|e| e.to_string())
+    }
+
+    /// Fetches a node's status. `scrub` also starts a scrub there.
+    pub async fn status(&self, node: &str, scrub: bool) -> Result<StorageStatus, String> {
+        let method = if scrub { Method::POST } else { Method::GET };
+        let response = self.request(node, method, "status", Body::empty(), Some(STATUS_TIMEOUT)).await?;
+        let text = http_body_util::Limited::new(response.into_body(), MAX_STATUS_BYTES).collect();
+        let text = tokio::time::timeout(STATUS_TIMEOUT, text).await.map_err(|e| e.to_string())?;
+        let text = text.map_err(|e| e.to_string())?.to_bytes();
+        serde_json::from_slice(&text).map_err(|e| e.to_string())
+    }
+
+    /// Has `node` copy a blob's file from node `from`, and returns once it is durable.
+    pub async fn copy_from(&self, node: &str, blob: BlobId, from: &str) -> Result<(), String> {
+        let path = format!("take/{blob}");
+        self.request(node, Method::POST, &path, Body::from(from.to_owned()), None).await.map(drop)
+    }
+
+    /// Fetches the label of a node's blob file.
+    pub async fn label(&self, node: &str, blob: BlobId) -> Result<BlobLabel, String> {
+        let path = format!("label/{blob}");
+        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await?;
+        let text = http_body_util::Limited::new(response.into_body(), LABEL_MAX).collect().await;
+        let text = text.map_err(|e| e.to_string())?.to_bytes();
+        serde_json::from_slice(&text).map_err(|e| e.to_string())
+    }
+
+    async fn request_json<T: serde::de::DeserializeOwned>(
+        &self,
+        node: &str,
+        (method, path): (Method, &str),
+        body: Body,
+        timeout: Duration,
+    ) -> Result<T, String> {
+        let response = self.request(node, method, path, body, Some(timeout)).await?;
+        let json = http_body_util::Limited::new(response.into_body(), JSON_MAX).collect();
+        let json = tokio::time::timeout(timeout, json).await.map_err(|e| e.to_string())?;
+        serde_json::from_slice(&json.map_err(|e| e.to_string())?.to_bytes())
+            .map_err(|e| e.to_string())
+    }
+
+    /// Fetches a node's report on its file of a blob.
+    pub async fn report(
+        &self,
+        node: &str,
+        blob: BlobId,
+        depth: ProbeDepth,
+    ) -> Result<FileReport, String> {
+        let (path, timeout) = match depth {
+            ProbeDepth::Header => (format!("report/{blob}"), RESPONSE_TIMEOUT),
+            ProbeDepth::Content => (format!("report/{blob}?content"), SCAN_TIMEOUT),
+        };
+        self.request_json(node, (Method::GET, &path), Body::empty(), timeout).await
+    }
+
+    /// Fetches a page of a node's quarantined files.
+    pub async fn quarantined(&self, node: &str, from: u8) -> Result<NodeQuarantinePage, String> {
+        let path = format!("quarantine?from={from}");
+        self.request_json(node, (Method::GET, &path), Body::empty(), SCAN_TIMEOUT).await
+    }
+
+    /// Has a node delete quarantined files, and returns their number.
+    pub async fn discard(&self, node: &str, blobs: &[BlobId]) -> Result<u64, String> {
+        let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
+        self.request_json(node, (Method::POST, "discard"), list.into(), SCAN_TIMEOUT).await
+    }
+
+    /// Requests an early repair round on a node.
+    pub async fn request_round(&self, node: &str) -> Result<(), String> {
+        self.request(node, Method::POST, "round", Body::empty(), Some(STATUS_TIMEOUT)).await.map(drop)
+    }
+
+    /// Has a node delete the files of dead blobs.
+    pub async fn remove(&self, node: &str, blobs: &[BlobId]) -> Result<(), String> {
+        let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
+        self.request(node, Method::POST, "remove", list.into(), Some(RESPONSE_TIMEOUT)).await.map(drop)
+    }
+}
+
+/// Builds a response from a status and a text body.
+pub fn text_response(status: StatusCode, text_response: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::from(text_response));
+    *response.status_mut() = status;
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_who_knows_the_secret_can_prove_it() {
+        let (secret, other) = (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
+        let (now, path) = (time::now() / 1_000, "/_synod/blob/1");
+        let good = sign_request(&secret, &Method::GET, path, now);
+        assert!(verify_proof(&secret, &Method::GET, path, &good));
+        assert!(!verify_proof(&secret, &Method::PUT, path, &good));
+        assert!(!verify_proof(&secret, &Method::GET, "/_synod/blob/2", &good));
+        assert!(!verify_proof(&other, &Method::GET, path, &good));
+        let old = sign_request(&secret, &Method::GET, path, now - MAX_PROOF_AGE_SECS - 1);
+        for bad in ["", ".", "x.y", &good[..good.len() - 1], &old] {
+            assert!(!verify_proof(&secret, &Method::GET, path, bad), "{bad}");
+        }
+    }
+}

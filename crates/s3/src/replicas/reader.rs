@@ -1,0 +1,157 @@
+//! Reads object data from whichever replicas or shards are intact.
+//!
+//! **Invariant**: only data with valid checksums is returned. If a replica fails midway, the read
+//! resumes at the same frame on the next one. If none is left, the reader gets an error.
+
+use crate::disk::blob_id::BlobId;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::disk::format::FRAME_DATA_BYTES;
+use crate::metadata::keyspace::BlobRecord;
+use crate::replicas::shard_reader::ShardReader;
+use crate::body::StreamBody;
+use crate::replicas::frame_source::{FrameSource, ReadError};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use synod_blob::read_order;
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+
+/// Streams bytes `from..to` of an object. Releases the transfer permit `place` at the end.
+pub fn read_range(
+    ctx: &Arc<StoreContext>,
+    pieces: Vec<(BlobId, u64)>,
+    from: u64,
+    to: u64,
+    permit: OwnedSemaphorePermit,
+) -> StreamBody {
+    read_range_with(ctx, pieces, BTreeMap::new(), (from, to), permit)
+}
+
+/// Like [`read_range`], with extra blob records that are not in the keyspace.
+pub fn read_range_with(
+    ctx: &Arc<StoreContext>,
+    pieces: Vec<(BlobId, u64)>,
+    mut records: BTreeMap<BlobId, BlobRecord>,
+    (from, to): (u64, u64),
+    permit: OwnedSemaphorePermit,
+) -> StreamBody {
+    let ctx = ctx.clone();
+    StreamBody::from_producer(Some(to - from), |out| async move {
+        let _permit = permit;
+        let mut begin = 0;
+        for (blob, size) in pieces {
+            let (first, last) =
+                (from.max(begin) - begin, to.min(begin + size).saturating_sub(begin));
+            begin += size;
+            if first < last {
+                let next = first / FRAME_DATA_BYTES as u64;
+                let mut part = BlobRead { ctx: &ctx, blob, size, first, last, next, out: &out };
+                match part.read_range(records.remove(&blob)).await {
+                    Ok(()) => {}
+                    Err(ReadError::Cancelled) => return,
+                    Err(ReadError::Missing(error) | ReadError::Failed(error)) => {
+                        tracing::error!(%blob, error = error, "no copy of an object's data can be read");
+                        // The text after the colon names nodes and files, which clients must not
+                        // see.
+                        let what = error.split(':').next().unwrap_or_default().trim_end_matches('.');
+                        let message = format!("{what}; the log of the node has more.");
+                        let _ = out.send(Err(S3Error::internal(message))).await;
+                        return;
+                    }
+                }
+            }
+        }
+    })
+}
+
+/// The range to read from one blob, and the progress.
+struct BlobRead<'a> {
+    ctx: &'a StoreContext,
+    blob: BlobId,
+    size: u64,
+    /// The byte range is `first..last`.
+    first: u64,
+    last: u64,
+    /// The next frame.
+    next: u64,
+    out: &'a mpsc::Sender<S3Result<Bytes>>,
+}
+
+impl BlobRead<'_> {
+    async fn record(&self) -> Result<BlobRecord, ReadError> {
+        let failed = |fault| ReadError::Failed(format!("The keyspace says: {fault:?}."));
+        if let Some((record, _)) = self.ctx.blob_record(self.blob).await.map_err(failed)? {
+            return Ok(record);
+        }
+        // The next repair round determines which case applies.
+        self.ctx.repair.request_round();
+        let error = "The object was deleted while it was read, or the record of its data is lost.";
+        Err(ReadError::Failed(error.into()))
+    }
+
+    async fn read_range(&mut self, record: Option<BlobRecord>) -> Result<(), ReadError> {
+        let record = match record {
+            Some(record) => record,
+            None => self.record().await?,
+        };
+        if record.data > 1 {
+            return self.read_shards(&record).await;
+        }
+        let mut error = Vec::new();
+        let candidates = self.ctx.peers.candidates(&record.nodes);
+        for node in read_order(&self.blob.0, &self.ctx.name, &candidates) {
+            match self.read_replica(node).await {
+                Err(ReadError::Missing(e)) => error.push(format!("{node}: {e}")),
+                Err(ReadError::Failed(e)) => {
+                    tracing::warn!(blob = %self.blob, node, error = e, "another copy is read");
+                    error.push(format!("{node}: {e}"));
+                }
+                done => return done,
+            }
+        }
+        Err(ReadError::Failed(format!(
+            "None of the {} copies can be read: {}.",
+            record.nodes.len(),
+            error.join("; ")
+        )))
+    }
+
+    fn end_frame(&self) -> u64 {
+        self.last.div_ceil(FRAME_DATA_BYTES as u64)
+    }
+
+    /// Sends the requested part of a frame.
+    async fn send_frame(&mut self, frame: &Bytes) -> Result<(), ReadError> {
+        let begin = self.next * FRAME_DATA_BYTES as u64;
+        let within = |byte: u64| byte.saturating_sub(begin).min(frame.len() as u64) as usize;
+        let wanted = frame.slice(within(self.first)..within(self.last));
+        self.next += 1;
+        self.out.send(Ok(wanted)).await.map_err(|_| ReadError::Cancelled)
+    }
+
+    async fn read_replica(&mut self, node: &str) -> Result<(), ReadError> {
+        let range = (self.next, self.end_frame());
+        let mut source = FrameSource::open(self.ctx, node, (self.blob, None), self.size, range).await?;
+        while self.next < self.end_frame() {
+            let frame = source.next(self.ctx).await?;
+            self.send_frame(&frame).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_shards(&mut self, record: &BlobRecord) -> Result<(), ReadError> {
+        let data = record.data as u64;
+        let (from, to) = (self.next / data, self.end_frame().div_ceil(data));
+        let mut shards = ShardReader::new(self.ctx, self.blob, record, (from, to), None);
+        for number in from..to {
+            let stripe = shards.next(false).await?;
+            for (frame, index) in stripe.into_iter().take(record.data).zip(number * data..) {
+                if index == self.next && index < self.end_frame() {
+                    self.send_frame(&frame.unwrap_or_default()).await?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

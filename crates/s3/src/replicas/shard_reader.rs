@@ -1,0 +1,142 @@
+//! Reads an erasure-coded blob from its intact shards.
+
+use crate::disk::blob_id::BlobId;
+use crate::context::StoreContext;
+use crate::disk::format::{FrameEncoder, FRAME_DATA_BYTES, BlobLabel, encode_header};
+use crate::metadata::keyspace::BlobRecord;
+use crate::replicas::peer_server::RateLimiter;
+use crate::replicas::frame_source::{FrameSource, ReadError};
+use crate::disk::store::run_blocking;
+use crate::replicas::erasure::{Stripe, frame_length, shard_size, reconstruct_stripe};
+use std::collections::{BTreeMap, VecDeque};
+use synod_blob::Redundancy;
+
+/// A sequential reader of a blob's stripes. It switches to another shard if one fails midway.
+pub struct ShardReader<'a> {
+    ctx: &'a StoreContext,
+    blob: BlobId,
+    record: &'a BlobRecord,
+    scheme: Redundancy,
+    next: u64,
+    to: u64,
+    open: BTreeMap<usize, FrameSource>,
+    /// Untried shards, best first.
+    untried: VecDeque<usize>,
+    errors: Vec<String>,
+}
+
+impl<'a> ShardReader<'a> {
+    /// Creates a reader of stripes `next..to`. `without` excludes a shard that is being rebuilt.
+    pub fn new(
+        ctx: &'a StoreContext,
+        blob: BlobId,
+        record: &'a BlobRecord,
+        (next, to): (u64, u64),
+        excluded: Option<usize>,
+    ) -> ShardReader<'a> {
+        let scheme = Redundancy { data: record.data, parity: record.nodes.len() - record.data };
+        let candidates = ctx.peers.candidates(&record.nodes);
+        let mut spare: Vec<usize> =
+            (0..record.nodes.len()).filter(|shard| Some(*shard) != excluded).collect();
+        // Prefer data shards, which need no decoding.
+        spare.sort_by_key(|shard| (!candidates[*shard].reachable, *shard >= scheme.data, *shard));
+        let (open, errors) = (BTreeMap::new(), Vec::new());
+        ShardReader { ctx, blob, record, scheme, next, to, open, untried: spare.into(), errors }
+    }
+
+    /// Returns the next stripe's data frames, and its parity frames if `all` is set.
+    pub async fn next(&mut self, all: bool) -> Result<Stripe, ReadError> {
+        let mut stripe: Stripe = vec![None; self.scheme.total_shards()];
+        let (size, data, number) = (self.record.size, self.scheme.data, self.next);
+        let length = move |shard: usize| frame_length(size, data, shard, number);
+        // In the last stripe, some shards have no frame to read.
+        let empty = (0..self.scheme.data).filter(|shard| length(*shard) == 0).count();
+        while stripe.iter().flatten().count() + empty < self.scheme.data {
+            let missing =
+                self.open.keys().copied().find(|shard| stripe[*shard].is_none() && length(*shard) > 0);
+            let shard = match missing {
+                Some(shard) => shard,
+                None => {
+                    self.open_next_shard().await?;
+                    continue;
+                }
+            };
+            let Some(source) = self.open.get_mut(&shard) else { continue };
+            match source.next(self.ctx).await {
+                Ok(frame) => stripe[shard] = Some(frame),
+                Err(ReadError::Cancelled) => return Err(ReadError::Cancelled),
+                Err(ReadError::Missing(error) | ReadError::Failed(error)) => {
+                    self.open.remove(&shard);
+                    self.record_failure(shard, error);
+                }
+            }
+        }
+        let stripe = reconstruct_stripe(self.scheme, size, self.next, stripe, all).map_err(ReadError::Failed)?;
+        self.next += 1;
+        Ok(stripe)
+    }
+
+    async fn open_next_shard(&mut self) -> Result<(), ReadError> {
+        let Some(shard) = self.untried.pop_front() else {
+            let (needed, all, error) = (self.scheme.data, self.scheme.total_shards(), self.errors.join("; "));
+            let text =
+                format!("{needed} of {all} parts are needed, and too few can be read: {error}.");
+            return Err(ReadError::Failed(text));
+        };
+        let size = shard_size(self.record.size, self.scheme.data, shard);
+        let range = (self.next, self.to);
+        let file = (self.blob, Some(shard));
+        match FrameSource::open(self.ctx, &self.record.nodes[shard], file, size, range).await {
+            Ok(source) => drop(self.open.insert(shard, source)),
+            Err(ReadError::Cancelled) => return Err(ReadError::Cancelled),
+            Err(ReadError::Missing(error) | ReadError::Failed(error)) => self.record_failure(shard, error),
+        }
+        Ok(())
+    }
+
+    fn record_failure(&mut self, shard: usize, error: String) {
+        let node = &self.record.nodes[shard];
+        tracing::warn!(blob = %self.blob, node, error = error, "another part is read");
+        self.errors.push(format!("{node}: {error}"));
+    }
+}
+
+/// Rebuilds this node's shard from the others, and returns its length.
+pub async fn rebuild_shard(
+    ctx: &StoreContext,
+    blob: BlobId,
+    record: &BlobRecord,
+    own: usize,
+    limiter: &mut RateLimiter,
+) -> Result<u64, String> {
+    let stripes = record.size.div_ceil((record.data * FRAME_DATA_BYTES) as u64);
+    let mut shards = ShardReader::new(ctx, blob, record, (0, stripes), Some(own));
+    let store = ctx.store.clone();
+    let text = |e: std::io::Error| e.to_string();
+    let mut writer = run_blocking(move || store.create(blob)).await.map_err(text)?;
+    let shard = Some([own, record.data, record.nodes.len() - record.data]);
+    let mut label = BlobLabel { part: shard, size: Some(record.size), ..BlobLabel::new(blob, "", "") };
+    for node in record.nodes.iter().filter(|node| **node != ctx.name) {
+        if let Ok(other) = ctx.peers.label(node, blob).await {
+            label = BlobLabel { part: shard, ..other };
+            break;
+        }
+    }
+    let (mut encoder, mut pieces) = (FrameEncoder::new(blob), vec![encode_header(&label)]);
+    for _ in 0..stripes {
+        limiter.throttle(record.data * FRAME_DATA_BYTES).await;
+        let mut stripe = shards.next(true).await.map_err(|stop| match stop {
+            ReadError::Cancelled => "nobody wants it".into(),
+            ReadError::Missing(error) | ReadError::Failed(error) => error,
+        })?;
+        let mut frame = stripe[own].take().unwrap_or_default();
+        if !frame.is_empty() {
+            pieces.extend(encoder.feed(&mut frame));
+        }
+        writer = writer.write(&std::mem::take(&mut pieces)).await.map_err(text)?;
+    }
+    let size = encoder.size();
+    let writer = writer.write(&encoder.finish()).await.map_err(text)?;
+    run_blocking(move || writer.finish()).await.map_err(text)?;
+    Ok(size)
+}

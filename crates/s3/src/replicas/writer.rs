@@ -1,0 +1,239 @@
+//! Writes a blob's replicas or erasure shards to all holders in parallel.
+//!
+//! **Invariants**
+//! - A write succeeds only when the quorum set by [`Redundancy`] is durable.
+//! - Buffering is independent of blob size: the slowest holder sets the pace, and a stalled holder
+//!   is dropped and repaired later.
+
+use crate::disk::blob_id::BlobId;
+use crate::error::{S3Result, S3Error};
+use crate::context::StoreContext;
+use crate::disk::format::{self, BlobLabel};
+use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch};
+use crate::body::StreamBody;
+use crate::repair::repairer::MAX_UNCOMMITTED_MS;
+use crate::disk::store::run_blocking;
+use crate::replicas::erasure::{ShardChunk, StripeEncoder};
+use crate::time;
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_blob::{Redundancy, choose_holders};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout, timeout_at};
+
+/// The maximum number of frames queued per holder.
+const MAX_QUEUED_FRAMES: usize = 16;
+/// A holder that accepts no frame for this long is dropped.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout for holders to sync after the last frame is sent.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// The extra wait for stragglers once the quorum is durable. It avoids most repairs.
+const STRAGGLER_WAIT: Duration = Duration::from_millis(50);
+
+/// A blob that is being written.
+pub struct BlobWriter {
+    ctx: Arc<StoreContext>,
+    blob: BlobId,
+    encoder: StripeEncoder,
+    scheme: Redundancy,
+    nodes: Vec<String>,
+    /// The index, name and channel of each active holder.
+    active: Vec<(usize, String, mpsc::Sender<S3Result<Bytes>>)>,
+    tasks: JoinSet<(String, Result<(), String>)>,
+    failed: Vec<String>,
+}
+
+/// A durable blob that no object references yet.
+pub struct WrittenBlob {
+    pub blob: BlobId,
+    pub size: u64,
+    data_shards: usize,
+    nodes: Vec<String>,
+    missing: Vec<String>,
+}
+
+impl WrittenBlob {
+    /// Adds the blob's record and repair entries to the transaction that commits the object.
+    pub fn add_to(&self, change: &mut WriteBatch) -> S3Result<()> {
+        if self.blob.created_ms() + MAX_UNCOMMITTED_MS < time::now() {
+            // Its files are about to be quarantined.
+            let hours = MAX_UNCOMMITTED_MS / 3_600_000;
+            let message = format!("The upload took more than {hours} hours: send it in parts.");
+            return Err(S3Error::bad_request("RequestTimeout", message));
+        }
+        let (size, nodes, data) = (self.size, self.nodes.clone(), self.data_shards);
+        let record = BlobRecord { size, nodes, data, object: None };
+        change.put(keys::blob(self.blob), &record);
+        for node in &self.missing {
+            change.put(keys::repair(node, self.blob), &());
+        }
+        Ok(())
+    }
+
+    /// Deletes the blob, which no object will reference.
+    pub fn discard(self, ctx: &Arc<StoreContext>) {
+        discard(ctx, self.blob, self.nodes);
+    }
+}
+
+/// Tells these nodes to delete a blob that this node wrote and will never record.
+fn discard(ctx: &Arc<StoreContext>, blob: BlobId, nodes: Vec<String>) {
+    let ctx = ctx.clone();
+    tokio::spawn(async move {
+        if let Err(e) = ctx.delete_blobs(&[blob], &nodes).await {
+            tracing::debug!(%blob, error = ?e, "files of a refused upload will be quarantined");
+        }
+    });
+}
+
+impl BlobWriter {
+    /// Chooses the holders and connects to them. `size` is the data length, if known.
+    pub async fn begin(
+        ctx: &Arc<StoreContext>,
+        (bucket, key): (&str, &str),
+        size: Option<u64>,
+    ) -> S3Result<BlobWriter> {
+        let blob = BlobId::new(time::now());
+        let all: Vec<String> = ctx.peers.nodes().await?.into_iter().map(|(name, _)| name).collect();
+        let candidates = ctx.peers.candidates(&all);
+        let scheme = Redundancy::select(ctx.erasure_code, all.len(), size);
+        let nodes = choose_holders(&blob.0, &candidates, scheme.total_shards());
+        let nodes: Vec<String> = nodes.into_iter().map(str::to_owned).collect();
+        let quorum = scheme.write_quorum();
+        if nodes.len() < quorum {
+            return Err(S3Error::unavailable("No node that keeps objects is known yet."));
+        }
+        let is_reachable = |node: &&String| candidates.iter().any(|p| p.node == **node && p.reachable);
+        // Skip recently unreachable nodes, which would only delay the others.
+        let wanted: Vec<String> = match nodes.iter().filter(is_reachable).count() >= quorum {
+            true => nodes.iter().filter(is_reachable).cloned().collect(),
+            false => nodes.clone(),
+        };
+        let (mut active, mut tasks) = (Vec::new(), JoinSet::new());
+        for (shard, node) in nodes.iter().enumerate().filter(|(_, node)| wanted.contains(node)) {
+            let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
+            let (ctx, name) = (ctx.clone(), node.clone());
+            tasks.spawn(async move {
+                let done = match name == ctx.name {
+                    true => write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string()),
+                    false => ctx.peers.send(&name, blob, StreamBody::from_channel(receiver)).await,
+                };
+                (name, done)
+            });
+            active.push((shard, node.clone(), sender));
+        }
+        let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
+        let (ctx, failed) = (ctx.clone(), Vec::new());
+        let mut writer = BlobWriter { ctx, blob, encoder, scheme, nodes, active, tasks, failed };
+        let label = BlobLabel { upload: writer.ctx.upload.clone(), ..BlobLabel::new(blob, bucket, key) };
+        let of_part =
+            |shard| BlobLabel { part: Some([shard, scheme.data, scheme.parity]), size, ..label.clone() };
+        let heads: Vec<ShardChunk> = match scheme.data {
+            1 => vec![(None, format::encode_header(&label))],
+            _ => (0..scheme.total_shards()).map(|shard| (Some(shard), format::encode_header(&of_part(shard)))).collect(),
+        };
+        writer.send(heads).await?;
+        Ok(writer)
+    }
+
+    /// Appends data.
+    pub async fn write(&mut self, mut data: Bytes) -> S3Result<()> {
+        while !data.is_empty() {
+            let pieces = self.encoder.feed(&mut data).map_err(S3Error::internal)?;
+            self.send(pieces).await?;
+        }
+        Ok(())
+    }
+
+    async fn send(&mut self, pieces: Vec<ShardChunk>) -> S3Result<()> {
+        for (target, piece) in pieces {
+            let mut dropped = Vec::new();
+            let wanted = |shard: usize| target.is_none_or(|target| target == shard);
+            for (shard, node, sender) in self.active.iter().filter(|(shard, ..)| wanted(*shard)) {
+                match timeout(STALL_TIMEOUT, sender.send(Ok(piece.clone()))).await {
+                    Ok(Ok(())) => {}
+                    // The holder's task reports the error.
+                    Ok(Err(_)) => dropped.push(*shard),
+                    Err(_) => {
+                        self.ctx.peers.mark_unreachable(node);
+                        let seconds = STALL_TIMEOUT.as_secs();
+                        self.failed.push(format!("{node} took nothing for {seconds} s"));
+                        dropped.push(*shard);
+                    }
+                }
+            }
+            self.active.retain(|(shard, ..)| !dropped.contains(shard));
+        }
+        if self.active.len() >= self.scheme.write_quorum() {
+            return Ok(());
+        }
+        while let Ok(Some(done)) = timeout(STRAGGLER_WAIT, self.tasks.join_next()).await {
+            self.failed.extend(done.ok().and_then(|(node, done)| failure_message(&node, done)));
+        }
+        Err(self.quorum_error())
+    }
+
+    fn quorum_error(&self) -> S3Error {
+        let (quorum, reason) = (self.scheme.write_quorum(), self.failed.join("; "));
+        tracing::warn!(error = reason, count = quorum, "too few nodes can keep a copy of an object");
+        let message = format!("{quorum} nodes must keep a copy, and too few can: {reason}.");
+        S3Error::unavailable(message)
+    }
+
+    /// Waits until the write quorum is durable.
+    pub async fn finish(mut self) -> S3Result<WrittenBlob> {
+        let quorum = self.scheme.write_quorum();
+        let none = StripeEncoder::new(self.blob, self.scheme).map_err(S3Error::internal)?;
+        let striper = std::mem::replace(&mut self.encoder, none);
+        let size = striper.size();
+        self.send(striper.finish().map_err(S3Error::internal)?).await?;
+        self.active.clear();
+        let mut durable = Vec::new();
+        let mut until = Instant::now() + SYNC_TIMEOUT;
+        while let Ok(Some(done)) = timeout_at(until, self.tasks.join_next()).await {
+            match done {
+                Ok((node, Ok(()))) => durable.push(node),
+                Ok((node, done)) => self.failed.extend(failure_message(&node, done)),
+                Err(e) => self.failed.push(e.to_string()),
+            }
+            if durable.len() == quorum {
+                until = until.min(Instant::now() + STRAGGLER_WAIT);
+            }
+        }
+        if durable.len() < quorum {
+            discard(&self.ctx, self.blob, durable);
+            return Err(self.quorum_error());
+        }
+        // Let stragglers finish. Repair will find their files already in place.
+        self.tasks.detach_all();
+        let missing = self.nodes.iter().filter(|node| !durable.contains(node)).cloned().collect();
+        Ok(WrittenBlob { blob: self.blob, size, data_shards: self.scheme.data, nodes: self.nodes, missing })
+    }
+}
+
+fn failure_message(node: &str, done: Result<(), String>) -> Option<String> {
+    done.err().map(|reason| format!("{node}: {reason}"))
+}
+
+/// Writes the local replica or shard.
+async fn write_local(
+    ctx: &StoreContext,
+    blob: BlobId,
+    mut pieces: mpsc::Receiver<S3Result<Bytes>>,
+) -> std::io::Result<()> {
+    let store = ctx.store.clone();
+    let mut writer = run_blocking(move || store.create(blob)).await?;
+    let mut last = Bytes::new();
+    let mut batch = Vec::with_capacity(MAX_QUEUED_FRAMES);
+    while pieces.recv_many(&mut batch, MAX_QUEUED_FRAMES).await > 0 {
+        let all: S3Result<Vec<Bytes>> = batch.drain(..).collect();
+        let all = all.map_err(std::io::Error::other)?;
+        last = all.last().cloned().unwrap_or(last);
+        writer = writer.write(&all).await?;
+    }
+    // A missing footer means that the client aborted.
+    format::size(blob, &last).map_err(std::io::Error::other)?;
+    run_blocking(move || writer.finish()).await
+}

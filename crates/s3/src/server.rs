@@ -1,0 +1,134 @@
+//! Starting a node's object store.
+
+use crate::replicas::connector::PeerConnector;
+use crate::api::virtual_host::rewrite_to_path_style;
+use crate::context::StoreContext;
+use crate::metadata::keyspace::Keyspace;
+use crate::replicas::peer_client::PEER_PATH_PREFIX;
+use crate::api::router::handle;
+use crate::disk::store::BlobStore;
+use crate::repair::status::{NodeStatus, StorageStatus};
+use crate::{repair::expiration, repair::lost_nodes, registry, repair::repairer};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_blob::Redundancy;
+use synod_http::{Caller, ServerStats, Router, ConnectionLimits, ListenConfig, RequiredAccess, AllowAll, Request, ServerHandle};
+use synod_net::Tls;
+
+/// The connection limit, shared by clients and other nodes.
+const CONNECTIONS_MAX: usize = 1_024;
+const STREAMS_MAX: u32 = 256;
+/// The interval at which a node renews its registration.
+const REGISTER_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Settings of a node's object store.
+pub struct ObjectStoreConfig {
+    /// The node's unique name.
+    pub name: String,
+    /// The directory for blob files.
+    pub dir: PathBuf,
+    /// When the node's state was created or restored, in ms since 1970. No upload from before that time
+    /// can still be running.
+    pub state_created_ms: u64,
+    /// The listeners for clients and other nodes.
+    pub listen: Vec<ListenConfig>,
+    /// The URL advertised to other nodes. Defaults to the first listener, preferring one without
+    /// TLS.
+    pub url: Option<String>,
+    /// The base domain for virtual-hosted-style requests. Empty disables them.
+    pub domain: String,
+    /// The erasure code for large objects. The default depends on the number of nodes.
+    pub erasure_code: Option<Redundancy>,
+    /// The key prefix of job records. Images that these reference by digest are not
+    /// garbage-collected.
+    pub jobs_prefix: String,
+    /// The request metrics.
+    pub metrics: ServerStats,
+    /// The TLS configuration for connecting to `https://` nodes.
+    pub tls: Option<Arc<Tls>>,
+}
+
+/// A running object store.
+pub struct ObjectStore {
+    /// The listeners.
+    pub serving: ServerHandle,
+    ctx: Arc<StoreContext>,
+    jobs_prefix: String,
+}
+
+impl ObjectStore {
+    /// Returns this node's storage status.
+    pub fn status(&self) -> StorageStatus {
+        self.ctx.status()
+    }
+
+    /// Returns the status of all nodes, sorted by name.
+    pub async fn statuses(&self) -> Result<Vec<NodeStatus>, String> {
+        self.ctx.statuses(false).await
+    }
+
+    /// Returns the cluster-wide background work that only one node runs. Dropping the future stops
+    /// it.
+    pub fn leader_tasks(&self) -> impl Future<Output = ()> + Send + 'static {
+        let (ctx, jobs) = (self.ctx.clone(), self.jobs_prefix.clone());
+        async move {
+            let images = registry::gc::run(ctx.clone(), jobs);
+            let others =
+                async { tokio::join!(repairer::run_trash_gc(ctx.clone()), lost_nodes::watch(ctx.clone())) };
+            tokio::join!(expiration::run(ctx.clone()), images, others);
+        }
+    }
+}
+
+/// Starts the object store on the current runtime, which should be dedicated to bulk traffic.
+pub async fn start(settings: ObjectStoreConfig, keys: Arc<dyn Keyspace>) -> Result<ObjectStore, String> {
+    let (name, dir) = (settings.name, settings.dir);
+    let store = BlobStore::open(&dir).map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
+    let (mut ctx, corrupt) = StoreContext::new(&name, keys, PeerConnector(settings.tls), store);
+    ctx.erasure_code = settings.erasure_code;
+    ctx.state_created_ms = settings.state_created_ms;
+    let ctx = Arc::new(ctx);
+    let mut router = Router::new(AllowAll, Vec::new(), Arc::new(settings.metrics));
+    router.set_name("s3");
+    router.pass_preflights();
+    let (shared, domain) = (ctx.clone(), settings.domain);
+    // The S3 router authenticates requests by their signatures.
+    router.route(
+        "/",
+        |_| RequiredAccess::Public,
+        move |mut request: Request, caller: Caller| {
+            // Internal requests name no bucket.
+            if !request.uri().path().starts_with(PEER_PATH_PREFIX) {
+                rewrite_to_path_style(&mut request, &domain);
+            }
+            // Policy conditions need the source address.
+            request.extensions_mut().insert(caller);
+            handle(shared.clone(), request)
+        },
+    );
+    // No lower per-address limit: each peer node reads from a single address.
+    let (connections, connections_per_address) = (CONNECTIONS_MAX, CONNECTIONS_MAX);
+    let limits = ConnectionLimits { connections, connections_per_address, streams: STREAMS_MAX };
+    let serving = router.serve(&settings.listen, limits).await.map_err(|e| e.to_string())?;
+    let listening = settings.listen.iter().zip(&serving.addresses);
+    let first =
+        listening.min_by_key(|(listen, _)| listen.tls.is_some()).map(|(listen, address)| {
+            format!("{}://{address}", if listen.tls.is_some() { "https" } else { "http" })
+        });
+    let url = settings.url.or(first).ok_or("objects need an address")?;
+    let own = ctx.clone();
+    tokio::spawn(async move {
+        own.register(&url).await;
+        tracing::info!(url, "ready to serve objects");
+        let reregister = async {
+            loop {
+                tokio::time::sleep(REGISTER_INTERVAL).await;
+                // A client may have deleted all keys.
+                own.register(&url).await;
+            }
+        };
+        tokio::join!(reregister, repairer::run(own.clone(), corrupt));
+    });
+    Ok(ObjectStore { serving, ctx, jobs_prefix: settings.jobs_prefix })
+}

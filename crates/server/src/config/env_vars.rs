@@ -1,0 +1,95 @@
+//! Warns about unknown environment variables, so that misspelled settings are not silently ignored.
+
+use std::collections::BTreeSet;
+use synod_agent::access::PASSWORD_VARIABLE;
+
+/// Variables that Synod's commands pass to their child processes, which may be nodes.
+const PASSED_TO_CHILDREN: [&str; 8] = [
+    PASSWORD_VARIABLE,
+    "SYNOD_TOKEN",
+    "SYNOD_SESSION",
+    "SYNOD_SEQUENCER",
+    "SYNOD_LOCK_KEY",
+    "SYNOD_LOCK_NAME",
+    "SYNOD_SERVICE",
+    "SYNOD_INSTANCE",
+];
+
+/// Returns the variables that any of these commands reads or passes on.
+pub fn known_variables(commands: &clap::Command) -> BTreeSet<String> {
+    let mut names = PASSED_TO_CHILDREN.map(str::to_owned).into();
+    collect_variables(commands, &mut names);
+    names
+}
+
+fn collect_variables(command: &clap::Command, names: &mut BTreeSet<String>) {
+    let variables = command.get_arguments().filter_map(|a| a.get_env());
+    names.extend(variables.map(|v| v.to_string_lossy().into_owned()));
+    command.get_subcommands().for_each(|c| collect_variables(c, names));
+}
+
+/// Logs a warning for each unknown variable with this prefix.
+pub fn warn_unknown(prefix: &str, known: &BTreeSet<String>) {
+    let names = std::env::vars_os().map(|(name, _)| name.to_string_lossy().into_owned());
+    for variable in unknown(prefix, known, names) {
+        tracing::warn!(variable, "unrecognized environment variable");
+    }
+}
+
+fn unknown(
+    prefix: &str,
+    known: &BTreeSet<String>,
+    names: impl Iterator<Item = String>,
+) -> BTreeSet<String> {
+    let own = |name: &String| name.starts_with(prefix) && !known.contains(name);
+    names.filter(|name| own(name) && !is_kubernetes_variable(name)).collect()
+}
+
+/// Returns whether this is a service variable that Kubernetes sets in all pods:
+/// `SYNOD_SERVICE_HOST`, `SYNOD_SERVICE_PORT_HTTP`, `SYNOD_PORT`, `SYNOD_PORT_2379_TCP_ADDR`.
+fn is_kubernetes_variable(name: &str) -> bool {
+    let segments: Vec<&str> = name.split('_').skip(1).collect();
+    let number = |word: &str| word.parse::<u16>().is_ok();
+    let protocol = |word: &str| ["TCP", "UDP", "SCTP"].contains(&word);
+    (0..segments.len()).any(|at| match &segments[at..] {
+        ["SERVICE", "HOST"] | ["SERVICE", "PORT", ..] | ["PORT"] => true,
+        ["PORT", port, kind] => number(port) && protocol(kind),
+        ["PORT", port, kind, "PROTO" | "PORT" | "ADDR"] => number(port) && protocol(kind),
+        _ => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::ServerArgs;
+    use crate::worker::WorkerArgs;
+    use clap::{Args, Command};
+
+    #[test]
+    fn what_no_command_reads_is_unknown() {
+        let commands = Command::new("synod")
+            .subcommand(ServerArgs::augment_args(Command::new("server")))
+            .subcommand(WorkerArgs::augment_args(Command::new("worker")));
+        let given = ["SYNOD_NAME", "SYNOD_CONFIG", "SYNOD_ENDPOINTS", "SYNOD_TOKEN", "SYNOD_NMAE"];
+        let names = given.into_iter().chain(["PATH", "ETCD_X"]).map(str::to_owned);
+        let found: Vec<_> = unknown("SYNOD_", &known_variables(&commands), names).into_iter().collect();
+        assert_eq!(found, ["SYNOD_NMAE"]);
+    }
+
+    #[test]
+    fn what_kubernetes_sets_for_a_service_is_nobodys_mistake() {
+        let theirs = [
+            "SYNOD_SERVICE_HOST",
+            "SYNOD_SERVICE_PORT",
+            "SYNOD_SERVICE_PORT_CLIENT",
+            "SYNOD_PORT",
+            "SYNOD_PORT_2379_TCP",
+            "SYNOD_PORT_2379_TCP_ADDR",
+            "SYNOD_NODES_PORT_7070_TCP_PROTO",
+        ];
+        assert!(theirs.iter().all(|name| is_kubernetes_variable(name)));
+        let others = ["SYNOD_PORTS", "SYNOD_PORT_WEB", "SYNOD_HOST", "SYNOD_PORT_2379"];
+        assert!(!others.iter().any(|name| is_kubernetes_variable(name)));
+    }
+}

@@ -1,0 +1,144 @@
+//! etcd's configuration file: YAML keyed by flag names, some of them nested in sections.
+
+use crate::Outcome;
+use crate::etcd_command::find_flag;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+use synod_base::decode_text;
+
+/// Each section with its flag prefixes: the default one, and the one for keys that start with
+/// `allowed`.
+const SECTIONS: [(&str, &str, &str); 3] = [
+    ("client-transport-security", "", "client-cert-"),
+    ("peer-transport-security", "peer-", "peer-cert-"),
+    ("socket-options", "socket-", "socket-"),
+];
+
+/// A parsed configuration file.
+#[derive(Debug, PartialEq, Eq, Default)]
+pub(crate) struct EtcdFile {
+    /// Flags with their values.
+    pub flags: BTreeMap<&'static str, String>,
+    /// Unknown keys, which etcd ignores.
+    pub unknown: Vec<String>,
+}
+
+impl EtcdFile {
+    /// Reads and parses the file.
+    pub fn read(path: &Path) -> Outcome<EtcdFile> {
+        let wrong = |why: String| format!("--config-file {}: {why}", path.display());
+        let bytes = std::fs::read(path).map_err(|e| wrong(e.to_string()))?;
+        decode_text(&bytes).and_then(|text| EtcdFile::parse(&text)).map_err(wrong)
+    }
+
+    fn parse(text: &str) -> Outcome<EtcdFile> {
+        let all: Option<BTreeMap<String, Value>> =
+            synod_rules::yaml(text).map_err(|e| e.to_string())?;
+        let mut file = EtcdFile::default();
+        for (name, value) in all.unwrap_or_default() {
+            let section = SECTIONS.iter().find(|(section, _, _)| *section == name);
+            match (section, value) {
+                // As in etcd, a null value counts as unset.
+                (_, Value::Null) => {}
+                (Some((_, prefix, allowed)), Value::Object(all)) => {
+                    for (inner, value) in &all {
+                        let prefix = if inner.starts_with("allowed") { allowed } else { prefix };
+                        // Do not ignore an unknown key here: it may be meant to restrict access.
+                        if !file.set_flag(&format!("{prefix}{inner}"), value) {
+                            return Err(format!("{name}: {inner} is not known here"));
+                        }
+                    }
+                }
+                (Some(_), _) => return Err(format!("{name} has no names below it")),
+                (None, _) if name == "discovery-config" => {
+                    return Err(format!("{name}: this is not built: give initial-cluster"));
+                }
+                (None, value) => {
+                    if !file.set_flag(&name, &value) {
+                        file.unknown.push(name);
+                    }
+                }
+            }
+        }
+        Ok(file)
+    }
+
+    /// Records a flag's value. Returns `false` for an unknown flag.
+    fn set_flag(&mut self, name: &str, value: &Value) -> bool {
+        let Some((name, default, _)) = find_flag(name) else { return false };
+        let words = match value {
+            Value::Null => return true,
+            Value::String(text) if text.is_empty() => return true,
+            Value::String(text) => text.clone(),
+            Value::Array(all) => {
+                let text =
+                    |one: &Value| one.as_str().map_or_else(|| one.to_string(), str::to_owned);
+                all.iter().map(text).collect::<Vec<_>>().join(",")
+            }
+            // A duration may be a number of nanoseconds.
+            Value::Number(number) if is_duration(default) => format!("{number}ns"),
+            other => other.to_string(),
+        };
+        self.flags.insert(*name, words);
+        true
+    }
+}
+
+fn is_duration(default: &str) -> bool {
+    default.starts_with(|c: char| c.is_ascii_digit()) && default.ends_with(['s', 'm', 'h'])
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_file_has_the_flags_of_a_command_line() {
+        let text = "# This is the configuration file for the etcd server.\r\n\
+            name: 'n1'\r\ndata-dir:\r\nwal-dir: \r\nsnapshot-count: 10000\r\n\
+            listen-client-urls: http://10.0.0.1:2379,http://127.0.0.1:2379\r\n\
+            log-outputs: [stderr]\r\ncorrupt-check-time: 60000000000\r\nstrict-reconfig-check: false\r\n\
+            client-transport-security:\r\n\
+            peer-transport-security:\r\n  cert-file: a.pem\r\n  client-cert-auth: true\r\n  \
+            allowed-cn: [a, b]\r\nsocket-options: {reuse-address: true}\r\nlog-package-levels: x\r\n";
+        let file = EtcdFile::parse(text).expect("flags");
+        let of = |name: &str| file.flags.get(name).map(String::as_str);
+        assert_eq!(
+            (of("name"), of("data-dir"), of("snapshot-count")),
+            (Some("n1"), None, Some("10000"))
+        );
+        assert_eq!(
+            (of("peer-cert-file"), of("peer-client-cert-auth")),
+            (Some("a.pem"), Some("true"))
+        );
+        assert_eq!(
+            (of("peer-cert-allowed-cn"), of("socket-reuse-address")),
+            (Some("a,b"), Some("true"))
+        );
+        assert_eq!(
+            (of("log-outputs"), of("corrupt-check-time")),
+            (Some("stderr"), Some("60000000000ns"))
+        );
+        assert_eq!(file.unknown, ["log-package-levels"]);
+        assert_eq!(EtcdFile::parse(""), Ok(EtcdFile::default()));
+    }
+
+    #[test]
+    fn what_could_let_more_in_is_refused() {
+        for (text, wanted) in [
+            (
+                "client-transport-security: {client-cert-outh: true}",
+                "client-cert-outh is not known",
+            ),
+            ("client-transport-security: {allowed-cn: [a]}", "allowed-cn is not known"),
+            ("peer-transport-security: yes", "no names below"),
+            ("discovery-config: {endpoints: [a]}", "give initial-cluster"),
+            ("- x", "a section is expected here"),
+            ("name: [", "this cannot be read"),
+        ] {
+            let why = EtcdFile::parse(text).expect_err(text);
+            assert!(why.contains(wanted), "{text}: {why}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Parses user-written TOML files, with readable error messages.
+
+use crate::Outcome;
+use serde::de::DeserializeOwned;
+use std::path::Path;
+use synod_base::{explain_serde_error, decode_text};
+
+/// Reads and parses a TOML file.
+pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Outcome<T> {
+    let at = path.display();
+    let bytes = std::fs::read(path).map_err(|e| format!("cannot read {at}: {e}"))?;
+    decode_text(&bytes).and_then(|text| parse(&text)).map_err(|why| format!("{at}: {why}"))
+}
+
+/// Parses TOML text. Errors give the line and column.
+pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
+    toml::from_str(text).map_err(|e| {
+        let start = e.span().map_or(0, |span| span.start);
+        let (before, rest) = text.split_at_checked(start).unwrap_or_default();
+        let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
+        let line = line.unwrap_or_default();
+        let hidden = text.lines().nth(number).and_then(synod_rules::hidden_mistake).map(str::to_owned);
+        let why = hidden.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
+            if e.message().starts_with("duplicate key") {
+                "this name stands there twice".into()
+            } else if e.message().contains("escape") {
+                r"in double quotes \ begins a special character: write it as \\, or the text in single quotes"
+                    .into()
+            } else if toml::from_str::<toml::Table>(text).is_ok() {
+                // The TOML is valid, so use the message of the type that rejected it.
+                e.message().to_owned()
+            } else if line.contains('=') && rest.starts_with(char::is_alphabetic) {
+                "a text needs quotes around it".into()
+            } else {
+                "this is not TOML: each line is NAME = VALUE, with quotes around texts".into()
+            }
+        });
+        format!("line {} column {}: {why}", number + 1, line.chars().count() + 1)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::PartialSettings;
+
+    #[test]
+    fn a_mistake_is_told_in_plain_words_with_its_place() {
+        for (text, wanted) in [
+            ("\nnmae = \"x\"", "line 2 column 1: \"nmae\" is not known here: is \"name\" meant?"),
+            ("name = n1", "line 1 column 8: a text needs quotes around it"),
+            ("name = \"a\"\nname = \"b\"", "line 2 column 1: this name stands there twice"),
+            ("name = 5", "line 1 column 8: a text is expected here, not 5"),
+            ("jobs = \"yes\"", "line 1 column 8: true or false is expected here, not a text"),
+            ("heartbeat-ms = \"5\"", "a whole number, 0 or more, is expected here, not a text"),
+            (r#"data-dir = "C:\data""#, "or the text in single quotes"),
+            ("name: n1", "this is not TOML"),
+            ("name = \"n1", "this is not TOML"),
+            ("name\u{a0}= \"n1\"", "a no-break space"),
+        ] {
+            let why = parse::<PartialSettings>(text).err().expect(text);
+            assert!(why.contains(wanted), "{text}: {why}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_read_however_it_was_saved() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let path = dir.path().join("synod.toml");
+        let text = "name = \"n1\"\r\nheartbeat-ms = 30";
+        let wide: Vec<u8> =
+            [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(u16::to_le_bytes).collect();
+        for bytes in [text.as_bytes().to_vec(), format!("\u{feff}{text}\r\n").into_bytes(), wide] {
+            std::fs::write(&path, bytes).expect("written");
+            let read: PartialSettings = read(&path).expect("settings");
+            assert_eq!((read.name.as_deref(), read.heartbeat_ms), (Some("n1"), Some(30)));
+        }
+        std::fs::write(&path, b"name = \"\xe4\"").expect("written");
+        let why = read::<PartialSettings>(&path).err().expect("another encoding");
+        assert!(why.contains("synod.toml: line 1 is not UTF-8"), "{why}");
+    }
+}

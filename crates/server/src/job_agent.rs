@@ -1,0 +1,264 @@
+//! Runs a node's job agent and serves its tasks' output.
+
+use crate::job_api::status::JOBS_PATH;
+use crate::security::certificates::own_address;
+use crate::settings::{Settings, split_list};
+use crate::{Outcome, job_api::logs, sd_notify};
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use std::fs::{File, TryLockError};
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use synod_client::Access;
+use synod_coord::RequiredAccess;
+use synod_host::MemberHandle;
+use synod_http::{Body, Caller, Router, InProcess, ListenConfig, Request};
+use synod_jobs::agent::output::{OutputStream, length, read};
+use synod_jobs::{MachineSettings, NodeSettings, AgentStop, run_node};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+/// Path of the task output endpoint.
+pub const OUTPUT_PATH: &str = "/synod/job/output";
+/// Response header with the byte offset at which the returned output starts.
+pub const OFFSET_HEADER: &str = "synod-from";
+/// Shutdown timeout: tasks are asked to stop, killed after five seconds, and their placements
+/// released.
+const STOP_TIMEOUT: Duration = Duration::from_secs(9);
+/// Time for which service instances keep running without an agent, so that the next agent can adopt
+/// them.
+const ADOPTION_TIMEOUT: Duration = Duration::from_secs(600);
+/// The agent's lock file, next to the task directories.
+const LOCK_FILE: &str = "lock";
+
+fn jobs_dir(data_dir: &Path) -> PathBuf {
+    data_dir.join("jobs")
+}
+
+/// A running job agent.
+pub struct AgentHandle {
+    stop: oneshot::Sender<AgentStop>,
+    task: JoinHandle<()>,
+    /// Keeps another agent from adopting the tasks in this directory.
+    _lock: File,
+}
+
+/// Returns the error message for running jobs where the cluster file is readable.
+pub(crate) fn cluster_file_error(cluster_file: &Path) -> String {
+    format!(
+        "jobs run as this program's user, who can read {}, and whoever reads that can do everything in the \
+         cluster: run jobs by `synod worker` as another user of the machine, with a certificate of its own \
+         (docs/use/jobs.md)",
+        cluster_file.display()
+    )
+}
+
+/// Starts the node's job agent, if enabled.
+pub fn start(
+    settings: &Settings,
+    handle: &MemberHandle,
+    listening: &[ListenConfig],
+    in_process: InProcess,
+) -> Outcome<Option<AgentHandle>> {
+    let Some(own) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
+    if handle.published().users().enabled {
+        tracing::warn!(
+            "jobs run as this node's user: whoever may submit them can read its keys and its data; run \
+             `synod worker` as another user instead"
+        );
+    }
+    let own = own_address(settings, own);
+    let access = Access::default().with_inside(move || in_process.connect());
+    let address = split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
+    let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
+    let (name, own) = (settings.name.clone(), vec![own]);
+    spawn_agent(AgentConfig { name, endpoints: own, access, address, overrides }, &settings.data_dir).map(Some)
+}
+
+/// Parameters for starting a job agent.
+pub struct AgentConfig {
+    /// The node's name.
+    pub name: String,
+    /// Endpoints of the cluster's members.
+    pub endpoints: Vec<String>,
+    /// TLS settings and credentials for those endpoints.
+    pub access: Access,
+    /// Address at which others read task output.
+    pub address: String,
+    /// Configured resources and attributes, which override detection.
+    pub overrides: MachineSettings,
+}
+
+/// Starts a job agent.
+pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
+    let dir = jobs_dir(data_dir);
+    std::fs::create_dir_all(&dir)
+        .map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    // Paths passed to a task's shim must not depend on its working directory.
+    let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
+    let AgentConfig { name, endpoints, access, address, overrides } = node;
+    let lock = lock_dir(&dir)?;
+    let settings = NodeSettings {
+        name,
+        endpoints,
+        access,
+        address,
+        dir,
+        adoption_timeout: if dies_with_parent() { Duration::ZERO } else { ADOPTION_TIMEOUT },
+        overrides,
+        shim_args: vec!["job".into(), "keep".into()],
+    };
+    let (stop, stopped) = oneshot::channel();
+    let task = tokio::spawn(async {
+        let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
+        if let Err(e) = run_node(settings, stopped).await {
+            tracing::error!(error = %e, "this node takes no part in jobs");
+        }
+    });
+    Ok(AgentHandle { stop, task, _lock: lock })
+}
+
+fn lock_dir(dir: &Path) -> Outcome<File> {
+    let path = dir.join(LOCK_FILE);
+    let failed = |e| format!("{}: {e}", path.display());
+    let file = File::create(&path).map_err(failed)?;
+    match file.try_lock() {
+        Ok(()) => Ok(file),
+        Err(TryLockError::Error(e)) => Err(failed(e)),
+        Err(TryLockError::WouldBlock) => Err(format!(
+            "another process runs jobs in {}: give each a folder of its own with --data-dir",
+            dir.display()
+        )),
+    }
+}
+
+/// Returns whether this process dies with its parent, as the nodes of `synod up` do. Nothing
+/// restarts those.
+fn dies_with_parent() -> bool {
+    rustix::process::parent_process_death_signal().is_ok_and(|signal| signal.is_some())
+}
+
+/// Decides what `SIGTERM` means for tasks. Supervisors also send it for a restart, but nothing
+/// outlives a container's PID 1.
+pub(crate) fn sigterm_reason() -> AgentStop {
+    match dies_with_parent() || std::process::id() == 1 {
+        true => AgentStop::Shutdown,
+        false => AgentStop::Restart,
+    }
+}
+
+impl AgentHandle {
+    /// Stops the agent and the tasks that should not outlive it. Those are rescheduled elsewhere.
+    pub async fn stop(self, stop: AgentStop) {
+        let _ = self.stop.send(stop);
+        if tokio::time::timeout(STOP_TIMEOUT, self.task).await.is_err() {
+            tracing::warn!("the tasks of this node have not ended in time");
+        }
+    }
+
+    /// Replaces this process with the currently installed binary, leaving tasks running. Returns
+    /// only on failure.
+    pub async fn reexec(self, program: &Path) -> String {
+        self.stop(AgentStop::Reload).await;
+        let mut next = std::process::Command::new(program);
+        next.args(std::env::args_os().skip(1)).envs(sd_notify::variable());
+        format!("cannot run {}: {}", program.display(), next.exec())
+    }
+}
+
+/// Returns the permission required to read jobs and their output.
+pub(crate) fn permission(request: &Request) -> RequiredAccess {
+    // Any other spelling of the path requires `root`.
+    if [OUTPUT_PATH, JOBS_PATH, logs::LOGS_PATH].contains(&request.uri().path()) {
+        RequiredAccess::READ_JOBS
+    } else {
+        RequiredAccess::Root
+    }
+}
+
+/// Registers the endpoint for this node's task output.
+pub fn route(router: &mut Router, data_dir: &Path) {
+    let dir = jobs_dir(data_dir);
+    router.route(OUTPUT_PATH, permission, move |request: Request, _: Caller| {
+        let (dir, query) = (dir.clone(), request.uri().query().unwrap_or("").to_owned());
+        let read = tokio::task::spawn_blocking(move || read_output(&dir, &query));
+        async { read.await.unwrap_or_else(|e| not_found(&e.to_string())).map(Body::from) }
+    });
+}
+
+fn not_found(why: &str) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::from(format!("{why}\n")));
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
+}
+
+/// Returns a task's output from an offset: `?task=JOB.NUMBER.TOKEN&stream=stdout&from=0`. With
+/// `last=N`, starts at most N bytes before the end.
+fn read_output(dir: &Path, query: &str) -> Response<Bytes> {
+    let value = |wanted: &str| {
+        let mut all = form_urlencoded::parse(query.as_bytes());
+        all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
+    };
+    let task = value("task").unwrap_or_default();
+    let stream = match value("stream").as_deref() {
+        Some("stdout") | None => OutputStream::Stdout,
+        Some("stderr") => OutputStream::Stderr,
+        Some(_) => return not_found("stream is stdout or stderr"),
+    };
+    let from = value("from").map_or(Some(0), |from| from.parse().ok());
+    // Allow only a single file name, to prevent path traversal.
+    let plain = |c: char| c.is_ascii_alphanumeric() || "._-".contains(c);
+    let (Some(from), true) = (from, task.chars().all(plain) && !task.starts_with('.')) else {
+        return not_found("task is JOB.NUMBER.TOKEN, and from a number of bytes");
+    };
+    if task.is_empty() {
+        return not_found("say which task: JOB.NUMBER.TOKEN");
+    }
+    let (dir, last) = (dir.join(&task), value("last").and_then(|last| last.parse().ok()));
+    let end = last.and_then(|last: u64| Some(length(&dir, stream).ok()?.saturating_sub(last)));
+    match read(&dir, stream, end.map_or(from, |end| end.max(from))) {
+        Ok((from, bytes)) => {
+            let mut response = Response::new(Bytes::from(bytes));
+            let headers = response.headers_mut();
+            headers.insert(OFFSET_HEADER, from.into());
+            headers
+                .insert("content-type", http::HeaderValue::from_static("application/octet-stream"));
+            response
+        }
+        Err(e) => not_found(&format!("the output of {task} is not here: {e}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_output_can_be_read() {
+        let dir = tempfile::tempdir().expect("a folder");
+        std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).expect("a folder");
+        let first = format!("stdout.{:020}", 0);
+        std::fs::write(dir.path().join(&first), "secret").expect("a file");
+        std::fs::write(dir.path().join("jobs/a.0.7").join(&first), "hello").expect("a file");
+        let get = |query: &str| {
+            let answer = read_output(&dir.path().join("jobs"), query);
+            (answer.status().as_u16(), String::from_utf8_lossy(answer.body()).into_owned())
+        };
+        assert_eq!(get("task=a.0.7"), (200, "hello".into()));
+        assert_eq!(get("task=a.0.7&from=3&stream=stdout"), (200, "lo".into()));
+        assert_eq!([get("task=a.0.7&last=2").1, get("task=a.0.7&last=9").1], ["lo", "hello"]);
+        for bad in [
+            "",
+            "task=..",
+            "task=../",
+            "task=%2e%2e",
+            "task=a.0.7/..",
+            "task=a.0.8",
+            "task=a.0.7&from=x",
+        ] {
+            let (status, why) = get(bad);
+            assert!(status == 404 && !why.contains("secret"), "{bad}: {why}");
+        }
+    }
+}

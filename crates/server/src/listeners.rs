@@ -1,0 +1,373 @@
+//! Listen addresses and who may use them. This is the source for the listeners, the startup log,
+//! the warning about open addresses and the manual's table.
+
+use crate::Outcome;
+use crate::config::url_lists::{resolve_urls, socket_file, split_list};
+use crate::settings::Settings;
+use std::path::PathBuf;
+use std::sync::Arc;
+use synod_http::{ListenConfig, ServedPaths};
+use synod_net::{Tls, TlsOptions};
+
+/// A kind of listen address.
+pub struct ListenerKind {
+    /// The setting, or the command and flag, that configures it.
+    pub setting: &'static str,
+    /// Default port.
+    pub port: &'static str,
+    /// The APIs served.
+    pub serves: &'static str,
+    /// The clients admitted.
+    pub admits: &'static str,
+}
+
+const CLIENT_URLS: &str = "listen-client-urls";
+const HTTP_URLS: &str = "listen-http-urls";
+const METRICS_URLS: &str = "listen-metrics-urls";
+const PEER_URLS: &str = "listen-peer-urls";
+const S3_URLS: &str = "listen-s3-urls";
+const ZOOKEEPER_URLS: &str = "listen-zookeeper-urls";
+
+/// All kinds of addresses that Synod listens on.
+pub const LISTENER_KINDS: [ListenerKind; 12] = [
+    ListenerKind {
+        setting: CLIENT_URLS,
+        port: "2379",
+        serves: "clients and the other nodes: gRPC, JSON and the pages below",
+        admits: "users; without users, whoever has a certificate of `trusted-ca-file`; without both, everybody",
+    },
+    ListenerKind {
+        setting: HTTP_URLS,
+        port: "7070",
+        serves: "you and your monitoring: the same",
+        admits: "the same",
+    },
+    ListenerKind {
+        setting: METRICS_URLS,
+        port: "none",
+        serves: "your monitoring: `/metrics`, `/health`, `/livez` and `/readyz`, and nothing else",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: PEER_URLS,
+        port: "2380",
+        serves: "the other nodes: the members' own protocol",
+        admits: "whoever has a certificate of `peer-trusted-ca-file` or the cluster file; without both, everybody",
+    },
+    ListenerKind {
+        setting: S3_URLS,
+        port: "none, 9000 is usual",
+        serves: "S3 clients and the other nodes: [objects](../use/objects.md); below `/v2/` clients of \
+                 [container images](../use/containers.md)",
+        admits: "whoever signs with [a key pair](../use/objects.md#who-may-do-what)",
+    },
+    ListenerKind {
+        setting: ZOOKEEPER_URLS,
+        port: "none, 2181 is usual",
+        serves: "[ZooKeeper's clients](../use/zookeeper.md)",
+        admits: "users, by their certificates alone; without users, as the first",
+    },
+    ListenerKind {
+        setting: "`synod cell create --port-offset`",
+        port: "those of the first two, and the offset",
+        serves: "one [cell](../use/cells.md), by etcd's API",
+        admits: "as the first two",
+    },
+    ListenerKind {
+        setting: "`synod proxy --listen`",
+        port: "8080",
+        serves: "clients of [your services](../use/balancing.md)",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: "`synod proxy --public-listen`",
+        port: "none",
+        serves: "clients that you do not trust: [routes](../use/balancing.md#a-listener-for-the-public), \
+                 and nothing else",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: "`synod proxy --pages`",
+        port: "8404",
+        serves: "its page and metrics, and Consul's API to read services; with `--register`, to register them",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: "`synod proxy --dns`",
+        port: "8600",
+        serves: "the names of services",
+        admits: "everybody",
+    },
+    ListenerKind {
+        setting: "`synod worker --listen`",
+        port: "2378",
+        serves: "the nodes: what [jobs](../use/jobs.md) have written",
+        admits: "whoever has a node's ticket for the task; without users, whoever has the key in its tasks' records",
+    },
+];
+
+/// Paths served on metrics addresses. They reveal nothing about keys.
+const PUBLIC_PATHS: &[&str] = &["/metrics", "/health", "/livez", "/livez/", "/readyz", "/readyz/"];
+
+/// The clients that have full access through an address.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Audience {
+    Users,
+    Certified,
+    Everybody,
+}
+
+impl Audience {
+    fn of(listen: &ListenConfig, auth_enabled: bool) -> Audience {
+        match &listen.tls {
+            _ if auth_enabled => Audience::Users,
+            Some(tls) if tls.requires_client_cert() => Audience::Certified,
+            _ => Audience::Everybody,
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Audience::Users => "users",
+            Audience::Certified => "who has a certificate",
+            Audience::Everybody => "everybody",
+        }
+    }
+}
+
+/// Logs each listen address and who may use it.
+pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabled: bool) {
+    for listen in listening {
+        let whom = match listen.serves {
+            ServedPaths::All => Audience::of(listen, auth_enabled),
+            ServedPaths::Only(_) => Audience::of(listen, false),
+        };
+        log_listener(listen.setting, &listen.address.to_string(), whom.description());
+    }
+    for file in settings.socket_files() {
+        let whom = if auth_enabled { Audience::Users.description() } else { "who may open the file" };
+        log_listener(CLIENT_URLS, &file.to_string_lossy(), whom);
+    }
+    let whom = if is_peer_open(settings) { Audience::Everybody.description() } else { "members" };
+    log_listener(PEER_URLS, &settings.listen_peer_urls, whom);
+    if !settings.listen_s3_urls.is_empty() {
+        let is_certified = settings.requires_client_certs()
+            && split_list(&settings.listen_s3_urls).iter().all(|url| url.starts_with("https://"));
+        let whom = match is_certified {
+            true => "who has a certificate and a key pair",
+            false => "who has a key pair",
+        };
+        log_listener(S3_URLS, &settings.listen_s3_urls, whom);
+    }
+}
+
+fn log_listener(setting: &str, address: &str, whom: &str) {
+    tracing::info!(setting, address, whom, "listening");
+}
+
+/// Returns whether anyone who reaches a peer address can impersonate a member.
+fn is_peer_open(settings: &Settings) -> bool {
+    let is_plain = split_list(&settings.listen_peer_urls).iter().any(|url| url.starts_with("http://"));
+    is_plain || settings.peer_auto_tls || settings.allow_plain
+}
+
+/// Returns the addresses that unintentionally give everyone read and write access: those reachable
+/// from other machines, or open while another address requires authentication.
+pub fn exposed_addresses(
+    settings: &Settings,
+    listening: &[ListenConfig],
+    auth_enabled: bool,
+) -> Vec<String> {
+    if settings.allow_everybody {
+        return Vec::new();
+    }
+    let all = || listening.iter().filter(|listen| listen.serves == ServedPaths::All);
+    let is_open = |listen: &&ListenConfig| Audience::of(listen, auth_enabled) == Audience::Everybody;
+    let some_authenticate = all().any(|listen| !is_open(&listen));
+    let open = all().filter(is_open);
+    let open = open.filter(|listen| some_authenticate || !listen.address.ip().is_loopback());
+    let mut found: Vec<String> =
+        open.map(|listen| format!("{} ({})", listen.address, listen.setting)).collect();
+    let peers = resolve_urls(PEER_URLS, &settings.listen_peer_urls).unwrap_or_default();
+    if is_peer_open(settings) {
+        let reached =
+            peers.iter().filter(|address| auth_enabled || some_authenticate || !address.ip().is_loopback());
+        found.extend(reached.map(|address| format!("{address} ({PEER_URLS})")));
+    }
+    found
+}
+
+/// Loads the TLS configuration, if certificates are configured.
+fn load_tls(setting: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
+    let given = |path: &PathBuf| !path.as_os_str().is_empty();
+    match (given(&options.cert), given(&options.key)) {
+        (false, false) if given(&options.ca) => {
+            Err(format!("{setting}trusted-ca-file needs {setting}cert-file and {setting}key-file beside it"))
+        }
+        (false, false) => Ok(None),
+        (true, true) => Tls::open(options).map(Some),
+        _ => Err(format!("{setting}cert-file and {setting}key-file go together")),
+    }
+}
+
+impl Settings {
+    /// Returns the client listeners and their TLS configuration.
+    pub fn listen(&self) -> Outcome<Vec<ListenConfig>> {
+        let mut on_ports = split_list(&self.listen_client_urls);
+        on_ports.retain(|url| socket_file(url).is_none());
+        self.listen_on(&[
+            (CLIENT_URLS, &on_ports.join(","), ServedPaths::All),
+            (HTTP_URLS, &self.listen_http_urls, ServedPaths::All),
+            (METRICS_URLS, &self.listen_metrics_urls, ServedPaths::Only(PUBLIC_PATHS)),
+        ])
+    }
+
+    /// Returns the Unix sockets for local clients.
+    pub fn socket_files(&self) -> Vec<PathBuf> {
+        split_list(&self.listen_client_urls).iter().filter_map(|url| socket_file(url)).collect()
+    }
+
+    /// Returns whether every `https://` client address requires a client certificate.
+    fn requires_client_certs(&self) -> bool {
+        let ca = &self.trusted_ca_file;
+        !ca.as_os_str().is_empty() && *ca != self.cluster_file && !self.allow_plain
+    }
+
+    /// Returns the S3 listeners.
+    pub fn listen_s3(&self) -> Outcome<Vec<ListenConfig>> {
+        self.listen_on(&[(S3_URLS, &self.listen_s3_urls, ServedPaths::All)])
+    }
+
+    /// Returns the ZooKeeper listeners.
+    pub fn listen_zookeeper(&self) -> Outcome<Vec<ListenConfig>> {
+        self.listen_on(&[(ZOOKEEPER_URLS, &self.listen_zookeeper_urls, ServedPaths::All)])
+    }
+
+    fn listen_on(&self, lists: &[(&'static str, &String, ServedPaths)]) -> Outcome<Vec<ListenConfig>> {
+        let options = TlsOptions {
+            cert: self.cert_file.clone(),
+            key: self.key_file.clone(),
+            outgoing: None,
+            ca: self.trusted_ca_file.clone(),
+            crl: self.client_crl_file.clone(),
+            names: Vec::new(),
+            hosts: self.client_cert_allowed_hostname.value().clone(),
+            protocols: vec!["h2", "http/1.1"],
+            cipher_policy: self.cipher_policy(),
+            ignore_common_name: !self.client_cert_users,
+            client_cert_optional: self.trusted_ca_file == self.cluster_file,
+            skip_verify: false,
+            allow_plain: self.allow_plain,
+        };
+        let tls = load_tls("", options)?;
+        let mut all = Vec::new();
+        for (setting, list, serves) in lists {
+            for (address, url) in resolve_urls(setting, list)?.into_iter().zip(split_list(list)) {
+                let tls = match (url.starts_with("https://"), &tls) {
+                    (false, _) => None,
+                    (true, Some(tls)) => Some(tls.clone()),
+                    (true, None) => {
+                        return Err(format!("{setting}: {url} needs cert-file and key-file"));
+                    }
+                };
+                all.push(ListenConfig { address, tls, setting: setting, serves: *serves });
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the TLS configuration for peer connections.
+    pub(crate) fn peer_tls(&self) -> Outcome<Option<Arc<Tls>>> {
+        let secure = split_list(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
+        let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);
+        let outgoing = match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
+            (true, true) => None,
+            (false, false) => Some((cert.clone(), key.clone())),
+            _ => return Err("peer-client-cert-file and peer-client-key-file go together".into()),
+        };
+        let options = TlsOptions {
+            outgoing,
+            cert: self.peer_cert_file.clone(),
+            key: self.peer_key_file.clone(),
+            ca: self.peer_trusted_ca_file.clone(),
+            crl: self.peer_crl_file.clone(),
+            names: self.peer_cert_allowed_cn.value().clone(),
+            hosts: self.peer_cert_allowed_hostname.value().clone(),
+            cipher_policy: self.cipher_policy(),
+            skip_verify: self.peer_auto_tls,
+            allow_plain: self.allow_plain,
+            ..TlsOptions::default()
+        };
+        match (secure, load_tls("peer-", options)?) {
+            (true, None) => {
+                Err("listen-peer-urls: https:// needs peer-cert-file, peer-key-file and \
+                                 peer-trusted-ca-file"
+                    .into())
+            }
+            (true, tls)
+                if self.peer_auto_tls || !self.peer_trusted_ca_file.as_os_str().is_empty() =>
+            {
+                Ok(tls)
+            }
+            (true, _) => Err("peer-trusted-ca-file is not given: whoever reaches this port could \
+                              speak as a member"
+                .into()),
+            (false, _) => Ok(None),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_manual_has_the_table() {
+        let path =
+            std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
+        let page = std::fs::read_to_string(&path).expect("the page");
+        let head =
+            "| setting | port | who uses it, and for what | it answers to |\n|---|---|---|---|\n";
+        let row = |kind: &ListenerKind| {
+            let setting = match kind.setting.starts_with('`') {
+                true => kind.setting.to_owned(),
+                false => format!("`{}`", kind.setting),
+            };
+            format!("| {setting} | {} | {} | {} |\n", kind.port, kind.serves, kind.admits)
+        };
+        let table = LISTENER_KINDS.iter().map(row).fold(head.to_owned(), |table, row| table + &row);
+        let (before, rest) = page.split_once("\n| setting |").expect("the table's head");
+        let (_, after) = rest.split_once("\n\n").expect("the table's end");
+        let written = format!("{before}\n{table}\n{after}");
+        if std::env::var_os("SYNOD_REWRITE").is_some() {
+            std::fs::write(&path, &written).expect("written");
+        } else {
+            assert_eq!(written, page, "run again with SYNOD_REWRITE=1");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_is_open_without_a_word_is_named() {
+        let open = |change: &dyn Fn(&mut Settings), auth_enabled: bool| {
+            let mut settings = Settings::default();
+            change(&mut settings);
+            settings.fill_derived();
+            let listening = settings.listen().expect("addresses");
+            exposed_addresses(&settings, &listening, auth_enabled)
+        };
+        assert_eq!(open(&|_| {}, false), [""; 0]);
+        let everywhere = |s: &mut Settings| {
+            s.listen_client_urls = "http://0.0.0.0:2379".into();
+            s.listen_peer_urls = "http://0.0.0.0:2380".into();
+            s.listen_metrics_urls = "http://0.0.0.0:2381".into();
+        };
+        let both = ["0.0.0.0:2379 (listen-client-urls)", "0.0.0.0:2380 (listen-peer-urls)"];
+        assert_eq!(open(&everywhere, false), both);
+        assert_eq!(open(&everywhere, true), both[1..]);
+        let meant = |s: &mut Settings| {
+            everywhere(s);
+            s.allow_everybody = true;
+        };
+        assert_eq!(open(&meant, false), [""; 0]);
+    }
+}

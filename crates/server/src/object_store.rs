@@ -1,0 +1,295 @@
+//! Connects a node's object store to the cluster. The store has its own threads, so that bulk data
+//! does not delay heartbeats.
+
+use crate::Outcome;
+use crate::settings::Settings;
+use http::{Response, StatusCode};
+use std::sync::{Arc, OnceLock};
+use synod_cell::RequestFailure;
+use synod_coord::txn::between;
+use synod_door_etcd::EtcdApi;
+use synod_host::{MemberHandle, RequestError};
+use synod_http::{Body, Caller, ServerStats, Router, Request, node_permission, respond};
+use synod_metrics::{Family, MetricsPage, counter, gauge};
+use synod_mvcc::{Command, Error, KeyValue, Outcome as Done, PublishedState, AuthStore, StoreView};
+use synod_net::{Tls, TlsOptions};
+use synod_s3::{WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair, Snapshot};
+use synod_services::{Error as Refusal, Keyspace as Keys, LeaderJob};
+use tokio::task::JoinSet;
+
+/// Nice increment of the object store's threads.
+const NICE: i32 = 5;
+/// Maximum value bytes per page of a range read. The metadata of large objects lists many pieces.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// The object store's metric families.
+pub const METRICS: &[Family] = &[
+    gauge("synod_object_copies", "Files on this node with a copy or a part of an object's data."),
+    gauge("synod_object_bytes", "Bytes that these take up."),
+    gauge("synod_object_free_bytes", "Bytes of the disk that objects may still use."),
+    gauge("synod_object_missing_copies", "Copies that this node still has to make."),
+    gauge("synod_object_quarantined_files", "Files on this node that no object refers to."),
+    gauge("synod_object_quarantined_bytes", "Bytes of data in the quarantined files."),
+    gauge("synod_object_unreadable", "Objects whose data this node has found to be lost."),
+    counter(
+        "synod_object_made_copies_total",
+        "Copies that this node has made again: they were late, lost or damaged.",
+    ),
+    counter("synod_object_made_bytes_total", "Bytes of these."),
+    counter(
+        "synod_object_moved_copies_total",
+        "Copies that this node has had moved to others, so that all have their part.",
+    ),
+];
+
+/// A slot for the object store, which starts after the router is open.
+#[derive(Clone, Default)]
+pub struct ObjectStoreSlot(Arc<OnceLock<Arc<synod_s3::ObjectStore>>>);
+
+impl ObjectStoreSlot {
+    /// Registers the cluster-wide object status page and this node's metrics.
+    pub fn route(&self, router: &mut Router) {
+        let slot = self.clone();
+        router.register_metrics(move |page| slot.write_metrics(page));
+        let slot = self.clone();
+        router.route("/synod/objects", node_permission, move |_: Request, _: Caller| {
+            let slot = slot.clone();
+            async move { slot.status_page().await }
+        });
+    }
+
+    async fn status_page(&self) -> Response<Body> {
+        let text = match self.0.get() {
+            None => {
+                Err("this node keeps no objects: it was started without --listen-s3-urls".into())
+            }
+            Some(store) => store
+                .statuses()
+                .await
+                .and_then(|all| serde_json::to_string(&all).map_err(|e| e.to_string())),
+        };
+        let (status, kind, text) = match text {
+            Ok(text) => (StatusCode::OK, "application/json", text),
+            Err(why) => (StatusCode::SERVICE_UNAVAILABLE, "text/plain; charset=utf-8", why + "\n"),
+        };
+        respond(status, kind, text)
+    }
+
+    /// Returns the number of replicas that this node should have but could not restore yet.
+    pub fn lost_replicas(&self) -> u64 {
+        self.0.get().map_or(0, |store| store.status().lost)
+    }
+
+    /// Writes the store's metrics, if it is running.
+    fn write_metrics(&self, page: &mut MetricsPage) {
+        let Some(now) = self.0.get().map(|store| store.status()) else { return };
+        page.describe(METRICS);
+        for (name, value) in [
+            ("synod_object_copies", now.copies),
+            ("synod_object_bytes", now.bytes),
+            ("synod_object_free_bytes", now.free),
+            ("synod_object_missing_copies", now.missing),
+            ("synod_object_quarantined_files", now.quarantined),
+            ("synod_object_quarantined_bytes", now.quarantined_bytes),
+            ("synod_object_unreadable", now.unreadable),
+            ("synod_object_made_copies_total", now.made),
+            ("synod_object_made_bytes_total", now.made_bytes),
+            ("synod_object_moved_copies_total", now.moved),
+        ] {
+            page.scalar(name, value);
+        }
+    }
+}
+
+/// The object store of a node.
+pub struct ObjectStore {
+    runtime: tokio::runtime::Runtime,
+    store: Arc<synod_s3::ObjectStore>,
+}
+
+/// The object store's cluster-wide work, which runs on the leader.
+struct LeaderTask(Arc<synod_s3::ObjectStore>, tokio::runtime::Handle);
+
+impl LeaderJob for LeaderTask {
+    const NAME: &'static str = "objects";
+    const FIRST_CELL_ONLY: bool = true;
+
+    async fn lead(self: Arc<Self>, _cell: MemberHandle) {
+        let mut work = JoinSet::new();
+        // Run on the store's runtime. Dropping the set aborts the task.
+        work.spawn_on(self.0.leader_tasks(), &self.1);
+        work.join_next().await;
+    }
+}
+
+impl ObjectStore {
+    /// Stops accepting requests and lets those in flight finish.
+    pub async fn shut_down(&self) {
+        self.store.serving.shut_down().await;
+    }
+
+    /// Shuts down immediately. Unfinished requests were never acknowledged.
+    pub fn close(self) {
+        self.store.serving.close();
+        self.runtime.shutdown_background();
+    }
+}
+
+/// Returns the TLS configuration for calling other nodes, given a certificate and either a CA or
+/// `auto-tls`.
+fn peer_tls(settings: &Settings) -> Outcome<Option<Arc<Tls>>> {
+    let authorities = [&settings.trusted_ca_file, &settings.peer_trusted_ca_file];
+    let ca = authorities.into_iter().find(|path| !path.as_os_str().is_empty()).cloned();
+    if ca.is_none() && !settings.auto_tls || settings.cert_file.as_os_str().is_empty() {
+        return Ok(None);
+    }
+    let options = TlsOptions {
+        cert: settings.cert_file.clone(),
+        key: settings.key_file.clone(),
+        ca: ca.unwrap_or_default(),
+        protocols: vec!["http/1.1"],
+        cipher_policy: settings.cipher_policy(),
+        skip_verify: settings.auto_tls,
+        ..TlsOptions::default()
+    };
+    Tls::open(options).map(Some)
+}
+
+/// Returns when this node's state was created or restored, in Unix ms; 0 if unknown.
+fn created_ms(settings: &Settings) -> u64 {
+    let written = settings.data_dir.join("member.json").metadata().and_then(|file| file.modified());
+    let since = written.ok().and_then(|at| at.duration_since(std::time::UNIX_EPOCH).ok());
+    since.map_or(0, |since| since.as_millis() as u64)
+}
+
+/// Starts the node's object store, if enabled.
+pub async fn start(
+    settings: &Settings,
+    etcd: &EtcdApi,
+    slot: &ObjectStoreSlot,
+) -> Outcome<Option<ObjectStore>> {
+    let listen = settings.listen_s3()?;
+    if listen.is_empty() {
+        return Ok(None);
+    }
+    let threads = std::thread::available_parallelism().map_or(2, usize::from).div_ceil(2).max(2);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(threads)
+        .thread_name("tokio-objects")
+        .on_thread_start(|| {
+            synod_host::contain_panics();
+            let _ = rustix::process::nice(NICE);
+        })
+        .enable_all()
+        .build()
+        .map_err(|e| format!("cannot start a runtime for objects: {e}"))?;
+    let own = synod_s3::ObjectStoreConfig {
+        name: settings.name.clone(),
+        dir: settings.data_dir.join("objects"),
+        state_created_ms: created_ms(settings),
+        listen,
+        url: Some(settings.advertise_s3_url.clone()).filter(|url| !url.is_empty()),
+        tls: peer_tls(settings)?,
+        domain: settings.s3_domain.trim_matches('.').to_owned(),
+        erasure_code: *settings.s3_parts.value(),
+        jobs_prefix: synod_coord::JOBS.into(),
+        metrics: ServerStats::sharing_with(etcd.connections()),
+    };
+    let keys = Arc::new(MemberKeyspace(etcd.keyspace().clone()));
+    let started = runtime.spawn(synod_s3::start(own, keys)).await;
+    match started.map_err(|e| e.to_string()).and_then(|started| started) {
+        Ok(store) => {
+            let store = Arc::new(store);
+            // Cannot fail: the store starts only once.
+            let _ = slot.0.set(store.clone());
+            let leading = LeaderTask(store.clone(), runtime.handle().clone());
+            etcd.keyspace().jobs().add(leading);
+            Ok(Some(ObjectStore { runtime, store }))
+        }
+        Err(e) => {
+            runtime.shutdown_background();
+            Err(format!("objects: {e}"))
+        }
+    }
+}
+
+/// The object store's view of this member's keyspace.
+struct MemberKeyspace(Keys);
+
+/// A snapshot of this member's keyspace.
+struct MemberSnapshot<V>(Arc<PublishedState<V>>);
+
+impl<V: StoreView + 'static> Snapshot for MemberSnapshot<V> {
+    fn page(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<KvPair>, KeyspaceError> {
+        let range = between(from.to_vec(), to.to_vec());
+        let found = self.0.page(&range, max, PAGE_BYTES);
+        Ok(found.map_err(|e| KeyspaceError::Corrupt(e.to_string()))?.into_iter().map(to_pair).collect())
+    }
+}
+
+impl Keyspace for MemberKeyspace {
+    fn barrier(&self) -> KeyspaceFuture<'_, ()> {
+        Box::pin(async {
+            self.0.reject_on_learner().map_err(to_fault)?;
+            self.0.handle().barrier().await.map_err(|e| to_fault(e.into()))
+        })
+    }
+
+    fn get(&self, key: Vec<u8>) -> KeyspaceFuture<'_, Option<KvPair>> {
+        // A range without an end is a single key.
+        Box::pin(async move {
+            let mut found = MemberSnapshot(self.0.handle().published()).page(&key, &[], 1)?.pop();
+            if let Some(pair) = found.as_mut().filter(|_| synod_coord::is_secret(&key)) {
+                pair.value = self.0.sealer().open(&key, &pair.value).map_err(to_fault)?;
+            }
+            Ok(found)
+        })
+    }
+
+    fn snapshot(&self) -> Box<dyn Snapshot> {
+        Box::new(MemberSnapshot(self.0.handle().published()))
+    }
+
+    fn commit(&self, mut change: WriteBatch) -> KeyspaceFuture<'_, bool> {
+        Box::pin(async move {
+            let by = change.author.take();
+            for (key, value) in change.puts.iter_mut().filter(|put| synod_coord::is_secret(&put.0))
+            {
+                *value = self.0.sealer().seal(key, value).map_err(to_fault)?.to_vec();
+            }
+            let permit = |users: &AuthStore| match &by {
+                Some((user, bucket)) if !synod_s3::may_write(users, user, bucket) => {
+                    Err(Refusal::Denied)
+                }
+                _ => Ok(()),
+            };
+            let command = Command::Txn(change.into_txn());
+            match self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)? {
+                (Done::Txn(done), _) => Ok(done.succeeded),
+                (other, _) => Err(KeyspaceError::Corrupt(format!("a transaction answered {other:?}"))),
+            }
+        })
+    }
+
+    fn users(&self) -> Arc<AuthStore> {
+        self.0.users()
+    }
+
+    fn is_member(&self, node: &str) -> bool {
+        let published = self.0.handle().published();
+        let members = published.members();
+        members.is_empty() || members.values().any(|member| member.name == node)
+    }
+}
+
+fn to_pair(kv: KeyValue) -> KvPair {
+    KvPair { key: kv.key, value: kv.value, revision: kv.mod_revision }
+}
+
+fn to_fault(e: Refusal) -> KeyspaceError {
+    match e {
+        Refusal::Cell(RequestError::Failed(RequestFailure::State(Error::NoSpace))) => KeyspaceError::QuotaExceeded,
+        Refusal::Denied => KeyspaceError::Forbidden,
+        why => KeyspaceError::Unavailable(why.to_string()),
+    }
+}

@@ -1,0 +1,264 @@
+//! Reports a proxy's load to the cluster. Autoscaling uses open requests and latency, and errors
+//! trigger the rollback of a rollout.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+use synod_client::{Change, Client, Error, SessionOptions};
+use synod_diagnose::EXPOSED_PROXIES;
+use synod_jobs::{RequestCounts, BalancerLoad, Latency};
+use synod_proxy::{Catalog, Traffic};
+
+/// Sampling interval and number of samples kept.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+const SAMPLES_MAX: usize = 60;
+/// Samples in the latency window, and the minimum number of responses in it.
+const LATENCY_SAMPLES: usize = 30;
+const RESPONSES_MIN: u64 = 20;
+/// Samples between reports if the load changed, and if errors occur during a rollout.
+const REPORT_EVERY_SAMPLES: usize = 10;
+const ERROR_REPORT_SAMPLES: usize = 2;
+/// Minimum errors to report an instance as failing. The balancer ejects an instance after this many
+/// in a row.
+const ERRORS_MIN: u64 = 5;
+/// Maximum failing instances reported per service.
+const FAILING_MAX: usize = 5;
+/// Relative change below which no report is sent.
+const TOLERANCE: f64 = 0.05;
+/// Time for which the cluster keeps the report of an unresponsive proxy.
+const TTL: Duration = Duration::from_secs(15);
+/// Retry delays after the cluster was unreachable, and after it rejected a report.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DENIED_RETRY_DELAY: Duration = Duration::from_secs(60);
+/// Maximum services per report, preferring those with the most open requests.
+const SERVICES_MAX: usize = 1_000;
+
+/// Recent samples, each with the duration that it covers.
+#[derive(Default)]
+struct Samples(VecDeque<(Duration, BTreeMap<String, Traffic>)>);
+
+fn hundredths(number: f64) -> f64 {
+    (number * 100.0).round() / 100.0
+}
+
+impl Samples {
+    fn push(&mut self, time: Duration, traffic: BTreeMap<String, Traffic>) {
+        self.0.push_back((time, traffic));
+        if self.0.len() > SAMPLES_MAX {
+            self.0.pop_front();
+        }
+    }
+
+    /// Returns whether a request failed during a rollout in the last `counts` samples.
+    fn has_errors(&self, samples: usize) -> bool {
+        let all = self.0.iter().rev().take(samples).flat_map(|(_, all)| all.values());
+        all.flat_map(|traffic| traffic.versions.values()).any(|(_, failed)| *failed > 0)
+    }
+
+    fn load(&self) -> BalancerLoad {
+        let mut sums: BTreeMap<&String, u64> = BTreeMap::new();
+        for (service, traffic) in self.0.iter().flat_map(|(_, all)| all) {
+            *sums.entry(service).or_default() += u64::from(traffic.open);
+        }
+        let mut sums: Vec<_> = sums.into_iter().collect();
+        sums.sort_by_key(|(_, sum)| std::cmp::Reverse(*sum));
+        let mut load = BalancerLoad::default();
+        for (service, sum) in sums.into_iter().take(SERVICES_MAX) {
+            let mean = hundredths(sum as f64 / self.0.len() as f64);
+            load.open.extend((sum > 0).then(|| (service.clone(), mean)));
+            load.latency.extend(self.latency(service).map(|seen| (service.clone(), seen)));
+            let failing = self.failing(service);
+            load.failing.extend((!failing.is_empty()).then(|| (service.clone(), failing)));
+            let all = self.0.iter().filter_map(|(_, all)| all.get(service));
+            for (&version, &(requests, failed)) in all.flat_map(|traffic| &traffic.versions) {
+                let sum =
+                    load.answers.entry(service.clone()).or_default().entry(version).or_default();
+                *sum = sum.plus(RequestCounts { requests, failed });
+            }
+        }
+        load
+    }
+
+    fn failing(&self, service: &str) -> BTreeMap<String, RequestCounts> {
+        let mut sums: BTreeMap<&String, RequestCounts> = BTreeMap::new();
+        let all = self.0.iter().filter_map(|(_, all)| all.get(service));
+        for (instance, &(requests, failed)) in all.flat_map(|traffic| &traffic.instances) {
+            let sum = sums.entry(instance).or_default();
+            *sum = sum.plus(RequestCounts { requests, failed });
+        }
+        sums.retain(|_, sum| sum.failed >= ERRORS_MIN && sum.failed * 2 > sum.requests);
+        sums.into_iter().take(FAILING_MAX).map(|(name, sum)| (name.clone(), sum)).collect()
+    }
+
+    fn latency(&self, service: &str) -> Option<Latency> {
+        let last = || self.0.iter().rev().take(LATENCY_SAMPLES);
+        let all = last().filter_map(|(_, all)| all.get(service));
+        let mut took: Vec<(&u64, &u64)> = all.flat_map(|traffic| &traffic.latencies).collect();
+        took.sort_unstable();
+        let responses: u64 = took.iter().map(|(_, count)| **count).sum();
+        let mut so_far = 0;
+        let (us, _) = took.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
+            so_far += **count;
+            so_far * 100 >= responses * 95
+        })?;
+        let seconds = last().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
+        let (p95_ms, per_s) = (*us as f64 / 1e3, responses as f64 / seconds);
+        Some(Latency { p95_ms: hundredths(p95_ms), per_s: hundredths(per_s) })
+    }
+}
+
+fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
+    let moved = |was: f64, now: f64| (now - was).abs() > TOLERANCE * was.max(1.0);
+    let slower = |(was, now): (&Latency, &Latency)| {
+        moved(was.p95_ms, now.p95_ms) || moved(was.per_s, now.per_s)
+    };
+    old.answers != new.answers
+        || old.failing != new.failing
+        || old.open.keys().ne(new.open.keys())
+        || old.open.values().zip(new.open.values()).any(|(was, now)| moved(*was, *now))
+        || old.latency.keys().ne(new.latency.keys())
+        || old.latency.values().zip(new.latency.values()).any(slower)
+}
+
+/// Reports load for as long as the future is polled. `name` is the proxy's listen address, and
+/// `exposed` an address that `synod doctor` should warn about.
+pub(crate) async fn report_load(
+    client: &Client,
+    catalog: &Catalog,
+    name: &str,
+    exposed: Option<SocketAddr>,
+) {
+    let mut samples = Samples::default();
+    let mut refused = false;
+    loop {
+        let delay = match report_in_session(client, catalog, name, exposed, &mut samples).await {
+            Error::Refused(why) => {
+                if !std::mem::replace(&mut refused, true) {
+                    tracing::warn!(
+                        target: "synod::proxy",
+                        error = %why,
+                        "the cluster is not told of open requests: services do not grow by them"
+                    );
+                }
+                DENIED_RETRY_DELAY
+            }
+            _ => RETRY_DELAY,
+        };
+        tokio::time::sleep(delay).await;
+    }
+}
+
+/// Reports load within one session, and returns the error that ended it.
+async fn report_in_session(
+    client: &Client,
+    catalog: &Catalog,
+    name: &str,
+    exposed: Option<SocketAddr>,
+    samples: &mut Samples,
+) -> Error {
+    let options = SessionOptions { ttl: TTL, ..SessionOptions::named(&format!("proxy {name}")) };
+    let session = match client.open_session(options).await {
+        Ok(session) => session,
+        Err(e) => return e,
+    };
+    if let Some(address) = exposed {
+        let key = format!("{EXPOSED_PROXIES}{}", session.id());
+        let put = Change::Put(key, address.to_string().into(), session.id());
+        match client.write_if(Vec::new(), vec![put], None).await {
+            // The proxy's user may still be permitted to report load.
+            Ok(_) | Err(Error::Refused(_)) => {}
+            Err(e) => return e,
+        }
+    }
+    // Discard traffic counted without a session, since its time span is unknown.
+    catalog.traffic();
+    let (mut reported, mut counted) = (None, Instant::now());
+    loop {
+        let count = async {
+            for number in 1..=REPORT_EVERY_SAMPLES {
+                tokio::time::sleep(SAMPLE_INTERVAL).await;
+                let last = std::mem::replace(&mut counted, Instant::now());
+                samples.push(counted - last, catalog.traffic());
+                if number >= ERROR_REPORT_SAMPLES && samples.has_errors(number) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            () = count => {}
+            () = session.over() => return Error::SessionOver,
+        }
+        let load = samples.load();
+        if reported.as_ref().is_some_and(|reported| !differs(reported, &load)) {
+            continue;
+        }
+        // Proxies in different networks may share a listen address.
+        let name = format!("{name}/{}", session.id());
+        match load.publish(client, &name, session.id()).await {
+            Ok(()) => reported = Some(load),
+            Err(e) => return e,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn counts(times: usize, samples: &mut Samples, traffic: &Traffic) {
+        (0..times).for_each(|_| samples.push(SAMPLE_INTERVAL, [("web".into(), traffic.clone())].into()));
+    }
+
+    #[test]
+    fn means_are_of_the_last_half_minute() {
+        let (mut all, open) = (Samples::default(), |open| Traffic { open, ..Traffic::default() });
+        counts(SAMPLES_MAX, &mut all, &open(9));
+        counts(SAMPLES_MAX / 2, &mut all, &open(3));
+        let load = all.load();
+        assert_eq!(load.open["web"], 6.0);
+        let with = |mean| BalancerLoad { open: [("web".into(), mean)].into(), ..load.clone() };
+        assert!(!differs(&load, &with(6.2)) && differs(&load, &with(7.0)));
+        assert!(differs(&load, &BalancerLoad::default()));
+        (0..SAMPLES_MAX).for_each(|_| all.push(SAMPLE_INTERVAL, BTreeMap::new()));
+        assert_eq!(all.load(), BalancerLoad::default());
+    }
+
+    #[test]
+    fn latency_is_that_of_the_slowest_twentieth() {
+        let took =
+            |slow| Traffic { latencies: [(1_000, 19), (80_000, slow)].into(), ..Traffic::default() };
+        let mut all = Samples::default();
+        counts(1, &mut all, &took(0));
+        assert_eq!(all.latency("web"), None, "too few answers");
+        counts(SAMPLES_MAX, &mut all, &took(1));
+        assert_eq!(all.load().latency["web"], Latency { p95_ms: 1.0, per_s: 40.0 });
+        counts(1, &mut all, &took(2));
+        assert_eq!(all.load().latency["web"].p95_ms, 80.0);
+    }
+
+    #[test]
+    fn an_instance_fails_if_most_of_its_answers_are_errors() {
+        let instances = [("some", (9, 1)), ("most", (2, 2)), ("few", (0, 0))];
+        let instances = instances.map(|(name, samples)| (name.to_owned(), samples)).into();
+        let (mut all, traffic) = (Samples::default(), Traffic { instances, ..Traffic::default() });
+        counts(2, &mut all, &traffic);
+        assert_eq!(all.load().failing, [].into());
+        counts(8, &mut all, &traffic);
+        let most = RequestCounts { requests: 20, failed: 20 };
+        assert_eq!(all.load().failing["web"], [("most".into(), most)].into());
+    }
+
+    #[test]
+    fn answers_are_summed_up_by_version() {
+        let of = |failed| Traffic {
+            versions: [(1, (6, 0)), (2, (2, failed))].into(),
+            ..Traffic::default()
+        };
+        let mut all = Samples::default();
+        counts(3, &mut all, &of(1));
+        counts(2, &mut all, &of(0));
+        assert!(all.has_errors(3) && !all.has_errors(2));
+        let responses = |requests, failed| RequestCounts { requests, failed };
+        assert_eq!(all.load().answers["web"], [(1, responses(30, 0)), (2, responses(10, 3))].into());
+    }
+}

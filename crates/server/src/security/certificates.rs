@@ -1,0 +1,303 @@
+//! Secures a cluster from its first start. The cluster file, identical on all nodes, holds the CA,
+//! with which each node issues its own certificates. A new cluster has one user, root, who
+//! authenticates with a certificate from that CA.
+
+use crate::Outcome;
+use crate::settings::{Settings, parse_initial_cluster, split_list};
+use clap::Args;
+use std::collections::BTreeSet;
+use std::io::Write;
+use std::net::IpAddr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use synod_host::MemberHandle;
+use synod_http::ListenConfig;
+use synod_net::{ClusterCa, MEMBER_COMMON_NAME, CertPair, expires, self_signed};
+use synod_services::sealing::Sealer;
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+/// Validity period and renewal interval of a node's certificates.
+const CERT_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3_600);
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(30 * 24 * 3_600);
+/// Self-signed certificate and key files, for clients and for peers.
+const CLIENT_FILES: (&str, &str) = ("clients.pem", "clients.key");
+const PEER_FILES: (&str, &str) = ("peers.pem", "peers.key");
+
+/// Arguments of `synod cluster-file`.
+#[derive(Args)]
+pub struct ClusterFileArgs {
+    /// The new file. Whoever can read it can do everything in the cluster
+    file: PathBuf,
+}
+
+/// Arguments of `synod certificate`.
+#[derive(Args)]
+pub struct CertificateArgs {
+    /// The user who will ask with it
+    user: String,
+    /// The cluster's file
+    #[arg(long, env = "SYNOD_CLUSTER_FILE", value_name = "FILE")]
+    cluster_file: PathBuf,
+    /// How many days it is good
+    #[arg(long, default_value_t = 365, value_name = "DAYS")]
+    days: u32,
+    /// It is good for a server at these hosts, too, such as a worker: names or IP addresses
+    #[arg(long, value_delimiter = ',', value_name = "HOSTS")]
+    hosts: Vec<String>,
+}
+
+/// Writes a file that only its owner can read.
+fn write_new(path: &Path, text: &str, mut options: std::fs::OpenOptions) -> Outcome {
+    let written = options
+        .write(true)
+        .mode(0o600)
+        .open(path)
+        .and_then(|mut file| file.write_all(text.as_bytes()));
+    written.map_err(|e| format!("cannot write {}: {e}", path.display()))
+}
+
+fn create_new() -> std::fs::OpenOptions {
+    std::fs::File::options().create_new(true).clone()
+}
+
+fn overwrite() -> std::fs::OpenOptions {
+    std::fs::File::options().create(true).truncate(true).clone()
+}
+
+impl ClusterFileArgs {
+    /// Creates the cluster file.
+    pub fn run(&self) -> Outcome {
+        write_new(&self.file, &ClusterCa::generate()?, create_new())
+    }
+}
+
+impl CertificateArgs {
+    /// Writes the certificate, its key and the CA certificate to the current directory.
+    pub fn run(&self) -> Outcome {
+        let user = &self.user;
+        if user.is_empty() || user.contains('/') || user == MEMBER_COMMON_NAME {
+            return Err(format!("{user:?} is no name of a user for whom a file can be made"));
+        }
+        let authority = ClusterCa::open(&self.cluster_file)?;
+        let CertPair { cert, key } = authority.issue(user, self.hosts.clone(), DAY * self.days)?;
+        let files = [(format!("{user}.pem"), cert), (format!("{user}.key"), key)];
+        for (file, text) in &files {
+            // Overwriting does not revoke an earlier certificate.
+            write_new(Path::new(file), text, overwrite())?;
+        }
+        write_new(Path::new("ca.pem"), &authority.pem(), overwrite())?;
+        synod_agent::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
+        Ok(())
+    }
+}
+
+fn is_set(path: &Path) -> bool {
+    !path.as_os_str().is_empty()
+}
+
+/// Fills in the paths of this node's generated certificates.
+pub fn fill_paths(s: &mut Settings) {
+    if is_set(&s.cluster_file) {
+        apply_cluster_file(s);
+    }
+    let own = |file: &str| s.data_dir.join("tls").join(file);
+    // Configured certificates take precedence over self-signed ones.
+    let (cert, key) = (own(CLIENT_FILES.0), own(CLIENT_FILES.1));
+    s.auto_tls &= !is_set(&s.cert_file) || s.cert_file == cert;
+    if s.auto_tls {
+        (s.cert_file, s.key_file) = (cert, key);
+    }
+    let (cert, key) = (own(PEER_FILES.0), own(PEER_FILES.1));
+    s.peer_auto_tls &= !is_set(&s.peer_cert_file) || s.peer_cert_file == cert;
+    if s.peer_auto_tls {
+        (s.peer_cert_file, s.peer_key_file) = (cert, key);
+    }
+}
+
+/// Applies the settings that a cluster file implies: certificates from its CA, and TLS on all
+/// addresses.
+fn apply_cluster_file(s: &mut Settings) {
+    let own = |file: &str| s.data_dir.join("tls").join(file);
+    let (cert, key) = (own("node.pem"), own("node.key"));
+    if !is_set(&s.cert_file) && !is_set(&s.trusted_ca_file) {
+        (s.cert_file, s.key_file) = (cert.clone(), key.clone());
+        s.trusted_ca_file.clone_from(&s.cluster_file);
+    }
+    if !is_set(&s.peer_cert_file) && !is_set(&s.peer_trusted_ca_file) {
+        (s.peer_cert_file, s.peer_key_file) = (cert, key);
+        s.peer_trusted_ca_file.clone_from(&s.cluster_file);
+        // The same CA also signs user certificates.
+        s.peer_cert_allowed_cn = MEMBER_COMMON_NAME.into();
+    }
+    for list in [
+        &mut s.listen_client_urls,
+        &mut s.listen_peer_urls,
+        &mut s.listen_http_urls,
+        &mut s.listen_s3_urls,
+        &mut s.listen_zookeeper_urls,
+        &mut s.advertise_s3_url,
+        &mut s.advertise_client_urls,
+        &mut s.initial_advertise_peer_urls,
+        &mut s.initial_cluster,
+    ] {
+        *list = list.replace("http://", "https://");
+    }
+}
+
+/// Returns the host names and addresses for this node's certificate.
+fn hosts(s: &Settings) -> Vec<String> {
+    let lists = [
+        &s.advertise_client_urls,
+        &s.initial_advertise_peer_urls,
+        &s.listen_client_urls,
+        &s.listen_peer_urls,
+        &s.listen_http_urls,
+        &s.listen_s3_urls,
+        &s.listen_zookeeper_urls,
+        &s.advertise_s3_url,
+    ];
+    let host = |url: String| {
+        let rest = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
+        let host = rest.trim_end_matches('/').rsplit_once(':').map_or(rest, |(host, _)| host);
+        host.trim_start_matches('[').trim_end_matches(']').to_owned()
+    };
+    // For virtual-hosted-style S3 requests.
+    let domain = s.s3_domain.trim_matches('.');
+    let buckets = match domain.is_empty() {
+        true => Vec::new(),
+        false => vec![domain.to_owned(), format!("*.{domain}")],
+    };
+    let machine = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let always = ["localhost".to_owned(), "127.0.0.1".into(), "::1".into(), machine];
+    let all: BTreeSet<String> = lists
+        .into_iter()
+        .flat_map(|list| split_list(list))
+        .map(host)
+        .chain(always)
+        .chain(buckets)
+        .collect();
+    let names_one = |host: &String| {
+        !host.is_empty() && host.parse::<IpAddr>().map_or(true, |ip| !ip.is_unspecified())
+    };
+    all.into_iter().filter(names_one).collect()
+}
+
+fn issue_from_ca(s: &Settings) -> Outcome {
+    let dir = s.data_dir.join("tls");
+    std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+    let CertPair { cert, key } = ClusterCa::open(&s.cluster_file)?.issue(MEMBER_COMMON_NAME, hosts(s), CERT_LIFETIME)?;
+    write_new(&dir.join("node.key"), &key, overwrite())?;
+    write_new(&dir.join("node.pem"), &cert, overwrite())
+}
+
+/// Creates self-signed certificates only if they are missing or expire soon, since others may have
+/// pinned them.
+fn issue_self_signed(s: &Settings) -> Outcome {
+    let dir = s.data_dir.join("tls");
+    let lifetime = 365 * DAY * s.self_signed_cert_validity;
+    for (wanted, (cert_file, key_file)) in [(s.auto_tls, CLIENT_FILES), (s.peer_auto_tls, PEER_FILES)] {
+        let soon = (SystemTime::now() + RENEWAL_INTERVAL + DAY).duration_since(UNIX_EPOCH);
+        let soon = soon.map_or(0, |soon| soon.as_secs() as i64);
+        let (cert_file, key_file) = (dir.join(cert_file), dir.join(key_file));
+        let is_valid = key_file.exists() && expires(&cert_file).is_some_and(|end| end > soon);
+        if wanted && !is_valid {
+            std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
+            let CertPair { cert, key } = self_signed(hosts(s), lifetime)?;
+            write_new(&key_file, &key, overwrite())?;
+            write_new(&cert_file, &cert, overwrite())?;
+        }
+    }
+    Ok(())
+}
+
+/// Issues this node's certificates and renews them while it runs. A single-node cluster also
+/// creates the cluster file.
+pub fn prepare(settings: &Settings) -> Outcome {
+    let file = &settings.cluster_file;
+    let certify = match is_set(file) {
+        true => issue_from_ca,
+        false if settings.auto_tls || settings.peer_auto_tls => issue_self_signed,
+        false => return Ok(()),
+    };
+    if is_set(file) && !file.exists() && parse_initial_cluster(&settings.initial_cluster)?.len() == 1 {
+        write_new(file, &ClusterCa::generate()?, create_new())?;
+        tracing::info!(file = %file.display(), "made the cluster's file: keep a copy elsewhere");
+    }
+    certify(settings)?;
+    let settings = settings.clone();
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(RENEWAL_INTERVAL).await;
+            if let Err(error) = certify(&settings) {
+                tracing::warn!(error, "this node's certificate is not renewed");
+            }
+        }
+    });
+    Ok(())
+}
+
+/// Waits until a new cluster has enabled authentication and sealing, as far as the settings call
+/// for them.
+pub async fn bootstrap(settings: &Settings, handle: &MemberHandle) -> Outcome {
+    let sealer = Sealer::new(handle.clone(), crate::security::sealing::master_keys(settings)?);
+    // Users come first, because a cluster with a keyring no longer counts as new.
+    bootstrap_users(settings, handle).await?;
+    sealer.seal_new_cluster().await.map_err(|e| e.to_string())
+}
+
+async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> Outcome {
+    synod_services::users::ensure_token_secret(handle).await.map_err(|e| e.to_string())?;
+    if !is_set(&settings.cluster_file) {
+        return Ok(());
+    }
+    synod_services::users::bootstrap_auth(handle).await.map_err(|e| e.to_string())?;
+    if !handle.published().users().enabled {
+        tracing::warn!(
+            "the cluster had data before it had its cluster file, so the file gives it TLS and no \
+             users: turn them on"
+        );
+    }
+    Ok(())
+}
+
+/// Returns the URL at which local programs, including jobs, reach this node.
+pub fn own_address(settings: &Settings, own: &ListenConfig) -> String {
+    if own.tls.is_some() {
+        // The certificate is issued for the advertised address.
+        return split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
+    }
+    let mut address = own.address;
+    if address.ip().is_unspecified() {
+        address.set_ip(IpAddr::from([127, 0, 0, 1]));
+    }
+    format!("http://{address}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_file_is_all_that_is_needed() {
+        let mut s = Settings { cluster_file: "c.pem".into(), ..Settings::default() };
+        s.listen_client_urls = "http://0.0.0.0:2379,https://[::1]:1".into();
+        s.advertise_client_urls = "http://n1.test:2379".into();
+        s.s3_domain = "s3.test".into();
+        s.fill_derived();
+        assert_eq!(s.cert_file, Path::new("default.synod/tls/node.pem"));
+        assert_eq!(s.advertise_client_urls, "https://n1.test:2379");
+        assert_eq!(s.initial_cluster, "default=https://127.0.0.1:2380");
+        assert_eq!(s.peer_cert_allowed_cn.text(), MEMBER_COMMON_NAME);
+        let hosts = hosts(&s);
+        let named = |host: &str| hosts.iter().any(|named| named == host);
+        assert!(named("n1.test") && named("::1") && named("*.s3.test"), "{hosts:?}");
+        assert!(!hosts.contains(&"0.0.0.0".to_owned()), "{hosts:?}");
+        // Who has certificates of his own for clients keeps them.
+        let mut s = Settings { cluster_file: "c.pem".into(), ..Settings::default() };
+        s.cert_file = "own.pem".into();
+        s.fill_derived();
+        assert_eq!((s.cert_file.to_str(), s.trusted_ca_file.to_str()), (Some("own.pem"), Some("")));
+        assert_eq!(s.peer_trusted_ca_file, Path::new("c.pem"));
+    }
+}

@@ -1,0 +1,82 @@
+//! Authenticates and authorizes every request before it reaches an API.
+
+use crate::security::credentials::{Credentials, parse_credentials};
+use std::net::IpAddr;
+use synod_door_etcd::EtcdApi;
+use synod_http::{Admission, Caller, Guard, Rejection, Request, is_read_only};
+use synod_services::access::{AuthAction, RequiredAccess, UserId, Principal, authorize_caller};
+use synod_services::login::{Login, WRONG_PASSWORD};
+use synod_services::{Error, Keyspace, audit};
+
+/// A guard backed by the cluster's users and roles.
+pub struct UserGuard {
+    keyspace: Keyspace,
+    login: Login,
+    open_metrics: bool,
+}
+
+/// Creates a node's guard. With `open_metrics`, anyone may read `/metrics`, regardless of
+/// credentials.
+pub fn guard(etcd: &EtcdApi, open_metrics: bool) -> UserGuard {
+    UserGuard { keyspace: etcd.keyspace().clone(), login: etcd.login().clone(), open_metrics }
+}
+
+fn rejection(why: Error) -> Rejection {
+    Rejection(why.kind(), why.to_string())
+}
+
+/// Audits and rejects a wrong password or token, which never reaches the authorizer.
+fn unauthenticated(who: &Principal, from: IpAddr, path: &str, why: Error) -> Rejection {
+    audit::log_rejected(who, Some(from), path, b"", &format!("{:?}", why.kind()));
+    rejection(why)
+}
+
+impl Guard for UserGuard {
+    fn admit(&self, request: &Request, need: RequiredAccess, caller: &mut Caller) -> Admission {
+        let users = self.keyspace.users();
+        if !users.enabled || caller.identity == Principal::Member {
+            return Admission::Admit;
+        }
+        let path = request.uri().path();
+        if self.open_metrics && path == "/metrics" && is_read_only(request.method()) {
+            return Admission::Admit;
+        }
+        let (from, action) = (caller.address.ip(), AuthAction::Call(need));
+        let certificate = caller.certificate.as_deref();
+        // A token or password cannot override a revoked certificate.
+        let presented = match certificate.is_some_and(|one| one.is_revoked(&users)) {
+            true => Credentials::None,
+            false => parse_credentials(request.headers()),
+        };
+        let who = match presented {
+            Credentials::Token(token) => match self.login.verify_token(&users, &token) {
+                Ok(who) => who,
+                Err(_) if need == RequiredAccess::Public && !path.ends_with("AuthStatus") => Principal::Anonymous,
+                Err(why) => return Admission::Reject(unauthenticated(&Principal::Anonymous, from, path, why)),
+            },
+            Credentials::Password(name, password) => {
+                let (login, path) = (self.login.clone(), path.to_owned());
+                return Admission::Deferred(Box::pin(async move {
+                    let who = Principal::User(UserId::current(&users, name.as_str().into()));
+                    match login.verify_password(&name, password, from).await {
+                        Ok(true) => authorize_caller(&users, &who, Some(from), Some(&path), action)
+                            .map_err(rejection)
+                            .map(|()| who),
+                        Ok(false) => Err(unauthenticated(&who, from, &path, WRONG_PASSWORD)),
+                        Err(why) => Err(unauthenticated(&who, from, &path, why)),
+                    }
+                }));
+            }
+            Credentials::None => match certificate {
+                Some(certificate) => certificate.principal(&users),
+                // Anonymous, unless this is an in-process connection on behalf of a user.
+                None => caller.identity.clone(),
+            },
+        };
+        if let Err(why) = authorize_caller(&users, &who, Some(from), Some(path), action) {
+            return Admission::Reject(rejection(why));
+        }
+        caller.identity = who;
+        Admission::Admit
+    }
+}

@@ -1,0 +1,75 @@
+//! `GET /synod/objects/key?user=NAME`: gives a user their own S3 key pair.
+//!
+//! The S3 listener knows a caller only by a key pair, so the first pair has to come from a listener
+//! that checks passwords and certificates.
+
+use http::header::{CACHE_CONTROL, HeaderValue};
+use http::{Response, StatusCode};
+use synod_coord::txn::single_key;
+use synod_coord::{ErrorCode, RequiredAccess, S3_SECRET};
+use synod_http::{Body, Caller, Router, Request, is_read_only, respond};
+use synod_services::{Keyspace, audit};
+
+const KEY_PATH: &str = "/synod/objects/key";
+
+/// Registers the page.
+pub fn route(router: &mut Router, keyspace: &Keyspace) {
+    let keyspace = keyspace.clone();
+    let permission = |request: &Request| match is_read_only(request.method()) {
+        true => RequiredAccess::User,
+        false => RequiredAccess::Root,
+    };
+    router.route(KEY_PATH, permission, move |request: Request, caller: Caller| {
+        let keyspace = keyspace.clone();
+        let query = request.uri().query().unwrap_or_default().as_bytes();
+        let named = form_urlencoded::parse(query).find(|(name, _)| name == "user");
+        let named = named.map(|(_, user)| user.into_owned());
+        async move { to_response(caller_key_pair(&keyspace, &caller, named.as_deref()).await) }
+    });
+}
+
+fn to_response(pair: Result<String, (StatusCode, String)>) -> Response<Body> {
+    let mut response = match pair {
+        Ok(json) => respond(StatusCode::OK, "application/json", json),
+        Err((status, why)) => respond(status, "text/plain; charset=utf-8", why + "\n"),
+    };
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
+}
+
+/// Returns the caller's pair as JSON. `named` must be the caller, if it is given.
+async fn caller_key_pair(
+    keyspace: &Keyspace,
+    caller: &Caller,
+    named: Option<&str>,
+) -> Result<String, (StatusCode, String)> {
+    let unavailable = |why: String| (StatusCode::SERVICE_UNAVAILABLE, why);
+    let Some(user) = caller.identity.user() else {
+        let why = "this page gives a user their own key pair, and the request has no user";
+        return Err((StatusCode::BAD_REQUEST, why.into()));
+    };
+    let deny = |why: String| {
+        let (from, code) = (Some(caller.address.ip()), format!("{:?}", ErrorCode::PermissionDenied));
+        audit::log_rejected(&caller.identity, from, KEY_PATH, named.unwrap_or_default().as_bytes(), &code);
+        (StatusCode::FORBIDDEN, why)
+    };
+    if let Some(other) = named.filter(|named| *named != &**user) {
+        return Err(deny(format!(
+            "{user:?} gets only their own key pair, not that of {other:?}"
+        )));
+    }
+    // Read before the barrier: a password that changes meanwhile must not yield the new pair.
+    let number = keyspace.users().users.get(&**user).map(|user| user.number);
+    let number = number.ok_or_else(|| deny(format!("the cluster has no user {user:?}")))?;
+    keyspace.barrier().await.map_err(|e| unavailable(e.to_string()))?;
+    let found = keyspace.handle().published().page(&single_key(S3_SECRET), 1, usize::MAX);
+    let record = found.map_err(|e| unavailable(e.to_string()))?.pop().ok_or_else(|| {
+        let why = "the cluster has no objects: start its nodes with --listen-s3-urls";
+        (StatusCode::NOT_FOUND, why.to_owned())
+    })?;
+    let secret = keyspace.sealer().open(&record.key, &record.value);
+    let secret = secret.map_err(|e| unavailable(e.to_string()))?;
+    let pair = synod_s3::user_key_pair(&secret, user, number)
+        .ok_or_else(|| unavailable(format!("the key {S3_SECRET} is damaged")))?;
+    Ok(serde_json::json!(pair).to_string())
+}

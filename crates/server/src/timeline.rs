@@ -1,0 +1,54 @@
+//! Inputs to the change timeline from components that the console does not depend on.
+
+use crate::job_api::status;
+use crate::settings::Settings;
+use std::collections::BTreeMap;
+use synod_console::TrackedObjects;
+use synod_coord::prefix_range;
+use synod_diagnose::ChangeKind;
+use synod_host::MemberHandle;
+use synod_jobs::JobRecord;
+use synod_mvcc::RangeRequest;
+
+/// Key prefix of the object store's buckets.
+const BUCKETS: &str = "synod/s3/bucket/";
+/// Maximum keys read per kind.
+const KEYS_MAX: i64 = 5_000;
+
+/// Returns a node's settings in the form that is compared across restarts.
+pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
+    let all = serde_json::to_value(settings).unwrap_or_default();
+    let all = all.as_object().into_iter().flatten();
+    all.map(|(name, value)| (name.clone(), synod_console::encode_setting(value))).collect()
+}
+
+/// Returns this node's view of routes, buckets, deployments and drains, omitting kinds that cannot
+/// be read.
+pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
+    let below = |prefix: &str| {
+        let range = prefix_range(prefix.as_bytes());
+        let all =
+            RangeRequest { range, limit: KEYS_MAX, keys_only: true, ..RangeRequest::default() };
+        let all = handle.published().range(&all).ok()?.ok()?.kvs.into_iter();
+        let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
+        Some(all.map(|kv| (name(&kv.key), format!("revision {}", kv.version))).collect())
+    };
+    let kinds = [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();
+    let mut all: TrackedObjects = kinds.filter_map(|(kind, prefix)| Some((kind, below(prefix)?))).collect();
+    if let Some((view, _)) = status::read_snapshot(handle) {
+        let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.stays);
+        let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));
+        all.push((ChangeKind::Deployment, services.collect()));
+        let drains = view.drains.keys().map(|node| (node.clone(), "it gets no tasks".to_owned()));
+        all.push((ChangeKind::Drain, drains.collect()));
+    }
+    all
+}
+
+/// Summarizes a deployment without its command, which requires permission to see jobs.
+fn deployment(record: &JobRecord) -> String {
+    match record.stopped {
+        true => "stopped".into(),
+        false => format!("version {}, count {}", record.rollout.version, record.job.count),
+    }
+}

@@ -1,0 +1,10 @@
+//! Simulated clients: key-value, lock, election, file, watch and auth workloads.
+
+pub(crate) mod auth;
+pub(crate) mod watch;
+pub(crate) mod election;
+pub(crate) mod lock;
+pub(crate) mod jeopardy;
+pub(crate) mod file;
+pub(crate) mod kv;
+

@@ -1,0 +1,441 @@
+//! External actions on the cluster: fault injection, and an operator who replaces lost machines.
+
+use crate::disk::FailingOp;
+use crate::clients::file::FileClient;
+use crate::machine::Machine;
+use crate::invariants::oracle::RuleViolation;
+use crate::scenario::Fault;
+use crate::faults::schedule::FaultAction;
+use crate::world::{Event, Waiter, World};
+use synod_base::{NodeId, Rng};
+use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
+use synod_consensus::{Change, Membership};
+use synod_mvcc::{Command, MemberInfo};
+
+impl World {
+    pub fn inject_fault(&mut self, number: usize) {
+        if self.calm {
+            return;
+        }
+        self.faults_injected += 1;
+        let act = self.schedule[number].1.clone();
+        let relent = |lasts: u64| (lasts, Event::EndFault { act: number });
+        self.trace_fault(number, &act);
+        let (wait, then) = match act {
+            FaultAction::Storm { .. }
+            | FaultAction::SlowLink { .. }
+            | FaultAction::Isolate { .. }
+            | FaultAction::Cut { .. }
+            | FaultAction::Close { .. }
+            | FaultAction::Star { .. }
+            | FaultAction::Chain { .. } => match self.inject_network_fault(&act) {
+                Some(lasts) => relent(lasts),
+                None => return,
+            },
+            FaultAction::Crash { node, down } => {
+                let power = self.rng.one_in(2);
+                self.kill(node, power);
+                (down, Event::Start { node })
+            }
+            FaultAction::CrashOnDecision { odds, lasts } => {
+                self.crash_odds = odds;
+                relent(lasts)
+            }
+            FaultAction::Blackout { down } => {
+                for node in 0..self.machines.len() {
+                    self.kill(node, true);
+                    let wait = down + self.rng.below(50_000);
+                    self.schedule_in(wait, Event::Start { node });
+                }
+                return;
+            }
+            FaultAction::Pause { node, lasts } => {
+                if let Some(up) = &mut self.machines[node].up {
+                    up.paused = true;
+                }
+                relent(lasts)
+            }
+            FaultAction::Jump { node, by } => {
+                self.machines[node].clock.jump(by);
+                self.oracle.jump(by);
+                self.clients.iter_mut().for_each(|c| c.jump(by));
+                self.file_clients.iter_mut().for_each(FileClient::jump);
+                return;
+            }
+            FaultAction::SlowDisk { node, each, lasts } => {
+                self.machines[node].sync_us = each;
+                relent(lasts)
+            }
+            FaultAction::BadDisk { node } => {
+                // Choose by fault number instead of drawing, to keep existing seeds reproducible.
+                let what = if number.is_multiple_of(2) { FailingOp::Sync } else { FailingOp::Any };
+                return self.machines[node].disk.fail_next(what);
+            }
+            FaultAction::FullDisk { node, lasts } => {
+                self.machines[node].disk.set_full(true);
+                relent(lasts)
+            }
+            FaultAction::Rot { .. }
+            | FaultAction::StateRot { .. }
+            | FaultAction::MisdirectedWrite { .. }
+            | FaultAction::Upgrade { .. }
+            | FaultAction::OldCopy { .. }
+            | FaultAction::Retire { .. }
+            | FaultAction::Replace { .. } => return self.inject_disk_fault(act),
+            FaultAction::Transfer { to } => return self.transfer(to),
+        };
+        self.schedule_in(wait, then);
+    }
+
+    /// Injects a network fault. Returns its duration, if it has one.
+    fn inject_network_fault(&mut self, act: &FaultAction) -> Option<u64> {
+        match *act {
+            FaultAction::Storm { loss, twice, late, lasts } => {
+                self.network.storm(Some((loss, twice, late)));
+                Some(lasts)
+            }
+            FaultAction::SlowLink { from, to, delay, lasts } => {
+                self.network.slow(from, to, delay);
+                Some(lasts)
+            }
+            FaultAction::Isolate { node, lasts } => {
+                for other in 0..self.machines.len() {
+                    self.network.cut(node, other);
+                    self.network.cut(other, node);
+                }
+                Some(lasts)
+            }
+            FaultAction::Cut { from, to, both, lasts } => {
+                self.network.cut(from, to);
+                if both {
+                    self.network.cut(to, from);
+                }
+                Some(lasts)
+            }
+            FaultAction::Close { from, to } => {
+                self.close_connection(from, to);
+                None
+            }
+            FaultAction::Star { hub, lasts } => {
+                self.partition_star(hub);
+                Some(lasts)
+            }
+            FaultAction::Chain { first, lasts } => {
+                let count = self.machines.len();
+                let position = |node: usize| (node + count - first) % count;
+                self.network.keep_only(count, |a, b| position(a).abs_diff(position(b)) == 1);
+                Some(lasts)
+            }
+            _ => None,
+        }
+    }
+
+    /// Logs a fault and draws it on the lanes of the affected machines.
+    fn trace_fault(&mut self, number: usize, act: &FaultAction) {
+        let all: Vec<usize> = (0..self.machines.len()).collect();
+        let lanes = act.affected_machines().unwrap_or(all);
+        let text = act.describe(|node| crate::trace::name(self.machines[node].id));
+        self.tracer.fault(self.now, number, lanes, text);
+        if act.is_instantaneous() {
+            self.tracer.fault_ends(self.now, number);
+        }
+    }
+
+    /// Injects a fault that affects disks or the processes that write them.
+    fn inject_disk_fault(&mut self, act: FaultAction) {
+        match act {
+            FaultAction::Rot { node, place: position, down } => self.corrupt_journal(node, position, down),
+            FaultAction::StateRot { node, odds, salt } if self.may_lose_disk(node) => {
+                self.machines[node].rot.set(odds, salt);
+            }
+            FaultAction::MisdirectedWrite { node, place: position, lives, down } if self.may_lose_disk(node) => {
+                self.machines[node].journal_corrupted = true;
+                self.machines[node].disk.misdirect_next_write(position);
+                self.schedule_in(lives, Event::Restart { node, down, upgrade: false });
+            }
+            FaultAction::Upgrade { gap, down } => {
+                for node in 0..self.machines.len() {
+                    let wait = node as u64 * gap;
+                    self.schedule_in(wait, Event::Restart { node, down, upgrade: true });
+                }
+            }
+            FaultAction::Replace { node, down } if self.may_lose_disk(node) => self.replace(node, down),
+            FaultAction::Retire { node, leader } => self.retire(node, leader),
+            FaultAction::OldCopy { node, lives, down } if self.may_lose_disk(node) => {
+                self.copy_data(node, lives, down);
+            }
+            _ => {}
+        }
+    }
+
+    pub fn end_fault(&mut self, number: usize) {
+        self.tracer.fault_ends(self.now, number);
+        match self.schedule[number].1 {
+            FaultAction::Storm { .. } => self.network.storm(None),
+            FaultAction::SlowLink { from, to, .. } => self.network.clear_delay(from, to),
+            FaultAction::Isolate { node, .. } => {
+                for other in 0..self.machines.len() {
+                    self.network.restore_link(node, other);
+                    self.network.restore_link(other, node);
+                }
+            }
+            FaultAction::Cut { from, to, .. } => {
+                self.network.restore_link(from, to);
+                self.network.restore_link(to, from);
+            }
+            FaultAction::Star { .. } | FaultAction::Chain { .. } => {
+                self.network.keep_only(self.machines.len(), |_, _| true);
+            }
+            FaultAction::Pause { node, .. } => self.resume(node),
+            FaultAction::CrashOnDecision { .. } => self.crash_odds = 0,
+            FaultAction::SlowDisk { node, .. } => self.machines[node].sync_us = 0,
+            FaultAction::FullDisk { node, .. } => self.machines[node].disk.set_full(false),
+            _ => {}
+        }
+    }
+
+    /// Cuts all links except those to and from `hub`.
+    fn partition_star(&mut self, hub: usize) {
+        self.network.keep_only(self.machines.len(), |a, b| a == hub || b == hub);
+    }
+
+    fn close_connection(&mut self, from: usize, to: usize) {
+        if from == to {
+            return;
+        }
+        self.network.close(self.now, from, to);
+        for (one, other) in [(from, to), (to, from)] {
+            let id = self.machines[other].id;
+            if self.network.is_connected(other, one) {
+                self.schedule_in(50, Event::Disconnect { from: id, to: one });
+            }
+        }
+    }
+
+    fn resume(&mut self, node: usize) {
+        let life = self.machines[node].incarnation;
+        let Some(up) = &mut self.machines[node].up else { return };
+        up.paused = false;
+        if !up.woken {
+            up.woken = true;
+            self.schedule_in(1, Event::Turn { node, life });
+        }
+    }
+
+    /// Heals all faults but one: either a minority stays down, or only one node reaches a majority.
+    /// Returns whether such a fault remains.
+    pub fn heal_all_but_one(&mut self) -> bool {
+        let mut rng = Rng::new(self.scenario.seed ^ 0x57a7);
+        let faults = &self.scenario.faults;
+        let (partial, minority) = (faults.has(Fault::Partial), faults.has(Fault::Minority));
+        if self.machines.len() < 3 || !(partial || minority) {
+            return false;
+        }
+        let sound = |m: &Machine| self.is_settled_voter(m) && !m.retiring && !m.journal_corrupted && !m.rot.is_set();
+        let first = rng.below(self.machines.len() as u64) as usize;
+        let order = (0..self.machines.len()).map(|n| (first + n) % self.machines.len());
+        let sound: Vec<usize> = order.filter(|w| sound(&self.machines[*w])).collect();
+        self.heal_all();
+        if partial && (!minority || rng.one_in(2)) {
+            let Some(hub) = sound.into_iter().find(|w| self.machines[*w].up.is_some()) else {
+                return false;
+            };
+            self.log(hub, || "is the only one that the others reach".into());
+            self.partition_star(hub);
+            // Another node may lead and be unreachable for some, but the hub reaches it.
+            self.pinned_machine = Some(hub);
+            return true;
+        }
+        // Machines that are lost, or may turn out to be, count toward the minority.
+        let all = self.expected_members().count();
+        let most = (all - 1) / 2;
+        for node in sound.iter().take(most.saturating_sub(all - sound.len())) {
+            self.kill(*node, false);
+            self.machines[*node].held_down = true;
+        }
+        true
+    }
+
+    /// Returns whether a majority is up and all running members consider the machine a voter.
+    /// Returns false during a membership change, which also needs a majority of the old voters, one
+    /// of which may already be lost.
+    fn is_settled_voter(&self, machine: &Machine) -> bool {
+        let ups: Vec<_> = self.machines.iter().filter_map(|m| m.up.as_ref()).collect();
+        let settled = |m: &Membership| !m.is_joint() && m.voters.contains(&machine.id);
+        !machine.wiped
+            && ups.len() > self.expected_members().count() / 2
+            && ups.iter().all(|up| settled(up.cell.membership()))
+    }
+
+    /// Heals all faults.
+    pub fn heal_all(&mut self) {
+        self.calm = true;
+        self.pinned_machine = None;
+        self.machines.iter_mut().for_each(|m| m.held_down = false);
+        self.tracer.faults_end(self.now);
+        self.crash_odds = 0;
+        self.network.heal();
+        for node in 0..self.machines.len() {
+            self.machines[node].disk.set_full(false);
+            self.machines[node].sync_us = 0;
+            // Only the checkers would hit corruption that is still undetected.
+            self.machines[node].end_corruption(self.now);
+            self.resume(node);
+            self.schedule_in(1_000, Event::Start { node });
+        }
+    }
+
+    /// Returns whether `who` may lose its disk. Only a minority may, and no further machine until
+    /// the cluster has recovered.
+    pub fn may_lose_disk(&mut self, node: usize) -> bool {
+        let whole = |m: &crate::machine::Machine| {
+            !m.wiped && !m.retiring && !m.joining && !m.journal_corrupted && !m.rot.is_set()
+        };
+        let count = self.expected_members().count();
+        count >= 3
+            && self.expected_members().all(whole)
+            && self.leader().is_some_and(|l| {
+                let Some(up) = &self.machines[l].up else { return false };
+                let (members, status) = (up.cell.membership(), up.cell.consensus_status());
+                // The end of a membership change must be committed, not just logged. The remaining
+                // members must also know of it, or they still need the old voters.
+                let knows = |m: &&crate::machine::Machine| {
+                    m.up.as_ref().is_some_and(|up| up.cell.membership() == members)
+                };
+                let left = self.expected_members().filter(|m| m.number != node);
+                !members.is_joint()
+                    && status.commit == status.last
+                    && left.filter(knows).count() > count / 2
+                    && self.expected_members().all(|m| members.voters.contains(&m.id))
+                    && members.all().len() == count
+            })
+            && self.machines[node].up.is_some()
+    }
+
+    fn corrupt_journal(&mut self, node: usize, position: u64, down: u64) {
+        if !self.may_lose_disk(node) {
+            return;
+        }
+        self.kill(node, false);
+        if let Some(what) = self.machines[node].disk.damage(position) {
+            self.machines[node].journal_corrupted = true;
+            self.log(node, || what);
+        }
+        self.schedule_in(down, Event::Start { node });
+    }
+
+    /// Restarts the process, as a different release if `upgrade` is set.
+    pub fn restart(&mut self, node: usize, down: u64, upgrade: bool) {
+        if self.calm {
+            return;
+        }
+        let power = !upgrade && self.rng.one_in(2);
+        self.kill(node, power);
+        if upgrade {
+            self.machines[node].change_version();
+            self.log(node, || "is of another release".into());
+        }
+        self.schedule_in(down, Event::Start { node });
+    }
+
+    /// Handles unreadable state: the process stops and an operator rebuilds the node.
+    pub fn store_failed(&mut self, what: String) -> Result<(), RuleViolation> {
+        let Some(node) = self.machines.iter().position(|m| m.is_corrupt(self.now)) else {
+            return Err(("store", what));
+        };
+        self.log(node, || format!("stops: {what}; it is rebuilt"));
+        self.replace(node, 10_000);
+        Ok(())
+    }
+
+    fn transfer(&mut self, to: usize) {
+        let Some(leader) = self.leader() else { return };
+        let to = self.machines[to].id;
+        self.tickets += 1;
+        let ticket = self.tickets;
+        self.waiting.insert(ticket, Waiter::Nobody);
+        self.input(leader, CellInput::Transfer { ticket, to: Some(to) });
+    }
+
+    /// Replaces a machine that is lost along with its disk.
+    pub fn replace(&mut self, node: usize, down: u64) {
+        self.kill(node, false);
+        self.ids += 1;
+        let id = NodeId(self.ids);
+        self.log(node, || format!("is lost; {id} will take its place"));
+        self.machines[node].wipe(id);
+        self.schedule_in(down, Event::Rejoin { node });
+    }
+
+    /// Asks a member to admit this machine, as a wiped node does at startup.
+    pub fn rejoin(&mut self, node: usize) -> Result<(), RuleViolation> {
+        if !self.machines[node].wiped || self.machines[node].removed {
+            return Ok(());
+        }
+        self.schedule_in(700_000, Event::Rejoin { node });
+        let ups = self.machines.iter().filter(|m| m.up.is_some());
+        let ups: Vec<usize> = ups.map(|m| m.number).collect();
+        if ups.is_empty() {
+            return Ok(());
+        }
+        let via = ups[self.rng.below(ups.len() as u64) as usize];
+        let id = self.machines[node].id;
+        let Some(up) = &self.machines[via].up else { return Ok(()) };
+        let membership = up.cell.membership();
+        // Check the applied state, because an uncommitted log entry may be truncated.
+        let published = up.cell.published();
+        if published.members().contains_key(&id) {
+            return self.on_joined(node);
+        }
+        let url = crate::machine::peer_url(node);
+        let twins = published.members().values().filter(|m| m.peer_urls == url);
+        let stale: std::collections::BTreeSet<NodeId> =
+            twins.map(|m| m.id).filter(|t| *t != id && membership.learners.contains(t)).collect();
+        let info =
+            MemberInfo { id, name: format!("m{node}"), peer_urls: url, client_urls: Vec::new() };
+        let mut commands = vec![Command::MemberSet(info).encode()];
+        commands.extend(stale.iter().map(|id| Command::MemberRemove(*id).encode()));
+        let change =
+            Change { add_learners: [id].into(), remove_learners: stale, ..Change::default() };
+        self.tickets += 1;
+        let ticket = self.tickets;
+        self.waiting.insert(ticket, Waiter::Joiner(node));
+        self.input(via, CellInput::Propose { ticket, work: WriteRequest::Change(change, commands) });
+        Ok(())
+    }
+
+    fn on_joined(&mut self, node: usize) -> Result<(), RuleViolation> {
+        if self.machines[node].wiped {
+            self.machines[node].wiped = false;
+            self.start_process(node)?;
+        }
+        Ok(())
+    }
+
+    /// Dispatches a response to its requester.
+    pub fn dispatch_response(
+        &mut self,
+        node: usize,
+        ticket: u64,
+        result: Result<CellReply, RequestFailure>,
+    ) -> Result<(), RuleViolation> {
+        match self.waiting.remove(&ticket) {
+            Some(Waiter::Client(client)) => self.on_client_response(client, node, ticket, result),
+            Some(Waiter::FileClient(filer)) => self.on_file_response(filer, ticket, result),
+            Some(Waiter::Writer(writer)) => self.on_writer_response(writer, ticket, result),
+            Some(Waiter::Joiner(node)) if result.is_ok() => self.on_joined(node),
+            Some(Waiter::Joiner(_) | Waiter::Nobody) => Ok(()),
+            Some(Waiter::MultiCell) => {
+                self.multi_cell_responses.push((ticket, result));
+                Ok(())
+            }
+            // The client has timed out, but the response must still be correct.
+            None => match result {
+                Err(RequestFailure::Rejected(_) | RequestFailure::TimedOut) => {
+                    self.oracle.check_rejected((self.machines[node].id, ticket))
+                }
+                _ => Ok(()),
+            },
+        }
+    }
+}

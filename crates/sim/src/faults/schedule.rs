@@ -1,0 +1,247 @@
+//! The fault schedule. It is drawn from the seed before the run, so skipping one fault does not
+//! shift the others.
+
+use crate::scenario::{Fault, Scenario};
+use synod_base::Rng;
+
+/// A scheduled fault. Machines are given by number, and times in µs.
+#[derive(Clone, Debug)]
+pub enum FaultAction {
+    /// Lose one message in `loss`, repeat one in `twice`, delay up to `late`.
+    Storm { loss: u64, twice: u64, late: u64, lasts: u64 },
+    /// Delay messages in one direction of a link.
+    SlowLink { from: usize, to: usize, delay: u64, lasts: u64 },
+    /// Cut a machine off.
+    Isolate { node: usize, lasts: u64 },
+    /// Cut a link in one direction, or both.
+    Cut { from: usize, to: usize, both: bool, lasts: u64 },
+    /// Kill a machine.
+    Crash { node: usize, down: u64 },
+    /// For a while, kill a process that makes a decision, one time in `odds`.
+    CrashOnDecision { odds: u64, lasts: u64 },
+    /// Kill all machines.
+    Blackout { down: u64 },
+    /// Stop a process for a while.
+    Pause { node: usize, lasts: u64 },
+    /// A clock jumps forward.
+    Jump { node: usize, by: u64 },
+    /// Each sync of a machine takes an extra `each`.
+    SlowDisk { node: usize, each: u64, lasts: u64 },
+    /// The next write or sync fails.
+    BadDisk { node: usize },
+    /// Creating files fails.
+    FullDisk { node: usize, lasts: u64 },
+    /// A bit of the journal flips while the machine is down.
+    Rot { node: usize, place: u64, down: u64 },
+    /// One in `odds` key-value pairs of the state becomes unreadable.
+    StateRot { node: usize, odds: u64, salt: u64 },
+    /// Misdirect a machine's next journal write, and kill the machine after `lives`.
+    MisdirectedWrite { node: usize, place: u64, lives: u64, down: u64 },
+    /// Restart the machines one by one with the other journal version.
+    Upgrade { gap: u64, down: u64 },
+    /// A machine loses its disk and comes back as a new member.
+    Replace { node: usize, down: u64 },
+    /// Transfer leadership.
+    Transfer { to: usize },
+    /// Close a connection and notify both ends.
+    Close { from: usize, to: usize },
+    /// Cut all links except those to and from `hub`.
+    Star { hub: usize, lasts: u64 },
+    /// Remove a member, or the current leader, and let it rejoin.
+    Retire { node: usize, leader: bool },
+    /// Connect each machine only to its neighbours, in a chain that starts at `first`.
+    Chain { first: usize, lasts: u64 },
+    /// Copy a machine's data and restore the copy later.
+    OldCopy { node: usize, lives: u64, down: u64 },
+}
+
+impl FaultAction {
+    /// Returns the affected machines, or `None` for all.
+    pub fn affected_machines(&self) -> Option<Vec<usize>> {
+        match self {
+            FaultAction::SlowLink { from, to, .. }
+            | FaultAction::Cut { from, to, .. }
+            | FaultAction::Close { from, to } => Some(vec![*from, *to]),
+            FaultAction::Isolate { node, .. }
+            | FaultAction::Crash { node, .. }
+            | FaultAction::Pause { node, .. }
+            | FaultAction::Jump { node, .. }
+            | FaultAction::SlowDisk { node, .. }
+            | FaultAction::BadDisk { node }
+            | FaultAction::FullDisk { node, .. }
+            | FaultAction::Rot { node, .. }
+            | FaultAction::StateRot { node, .. }
+            | FaultAction::MisdirectedWrite { node, .. }
+            | FaultAction::OldCopy { node, .. }
+            | FaultAction::Replace { node, .. } => Some(vec![*node]),
+            FaultAction::Retire { node, leader: false } => Some(vec![*node]),
+            FaultAction::Transfer { to } => Some(vec![*to]),
+            FaultAction::Storm { .. } | FaultAction::CrashOnDecision { .. } | FaultAction::Blackout { .. } => None,
+            FaultAction::Star { .. } | FaultAction::Chain { .. } | FaultAction::Upgrade { .. } => None,
+            FaultAction::Retire { leader: true, .. } => None,
+        }
+    }
+
+    /// Returns whether the fault is instantaneous, with no event that ends it.
+    pub fn is_instantaneous(&self) -> bool {
+        !matches!(
+            self,
+            FaultAction::Storm { .. }
+                | FaultAction::SlowLink { .. }
+                | FaultAction::Isolate { .. }
+                | FaultAction::Cut { .. }
+                | FaultAction::Star { .. }
+                | FaultAction::Chain { .. }
+                | FaultAction::CrashOnDecision { .. }
+                | FaultAction::Pause { .. }
+                | FaultAction::SlowDisk { .. }
+                | FaultAction::FullDisk { .. }
+        )
+    }
+
+    /// Returns a human-readable description.
+    pub fn describe(&self, name: impl Fn(usize) -> String) -> String {
+        let ms = |us: &u64| match us {
+            0..10_000 => format!("{} ms", *us as f64 / 1_000.0),
+            _ => format!("{} ms", us / 1_000),
+        };
+        match self {
+            FaultAction::Storm { loss, twice, late, lasts } => {
+                let (lasts, late) = (ms(lasts), ms(late));
+                format!("storm for {lasts}: loses 1 in {loss}, repeats 1 in {twice}, {late} late")
+            }
+            FaultAction::SlowLink { from, to, delay, lasts } => {
+                let (from, to) = (name(*from), name(*to));
+                format!("slow link {from}→{to}, by {} for {}", ms(delay), ms(lasts))
+            }
+            FaultAction::Isolate { node, lasts } => format!("{} is cut off for {}", name(*node), ms(lasts)),
+            FaultAction::Cut { from, to, both, lasts } => {
+                let arrow = if *both { '↔' } else { '→' };
+                format!("cut {}{arrow}{} for {}", name(*from), name(*to), ms(lasts))
+            }
+            FaultAction::Crash { node, down } => format!("{} crashes, back in {}", name(*node), ms(down)),
+            FaultAction::CrashOnDecision { odds, lasts } => {
+                format!("ambush for {}: one decision in {odds} is the last", ms(lasts))
+            }
+            FaultAction::Blackout { down } => format!("blackout, back in {}", ms(down)),
+            FaultAction::Pause { node, lasts } => format!("{} is paused for {}", name(*node), ms(lasts)),
+            FaultAction::Jump { node, by } => format!("clock of {} jumps by {}", name(*node), ms(by)),
+            FaultAction::SlowDisk { node, each, lasts } => {
+                format!("slow disk of {}: {} a sync, for {}", name(*node), ms(each), ms(lasts))
+            }
+            FaultAction::BadDisk { node } => format!("disk of {} fails once", name(*node)),
+            FaultAction::FullDisk { node, lasts } => {
+                format!("disk of {} is full for {}", name(*node), ms(lasts))
+            }
+            FaultAction::Rot { node, .. } => format!("the journal of {} rots", name(*node)),
+            FaultAction::StateRot { node, odds, .. } => {
+                format!("the state of {} rots, one pair in {odds}", name(*node))
+            }
+            FaultAction::MisdirectedWrite { node, .. } => format!("a write of {} goes astray", name(*node)),
+            FaultAction::Upgrade { gap, .. } => format!("upgrade of all, one each {}", ms(gap)),
+            FaultAction::Replace { node, .. } => format!("{} is lost for good", name(*node)),
+            FaultAction::OldCopy { node, lives, .. } => {
+                format!("the data of {} are copied, and put back after {}", name(*node), ms(lives))
+            }
+            FaultAction::Transfer { to } => format!("{} is to lead", name(*to)),
+            FaultAction::Close { from, to } => format!("{}↔{} closes", name(*from), name(*to)),
+            FaultAction::Retire { leader: true, .. } => "whoever leads is removed".into(),
+            FaultAction::Retire { node, .. } => format!("{} is removed", name(*node)),
+            FaultAction::Star { hub, lasts } => {
+                format!("only {} is reached, for {}", name(*hub), ms(lasts))
+            }
+            FaultAction::Chain { first, lasts } => {
+                format!("a chain from {} on, for {}", name(*first), ms(lasts))
+            }
+        }
+    }
+}
+
+const FIRST_FAULT_US: u64 = 600_000;
+
+/// Returns a scenario's faults in time order.
+pub fn draw(scenario: &Scenario) -> Vec<(u64, FaultAction)> {
+    let mut rng = Rng::new(scenario.seed ^ 0x5eed_fa17);
+    let strikes = |f: &Fault| !matches!(f, Fault::Clock | Fault::Minority | Fault::Drift);
+    let kinds: Vec<Fault> = scenario.faults.0.iter().copied().filter(strikes).collect();
+    let jumps = scenario.faults.has(Fault::Clock);
+    let mut acts = Vec::new();
+    if kinds.is_empty() && !jumps {
+        return acts;
+    }
+    // The fault rate varies between runs.
+    let gap = [120_000, 300_000, 900_000][rng.below(3) as usize];
+    let mut at = FIRST_FAULT_US;
+    while at < scenario.ms * 1_000 {
+        let pick = rng.below((kinds.len() + usize::from(jumps)) as u64) as usize;
+        let act = match kinds.get(pick) {
+            Some(kind) => draw_fault(*kind, scenario.nodes, &mut rng),
+            None => FaultAction::Jump { node: rng.below(scenario.nodes) as usize, by: lasts(&mut rng) },
+        };
+        acts.push((at, act));
+        at += rng.between(gap / 10, gap * 2);
+    }
+    acts
+}
+
+/// Draws a duration, ranging from below a timeout to well above one.
+fn lasts(rng: &mut Rng) -> u64 {
+    match rng.below(3) {
+        0 => rng.between(5_000, 100_000),
+        1 => rng.between(100_000, 600_000),
+        _ => rng.between(600_000, 2_500_000),
+    }
+}
+
+fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
+    let node = rng.below(nodes) as usize;
+    let to = ((node as u64 + 1 + rng.below(nodes.saturating_sub(1).max(1))) % nodes) as usize;
+    match kind {
+        Fault::Storm => FaultAction::Storm {
+            loss: rng.between(3, 40),
+            twice: rng.between(3, 40),
+            late: rng.between(1_000, 300_000),
+            lasts: lasts(rng),
+        },
+        Fault::SlowLink => {
+            FaultAction::SlowLink { from: node, to, delay: rng.between(1_000, 120_000), lasts: lasts(rng) }
+        }
+        Fault::Isolate => FaultAction::Isolate { node, lasts: lasts(rng) },
+        Fault::Cut => FaultAction::Cut { from: node, to, both: rng.one_in(2), lasts: lasts(rng) },
+        Fault::Crash => FaultAction::Crash { node, down: lasts(rng) },
+        Fault::CrashOnDecision => FaultAction::CrashOnDecision { odds: rng.between(1, 6), lasts: lasts(rng) },
+        Fault::Blackout => FaultAction::Blackout { down: rng.between(10_000, 500_000) },
+        Fault::Pause => FaultAction::Pause { node, lasts: lasts(rng) },
+        Fault::Clock => FaultAction::Jump { node, by: lasts(rng) },
+        Fault::SlowDisk => {
+            FaultAction::SlowDisk { node, each: rng.between(5_000, 1_500_000), lasts: lasts(rng) }
+        }
+        Fault::BadDisk => FaultAction::BadDisk { node },
+        Fault::FullDisk => FaultAction::FullDisk { node, lasts: lasts(rng) },
+        Fault::Rot => FaultAction::Rot { node, place: rng.next_u64(), down: rng.between(10_000, 300_000) },
+        Fault::StateRot => {
+            FaultAction::StateRot { node, odds: [2, 10, 100][rng.below(3) as usize], salt: rng.next_u64() }
+        }
+        Fault::MisdirectedWrite => FaultAction::MisdirectedWrite {
+            node,
+            place: rng.next_u64(),
+            lives: rng.between(500, 300_000),
+            down: rng.between(10_000, 300_000),
+        },
+        Fault::Upgrade => {
+            FaultAction::Upgrade { gap: rng.between(100_000, 900_000), down: rng.between(1_000, 200_000) }
+        }
+        Fault::Replace => FaultAction::Replace { node, down: lasts(rng) },
+        Fault::Transfer => FaultAction::Transfer { to },
+        Fault::Close => FaultAction::Close { from: node, to },
+        Fault::Partial if rng.one_in(2) => FaultAction::Star { hub: node, lasts: lasts(rng) },
+        Fault::Partial => FaultAction::Chain { first: node, lasts: lasts(rng) },
+        Fault::Members => FaultAction::Retire { node, leader: rng.one_in(2) },
+        Fault::OldCopy => FaultAction::OldCopy {
+            node,
+            lives: rng.between(5_000, 600_000),
+            down: rng.between(1_000, 200_000),
+        },
+        Fault::Minority | Fault::Drift => unreachable!("they strike nobody at a time"),
+    }
+}

@@ -1,0 +1,117 @@
+//! A reference model of the documented access control, limited to the changes that simulated
+//! administrators make. User `wN` may write key `own-wN` while the user has role `wN` and that role
+//! has the permission.
+
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use synod_mvcc::{Command, RangeGrant, KeyRange, PutRequest, ROOT, AuthChange, AuthError};
+
+/// The access control model.
+pub struct AuthModel {
+    /// Whether access control is enabled.
+    enabled: bool,
+    /// The auth revision, incremented by every change.
+    revision: u64,
+    /// Users that have their role.
+    members: BTreeSet<String>,
+    /// Roles that have their permission.
+    permitted_roles: BTreeSet<String>,
+}
+
+pub fn name_of(writer: usize) -> String {
+    format!("w{writer}")
+}
+
+pub fn own_key(name: &str) -> KeyRange {
+    KeyRange { key: format!("own-{name}").into(), end: Bytes::new() }
+}
+
+/// Returns the change that grants a role its permission.
+pub fn grant(name: &str) -> AuthChange {
+    let grant = RangeGrant { range: own_key(name), read: false, write: true };
+    AuthChange::GrantPermission(name.into(), grant)
+}
+
+/// Returns the initial auth setup for this many writers, which is empty for 0.
+pub fn initial_changes(writers: u64) -> Vec<AuthChange> {
+    if writers == 0 {
+        return Vec::new();
+    }
+    let root = || ROOT.to_owned();
+    let mut all = vec![
+        AuthChange::AddUser(root(), String::new()),
+        AuthChange::GrantRole(root(), root()),
+        AuthChange::Enable(Bytes::from_static(b"secret")),
+    ];
+    for name in (0..writers as usize).map(name_of) {
+        all.push(AuthChange::AddUser(name.clone(), String::new()));
+        all.push(AuthChange::AddRole(name.clone()));
+        all.push(grant(&name));
+        all.push(AuthChange::GrantRole(name.clone(), name));
+    }
+    all
+}
+
+impl AuthModel {
+    pub fn new(writers: u64) -> AuthModel {
+        let (members, permitted_roles) = (BTreeSet::new(), BTreeSet::new());
+        let mut all = AuthModel { enabled: false, revision: 1, members, permitted_roles };
+        for change in initial_changes(writers) {
+            // None of them can fail.
+            let _ = all.change(&change);
+        }
+        all
+    }
+
+    pub fn change(&mut self, change: &AuthChange) -> Result<(), AuthError> {
+        match change {
+            AuthChange::Enable(_) => self.enabled = true,
+            AuthChange::GrantPermission(role, _) => {
+                self.permitted_roles.insert(role.clone());
+            }
+            AuthChange::RevokePermission(role, _) if !self.permitted_roles.remove(role) => {
+                return Err(AuthError::PermissionNotGranted);
+            }
+            AuthChange::GrantRole(user, _) => {
+                self.members.insert(user.clone());
+            }
+            AuthChange::RevokeRole(user, _) if !self.members.remove(user) => {
+                return Err(AuthError::RoleNotGranted);
+            }
+            _ => {}
+        }
+        self.revision += 1;
+        Ok(())
+    }
+
+    /// Checks whether a command authorized at auth revision `allowed_at` may run. `None` means that
+    /// it carries no authorization.
+    pub fn admit(&self, command: &Command, allowed_at: Option<u64>) -> Result<(), AuthError> {
+        let is_asked_for = matches!(
+            command,
+            Command::Put(_)
+                | Command::Delete(_)
+                | Command::Txn(_)
+                | Command::LeaseGrant { .. }
+                | Command::LeaseRevoke { .. }
+                | Command::Users(_)
+        );
+        let admitted = match allowed_at {
+            Some(revision) => revision == self.revision,
+            None => !self.enabled || !is_asked_for,
+        };
+        if admitted { Ok(()) } else { Err(AuthError::Stale) }
+    }
+
+    /// Returns the value that a command would write without permission, if any.
+    pub fn unauthorized_value<'a>(&self, command: &'a Command) -> Option<&'a Bytes> {
+        let put: &PutRequest = match command {
+            Command::Checked { command, .. } => return self.unauthorized_value(command),
+            Command::Put(put) => put,
+            _ => return None,
+        };
+        let name = std::str::from_utf8(&put.key).ok()?.strip_prefix("own-")?;
+        let may = self.members.contains(name) && self.permitted_roles.contains(name);
+        (!may).then_some(&put.value)
+    }
+}

@@ -1,0 +1,23 @@
+//! Cache coherence checker.
+//!
+//! **Checked here**: every cached read (contents, names or absence) matches the cell's committed
+//! state at that moment. It is therefore no older than any write acknowledged before the read
+//! began.
+
+use crate::invariants::model::Model;
+use crate::invariants::oracle::RuleViolation;
+use synod_coord::file::{CachedValue, CacheKey, read_request, parse_read};
+use synod_mvcc::RangeResult;
+
+/// Compares a cached value with the model's current state.
+pub fn check_cached(object: &CacheKey, cached: &CachedValue, model: &Model) -> Result<(), RuleViolation> {
+    let kvs = model.range(&read_request(object).range, i64::MAX);
+    let found = RangeResult { count: kvs.len() as i64, more: false, kvs };
+    let now = parse_read(object, &found).map_err(|e| ("cache coherence", e.to_string()))?;
+    if *cached == now {
+        return Ok(());
+    }
+    let at = model.revision();
+    let detail = format!("a cache tells {cached:?} of {object:?}, at revision {at} it is {now:?}");
+    Err(("cache coherence", detail))
+}

@@ -1,0 +1,116 @@
+//! Handles command-line habits from other tools. Unambiguous ones are accepted; for the rest, the
+//! error suggests the right command.
+
+use clap::Command;
+use clap::error::{ContextKind, ContextValue};
+use std::ffi::OsString;
+
+/// Groups of interchangeable subcommand names.
+const SYNONYMS: [&[&str]; 4] =
+    [&["list", "ls"], &["del", "delete", "remove", "rm"], &["put", "set"], &["get", "cat"]];
+
+/// Recursively adds synonyms as aliases to a command and its subcommands.
+pub fn add_synonyms(command: Command) -> Command {
+    let name = command.get_name().to_owned();
+    let row = SYNONYMS.into_iter().find(|row| row.contains(&name.as_str())).unwrap_or_default();
+    command.aliases(row.iter().copied().filter(|arg| *arg != name)).mut_subcommands(add_synonyms)
+}
+
+/// Normalizes the command line before parsing.
+pub fn normalize_args(args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
+    rewrite_double_dash(move_leading_flags(args, build_command), build_command)
+}
+
+/// Commands that take either a job file or a program after `--command`.
+const WITH_PROGRAM: [&[&str]; 3] = [&["job", "run"], &["job", "plan"], &["deploy"]];
+
+/// Treats `--` as `--command`, unless a job file follows it.
+fn rewrite_double_dash(mut args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
+    let is_it = |names: &&[&str]| args.iter().skip(1).take(names.len()).eq(names.iter());
+    if WITH_PROGRAM.iter().any(is_it)
+        && let Some(at) = args.iter().position(|arg| arg == "--" || arg == "--command")
+        && args[at] == "--"
+        && build_command().try_get_matches_from(&args).is_err()
+    {
+        args[at] = "--command".into();
+    }
+    args
+}
+
+/// Moves leading flags after the subcommand, as in `synod --endpoints HOST get KEY`.
+fn move_leading_flags(mut args: Vec<OsString>, build_command: fn() -> Command) -> Vec<OsString> {
+    let is_flag = |arg: &&str| {
+        arg.starts_with('-') && !["-h", "--help", "-V", "--version", "--"].contains(arg)
+    };
+    let mut begins = 1;
+    // All shared flags take a value.
+    while let Some(flag) = args.get(begins).and_then(|arg| arg.to_str()).filter(is_flag) {
+        begins +=
+            if flag.contains('=') || flag.len() > 2 && !flag.starts_with("--") { 1 } else { 2 };
+    }
+    if begins == 1 || begins >= args.len() {
+        return args;
+    }
+    let build_command = build_command();
+    let (mut command, mut ends) = (&build_command, begins);
+    while let Some(inner) = args.get(ends).and_then(|arg| command.find_subcommand(arg)) {
+        (command, ends) = (inner, ends + 1);
+    }
+    // Also move them past an unknown subcommand, so that the error names it.
+    args[1..ends.max(begins + 1)].rotate_left(begins - 1);
+    args
+}
+
+/// Unsupported commands and flags, each with a tip on what to use instead.
+const TIPS: [(&[&str], &str); 11] = [
+    (&["kv"], "keys need no word before the command: `synod get`, `put`, `del` and `list`"),
+    (&["ps", "jobs", "pods"], "`synod job list` shows what runs"),
+    (
+        &["logs", "log"],
+        "`synod job logs NAME` shows what a job wrote; a node logs to standard error",
+    ),
+    (
+        &["run", "apply"],
+        "`synod job run` runs a program to its end, and `synod deploy` keeps one up",
+    ),
+    (
+        &["stop", "down"],
+        "Ctrl-C ends `synod up`, and `synod job stop NAME` ends a job or a service",
+    ),
+    (
+        &["scale", "restart"],
+        "`synod job scale` and `synod job restart` do that to what is deployed",
+    ),
+    (&["start", "agent", "serve"], "`synod up` starts a cluster here, and `synod server` one node"),
+    (
+        &["members", "nodes"],
+        "`synod member list` shows the members, and `synod job nodes` who runs jobs",
+    ),
+    (&["catalog", "services"], "`synod service list` shows services and their instances"),
+    (
+        &["locks"],
+        "`synod session list` shows who holds what, and `synod lock NAME --show` one lock",
+    ),
+    (&["-w", "--write-out"], "write `--output json`; its fields differ from etcdctl's"),
+];
+
+/// Replaces clap's spelling suggestions with a tip, if one applies.
+pub fn with_tip(mut error: clap::Error) -> clap::Error {
+    let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
+    let arg = unknown.into_iter().find_map(|kind| error.get(kind)).map(ToString::to_string);
+    let is_meant =
+        |(args, _): &(&[&str], &str)| arg.as_deref().is_some_and(|w| args.contains(&w));
+    let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
+    let is_program = arg.as_deref().is_some_and(|arg| !arg.starts_with('-'))
+        && WITH_PROGRAM.iter().any(|names| usage.contains(&format!(" {} ", names.join(" "))));
+    let tip = match is_program {
+        true => Some("a program and its arguments come last, behind --command"),
+        false => TIPS.into_iter().find(is_meant).map(|(_, tip)| tip),
+    };
+    if let Some(tip) = tip {
+        error.remove(ContextKind::SuggestedSubcommand);
+        error.remove(ContextKind::SuggestedArg);
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}

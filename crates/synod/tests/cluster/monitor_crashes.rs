@@ -1,0 +1,199 @@
+//! What a monitor has taken outlives kills and a full disk, but for what the settings state.
+
+use crate::common;
+
+use common::http::{http, try_http};
+use common::{Cluster, output};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use synod_promql::Labels;
+use synod_testkit::scaled;
+
+/// What a crash may take, by the settings of these tests.
+const SYNC: Duration = Duration::from_millis(1_000);
+const SETTINGS: [&str; 4] = ["--monitor-sync-ms", "1000", "--monitor-scrape-ms", "200"];
+const WRITE: &str = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n";
+const PATIENCE: Duration = Duration::from_secs(60);
+
+fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
+}
+
+/// By remote write; whether it was taken.
+fn push(address: &str, series: Vec<(Labels, Vec<(i64, f64)>)>) -> std::io::Result<bool> {
+    let body = synod_door_prom::encode_write_request(series);
+    let (status, _) = try_http(address, "POST", "/api/v1/write", WRITE, &body)?;
+    Ok((200..300).contains(&status))
+}
+
+/// Samples of one series that were taken: their times, and when the answer was there.
+#[derive(Default)]
+struct Marks {
+    taken: Vec<(i64, Instant)>,
+    /// The longest that the node let somebody wait: so much later a sync may come, too.
+    longest: Duration,
+}
+
+impl Marks {
+    /// Marks until told to end, or until the node is gone.
+    fn set(&mut self, address: &str, end: &AtomicBool) {
+        let mut last = 0;
+        while !end.load(Ordering::Relaxed) {
+            std::thread::sleep(Duration::from_millis(5));
+            let (at, begun) = (now_ms().max(last + 1), Instant::now());
+            last = at;
+            let marks = Labels::new([("__name__", "marks")]);
+            match push(address, vec![(marks, vec![(at, at as f64)])]) {
+                Ok(true) => self.taken.push((at, Instant::now())),
+                Ok(false) => {}
+                Err(_) => return,
+            }
+            self.longest = self.longest.max(begun.elapsed());
+        }
+    }
+
+    /// All that was answered before the last interval is there.
+    fn are_there(&self, address: &str, killed: Instant) {
+        let begun = Instant::now();
+        let found = loop {
+            let (status, body) = http(address, "GET", "/api/v1/query?query=marks[1h]", "");
+            if status == 200 {
+                break serde_json::from_str::<Value>(&body).expect("JSON");
+            }
+            assert!(status == 503 && begun.elapsed() < scaled(PATIENCE), "{status}: {body}");
+            std::thread::sleep(Duration::from_millis(50));
+        };
+        let values = found["data"]["result"][0]["values"].as_array().cloned().unwrap_or_default();
+        let ms = |v: &Value| (v[0].as_f64().expect("a time") * 1e3).round() as i64;
+        let there: BTreeSet<i64> = values.iter().map(ms).collect();
+        let spared = SYNC + self.longest + Duration::from_millis(200);
+        let synced = self.taken.iter().filter(|(_, when)| killed.duration_since(*when) > spared);
+        let (mut count, mut lost) = (0, Vec::new());
+        for (at, when) in synced {
+            count += 1;
+            if !there.contains(at) {
+                lost.push(killed.duration_since(*when));
+            }
+        }
+        assert!(count > 50, "{count} marks");
+        assert!(lost.is_empty(), "{} of {count}, taken so long before: {lost:?}", lost.len());
+    }
+}
+
+/// Pushes the samples of a fleet until the node goes.
+fn fleet(address: &str) -> Child {
+    Command::new(env!("CARGO_BIN_EXE_synod"))
+        .args(["bench", "series", "--hosts", "50", "--step", "1", "--samples", "5000"])
+        .args(["--url", &format!("http://{address}/api/v1/write")])
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("it starts")
+}
+
+#[test]
+fn a_kill_while_samples_come_takes_what_was_not_synced_and_no_more() {
+    let mut cluster = Cluster::with_settings(1, &SETTINGS);
+    let address = cluster.endpoint(0);
+    until_written(&address, "1");
+    let mut all = Marks::default();
+    for life in 0..3 {
+        let mut load = fleet(&address);
+        let killed = std::thread::scope(|scope| {
+            scope.spawn(|| all.set(&address, &AtomicBool::new(false)));
+            std::thread::sleep(SYNC * 3 + Duration::from_millis(270 * life));
+            cluster.kill(0);
+            Instant::now()
+        });
+        assert!(!load.wait().expect("it ends").success(), "the load ended before the node did");
+        cluster.spawn(0);
+        cluster.wait_node(0);
+        all.are_there(&address, killed);
+        // What was lost of this life is not looked for in the next.
+        all.taken.retain(|(_, when)| killed.duration_since(*when) > SYNC + all.longest * 2);
+    }
+}
+
+/// Tells a thread to end, whatever becomes of who waits for it.
+struct Ends<'a>(&'a AtomicBool);
+
+impl Drop for Ends<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A small disk, for as long as this lives.
+struct SmallDisk(PathBuf);
+
+impl SmallDisk {
+    fn mount(at: &Path) -> SmallDisk {
+        std::fs::create_dir_all(at).expect("a folder");
+        let path = at.to_str().expect("a path");
+        let args = ["-t", "tmpfs", "-o", "size=32m", "none", path];
+        let (ok, _, err) = output(Path::new("mount"), &args);
+        assert!(ok, "as root: {err}");
+        SmallDisk(at.to_owned())
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+    }
+}
+
+/// Until the node says whether its log of series is written.
+fn until_written(address: &str, wanted: &str) {
+    let (begun, wanted) = (Instant::now(), format!("synod_monitor_log_writes {wanted}"));
+    while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == wanted) {
+        assert!(begun.elapsed() < scaled(PATIENCE), "not {wanted}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+#[test]
+fn a_full_disk_takes_no_sample() {
+    let settings = [&SETTINGS[..], &["--monitor-reserve-bytes", "0"]].concat();
+    let mut cluster = Cluster::with_settings(1, &settings);
+    let address = cluster.endpoint(0);
+    cluster.kill(0);
+    let _disk = SmallDisk::mount(&cluster.nodes[0].dir.join("series"));
+    cluster.spawn(0);
+    cluster.wait_node(0);
+    until_written(&address, "1");
+    let ballast = cluster.nodes[0].dir.join("series/ballast");
+    std::fs::write(&ballast, vec![1; 20 << 20]).expect("there is room");
+    let (mut marks, end) = (Marks::default(), AtomicBool::new(false));
+    std::thread::scope(|scope| {
+        scope.spawn(|| marks.set(&address, &end));
+        let _ends = Ends(&end);
+        // Long names fill the log quickly: 10 MB, for which there is room without the ballast.
+        let pad = "x".repeat(1_500);
+        for batch in 0..13 {
+            let name = |n: usize| {
+                let number = format!("{batch}.{n}");
+                Labels::new([("__name__", "fills"), ("number", &number), ("pad", &pad)])
+            };
+            let series = (0..500).map(|n| (name(n), vec![(now_ms(), 1.0)])).collect();
+            assert!(push(&address, series).expect("it runs"), "refused");
+        }
+        until_written(&address, "0");
+        // It goes on in memory, and writes all when there is room.
+        std::thread::sleep(SYNC);
+        std::fs::remove_file(&ballast).expect("it is there");
+        until_written(&address, "1");
+        std::thread::sleep(SYNC * 2);
+        until_written(&address, "1");
+    });
+    let killed = Instant::now();
+    cluster.kill(0);
+    cluster.spawn(0);
+    cluster.wait_node(0);
+    marks.are_there(&address, killed);
+    assert!(cluster.log(0).contains("No space left on device"), "{}", cluster.log(0));
+}

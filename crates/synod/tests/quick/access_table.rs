@@ -1,0 +1,384 @@
+//! Who may ask for what, at every kind of address, in the three ways to make a node secure. The answer
+//! is a page for people to read: `data/who.txt`, rewritten with `SYNOD_REWRITE=1`.
+//!
+//! The calls have no message, or none that can be read, so that none does anything: an answer about
+//! that says that the caller was let in.
+
+use crate::common::{etcdctl, free_ports, output};
+use crate::http_access::PAGES;
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+use synod_testkit::scaled;
+
+const PATIENCE: Duration = Duration::from_secs(60);
+
+/// Who asks, and what he shows: `stranger` has root's name, by another authority; `ann` is a user and
+/// may nothing; `app` may all that needs a right, and is not root; `reader` has the same keys with READ
+/// alone. `removed` and `recreated` show the certificates of deleted users, and a new user `recreated`
+/// has the role of `app`.
+const CALLERS: [&str; 8] =
+    ["nobody", "stranger", "ann", "removed", "recreated", "reader", "app", "root"];
+
+/// What `app` may.
+const RIGHTS: [&str; 2] = ["synod/api/", "synod/job/"];
+
+struct Processes(Vec<Child>, tempfile::TempDir);
+
+impl Drop for Processes {
+    fn drop(&mut self) {
+        for child in &mut self.0 {
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        if std::thread::panicking() {
+            let log = std::fs::read_to_string(self.1.path().join("node.log")).unwrap_or_default();
+            eprintln!("{log}");
+        }
+    }
+}
+
+impl Processes {
+    fn synod(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_synod"));
+        command.current_dir(self.1.path()).args(args).stdin(Stdio::null());
+        command
+    }
+
+    fn start(&mut self, name: &str, args: &[&str]) {
+        let log = std::fs::File::create(self.1.path().join(name).with_extension("log"));
+        let child = self.synod(args).stdout(Stdio::null()).stderr(log.expect("a log")).spawn();
+        self.0.push(child.expect("it starts"));
+    }
+
+    fn done(&self, args: &[&str]) {
+        let done = self.synod(args).output().expect("it runs");
+        assert!(done.status.success(), "{args:?}: {}", String::from_utf8_lossy(&done.stderr));
+    }
+
+    fn at(&self, name: &str) -> String {
+        self.1.path().join(name).display().to_string()
+    }
+}
+
+/// Requests of one caller to one address, and whether each was let in; none: no handshake.
+fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<Vec<bool>> {
+    let mut config = String::new();
+    let (ca, cert, key) = (of.at("ca.pem"), of.at("root.pem"), of.at("root.key"));
+    let own = |name: &str| (of.at(&format!("{name}.pem")), of.at(&format!("{name}.key")));
+    let shown = match caller {
+        "nobody" => None,
+        "root" => Some((cert, key)),
+        name => Some(own(name)),
+    };
+    for (n, one) in asked.iter().enumerate() {
+        let next = if n == 0 { "" } else { "next\n" };
+        // This one goes on until its caller leaves.
+        let wait = if one.path.ends_with("Health/Watch") { "0.3" } else { "20" };
+        let _ = write!(
+            config,
+            "{next}silent\nmax-time = {wait}\ncacert = \"{ca}\"\nurl = \"{address}{}\"\n",
+            one.path
+        );
+        if let Some((cert, key)) = &shown {
+            let _ = write!(config, "cert = \"{cert}\"\nkey = \"{key}\"\n");
+        }
+        config += match one.how {
+            How::Get => "",
+            How::Post => "data = \"\"\n",
+            How::Json => "data = \"{\"\n",
+            How::Grpc => {
+                "http2\nheader = \"content-type: application/grpc\"\nheader = \"te: trailers\"\nrequest = POST\n"
+            }
+        };
+        config += "write-out = \"\\n@@%{http_code} %header{grpc-message} %{errormsg}\\n\"\n";
+    }
+    let file = of.at("asked");
+    std::fs::write(&file, config).expect("a file");
+    let done = Command::new("curl").args(["-K", &file]).output().expect("curl runs");
+    let text = String::from_utf8_lossy(&done.stdout).into_owned();
+    // What one said, and then how it ended.
+    let mut answers = Vec::new();
+    let mut said = String::new();
+    for line in text.lines() {
+        match line.strip_prefix("@@") {
+            None => said += line,
+            Some(end) if end.starts_with("000") => {
+                assert!(answers.is_empty(), "{caller}, {}: {end}", asked[answers.len()].path);
+                return None;
+            }
+            Some(end) => {
+                let all = format!("{said} {end}");
+                let refused = [
+                    "user name is empty",
+                    "user%20name%20is%20empty",
+                    "ermission denied",
+                    "ermission%20denied",
+                    "404 page",
+                ];
+                let code = end.split(' ').next().unwrap_or_default();
+                answers.push(
+                    !matches!(code, "401" | "403" | "404")
+                        && !refused.iter().any(|why| all.contains(why)),
+                );
+                said.clear();
+            }
+        }
+    }
+    assert_eq!(answers.len(), asked.len(), "{text}");
+    Some(answers)
+}
+
+#[derive(Clone, Copy)]
+enum How {
+    Get,
+    Post,
+    Json,
+    Grpc,
+}
+
+struct Asked {
+    how: How,
+    path: String,
+}
+
+/// Every page, every path for JSON, and every method in the `.proto` files.
+fn everything() -> Vec<Asked> {
+    let pages = PAGES.iter().map(|(method, path, _)| {
+        let how = if *method == "GET" { How::Get } else { How::Post };
+        Asked { how, path: (*path).to_owned() }
+    });
+    let json =
+        synod_door_etcd::json_paths().map(|path| Asked { how: How::Json, path: path.into() });
+    let mut all: Vec<Asked> = pages.chain(json).collect();
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../etcd-proto/proto");
+    for file in std::fs::read_dir(dir).expect("the folder").flatten() {
+        let text = std::fs::read_to_string(file.path()).expect("a file");
+        let (mut package, mut service) = ("", "");
+        for line in text.lines() {
+            let mut words = line.split([' ', '(', ';']).filter(|word| !word.is_empty());
+            match (words.next(), words.next()) {
+                (Some("package"), Some(name)) => package = name,
+                (Some("service"), Some(name)) => service = name,
+                (Some("rpc"), Some(name)) => {
+                    all.push(Asked {
+                        how: How::Grpc,
+                        path: format!("/{package}.{service}/{name}"),
+                    });
+                }
+                _ => {}
+            }
+        }
+    }
+    assert!(all.iter().filter(|one| matches!(one.how, How::Grpc)).count() > 80);
+    all
+}
+
+/// Who was let in to what: for each set of callers, the paths.
+fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
+    let answers = CALLERS.map(|caller| (caller, ask(of, address, caller, asked)));
+    let of_caller = |name: &str| answers.iter().find(|(caller, _)| *caller == name)?.1.as_ref();
+    // Where a certificate is optional, that of a deleted user is worth as much as none.
+    if let Some(anonymous) = of_caller("nobody") {
+        assert_eq!(of_caller("removed"), Some(anonymous), "{address}");
+    }
+    assert_eq!(of_caller("recreated"), of_caller("removed"), "{address}");
+    let mut shut = Vec::new();
+    let mut by_callers: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
+    for (caller, let_in) in &answers {
+        if let_in.is_none() {
+            shut.push(*caller);
+        }
+    }
+    for (n, one) in asked.iter().enumerate() {
+        let callers =
+            answers.iter().filter(|(_, let_in)| let_in.as_ref().is_some_and(|all| all[n]));
+        let path = one.path.split('?').next().unwrap_or_default();
+        let path =
+            if matches!(one.how, How::Post) { format!("POST {path}") } else { path.to_owned() };
+        by_callers.entry(callers.map(|(caller, _)| *caller).collect()).or_default().push(path);
+    }
+    let mut text = String::new();
+    if !shut.is_empty() {
+        let _ = writeln!(text, "  no answer: {}", shut.join(", "));
+    }
+    if shut.len() == CALLERS.len() {
+        return text;
+    }
+    for (callers, mut paths) in by_callers {
+        paths.sort();
+        paths.dedup();
+        if callers.is_empty() && paths.len() > 20 {
+            text += "  not served: all others\n";
+            continue;
+        }
+        let who = if callers.is_empty() { "not served".into() } else { callers.join(", ") };
+        let _ = write!(text, "  {who}:");
+        let mut before = "";
+        for path in &paths {
+            let (folder, name) = path.rsplit_once('/').expect("a path");
+            let _ = match folder == before && !folder.is_empty() {
+                true => write!(text, " {name}"),
+                false => write!(text, "\n    {folder}/{name}"),
+            };
+            before = folder;
+        }
+        text += "\n";
+    }
+    text
+}
+
+fn listens(address: &str) {
+    let begun = Instant::now();
+    while std::net::TcpStream::connect(address).is_err() {
+        assert!(begun.elapsed() < scaled(PATIENCE), "nobody listens at {address}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+/// Certificates by one authority for all but the stranger.
+fn certify(all: &Processes) {
+    all.done(&["cluster-file", "other.pem"]);
+    all.done(&["certificate", "root", "--cluster-file", "other.pem"]);
+    for end in ["pem", "key"] {
+        let [from, to] = ["root", "stranger"].map(|name| all.at(&format!("{name}.{end}")));
+        std::fs::rename(from, to).expect("renamed");
+    }
+    all.done(&["cluster-file", "cluster.pem"]);
+    for user in CALLERS.into_iter().skip(2) {
+        all.done(&["certificate", user, "--cluster-file", "cluster.pem", "--hosts", "127.0.0.1"]);
+    }
+}
+
+/// How a node is started in one of the three ways, with all that it can listen on.
+fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
+    let (client, peer, metrics) = (url(0), url(1), url(2));
+    let always = format!(
+        "--data-dir data --listen-client-urls {client} --listen-peer-urls {peer} \
+         --listen-metrics-urls {metrics} --initial-cluster default={peer}"
+    );
+    let more = format!("--listen-http-urls {} --listen-s3-urls {}", url(3), url(4));
+    let own = "--cert-file root.pem --key-file root.key --trusted-ca-file ca.pem \
+               --peer-cert-file root.pem --peer-key-file root.key --peer-trusted-ca-file ca.pem";
+    match way {
+        "cluster file" => format!("server {always} {more} --cluster-file cluster.pem"),
+        "own certificates" => format!("server {always} {more} {own}"),
+        _ => format!(
+            "etcd {always} {own} --client-cert-auth --peer-client-cert-auth \
+             --advertise-client-urls {client} --initial-advertise-peer-urls {peer}"
+        ),
+    }
+}
+
+/// Makes the callers users, once the node answers.
+fn make_users(all: &Processes, way: &str, url: &str) {
+    let (ca, cert, key) = (all.at("ca.pem"), all.at("root.pem"), all.at("root.key"));
+    let how = ["--endpoints", url, "--cacert", &ca, "--cert", &cert, "--key", &key];
+    let run = |args: &[&str]| output(&etcdctl(), &[&how[..], args].concat());
+    let begun = Instant::now();
+    while !run(&["put", "a", "b"]).0 {
+        assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", run(&["get", "a"]));
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    // With a cluster file, root is there.
+    let root = ["user add root --no-password", "user grant-role root root"];
+    let root = root.iter().filter(|_| way != "cluster file").map(|step| (*step).to_owned());
+    let users = ["ann", "app", "reader", "removed", "recreated"];
+    let users = users.map(|user| format!("user add {user} --no-password"));
+    let mut steps: Vec<String> = root.chain(users).collect();
+    for (role, right) in [("app", "readwrite"), ("reader", "read")] {
+        steps.push(format!("role add {role}"));
+        steps.extend(
+            RIGHTS.map(|keys| format!("role grant-permission {role} {right} {keys} --prefix")),
+        );
+        steps.push(format!("user grant-role {role} {role}"));
+    }
+    steps.extend(
+        [
+            "user delete removed",
+            "user delete recreated",
+            "user add recreated --no-password",
+            "user grant-role recreated app",
+        ]
+        .map(String::from),
+    );
+    steps.extend((way != "cluster file").then(|| "auth enable".to_owned()));
+    for step in steps {
+        let (ok, _, err) = run(&step.split(' ').collect::<Vec<_>>());
+        assert!(ok, "{step}: {err}");
+    }
+}
+
+/// What is let in where, of a node that was made secure in one of three ways.
+fn asked_at_all(way: &str, asked: &[Asked]) -> String {
+    let mut all = Processes(Vec::new(), tempfile::tempdir().expect("a folder"));
+    let ports = free_ports(9);
+    let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
+    let address = |n: usize| format!("127.0.0.1:{}", ports[n]);
+    certify(&all);
+    all.start("node", &flags(way, url).split_whitespace().collect::<Vec<_>>());
+    make_users(&all, way, &url(0));
+    let (at, pages) = (address(5), address(6));
+    let own = format!("--endpoints {} --cacert ca.pem --cert root.pem --key root.key", address(0));
+    let proxy = format!(
+        "proxy --listen {at} --pages {pages} --dns {} --tls-cert root.pem --tls-key root.key {own}",
+        address(7)
+    );
+    all.start("proxy", &proxy.split(' ').collect::<Vec<_>>());
+    // A worker makes no use of a cluster file.
+    let worker = (way != "cluster file").then(|| address(8));
+    if let Some(at) = &worker {
+        let worker = format!("worker --name w --listen {at} {own}");
+        all.start("worker", &worker.split(' ').collect::<Vec<_>>());
+    }
+    let get = |paths: &[&str]| -> Vec<Asked> {
+        paths.iter().map(|path| Asked { how: How::Get, path: (*path).into() }).collect()
+    };
+    let mut text = String::new();
+    let mut tell = |kind: &str, told: String| {
+        let _ = write!(text, "\n{way}, {kind}\n{told}");
+    };
+    let of_clients = table(&all, &url(0), asked);
+    tell("listen-client-urls", of_clients.clone());
+    if way != "etcd" {
+        let of_people = table(&all, &url(3), asked);
+        let same = of_people == of_clients;
+        tell("listen-http-urls", if same { "  as listen-client-urls\n".into() } else { of_people });
+        let objects = get(&["/", "/bucket/key"]);
+        tell("listen-s3-urls, without a signature", table(&all, &url(4), &objects));
+    }
+    tell("listen-metrics-urls", table(&all, &url(2), asked));
+    tell("listen-peer-urls", table(&all, &url(1), &asked[..1]));
+    listens(&pages);
+    tell("synod proxy --listen", table(&all, &format!("https://{at}"), &get(&["/", "/web/x"])));
+    let shown = get(&["/", "/metrics", "/v1/catalog/services"]);
+    tell("synod proxy --pages", table(&all, &format!("http://{pages}"), &shown));
+    if let Some(worker) = worker {
+        listens(&worker);
+        let shown = get(&["/", "/synod/job/output?task=a.0.1", "/metrics"]);
+        tell(
+            "synod worker --listen, without its key",
+            table(&all, &format!("https://{worker}"), &shown),
+        );
+    }
+    text
+}
+
+#[test]
+fn every_address_lets_in_whom_the_page_names() {
+    let asked = everything();
+    let ways = ["cluster file", "own certificates", "etcd"];
+    let text: String = std::thread::scope(|scope| {
+        let all = ways.map(|way| scope.spawn(|| asked_at_all(way, &asked)));
+        all.into_iter().map(|one| one.join().expect("asked")).collect()
+    });
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/who.txt");
+    if std::env::var_os("SYNOD_REWRITE").is_some() {
+        std::fs::write(&path, &text).expect("written");
+    }
+    let page = std::fs::read_to_string(&path).unwrap_or_default();
+    let differs = text.lines().zip(page.lines()).find(|(now, page)| now != page);
+    assert!(text == page, "run again with SYNOD_REWRITE=1 and read the difference: {differs:?}");
+}

@@ -1,0 +1,146 @@
+//! Storage for out-of-order samples.
+
+use crate::chunk::{Chunk, CorruptChunk, SealedChunk, count, for_each_sample};
+use crate::head::AppendOutcome;
+use crate::limits::AppendError;
+use synod_promql::Sample;
+
+/// Number of samples buffered before they are encoded as a chunk.
+const BUFFER_SAMPLES: usize = 32;
+/// Maximum number of samples in a re-encoded chunk.
+const CHUNK_SAMPLES: usize = 240;
+
+/// The out-of-order samples of one series. Chunks may overlap.
+#[derive(Default, Debug)]
+pub(crate) struct OutOfOrderSamples {
+    /// Sorted by timestamp.
+    buffer: Vec<Sample>,
+    chunks: Vec<SealedChunk>,
+    /// Number of leading chunks that belong to the current cut.
+    cut: usize,
+    /// Total number of samples in the buffer and the chunks.
+    count: usize,
+}
+
+impl OutOfOrderSamples {
+    pub fn insert(&mut self, sample: Sample) -> Result<AppendOutcome, AppendError> {
+        let at = self.buffer.partition_point(|s| s.at < sample.at);
+        match self.buffer.get(at) {
+            Some(s) if s.at == sample.at && s.value.to_bits() == sample.value.to_bits() => {
+                return Ok(AppendOutcome::Duplicate);
+            }
+            Some(s) if s.at == sample.at => return Err(AppendError::Duplicate),
+            _ => self.buffer.insert(at, sample),
+        }
+        self.count += 1;
+        if self.buffer.len() >= BUFFER_SAMPLES {
+            self.flush();
+        }
+        Ok(AppendOutcome::OutOfOrder)
+    }
+
+    /// Returns an upper bound on the memory used by the samples.
+    pub fn bytes(&self) -> usize {
+        self.count * size_of::<Sample>()
+    }
+
+    fn recount(&mut self) {
+        let chunks = self.chunks.iter().map(|c| count(&c.data));
+        self.count = self.buffer.len() + chunks.sum::<usize>();
+    }
+
+    fn flush(&mut self) {
+        self.chunks.extend(encode_chunks(std::mem::take(&mut self.buffer), i64::MAX));
+    }
+
+    /// Assigns all current samples to a new cut, and returns their chunks.
+    pub fn begin_cut(&mut self) -> impl Iterator<Item = &SealedChunk> {
+        self.flush();
+        self.cut = self.chunks.len();
+        self.chunks.iter()
+    }
+
+    /// Appends the current cut's samples in `from..to` to `out`.
+    pub fn cut_samples(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
+        read_range(&self.chunks[..self.cut], from, to - 1, out)
+    }
+
+    /// Finishes the cut by dropping its samples before `until`.
+    pub fn end_cut(&mut self, until: i64) {
+        let later = self.chunks.split_off(self.cut);
+        let mut stay = Vec::new();
+        // These chunks were encoded here, and an unreadable one has nothing worth keeping.
+        let _ = read_range(&self.chunks, until, i64::MAX, &mut stay);
+        stay.sort_by_key(|s| s.at);
+        stay.dedup_by_key(|s| s.at);
+        self.chunks = encode_chunks(stay, i64::MAX);
+        self.chunks.extend(later);
+        self.cut = 0;
+        self.recount();
+    }
+
+    /// Drops buffered samples and whole chunks before `oldest`.
+    pub fn drop_before(&mut self, oldest: i64) {
+        self.chunks.retain(|c| c.last >= oldest);
+        self.buffer.retain(|s| s.at >= oldest);
+        // A failed cut starts over.
+        self.cut = 0;
+        self.recount();
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.buffer.is_empty() && self.chunks.is_empty()
+    }
+
+    /// Appends the samples in `from..=to` to `out`, unsorted. Samples with equal timestamps appear
+    /// in arrival order.
+    pub fn samples(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
+        read_range(&self.chunks, from, to, out)?;
+        out.extend(self.buffer.iter().filter(|s| (from..=to).contains(&s.at)));
+        Ok(())
+    }
+
+    /// Returns whether there may be samples in `from..=to`.
+    pub fn overlaps(&self, from: i64, to: i64) -> bool {
+        self.buffer.iter().any(|s| (from..=to).contains(&s.at))
+            || self.chunks.iter().any(|c| c.first <= to && c.last >= from)
+    }
+}
+
+fn read_range(chunks: &[SealedChunk], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
+    for chunk in chunks.iter().filter(|c| c.first <= to && c.last >= from) {
+        for_each_sample(&chunk.data, |sample| {
+            if (from..=to).contains(&sample.at) {
+                out.push(sample);
+            }
+        })?;
+    }
+    Ok(())
+}
+
+/// Sorts samples by timestamp, keeping the first of any duplicates.
+pub(crate) fn sort_dedup(mut samples: Vec<Sample>) -> Vec<Sample> {
+    if !samples.is_sorted_by(|a, b| a.at < b.at) {
+        samples.sort_by_key(|s| s.at);
+        samples.dedup_by_key(|s| s.at);
+    }
+    samples
+}
+
+/// Encodes sorted samples into chunks that never cross a multiple of `range`.
+pub(crate) fn encode_chunks(samples: Vec<Sample>, range: i64) -> Vec<SealedChunk> {
+    let mut chunks = Vec::new();
+    let mut open: Option<Chunk> = None;
+    for sample in samples {
+        let fits = |chunk: &Chunk| {
+            chunk.len() < CHUNK_SAMPLES
+                && chunk.first_at().div_euclid(range) == sample.at.div_euclid(range)
+        };
+        match &mut open {
+            Some(chunk) if fits(chunk) => chunk.push(sample),
+            _ => chunks.extend(open.replace(Chunk::new(sample)).map(Chunk::seal)),
+        }
+    }
+    chunks.extend(open.map(Chunk::seal));
+    chunks
+}

@@ -1,0 +1,265 @@
+//! Recovery of chunks spilled by earlier runs. The log is authoritative: a spilled chunk replaces
+//! the log's samples only if the log's next sample after the previous chunk matches the chunk's
+//! first timestamp and value. After the first mismatch, the rest of the series is replayed from the
+//! log.
+
+use crate::spill_format::{BODY_MAX, SeriesKey, MAGIC, SpillRecord, record_len, read};
+use crate::head_chunk::HeadChunk;
+use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
+use std::fs::File;
+use std::hash::BuildHasher;
+use std::io::{self, Read};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Suffix of spill files. The name before it is the start time of the chunks' block and a unique
+/// run number.
+const SUFFIX: &str = ".chunks";
+
+/// Returns the name of the spill file for a block start time and run number.
+pub(crate) fn file_name(begin: i64, run: u64) -> String {
+    format!("{begin}_{run}{SUFFIX}")
+}
+
+fn parse_name(path: &Path) -> Option<(u64, i64)> {
+    let name = path.file_name()?.to_str()?.strip_suffix(SUFFIX)?;
+    let (begin, run) = name.split_once('_')?;
+    Some((run.parse().ok()?, begin.parse().ok()?))
+}
+
+/// A spill file from an earlier run.
+#[derive(Debug)]
+pub(crate) struct PriorFile {
+    /// Start time of the block that its chunks belong to.
+    pub begin: i64,
+    pub path: PathBuf,
+    pub file: Arc<File>,
+    pub len: u64,
+    /// Number of its chunks that the log has not confirmed.
+    unconfirmed: usize,
+}
+
+/// The location of a spilled chunk.
+#[derive(Clone, Debug)]
+struct ChunkLocation {
+    series: u32,
+    first: i64,
+    last: i64,
+    /// Bit pattern of the first value.
+    value: u64,
+    file: u32,
+    at: u32,
+    len: u32,
+}
+
+/// An index of the chunks spilled by earlier runs.
+#[derive(Debug, Default)]
+pub(crate) struct SpillIndex {
+    files: Vec<PriorFile>,
+    /// Concatenated encoded labels. `names` has the range of each series.
+    text: Vec<u8>,
+    names: Vec<Range<usize>>,
+    by_name: HashTable<u32>,
+    hasher: DefaultHashBuilder,
+    /// Chunks, ordered by series and time after [`SpillIndex::sort`].
+    chunks: Vec<ChunkLocation>,
+    /// For each series, its range in `left`.
+    ranges: Vec<Range<u32>>,
+    /// Descriptions of unreadable data.
+    pub damage: Vec<String>,
+}
+
+/// Tracks which samples of a series are covered by spilled chunks.
+#[derive(Clone, Debug)]
+pub(crate) struct Coverage {
+    /// Last covered timestamp.
+    pub to: i64,
+    /// Indices of the series' chunks: `begin..next` are confirmed by the log, and `next..end` are
+    /// not yet.
+    begin: u32,
+    next: u32,
+    end: u32,
+}
+
+impl Coverage {
+    /// The cover of a series without spilled chunks.
+    pub const NONE: Coverage = Coverage { to: i64::MIN, begin: 0, next: 0, end: 0 };
+
+    /// Returns whether a sample past the covered range starts the next spilled chunk, and extends
+    /// the cover if so. After a mismatch no later sample is covered.
+    pub fn try_extend(&mut self, index: &SpillIndex, at: i64, value: u64) -> bool {
+        if self.next == self.end {
+            return false;
+        }
+        let chunk = &index.chunks[self.next as usize];
+        if (chunk.first, chunk.value) != (at, value) {
+            self.end = self.next;
+            return false;
+        }
+        self.to = chunk.last;
+        self.next += 1;
+        true
+    }
+}
+
+impl SpillIndex {
+    /// Reads all spill files in a directory, and returns the number of the new run. Corruption is
+    /// not an error: the rest of the file's samples are replayed from the log.
+    pub fn read(dir: &Path) -> io::Result<(SpillIndex, u64)> {
+        let (mut paths, mut index) = (Vec::new(), SpillIndex::default());
+        for entry in std::fs::read_dir(dir)? {
+            let path = entry?.path();
+            match parse_name(&path) {
+                Some((run, begin)) => paths.push((run, begin, path)),
+                // Left by an older version, which recreated the directory at startup.
+                None => std::fs::remove_file(&path)?,
+            }
+        }
+        paths.sort();
+        let run = paths.last().map_or(0, |(run, ..)| run + 1);
+        for (_, begin, path) in paths {
+            let file = Arc::new(File::open(&path)?);
+            let len = file.metadata()?.len();
+            let number = index.files.len() as u32;
+            let whole = index.read_file(number, &file)?;
+            if whole < len {
+                let (name, bytes) = (path.display(), len - whole);
+                index.damage.push(format!("the last {bytes} bytes of {name} cannot be read"));
+            }
+            index.files.push(PriorFile { begin, path, file, len, unconfirmed: 0 });
+        }
+        Ok((index, run))
+    }
+
+    /// Returns an empty index that records why the directory was unreadable.
+    pub fn unreadable(dir: &Path, reason: &io::Error) -> SpillIndex {
+        let damage = vec![format!("{} cannot be read and is made anew: {reason}", dir.display())];
+        SpillIndex { damage, ..SpillIndex::default() }
+    }
+
+    /// Indexes one file and returns the length of its readable prefix.
+    fn read_file(&mut self, number: u32, file: &File) -> io::Result<u64> {
+        let mut file = file;
+        let (mut buffer, mut begin, mut at) = (Vec::new(), 0, 0);
+        let mut series = HashMap::<SeriesKey, u32>::new();
+        let (mut chunks, mut ended) = (Vec::<(SeriesKey, ChunkLocation)>::new(), false);
+        loop {
+            let rest = &buffer[begin..];
+            let wanted = if at == 0 { Some(MAGIC.len()) } else { record_len(rest) };
+            let whole = wanted.filter(|len| *len <= rest.len());
+            let Some(len) = whole else {
+                if ended || rest.len() > BODY_MAX {
+                    break;
+                }
+                buffer.drain(..begin);
+                begin = 0;
+                let more = (&mut file).take(2 * BODY_MAX as u64).read_to_end(&mut buffer)?;
+                ended = more == 0;
+                continue;
+            };
+            let record = &rest[..len];
+            if at == 0 && record != MAGIC {
+                break;
+            }
+            match read(record) {
+                _ if at == 0 => {}
+                Some(SpillRecord::Series { key, labels }) => {
+                    series.insert(key, self.intern_series(&record[labels]));
+                }
+                Some(SpillRecord::Chunk { key, first, last, data }) => {
+                    let (Some(value), Ok(at)) = (first_value(&record[data]), u32::try_from(at))
+                    else {
+                        break;
+                    };
+                    let len = len as u32;
+                    chunks
+                        .push((key, ChunkLocation { series: 0, first, last, value, file: number, at, len }));
+                }
+                Some(SpillRecord::Unrecoverable { .. }) => {}
+                None => break,
+            }
+            (begin, at) = (begin + len, at + len as u64);
+        }
+        // Skip chunks whose labels are missing because the run ended before writing them.
+        let named = chunks.into_iter().filter_map(|(key, chunk)| {
+            series.get(&key).map(|series| ChunkLocation { series: *series, ..chunk })
+        });
+        self.chunks.extend(named);
+        Ok(at)
+    }
+
+    fn find(&self, name: &[u8]) -> Option<u32> {
+        let same = |number: &u32| &self.text[self.names[*number as usize].clone()] == name;
+        self.by_name.find(self.hasher.hash_one(name), same).copied()
+    }
+
+    fn intern_series(&mut self, name: &[u8]) -> u32 {
+        if let Some(known) = self.find(name) {
+            return known;
+        }
+        let (number, begin) = (self.names.len() as u32, self.text.len());
+        self.text.extend_from_slice(name);
+        self.names.push(begin..self.text.len());
+        let (text, names, hasher) = (&self.text, &self.names, &self.hasher);
+        let hash = |number: &u32| hasher.hash_one(&text[names[*number as usize].clone()]);
+        self.by_name.insert_unique(hasher.hash_one(name), number, hash);
+        number
+    }
+
+    /// Drops chunks before `floor` and sorts each series' chunks. Of chunks with the same start,
+    /// the longest wins, since an open chunk is spilled repeatedly as it grows. Of other
+    /// overlapping chunks, the earlier wins.
+    pub fn sort(&mut self, floor: i64) {
+        let mut left = std::mem::take(&mut self.chunks);
+        left.retain(|chunk| chunk.last >= floor);
+        left.sort_by_key(|c| (c.series, c.first, std::cmp::Reverse(c.last)));
+        left.dedup_by(|next, before| next.series == before.series && next.first <= before.last);
+        self.ranges = vec![0..0; self.names.len()];
+        for (place, chunk) in left.iter().enumerate() {
+            let of = &mut self.ranges[chunk.series as usize];
+            let begin = if of.start == of.end { place as u32 } else { of.start };
+            *of = begin..place as u32 + 1;
+            self.files[chunk.file as usize].unconfirmed += 1;
+        }
+        self.chunks = left;
+    }
+
+    /// Returns the initial cover for a series. `name` is its labels, encoded as in the log.
+    pub fn cover(&self, name: &[u8]) -> Coverage {
+        let Some(series) = self.find(name) else { return Coverage::NONE };
+        let Range { start, end } = self.ranges[series as usize].clone();
+        Coverage { begin: start, next: start, end, ..Coverage::NONE }
+    }
+
+    /// Returns whether there are no chunks.
+    pub fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    /// Returns the chunks that the log confirmed, oldest first.
+    pub fn confirmed(&mut self, cover: &Coverage) -> Vec<HeadChunk> {
+        let mut known = Vec::with_capacity((cover.next - cover.begin) as usize);
+        for chunk in &self.chunks[cover.begin as usize..cover.next as usize] {
+            let file = &mut self.files[chunk.file as usize];
+            file.unconfirmed -= 1;
+            let place = (chunk.at, chunk.len);
+            known.push(HeadChunk::spilled(chunk.first, chunk.last, &file.file, place));
+        }
+        known
+    }
+
+    /// Splits the files into those that the log fully confirmed and the rest. No later run may read
+    /// the rest, because other samples may take the place of their contents.
+    pub fn into_files(self) -> (Vec<PriorFile>, Vec<PriorFile>) {
+        self.files.into_iter().partition(|file| file.unconfirmed == 0)
+    }
+}
+
+/// Returns the bit pattern of a chunk's first value, which follows the count and the first
+/// timestamp.
+fn first_value(data: &[u8]) -> Option<u64> {
+    let rest = data.get(2..)?;
+    let value = rest.get(rest.iter().position(|byte| *byte < 0x80)? + 1..)?;
+    Some(u64::from_be_bytes(*value.first_chunk()?))
+}

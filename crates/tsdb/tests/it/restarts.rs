@@ -1,0 +1,478 @@
+//! A store over many lives against a plain model: whatever happens between (crashes, blocks
+//! that cannot be written, damaged files), what was acknowledged and synced is there, nothing
+//! is there with another value, nothing that was never sent. `SYNOD_SEED=n` runs one seed,
+//! `SYNOD_SEEDS=n` as many, from `SYNOD_FROM` on.
+
+use crate::common;
+
+use common::SmallDisk;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::{Arc, RwLock};
+use synod_base::Rng;
+use synod_promql::{Histogram, Labels, Matcher, STALE, Sample, Series};
+use synod_tsdb::{LogBatch, BlockSet, LogBuffer, Head, Limits, SeriesLog, ChunkSpiller, AppendOutcome, select_all};
+use synod_wal::{MemDisk, JournalOptions};
+
+const BEGIN: i64 = 1_700_000_000_000;
+const SERIES: u64 = 20;
+const SEEDS: u64 = 8;
+const STEPS: usize = 110;
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Value {
+    /// The bits.
+    Number(u64),
+    /// Which of [`histogram`].
+    Native(u64),
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Sent {
+    value: Value,
+    /// The log was synced with it.
+    synced: bool,
+    late: bool,
+}
+
+type Model = BTreeMap<Labels, BTreeMap<i64, Sent>>;
+
+/// What waits for the log, and of whom it is.
+type Waiting = (LogBatch, Vec<(Labels, i64)>);
+
+fn number(name: &str) -> Option<u64> {
+    std::env::var(name).ok()?.parse().ok()
+}
+
+fn labels(n: u64) -> Labels {
+    Labels::new([("__name__", "m"), ("job", &format!("j{}", n % 3)), ("n", &n.to_string())])
+}
+
+/// Some hundred that differ, of few layouts.
+fn histogram(n: u64) -> Histogram {
+    let buckets = (0..1 + n % 5).map(|i| (i as i32 * 2 - 3, (n + i) as f64)).collect();
+    Histogram {
+        count: (0..1 + n % 5).map(|i| (n + i) as f64).sum(),
+        sum: n as f64,
+        positive: buckets,
+        ..Histogram::default()
+    }
+}
+
+/// What a series has: its samples of both kinds by their times.
+fn of(series: &Series) -> BTreeMap<i64, Value> {
+    let (numbers, natives) = (&series.samples, &series.histograms);
+    assert!(numbers.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
+    assert!(natives.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
+    let mut all: BTreeMap<i64, Value> =
+        numbers.iter().map(|s| (s.at, Value::Number(s.value.to_bits()))).collect();
+    for h in natives {
+        let n = h.value.sum as u64;
+        // Buckets without counts, and what is known of resets, may differ.
+        let same = h.value.same_data(&histogram(n));
+        assert!(same, "a histogram that was never sent: {:?}", h.value);
+        let twice = all.insert(h.at, Value::Native(n));
+        assert_eq!(twice, None, "two kinds at one time: {}", series.labels);
+    }
+    all
+}
+
+fn options() -> JournalOptions {
+    JournalOptions { segment_bytes: 64 << 10, spares_max: 1 }
+}
+
+/// What one process has.
+struct Life {
+    head: RwLock<Head>,
+    blocks: BlockSet,
+    spill: Option<ChunkSpiller>,
+    log: SeriesLog<MemDisk>,
+    gather: LogBuffer,
+    noted: Vec<(Labels, i64)>,
+    waiting: Vec<Waiting>,
+    /// What is older is in blocks, as the log is told.
+    in_blocks: i64,
+}
+
+impl Life {
+    fn begin(
+        dir: &Path,
+        disk: MemDisk,
+        limits: Limits,
+        room: &Arc<AtomicI64>,
+        spills: bool,
+    ) -> Life {
+        let files = Arc::new(SmallDisk(room.clone()));
+        let on_event = Box::new(|event: synod_tsdb::BlockEvent| {
+            assert!(!event.is_error(), "{event}");
+        });
+        let blocks = BlockSet::open(&dir.join("blocks"), files, 7, on_event).expect("a folder");
+        let mut head = Head::new(limits);
+        let in_blocks = blocks.end().unwrap_or(i64::MIN);
+        if let Some(end) = blocks.end() {
+            head.raise_floor(end);
+        }
+        let mut spill = spills.then(|| ChunkSpiller::open(&dir.join("head")).expect("a folder"));
+        let opened = SeriesLog::open_spilling(disk, options(), &mut head, spill.as_mut());
+        let (log, _) = opened.expect("a log that was never damaged");
+        let head = RwLock::new(head);
+        let (gather, noted, waiting) = (LogBuffer::default(), Vec::new(), Vec::new());
+        Life { head, blocks, spill, log, gather, noted, waiting, in_blocks }
+    }
+
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Vec<Series> {
+        let all = select_all(&self.head, Some(&self.blocks), matchers, from, to, usize::MAX);
+        all.expect("whole")
+    }
+}
+
+/// See the file's header.
+struct World {
+    rng: Rng,
+    dir: tempfile::TempDir,
+    room: Arc<AtomicI64>,
+    limits: Limits,
+    model: Model,
+    life: Option<Life>,
+    /// The newest time that anything was sent with.
+    clock: i64,
+    every: i64,
+    blocks_made: usize,
+    story: Vec<String>,
+}
+
+impl World {
+    fn new(seed: u64) -> World {
+        let mut rng = Rng::new(seed);
+        let block_range = [60_000, 200_000, 700_000][rng.below(3) as usize];
+        let out_of_order = [0, 0, block_range / 3, block_range * 3][rng.below(4) as usize];
+        // Nothing is to end by age.
+        let retention = 100 * 86_400_000;
+        let limits = Limits {
+            block_range,
+            out_of_order,
+            retention,
+            retention_bytes: 0,
+            ..Limits::default()
+        };
+        let dir = tempfile::tempdir().expect("a folder");
+        let room = Arc::new(AtomicI64::new(i64::MAX));
+        let life = Some(Life::begin(dir.path(), MemDisk::default(), limits, &room, true));
+        let every = [100, 1_000, 5_000][rng.below(3) as usize];
+        let (model, clock, blocks_made, story) = (Model::new(), BEGIN, 0, Vec::new());
+        World { rng, dir, room, limits, model, life, clock, every, blocks_made, story }
+    }
+
+    fn life(&mut self) -> &mut Life {
+        self.life.as_mut().expect("alive")
+    }
+
+    fn chance(&mut self, one_in: u64) -> bool {
+        self.rng.below(one_in) == 0
+    }
+
+    /// Some series get some samples.
+    fn append(&mut self) {
+        let (first, count) = (self.rng.below(SERIES), 1 + self.rng.below(6));
+        let rounds = 1 + self.rng.below(90);
+        for _ in 0..rounds {
+            self.clock += 1 + self.rng.below(self.every as u64 * 2) as i64;
+            let late = self.chance(8);
+            let back = if late { self.rng.below(3 * self.limits.block_range as u64) } else { 0 };
+            let at = self.clock - back as i64;
+            let series = (first..first + count).map(|n| n % SERIES);
+            if self.chance(4) {
+                let natives: Vec<u64> = series.clone().filter(|n| n % 4 == 3).collect();
+                self.histograms(at, natives);
+            } else {
+                self.numbers(at, series.collect());
+            }
+        }
+        self.story.push(format!("{rounds} rounds of {count} series until {}", self.clock - BEGIN));
+    }
+
+    fn numbers(&mut self, at: i64, series: Vec<u64>) {
+        let (mut taken, mut late) = (Vec::new(), Vec::new());
+        for n in series {
+            let value = match self.rng.below(12) {
+                0 => STALE,
+                1..4 => f64::from_bits(self.rng.next_u64()),
+                _ => (self.rng.below(50) * n) as f64,
+            };
+            let labels = labels(n);
+            let life = self.life.as_mut().expect("alive");
+            let head = life.head.get_mut().expect("no panic");
+            let id = head.series(&labels).expect("room");
+            let times = self.model.entry(labels.clone()).or_default();
+            let sent = Sent { value: Value::Number(value.to_bits()), synced: false, late: false };
+            match head.append(id, Sample { at, value }) {
+                Ok(AppendOutcome::InOrder) => {
+                    let before = times.insert(at, sent);
+                    assert!(before.is_none(), "twice in order: {labels} at {}", at - BEGIN);
+                    taken.push((id, value));
+                }
+                Ok(AppendOutcome::OutOfOrder) => {
+                    // Of two of one time the first counts.
+                    times.entry(at).or_insert(Sent { late: true, ..sent });
+                    late.push((id, value));
+                }
+                Ok(AppendOutcome::Duplicate) => assert!(times.contains_key(&at), "never sent: {labels}"),
+                Err(_) => continue,
+            }
+            life.noted.push((labels, at));
+        }
+        let life = self.life.as_mut().expect("alive");
+        let head = life.head.get_mut().expect("no panic");
+        life.gather.add(head, at, &taken);
+        life.gather.add_late(head, at, &late);
+    }
+
+    fn histograms(&mut self, at: i64, series: Vec<u64>) {
+        let mut taken = Vec::new();
+        for n in series {
+            let (labels, which) = (labels(n), self.rng.below(300));
+            let life = self.life.as_mut().expect("alive");
+            let head = life.head.get_mut().expect("no panic");
+            let id = head.series(&labels).expect("room");
+            let histogram = Arc::new(histogram(which));
+            let times = self.model.entry(labels.clone()).or_default();
+            if let Ok(AppendOutcome::InOrder) = head.append_histogram(id, at, &histogram) {
+                let sent = Sent { value: Value::Native(which), synced: false, late: false };
+                assert!(times.insert(at, sent).is_none(), "twice in order: {labels}");
+                taken.push((id, histogram));
+                life.noted.push((labels, at));
+            }
+        }
+        let life = self.life.as_mut().expect("alive");
+        life.gather.add_histograms(life.head.get_mut().expect("no panic"), at, &taken);
+    }
+
+    /// What was taken waits for the log.
+    fn gather(&mut self) {
+        let life = self.life();
+        let batch = life.gather.take();
+        let noted = std::mem::take(&mut life.noted);
+        if !batch.is_empty() {
+            life.waiting.push((batch, noted));
+        }
+    }
+
+    /// Some or all of what waits is synced, and segments are dropped.
+    fn sync(&mut self, all: bool) {
+        self.gather();
+        let most = if all { u64::MAX } else { self.rng.below(3) };
+        let life = self.life.as_mut().expect("alive");
+        let count = life.waiting.len().min(most as usize);
+        for (batch, noted) in life.waiting.drain(..count) {
+            life.log.write(&batch, life.in_blocks).expect("memory");
+            for (labels, at) in noted {
+                let sent = self.model.get_mut(&labels).and_then(|times| times.get_mut(&at));
+                sent.expect("it was sent").synced = true;
+            }
+        }
+        self.story.push(format!("synced {count}"));
+    }
+
+    fn spill(&mut self) {
+        let life = self.life();
+        if let Some(spill) = &mut life.spill {
+            let count = spill.run(&life.head).expect("space");
+            self.story.push(format!("spilled {count}"));
+        }
+    }
+
+    /// Bytes that there is room for: a block or two, or none.
+    fn narrow(&mut self) {
+        let room = if self.chance(3) { self.rng.below(6_000) as i64 } else { i64::MAX };
+        self.room.store(room, Ordering::Relaxed);
+    }
+
+    fn cut(&mut self) {
+        self.narrow();
+        let (range, now) = (self.limits.block_range, self.clock);
+        let tells = !self.chance(4);
+        let life = self.life();
+        let done = loop {
+            match life.blocks.cut(&life.head, now) {
+                Ok(None) => break "all that was due",
+                Ok(Some(until)) => {
+                    // The log may hear of it later, or never.
+                    if tells {
+                        life.in_blocks = until;
+                    }
+                    if let Some(spill) = &mut life.spill {
+                        spill.delete_before(until, range);
+                    }
+                }
+                Err(_) => break "no space",
+            }
+        };
+        self.blocks_made = self.blocks_made.max(self.life().blocks.all().len());
+        self.story.push(format!("cut: {done}"));
+    }
+
+    fn compact(&mut self) {
+        self.narrow();
+        let (limits, now) = (self.limits, self.clock);
+        let limits = Limits { pack_after: limits.block_range * 2, ..limits };
+        let life = self.life();
+        while life.blocks.compact(&limits, now).unwrap_or(false) {}
+        // Not by chance, so that seeds stay what they were.
+        if now % 2 == 0 {
+            while life.blocks.pack(&limits, now).unwrap_or(false) {}
+        }
+        self.story.push("compacted".into());
+    }
+
+    /// Ends this life, cleanly or not, and begins another.
+    fn again(&mut self) {
+        let clean = self.chance(2);
+        if clean {
+            self.sync(true);
+        }
+        let mut disk = self.life.take().expect("alive").log.into_disk();
+        if !clean {
+            disk.crash(|_, _| self.rng.below(2) == 0);
+        }
+        if self.chance(3) {
+            self.damage();
+        }
+        self.room.store(i64::MAX, Ordering::Relaxed);
+        let spills = !self.chance(6);
+        // Blocks' names say when they were made: no two lives make some at one moment.
+        self.clock += 1;
+        if !spills {
+            // Who goes without them lets no later life find them.
+            let _ = std::fs::remove_dir_all(self.dir.path().join("head"));
+        }
+        self.story.push(format!("clean: {clean}; spills: {spills}"));
+        let life = Life::begin(self.dir.path(), disk, self.limits, &self.room, spills);
+        self.life = Some(life);
+        let there = self.life().select(&[], i64::MIN, i64::MAX);
+        let there: BTreeMap<Labels, BTreeMap<i64, Value>> =
+            there.iter().map(|series| (series.labels.clone(), of(series))).collect();
+        let none = BTreeMap::new();
+        for (labels, times) in &mut self.model {
+            let there = there.get(labels).unwrap_or(&none);
+            // What was not synced may be gone.
+            times.retain(|at, sent| sent.synced || there.contains_key(at));
+        }
+        self.check(&[], i64::MIN, i64::MAX);
+    }
+
+    /// Something befalls the files of full chunks.
+    fn damage(&mut self) {
+        let Ok(folder) = std::fs::read_dir(self.dir.path().join("head")) else { return };
+        let mut files: Vec<_> = folder.map(|entry| entry.expect("an entry").path()).collect();
+        files.sort();
+        for file in files {
+            let bytes = std::fs::read(&file).expect("a file");
+            let at = self.rng.below(bytes.len() as u64 + 1) as usize;
+            let what = self.rng.below(5);
+            match what {
+                0 => std::fs::write(&file, &bytes[..at]),
+                1 if at < bytes.len() => {
+                    let mut bytes = bytes;
+                    bytes[at] ^= 1 << self.rng.below(8);
+                    std::fs::write(&file, bytes)
+                }
+                2 => std::fs::remove_file(&file),
+                3 => std::fs::write(&file, [&bytes[..], &bytes[at..]].concat()),
+                _ => Ok(()),
+            }
+            .expect("done");
+            let name = file.file_name().expect("a name").to_string_lossy().into_owned();
+            self.story.push(format!("damage {what} to {name} at {at}"));
+        }
+    }
+
+    /// What the store says is what was sent.
+    fn check(&mut self, matchers: &[Matcher], from: i64, to: i64) {
+        let found = self.life().select(matchers, from, to);
+        let mut found: BTreeMap<_, _> = found.iter().map(|s| (s.labels.clone(), of(s))).collect();
+        for (labels, times) in &self.model {
+            if !synod_promql::all_match(matchers, labels) {
+                continue;
+            }
+            let mut there = found.remove(labels).unwrap_or_default();
+            for (at, sent) in times.range(from..=to) {
+                let got = there.remove(at);
+                let at = at - BEGIN;
+                let story = self.story.join("\n");
+                assert_eq!(got, Some(sent.value), "{story}\n{labels} at {at}, late: {}", sent.late);
+            }
+            let first = there.first_key_value().map(|(at, value)| (at - BEGIN, value));
+            assert_eq!(first, None, "{}\n{labels}: never sent", self.story.join("\n"));
+        }
+        assert!(found.is_empty(), "{:?} were never sent", found.keys());
+    }
+
+    fn ask(&mut self) {
+        let n = self.rng.below(SERIES).to_string();
+        let matchers = match self.rng.below(3) {
+            0 => vec![Matcher::new("job", "=", "j1").expect("a matcher")],
+            1 => vec![Matcher::new("n", "!=", &n).expect("a matcher")],
+            _ => vec![Matcher::new("n", "=", &n).expect("a matcher")],
+        };
+        let back = self.rng.below(8 * self.limits.block_range as u64) as i64;
+        let span = self.rng.below(3 * self.limits.block_range as u64) as i64;
+        self.check(&matchers, self.clock - back, self.clock - back + span);
+    }
+
+    fn step(&mut self) {
+        match self.rng.below(40) {
+            0..18 => self.append(),
+            18..23 => self.sync(false),
+            23..26 => self.sync(true),
+            26..30 => self.spill(),
+            30..33 => self.cut(),
+            33 => self.compact(),
+            34..36 => self.again(),
+            36 => {
+                self.gather();
+                self.clock += self.rng.below(4 * self.limits.block_range as u64) as i64;
+                self.story.push(format!("a gap until {}", self.clock - BEGIN));
+            }
+            _ => self.ask(),
+        }
+    }
+}
+
+fn run(seed: u64) -> usize {
+    let mut world = World::new(seed);
+    for _ in 0..STEPS {
+        world.step();
+    }
+    world.again();
+    world.check(&[], i64::MIN, i64::MAX);
+    world.blocks_made
+}
+
+/// Runs a seed; a failure says which.
+fn check(seed: u64) -> usize {
+    let done = std::panic::catch_unwind(|| run(seed));
+    done.unwrap_or_else(|panic| {
+        eprintln!("seed {seed}: run it again with SYNOD_SEED={seed}");
+        std::panic::resume_unwind(panic)
+    })
+}
+
+/// Seeds that found bugs.
+#[test]
+fn regressions() {
+    // Two late samples of one time: another life took the other for the first.
+    check(172);
+}
+
+#[test]
+fn what_was_acknowledged_stays_over_many_lives() {
+    if let Some(seed) = number("SYNOD_SEED") {
+        check(seed);
+        return;
+    }
+    let from = number("SYNOD_FROM").unwrap_or(0);
+    let blocks: usize = (from..from + number("SYNOD_SEEDS").unwrap_or(SEEDS)).map(check).sum();
+    println!("{blocks} blocks at a time, of all seeds");
+    assert!(blocks > 0, "no block was ever cut");
+}
