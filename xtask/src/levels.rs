@@ -10,16 +10,16 @@ const DEEP_TARGETS: [&str; 3] = ["cluster", "packages", "peers"];
 /// One short test with real processes for each subsystem. The quick level runs them all, and fails
 /// if one no longer exists. They need neither root nor any peer but etcdctl.
 const END_TO_END: [(&str, &str); 10] = [
-    ("keys", "faults::all_killed_at_once_and_started_again"),
-    ("locks", "locks::the_command_runs_while_the_lock_is_held"),
-    ("ZooKeeper", "zookeeper::an_event_comes_before_the_answer_that_shows_its_change"),
+    ("keys", "faults::killing_all_nodes_loses_no_writes"),
+    ("locks", "locks::command_runs_while_lock_is_held"),
+    ("ZooKeeper", "zookeeper::watch_event_precedes_response_that_shows_the_change"),
     ("TLS and users", "secure::etcdctl_manages_users_over_tls"),
-    ("objects", "moves::objects_go_by_tls_from_node_to_node"),
-    ("jobs", "jobs::a_job_runs_and_a_too_large_one_is_told_what_is_missing"),
-    ("deployments", "deploy::a_service_is_updated_under_load_and_loses_no_request"),
-    ("the balancer", "proxy::both_instances_answer_in_turn_and_killing_one_costs_no_request"),
-    ("monitoring", "monitor::every_node_sees_all_and_answers_without_a_quorum"),
-    ("MapReduce", "mapreduce::all_kinds_of_jobs_here_and_on_a_cluster"),
+    ("objects", "moves::objects_replicate_over_tls"),
+    ("jobs", "jobs::job_runs_and_oversized_job_reports_missing_resources"),
+    ("deployments", "deploy::rolling_update_under_load_drops_no_requests"),
+    ("the balancer", "proxy::round_robin_drops_no_requests_when_instance_dies"),
+    ("monitoring", "monitor::every_node_scrapes_all_and_serves_without_quorum"),
+    ("MapReduce", "mapreduce::local_and_cluster_output_match_shell_pipeline"),
 ];
 
 /// Selects the cluster tests whose result depends on the consensus protocol.

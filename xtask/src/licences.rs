@@ -95,7 +95,7 @@ mod tests {
     use super::is_allowed;
 
     #[test]
-    fn expressions() {
+    fn spdx_expressions_are_checked_against_the_allowlist() {
         for good in [
             "MIT",
             "MIT/Apache-2.0",

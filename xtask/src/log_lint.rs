@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn values_are_fields_of_the_list() {
+    fn log_values_must_be_listed_fields() {
         for good in [
             "tracing::info!(\"stopping\");",
             "tracing::warn!(error = %f(a, \"x, )\"), \"it failed\");",
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_nobody_uses_is_found() {
+    fn unused_field_name_is_reported() {
         let (names, mut findings) = (["a", "b"].map(str::to_owned).into(), Vec::new());
         check_unused(&names, &["a".to_owned()].into(), &mut findings);
         assert!(findings.len() == 1 && findings[0].contains("\"b\""), "{findings:?}");

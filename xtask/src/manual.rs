@@ -131,7 +131,7 @@ fn headings(text: &str) -> impl Iterator<Item = String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_setting_is_a_row_and_a_heading_has_a_name() {
+    fn generates_settings_rows_and_heading_anchors() {
         let source = "\nsettings! {\n    /// Where it is; not there: none [default: x]\n    \
                       data_dir: PathBuf = PathBuf::new(), \"SYNOD_DATA_DIR\", \"DIR\";\n}\n";
         let page = super::settings(source).expect("a page");

@@ -87,7 +87,7 @@ pub fn run(root: &Path, name: &str) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_table_is_read() {
+    fn parses_the_test_selection_table() {
         let page = format!(
             "# Tests\n\n{}\n|---|---|---|\n| `a`, `b` | `c` | `x`, `y` |\n| `d` | | |\n\nmore",
             super::TABLE_HEADER

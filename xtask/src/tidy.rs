@@ -314,7 +314,7 @@ fn check_traps(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn a_banned_call_and_a_long_function_are_found() {
+    fn banned_calls_and_long_functions_are_reported() {
         let mut findings = Vec::new();
         super::check_banned("crates/cell/src/x.rs", "let t = Instant::now();", &mut findings);
         super::check_banned("crates/host/src/x.rs", "let t = Instant::now();", &mut findings);

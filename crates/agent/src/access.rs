@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_is_none_is_told_in_plain_words() {
+    fn invalid_number_gives_a_readable_error() {
         for (given, wanted) in [
             ("1x", "a whole number is expected"),
             ("", "a whole number is expected"),
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn who_named_no_cluster_is_told_how() {
+    fn unreachable_default_endpoint_suggests_the_endpoints_flag() {
         let advice = hint_for("no endpoint answers (127.0.0.1:2379: refused)");
         assert!(advice.is_some_and(|advice| advice.contains("--endpoints")));
         assert_eq!(super::hint_for("there is no key"), None);

@@ -331,7 +331,7 @@ mod tests {
     use std::os::fd::AsRawFd;
 
     #[tokio::test]
-    async fn a_command_does_not_begin_when_it_is_too_late() {
+    async fn command_does_not_start_after_its_deadline() {
         let watchdog = std::fs::File::options().write(true).open("/dev/null").expect("it opens");
         let begin = |deadline| {
             let mut command = Command::new("true");

@@ -340,7 +340,7 @@ async fn get(authority: &str, path: &str) -> Outcome<http::response::Parts> {
 mod tests {
     use super::*;
 
-    /// A healthy one's, of three failures.
+    /// Returns the timing of a healthy check with a failure threshold of three.
     fn pace(every: u64, usual: u64) -> CheckSchedule {
         let mut health = HealthTracker::new(1, 3);
         assert_eq!(health.record_check(true), Some(true));
@@ -348,8 +348,8 @@ mod tests {
         CheckSchedule { interval: ms(every), last_duration: ms(usual), health }
     }
 
-    /// From the begin of the first check that fails; each of them takes so long, or as
-    /// long as it may.
+    /// Returns the time from the first failing check until the instance is marked unhealthy. Each
+    /// check takes the given time, capped by its timeout.
     fn believed_after(mut schedule: CheckSchedule, takes: Duration) -> Duration {
         let mut started = Duration::ZERO;
         loop {
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_hangs_is_believed_in_time() {
+    fn hanging_check_is_marked_unhealthy_in_time() {
         let ms = Duration::from_millis;
         assert_eq!(believed_after(pace(500, 10), Duration::ZERO), ms(500));
         assert_eq!(believed_after(pace(500, 10), Duration::MAX), ms(750));
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_check_has_its_time_in_doubt_too() {
+    fn timeout_after_a_failure_allows_for_slow_checks() {
         let in_doubt = |every, usual| {
             let mut schedule = pace(every, usual);
             assert_eq!(schedule.timeout(), schedule.interval);
@@ -385,7 +385,7 @@ mod tests {
         assert_eq!(in_doubt(4_000, 10), 2_000);
     }
 
-    /// A server whose paths say what it answers: `/302/503` leads to `/503`.
+    /// Starts a server whose response is set by the path: `/302/503` redirects to `/503`.
     async fn server() -> String {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -404,7 +404,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn consuls_checks_follow_redirects_and_can_warn() {
+    async fn consul_checks_follow_redirects_and_can_warn() {
         let at = server().await;
         let (follows, stays) = (CheckRules::Consul { follow_redirects: true }, CheckRules::Consul { follow_redirects: false });
         for (path, rules, wanted) in [
@@ -432,7 +432,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_are_read_or_refused() {
+    fn check_specs_are_parsed_or_rejected() {
         let read = |text: &str| text.parse::<Check>();
         assert_eq!(read("tcp:localhost:80"), Ok(Check::Tcp("localhost:80".into())));
         let http = Check::Http { authority: "x:80".into(), path: "/".into() };

@@ -39,7 +39,7 @@ mod tests {
     use super::printable;
 
     #[test]
-    fn controls_are_escaped_and_letters_of_any_direction_stay() {
+    fn control_characters_are_escaped_but_rtl_text_is_not() {
         assert_eq!(printable("a\u{202e}b\u{2066}\x1b[2J\n"), r"a\u{202e}b\u{2066}\u{1b}[2J\n");
         assert_eq!(printable("שלום ä 日本"), "שלום ä 日本");
     }

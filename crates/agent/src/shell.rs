@@ -41,14 +41,14 @@ mod tests {
 
     const SOON: Duration = Duration::from_millis(300);
 
-    /// A command whose grandchild notes in the file that it lives.
+    /// Returns a command whose grandchild appends heartbeats to a file.
     fn busy(beats: &Path, then: &str) -> String {
         format!("sh -c 'while :; do echo >>{}; sleep 0.02; done' {then}", beats.display())
     }
 
     async fn beats_on(beats: &Path) -> bool {
         let read = || std::fs::read_to_string(beats).unwrap_or_default();
-        // What was written when it was killed counts.
+        // Let writes that were in flight at the kill finish first.
         tokio::time::sleep(SOON).await;
         let before = read();
         tokio::time::sleep(SOON).await;
@@ -70,9 +70,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_command_started_ends_with_it() {
+    async fn descendants_are_killed_with_the_command() {
         assert_eq!(ends("; true", Leftovers::Kill).await, (false, false), "given up");
-        // It makes a group of its own.
+        // `timeout` creates its own process group.
         let below = ends_below("timeout 60", "; true", Leftovers::Kill).await;
         assert_eq!(below, (false, false), "given up below another");
         assert_eq!(ends("& exit 3", Leftovers::Keep).await, (false, false), "failed");
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_hook_may_start_a_server() {
+    async fn hook_may_leave_a_server_running() {
         let dir = tempfile::tempdir().expect("a folder");
         let beats = dir.path().join("beats");
         let command = format!("echo $$ >{}.pid; {}", beats.display(), busy(&beats, "&"));

@@ -294,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_names_itself_without_memory() {
+    fn pid_is_formatted_without_allocating() {
         assert_eq!(&PidLine::new(1).0, b"pid 0000000001\n");
         assert_eq!(&PidLine::new(i32::MAX).0, b"pid 2147483647\n");
     }

@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_one_gets_more_and_more() {
+    fn new_endpoint_weight_ramps_up() {
         let new = state(Some(Tick(0)));
         let at = |ms| new.weight(Tick(ms), 60_000);
         assert_eq!([at(1_000), at(15_000), at(30_000), at(60_000)], [100, 250, 500, 1_000]);
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn ejections_grow_and_are_forgotten() {
+    fn ejection_time_grows_and_resets() {
         let (mut e, mut now) = (state(None), Tick(0));
         let mut seconds = Vec::new();
         for _ in 0..11 {
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn five_failures_in_a_row_and_one_after_a_return() {
+    fn ejects_after_five_failures_or_one_after_returning() {
         let mut e = state(None);
         let fails = |e: &mut EndpointState| e.record_outcome(Tick(0), Outcome::Failed(1));
         assert!((0..4).all(|_| !fails(&mut e)));

@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_peak_counts_at_once_and_is_forgotten_slowly() {
+    fn peak_applies_immediately_and_decays_slowly() {
         let mut e = Ewma::default();
         e.record_response(Tick(0), 10_000);
         let mut after = |at, us| {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quick_failure_does_not_attract() {
+    fn fast_failure_does_not_lower_the_cost() {
         let mut e = Ewma::default();
         e.record_response(Tick(0), 10_000);
         e.record_failure(Tick(0), 50);

@@ -65,11 +65,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_table_of_the_paper() {
+    fn table_matches_the_maglev_paper() {
         let permutation = |offset, skip| Permutation { offset, skip, weight: 1 };
         let (a, b, c) = (permutation(3, 4), permutation(0, 2), permutation(3, 1));
         assert_eq!(build_table(&[a, b, c], 7), [1, 0, 1, 0, 2, 2, 0]);
-        // Without the second: 0 and 2 are the first and the third again.
+        // Without the second backend, index 1 refers to the third.
         assert_eq!(build_table(&[a, c], 7), [0, 0, 0, 0, 1, 1, 1]);
         assert!(build_table(&[], 7).is_empty());
     }
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_has_much_more_than_its_share() {
+    fn bounded_load_capacity_is_near_the_average() {
         assert_eq!(capacity(10, 4), 4);
         assert_eq!(capacity(0, 4), 1);
     }

@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fifth_and_at_least_three() {
+    fn retry_budget_is_20_percent_and_at_least_three() {
         assert_eq!((allowed_retries(100), allowed_retries(8)), (20, 3));
         let mut budget = RetryBudget::default();
         let granted = (0..50).filter(|_| budget.try_retry(Tick(0), 100)).count();
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_came_before_pays_for_a_burst() {
+    fn recent_requests_fund_a_burst_of_retries() {
         let mut budget = RetryBudget::default();
         (0..1_000).for_each(|n| budget.record_request(Tick(50_000 + n)));
         let granted =

@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn heavy_ones_are_spread() {
+    fn weighted_round_robin_interleaves_heavy_endpoints() {
         assert_eq!(order([5, 1, 1]), "a a b a c a a");
         assert_eq!(order([1, 2, 3]), "c b a c b c");
         assert_eq!(order([4, 2, 1]), "a b a c a b a");

@@ -1,4 +1,4 @@
-//! A service from outside: who gets requests while instances come, fail and go.
+//! Black-box tests of endpoint selection while instances join, fail and leave.
 
 use synod_balance::{
     Balancer, EndpointId, BalancerEvent, Member, BalancerOptions, Outcome, Policy, PickError, PickRequest, Availability, RegistryStatus,
@@ -21,7 +21,7 @@ fn name(b: &Balancer, id: EndpointId) -> String {
     b.endpoints(NOW).find(|e| e.id == id).expect("an endpoint").member.name
 }
 
-/// Picks one after the other, each ended before the next.
+/// Picks endpoints sequentially, releasing each before the next pick.
 fn sequence(b: &mut Balancer, count: usize) -> Vec<String> {
     let mut one = || {
         let id = b.pick(NOW, PickRequest::default()).expect("somebody");
@@ -41,7 +41,7 @@ fn fail(b: &mut Balancer, of: &str, times: u32, now: Tick) {
 }
 
 #[test]
-fn requests_one_after_the_other_go_in_turn() {
+fn sequential_requests_rotate_through_endpoints() {
     for policy in [Policy::Least, Policy::RoundRobin, Policy::PeakEwma] {
         let names = sequence(&mut service(policy, &[("a", 1), ("b", 1), ("c", 1)]), 6);
         assert_eq!(names, ["a", "b", "c", "a", "b", "c"], "{policy}");
@@ -49,16 +49,16 @@ fn requests_one_after_the_other_go_in_turn() {
 }
 
 #[test]
-fn weights_are_shares() {
+fn traffic_is_proportional_to_weight() {
     let order = sequence(&mut service(Policy::RoundRobin, &[("a", 5), ("b", 1), ("c", 1)]), 7);
     assert_eq!(order.join(" "), "a a b a c a a");
     let chosen = sequence(&mut service(Policy::Random, &[("a", 3), ("b", 1), ("c", 0)]), 8_000);
     assert!((5_800..6_200).contains(&share(&chosen, "a")), "{}", share(&chosen, "a"));
     assert_eq!(share(&chosen, "c"), 0);
-    // Also when nothing is open.
+    // Weights also apply with no requests in flight.
     let order = sequence(&mut service(Policy::Least, &[("a", 3), ("b", 1)]), 8);
     assert_eq!(order.join(" "), "a a b a a a b a");
-    // Open requests fill up in proportion.
+    // In-flight requests are proportional to weight.
     let mut b = service(Policy::Least, &[("a", 3), ("b", 1)]);
     let open: Vec<_> = (0..8).map(|_| b.pick(NOW, PickRequest::default()).expect("one")).collect();
     let names: Vec<_> = open.iter().map(|id| name(&b, *id)).collect();
@@ -66,7 +66,7 @@ fn weights_are_shares() {
 }
 
 #[test]
-fn of_many_the_less_loaded_of_two_is_taken() {
+fn large_pool_uses_power_of_two_choices() {
     let names: Vec<String> = (0..20).map(|n| format!("i{n:02}")).collect();
     let members: Vec<_> = names.iter().map(|n| (&**n, 1)).collect();
     let mut b = service(Policy::Least, &members);
@@ -76,7 +76,7 @@ fn of_many_the_less_loaded_of_two_is_taken() {
 }
 
 #[test]
-fn the_slow_one_gets_less() {
+fn slow_endpoint_gets_fewer_requests() {
     let mut b = service(Policy::PeakEwma, &[("a", 1), ("b", 1)]);
     let (mut now, mut slow) = (NOW, 0);
     for _ in 0..100 {
@@ -91,7 +91,7 @@ fn the_slow_one_gets_less() {
 }
 
 #[test]
-fn a_key_stays_where_it_is_while_there_is_room() {
+fn hash_key_is_sticky_until_its_endpoint_is_full() {
     let mut b = service(Policy::Hash, &[("a", 1), ("b", 1), ("c", 1), ("d", 1)]);
     let key = PickRequest { key: 4_711, tried: &[] };
     let home = b.pick(NOW, key).expect("one");
@@ -101,14 +101,14 @@ fn a_key_stays_where_it_is_while_there_is_room() {
         b.release(id);
         id == home
     }));
-    // One popular key fills more than its own, but none has more than its share and a quarter.
+    // A hot key spills over to other endpoints, and none exceeds 1.25 times its share.
     (0..100).for_each(|_| assert!(b.pick(NOW, key).is_ok()));
     let most = b.endpoints(NOW).map(|e| e.in_flight).max();
     assert!(most.is_some_and(|m| (25..=32).contains(&m)), "{most:?}");
 }
 
 #[test]
-fn who_fails_is_left_out_for_a_while() {
+fn failing_endpoint_is_ejected_temporarily() {
     let mut b = service(Policy::Least, &[("a", 1), ("b", 1), ("c", 1)]);
     fail(&mut b, "a", 4, NOW);
     assert_eq!(share(&sequence(&mut b, 6), "a"), 2);
@@ -116,7 +116,7 @@ fn who_fails_is_left_out_for_a_while() {
     assert_eq!(share(&sequence(&mut b, 6), "a"), 0);
     let ejected = BalancerEvent::Ejected { instance: "a".into(), failures: 5, seconds: 30 };
     assert_eq!(b.take_events(), [ejected]);
-    // One of three at most.
+    // At most one of three endpoints is ejected.
     fail(&mut b, "b", 9, NOW);
     assert_eq!(share(&sequence(&mut b, 6), "b"), 3);
     let later = NOW.plus(30_000);
@@ -125,11 +125,11 @@ fn who_fails_is_left_out_for_a_while() {
 }
 
 #[test]
-fn the_last_one_is_never_left_out() {
+fn last_endpoint_is_never_ejected() {
     let mut b = service(Policy::Least, &[("a", 1)]);
     fail(&mut b, "a", 50, NOW);
     assert_eq!(sequence(&mut b, 1), ["a"]);
-    // Nor if the other one is out by the registry's word.
+    // The same holds if the registry marks the other endpoint as down.
     b.set_members(vec![member("a", 1, RegistryStatus::Active), member("b", 1, RegistryStatus::Out)], false, NOW);
     fail(&mut b, "a", 50, NOW);
     assert_eq!(sequence(&mut b, 1), ["a"]);
@@ -137,7 +137,7 @@ fn the_last_one_is_never_left_out() {
 }
 
 #[test]
-fn checks_that_pass_again_end_an_ejection() {
+fn recovered_health_check_ends_an_ejection() {
     let mut b = service(Policy::Least, &[("a", 1), ("b", 1)]);
     fail(&mut b, "a", 5, NOW);
     b.take_events();
@@ -149,7 +149,7 @@ fn checks_that_pass_again_end_an_ejection() {
 }
 
 #[test]
-fn too_many_suspicions_are_ignored_but_failed_checks_are_not() {
+fn panic_mode_ignores_suspicion_but_not_failed_checks() {
     let mut b = service(Policy::Least, &[("a", 1)]);
     let words = |c| {
         let silent = member("b", 1, RegistryStatus::Silent);
@@ -159,7 +159,7 @@ fn too_many_suspicions_are_ignored_but_failed_checks_are_not() {
     assert_eq!(b.take_events(), [BalancerEvent::Panic { usable: 1, all: 3 }]);
     let names = sequence(&mut b, 6);
     assert_eq!(["a", "b", "c", "d"].map(|n| share(&names, n)), [2, 2, 2, 0]);
-    // What failed at one of them goes to the one that is not suspected.
+    // A retry after a failure at a suspected endpoint goes to the unsuspected one.
     let id = b.endpoints(NOW).find(|e| e.member.name == "b").expect("b").id;
     for _ in 0..4 {
         let second = b.pick(NOW, PickRequest { key: 0, tried: &[id] }).expect("one");
@@ -171,7 +171,7 @@ fn too_many_suspicions_are_ignored_but_failed_checks_are_not() {
 }
 
 #[test]
-fn of_active_passive_only_the_active_one_whatever_fails() {
+fn active_passive_routes_only_to_the_active_instance() {
     for policy in Policy::ALL {
         let mut b = Balancer::new(BalancerOptions { policy, ..BalancerOptions::default() }, 1);
         let members = |a, b| vec![member("a", 1, a), member("b", 1, b), member("c", 1, RegistryStatus::Out)];
@@ -194,7 +194,7 @@ fn of_active_passive_only_the_active_one_whatever_fails() {
 }
 
 #[test]
-fn a_retry_goes_elsewhere_until_none_is_left() {
+fn retries_pick_untried_endpoints_until_none_remain() {
     for policy in Policy::ALL {
         let mut b = service(policy, &[("a", 1), ("b", 1), ("c", 1)]);
         let mut tried = Vec::new();
@@ -209,7 +209,7 @@ fn a_retry_goes_elsewhere_until_none_is_left() {
 }
 
 #[test]
-fn a_limit_refuses_and_the_gone_are_forgotten() {
+fn request_limit_applies_and_removed_endpoints_are_forgotten() {
     let mut b = Balancer::new(BalancerOptions { open_max: 2, ..BalancerOptions::default() }, 1);
     assert_eq!(b.pick(NOW, PickRequest::default()), Err(PickError::NoneAvailable(0)));
     b.set_members(vec![member("a", 1, RegistryStatus::Active)], false, NOW);
@@ -217,7 +217,8 @@ fn a_limit_refuses_and_the_gone_are_forgotten() {
     assert_eq!(b.admit(NOW), Err(PickError::Full(2)));
     b.finish();
     assert!(b.admit(NOW).is_ok());
-    // Its request ends after it has gone, and another has its name at another address.
+    // The request ends after its endpoint was replaced by one with the same name at another
+    // address.
     let old = b.pick(NOW, PickRequest::default()).expect("a");
     let moved = Member { address: "elsewhere:80".into(), ..member("a", 1, RegistryStatus::Active) };
     b.set_members(vec![moved], false, NOW);

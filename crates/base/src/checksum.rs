@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_answers() {
+    fn crc32c_matches_test_vectors() {
         // RFC 3720, B.4.
         assert_eq!(crc32c(&[0u8; 32]), 0x8a91_36aa);
         assert_eq!(crc32c(&[0xffu8; 32]), 0x62a8_ab43);

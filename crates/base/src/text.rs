@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_and_wide_letters_are_read() {
+    fn byte_order_marks_and_utf16_are_decoded() {
         let decode_utf16 = |text: &str, write: fn(u16) -> [u8; 2]| -> Vec<u8> {
             [0xfeff].into_iter().chain(text.encode_utf16()).flat_map(write).collect()
         };
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn a_misfit_is_told_without_its_value() {
+    fn deserialization_errors_omit_string_values() {
         for (message, plain) in [
             (
                 "unknown field `nmae`, expected one of `data-dir`, `name`",
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn letters_are_counted() {
+    fn edit_distance_counts_changed_characters() {
         for (from, to, edits) in [("", "ab", 2), ("name", "nmae", 2), ("for", "for", 0)] {
             assert_eq!((edit_distance(from, to), edit_distance(to, from)), (edits, edits));
         }

@@ -75,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listening_process_is_found_and_measured() {
+    fn listening_process_is_found_and_measured() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let at = listener.local_addr().expect("an address").to_string();
         let found = ServerProcesses::find(&[at, "127.0.0.1:1".into()]);

@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn more_are_durable_than_a_reader_needs() {
+    fn write_quorum_exceeds_the_shards_needed_to_read() {
         let scheme = |nodes, size| {
             let found = Redundancy::default_for(nodes, size);
             (found.data, found.parity, found.write_quorum())
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_choice_counts_where_there_are_enough_nodes() {
+    fn configured_layout_applies_only_with_enough_nodes() {
         let configured = Some("2+2".parse().expect("a choice"));
         let parts = |nodes, size| {
             let scheme = Redundancy::select(configured, nodes, Some(size));
@@ -194,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_are_spread_and_stay_where_they_are() {
+    fn placement_is_balanced_and_stable() {
         let mut kept = [0; 6];
         for n in 0..3_000_u32 {
             let blob = n.to_be_bytes();
@@ -203,7 +203,7 @@ mod tests {
             for (node, kept) in NAMES.iter().zip(&mut kept) {
                 *kept += usize::from(chosen.contains(node));
             }
-            // The loss of a node that is no holder changes nothing.
+            // Losing a node that is not a holder changes nothing.
             let other = NAMES.iter().find(|node| !chosen.contains(node)).expect("three of six");
             assert_eq!(choose_holders(&blob, &places(other), 3), chosen);
         }
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn who_does_not_answer_comes_last() {
+    fn unresponsive_nodes_are_ordered_last() {
         let chosen = choose_holders(b"x", &places("abc"), 3);
         assert!(chosen.iter().all(|node| "def".contains(node)), "{chosen:?}");
         let three = &places("b")[..3];
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn verdicts() {
+    fn blob_health_follows_from_replica_states() {
         use ReplicaState::*;
         assert_eq!(assess_health(&[Whole, Whole], 1), BlobHealth::Healthy);
         assert_eq!(assess_health(&[Whole, Missing, Unknown], 1), BlobHealth::Degraded(2));

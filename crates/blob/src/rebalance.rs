@@ -63,17 +63,17 @@ mod tests {
         nodes.iter().map(|node| Candidate { node, reachable: true }).collect()
     }
 
-    /// A blob of a cluster whose nodes come and go.
+    /// A blob in a cluster whose nodes join and leave.
     struct Blob {
         id: [u8; 4],
         copies: bool,
         by: Vec<String>,
-        /// Those who have made what they are to hold.
+        /// The holders that have a complete replica or shard.
         whole: Vec<String>,
     }
 
     impl Blob {
-        /// Whether something was to be done.
+        /// Applies one placement step, and returns whether one was needed.
         fn plan_rebalance(&mut self, nodes: &[String]) -> bool {
             let (holders, all) = (self.by.clone(), places(nodes));
             let replicas = self.copies.then(|| Redundancy::default_for(nodes.len(), None).total_shards());
@@ -84,7 +84,7 @@ mod tests {
                     self.whole.retain(|node| self.by.contains(node));
                 }
                 Some(RebalanceStep::Move(at, to)) => {
-                    // Who has nothing yet gives nothing.
+                    // A node with no data yet has nothing to hand over.
                     if let Some(own) = self.whole.iter_mut().find(|node| **node == holders[at]) {
                         *own = to.to_owned();
                         self.by[at] = to.to_owned();
@@ -95,9 +95,9 @@ mod tests {
         }
     }
 
-    /// As many nodes as may be lost leave for good before the others have made up for it.
+    /// Up to the tolerated number of nodes leave permanently before repair completes.
     #[test]
-    fn nothing_is_lost_while_nodes_come_and_go() {
+    fn no_data_is_lost_under_membership_churn() {
         let mut rng = Rng::new(7);
         for round in 0..400_u32 {
             let mut nodes: Vec<String> = (0..9).map(|n| format!("n{n}")).collect();
@@ -138,15 +138,15 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_replaced_stays_as_it_is() {
+    fn placement_is_unchanged_without_a_replacement_node() {
         let names = |text: &str| text.chars().map(String::from).collect::<Vec<String>>();
         let (three, two) = (names("abc"), names("ab"));
-        // One of three is lost for now, and nobody can take its place.
+        // One of three nodes is temporarily lost, and there is no replacement.
         assert_eq!(plan_rebalance(b"x", &three, Some(3), &places(&two)), None);
-        // It was removed: two copies are what two nodes can have.
+        // The node was removed: two nodes can hold only two replicas.
         let found = plan_rebalance(b"x", &three, Some(2), &places(&two));
         assert_eq!(found, Some(RebalanceStep::SetHolders(vec!["a", "b"])));
-        // Who does not answer takes nothing over.
+        // An unresponsive node is not used as a replacement.
         let four = names("abcd");
         let mut all = places(&four[1..]);
         assert_eq!(plan_rebalance(b"x", &three, Some(3), &all), Some(RebalanceStep::SetHolders(vec!["d", "b", "c"])));

@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_surplus_only_if_enough_holders_are_whole() {
+    fn stray_replica_is_surplus_only_with_enough_intact_holders() {
         let of = |holders, states: &[ReplicaState]| classify_stray_replica("x", &names(holders), states, 3);
         assert_eq!(of("abc", &[Whole, Whole, Whole]), StrayAction::Surplus);
         assert_eq!(of("abc", &[Whole, Unknown, Whole]), StrayAction::Undecided);
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_on_shuffled_disks_find_their_places() {
+    fn shards_on_shuffled_disks_are_adopted() {
         let disks = names("cadb");
         for listed in ["abcd", "dcba", "wxyz", "axbz"] {
             let mut holders = names(listed);

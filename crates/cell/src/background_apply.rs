@@ -243,9 +243,9 @@ mod tests {
     use synod_consensus::{Membership, Role};
     use synod_mvcc::{Command, DeleteRequest, KeyRange, PutRequest};
 
-    /// Others hear from it, and leases are renewed.
+    /// The leader keeps sending to its peers and renewing leases.
     #[test]
-    fn a_leader_goes_on_while_a_long_command_is_applied() {
+    fn leader_stays_responsive_while_applying_long_command() {
         let mut membership = Membership::of_voters([NodeId(1)]);
         membership.learners.insert(NodeId(9));
         let limits = CellLimits { inline_keys_max: 10, ..CellLimits::default() };

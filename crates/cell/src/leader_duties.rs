@@ -250,10 +250,10 @@ mod tests {
     use crate::snapshot::tests::Member;
     use synod_consensus::Membership;
 
-    /// A follower's clock jumps. Then a leader whose own reckoning is behind stamps:
-    /// the state's clock stays, and the follower must drop its error all the same.
+    /// A follower's clock jumps ahead, then a leader with a lagging clock commits a timestamp. The
+    /// state's clock does not move, but the follower must still correct its own.
     #[test]
-    fn a_stamp_that_the_state_is_ahead_of_corrects_a_followers_clock() {
+    fn stale_timestamp_still_corrects_follower_clock() {
         let mut duties = LeaderDuties::new(1_000, Tick(0));
         assert_eq!(duties.clock(Tick(4_000)), 5_000);
         duties.sync_clock(1_000, false, Tick(4_000));
@@ -261,14 +261,14 @@ mod tests {
         duties.on_stamp_applied();
         duties.sync_clock(1_000, false, Tick(4_000));
         assert_eq!(duties.clock(Tick(4_100)), 1_100);
-        // The leader's own reckoning is not set back.
+        // The leader's own clock is not set back.
         duties.on_stamp_applied();
         duties.sync_clock(1_000, true, Tick(5_000));
         assert_eq!(duties.clock(Tick(5_000)), 2_000);
     }
 
     #[test]
-    fn what_nobody_could_renew_does_not_grow_older() {
+    fn lease_time_pauses_while_renewal_is_impossible() {
         let mut duties = LeaderDuties::new(0, Tick(0));
         for at in (0..=1_000).step_by(100) {
             duties.account_elapsed(Tick(at), true, 150);

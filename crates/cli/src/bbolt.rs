@@ -202,7 +202,8 @@ mod tests {
         page
     }
 
-    /// Counts the pairs in a file of `length` pages that declares `pages`. `tree` begins at page 1.
+    /// Counts the key-value pairs in a file with the given declared and actual page counts. The
+    /// tree starts at page 1.
     fn count(pages: u64, length: u64, tree: &[u8]) -> Outcome<usize> {
         let mut meta = [MAGIC, VERSION, PAGE as u32, 0].map(u32::to_le_bytes).concat();
         meta.extend([1, 0, 0, pages, 0].map(u64::to_le_bytes).concat());

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn serial_numbers_have_one_spelling() {
+    fn serial_numbers_are_normalized() {
         assert_eq!(parse_serial("00:0A:F0").as_deref(), Ok("af0"));
         assert!(parse_serial("").is_err() && parse_serial("serial=0A").is_err());
     }

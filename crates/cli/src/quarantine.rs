@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_version_is_chosen_and_nothing_is_guessed() {
+    fn recovery_picks_the_newest_version_and_never_guesses() {
         let (key, part) = (("b", "k"), |id, number| (PART_MIN, Some((id, number))));
         assert_eq!(planned(key, &[(1, None), (2, None)]), [Some(vec![1])]);
         assert_eq!(planned(key, &[(PART_MIN, None)]), [Some(vec![0])]);

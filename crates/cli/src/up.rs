@@ -592,7 +592,7 @@ mod tests {
     use super::{shell_quote, exit_log_lines};
 
     #[test]
-    fn words_for_a_shell() {
+    fn arguments_are_shell_quoted() {
         for (word, wanted) in
             [("n1", "n1"), ("a b", "'a b'"), ("", "''"), ("it's", "'it'\\''s'"), ("$x", "'$x'")]
         {
@@ -601,7 +601,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_the_error_is_shown() {
+    fn log_excerpt_shows_the_error_line() {
         let wrong_flag = "error: unexpected argument '--x' found\n\nUsage: a\n\nFor more, try b.\n";
         assert!(exit_log_lines(wrong_flag, 3).starts_with("  error: unexpected argument '--x' found\n"));
         assert_eq!(exit_log_lines("INFO a\nsynod: no room\n", 3), "  synod: no room\n");

@@ -218,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_says_whether_it_speaks_tls() {
+    fn endpoint_scheme_selects_tls() {
         let read = |endpoint| {
             let parsed = ParsedEndpoint::parse(endpoint);
             (parsed.address, parsed.user, parsed.tls)
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_password_is_sent_and_not_shown() {
+    fn password_is_sent_but_hidden_from_debug_output() {
         let access = Access::default().with_user("ann", "secret");
         assert_eq!(access.header().as_deref(), Some("Basic YW5uOnNlY3JldA=="));
         assert!(!format!("{access:?}{:?}", access.credentials.value()).contains("YW5u"));

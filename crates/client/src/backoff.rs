@@ -28,7 +28,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn pauses_double_after_each_round_up_to_a_limit() {
+    fn backoff_doubles_each_round_up_to_limit() {
         let ms =
             |failures, round| mean_delay(failures, 3, Duration::from_millis(round)).as_millis();
         assert_eq!([1, 2, 3, 6, u32::MAX].map(|n| ms(n, 60_000)), [100, 100, 200, 400, 1_000]);
@@ -37,7 +37,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_are_spread_around_their_mean() {
+    fn backoff_is_jittered_around_its_mean() {
         let pauses: BTreeSet<Duration> = (0..100).map(|_| jittered(INITIAL_DELAY)).collect();
         assert!(pauses.len() > 50);
         assert!(pauses.iter().all(|pause| (50..=150).contains(&pause.as_millis())));

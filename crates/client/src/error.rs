@@ -139,12 +139,13 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
 
-    /// Settings, and what acknowledges the client's.
+    /// An HTTP/2 SETTINGS frame and a SETTINGS acknowledgement.
     const SETTINGS: &[u8] = &[0, 0, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 4, 1, 0, 0, 0, 0];
-    /// It stops, and takes no more streams.
+    /// An HTTP/2 GOAWAY frame.
     const GO_AWAY: &[u8] = &[0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 
-    /// What is said of a server that answers so and ends the connection, at once or a moment later.
+    /// Returns the client's error for a server that sends these bytes and closes the connection,
+    /// immediately or after a short delay.
     async fn said(response: Vec<u8>, at_once: bool, has_answered: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address").to_string();
@@ -167,9 +168,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_went_away_and_who_speaks_something_else() {
+    async fn errors_distinguish_disconnect_from_wrong_protocol() {
         let http = b"HTTP/1.1 400 Bad Request\r\nconnection: close\r\n\r\n".to_vec();
-        // A fatal alert: this is no handshake.
+        // A fatal TLS alert: the client sent no valid handshake.
         let tls = vec![0x15, 3, 3, 0, 2, 2, 0x16];
         for other in [http, tls] {
             let said = said(other, false, true).await;
@@ -179,7 +180,7 @@ mod tests {
             for at_once in [false, true] {
                 let went = said(stops.clone(), at_once, true).await;
                 assert!(went.contains(super::WENT_AWAY), "{stops:?}: {went}");
-                // Who wants TLS may end a connection in the plain without a word.
+                // A TLS server may close a plaintext connection silently.
                 let never = said(stops.clone(), at_once, false).await;
                 assert!(never.contains(super::NO_GRPC), "{stops:?}: {never}");
             }

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_parts() {
+    fn external_participant_names_are_parsed_and_built() {
         assert_eq!(outside_part("synod-7f1-stock_1"), Some(("7f1", "stock_1")));
         assert_eq!(outside_part("synod-7f1-a-b"), Some(("7f1", "a-b")));
         for other in ["", "mine", "synod-7f1", "synod--a", "synod-7f1-", "synod-x-a", "synod-7-a'b"]

@@ -339,7 +339,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_answer_from_before_the_last_was_cleaned_up_after_is_asked_for_again() {
+    async fn response_older_than_last_cleanup_is_retried() {
         let all = Acquisitions::default();
         let before = all.cleaned();
         assert!(!all.left(before).await, "none was given up");

@@ -510,7 +510,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_was_taken_past_the_deadline_waits_for_a_renewal_or_the_end() {
+    async fn acquisition_past_deadline_waits_for_renewal_or_expiry() {
         let shared = |ttl_ms| SessionShared {
             started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, ttl_ms, 3_600_000)),
@@ -518,7 +518,7 @@ mod tests {
         };
         assert!(shared(60_000).relied_on().await, "it is safe");
         for renewed in [true, false] {
-            // Its deadline is over, and nobody has told of that yet.
+            // The deadline has passed, but the state has not been updated yet.
             let shared = shared(0);
             let pause = Duration::from_millis(300);
             assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_the_deadline_hears_of_the_end_before_it() {
+    async fn deadline_waiter_wakes_when_session_ends_early() {
         let shared = SessionShared {
             started: since_boot(),
             clock: Mutex::new(SessionClock::new(0, 60_000, 0)),

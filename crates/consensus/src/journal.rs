@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_version_of_an_entry_is_read() {
+    fn latest_version_of_entry_is_read() {
         for (old, new) in records(1, 6, 1).into_iter().zip(records(4, 7, 2)) {
             assert_eq!(new.span(), Some((4, 7)));
             let read = |from, upto| {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_drops_only_the_records_before_the_boundary() {
+    fn restart_drops_only_records_before_boundary() {
         let membership = crate::Membership::of_voters([synod_base::NodeId(1)]);
         let boundary = Some(Box::new(SnapshotMeta { index: 5, membership, ..Default::default() }));
         let boundary = paxos::Record { boundary, ..Default::default() }.to_bytes();

@@ -144,9 +144,10 @@ mod tests {
         sets.map(|(voters, outgoing)| Membership { voters, outgoing, learners: [NodeId(9)].into() })
     }
 
-    /// openraft #1802. Every membership of five, joint or not, and everybody who may have it.
+    /// openraft #1802. Checks every membership of five nodes, joint or not, against every subset of
+    /// nodes.
     #[test]
-    fn a_quorum_is_more_than_half_of_the_voters_and_of_those_who_leave() {
+    fn quorum_needs_majority_of_new_and_outgoing_voters() {
         let half = |set: &BTreeSet<NodeId>, has: &BTreeSet<NodeId>| {
             set.is_empty() || set.intersection(has).count() > set.len() / 2
         };
@@ -160,10 +161,10 @@ mod tests {
         }
     }
 
-    /// openraft #1802: the value is one that a quorum has reached, and no greater one is. A
-    /// learner that is ahead changes nothing.
+    /// openraft #1802: a quorum has reached the value, and no greater one. A learner that is ahead
+    /// has no effect.
     #[test]
-    fn the_value_of_a_quorum_is_the_greatest_that_a_quorum_has_reached() {
+    fn quorum_value_is_greatest_reached_by_quorum() {
         for m in memberships() {
             for values in [[1, 2, 3, 4, 5], [5, 4, 3, 2, 1], [7, 0, 7, 3, 0], [2, 9, 2, 9, 1]] {
                 let value = |id: NodeId| if id.0 == 9 { 99 } else { values[id.0 as usize - 1] };
@@ -175,9 +176,9 @@ mod tests {
         }
     }
 
-    /// Many voters take another way through memory.
+    /// Large voter sets use a different allocation path.
     #[test]
-    fn the_value_of_a_quorum_of_many() {
+    fn quorum_value_is_correct_for_many_voters() {
         for count in [7, 8, 9, 10, 31] {
             let m = Membership::of_voters((1..=count).map(NodeId));
             assert_eq!(m.quorum_value(|id| id.0), count.div_ceil(2), "of {count}");

@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_has_less_than_is_known_of_it_has_forgotten() {
+    fn state_behind_known_pledge_reveals_data_loss() {
         let known = Pledge { ballot: 3, stage: VOTED, index: 9 };
         let has = |ballot, stage, index| Pledge { ballot, stage, index };
         for whole in [known, has(3, VOTED, 12), has(4, SEEN, 9)] {
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_said_before_it_is_durable_shows_nothing() {
+    fn messages_sent_before_persisting_carry_no_pledge() {
         let ask = raft::VoteRequest { term: 5, last_index: 1, last_term: 1, transfer: false };
         let of = |body| Message::Raft(raft::Message { term: 5, body }).pledge();
         assert_eq!(of(raft::Body::PreVote(ask)), None);

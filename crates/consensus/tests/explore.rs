@@ -1,8 +1,8 @@
-//! Every order of events in the smallest cells, from where scripts have led: see
-//! `support/explorer.rs` and `support/scenarios.rs`. How far it goes and what it has seen is
-//! `docs/internals/explorer.md`; that it can fail is shown by `explore_planted.rs`.
+//! Explores every order of events in minimal clusters, starting from scripted states: see
+//! `support/explorer.rs` and `support/scenarios.rs`. `docs/internals/explorer.md` lists the depths
+//! and results. `explore_planted.rs` shows that the explorer can find bugs.
 //!
-//! `SYNOD_DEPTH=n` goes n events deeper than the default.
+//! `SYNOD_DEPTH=n` explores n events deeper than the default.
 
 mod support;
 

@@ -1,5 +1,5 @@
-//! The explorer can fail: it finds each of these, which are planted on purpose. Needs
-//! `--features planted`. `docs/internals/explorer.md` tells where, and in how many events.
+//! Checks that the explorer finds each planted bug. Needs `--features planted`.
+//! `docs/internals/explorer.md` lists the scenario and the number of events for each.
 
 #![cfg(feature = "planted")]
 
@@ -22,7 +22,8 @@ const BUGS: &[(&str, Protocol)] = &[
     ("zab: a change needs no quorum of the old voters", Protocol::Zab),
 ];
 
-/// Where it was found, and in how many events. The scripted beginnings first.
+/// Returns the scenario that exposes the bug and the number of events needed. Tries scripted
+/// scenarios first.
 fn look_for(bug: &'static str, protocol: Protocol) -> Option<(&'static str, usize)> {
     scenarios::of(protocol).into_iter().rev().find_map(|scenario| {
         synod_base::plant(bug);

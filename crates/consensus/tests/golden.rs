@@ -1,11 +1,11 @@
-//! Readable transcripts, one scenario a file in `tests/golden/PROTOCOL`.
+//! Readable transcripts, one scenario per file in `tests/golden/PROTOCOL`.
 //!
-//! A line that starts with `>` is a command, one with `#` or an empty one is
-//! for the reader, everything else is what the command led to. With
-//! `SYNOD_REWRITE=1` the files are written anew; explain each difference.
+//! A line that starts with `>` is a command. Empty lines and lines that start with `#` are
+//! comments. Everything else is expected output. `SYNOD_REWRITE=1` regenerates the files; explain
+//! each difference.
 //!
-//! Time passes only by `run` (all nodes, messages arrive at once) and `tick`
-//! (one node, messages wait). Commands are in [`Stage::command`].
+//! Time advances only through `run` (all nodes, messages arrive immediately) and `tick` (one node,
+//! messages stay queued).
 
 mod support;
 
@@ -57,7 +57,7 @@ fn show_entry(e: &Entry) -> String {
     format!("{}:{}={what}", e.index, e.term)
 }
 
-/// Long rows of no-ops in short.
+/// Formats entries, abbreviating long runs of no-ops.
 fn show_entries(entries: &[Entry]) -> String {
     let alike = |a: &Entry, b: &Entry| {
         let noops = a.kind == EntryKind::Noop && b.kind == EntryKind::Noop;
@@ -70,7 +70,7 @@ fn show_entries(entries: &[Entry]) -> String {
     entries.chunk_by(alike).map(show).collect::<Vec<_>>().join(" ")
 }
 
-/// Long rows of one term in short.
+/// Formats terms, abbreviating long runs of the same term.
 fn show_terms(terms: &[u64]) -> String {
     let show = |row: &[u64]| match row {
         [term, ..] if row.len() > 19 => format!("{term}*{}", row.len()),
@@ -137,7 +137,7 @@ impl Stage {
         self.act(id, |n| n.step(input));
     }
 
-    /// Delivers what was queued when it began, over one link or all.
+    /// Delivers the messages queued before this call, over one link or all.
     fn deliver_once(&mut self, only: Option<(NodeId, NodeId)>) -> bool {
         let mut moved = false;
         for (from, to, message) in std::mem::take(&mut self.queue) {
@@ -206,10 +206,10 @@ impl Stage {
         }
     }
 
-    /// `log n1 term=7 vote=n2 commit=3 terms=1,1,1,4`: what an earlier life left.
-    /// With Multi-Paxos `-` is a hole, `1@3` a value of ballot 1 accepted in 3. With
-    /// Zab `term` is the accepted epoch, `vote` its leader, and the current epoch
-    /// `current=6`, or the accepted one. `applied=2`: the state holds the first two.
+    /// `log n1 term=7 vote=n2 commit=3 terms=1,1,1,4` sets the state left by an earlier run. With
+    /// Multi-Paxos, `-` is a hole and `1@3` is a value from ballot 1 accepted in ballot 3. With
+    /// Zab, `term` is the accepted epoch, `vote` is its leader, and `current=6` sets the current
+    /// epoch (default: the accepted one). `applied=2` marks the first two entries as applied.
     fn plant(&mut self, id: NodeId, words: &[&str]) {
         let mut hard = HardState::default();
         let (mut current, mut applied) = (None, 0);
@@ -318,7 +318,7 @@ impl Stage {
     fn command(&mut self, line: &str) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
-            // Set the stage.
+            // Setup.
             ["limit", ref rest @ ..] => rest.iter().for_each(|w| self.limit(w)),
             ["cell", voters] => self.cell(number(voters), 0),
             ["cell", voters, "spare", spare] => self.cell(number(voters), number(spare)),
@@ -356,7 +356,7 @@ impl Stage {
             }
             ["heal"] => self.cut.clear(),
             ["disconnect", at, peer] => self.step(node(at), Input::Disconnected(node(peer))),
-            // The machine.
+            // Crashes, disks and snapshots.
             ["crash", id] => self.act(node(id), |n| {
                 n.crash(0);
                 Vec::new()

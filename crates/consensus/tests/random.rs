@@ -1,12 +1,10 @@
-//! Whole cells under random faults: loss, duplication, reordering, cut links,
-//! crashes that lose what was not durable, slow disks, membership changes,
-//! snapshots, transfers. Every run follows from its seed; `SYNOD_SEED=n` runs
-//! one, `SYNOD_SEEDS=n` as many.
+//! Whole clusters under random faults: loss, duplication, reordering, partitions, crashes that lose
+//! unsynced writes, slow disks, membership changes, snapshots and leadership transfers. Each run is
+//! determined by its seed. `SYNOD_SEED=n` runs one seed, and `SYNOD_SEEDS=n` runs n seeds.
 //!
-//! Asserted throughout: one leader a term; log matching; a leader holds
-//! everything committed; what is committed never changes; a read's index is at
-//! or above everything applied anywhere before the read began. Afterwards,
-//! with the faults gone: a command commits and all members agree.
+//! Invariants: one leader per term; log matching; a leader has all committed entries; committed
+//! entries never change; a read index is at or above everything applied anywhere before the read
+//! began. After the faults stop, a command must commit and all members must agree.
 
 mod support;
 
@@ -33,7 +31,7 @@ struct World {
     faulty: bool,
     ticket: u64,
     reads: BTreeMap<u64, u64>,
-    // What must hold.
+    // State for the invariant checks.
     leaders: BTreeMap<u64, NodeId>,
     committed: Vec<Entry>,
     seen: BTreeMap<(u64, u64), (Entry, Option<u64>)>,
@@ -60,7 +58,7 @@ impl World {
         };
         let mut nodes = BTreeMap::new();
         for id in (1..=voters + 2).map(NodeId) {
-            // Those that join later know nobody.
+            // Nodes that join later start with an empty membership.
             let first = if id.0 <= voters { first.clone() } else { SnapshotMeta::default() };
             let mut node = Node::new(protocol, id, limits.clone(), first);
             node.disk_runs = false;
@@ -135,8 +133,8 @@ impl World {
         }
     }
 
-    /// Two logs that agree at a place agree before it; with Multi-Paxos, which
-    /// has no such thing: a ballot has one value for a slot.
+    /// Checks log matching: two logs that agree at an index agree before it. Multi-Paxos lacks that
+    /// property, so there it checks that a ballot has one value per slot.
     fn check_log(&mut self, record: RecordView) {
         let mut before = None;
         for (ballot, e) in &record.entries {
@@ -174,7 +172,7 @@ impl World {
     fn step(&mut self, id: NodeId, input: Input) {
         let now = self.now;
         let node = self.nodes.get_mut(&id).unwrap();
-        // Clocks of different nodes have nothing in common.
+        // The nodes' clocks are not synchronized.
         node.now = Tick(now + id.0 * 1_000);
         let effects = node.step(input);
         self.take(id, effects);
@@ -225,7 +223,7 @@ impl World {
         self.history.push(format!("{now:6} {id:?} starts"));
     }
 
-    /// One millisecond.
+    /// Advances time by one millisecond.
     fn advance(&mut self) {
         self.now += 1;
         self.deliver();
@@ -326,7 +324,7 @@ impl World {
             }
             7 => self.change_members(),
             _ => {
-                // A connection closes while both its ends live.
+                // A connection closes while both nodes stay up.
                 let other = self.leader().unwrap_or(id);
                 self.step(id, Input::Disconnected(other));
                 if self.rng.one_in(2) {
@@ -420,7 +418,7 @@ fn survive_random_faults(protocol: Protocol) {
         let other = s.spawn(|| half(1));
         (half(0), other.join().expect("the odd seeds"))
     });
-    // Faults must not be so many that nothing is tested.
+    // Guards against so many faults that nothing is tested.
     let (commits, reads) = (a.0 + b.0, a.1 + b.1);
     assert!(commits as u64 > seeds * 20 && reads > seeds * 20, "{commits} commits, {reads} reads");
 }
@@ -435,11 +433,11 @@ fn raft_survives_random_faults() {
     survive_random_faults(Protocol::Raft);
 }
 
-/// From the kill of a leader, whose connections drop with it, to the next commit.
+/// Measures the time from killing the leader, which closes its connections, to the next commit.
 fn gap_after_kill(protocol: Protocol, seed: u64) -> Option<u64> {
     let mut w = World::new(protocol, seed);
     w.faulty = false;
-    // With leases a voter keeps its promise to the dead, which costs a time-out.
+    // With lease reads, voters honor the dead leader's lease, which costs a timeout.
     if w.nodes[&NodeId(1)].limits.lease_reads {
         return None;
     }
@@ -454,7 +452,7 @@ fn gap_after_kill(protocol: Protocol, seed: u64) -> Option<u64> {
     w.nodes.get_mut(&leader).unwrap().crash(0);
     let (killed, before) = (w.now, w.committed.len());
     let others: Vec<NodeId> = w.nodes.keys().copied().filter(|&id| id != leader).collect();
-    // A connection ends after what was sent over it.
+    // Messages in flight arrive before the connection closes.
     (0..4).for_each(|_| w.advance());
     for id in others {
         (0..w.rng.below(3)).for_each(|_| w.advance());
@@ -475,12 +473,12 @@ fn a_killed_leader_is_replaced_in_time(protocol: Protocol) {
 }
 
 #[test]
-fn a_killed_paxos_leader_is_replaced_in_time() {
+fn killed_paxos_leader_is_replaced_in_time() {
     a_killed_leader_is_replaced_in_time(Protocol::Paxos);
 }
 
 #[test]
-fn a_killed_raft_leader_is_replaced_in_time() {
+fn killed_raft_leader_is_replaced_in_time() {
     a_killed_leader_is_replaced_in_time(Protocol::Raft);
 }
 
@@ -490,6 +488,6 @@ fn zab_survives_random_faults() {
 }
 
 #[test]
-fn a_killed_zab_leader_is_replaced_in_time() {
+fn killed_zab_leader_is_replaced_in_time() {
     a_killed_leader_is_replaced_in_time(Protocol::Zab);
 }

@@ -124,7 +124,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn settings_are_compared_with_the_last_start_and_texts_stay_secret() {
+    fn changed_settings_are_reported_without_leaking_secrets() {
         let dir = tempfile::tempdir().expect("a folder");
         let start = |ms: u64, hook: &str| {
             let all = [("election-ms", json!(ms)), ("monitor-webhooks", json!(hook))];

@@ -192,7 +192,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn images_that_are_used_stay_and_some_others() {
+    async fn cleanup_keeps_active_and_recently_used_images() {
         let dir = tempfile::tempdir().expect("a folder");
         let digest = |number: u8| Digest::from_sha256(&[number; 32]);
         let place = |number: u8| dir.path().join(digest(number).hex());
@@ -212,7 +212,8 @@ mod tests {
         assert!(images.get(&digest(99), none()).await.is_err_and(|why| why.contains("nobody")));
         images.evict_unused();
         let budget: Vec<u8> = (0..count).filter(|number| place(*number).exists()).collect();
-        // The first is in use, the second was a moment ago, and the oldest of the others went.
+        // The first image is in use and the second was just used, so the oldest of the rest were
+        // evicted.
         assert_eq!(budget, (0..count).filter(|number| ![2, 3].contains(number)).collect::<Vec<_>>());
         assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), budget.len());
         drop(held);

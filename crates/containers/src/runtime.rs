@@ -249,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_told_in_words() {
+    fn error_message_is_extracted_from_the_runc_log() {
         let log = r#"{"level":"warning","msg":"x","time":"t"}
 {"level":"error","msg":"runc run failed: unable to start container process: exec: \"no\": executable file not found in $PATH","time":"t"}
 "#;
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn the_program_for_a_trial_ends_well() {
+    fn probe_program_exits_successfully() {
         let Some(program) = probe_executable() else { return };
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join(PROBE);

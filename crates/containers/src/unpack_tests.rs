@@ -46,7 +46,7 @@ fn is_root() -> bool {
 use EntryType::{Directory, Link, Regular, Symlink};
 
 #[test]
-fn layers_lie_over_one_another() {
+fn upper_layers_override_lower_layers() {
     if !is_root() {
         return;
     }
@@ -88,7 +88,7 @@ fn layers_lie_over_one_another() {
 }
 
 #[test]
-fn nothing_outside_is_touched() {
+fn unpacking_never_writes_outside_the_root() {
     if !is_root() {
         return;
     }
@@ -121,7 +121,7 @@ fn nothing_outside_is_touched() {
 }
 
 #[test]
-fn what_is_not_as_it_was_named_is_refused() {
+fn corrupt_oversized_or_truncated_layers_are_rejected() {
     if !is_root() {
         return;
     }

@@ -1,4 +1,4 @@
-//! The rules of queues, sequencers and sessions.
+//! Tests of lock queues, sequencers and sessions.
 
 use super::*;
 use proptest::prelude::*;
@@ -7,7 +7,7 @@ use synod_mvcc::{
     StateLimits,
 };
 
-/// A keyspace that does what it is told.
+/// An in-memory keyspace that applies commands directly.
 pub(crate) struct Cell {
     pub state: StateMachine<MemStore>,
     index: u64,
@@ -31,7 +31,7 @@ impl Cell {
         self.run(Command::LeaseGrant { id, ttl, clock: self.clock });
     }
 
-    /// Time passes, and the leases that are over run out.
+    /// Advances time and expires those of the given leases that are due.
     pub fn pass(&mut self, seconds: u64, ids: &[i64]) {
         self.clock += seconds * 1_000;
         self.run(Command::LeaseExpire { ids: ids.to_vec(), clock: self.clock });
@@ -64,7 +64,7 @@ impl Cell {
         queue_status(&self.queue(&place.name), &place.key(), token)
     }
 
-    /// Whether a write with this sequencer is done.
+    /// Whether a write with this sequencer succeeds.
     fn writes(&mut self, s: &Sequencer) -> bool {
         let put = PutRequest { key: "data".into(), value: "x".into(), ..PutRequest::default() };
         self.txn(fenced(s, Op::Put(put))).succeeded
@@ -82,7 +82,7 @@ pub(crate) fn sequencer(place: &QueueEntry, token: i64) -> Sequencer {
 }
 
 #[test]
-fn a_queue_is_served_in_its_order_and_tokens_grow() {
+fn lock_queue_is_fifo_with_increasing_tokens() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 10));
     let places: Vec<QueueEntry> = (1..=3).map(|id| place(id, Mode::Exclusive)).collect();
@@ -91,10 +91,10 @@ fn a_queue_is_served_in_its_order_and_tokens_grow() {
     let (third, c) = cell.enter(&places[2]);
     assert_eq!((first, second, third), (EnqueueResult::Acquired, EnqueueResult::Queued, EnqueueResult::Queued));
     assert!(a < b && b < c);
-    // Each waits for the one before it only: no herd.
+    // Each waiter watches only its predecessor, which avoids a thundering herd.
     assert_eq!(cell.standing(&places[1], b), QueueStatus::WaitsFor(places[0].key()));
     assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[1].key()));
-    // One gives up; the last moves up.
+    // One waiter leaves, and the last moves up.
     assert!(cell.txn(leave(&places[1], b)).succeeded);
     assert_eq!(cell.standing(&places[1], b), QueueStatus::Gone);
     assert_eq!(cell.standing(&places[2], c), QueueStatus::WaitsFor(places[0].key()));
@@ -104,7 +104,7 @@ fn a_queue_is_served_in_its_order_and_tokens_grow() {
 }
 
 #[test]
-fn a_session_has_one_place() {
+fn session_has_one_queue_entry() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let place = place(1, Mode::Exclusive);
@@ -114,7 +114,7 @@ fn a_session_has_one_place() {
 }
 
 #[test]
-fn a_call_that_gives_up_takes_no_place_from_one_that_went_on_with_it() {
+fn cancelled_call_keeps_entry_resumed_by_retry() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let place = place(1, Mode::Exclusive);
@@ -128,7 +128,7 @@ fn a_call_that_gives_up_takes_no_place_from_one_that_went_on_with_it() {
 }
 
 #[test]
-fn sharers_hold_together_and_an_exclusive_waits_for_all_of_them() {
+fn exclusive_waiter_waits_for_all_shared_holders() {
     let mut cell = Cell::new();
     (1..=4).for_each(|id| cell.lease(id, 10));
     let modes = [Mode::Shared, Mode::Shared, Mode::Exclusive, Mode::Shared];
@@ -139,7 +139,7 @@ fn sharers_hold_together_and_an_exclusive_waits_for_all_of_them() {
     };
     let waits = |i: usize| QueueStatus::WaitsFor(places[i].key());
     use QueueStatus::{Gone, Holds};
-    // The last one does not pass the exclusive one that waits.
+    // The last shared waiter does not overtake the exclusive waiter.
     assert_eq!(standings(&cell), [Holds, Holds, waits(1), waits(2)]);
     cell.txn(leave(&places[1], tokens[1]));
     assert_eq!(standings(&cell), [Holds, Gone, waits(0), waits(2)]);
@@ -150,7 +150,7 @@ fn sharers_hold_together_and_an_exclusive_waits_for_all_of_them() {
 }
 
 #[test]
-fn a_write_of_a_lost_holder_is_refused() {
+fn write_by_expired_holder_is_refused() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     let (one, two) = (place(1, Mode::Exclusive), place(2, Mode::Exclusive));
@@ -161,12 +161,12 @@ fn a_write_of_a_lost_holder_is_refused() {
     cell.pass(11, &[1]);
     assert_eq!(cell.standing(&two, b), QueueStatus::Holds);
     assert!(!cell.writes(&old) && cell.writes(&new));
-    // Not even when its session's number is used again and takes the lock again.
+    // Still refused when the session ID is reused and acquires the lock again.
     cell.txn(leave(&two, b));
     cell.lease(1, 10);
     cell.enter(&one);
     assert!(!cell.writes(&old) && !cell.writes(&new));
-    // Nor by another who puts the key there with a lease of its own.
+    // Also refused when another client overwrites the key with its own lease.
     cell.lease(3, 10);
     let stolen = PutRequest { key: one.key(), lease: 3, ..PutRequest::default() };
     let token = cell.queue(b"jobs")[0].kv.create_revision;
@@ -183,7 +183,7 @@ fn guarded(cell: &mut Cell) -> QueueEntry {
 }
 
 #[test]
-fn a_lock_that_is_lost_stays_closed_for_the_lock_delay() {
+fn lost_lock_stays_unavailable_for_lock_delay() {
     let mut cell = Cell::new();
     let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
     let (_, a) = cell.enter(&one);
@@ -199,7 +199,7 @@ fn a_lock_that_is_lost_stays_closed_for_the_lock_delay() {
 }
 
 #[test]
-fn a_lock_that_is_given_back_is_free_at_once() {
+fn released_lock_is_free_immediately() {
     let mut cell = Cell::new();
     let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
     let (_, a) = cell.enter(&one);
@@ -209,12 +209,12 @@ fn a_lock_that_is_given_back_is_free_at_once() {
 }
 
 #[test]
-fn a_guard_counts_only_when_its_session_is_over() {
+fn guard_applies_only_after_its_session_ends() {
     let mut cell = Cell::new();
     let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
     let (_, _) = cell.enter(&one);
     let (_, b) = cell.enter(&two);
-    // An etcd client's unlock: only the key goes.
+    // An etcd client's unlock deletes only the key.
     let range = KeyRange { key: one.key(), end: Bytes::new() };
     cell.run(Command::Delete(DeleteRequest { range, prev_kv: false }));
     let mut queue = cell.queue(b"jobs");
@@ -224,7 +224,7 @@ fn a_guard_counts_only_when_its_session_is_over() {
 }
 
 #[test]
-fn a_candidates_claim_stands_beside_its_value() {
+fn candidate_claim_is_stored_separately_from_value() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let claim = LockClaim::new(Mode::Exclusive, "me", 7).attempt(3);
@@ -240,7 +240,7 @@ fn a_candidates_claim_stands_beside_its_value() {
 }
 
 #[test]
-fn a_waiter_that_is_lost_delays_nobody() {
+fn expired_waiter_causes_no_lock_delay() {
     let mut cell = Cell::new();
     let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
     cell.lease(3, 60);
@@ -255,7 +255,7 @@ fn a_waiter_that_is_lost_delays_nobody() {
 }
 
 #[test]
-fn a_waiter_that_came_to_hold_is_guarded_once_that_is_noted() {
+fn lock_delay_applies_once_waiter_is_marked_holder() {
     let mut cell = Cell::new();
     let (one, two) = (guarded(&mut cell), place(2, Mode::Exclusive));
     let (_, a) = cell.enter(&two);
@@ -270,7 +270,7 @@ fn a_waiter_that_came_to_hold_is_guarded_once_that_is_noted() {
 }
 
 #[test]
-fn a_lock_below_another_is_another_lock() {
+fn nested_lock_names_are_independent() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     let below = QueueEntry { name: b"jobs/x".to_vec(), ..place(1, Mode::Exclusive) };
@@ -281,7 +281,7 @@ fn a_lock_below_another_is_another_lock() {
 }
 
 #[test]
-fn another_clients_key_is_an_exclusive_claim() {
+fn foreign_client_key_is_an_exclusive_claim() {
     for value in [&b""[..], b"host-7", b"{\"a\":1}", b"{\"synod-lock\":9,\"shared\":true}"] {
         assert_eq!(LockClaim::decode(value).mode(), Mode::Exclusive, "{value:?}");
     }
@@ -292,13 +292,13 @@ fn another_clients_key_is_an_exclusive_claim() {
 }
 
 #[test]
-fn a_session_passes_from_safe_to_jeopardy_and_back_or_over() {
+fn session_in_jeopardy_recovers_or_expires() {
     use SessionState::{Expired, Jeopardy, Safe};
     let mut clock = SessionClock::new(0, 10_000, 45_000);
     assert_eq!((clock.renew_at_ms(), clock.deadline_ms()), (6_000, 9_900));
     assert_eq!(clock.tick(9_899), None);
     assert_eq!(clock.tick(9_900), Some(Jeopardy));
-    // What was sent before and answered late says that it lived then, not now.
+    // A late response proves only that the session was alive when the request was sent.
     assert_eq!(clock.on_renewed(3_000, 12_900), None);
     assert_eq!((clock.state(), clock.deadline_ms()), (Jeopardy, 12_900));
     assert_eq!(clock.on_renewed(13_000, 13_100), Some(Safe));
@@ -309,41 +309,41 @@ fn a_session_passes_from_safe_to_jeopardy_and_back_or_over() {
     let mut clock = SessionClock::new(0, 10_000, 45_000);
     assert_eq!(clock.on_not_found(), Some(Expired));
     assert_eq!(clock.next_tick_ms(), None);
-    // For ever is not too long.
+    // An unlimited grace period does not overflow.
     let mut clock = SessionClock::new(5, 10_000, u64::MAX);
     assert_eq!((clock.tick(10_000), clock.grace_ends_ms()), (Some(Jeopardy), u64::MAX));
 }
 
 #[test]
-fn health_believes_what_lasts() {
+fn health_changes_only_after_consecutive_results() {
     let mut health = HealthTracker::new(2, 3);
     let mut told = |passed| health.record_check(passed);
     assert_eq!([told(true), told(true), told(true)], [None, Some(true), None]);
-    // Two failures, then one pass: nothing happened.
+    // Two failures and then a pass change nothing.
     assert_eq!([told(false), told(false), told(true)], [None, None, None]);
     assert_eq!([told(false), told(false), told(false)], [None, None, Some(false)]);
     assert_eq!([told(true), told(false), told(true), told(true)], [None, None, None, Some(true)]);
-    // From nothing, one failure is not enough either.
+    // One failure is not enough in the initial state either.
     let mut health = HealthTracker::new(1, 2);
     assert_eq!((health.record_check(false), health.healthy()), (None, None));
     assert_eq!(health.record_check(false), Some(false));
 }
 
 #[test]
-fn health_in_doubt_is_looked_at_again_soon_and_what_is_sure_is_believed() {
+fn health_is_doubtful_until_failure_is_definite() {
     let mut health = HealthTracker::new(1, 3);
     assert!(health.record_check(false).is_none() && !health.is_in_doubt(), "nothing to lose yet");
     assert!(health.record_check(true).is_some() && !health.is_in_doubt());
     assert!(health.record_check(false).is_none() && health.is_in_doubt());
     assert!(health.record_check(true).is_none() && !health.is_in_doubt());
-    // For sure: one word is enough, and it is said once.
+    // A definite failure takes effect immediately and is reported once.
     assert!(health.mark_unhealthy() && !health.mark_unhealthy() && !health.is_in_doubt());
     assert_eq!((health.healthy(), health.record_check(false)), (Some(false), None));
     assert_eq!(health.record_check(true), Some(true));
 }
 
 #[test]
-fn an_instance_serves_when_it_is_healthy_and_in_office() {
+fn instance_serves_when_healthy_and_elected() {
     let mut role = InstanceRole::new(ServiceMode::ActivePassive);
     assert_eq!(role.action(0), InstanceAction::Idle);
     role.set_healthy(true);
@@ -363,13 +363,13 @@ fn an_instance_serves_when_it_is_healthy_and_in_office() {
     let mut role = InstanceRole::new(ServiceMode::ActiveActive);
     role.set_healthy(true);
     assert_eq!(role.action(0), InstanceAction::Serve);
-    // What could not be made active is tried again after a while.
+    // A failed activation is retried after a delay.
     role.yield_until(500);
     assert_eq!((role.action(499), role.action(500)), (InstanceAction::Idle, InstanceAction::Serve));
 }
 
 #[test]
-fn what_is_no_sequencer_is_refused_with_the_reason() {
+fn invalid_sequencer_is_rejected_with_reason() {
     for (text, why) in [
         ("", "the token"),
         ("7", "fewer than four"),
@@ -409,8 +409,7 @@ proptest! {
     }
 }
 
-/// Even at the end of its patience with each member, a client gets a second answer
-/// before the deadline.
+/// Even if an attempt times out, the client has time for a second one before the deadline.
 #[test]
 fn several_renewals_fit_before_the_deadline() {
     for ttl_ms in [1_000, 3_000, 6_000, 12_000, 60_000] {
@@ -421,18 +420,18 @@ fn several_renewals_fit_before_the_deadline() {
 }
 
 #[test]
-fn a_queue_is_read_on_behind_the_keys_of_other_locks() {
+fn queue_scan_skips_keys_of_nested_locks() {
     let next = |key: &[u8]| next_scan_key(b"big", key).to_vec();
     assert_eq!(next(b"big/1f"), b"big/1f\0");
     assert_eq!(next(b"big/other/1f"), b"big/other0");
     assert_eq!(next(b"big/other/deep/1f"), b"big/other0");
     assert!(is_contender(b"big", b"big/1f") && !is_contender(b"big", b"big/other/1f"));
-    // Nothing of the queue stands between: a name may go on with any byte.
+    // No queue key is skipped, whatever byte follows the nested name.
     assert!(b"big/other/\xff"[..] < b"big/other0"[..]);
 }
 
 #[test]
-fn what_is_synods_own_is_told_from_what_is_its_clients() {
+fn ranges_are_classified_as_internal_or_client_keys() {
     let range = |key: &str, end: &str| KeyRange {
         key: Bytes::copy_from_slice(key.as_bytes()),
         end: Bytes::copy_from_slice(end.as_bytes()),
@@ -459,7 +458,7 @@ fn what_is_synods_own_is_told_from_what_is_its_clients() {
     }
 }
 
-/// Each knows the service as it was before the others registered.
+/// Each instance saw the service before the others registered.
 #[test]
 fn many_instances_register_at_once() {
     let mut cell = Cell::new();
@@ -483,7 +482,7 @@ fn many_instances_register_at_once() {
     assert!(ask("b", 2, &passive, &there, 2) && ask("c", 3, &passive, &there, 2));
     assert!(!ask("b", 4, &passive, &there, 2), "another has the name");
     assert!(!ask("d", 3, &passive, &there, 2), "the session is another instance");
-    // The one that stood for all has changed: that may be its mode.
+    // The representative instance has changed, so its mode may have too.
     assert!(ask("a", 1, &passive, &there, 2));
     assert!(!ask("e", 5, &passive, &there, 2));
 }

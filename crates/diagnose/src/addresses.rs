@@ -57,7 +57,7 @@ mod tests {
     use crate::{Cause, Certainty};
 
     #[test]
-    fn who_answers_in_the_place_of_another_is_not_taken_for_its_end() {
+    fn wrong_node_at_address_is_not_node_down() {
         let wrong = [(Cause::WrongAddress, "n2".to_owned(), Certainty::Certain)];
         let silent = PeerView { suspected: true, ..PeerView::default() };
         assert_eq!(causes(without_n2(PeerView { another: true, ..silent.clone() })), wrong);

@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_is_told_of_by_its_name() {
+    fn cell_incidents_name_the_cell() {
         let mut cell = CellSignals { name: "orders".into(), ..CellSignals::default() };
         assert_eq!(incidents(&nodes(&cell)), []);
         cell.alarms = vec!["NOSPACE".into()];
@@ -136,7 +136,7 @@ mod tests {
         assert_eq!(causes, [Cause::QuotaUsedUp, Cause::NoLeader]);
         assert!(found[0].what.contains("of cell orders"), "{}", found[0].what);
         assert!(found[0].remedy.contains("compact --cell orders"), "{}", found[0].remedy);
-        // One that knows a leader is enough.
+        // One replica that knows a leader is enough.
         let mut all = nodes(&cell);
         all[1].signals.as_mut().expect("it answers").cells[0].leaderless_ms = 0;
         assert_eq!(incidents(&all).len(), 1);

@@ -137,7 +137,7 @@ mod tests {
     use super::*;
     use crate::diagnosis::tests::cluster;
 
-    /// Causes and places if each of three nodes tells this.
+    /// Returns the causes and culprits found when all three nodes report these client errors.
     fn with(mistakes: ClientErrors) -> Vec<(Cause, String)> {
         let mut nodes = cluster();
         for node in &mut nodes {
@@ -147,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_counts_if_it_is_repeated_at_whichever_nodes() {
+    fn client_error_rates_are_summed_across_nodes() {
         let at = |rate: f64| {
             let pattern = vec![ClientPattern { client: "a".into(), rate, open: 1.0, ..ClientPattern::default() }];
             let (credentials, compacted) = (pattern.clone(), pattern.clone());
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn connections_are_too_many_near_the_limit() {
+    fn connection_count_near_the_limit_is_reported() {
         let of = |open, allowed| {
             with(ClientErrors { connections: Some(("a".into(), open, allowed)), ..ClientErrors::default() })
         };
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_is_blamed_only_if_its_metric_has_most_series() {
+    fn label_is_blamed_only_if_its_metric_dominates() {
         let remedy = |its| {
             let (metric, label) = (("hits".into(), its), ("id".into(), its));
             series_limit("n1", &SeriesUsage { count: 1_000, limit: 1_000, metric, label }).remedy

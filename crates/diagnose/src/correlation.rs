@@ -114,7 +114,7 @@ mod tests {
     use crate::signals::ClientPattern;
 
     #[test]
-    fn the_last_change_of_the_right_kind_and_place_is_named() {
+    fn latest_change_matching_kind_and_target_is_blamed() {
         let mut timeline = Timeline::default();
         for (minute, kind, object) in [
             (1, ChangeKind::Deployment, "web"),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_load_that_is_over_is_no_suspect() {
+    fn finished_load_spike_is_not_blamed() {
         let (mut timeline, mut nodes) = (Timeline::default(), cluster());
         let pattern = ClientPattern { client: "a".into(), rate: 500.0, ..ClientPattern::default() };
         nodes[0].signals.as_mut().expect("it answers").asks = vec![pattern];

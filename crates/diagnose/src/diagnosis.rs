@@ -402,14 +402,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_healthy_cluster_has_no_incident() {
+    fn healthy_cluster_has_no_incident() {
         let judged = analyze(cluster(), &[]);
         assert_eq!((judged.incidents, judged.warnings), (vec![], vec![]));
         assert_eq!(judged.summary, "All is well: 3 of 3 nodes answer, n1 leads.");
     }
 
     #[test]
-    fn the_summary_counts_what_fails_in_crowds() {
+    fn summary_counts_similar_incidents() {
         let down = |i| ServiceSummary { name: format!("s{i}"), instances: 1, ..ServiceSummary::default() };
         let summary = analyze(cluster(), &(0..300).map(down).collect::<Vec<_>>()).summary;
         assert!(
@@ -418,7 +418,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_may_do_harm_is_a_warning() {
+    fn potential_problems_are_warnings() {
         let mut nodes = cluster();
         let own = nodes[2].signals.as_mut().expect("it answers");
         (own.disk, own.version) = (Some((10 << 30, 100 << 30)), "0.2".into());
@@ -437,7 +437,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_stops_writes_is_named() {
+    fn causes_that_block_writes_are_reported() {
         let mut nodes = cluster();
         for node in &mut nodes {
             node.signals.as_mut().expect("it answers").alarms = vec!["NOSPACE".into()];
@@ -451,7 +451,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_without_files_left_is_named() {
+    fn file_descriptor_exhaustion_is_reported() {
         let mut nodes = cluster();
         let own = nodes[1].signals.as_mut().expect("it answers");
         own.files = Some((930, 1_024));
@@ -461,7 +461,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_slow_disk_is_named() {
+    fn slow_disk_is_reported() {
         let mut nodes = cluster();
         nodes[1].signals.as_mut().expect("it answers").write_ms = 480.0;
         assert_eq!(causes(nodes.clone()), [(Cause::SlowDisk, "n2".into(), Certainty::Certain)]);
@@ -486,7 +486,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn an_election_is_no_incident_until_it_lasts() {
+    fn election_is_an_incident_only_if_prolonged() {
         let with = |ago_ms| {
             let mut nodes = cluster();
             for own in nodes.iter_mut().filter_map(|node| node.signals.as_mut()) {
@@ -499,7 +499,7 @@ pub(crate) mod tests {
         assert!(with(4_000).starts_with("No node leads"), "{}", with(4_000));
     }
 
-    /// The cluster without n2, as the others hear it.
+    /// Returns a cluster in which n2 does not respond and the other nodes see it as the given peer.
     pub fn without_n2(peer: PeerView) -> Vec<Node> {
         let mut nodes = cluster();
         nodes[1].signals = None;
@@ -512,7 +512,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_answer_is_down_or_stands_still() {
+    fn unresponsive_node_is_classified_by_peer_signals() {
         let silent = PeerView { suspected: true, silence_ms: 6_000, ..PeerView::default() };
         let cause = |peer| causes(without_n2(peer)).remove(0);
         let of = |cause, certainty| (cause, "n2".to_owned(), certainty);
@@ -528,7 +528,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_member_without_its_data_restores_no_quorum() {
+    fn quorum_remedy_excludes_member_that_lost_its_data() {
         let mut nodes = without_n2(PeerView { suspected: true, returns: true, ..PeerView::default() });
         nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 5_000 });
         nodes[0].signals.as_mut().expect("it answers").leader.clear();
@@ -543,7 +543,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_node_that_said_why_it_ends_is_believed() {
+    fn reported_shutdown_reason_determines_the_cause() {
         let said = |why: &str, ago_ms| {
             let mut nodes = without_n2(PeerView { suspected: true, ..PeerView::default() });
             nodes[1].ended = Some(NodeExit { why: why.into(), ago_ms });
@@ -554,13 +554,13 @@ pub(crate) mod tests {
         };
         let certain = Certainty::Certain;
         assert_eq!(said("sync failed", 1_000), (vec![(Cause::NodeEnded, certain)], 0));
-        // A restart is no incident, as long as it is one.
+        // A requested stop is not an incident while it is short enough to be a restart.
         assert_eq!(said(GRACEFUL_STOP, 5_000), (vec![], 1));
         assert_eq!(said(GRACEFUL_STOP, 90_000), (vec![(Cause::NodeDown, certain)], 0));
     }
 
     #[test]
-    fn a_cut_between_two_is_theirs() {
+    fn partition_between_two_nodes_blames_the_link() {
         let mut nodes = cluster();
         let mut cut = |a: usize, b: &str| {
             let signals = nodes[a].signals.as_mut().expect("it answers");
@@ -573,7 +573,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_link_that_takes_only_small_packets_has_one_verdict() {
+    fn link_dropping_large_packets_yields_one_incident() {
         let mut nodes = cluster();
         let of_n3 = &mut nodes[0].signals.as_mut().expect("it answers").peers[1];
         (of_n3.large_lost, of_n3.sent, of_n3.lost) = (true, 100, 0.2);
@@ -582,7 +582,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_slow_link_is_not_a_slow_node() {
+    fn slow_link_is_not_blamed_on_a_node() {
         let mut nodes = cluster();
         for node in &mut nodes {
             for peer in &mut node.signals.as_mut().expect("it answers").peers {
@@ -595,7 +595,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_link_that_loses_packets_is_named_and_so_is_a_node_whose_links_all_do() {
+    fn packet_loss_is_attributed_to_link_or_node() {
         let with = |bad: &dyn Fn(&str, &str) -> bool| {
             let mut nodes = cluster();
             for node in &mut nodes {
@@ -613,7 +613,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_a_machine_lacks_is_named_once() {
+    fn host_resource_problems_are_reported_once() {
         let with = |change: &dyn Fn(&mut Signals), who: &[usize]| {
             let mut nodes = cluster();
             who.iter().for_each(|i| change(nodes[*i].signals.as_mut().expect("it answers")));
@@ -639,7 +639,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_dead_leader_is_named_as_one() {
+    fn dead_leader_is_reported_as_leader_down() {
         let mut nodes = cluster();
         nodes[0].signals = None;
         for node in &mut nodes[1..] {

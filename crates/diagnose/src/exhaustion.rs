@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_ended_is_the_headline() {
+    fn expired_certificate_or_lost_replica_leads_the_summary() {
         let ended = |ends_s| Signals {
             clock_ms: 2_000_000,
             certificate_ends_s: ends_s,
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn old_versions_are_named_before_the_quota_is_used_up() {
+    fn old_versions_cause_warning_before_quota_is_exhausted() {
         let full = |used_bytes, old_bytes| {
             old_versions(&[node(Signals {
                 used_bytes,

@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_flaps_from_its_third_fall_until_it_has_settled() {
+    fn check_flaps_from_third_failure_until_stable() {
         let mut checks = CheckHistory::default();
         let mut seen = Vec::new();
         for (state, second) in ["healthy", "failing"].repeat(3).into_iter().zip((0..).step_by(10)) {
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn instances_that_are_gone_are_remembered_up_to_a_limit() {
+    fn history_of_removed_instances_is_bounded() {
         let mut checks = CheckHistory::default();
         let many: Vec<CheckResult> = (0..REMOVED_MAX).map(|n| web(&n.to_string(), "healthy")).collect();
         checks.observe(1, &many);

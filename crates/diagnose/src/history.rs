@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lasts_is_an_incident_with_its_times() {
+    fn persistent_incident_is_recorded_with_start_and_end() {
         let mut history = IncidentHistory::default();
         let mut look = |at, nodes: &[&str]| {
             let (started, ended) = history.observe(at, &found(nodes));
@@ -139,14 +139,14 @@ mod tests {
     }
 
     #[test]
-    fn two_verdicts_of_one_look_count_once() {
+    fn duplicate_incidents_in_one_diagnosis_count_once() {
         let mut history = IncidentHistory::default();
         let started = [1, 2, 3].map(|at| history.observe(at, &found(&["web", "web"])).0.len());
         assert_eq!(started, [0, 0, 1]);
     }
 
     #[test]
-    fn hundreds_of_one_cause_push_out_no_other() {
+    fn flood_of_one_cause_does_not_evict_others() {
         let names: Vec<String> = (0..500).map(|i| format!("s{i}")).collect();
         let mut services = found(&names.iter().map(String::as_str).collect::<Vec<_>>());
         services.incidents.iter_mut().for_each(|one| one.cause = Cause::ServiceDown);

@@ -132,7 +132,7 @@ mod tests {
     use crate::Signals;
 
     #[test]
-    fn a_service_that_cannot_start_or_fails_its_requests_is_named_once() {
+    fn unschedulable_or_failing_service_is_reported_once() {
         let failing = FailingInstance { service: "web".into(), ..FailingInstance::default() };
         let jobs = JobSignals {
             hopeless: vec![("db".into(), "no node has role=master".into())],
@@ -148,12 +148,12 @@ mod tests {
         let causes: Vec<_> = found.iter().map(|one| (one.cause, &*one.node)).collect();
         assert_eq!(causes, [(Cause::ServiceDown, "db"), (Cause::InstanceFailsRequests, "web")]);
         assert_eq!(found[0].evidence, ["no node has role=master"]);
-        // The registry knows that these are down.
+        // The registry already reports these services as down.
         assert_eq!(service_incidents(&nodes, &[service("web", 0), service("db", 0)]), []);
     }
 
     #[test]
-    fn what_keeps_jobs_from_running_is_named() {
+    fn reasons_that_block_jobs_are_reported() {
         let node = |jobs| {
             let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
             vec![Node { id: "a".into(), signals: Some(signals), ..Node::default() }]

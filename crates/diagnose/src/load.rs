@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_with_most_requests_or_the_longest_is_named() {
+    fn client_with_most_requests_or_time_is_blamed() {
         let many = Signals {
             requests: 10_000.0,
             open: 8.0,
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadlock_is_told_link_by_link() {
+    fn deadlock_evidence_lists_each_wait() {
         let waits = |who: &str, lock: Option<&str>, whom: &str| LockWait {
             who: who.into(),
             lock: lock.map(str::to_owned),
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn who_renews_what_has_ended_is_named() {
+    fn client_renewing_expired_leases_is_reported() {
         let with = |leases_ended| {
             let futile = vec![
                 asks("10.0.0.7", "KV/Txn", 90.0, 0.0),
@@ -266,12 +266,12 @@ mod tests {
                 .map(|i| (i.cause, i.node))
         };
         assert_eq!(with(30), Some((Cause::LeasesRenewedLate, "ann@10.0.0.8".into())));
-        // It renews one that it lost long ago.
+        // No lease expired recently: the client is renewing one that it lost long ago.
         assert_eq!(with(0), None);
     }
 
     #[test]
-    fn transactions_collide_if_many_and_most_are_lost() {
+    fn contention_requires_high_conflict_rate_and_ratio() {
         let with = |lost: f64, all: f64| {
             let at = |client| Signals {
                 asks: vec![asks(client, "KV/Txn", all, 1.0), asks(client, "KV/Range", 900.0, 1.0)],
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn leases_and_streams() {
+    fn mass_lease_expiry_and_unread_streams_are_reported() {
         let mut signals = Signals { leases_ended: 99, ..Signals::default() };
         assert_eq!(expired_leases(&[node(signals.clone())]), None);
         signals.leases_ended = 4_100;

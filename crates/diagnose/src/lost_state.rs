@@ -45,7 +45,7 @@ mod tests {
     use crate::Signals;
 
     #[test]
-    fn it_is_told_of_until_it_votes_and_an_hour_longer() {
+    fn stale_data_incident_becomes_warning_once_node_votes() {
         let forgot = "its data are older than what it has promised".to_owned();
         let node = |votes, up_ms| {
             let signals = Signals { forgot: forgot.clone(), votes, up_ms, ..Signals::default() };

@@ -260,7 +260,7 @@ mod tests {
     use crate::diagnosis::tests::cluster;
 
     #[test]
-    fn writes_of_a_node_that_hardly_runs_are_of_a_longer_time() {
+    fn write_rate_accounts_for_longer_sampling_window() {
         let with = |writes_in_ms| {
             let mut nodes = cluster();
             for own in nodes.iter_mut().filter_map(|node| node.signals.as_mut()) {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_machine_is_an_incident_only_while_the_cluster_is_used() {
+    fn busy_host_is_an_incident_only_under_load() {
         let with = |writes, cpu_used| {
             let mut nodes = cluster();
             for own in nodes.iter_mut().flat_map(|node| &mut node.signals) {

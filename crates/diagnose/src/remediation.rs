@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_with_a_slow_disk_has_a_better_successor() {
+    fn leader_with_slow_disk_gets_healthy_successor() {
         let to = |nodes: Vec<Node>, own: &str| {
             let diagnosis = analyze(nodes, &[]);
             pick_successor(&diagnosis, own).map(|(why, to)| (why.cause, to.name.clone()))

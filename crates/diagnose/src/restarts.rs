@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_starts_does_not_stand_still() {
+    fn starting_node_is_not_reported_as_stalled() {
         let with = |starts_ms| {
             let mut nodes = without_n2(PeerView { mute: true, ..PeerView::default() });
             nodes[1].starts_ms = starts_ms;
@@ -90,7 +90,8 @@ mod tests {
         assert_eq!(all, ["node stands still", "", "node starts slowly"]);
     }
 
-    /// n1 alone, which has heard nobody for so long.
+    /// Returns the first cause found when only n1 responds and its peers have been silent for the
+    /// given time.
     fn alone(silence_ms: u64, change: impl Fn(&mut Signals), ended: Option<NodeExit>) -> &'static str {
         let mut nodes = cluster();
         let own = nodes[0].signals.as_mut().expect("it answers");
@@ -104,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stop_and_a_start_of_all_are_no_incident_until_they_last() {
+    fn full_cluster_restart_is_incident_only_if_prolonged() {
         let stopped = |ago_ms| alone(ago_ms, |_| (), Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms }));
         assert_eq!([stopped(4_000), stopped(NO_QUORUM_GRACE_MS)], ["", "no quorum"]);
         let started = |silence_ms, up_ms, before: &str| {

@@ -248,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn who_suffers_from_another_is_not_the_cause() {
+    fn failed_dependency_is_blamed_instead_of_its_dependents() {
         let all = [
             service("api", 2, 1, &["db"]),
             service("db", 2, 0, &[]),
@@ -257,17 +257,17 @@ mod tests {
         ];
         assert_eq!(causes(&all), [(Cause::ServiceDown, "db".into())]);
         assert!(incidents(&all)[0].harm.ends_with("api and web, which need it, fail too"));
-        // Without any instance it is not listed at all.
+        // A service without instances is not listed at all.
         let without = [all[0].clone(), all[2].clone()];
         assert_eq!(causes(&without), [(Cause::ServiceDown, "db".into())]);
         assert_eq!(warnings(&without), []);
-        // Two that need each other: nobody can tell which was first.
+        // With a circular dependency, there is no way to know which service failed first.
         let ring = [service("a", 1, 0, &["b"]), service("b", 1, 0, &["a"])];
         assert_eq!(causes(&ring).len(), 2);
     }
 
     #[test]
-    fn of_hundreds_that_suffer_a_few_are_named() {
+    fn long_list_of_dependents_is_truncated() {
         let mut all: Vec<_> =
             (0..500).map(|i| service(&format!("s{i:03}"), 1, 0, &["db"])).collect();
         all.extend([service("alone", 1, 0, &[]), service("db", 1, 0, &[])]);
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_harms_nobody_yet_is_a_warning() {
+    fn degraded_service_or_missing_dependency_is_a_warning() {
         let all = [service("db", 3, 2, &[]), service("web", 1, 1, &["cache"])];
         assert_eq!(causes(&all), []);
         let reports: Vec<_> = warnings(&all).into_iter().map(|warning| warning.what).collect();
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_check_that_flaps_has_one_verdict_whether_it_passes_or_not() {
+    fn flapping_check_is_reported_regardless_of_current_state() {
         for healthy in [0, 1] {
             let with = |steady| ServiceSummary {
                 flapping: vec![("w1".into(), 3)],
@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_release_that_fails_alone_is_named() {
+    fn failure_limited_to_one_version_blames_that_version() {
         let release = |version: &str, instances, healthy| ReleaseSummary {
             version: version.into(),
             instances,
@@ -321,7 +321,7 @@ mod tests {
         assert_eq!(with(vec![release("1.7", 1, 1), bad()]), (reports.into(), Certainty::Likely));
         let one = release("1.8", 1, 0);
         assert_eq!(with(vec![release("1.7", 2, 2), one]), (reports.into(), Certainty::Possible));
-        // Where others fail as well, it is not the release.
+        // If other versions fail too, the release is not the cause.
         assert_eq!(with(vec![release("1.7", 2, 1), bad()]).0, "");
     }
 }

@@ -31,7 +31,7 @@ mod tests {
     use crate::{Signals, SnapshotTransfer};
 
     #[test]
-    fn a_transfer_is_shown_with_its_receiver_and_progress() {
+    fn snapshot_transfer_warning_shows_receiver_and_progress() {
         let transfer =
             SnapshotTransfer { to: "b".into(), sent_bytes: 3 << 19, total_bytes: 40 << 20 };
         let signals = Some(Signals { snapshots: vec![transfer], ..Signals::default() });

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn things_are_compared_with_what_they_were() {
+    fn timeline_records_added_changed_and_removed_objects() {
         let mut timeline = Timeline::default();
         let mut look = |at, all: &[(&str, &str)]| {
             let all = all.iter().map(|(object, state)| ((*object).into(), (*state).into()));
@@ -275,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nodes_tell_becomes_changes_once() {
+    fn node_signals_produce_each_change_once() {
         let (mut timeline, mut nodes) = (Timeline::default(), cluster());
         timeline.observe_nodes(1_000, &nodes);
         let before = nodes[1].signals.take().expect("it answers");
@@ -307,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_of_one_kind_leaves_the_others() {
+    fn flood_of_one_kind_does_not_evict_others() {
         let mut timeline = Timeline::default();
         timeline.record(0, ChangeKind::Member, "n4", String::new());
         (0..2 * CHANGES_MAX).for_each(|_| timeline.record(1, ChangeKind::Bucket, "b", String::new()));

@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_one_at_whichever_node_it_comes_back() {
+    fn client_session_expiries_are_summed_across_nodes() {
         let at = |name| {
             let expired = vec![("10.0.0.7".into(), 2)];
             let not_built = vec![("10.0.0.8".into(), "sasl".into())];

@@ -199,7 +199,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn the_reserve_follows_the_size_of_the_disk() {
+    fn reserve_scales_with_disk_size() {
         let reserves = [100, 250, 900, 5_000, 1_000_000].map(|mib| reserve(mib * MIB) / MIB);
         assert_eq!(reserves, [40, 96, 96, 500, 1_024]);
     }
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_cannot_fit_is_refused() {
+    fn write_larger_than_free_space_is_rejected() {
         let refused = claim(Path::new("."), WriteClass::Bulk, 1 << 60).expect_err("no disk is so large");
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         assert_eq!(CLAIMED.load(Relaxed), 0);
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_entries_of_all_caches_go_first_and_no_more_than_needed() {
+    fn eviction_is_lru_across_caches_and_minimal() {
         let evicted = Arc::new(Mutex::new(Vec::new()));
         let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn EvictableCache>;
         let caches = [cache(&[6, 1, 4]), cache(&[5, 3, 2])];

@@ -48,7 +48,7 @@ mod tests {
     use crate::gateway::DESCRIPTOR_POOL;
 
     #[test]
-    fn every_method_needs_something_but_a_few() {
+    fn only_login_and_health_methods_are_public() {
         let open: Vec<String> = DESCRIPTOR_POOL
             .services()
             .flat_map(|s| s.methods().collect::<Vec<_>>())

@@ -151,7 +151,7 @@ mod tests {
     use super::offset_port;
 
     #[test]
-    fn addresses_of_a_cell() {
+    fn shard_address_adds_port_offset() {
         assert_eq!(offset_port("http://[::1]:2379", 3_100).as_deref(), Some("http://[::1]:5479"));
         assert_eq!((offset_port("http://a:65000", 1_000), offset_port("http://a", 1)), (None, None));
     }

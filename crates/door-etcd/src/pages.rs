@@ -267,7 +267,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_format_is_the_one_preferred() {
+    fn metrics_format_follows_accept_header() {
         let wanted = |accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().expect("a header"));

@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn every_action_does_what_it_says() {
+    fn each_relabel_action_is_applied() {
         let from = [("a", "foo"), ("b", "Bar"), ("c", "foo")];
         let with = |more: &[(&'static str, &'static str)]| [&from[..], more].concat();
         let is = |action, source: &[&str], target, pattern, replacement, to: Option<&[_]>| {
@@ -286,7 +286,8 @@ mod tests {
             "$2-${1}",
             Some(&with(&[("d", "B-oo")])),
         );
-        // No match, no change; an empty value removes; the target may hold a group.
+        // A mismatch changes nothing, an empty value removes the label, and the target may
+        // reference a capture group.
         is(Action::Replace, &["a"], "d", "x", "y", Some(&from));
         is(Action::Replace, &["a"], "b", "foo", "", Some(&[("a", "foo"), ("c", "foo")]));
         is(Action::Replace, &["a"], "${1}_x", "(f).*", "v", Some(&with(&[("f_x", "v")])));
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_that_of_prometheus() {
+    fn hashmod_matches_prometheus() {
         // The MD5 of "foo" is acbd18db4cc2f85cedef654fccc4a4d8.
         let mut of = rule(Action::HashMod, &["a"], "shard", "(.*)", "$1");
         of.modulus = 1 << 32;
@@ -334,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn rules_that_cannot_work_are_refused() {
+    fn invalid_relabel_rules_are_rejected() {
         let told = |rule: Rule| rule.check().expect_err("refused");
         assert!(told(Rule::new(Action::Replace)).contains("target_label"));
         assert!(told(rule(Action::HashMod, &["a"], "b", "(.*)", "$1")).contains("modulus"));

@@ -108,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_zookeepers() {
+    fn digest_matches_zookeeper() {
         let super_test = authenticate(b"digest", b"super:test").expect("a known scheme");
         assert_eq!(super_test.id, "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
         assert_eq!(authenticate(b"sasl", b"x"), None);
     }
 
     #[test]
-    fn acls_are_checked_and_mean_the_clients_own_ids() {
+    fn acls_are_validated_and_auth_scheme_is_expanded() {
         let ann = authenticate(b"digest", b"ann:secret").expect("a known scheme");
         let ids = [ip_identity([127, 0, 0, 1].into()), ann.clone()];
         let open = [(31, "world", "anyone")];

@@ -109,10 +109,11 @@ mod tests {
     }
 
     #[test]
-    fn a_list_follows_its_children_and_stands_for_one_revision() {
+    fn cached_child_list_tracks_changes_by_revision() {
         let mut lists = ChildCache::default();
         lists.insert(b"/q", 5, 7, &["a".into(), "b".into()]);
-        // What it was read behind, data, grandchildren and others' children change nothing.
+        // Events before the read, data changes, grandchildren and other parents' children have no
+        // effect.
         for (revision, path, version) in [(4, "/q/gone", 1), (8, "/q/a", 2), (9, "/q/a/x", 1)] {
             lists.apply(revision, &event(path, version), None);
         }
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_bounded() {
+    fn child_list_cache_is_bounded() {
         let mut lists = ChildCache::default();
         lists.insert(b"/q", 1, 1, &[]);
         for n in 0..=NAMES_MAX as i64 {

@@ -311,7 +311,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_queue_ends_the_connection_and_a_drained_one_does_not() {
+    fn only_queue_overflow_closes_the_connection() {
         let (queue, mut receiver) = EventQueue::new();
         let watch_event = WatchEvent { change: EventType::Data, path: vec![b'x'; EVENT_BYTES.max / 3].into() };
         let acl = Arc::new(Acl::default());

@@ -347,7 +347,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_missed_is_known_by_revisions() {
+    fn missed_changes_are_detected_by_revision() {
         let stat = ZnodeStat { mzxid: 5, pzxid: 9, ..ZnodeStat::default() };
         for (kind, now, seen_zxid, change) in [
             (RestoredKind::Data, Some(&stat), 5, None),

@@ -405,14 +405,14 @@ mod tests {
     const OPEN: &[(i32, &str, &str)] = &[(31, "world", "anyone")];
 
     #[test]
-    fn what_is_not_built_is_refused_by_name() {
+    fn unsupported_features_are_refused_by_name() {
         let aspect = |path, acl, flags| create(CREATE, path, acl, flags);
         assert_eq!(aspect("/a", OPEN, 5), Operation::Unsupported("a node with a time to live"));
         assert!(matches!(aspect("/a", OPEN, 3), Operation::Write { multi: false, .. }));
     }
 
     #[test]
-    fn a_container_is_known_by_its_operation_alone_and_by_its_flag_in_a_multi() {
+    fn container_create_uses_opcode_or_flag_in_multi() {
         let life = |operation: Operation| match operation {
             Operation::Write { ops, .. } => match &ops[..] {
                 [(ZnodeOp::Create(new), shape)] => (new.mode, *shape),
@@ -440,7 +440,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_are_zookeepers() {
+    fn path_validation_matches_zookeeper() {
         for (path, plain, numbered) in [
             ("/", true, true),
             ("/a/b", true, true),

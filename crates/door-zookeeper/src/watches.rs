@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_tells_once_and_only_of_what_is_new() {
+    fn watch_fires_once_and_only_for_newer_changes() {
         let mut watches = WatchTable::default();
         let a = Bytes::from_static(b"/a");
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_is_told_once_to_each_and_then_to_the_parents() {
+    fn deletion_notifies_each_client_once_then_parent_watchers() {
         let mut watches = WatchTable::default();
         let (a, b) = (Bytes::from_static(b"/a"), Bytes::from_static(b"/a/b"));
         watches.add(1, WatchAspect::Node, &b, WatchMode::Once, 1);
@@ -351,7 +351,7 @@ mod tests {
         assert_eq!((watches.len(), watches.by_node.len()), (0, 0));
     }
     #[test]
-    fn one_asked_for_twice_tells_of_what_is_new_to_the_second() {
+    fn watch_set_twice_fires_again_after_second_revision() {
         let (mut watches, a) = (WatchTable::default(), Bytes::from_static(b"/a"));
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 5);
         watches.add(1, WatchAspect::Node, &a, WatchMode::Once, 7);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn some_tell_each_time_and_some_of_all_below() {
+    fn persistent_and_recursive_watches_fire_repeatedly() {
         let mut watches = WatchTable::default();
         let (root, a) = (Bytes::from_static(b"/"), Bytes::from_static(b"/a"));
         for aspect in [WatchAspect::Node, WatchAspect::Children] {
@@ -404,7 +404,7 @@ mod tests {
         watches.add(2, WatchAspect::Node, &Bytes::from_static(b"/a"), WatchMode::Once, 1);
         assert_eq!(watches.check(1, 1), Ok(()));
         assert_eq!(watches.check(1, 0).map_err(|limit| limit.max), Err(0));
-        // As if other clients had taken it all.
+        // Simulate other clients using up the watch memory.
         watches.memory += WATCH_MEMORY.max;
         assert_eq!((watches.check(1, 1), watches.check(2, 1)), (Err(WATCH_MEMORY), Ok(())));
         watches.remove_client(1);

@@ -513,7 +513,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_follows_the_members_of_the_first() {
+    fn shard_membership_follows_the_main_shard() {
         let first: Members = [member(1, "a"), member(2, "b"), member(3, "c")].into();
         let voters = Membership::of_voters([1, 2, 3].map(NodeId));
         let mut own: Members = [member(11, "a"), member(12, "b"), member(14, "d")].into();
@@ -535,7 +535,7 @@ mod tests {
         own.remove(&NodeId(14));
         membership.voters.remove(&NodeId(14));
         assert_eq!(next(&own, &membership).map(|(change, _)| change), None);
-        // b comes back without its disk: its old self is replaced, not joined by it.
+        // b returns with an empty disk. It replaces its old replica instead of voting alongside it.
         let (id, twin) = member(15, "b");
         own.insert(id, twin);
         membership.learners.insert(id);

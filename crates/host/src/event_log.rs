@@ -155,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_has_the_name_of_its_kind() {
+    fn event_is_named_after_its_variant() {
         let led = CellEvent::Consensus(Event::BecameLeader { term: 2, index: 7 });
         assert_eq!(name(&led), "became_leader");
         assert_eq!(name(&CellEvent::Consensus(Event::DiskRecovered)), "disk_recovered");

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_kernel_writes_is_read() {
+    fn kernel_pressure_and_memory_statistics_are_parsed() {
         let line = "full avg10=1.00 avg60=0.50 avg300=0.10 total=2500000";
         assert_eq!(
             parse_pressure("io", line),

@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_are_refused_while_nobody_takes_them() {
+    fn full_mailbox_refuses_requests_until_drained() {
         let mailbox = Mailbox::<u8>::new();
         assert!(mailbox.try_reserve(REQUEST_BYTES_MAX - 1) && mailbox.try_reserve(1));
         assert!(!mailbox.try_reserve(1));

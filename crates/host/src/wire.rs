@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_are_read_as_written_and_a_flipped_bit_is_seen() {
+    fn frames_round_trip_and_bit_flips_are_detected() {
         let mut out = Vec::new();
         put_frame(&mut out, 7, |o| o.extend_from_slice(b"hello"));
         put_frame(&mut out, 8, |_| ());
@@ -179,7 +179,7 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             let mut buffer = BytesMut::from(&bad[..]);
             let both = (0..2).try_for_each(|_| take_frame(&mut buffer).map(drop));
-            // The second frame's length may now promise more than there is.
+            // The second frame's length may now exceed the available bytes.
             assert!(both.is_err() || !buffer.is_empty(), "bit {bit}");
         }
     }

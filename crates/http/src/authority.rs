@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_is_none_is_mended_and_keeps_its_length() {
+    fn invalid_authority_is_repaired_at_same_length() {
         let settings = frame(4, &[0, 3, 0, 0, 0, 100]);
         let data = frame(0, b"data");
         for (name, wanted) in [
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packed_name_is_read() {
+    fn huffman_encoded_authority_is_decoded() {
         // RFC 7541, appendix C.4.1.
         let example = [0xf1, 0xe3, 0xc2, 0xe5, 0xf2, 0x3a, 0x6b, 0xa0, 0xab, 0x90, 0xf4, 0xff];
         assert_eq!(decode_huffman(&example).as_deref(), Some(&b"www.example.com"[..]));
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_can_read_passes_as_it_is() {
+    fn malformed_frames_pass_through_unchanged() {
         for sent in [
             frame(HEADERS, &[0x41, 0x7f, 0xff, 0xff, 0xff, 0xff]),
             frame(HEADERS, &[0x41, 20, b'a']),

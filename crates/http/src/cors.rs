@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_of_others_are_known() {
+    fn cross_origin_requests_are_detected() {
         let is_foreign = |headers: &[(&'static str, &'static str)]| {
             let headers = headers.iter().map(|(name, value)| {
                 (HeaderName::from_static(name), HeaderValue::from_static(value))
@@ -61,7 +61,7 @@ mod tests {
         assert!(!is_foreign(&[host, ("origin", "http://a.example")]), "allowed");
         assert!(is_foreign(&[host, ("origin", "http://b.example")]));
         assert!(is_foreign(&[host, ("origin", "null")]));
-        // Behind a proxy the host is another one: the browser knows.
+        // Behind a proxy the Host header differs, so trust the browser's Sec-Fetch-Site header.
         let proxied =
             [host, ("origin", "https://console.example"), ("sec-fetch-site", "same-origin")];
         assert!(!is_foreign(&proxied));
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_is_told_that_it_may_or_nothing() {
+    fn only_allowed_origins_get_cors_header() {
         let of = |origin: &'static str| {
             HeaderMap::from_iter([(ORIGIN, HeaderValue::from_static(origin))])
         };

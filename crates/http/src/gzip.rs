@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_for_those_who_take_it() {
+    fn gzip_follows_accept_encoding() {
         for (accept, takes) in [
             ("gzip", true),
             ("deflate, GZIP;q=0.5, *;q=0", true),

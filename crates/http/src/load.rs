@@ -214,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_for_most_comes_first() {
+    fn busiest_client_is_listed_first() {
         let demand = LoadTracker::default();
         let (one, other) = ([10, 0, 0, 7].into(), [10, 0, 0, 8].into());
         let user: Option<Arc<str>> = Some("ann".into());
@@ -228,13 +228,13 @@ mod tests {
         let (all, rate, open) = demand.heaviest(5);
         let seen: Vec<_> = all.iter().map(|a| (&*a.client, &*a.call, &*a.keys)).collect();
         assert_eq!(seen, [("10.0.0.7", "Range", "/jobs/all/"), ("ann@10.0.0.8", "Put", "plain")]);
-        // One in thirteen was looked at, for all; the time is less than a second, and counts as one.
+        // One request in thirteen was sampled. The elapsed time is rounded up to one second.
         assert!((all[0].rate - 1_300.0).abs() < 1.0 && (rate - 1_310.0).abs() < 1.0, "{all:?}");
         assert!((open - 0.28).abs() < 0.01, "{open}");
     }
 
     #[test]
-    fn keys_of_one_kind_are_one() {
+    fn keys_are_grouped_by_common_prefix() {
         for (key, wanted) in [
             ("/registry/pods/default/web", "/registry/pods/"),
             ("jobs/7", "jobs/"),
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_is_deaf_as_long_as_one_of_its_streams() {
+    fn client_is_stalled_while_any_stream_is_stalled() {
         let demand = Arc::<LoadTracker>::default();
         let from = [10, 0, 0, 7].into();
         let (a, b) = (demand.mark_stalled(from), demand.mark_stalled(from));

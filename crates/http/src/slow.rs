@@ -184,7 +184,7 @@ mod tests {
     const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 
     #[test]
-    fn a_trace_is_taken_if_it_is_one() {
+    fn only_valid_traceparent_yields_trace_id() {
         let trace = |text: &str| trace_id(text.as_bytes());
         let good = format!("00-{TRACE}-00f067aa0ba902b7-01");
         assert_eq!(trace(&good).as_deref(), Some(TRACE));
@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flood_is_counted_and_not_told() {
+    fn slow_requests_are_counted_but_logging_is_limited() {
         let slow = SlowLog::from_ms(1, Arc::default());
         assert!(
             slow.is_slow(1_000)
@@ -218,12 +218,12 @@ mod tests {
             slow.record(&seconds, ("/a.B/C", "OK"), 5_000, None, &RequestTarget::default());
         }
         assert_eq!(slow.total.get(), 50);
-        // A second may begin in between.
+        // The loop may span two one-second windows.
         assert!((10..=20).contains(&slow.recent().len()), "{}", slow.recent().len());
     }
 
     #[test]
-    fn it_is_told_with_what_was_asked() {
+    fn slow_request_log_includes_request_details() {
         let slow = SlowLog::from_ms(1, Arc::default());
         let (seconds, range) = (Histogram::default(), "/etcdserverpb.KV/Range");
         let trace =

@@ -300,9 +300,9 @@ mod tests {
     use super::*;
     use tokio::io::{AsyncWriteExt, BufWriter, duplex};
 
-    /// As with TLS, which takes what its client does not.
+    /// The buffered writer stands in for TLS, which buffers data that the client has not read.
     #[tokio::test(start_paused = true)]
-    async fn who_leaves_the_end_of_an_answer_is_cut_off() {
+    async fn flush_times_out_when_client_stops_reading() {
         let counts = Arc::new(ServerStats::default());
         counts.set_limits(1, 1);
         let guard = counts.admit([127, 0, 0, 1].into()).expect("a place");

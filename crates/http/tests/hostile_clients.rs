@@ -54,7 +54,7 @@ async fn ask(by: &ClientTls, from: [u8; 4], to: SocketAddr) -> std::io::Result<S
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_handshakes_hold_up_nobody_else() {
+async fn bad_handshakes_do_not_block_other_clients() {
     let dir = tempfile::tempdir().expect("a folder");
     let [ca, cert, key] = certify(&dir.path().join("ours"), MEMBER_COMMON_NAME, DAY);
     let options = TlsOptions {

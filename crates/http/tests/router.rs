@@ -39,7 +39,7 @@ fn resident() -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_api_streams_both_ways_in_constant_memory() {
+async fn api_streams_both_ways_in_constant_memory() {
     let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
     front.route("/mirror", |_| RequiredAccess::Public, mirror);
     let serving = open(front, 10).await;
@@ -77,7 +77,7 @@ async fn said(at: SocketAddr, text: &str) -> String {
 
 /// The paused clock advances whenever all tasks are idle.
 #[tokio::test(start_paused = true)]
-async fn silent_clients_are_cut_off() {
+async fn silent_clients_are_disconnected() {
     let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
     front.route(
         "/whole",
@@ -103,7 +103,7 @@ async fn silent_clients_are_cut_off() {
 
 /// A trickle of bytes does not keep a request alive.
 #[tokio::test(start_paused = true)]
-async fn who_sends_too_slowly_is_cut_off() {
+async fn slow_request_body_times_out() {
     let mut front = Router::new(AllowAll, Vec::new(), Arc::default());
     front.route(
         "/whole",
@@ -132,7 +132,7 @@ async fn who_sends_too_slowly_is_cut_off() {
 
 /// Covers CSRF protection and response compression.
 #[tokio::test]
-async fn pages_of_others_change_nothing_and_long_texts_get_shorter() {
+async fn cross_origin_posts_fail_and_responses_are_compressed() {
     let counts = Arc::new(ServerStats::default());
     let mut front = Router::new(AllowAll, Vec::new(), counts.clone());
     front.route(
@@ -163,7 +163,7 @@ async fn pages_of_others_change_nothing_and_long_texts_get_shorter() {
 
 /// TCP keepalive is enabled, even for a silent HTTP/1 client.
 #[tokio::test]
-async fn vanished_clients_are_noticed() {
+async fn connections_use_tcp_keepalive() {
     const KEEPALIVE_TIMER: &str = "02:";
     let serving = open(Router::new(AllowAll, Vec::new(), Arc::default()), 10).await;
     let stream = TcpStream::connect(serving.addresses[0]).await.expect("connected");
@@ -186,7 +186,7 @@ async fn vanished_clients_are_noticed() {
 }
 
 #[tokio::test]
-async fn one_too_many_is_refused_and_the_others_stay() {
+async fn connection_limit_refuses_only_new_connections() {
     let counts = Arc::new(ServerStats::default());
     let mut front = Router::new(AllowAll, Vec::new(), counts.clone());
     front.route(
@@ -219,7 +219,7 @@ async fn one_too_many_is_refused_and_the_others_stay() {
 }
 
 #[tokio::test]
-async fn the_longest_path_answers() {
+async fn longest_matching_route_wins() {
     let mut front = Router::new(AllowAll, vec!["http://a.example".into()], Arc::default());
     let says = |text: &'static str| {
         async move |_: Request, _: Caller| {

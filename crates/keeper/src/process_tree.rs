@@ -327,8 +327,8 @@ mod tests {
     use std::process::Stdio;
     use std::time::Instant;
 
-    /// Runs a shell's script, ends it with all below when it has said a line, and returns
-    /// how long its output was open after that: as long as one lives that has it.
+    /// Runs a shell script and kills its process tree after the first line of output. Returns how
+    /// long stdout stayed open afterwards, which is as long as any descendant survived.
     fn open_after_end(script: &str) -> Duration {
         open_after(script, kill_tree)
     }
@@ -349,16 +349,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_process_started_is_found_and_ended() {
-        // The one below is in a group and a session of its own.
+    fn descendants_are_found_and_killed() {
+        // The child has its own process group and session.
         let open = open_after_end("setsid sleep 60 & echo 1; wait");
         assert!(open < Duration::from_secs(30), "{open:?}");
     }
 
-    /// What starts others all the time, each in a group of its own, has none that outlives
-    /// it.
+    /// A process that keeps forking children, each in its own group, leaves no survivors.
     #[test]
-    fn nothing_is_started_while_all_are_ended() {
+    fn children_forked_during_the_kill_do_not_survive() {
         let restless = "while :; do setsid sleep 60 & sleep 0.001; done";
         for _ in 0..10 {
             let open = open_after_end(&format!("setsid sh -c '{restless}' & echo 1; wait"));
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_starved_killer_misses_no_process() {
+    fn starved_killer_misses_no_process() {
         // The command goes on forking between each scan and the signals that follow it.
         let starved = |shell: Pid| {
             kill_matching(|ancestry| {

@@ -30,7 +30,7 @@ pub fn split_command(line: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn words_as_the_contract_cuts_them() {
+    fn command_line_is_split_as_specified() {
         let cases: [(&str, &[&str]); 8] = [
             ("", &[]),
             ("  a  b ", &["a", "b"]),

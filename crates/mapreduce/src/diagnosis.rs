@@ -323,7 +323,7 @@ mod tests {
     }
 
     #[test]
-    fn each_cause_is_found_and_a_plain_job_has_none() {
+    fn each_cause_of_slowness_is_diagnosed() {
         let first = |done| summary(done).diagnose().first().map(ToString::to_string);
         let three = |times: [TaskTimings; 3], inputs: [&str; 3]| {
             let all = times.into_iter().zip(inputs).enumerate();

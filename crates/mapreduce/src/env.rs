@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn programs_that_ask_for_their_file_are_known() {
+    fn detects_programs_that_read_the_input_file_variable() {
         let ask = [
             "os.environ['mapreduce_map_input_file']",
             "basename $map_input_file",

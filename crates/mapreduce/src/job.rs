@@ -159,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_run_is_refused_by_name() {
+    fn validation_names_the_invalid_field() {
         let good = Job { name: "count".into(), ..Job::default() };
         assert_eq!(good.validate(), Ok(()));
         type Spoil = fn(&mut Job);

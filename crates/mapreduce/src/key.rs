@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_has_as_many_fields_as_are_wanted() {
+    fn key_has_the_configured_number_of_fields() {
         let mut keys = KeyFormat::default();
         let cut = |keys: &KeyFormat, line: &'static str| {
             let (key, value) = keys.split_line(line.as_bytes());
@@ -128,7 +128,7 @@ mod tests {
 
     /// By hand: 31 + 97 = 128; 31 * 128 + 98 = 4066; a byte of 0xc3 is -61.
     #[test]
-    fn reducers_as_java_computes_them() {
+    fn partitioning_matches_java_hash_codes() {
         let mut keys = KeyFormat::default();
         assert_eq!(keys.partition_of(b"", 7), 1);
         assert_eq!(keys.partition_of(b"a", 1_000), 128);
@@ -137,14 +137,14 @@ mod tests {
         assert_eq!(keys.partition_of(b"anything", 1), 0);
         keys.as_text = true;
         assert_eq!(keys.partition_of("aé".as_bytes(), 10_000), 31 * 97 + 0xe9);
-        // By fields it begins with 0.
+        // The field-based hash starts at 0.
         keys.partition_by("-k2,2").expect("fields");
         assert_eq!(keys.partition_of(b"x\ta\ty", 1_000), 97);
         assert_eq!(keys.partition_of(b"x", 1_000), 0);
     }
 
     #[test]
-    fn keys_in_the_order_of_sort() {
+    fn key_order_matches_unix_sort() {
         let order = |options: &str, keys: &[&str]| {
             let mut by = KeyFormat::default();
             by.sort_by(options).expect("fields");

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_as_sort_takes_them() {
+    fn parses_sort_style_key_fields() {
         let read = |text| parse_fields(text).expect("fields");
         assert_eq!(read("-k2.3,4nr"), read("-k 2.3nr,4"));
         let field = read("-nr -k2")[0];

@@ -310,7 +310,7 @@ mod tests {
     use proptest::collection::vec;
     use proptest::prelude::*;
 
-    /// The contract in a few slow lines.
+    /// A simple, slow reference implementation of line splitting.
     fn naive(text: &[u8]) -> Vec<Vec<u8>> {
         let text = text.strip_prefix(UTF8_BOM).unwrap_or(text);
         let (mut lines, mut line, mut at) = (Vec::new(), Vec::new(), 0);
@@ -387,7 +387,7 @@ mod tests {
 
         #[test]
         fn lines_and_tabs_do_not_depend_on_pieces(text in texts(), piece in 1..7usize) {
-            // A mark within a stream is what a program has printed.
+            // A byte order mark in a stream is program output, so it is kept.
             let wanted = naive(&[&b"x\n"[..], &text].concat())[1..].to_vec();
             let (mut lines, mut got) = (LineSplitter::default(), Vec::new());
             let (mut tabs, mut out) = (OutputFormatter::default(), Vec::new());

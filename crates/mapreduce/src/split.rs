@@ -187,14 +187,14 @@ mod tests {
         InputFile { path: if splits { "a.b/f" } else { "a/f.gz" }.into(), bytes, etag: None }
     }
 
-    /// Where the pieces of each split begin and end.
+    /// Returns the start and end offsets of each split's ranges.
     fn bounds(sources: &[InputFile], size: u64) -> Vec<Vec<(u64, u64)>> {
         let cut = plan_splits(sources, size, false).expect("few");
         cut.iter().map(|split| split.0.iter().map(|s| (s.start, s.end)).collect()).collect()
     }
 
     #[test]
-    fn files_are_cut_and_small_rests_are_not() {
+    fn files_are_split_without_small_remainders() {
         let sources = [source(109, true), source(250, true), source(250, false), source(0, true)];
         let all = [(0, 109), (0, 100), (100, 200), (200, 250), (0, 250), (0, 0)];
         assert_eq!(bounds(&sources, 100), all.map(|piece| vec![piece]));
@@ -213,7 +213,8 @@ mod tests {
             vec![(200, 250), (0, 0), (0, 50)],
         ];
         assert_eq!(bounds(&sources, 100), wanted);
-        // Without a size, some cores have work, and however empty the files are, none has it all.
+        // With the default size, even empty files are spread over several splits to use several
+        // cores.
         let shared_by = |count, bytes, per_file| {
             let splits = plan_splits(&vec![source(bytes, true); count], 0, per_file).expect("few");
             let files = splits.iter().map(|split| split.0.len());
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn there_are_never_too_many() {
+    fn split_and_file_counts_are_limited() {
         let large =
             plan_splits(&[source(u64::MAX, true), source(5, true)], 1, false).expect("larger ones");
         assert!(large.len() <= MAPS_MAX && large.len() > MAPS_MAX / 3, "{}", large.len());

@@ -307,7 +307,7 @@ mod tests {
         std::iter::from_fn(|| tasks.start_next()).map(name).collect()
     }
 
-    /// The latest attempt of a task has ended.
+    /// Ends the latest attempt of a task.
     fn record_outcome(tasks: &mut TaskTracker, task: TaskId, outcome: Result<TaskReport, TaskFailure>) {
         let number = tasks.history[&task].started - 1;
         let attempt = Attempt { task, number, careful: None, skip: Vec::new() };
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn reducers_wait_for_maps_and_what_fails_runs_again() {
+    fn reducers_wait_for_maps_and_failures_are_retried() {
         let mut tasks = TaskTracker::new(2, 1, 3);
         let [m0, m1, r0] = ["m-0", "m-1", "r-0"].map(|t| t.parse::<TaskId>().expect("a task"));
         assert_eq!(begun(&mut tasks), ["m-00000.0", "m-00001.0"]);
@@ -324,7 +324,7 @@ mod tests {
         assert_eq!(begun(&mut tasks), ["m-00001.1!"]);
         record_outcome(&mut tasks, m1, Ok(TaskReport { lines: 4, ..TaskReport::default() }));
         assert_eq!(begun(&mut tasks), ["r-00000.0"]);
-        // One of its inputs is gone: that map comes first.
+        // One of the reducer's inputs is lost, so that map reruns first.
         record_outcome(&mut tasks, r0, failure(r0, FailureCause::Lost { map: 0, error: "gone".into() }));
         assert_eq!(begun(&mut tasks), ["m-00000.1"]);
         record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_fails_after_its_attempts_or_when_a_line_fails_twice() {
+    fn job_fails_on_exhausted_attempts_or_repeated_bad_line() {
         let m0 = "m-0".parse::<TaskId>().expect("a task");
         let run = |outcomes: &[Result<TaskReport, TaskFailure>]| {
             let mut tasks = TaskTracker::new(1, 0, 4);
@@ -359,9 +359,10 @@ mod tests {
         assert!(run(&[failure(m0, FailureCause::Final { error: "no such program".into() })]));
     }
 
-    /// Each of a reducer's inputs may be lost once, however many there are; one not for ever.
+    /// Every input of a reducer may be lost once, but repeated loss of the same input fails the
+    /// job.
     #[test]
-    fn lost_inputs_are_made_anew() {
+    fn lost_map_outputs_are_recomputed() {
         let mut tasks = TaskTracker::new(9, 1, 3);
         let r0 = "r-0".parse::<TaskId>().expect("a task");
         let lost = |map| failure(r0, FailureCause::Lost { map, error: "gone".into() });
@@ -380,9 +381,9 @@ mod tests {
         assert!(matches!(tasks.status(), JobStatus::Failed(_)));
     }
 
-    /// Two lines are left out, and the third is one too many.
+    /// Two lines are skipped, and the third exceeds the limit.
     #[test]
-    fn lines_at_which_programs_fail_are_left_out() {
+    fn bad_lines_are_skipped_up_to_the_limit() {
         let m0 = "m-0".parse::<TaskId>().expect("a task");
         let mut tasks = TaskTracker { skips_left: 2, ..TaskTracker::new(1, 0, 2) };
         for (fails_at, skip) in
@@ -397,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_by_their_names() {
+    fn parses_task_ids() {
         for good in ["m-00017", "r-3"] {
             let task: TaskId = good.parse().expect("a task");
             assert_eq!(task.to_string().parse(), Ok(task));

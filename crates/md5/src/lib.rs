@@ -244,7 +244,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sums_are_those_that_others_compute() {
+    fn digests_match_the_reference_implementation() {
         let data: Vec<u8> = (0..40_000_u32).map(|at| (at * at / 7) as u8).collect();
         for length in (0..200).chain([4_095, 4_096, 40_000]) {
             let (begin, end) = data[..length].split_at(length / 3);
@@ -256,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_processor_computes_the_same() {
+    fn simd_and_baseline_digests_agree() {
         let data: Vec<u8> = (0..8 * 6_400_u32).map(|at| (at * at / 5) as u8).collect();
         let lanes: [&[u8]; LANES] = std::array::from_fn(|lane| &data[lane * 6_400..][..6_400]);
         for level in [Level::new(), Level::baseline()] {

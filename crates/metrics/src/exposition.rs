@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn the_text_format_has_no_exemplars() {
+    fn text_format_omits_exemplars() {
         let text = "# HELP c_total Things.\n# TYPE c_total counter\nc_total 7\n# HELP h Times.\n\
                     # TYPE h histogram\nh_bucket{le=\"1\"} 1\nh_bucket{le=\"+Inf\"} 2\nh_sum 3.5\n\
                     h_count 2\n";
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn openmetrics_has_them() {
+    fn openmetrics_format_includes_exemplars() {
         let text = "# HELP c Things.\n# TYPE c counter\nc_total 7\n# HELP h Times.\n\
                     # TYPE h histogram\nh_bucket{le=\"1.0\"} 1\n\
                     h_bucket{le=\"+Inf\"} 2 # {trace_id=\"ab\"} 3 1.500\nh_sum 3.5\nh_count 2\n# EOF\n";

@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_of_all_grants_together_cover_a_range() {
+    fn grants_combine_to_cover_a_range() {
         let users = with(&[("a", "c", true, false), ("c", "e", true, true), ("k", "", true, true)]);
         let may = |key, end, permission| users.is_permitted("ann", &range(key, end), permission);
         assert!(may("a", "e", KeyPermission::Read) && may("b", "d", KeyPermission::Read));
@@ -487,7 +487,7 @@ mod tests {
     }
 
     #[test]
-    fn root_cannot_be_lost_while_access_is_checked() {
+    fn root_cannot_be_removed_while_auth_is_enabled() {
         let mut users = AuthStore::default();
         let enable = AuthChange::Enable("secret".into());
         assert_eq!(users.change(&enable), Err(AuthError::NoRoot));
@@ -507,9 +507,9 @@ mod tests {
         assert!(users.is_root(ROOT) && users.is_permitted(ROOT, &range("a", "\0"), KeyPermission::Write));
     }
 
-    /// Members that see the log late do steps again that others have done.
+    /// Lagging members repeat steps that others have already done.
     #[test]
-    fn no_order_of_members_leaves_a_new_cluster_open() {
+    fn concurrent_bootstrap_always_enables_auth() {
         for seed in 0..2_000 {
             let mut random = synod_base::Rng::new(seed);
             let mut log = vec![AuthStore::default()];
@@ -537,7 +537,7 @@ mod tests {
     }
 
     #[test]
-    fn records_and_changes_are_read_as_written() {
+    fn users_and_changes_round_trip() {
         let users = with(&[("a", "c", true, false)]);
         assert_eq!(AuthStore::decode(users.encode()), Ok(users));
         let all = [

@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_in_one_cell() {
+    fn each_key_belongs_to_one_shard() {
         let mut cells = CellDirectory::default();
         add(&mut cells, "orders", "/orders/").expect("new");
         add(&mut cells, "stock", "/stock/").expect("new");
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn names_and_prefixes_are_checked_and_numbers_not_given_again() {
+    fn shards_are_validated_and_numbers_never_reused() {
         let mut cells = CellDirectory::default();
         add(&mut cells, "orders", "/orders/").expect("new");
         for (name, prefix, why) in [
@@ -463,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_of_the_highest_bytes_has_no_end() {
+    fn prefix_of_max_bytes_has_no_upper_bound() {
         assert_eq!(&prefix_end(b"a\xff")[..], b"b");
         assert_eq!(&prefix_end(b"\xff\xff")[..], b"\0");
     }

@@ -90,7 +90,7 @@ mod tests {
     };
 
     #[test]
-    fn changes_leave_what_a_later_import_has() {
+    fn incremental_import_matches_later_full_import() {
         let kv = |key: &'static str, mod_revision, lease| {
             let value = format!("{mod_revision:0width$}", width = mod_revision as usize).into();
             KeyValue { key: key.into(), value, mod_revision, lease, ..KeyValue::default() }
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn an_imported_state_goes_on() {
+    fn imported_state_serves_reads_and_writes() {
         let mut import = StateImporter::default();
         let kv = KeyValue {
             key: "a".into(),

@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_signed_is_known_again() {
+    fn signatures_verify_only_for_signed_message() {
         let (cert, key) = (pem("server.pem"), pem("server.key"));
         let pair = JwtSigner::open("ES256", Some(&cert), Some(&key)).expect("a pair");
         let public = JwtSigner::open("ES256", Some(&cert), None).expect("it only tells");
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn every_curve_signs() {
+    fn p521_key_signs_and_verifies() {
         let own =
             |name: &str| Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl").join(name);
         let (cert, key) = (own("node.pem"), own("node.key"));
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_keep_their_value() {
+    fn signatures_round_trip_through_der() {
         for byte in [0, 0xff, 1, 0x80] {
             for scalar_bytes in [32, 48, P521_SCALAR_BYTES] {
                 let signature = vec![byte; 2 * scalar_bytes];
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_named() {
+    fn signer_configuration_errors_name_the_problem() {
         let refused = |method: &str, public: Option<&Path>, private: Option<&Path>| {
             JwtSigner::open(method, public, private).err().expect("refused")
         };

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn ciphers_and_versions_have_gos_names() {
+    fn ciphers_and_versions_use_go_names() {
         let chosen = |s: CipherPolicy| {
             let chosen = s.resolve()?;
             let of_12 = chosen.provider.cipher_suites.iter().filter(|s| !is_tls13(s)).count();

@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_cannot_be_used_says_why() {
+    fn unusable_key_error_gives_the_reason() {
         let encrypted =
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAA==\n-----END ENCRYPTED PRIVATE KEY-----\n";
         let why = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
@@ -78,7 +78,7 @@ mod tests {
     use crate::config::parse_certificates;
 
     #[test]
-    fn a_certificate_from_an_editor_is_read() {
+    fn certificate_with_bom_crlf_or_utf16_is_read() {
         let key = rcgen::KeyPair::generate().expect("a key");
         let cert = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
         let pem = cert.pem();

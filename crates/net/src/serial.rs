@@ -40,7 +40,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn only_our_serial_numbers_carry_a_time() {
+    fn only_synod_serial_numbers_contain_issue_time() {
         let serial = generate(UNIX_EPOCH + Duration::from_millis(1_234)).expect("entropy");
         assert_eq!((serial.len(), issued_ms(&serial)), (20, Some(1_234)));
         assert_eq!([issued_ms(&serial[..19]), issued_ms(&[7; 20])], [None, None]);

@@ -1,4 +1,4 @@
-//! Handshakes on loopback: who is let in, and what is counted of those who are not.
+//! TLS handshakes on loopback: which clients are accepted, and how rejections are counted.
 
 use rcgen::{
     CertificateParams, CertificateRevocationListParams, DnType, Issuer, KeyPair, KeyUsagePurpose,
@@ -62,7 +62,8 @@ impl Files {
         ClientTls::open(&self.at("cluster.pem"), own).expect("a caller")
     }
 
-    /// A list with the certificate in this file, by whomever: only its number counts.
+    /// Writes a CRL that lists the named certificate. The issuer is arbitrary, because only the
+    /// serial number matters.
     fn revoke(&self, name: &str) {
         let pem = std::fs::read(self.at(&format!("{name}.pem"))).expect("a certificate");
         let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).expect("PEM");
@@ -90,7 +91,8 @@ impl Files {
     }
 }
 
-/// Both ends of a connection: what came of it at the listener, and whether the caller can talk.
+/// Connects a client to a listener. Returns the listener's result and whether the client could
+/// exchange data.
 async fn meet(
     tls: &Arc<Tls>,
     dial: impl AsyncFnOnce(TcpStream) -> io::Result<Stream>,
@@ -122,11 +124,11 @@ async fn meet(
 }
 
 #[tokio::test]
-async fn who_is_not_let_in_is_counted_by_reason() {
+async fn rejected_handshakes_are_counted_by_reason() {
     let files = Files::new();
     files.certify("ann", "ann", &["ann.test"], DAY);
     files.certify("late", "ann", &["ann.test"], Duration::ZERO);
-    // Certificates end by the second.
+    // Certificate expiry has a granularity of one second.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     let stranger = Files::new();
     stranger.certify("ann", "ann", &["ann.test"], DAY);
@@ -177,7 +179,7 @@ async fn who_is_not_let_in_is_counted_by_reason() {
 }
 
 #[tokio::test]
-async fn a_connection_ends_when_its_certificate_is_revoked() {
+async fn connection_ends_when_certificate_is_revoked() {
     let files = Files::new();
     files.certify("ann", "ann", &[], DAY);
     files.revoke("server");
@@ -193,13 +195,13 @@ async fn a_connection_ends_when_its_certificate_is_revoked() {
     files.revoke("ann");
     assert_eq!(tls.reload(), Ok(true));
     revoked.await;
-    // A list that is none leaves things as they were.
+    // An invalid CRL leaves the configuration unchanged.
     std::fs::write(files.at("revoked.crl"), "x").expect("a file");
     assert!(tls.reload().expect_err("no list").contains("revocation list"));
 }
 
 #[tokio::test]
-async fn whoever_speaks_in_the_plain_is_served_only_if_he_may_be() {
+async fn plaintext_is_accepted_only_when_allowed() {
     let files = Files::new();
     let plain = async |stream| Ok(Stream::Plain(stream));
     let strict = Tls::open(files.options()).expect("it fits");
@@ -210,13 +212,13 @@ async fn whoever_speaks_in_the_plain_is_served_only_if_he_may_be() {
     assert!(talks && matches!(accepted.expect("let in").0, Stream::Plain(_)));
     let members = async |stream| both.connect("127.0.0.1", stream).await;
     assert!(meet(&both, members).await.1);
-    // A member dials the host that it means.
+    // A member verifies the host name that it dials.
     let elsewhere = async |stream| both.connect("127.0.0.2", stream).await;
     assert!(!meet(&both, elsewhere).await.1);
 }
 
 #[tokio::test]
-async fn a_caller_uses_a_replaced_cluster_file_at_once() {
+async fn client_uses_replaced_cluster_file_immediately() {
     let (old, new) = (Files::new(), Files::new());
     let caller = ClusterCa::client_tls(&old.at("cluster.pem"), "ann").expect("a caller");
     let node = Tls::open(new.options()).expect("it fits");
@@ -227,11 +229,11 @@ async fn a_caller_uses_a_replaced_cluster_file_at_once() {
 }
 
 #[tokio::test]
-async fn nodes_move_from_one_authority_to_the_next() {
+async fn nodes_stay_connected_during_ca_rotation() {
     let (old, new) = (Files::new(), Files::new());
     let read = |files: &Files| std::fs::read_to_string(files.at("cluster.pem")).expect("a file");
     let (first, last) = (read(&old), read(&new));
-    // What a node shows, and whom it trusts, when the file has this content.
+    // Builds a node's certificate and trust roots from this cluster file content.
     let node = |content: &str| {
         let mut files = Files::new();
         write_secret(&files.at("cluster.pem"), content);
@@ -251,7 +253,7 @@ async fn nodes_move_from_one_authority_to_the_next() {
 }
 
 #[test]
-fn a_cluster_file_is_for_its_nodes_alone() {
+fn cluster_file_must_be_private_and_contain_key() {
     use std::os::unix::fs::PermissionsExt;
     let files = Files::new();
     let path = files.at("cluster.pem");
@@ -264,10 +266,10 @@ fn a_cluster_file_is_for_its_nodes_alone() {
     assert!(missing.contains("synod cluster-file"), "{missing}");
 }
 
-/// Made by openssl's everyday commands: of version 1, on P-521, and one that stands for itself as
-/// server, client and authority.
+/// The certificates come from common openssl commands: X.509 v1, P-521, and a self-signed one used
+/// as server, client and CA.
 #[tokio::test]
-async fn certificates_are_taken_that_gos_programs_take() {
+async fn certificates_accepted_by_go_are_accepted() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl");
     let at = |name: &str| dir.join(name);
     let listens = |name: &str, ca: &str| TlsOptions {
@@ -296,7 +298,7 @@ async fn certificates_are_taken_that_gos_programs_take() {
             assert_eq!(talks, let_in.is_some());
         }
     }
-    // Members call each other with the same.
+    // Members can use the same certificate between them.
     let tls = Tls::open(listens("alone", "alone.pem")).expect("it fits");
     let members = async |stream| tls.connect("127.0.0.1", stream).await;
     assert!(meet(&tls, members).await.1);

@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_as_docker_run_has_them() {
+    fn entrypoint_and_cmd_combine_as_in_docker_run() {
         let words = |words: &str| words.split(' ').map(str::to_owned).collect::<Vec<_>>();
         let both = config(r#"{"Entrypoint":["/run","-x"],"Cmd":["a"]}"#);
         assert_eq!(both.command(&[]), Ok(words("/run -x a")));
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_wins_over_the_image() {
+    fn job_environment_overrides_image_config() {
         let image = config(
             r#"{"Env":["PATH=/own","A=1","B=x=y"],"WorkingDir":"srv","User":"web","StopSignal":"SIGQUIT"}"#,
         );

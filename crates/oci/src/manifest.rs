@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn images_and_lists_are_read() {
+    fn parses_image_manifests_and_indexes() {
         let text = format!(
             "{{\"schemaVersion\":2,\"config\":{},\"layers\":[{}]}}",
             descriptor(1),

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn images_are_named_as_docker_has_it() {
+    fn parses_docker_image_references() {
         let of = |text: &str| {
             let named: ImageReference = text.parse().expect(text);
             (named.registry.unwrap_or_default(), named.name, named.tag, named.digest.is_some())

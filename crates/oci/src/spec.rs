@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_has_its_own_files_and_the_machines_network() {
+    fn container_has_its_own_rootfs_and_host_network() {
         let user = User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() };
         let spec = RuntimeSpec {
             root: "/images/a".into(),

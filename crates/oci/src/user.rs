@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn users_are_those_of_the_image() {
+    fn users_are_resolved_from_the_image() {
         let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34:x:/srv:/bin/false\n\nbad\n";
         let group = "root:x:0:\nlogs:x:40:ann,web\nwww:x:34:web\n";
         let find = |wanted: &str| {

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_that_need_no_search_take_what_the_search_would() {
+    fn matcher_fast_paths_agree_with_regex() {
         let values = ["", "a", "b", "a.b", "a|b", "axb", "ab", "c\nd", "é", "(a)"];
         for pattern in [
             ".*", ".+", "", "a", "a|b", "(a|b)", "b|a|b", "a\\.b|c", "|a", "a|", "()", "(a)|(b)",

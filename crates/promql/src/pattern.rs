@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_they_mean_in_re2() {
+    fn patterns_follow_re2_semantics() {
         for (pattern, takes, not) in [
             (r"\d+", "12", "\u{0663}"),
             (r"\D", "\u{0663}", "1"),

@@ -173,7 +173,7 @@ mod tests {
     use super::format_duration;
 
     #[test]
-    fn durations_are_as_prometheus_writes_them() {
+    fn duration_formatting_matches_prometheus() {
         let day = 86_400_000;
         for (ms, text) in [
             (15 * day, "15d"),

@@ -1,4 +1,4 @@
-//! Whatever is asked: an answer or an error, within the limits.
+//! Tests that any query returns a result or an error within the limits, and never panics.
 
 use proptest::prelude::*;
 use synod_promql::{
@@ -165,7 +165,7 @@ fn select(all: &'static [&'static str]) -> impl Strategy<Value = &'static str> {
     prop::sample::select(all)
 }
 
-/// Queries as the grammar makes them; most of them pass the parser.
+/// Generates queries from the grammar. Most of them parse.
 fn query() -> impl Strategy<Value = String> {
     leaf().prop_recursive(5, 24, 5, |inner| {
         let ranged = (inner.clone(), select(&RANGES), select(&TIMES));
@@ -179,7 +179,7 @@ fn query() -> impl Strategy<Value = String> {
             }
             format!("{}({})", f.name, args.join(", "))
         });
-        // A matrix where one is wanted.
+        // Pass a range vector where the function expects one.
         let over = (function(), ranged.clone(), leaf(), leaf()).prop_map(|(f, matrix, b, c)| {
             use synod_promql::ValueType::{Matrix, Scalar};
             let args: Vec<String> = (f.arg_types.iter().zip([b, c, "1".into()]))
@@ -208,7 +208,7 @@ fn any_bool() -> impl Strategy<Value = bool> {
     any::<bool>()
 }
 
-/// An expression without the places in the text.
+/// Formats an expression without its source positions.
 fn placeless(node: &synod_promql::Node) -> String {
     let all = format!("{node:?}");
     let parts = all.split("span: ").enumerate();
@@ -235,9 +235,9 @@ fn ask(text: &str) -> bool {
     true
 }
 
-/// Of what the grammar makes, at least a third must reach the evaluator.
+/// At least a third of the generated queries must reach the evaluator.
 #[test]
-fn the_generator_makes_queries() {
+fn generator_produces_enough_valid_queries() {
     use proptest::strategy::ValueTree;
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let made = (0..300).map(|_| query().new_tree(&mut runner).expect("a query").current());

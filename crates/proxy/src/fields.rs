@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_keep_their_order_and_lose_their_capitals() {
+    fn headers_keep_their_order_and_are_lowercased() {
         let mut fields = Fields::of(&[("Host", "X"), ("A", "1"), ("TE", "a, B"), ("te", "c")]);
         assert!(fields.has_token(Name::Te, "b") && fields.has_token(Name::Te, "C"));
         fields.copy(Name::Host, Name::ForwardedHost);
@@ -301,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn a_list_removes_what_it_names() {
+    fn headers_listed_in_connection_are_removed() {
         let list = ("connection", "close, A,host , Date");
         let mut fields = Fields::of(&[("host", "x"), ("a", "1"), ("date", "2"), list, ("b", "3")]);
         fields.remove_listed(Name::Connection, Name::Host.into());

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn places_lead_back_to_the_service() {
+    fn redirects_are_rewritten_with_the_service_prefix() {
         for (location, wanted) in [
             ("/dir/", "/files/dir/"),
             ("http://X:8080/dir?a=/b", "http://X:8080/files/dir?a=/b"),
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn what_concerns_one_connection_stays_there() {
+    fn hop_by_hop_headers_are_not_forwarded() {
         let (uri, lines) = sent(
             "/web/a?b=/c",
             &[
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_stay_paths() {
+    fn request_target_is_forwarded_in_origin_form() {
         let path = |uri, prefix| sent(uri, &[("host", "x")], prefix).0;
         assert_eq!(path("/web", 4), "/");
         assert_eq!(path("/web?q", 4), "/?q");
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_be_read_in_two_ways_is_refused() {
+    fn missing_or_ambiguous_host_is_rejected() {
         let host = ("host", "x");
         for bad in [vec![], vec![host, ("host", "y")], vec![("host", "me@x")]] {
             assert!(validate(&mut parts("/", &bad)).is_err(), "{bad:?}");

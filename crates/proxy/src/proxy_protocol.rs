@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_client_is_who_the_one_in_front_says() {
+    async fn client_address_comes_from_the_proxy_protocol_header() {
         let v2 = |command: u8, family: u8, rest: &[u8]| {
             let length = (rest.len() as u16).to_be_bytes();
             [&SIGNATURE[..], &[command, family], &length, rest].concat()

@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn the_host_goes_before_the_path() {
+    fn host_takes_precedence_over_path() {
         let web = |prefix| Ok(("web".to_owned(), prefix));
         for host in ["web", "web:8080", "WEB", "web.service.synod", "Web.Service.Synod.:80"] {
             assert_eq!(find(host, "/web/x"), web(0), "{host}");
@@ -94,11 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn what_names_nothing_is_told() {
+    fn unmatched_request_reports_the_missing_service() {
         assert_eq!(find("x", "/"), Err(None));
         assert_eq!(find("x", "*"), Err(None));
         assert_eq!(find("x", "/webs/"), Err(Some("webs".into())));
-        // The host says which service it means: the path is that service's own.
+        // The host names the service, so the path is not used for routing.
         assert_eq!(find("cart.service.synod", "/web"), Err(Some("cart".into())));
     }
 }

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_place_has_one_key() {
+    fn route_keys_are_normalized() {
         for (pattern, key) in [
             ("Shop.example.com", "synod/route/shop.example.com"),
             ("shop.example.com/", "synod/route/shop.example.com"),
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearest_route_counts() {
+    fn most_specific_route_wins() {
         let target = |service: &str, strip| {
             serde_json::to_vec(&RouteTarget { service: service.into(), strip }).expect("JSON")
         };

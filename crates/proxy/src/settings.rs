@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_hash_goes_by() {
+    fn parses_hash_key_sources() {
         assert_eq!("address".parse(), Ok(HashBy::Address));
         let header = HeaderName::from_static("x-user");
         assert_eq!("header:X-User".parse(), Ok(HashBy::Header(header)));

@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_has_an_id() {
+    fn request_id_is_kept_or_generated() {
         let all = TraceStore::default();
         let id = |given: Option<&'static str>| {
             let mut fields = Fields::of(given.map(|given| ("x-request-id", given)).as_slice());
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_is_kept_longer() {
+    fn failed_requests_are_retained_longer() {
         let all = TraceStore::default();
         let keep = |id: &str, status| {
             let trace = RequestTrace::new(id.into(), &Method::GET, None, "/");

@@ -29,7 +29,7 @@ mod tests {
     use super::round_latency;
 
     #[test]
-    fn times_are_rounded_by_little() {
+    fn latency_rounding_error_is_bounded() {
         for us in [0, 1, 31, 33, 199_999, 60_000_000, u64::MAX] {
             assert!(round_latency(us) <= us && us - round_latency(us) <= us / 16, "{us}");
         }

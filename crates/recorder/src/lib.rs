@@ -206,7 +206,7 @@ impl Recorder {
 mod tests {
     use super::*;
 
-    /// Hard to compress, and different for each number.
+    /// Returns incompressible bytes that differ for each seed.
     fn bytes(n: u64) -> Vec<u8> {
         let mut x = n + 1;
         let next = |_| {
@@ -217,11 +217,11 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_records_stay_over_restarts() {
+    fn newest_records_survive_restarts() {
         let dir = tempfile::tempdir().expect("a folder");
         let size = 4 << 20;
         for n in 0..100 {
-            // Each time another process.
+            // Reopen each time, as a new process would.
             let mut recorder = Recorder::open(dir.path(), size).expect("a record");
             recorder.write(n * 1_000, &bytes(n)).expect("written");
         }
@@ -241,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_record_ends_what_is_read() {
+    fn reading_stops_at_a_torn_record() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut recorder = Recorder::open(dir.path(), 0).expect("a record");
         (0..3).for_each(|n| recorder.write(n, b"some words").expect("written"));
@@ -249,7 +249,7 @@ mod tests {
         recorder.files[0].write_all_at(&[7], end - 3).expect("damage");
         let times = |all: Vec<Record>| all.into_iter().map(|r| r.at_ms).collect::<Vec<_>>();
         assert_eq!(times(read(dir.path()).expect("a record")), [0, 1]);
-        // The next takes its place.
+        // The next record overwrites the torn one.
         let mut recorder = Recorder::open(dir.path(), 0).expect("a record");
         recorder.write(9, b"").expect("written");
         assert_eq!(times(read(dir.path()).expect("a record")), [0, 1, 9]);

@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alert_is_pending_for_so_long_and_then_fires_until_it_is_gone() {
+    fn alert_goes_from_pending_to_firing_to_inactive() {
         let mut alerts = AlertSet::new(2 * MINUTE, 0);
         for (minute, state) in [(0, AlertState::Pending), (1, AlertState::Pending), (2, AlertState::Firing)] {
             alerts.update(minute * MINUTE, found(minute * MINUTE));
@@ -224,23 +224,23 @@ mod tests {
         assert_eq!((fired.active_at, fired.fired_at), (0, Some(2 * MINUTE)));
         assert_eq!(alerts.update(3 * MINUTE, Vec::new()), 0);
         assert_eq!(states(&alerts), [AlertState::Inactive]);
-        // It comes back: from the beginning.
+        // When the condition returns, the alert starts over as pending.
         alerts.update(4 * MINUTE, found(4 * MINUTE));
         assert_eq!(states(&alerts), [AlertState::Pending]);
-        // What only was pending leaves nothing.
+        // An alert that never fired is removed at once.
         alerts.update(5 * MINUTE, Vec::new());
         assert_eq!(states(&alerts), []);
     }
 
     #[test]
-    fn it_fires_on_for_as_long_as_it_is_to_be_kept() {
+    fn keep_firing_for_delays_resolution() {
         let mut alerts = AlertSet::new(0, 3 * MINUTE);
         alerts.update(0, found(0));
         for minute in 1..=3 {
             alerts.update(minute * MINUTE, Vec::new());
             assert_eq!(states(&alerts), [AlertState::Firing], "{minute}");
         }
-        // The condition holds again, so that the time begins anew.
+        // The condition holds again, which resets the timer.
         alerts.update(4 * MINUTE, found(4 * MINUTE));
         for (minute, state) in [(5, AlertState::Firing), (7, AlertState::Firing), (8, AlertState::Inactive)] {
             alerts.update(minute * MINUTE, Vec::new());
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_sent_when_they_change_and_each_minute_and_for_a_while_after_the_end() {
+    fn alerts_are_sent_on_change_and_resent_periodically() {
         let mut alerts = AlertSet::new(0, 0);
         let mut sent = Vec::new();
         for second in 0..1_300 {

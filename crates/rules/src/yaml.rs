@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said_in_plain_words_and_without_values() {
+    fn yaml_errors_are_readable_and_omit_values() {
         for (text, wanted) in [
             ("nmae: hush\n", "1:1: \"nmae\" is not known here: is \"name\" meant?"),
             ("name: a\nname: hush\n", "2:1: \"name\" stands there twice"),
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_document_ends_where_the_next_begins() {
+    fn first_document_ends_at_the_separator() {
         for (text, first) in [
             ("a: 1\n", "a: 1\n"),
             ("# x\n---\na: 1\n---\n", "# x\n---\na: 1\n"),

@@ -1,5 +1,5 @@
-//! The real promtool (2.42, from Debian's package) says the same of the same files: which
-//! rule files are right, which unit tests pass, and what templates give.
+//! Tests that Synod and the real promtool (2.42, from Debian's package) agree on rule file
+//! validity, unit test results and template output.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -14,19 +14,19 @@ fn promtool() -> Command {
     Command::new(program)
 }
 
-/// What promtool says, and whether it is content.
+/// Runs promtool and returns whether it succeeded, and its output.
 fn says(dir: &Path, args: &[&str]) -> (bool, String) {
     let out = promtool().args(args).current_dir(dir).output().expect("promtool runs");
     let text = [out.stdout, out.stderr].concat();
     (out.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-/// A file with one group of one rule.
+/// Returns a file with one group that contains one rule.
 fn rule(line: &str) -> String {
     format!("groups:\n  - name: g\n    rules:\n      - {line}\n")
 }
 
-/// Files of which both must say the same.
+/// Files on whose validity both must agree.
 const FILES: &[&str] = &[
     "",
     "groups:\n",
@@ -56,7 +56,7 @@ const FILES: &[&str] = &[
     "groups:\n  - name: g\n    rules:\n      record: a\n",
 ];
 
-/// Rules in a file of which both must say the same.
+/// Rules on whose validity both must agree.
 const RULES_IN_FILES: &[&str] = &[
     "{record: a, expr: up}",
     "{record: a, expr: 1}",
@@ -139,7 +139,7 @@ fn rule_files() -> Vec<String> {
 }
 
 #[test]
-fn rule_files_are_right_or_wrong_as_promtool_says() {
+fn rule_file_validation_matches_promtool() {
     let dir = tempfile::tempdir().expect("a folder");
     let (mut right, mut differ) = (0, Vec::new());
     for text in rule_files() {
@@ -155,9 +155,9 @@ fn rule_files_are_right_or_wrong_as_promtool_says() {
     assert!(right > 25, "only {right} are right");
 }
 
-/// What 3.x takes and 2.42 refuses.
+/// Covers files that 3.x accepts and 2.42 rejects.
 #[test]
-fn what_promtool_does_not_know_yet() {
+fn rule_syntax_newer_than_promtool_is_accepted() {
     let dir = tempfile::tempdir().expect("a folder");
     let newer = [
         rule("{record: 'a b', expr: up}"),
@@ -175,14 +175,14 @@ fn what_promtool_does_not_know_yet() {
         let (theirs, _) = says(dir.path(), &["check", "rules", "--lint=none", "rules.yml"]);
         assert!(!theirs && RuleFile::parse(&text).is_ok(), "{text}");
     }
-    // The other way round: 2.42 takes it and every evaluation fails.
+    // The reverse case: 2.42 accepts this rule, but every evaluation fails.
     let text = rule("{record: a, expr: 'up[5m]'}");
     std::fs::write(dir.path().join("rules.yml"), &text).expect("the rules");
     assert!(says(dir.path(), &["check", "rules", "rules.yml"]).0);
     assert!(RuleFile::parse(&text).is_err());
 }
 
-/// Series for templates: those of the test file beside.
+/// Series for template queries. They match the input series of the unit test file.
 struct Two;
 
 impl SeriesSource for Two {
@@ -261,7 +261,7 @@ const TEMPLATES: [&str; 62] = [
 ];
 
 #[test]
-fn templates_give_what_promtool_gives() {
+fn template_output_matches_promtool() {
     let dir = tempfile::tempdir().expect("a folder");
     let labels = Labels::new([("__name__", "x"), ("job", "b")]);
     let external = Labels::new([("region", "eu")]);
@@ -298,11 +298,11 @@ fn templates_give_what_promtool_gives() {
     std::fs::write(dir.path().join("tests.yml"), &tests).expect("the tests");
     let (theirs, says) = says(dir.path(), &["test", "rules", "tests.yml"]);
     assert!(theirs, "{says}");
-    // Ours, through the runner, says so too.
+    // Our own runner passes the same file.
     assert_eq!(failures(&tests, &rules), Ok(Vec::new()));
 }
 
-/// What our runner finds.
+/// Runs the tests with our runner and returns the failures.
 fn failures(tests: &str, rules: &str) -> Result<Vec<String>, String> {
     let rules = RuleFile::parse(rules).map_err(|e| format!("{e:?}"))?;
     let file = unit::TestFile::parse(tests).map_err(|e| e.to_string())?;
@@ -322,7 +322,7 @@ groups:
       - {alert: Kept, expr: 'x > 20', keep_firing_for: 3m}
 "#;
 
-/// Tests of those rules, each on the same series; both must say the same of each.
+/// Unit tests for those rules, all on the same series. Both runners must agree on each.
 const TESTS: [&str; 26] = [
     "alert_rule_test: [{eval_time: 0m, alertname: High}]",
     "alert_rule_test: [{eval_time: 3m, alertname: High}]",
@@ -353,7 +353,7 @@ const TESTS: [&str; 26] = [
 ];
 
 #[test]
-fn unit_tests_pass_or_fail_as_with_promtool() {
+fn unit_test_results_match_promtool() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("rules.yml"), RULES).expect("the rules");
     let (mut passed, mut failed, mut differ) = (0, 0, Vec::new());

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_written_and_read() {
+    fn timestamps_are_formatted_and_parsed() {
         assert_eq!(iso(1_369_353_600_000), "2013-05-24T00:00:00.000Z");
         assert_eq!(iso(951_782_399_999), "2000-02-28T23:59:59.999Z");
         assert_eq!(compact(1_369_353_600), "20130524T000000Z");

@@ -196,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nomads_score() {
+    fn score_matches_nomad_bin_packing() {
         let round = |score: f64| (score * 100.0).round() / 100.0;
         assert_eq!(round(score(0.0, 0.0)), 18.0);
         assert_eq!(round(score(0.5, 0.5)), 13.68);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_cluster_gets_as_full_as_by_first_fit() {
+    fn large_cluster_packs_as_tightly_as_first_fit() {
         let rng = &mut Rng::new(1);
         let mut state = ClusterState { offers: nodes(300, rng), ..ClusterState::default() };
         state.pending = tasks_for(&state, 130, rng);

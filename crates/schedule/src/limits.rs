@@ -12,7 +12,7 @@ mod tests {
     use super::memory_high;
 
     #[test]
-    fn memory_is_taken_back_before_the_limit() {
+    fn memory_is_reclaimed_before_the_hard_limit() {
         let high = memory_high(500 << 20, 1 << 30).expect("there is more than was asked for");
         assert_eq!(high >> 20, 971);
         assert_eq!(memory_high(1 << 30, 1 << 30), None);

@@ -42,11 +42,11 @@ fn queues_with_different_needs_get_equal_dominant_shares() {
 }
 
 #[test]
-fn a_service_goes_where_it_has_the_fewest_instances() {
+fn service_spreads_to_the_node_with_fewest_instances() {
     let offers = ["a", "b", "c"].map(|name| node(name, amounts(8, 8))).to_vec();
     let mut state = ClusterState { offers, ..ClusterState::default() };
     state.running = vec![running("web", "a", amounts(1, 1)), running("other", "b", amounts(1, 1))];
-    // One that leaves does not count.
+    // A terminating instance does not count.
     state.running.push(RunningTask { stopping: true, ..running("web", "c", amounts(1, 1)) });
     let one = |since| PlacementRequest { spread: true, ..request("web", since, amounts(1, 1)) };
     state.pending = (0..5).map(one).collect();
@@ -58,7 +58,7 @@ fn a_service_goes_where_it_has_the_fewest_instances() {
 }
 
 #[test]
-fn of_nodes_alike_a_service_takes_another_rack() {
+fn service_spreads_across_racks_on_ties() {
     let on = |(name, rack): (&str, &str)| {
         let attributes = [("rack".to_owned(), rack.to_owned())].into();
         Offer { attributes, ..node(name, amounts(8, 8)) }
@@ -84,7 +84,7 @@ fn priority_comes_before_age() {
 }
 
 #[test]
-fn small_ones_pass_a_large_one_that_they_do_not_delay() {
+fn small_jobs_backfill_without_delaying_a_large_one() {
     let busy = RunningTask { ends_ms: Some(10_000), ..running("busy", "n", amounts(2, 0)) };
     let mut state =
         ClusterState { offers: vec![node("n", amounts(4, 0))], running: vec![busy], ..ClusterState::default() };
@@ -97,10 +97,10 @@ fn small_ones_pass_a_large_one_that_they_do_not_delay() {
     assert_eq!(placed(&state), ["Y"]);
     let reserved = decided.reserved.expect("X has a time");
     assert_eq!((reserved.request, reserved.at_ms), (0, 10_000));
-    // What does not say how long it runs might delay it, too.
+    // A job with no declared run time could also delay the reservation.
     state.pending[1].run_ms = None;
     assert_eq!(placed(&state), ["Y"]);
-    // When X has run, Z's turn has come.
+    // Once X has finished, Z is placed.
     state.running.clear();
     state.pending.remove(0);
     assert_eq!(placed(&state), ["Z", "Y"]);
@@ -126,7 +126,7 @@ fn four_cores_each() -> ClusterState {
 }
 
 #[test]
-fn the_least_important_and_youngest_make_room() {
+fn preemption_picks_lowest_priority_then_youngest() {
     let victims = |cores, priority| {
         let mut state = four_cores_each();
         let needs = amounts(cores, 0);
@@ -144,7 +144,7 @@ fn the_least_important_and_youngest_make_room() {
 }
 
 #[test]
-fn nobody_else_ends_for_one_who_has_room_soon() {
+fn no_preemption_when_capacity_is_already_being_freed() {
     let mut state = four_cores_each();
     state.running[4].stopping = true;
     state.pending = vec![
@@ -158,7 +158,7 @@ fn nobody_else_ends_for_one_who_has_room_soon() {
 }
 
 #[test]
-fn a_gang_that_never_fits_holds_nobody_up() {
+fn unschedulable_gang_does_not_block_other_jobs() {
     let mut state = ClusterState { offers: vec![node("n", amounts(10, 0))], ..ClusterState::default() };
     let gang = PlacementRequest { tasks: vec![0, 1, 2], ..request("gang", 1, amounts(4, 0)) };
     state.pending = vec![gang, request("other", 2, amounts(3, 0))];
@@ -172,7 +172,7 @@ fn a_gang_that_never_fits_holds_nobody_up() {
 }
 
 #[test]
-fn nodes_of_one_machine_share_it() {
+fn nodes_on_one_machine_share_its_resources() {
     let mut state = ClusterState { offers: vec![node("n1", amounts(2, 2))], ..ClusterState::default() };
     state.offers.push(Offer { machine: "n1".into(), ..node("n2", amounts(2, 2)) });
     state.running.push(running("busy", "n2", amounts(1, 1)));
@@ -181,7 +181,7 @@ fn nodes_of_one_machine_share_it() {
 }
 
 #[test]
-fn who_waits_is_told_what_is_missing() {
+fn pending_job_explains_the_missing_resources() {
     let mut state = ClusterState {
         offers: vec![
             node("n1", amounts(4, 8)),
@@ -222,7 +222,7 @@ fn who_waits_is_told_what_is_missing() {
     assert!(explain(&state, &request("fits", 1, amounts(1, 1))).is_none());
 }
 
-/// A node with 64 cores and these GPUs, which are called 0, 1, 2, ...
+/// Returns a node with 64 cores and these GPUs, numbered from 0.
 fn with_gpus(name: &str, models: &[(&str, u64)]) -> Offer {
     let gpu = |(number, (model, gib)): (usize, &(&str, u64))| Gpu {
         id: number.to_string(),
@@ -241,7 +241,7 @@ fn gpus(count: u32, milli: u32, model: &str) -> Requirements {
     Requirements { gpus: Some(need), ..amounts(1, 1).into() }
 }
 
-/// Has what was placed run, and says which GPUs each got, with their shares, and which ports.
+/// Starts the placed tasks, and returns each one's node, GPU shares and ports.
 fn run_all(state: &mut ClusterState) -> Vec<String> {
     let mut told = Vec::new();
     for place in plan(state, usize::MAX).placements {
@@ -259,7 +259,7 @@ fn run_all(state: &mut ClusterState) -> Vec<String> {
 }
 
 #[test]
-fn gpus_are_given_out_one_by_one_and_shares_fill_the_fullest() {
+fn fractional_gpu_requests_pack_onto_the_fullest_gpu() {
     let offers = vec![with_gpus("small", &[("T4", 16)]), with_gpus("big", &[("V100", 32); 3])];
     let mut state = ClusterState { offers, ..ClusterState::default() };
     let mut ask = |needs: Requirements| {
@@ -288,7 +288,7 @@ fn gpus_are_given_out_one_by_one_and_shares_fill_the_fullest() {
 }
 
 #[test]
-fn a_port_has_one_task_and_any_port_is_one_that_nobody_has() {
+fn static_and_dynamic_ports_are_exclusive() {
     let mut state = ClusterState { offers: vec![with_gpus("n", &[])], ..ClusterState::default() };
     let mut ask = |ports: &[Option<u16>]| {
         state.pending =
@@ -307,7 +307,7 @@ fn a_port_has_one_task_and_any_port_is_one_that_nobody_has() {
 }
 
 #[test]
-fn licences_are_the_clusters() {
+fn licences_are_counted_cluster_wide() {
     let mut state = ClusterState {
         offers: vec![node("n1", amounts(4, 4)), node("n2", amounts(4, 4))],
         licences: [("matlab".to_owned(), 3)].into(),
@@ -339,10 +339,11 @@ fn with(mut offer: Offer, attributes: &[(&str, &str)]) -> Offer {
     offer
 }
 
-/// 20 s of work that reads 10 GB: `a` is free and has to fetch them at 1 GB/s, `b` has them and is
-/// free in 4 s, `c` has to fetch them, is free in 8 s, and twice as fast.
+/// The task needs 20 s and reads 10 GB. Node `a` is free but must fetch the data at 1 GB/s. Node
+/// `b` has the data and is free in 4 s. Node `c` must fetch it, is free in 8 s, and is twice as
+/// fast.
 #[test]
-fn a_task_in_a_hurry_waits_for_the_node_where_it_ends_first() {
+fn fast_strategy_waits_for_the_earliest_finishing_node() {
     let node = |name: &str, speed: &str| {
         let total = Resources { bandwidth: 8_000_000_000, ..amounts(4, 4) };
         with(node(name, total), &[("node", name), ("speed", speed)])
@@ -369,19 +370,19 @@ fn a_task_in_a_hurry_waits_for_the_node_where_it_ends_first() {
     assert_eq!(ends_first(&state), ("b".into(), 4_000));
     let told = explain(&state, &state.pending[0]).expect("it waits");
     assert!(told.to_string().contains("it ends sooner if it waits for b"), "{told}");
-    // After 24 s at b come 28 s at c, and 30 s at a.
+    // The task would finish after 24 s on b, 28 s on c, and 30 s on a.
     state.running[0].ends_ms = Some(9_000);
     assert_eq!(ends_first(&state), ("c".into(), 8_000));
     state.running[1].ends_ms = None;
     state.running[0].ends_ms = Some(11_000);
     assert_eq!(ends_first(&state), ("a".into(), 0));
-    // What usually ends sooner than it must is waited for.
+    // The scheduler waits for a task that usually finishes before its time limit.
     state.running[0].expected_end_ms = Some(9_000);
     assert_eq!(ends_first(&state), ("b".into(), 9_000));
 }
 
 #[test]
-fn what_few_nodes_have_is_left_to_those_who_ask_for_it() {
+fn scarce_resources_are_left_for_jobs_requesting_them() {
     let slow = with(node("slow", amounts(4, 4)), &[("speed", "0.5")]);
     let fine = with(node("fine", amounts(4, 4)), &[("speed", "0.95"), ("disk", "ssd")]);
     let mut state = ClusterState {
@@ -405,7 +406,7 @@ fn what_few_nodes_have_is_left_to_those_who_ask_for_it() {
 }
 
 #[test]
-fn tasks_go_to_their_data_and_no_core_waits_for_that() {
+fn tasks_prefer_data_locality_without_idling_cores() {
     let offers = ["a", "b", "c"].map(|name| with(node(name, amounts(1, 1)), &[("node", name)]));
     let mut state = ClusterState { offers: offers.to_vec(), ..ClusterState::default() };
     let task = |near: &[&str]| PlacementRequest {
@@ -415,10 +416,10 @@ fn tasks_go_to_their_data_and_no_core_waits_for_that() {
     let places = |state: &ClusterState| -> Vec<(usize, usize)> {
         plan(state, usize::MAX).placements.iter().map(|place| (place.request, place.nodes[0])).collect()
     };
-    // The second leaves b to the fourth, and takes what is left.
+    // The second task leaves b to the fourth, and takes the remaining node.
     state.pending = vec![task(&["c"]), task(&["c"]), task(&["gone"]), task(&["c", "b"])];
     assert_eq!(places(&state), [(0, 2), (3, 1), (1, 0)]);
-    // A job that has waited longer comes first, wherever the data of others are.
+    // An older job takes precedence over the data locality of others.
     state.running = vec![running("x", "a", amounts(1, 1)), running("x", "b", amounts(1, 1))];
     state.pending.push(request("earlier", 0, amounts(1, 1)));
     assert_eq!(places(&state), [(4, 2)]);
@@ -432,7 +433,7 @@ fn in_queue(queue: &str, since: u64, cores: u64) -> PlacementRequest {
 }
 
 #[test]
-fn queues_get_their_weight_their_own_and_no_more_than_they_may() {
+fn queues_honor_weight_minimum_and_maximum_share() {
     let mut state = ClusterState { offers: vec![node("n", amounts(12, 0))], ..ClusterState::default() };
     let queue = |weight, min, max| QueueShare { weight, min, max };
     let count = |state: &ClusterState| {
@@ -460,7 +461,7 @@ fn queues_get_their_weight_their_own_and_no_more_than_they_may() {
 }
 
 #[test]
-fn a_queue_gets_back_what_it_has_lent_and_nothing_else() {
+fn queue_preempts_only_up_to_its_guaranteed_share() {
     let mut state = ClusterState { offers: vec![node("n", amounts(4, 0))], ..ClusterState::default() };
     let own = |min| QueueShare { min, ..QueueShare::default() };
     state.queues = [("A".to_owned(), own(500)), ("B".to_owned(), own(250))].into();
@@ -480,7 +481,7 @@ fn a_queue_gets_back_what_it_has_lent_and_nothing_else() {
     assert_eq!(victims(&state, in_queue("A", 9, 1)), ["B3"], "whatever their priorities");
     assert_eq!(victims(&state, in_queue("A", 9, 2)), ["B2", "B3"]);
     assert!(victims(&state, in_queue("A", 9, 3)).is_empty(), "half is A's own");
-    // B has only its own left, which no priority takes from it.
+    // B is down to its guaranteed share, which no priority can preempt.
     state.running = vec![of("A", 0, 0), of("A", 1, 0), of("C", 2, 50), of("B", 3, 0)];
     let important = |cores| PlacementRequest { priority: 100, ..in_queue("D", 9, cores) };
     assert_eq!(victims(&state, important(1)), ["C2"]);
@@ -488,7 +489,7 @@ fn a_queue_gets_back_what_it_has_lent_and_nothing_else() {
 }
 
 #[test]
-fn nobody_disrupts_a_job_more_than_it_allows() {
+fn preemption_respects_the_disruption_budget() {
     let mut state = ClusterState { offers: vec![node("n", amounts(4, 0))], ..ClusterState::default() };
     state.running = (0..4)
         .map(|since| RunningTask { since, protected_tasks: 3, ..running("web", "n", amounts(1, 0)) })
@@ -505,7 +506,7 @@ fn nobody_disrupts_a_job_more_than_it_allows() {
 }
 
 #[test]
-fn a_machine_keeps_what_a_program_holds_when_its_node_is_gone() {
+fn resource_grant_outlives_its_node_on_the_machine() {
     let mut state = ClusterState { offers: vec![node("n2", amounts(2, 2))], ..ClusterState::default() };
     state.offers[0].machine = "m".into();
     let held = RunningTask { is_reservation: true, machine: "m".into(), ..running("p", "n1", amounts(1, 1)) };

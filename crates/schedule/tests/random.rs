@@ -1,4 +1,4 @@
-//! Random clusters: whatever is asked for, nothing is given out twice.
+//! Randomized tests: no resource is ever allocated twice.
 
 use std::collections::BTreeMap;
 use synod_base::Rng;
@@ -23,7 +23,7 @@ fn gpus(rng: &mut Rng) -> Vec<Gpu> {
     (0..count).map(gpu).collect()
 }
 
-/// Some ask for GPUs, ports and licences, too.
+/// Returns random requirements, sometimes with GPUs, ports and licences.
 fn needs(rng: &mut Rng) -> Requirements {
     let mut needs = Requirements::from(amounts(rng, 12));
     if rng.below(3) == 0 {
@@ -72,7 +72,7 @@ fn request(rng: &mut Rng, since: u64) -> PlacementRequest {
     }
 }
 
-/// No machine has given out more than it has, and nothing has two holders.
+/// Checks that no machine is overcommitted and no exclusive resource has two holders.
 fn check(state: &ClusterState, at: &str) {
     let mut given: BTreeMap<&str, Resources> = BTreeMap::new();
     let (mut gpus, mut ports) = (BTreeMap::new(), BTreeMap::new());
@@ -101,7 +101,7 @@ fn check(state: &ClusterState, at: &str) {
     assert!(licences <= 3, "{at}: {licences} licences of 3");
 }
 
-/// Whoever has a time can begin then, whatever else was placed meanwhile.
+/// Checks that a reserved request can start at its reserved time, whatever was placed meanwhile.
 fn keeps(state: &ClusterState, request: &PlacementRequest, at_ms: u64) {
     let runs = |r: &&RunningTask| !r.stopping && r.ends_ms.is_none_or(|ends| ends > at_ms);
     let then = ClusterState {
@@ -172,7 +172,7 @@ fn no_resource_is_granted_twice() {
                 number += 1;
                 !places.contains(&(number - 1))
             });
-            // Some end before their time, and all that must have ended have.
+            // Some tasks finish early, and all preempted or overdue tasks finish.
             let ended: Vec<bool> = (0..state.running.len()).map(|_| rng.below(8) == 0).collect();
             let mut ended = ended.into_iter();
             state.running.retain(|running| {

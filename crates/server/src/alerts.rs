@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_is_told_once_with_all_that_have_it() {
+    fn alerts_are_merged_across_nodes() {
         let alert = |name, state| json!({"labels": {"alertname": name}, "state": state});
         let response = |all: &[Value]| Some(json!({"data": {"alerts": all}}).to_string().into());
         let n1 = response(&[alert("a", "pending")]);

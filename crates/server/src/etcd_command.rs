@@ -364,7 +364,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_acted_on_noted_or_refused() {
+    fn flags_are_applied_ignored_or_refused() {
         let (s, ignored) =
             of(&["--name=x", "-election-timeout", "500", "--max-wals", "3", "--pre-vote"])
                 .expect("ok");
@@ -415,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn yes_and_no_are_gos_words() {
+    fn boolean_flags_accept_go_spellings() {
         let ca = "--trusted-ca-file=ca";
         for yes in ["1", "t", "T", "TRUE", "true", "True"] {
             let given = from_environment(
@@ -438,18 +438,18 @@ mod tests {
         assert!(
             of(&["--client-cert-auth=yes", ca]).expect_err("refused").contains("true or false")
         );
-        // Names in certificates are users' only if that is said.
+        // Certificate names identify users only when explicitly enabled.
         assert!(!of(&[ca]).expect("ok").0.client_cert_users);
     }
 
     #[test]
-    fn an_address_for_metrics_serves_nothing_else() {
+    fn metrics_address_serves_nothing_else() {
         let (s, _) = of(&["--listen-metrics-urls=http://0.0.0.0:2381"]).expect("ok");
         assert_eq!((&*s.listen_metrics_urls, &*s.listen_http_urls), ("http://0.0.0.0:2381", ""));
     }
 
     #[test]
-    fn variables_that_are_no_text_are_passed_over() {
+    fn non_utf8_variables_are_skipped() {
         use std::os::unix::ffi::OsStringExt;
         let strange = || OsString::from_vec(vec![0xff]);
         let vars =
@@ -459,7 +459,7 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_is_what_it_is_in_etcd() {
+    fn quota_flag_matches_etcd() {
         for (args, bytes) in [
             (&[][..], 2 << 30),
             (&["--quota-backend-bytes=0"], 2 << 30),
@@ -474,7 +474,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_told_to_connect_to_an_unspecified_address() {
+    fn unspecified_address_is_never_advertised() {
         let everywhere = "--listen-client-urls=http://0.0.0.0:2379";
         assert_eq!(
             of(&[everywhere]).expect_err("refused"),
@@ -488,15 +488,15 @@ mod tests {
     }
 
     #[test]
-    fn variables_name_the_same_flags() {
+    fn environment_variables_map_to_flags() {
         let vars = [("ETCD_INITIAL_CLUSTER_STATE".to_owned(), "existing".to_owned())];
         let given = from_environment(vars.into_iter());
         assert_eq!(given.get("initial-cluster-state").map(String::as_str), Some("existing"));
     }
 
-    /// Rewritten with `SYNOD_REWRITE=1`.
+    /// `SYNOD_REWRITE=1` regenerates the table.
     #[test]
-    fn the_table_in_the_docs_is_this_one() {
+    fn documented_flag_table_is_current() {
         let mut page = String::from(
             "# etcd's flags in `synod etcd`\n\nWritten from `crates/server/src/config/etcd_flags.rs`. Each flag is also an \
              `ETCD_*` variable. Names that etcd had with `experimental-` before them are taken with it, too. A quota of 0, etcd's default, is 2 GiB as there; a negative one is \

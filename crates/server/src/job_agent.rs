@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_output_can_be_read() {
+    fn output_endpoint_serves_only_task_output() {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::create_dir_all(dir.path().join("jobs/a.0.7")).expect("a folder");
         let first = format!("stdout.{:020}", 0);

@@ -322,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_manual_has_the_table() {
+    fn documented_address_table_is_current() {
         let path =
             std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/http.md");
         let page = std::fs::read_to_string(&path).expect("the page");
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_open_without_a_word_is_named() {
+    async fn exposed_listeners_are_reported_unless_allowed() {
         let open = |change: &dyn Fn(&mut Settings), auth_enabled: bool| {
             let mut settings = Settings::default();
             change(&mut settings);

@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn few_and_short_lines_are_kept() {
+    fn tail_limits_line_count_and_length() {
         let mut tail = Tail::default();
         (0..LINES_MAX).for_each(|n| tail.push(format!("{n}\n").as_bytes()));
         tail.push(&[b'x'; 3 * LINE_BYTES_MAX]);

@@ -399,7 +399,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_level_that_is_none_is_refused() {
+    fn invalid_log_level_is_refused() {
         for level in ["info", "WARN", "info,synod_host=trace", "synod_cell"] {
             assert!(log_filter(level).is_ok(), "{level}");
         }
@@ -412,7 +412,7 @@ mod tests {
     /// The only thread in the test that opts out.
     const CONTAINED: &str = "recorder";
 
-    /// Runs itself again, as a process whose thread of this name panics.
+    /// Reruns the test in a child process in which the named thread panics.
     fn ends(thread: &str) -> std::process::Output {
         let test = std::env::current_exe().expect("a test");
         let name = "node::tests::a_panic_of_the_core_ends_the_process";

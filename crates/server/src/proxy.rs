@@ -276,7 +276,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_listener_for_all_services_is_exposed_beyond_loopback() {
+    fn catch_all_listener_beyond_loopback_is_exposed() {
         for (address, serves_all, is_exposed) in [
             ("0.0.0.0:80", true, true),
             ("[::]:80", true, true),

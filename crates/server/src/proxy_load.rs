@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn means_are_of_the_last_half_minute() {
+    fn means_cover_the_last_thirty_seconds() {
         let (mut all, open) = (Samples::default(), |open| Traffic { open, ..Traffic::default() });
         counts(SAMPLES_MAX, &mut all, &open(9));
         counts(SAMPLES_MAX / 2, &mut all, &open(3));
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn latency_is_that_of_the_slowest_twentieth() {
+    fn latency_is_the_95th_percentile() {
         let took =
             |slow| Traffic { latencies: [(1_000, 19), (80_000, slow)].into(), ..Traffic::default() };
         let mut all = Samples::default();
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_fails_if_most_of_its_answers_are_errors() {
+    fn instance_fails_when_most_responses_are_errors() {
         let instances = [("some", (9, 1)), ("most", (2, 2)), ("few", (0, 0))];
         let instances = instances.map(|(name, samples)| (name.to_owned(), samples)).into();
         let (mut all, traffic) = (Samples::default(), Traffic { instances, ..Traffic::default() });
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_summed_up_by_version() {
+    fn responses_are_summed_by_version() {
         let of = |failed| Traffic {
             versions: [(1, (6, 0)), (2, (2, failed))].into(),
             ..Traffic::default()

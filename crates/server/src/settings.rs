@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_printed_can_be_read_back() {
+    fn printed_settings_can_be_read_back() {
         let mut settings = Settings::default();
         settings.fill_derived();
         let text = toml::to_string(&settings).expect("TOML");
@@ -484,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn the_nearer_source_wins() {
+    fn flags_override_config_file() {
         let file: PartialSettings =
             toml::from_str("name = \"file\"\nheartbeat-ms = 50").expect("ok");
         let flags = PartialSettings { name: Some("flag".into()), ..Default::default() };
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_gets_past_certificates_by_the_second_address() {
+    fn http_listener_defaults_to_tls_with_client_listener() {
         let people = |text: &str| {
             let settings = toml::from_str(text).expect("TOML");
             let args = ServerArgs { settings, ..ServerArgs::default() };
@@ -507,7 +507,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_advertised_names_a_machine() {
+    fn advertised_urls_must_name_a_host() {
         let of = |text: &str| {
             let settings = toml::from_str(text).expect("TOML");
             let args = ServerArgs { settings, ..ServerArgs::default() };
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn other_nodes_reach_objects() {
+    fn s3_needs_a_reachable_advertised_url() {
         let of = |text: &str| {
             let settings = toml::from_str(text).expect("TOML");
             ServerArgs { settings, ..ServerArgs::default() }.resolve().err().unwrap_or_default()

@@ -374,7 +374,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_and_strangers_are_refused() {
+    fn anonymous_and_unknown_users_are_refused() {
         let users = AuthStore { enabled: true, ..AuthStore::default() };
         let ann = Principal::User("ann".into());
         let admits =

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_told_has_no_secret() {
+    fn audit_entries_contain_no_secrets() {
         let told = |change| describe_command(&Command::Users(change)).expect("it is told of");
         let password = AuthChange::SetPassword("ann".into(), "hash".into());
         assert_eq!(told(password), ("UserChangePassword", "ann".to_owned()));

@@ -380,7 +380,7 @@ mod tests {
     use super::NodeDiskSpace;
 
     #[test]
-    fn a_cell_needs_room_on_every_disk() {
+    fn new_shard_needs_space_on_every_disk() {
         let check = |free: &[u64]| {
             let free = free.iter().enumerate().map(|(n, free)| (format!("n{n}"), *free << 20));
             NodeDiskSpace { needed: 48 << 20, free: free.collect() }.check().map_err(|why| why.to_string())

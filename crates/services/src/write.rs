@@ -159,9 +159,10 @@ mod tests {
     use super::*;
     use synod_mvcc::PutRequest;
 
-    /// A transaction over several cells shows nothing: what could be wrong is refused.
+    /// A cross-shard transaction carries no credentials, so anything that could touch reserved keys
+    /// is refused.
     #[test]
-    fn no_part_of_a_transaction_writes_past_the_caches_of_files() {
+    fn cross_shard_transaction_cannot_bypass_file_caches() {
         let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
         assert!(reject_reserved(&Op::Put(put("a"))).is_ok());
         assert!(reject_reserved(&Op::Put(put("synod/file/node/01/n"))).is_err());

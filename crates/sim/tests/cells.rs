@@ -1,5 +1,5 @@
-//! Transactions over several cells under faults, on each protocol. `SYNOD_SEEDS` says how many runs of
-//! each.
+//! Cross-shard transactions under faults, on each protocol. `SYNOD_SEEDS` sets the number of runs
+//! per protocol.
 
 use synod_consensus::Protocol;
 use synod_sim::run_multi_cell;
@@ -11,7 +11,7 @@ const EACH: [Protocol; 3] = [Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 
 #[cfg(not(feature = "planted"))]
 #[test]
-fn transactions_over_cells_are_strictly_serialisable() {
+fn cross_shard_transactions_are_strictly_serializable() {
     let seeds: u64 = std::env::var("SYNOD_SEEDS").map_or(12, |n| n.parse().expect("a number"));
     let sweep = |protocol: Protocol| {
         let (mut answered, mut unknown) = (0, 0);
@@ -33,7 +33,8 @@ fn transactions_over_cells_are_strictly_serialisable() {
     });
 }
 
-/// Needs `--features planted`. Those of the steps themselves are looked for in `crates/txn/tests`.
+/// Needs `--features planted`. Bugs in the commit protocol's own steps are covered by
+/// `crates/txn/tests`.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {

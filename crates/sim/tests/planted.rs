@@ -1,9 +1,8 @@
-//! The simulator can fail: each bug that is planted on purpose is found within
-//! its budget of seeds. Needs `--features planted`.
+//! Checks that the simulator finds each planted bug within its budget of seeds. Needs `--features
+//! planted`.
 //!
-//! The table of what found which, after how many seeds, is `docs/internals/planted-bugs.md`;
-//! `SYNOD_REWRITE=1` writes it anew; `SYNOD_BUG=text` looks only for those
-//! whose names contain it.
+//! `docs/internals/planted-bugs.md` lists the check that found each bug and the seeds needed.
+//! `SYNOD_REWRITE=1` regenerates it. `SYNOD_BUG=text` runs only bugs whose names contain the text.
 
 #![cfg(feature = "planted")]
 
@@ -24,10 +23,10 @@ const PAXOS: &[Protocol] = &[Protocol::Paxos];
 const ZAB: &[Protocol] = &[Protocol::Zab];
 const EACH: &[Protocol] = &[Protocol::Raft, Protocol::Paxos, Protocol::Zab];
 
-/// What is planted, and on which protocols it is looked for: what coordination rests on,
-/// on each. What only a rare chance would show in a whole cluster (a vote or a promise that
-/// is not durable, figure 8, a change of members without a quorum of the old ones) the
-/// explorer finds (`crates/consensus/tests/explore_planted.rs`).
+/// The planted bugs and the protocols to run them on. Bugs that affect coordination run on every
+/// protocol. Bugs that a whole cluster rarely exposes (a vote or promise that is not durable,
+/// figure 8, a membership change without a quorum of the old voters) are left to the explorer
+/// (`crates/consensus/tests/explore_planted.rs`).
 const BUGS: &[(&str, &[Protocol])] = &[
     ("raft: any log gets a vote", RAFT),
     ("raft: leads without a quorum of votes", RAFT),
@@ -103,11 +102,11 @@ const BUGS: &[(&str, &[Protocol])] = &[
     ("watch: notes of progress do not wait for those behind", RAFT),
 ];
 
-/// What a run with many kinds of fault shows too rarely is looked for under these alone.
+/// Bugs that show too rarely under mixed faults run with only these faults.
 const UNDER: &[(&str, &[Fault])] = &[
     ("paxos: a value of a lower ballot is proposed again", LOST_WITH_THE_LEADER),
     ("paxos: a hole is not filled", LOST_WITH_THE_LEADER),
-    // Whoever has just promised an epoch dies, and others look for a leader meanwhile.
+    // A member crashes just after promising an epoch, while others are electing a leader.
     ("zab: accepted epoch is not persisted", &[Fault::CrashOnDecision, Fault::Blackout, Fault::Cut]),
     (
         "member: what it forgot is not noticed",
@@ -115,7 +114,7 @@ const UNDER: &[(&str, &[Fault])] = &[
     ),
 ];
 
-/// A proposal gets lost, and whoever would repeat it dies.
+/// A proposal is lost, and the leader that would resend it crashes.
 const LOST_WITH_THE_LEADER: &[Fault] = &[Fault::Storm, Fault::Crash, Fault::Blackout];
 
 fn scenario(bug: &str, protocol: Protocol, seed: u64) -> Scenario {
@@ -130,7 +129,7 @@ fn scenario(bug: &str, protocol: Protocol, seed: u64) -> Scenario {
     scenario
 }
 
-/// The number of seeds that it took, and which rule was seen broken.
+/// Returns the number of seeds needed and the violated invariant.
 fn look_for(bug: &'static str, protocol: Protocol) -> Option<(u64, &'static str)> {
     (0..BUDGET).find_map(|seed| {
         let scenario = scenario(bug, protocol, seed);
@@ -151,7 +150,7 @@ fn look_for(bug: &'static str, protocol: Protocol) -> Option<(u64, &'static str)
 
 #[test]
 fn every_planted_bug_is_found() {
-    // Many of them are found by an assertion of the core: that is no news.
+    // Many bugs trigger an assertion in the core. Silence those expected panics.
     std::panic::set_hook(Box::new(|_| {}));
     let only = std::env::var("SYNOD_BUG").unwrap_or_default();
     let next = AtomicUsize::new(0);
@@ -208,7 +207,7 @@ fn every_planted_bug_is_found() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/internals/planted-bugs.md");
     let mut written = std::fs::read_to_string(&path).unwrap_or_default();
     if std::env::var_os("SYNOD_REWRITE").is_some() {
-        // What stands below the table is not written here.
+        // Preserve the handwritten sections below the table.
         let below = written.find("\n## ").map_or("", |at| &written[at..]);
         written = format!("{table}{below}");
         std::fs::write(&path, &written).expect("the table can be written");

@@ -1,5 +1,5 @@
-//! Whole clusters under all faults. `SYNOD_SEED=n` runs one seed,
-//! `SYNOD_SEEDS=n` as many, from `SYNOD_FROM` on; `SYNOD_NODES=n` machines each.
+//! Whole clusters under all faults. `SYNOD_SEED=n` runs one seed. `SYNOD_SEEDS=n` runs n seeds,
+//! starting at `SYNOD_FROM`. `SYNOD_NODES=n` sets the cluster size.
 
 use synod_consensus::Protocol;
 use synod_sim::{Report, Scenario, run, run_traced, shrink};
@@ -18,7 +18,7 @@ fn nodes(seed: u64) -> u64 {
     [3, 3, 3, 5, 1, 3, 7, 5][seed as usize % 8]
 }
 
-/// Runs a seed; a failure is shrunk and told with the command that replays it.
+/// Runs a seed. A failure is shrunk and reported with the command that replays it.
 fn check(protocol: Protocol, seed: u64) -> u64 {
     check_scenario(Scenario::from_seed(protocol, nodes(seed), seed)).ms
 }
@@ -47,7 +47,7 @@ fn sweep(protocol: Protocol) {
         return;
     }
     let seeds = number("SYNOD_SEEDS").unwrap_or(24);
-    // Long runs and, from there on, short ones.
+    // Seeds below 10,000 are long runs, and the rest are short.
     let all = number("SYNOD_FROM").map_or(vec![0, 10_000], |from| vec![from]);
     for from in all {
         let half =
@@ -72,7 +72,7 @@ fn regressions() {
     for seed in [787, 1358, 20415, 35991, 72310, 91959] {
         check(Protocol::Zab, seed);
     }
-    // A promotion that most had taken came to nothing, and the operator did not ask again.
+    // A promotion that most members had accepted was lost, and the operator did not retry.
     let faults = "storm,slow-link,isolate,ambush,blackout,pause,clock,slow-disk,bad-disk,state-rot,\
         astray,upgrade,replace,transfer,close,partial,members";
     let faults = faults.parse().expect("kinds of fault");
@@ -93,7 +93,7 @@ fn raft_under_all_faults() {
     sweep(Protocol::Raft);
 }
 
-/// Every run with clients of files, more of them than otherwise.
+/// Every run has file clients, and more than usual.
 #[test]
 fn caches_under_all_faults() {
     let from = number("SYNOD_FROM").unwrap_or(0);
@@ -107,9 +107,9 @@ fn caches_under_all_faults() {
     }
 }
 
-/// Users write while their rights are withdrawn and given back.
+/// Users write while their permissions are revoked and granted again.
 #[test]
-fn rights_under_all_faults() {
+fn permissions_under_all_faults() {
     let from = number("SYNOD_FROM").unwrap_or(0);
     let seeds = number("SYNOD_SEEDS").unwrap_or(24) / 4;
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
@@ -123,7 +123,8 @@ fn rights_under_all_faults() {
     }
 }
 
-/// Sessions are in jeopardy, and live on by their grace: otherwise its rules check nothing.
+/// Some sessions must recover from jeopardy within the grace period, or the grace checks test
+/// nothing.
 #[test]
 fn sessions_outlive_jeopardy() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
@@ -135,9 +136,9 @@ fn sessions_outlive_jeopardy() {
     }
 }
 
-/// The rarer faults strike, and are met: otherwise their runs show nothing.
+/// The rarer faults must occur and be handled, or their runs test nothing.
 #[test]
-fn disks_lie_and_releases_change() {
+fn disk_corruption_and_upgrade_faults_are_exercised() {
     let mut told = [("refuses to start", 0), ("stops: ", 0), ("is of another release", 0)];
     for seed in 0..30 {
         let faults = "astray,state-rot,upgrade,crash".parse().expect("kinds of fault");
@@ -162,7 +163,7 @@ fn zab_under_all_faults() {
     sweep(Protocol::Zab);
 }
 
-/// A diagram of any times is drawn, and shows what there was.
+/// A diagram renders for any time window and shows that window's events.
 #[test]
 fn diagrams_show_faults_and_commits() {
     let scenario = Scenario {
@@ -180,14 +181,14 @@ fn diagrams_show_faults_and_commits() {
         assert!(svg.contains(what.trim_end()), "{what} in the diagram");
     }
     assert!(svg.contains(">leads") && !svg.contains("machine"));
-    // The first entry is committed in the first second, on each lane.
+    // The first entry is committed within the first second, on each lane.
     let (_, _, svg) = run_traced(&scenario, 0, 1_000);
     assert!(svg.matches(">2<title>2</title>").count() == 3, "commits are marked");
 }
 
-/// Members are removed, leaders too, and join again; each run tells the same when it is repeated.
+/// Members, including leaders, are removed and rejoin. Repeating a run gives the same trace.
 #[test]
-fn members_come_and_go() {
+fn members_are_removed_and_rejoin() {
     let mut told = [0; 3];
     let words = ["is to be removed", "whoever leads is removed", "will take its place"];
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
@@ -209,10 +210,10 @@ fn members_come_and_go() {
     assert!(told.iter().all(|times| *times > 5), "{told:?}");
 }
 
-/// A member with an old copy of its data is told from one that is only behind, and takes its place
-/// again as one that lost its disk does.
+/// A member with an old copy of its data is distinguished from one that only lags, and rejoins like
+/// one that lost its disk.
 #[test]
-fn who_has_forgotten_its_promises_is_noticed() {
+fn member_with_rolled_back_data_is_detected() {
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         let (mut put_back, mut noticed) = (0, 0);
         for seed in 0..number("SYNOD_SEEDS").unwrap_or(12) {
@@ -230,9 +231,9 @@ fn who_has_forgotten_its_promises_is_noticed() {
     }
 }
 
-/// What came later strikes in the seeds that are meant to have it.
+/// Close and partial-partition faults occur in the seeds that select them.
 #[test]
-fn later_faults_strike() {
+fn connection_faults_occur_in_selected_seeds() {
     let words = ["closes", "is reached, for", "a chain from", "the only one that the others"];
     let mut told = [0; 4];
     for seed in (0..60).filter(|seed| matches!(seed % 13, 0 | 1 | 2 | 5)) {
@@ -250,7 +251,7 @@ fn later_faults_strike() {
 #[test]
 fn clusters_grow_and_shrink() {
     let (mut joined, mut left, mut runs) = (0, 0, 0);
-    // The quick level takes half of them.
+    // The quick test level runs half of the seeds.
     let step = if number("SYNOD_SEEDS").is_some() { 3 } else { 6 };
     for protocol in [Protocol::Raft, Protocol::Paxos, Protocol::Zab] {
         for seed in (10_002..10_062).step_by(step) {

@@ -293,7 +293,7 @@ mod tests {
     use std::collections::BTreeMap;
     use synod_base::Rng;
 
-    /// Beginnings that many keys share, some of them of one another, and zeros where a head has its own.
+    /// Generates keys with shared and nested prefixes, and with zero bytes that resemble padding.
     fn key(rng: &mut Rng) -> Bytes {
         const BEGIN: [&[u8]; 6] = [
             b"",
@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_a_btreemap_for_any_keys() {
+    fn sorted_map_behaves_like_btreemap() {
         let mut rng = Rng::new(1);
         for round in 0..12 {
             let (mut sorted, mut model) = (PrefixBTree::default(), BTreeMap::new());

@@ -387,9 +387,9 @@ mod tests {
     use std::time::Duration;
     use synod_mvcc::{StoreBatch, StoreRead, Space, Store};
 
-    /// As on a slow disk, where a list of tables takes long to become durable.
+    /// Holding the lock simulates a slow disk, where syncing the list of tables takes a long time.
     #[test]
-    fn nobody_who_reads_or_writes_waits_for_the_trees_lock() {
+    fn reads_and_writes_never_wait_for_tree_lock() {
         let folder = tempfile::tempdir().expect("a folder");
         let mut store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
         let put = |store: &mut DiskStore, key: &'static str| {

@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_lives_as_long_as_a_pin_sees_it() {
+    fn version_is_kept_while_pinned() {
         let memtable = Memtable::default();
         put(&memtable, 5, "k", "a", &[]);
         put(&memtable, 7, "k", "b", &[6]);
@@ -333,7 +333,7 @@ mod tests {
         assert_eq!(at(&memtable, 5), None);
         assert_eq!(at(&memtable, 6), Some(Some("a".into())));
         assert_eq!(at(&memtable, 8), Some(Some("b".into())));
-        // Nobody reads "b"; 6 still reads "a".
+        // No pin sees "b". The pin at 6 still sees "a".
         put(&memtable, 9, "k", "c", &[6, 12]);
         assert_eq!(memtable.bytes(), full);
         assert_eq!(at(&memtable, 6), Some(Some("a".into())));
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn scans_go_on_across_pieces_and_writes_both_ways() {
+    fn scans_span_chunks_and_concurrent_writes_in_both_directions() {
         let memtable = Memtable::default();
         let mut batch = StoreBatch::default();
         let keys: Vec<Bytes> = (0..1000).map(|n| Bytes::from(format!("{n:04}"))).collect();
@@ -356,7 +356,7 @@ mod tests {
         for reverse in [false, true] {
             let mut scan = memtable.scan(Space::Latest, b"0100", Some(b"0900"), reverse, 2);
             let mut seen: Vec<Bytes> = scan.by_ref().take(20).map(|(key, _)| key).collect();
-            // What is written meanwhile is above the number that is read at.
+            // Concurrent writes have higher sequence numbers than the scan.
             put(&memtable, 3, "0555x", "new", &[2]);
             put(&memtable, 4, "0556", "new", &[2]);
             for (key, value) in scan {

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn commits_are_slowed_little_by_little() {
+    fn commit_throttling_increases_gradually() {
         let second = |runs, sealed| {
             let (mut pace, mut waited) = (WriteThrottle::default(), Duration::ZERO);
             for _ in 0..64 {
@@ -77,17 +77,17 @@ mod tests {
             }
             waited.as_millis()
         };
-        // 4 MiB.
+        // Each call writes 4 MiB.
         assert_eq!(second(UNTHROTTLED_RUNS_MAX, 1), 0);
         assert_eq!(second(UNTHROTTLED_RUNS_MAX + 1, 0), 62);
         assert_eq!(second(UNTHROTTLED_RUNS_MAX + 4, 0), 500);
         assert_eq!(second(UNTHROTTLED_RUNS_MAX, SEALED_MAX), 1_000);
-        // No commit waits longer, however far the workers are behind.
+        // The delay per commit is capped, however far the workers lag.
         assert_eq!(second(1_000, 0), 64 * DELAY_MAX.as_millis());
     }
 
     #[test]
-    fn what_is_owed_is_forgotten_once_they_have_caught_up() {
+    fn throttling_debt_resets_when_workers_catch_up() {
         let mut pace = WriteThrottle::default();
         assert_eq!(pace.delay(64 << 20, UNTHROTTLED_RUNS_MAX + 3, 0), DELAY_MAX);
         assert_eq!(pace.delay(1, UNTHROTTLED_RUNS_MAX + 3, 0), DELAY_MAX);
@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn removals_wait_before_commits_do() {
+    fn removals_pause_before_commits_are_throttled() {
         assert!(is_behind(UNTHROTTLED_RUNS_MAX - 1, 0) && throttle_steps(UNTHROTTLED_RUNS_MAX - 1, 0) == 0);
         assert!(is_behind(0, 1) && throttle_steps(0, 1) == 0);
         assert!(!is_behind(UNTHROTTLED_RUNS_MAX - 2, 0));

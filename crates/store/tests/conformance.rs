@@ -1,4 +1,4 @@
-//! The store on disk against the suite that every store must pass.
+//! Runs the store conformance suite against the disk store.
 
 use synod_mvcc::conformance::{StoreFixture, run};
 use synod_store::{DiskOptions, DiskStore};
@@ -18,7 +18,7 @@ impl StoreFixture for Disk {
     }
 
     fn crash(&mut self, store: DiskStore) -> DiskStore {
-        // What is only in memory goes with it, as in a crash.
+        // Dropping the store loses in-memory data, as a crash would.
         drop(store);
         DiskStore::open(self.folder.path(), self.options).expect("it opens again")
     }
@@ -29,19 +29,18 @@ fn conforms(options: DiskOptions) {
 }
 
 #[test]
-fn conforms_as_configured() {
+fn conforms_with_default_options() {
     conforms(DiskOptions::default());
 }
 
-/// Memtables of next to nothing: every few commits seal one, so flushes,
-/// compactions and views meet all the time.
+/// Tiny memtables fill every few commits, so flushes, compactions and views overlap constantly.
 #[test]
 fn conforms_with_tiny_memtables() {
     conforms(DiskOptions { memtable_bytes: 4 << 10, ..DiskOptions::default() });
 }
 
 #[test]
-fn is_locked_while_open() {
+fn directory_is_locked_while_open() {
     let folder = tempfile::tempdir().expect("a folder");
     let first = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
     let second = DiskStore::open(folder.path(), DiskOptions::default());
@@ -52,7 +51,7 @@ fn is_locked_while_open() {
 }
 
 #[test]
-fn a_lost_current_file_deletes_no_generation() {
+fn missing_current_file_deletes_no_generation() {
     let folder = tempfile::tempdir().expect("a folder");
     let generation = folder.path().join("generation-7");
     std::fs::create_dir(&generation).expect("a directory");

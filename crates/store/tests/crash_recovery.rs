@@ -1,5 +1,5 @@
-//! The state over the store on disk: crashes at any point and a replay of what
-//! came after the applied index end in what the store in memory has.
+//! Runs the state on the disk store. After a crash at any point, replaying the log from the applied
+//! index must match the in-memory store.
 
 use bytes::Bytes;
 use synod_base::Rng;
@@ -42,7 +42,7 @@ fn hash<S: Store>(state: &StateMachine<S>) -> u32 {
 }
 
 #[test]
-fn crashes_and_replays() {
+fn replay_after_crash_matches_memory_store() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut rng = Rng::new(11);
     let mut memory = StateMachine::open(MemStore::new(), StateLimits::default()).expect("it opens");
@@ -82,7 +82,7 @@ fn crashes_and_replays() {
     installs(&memory, &mut disk);
 }
 
-/// Sends the state in memory to the one on disk.
+/// Installs a snapshot of the in-memory state into the disk state.
 fn installs(memory: &StateMachine<MemStore>, disk: &mut StateMachine<DiskStore>) {
     let writer = SnapshotWriter::new(memory.reader().published(), 4 << 10);
     let mut reader = SnapshotReader::new();
@@ -99,9 +99,9 @@ fn installs(memory: &StateMachine<MemStore>, disk: &mut StateMachine<DiskStore>)
     assert_eq!(hash(disk), hash(memory));
 }
 
-/// Behind a long deletion, the next key is many marks away, until these are compacted.
+/// After a large deletion, many tombstones precede the next key until they are compacted.
 #[test]
-fn whom_others_wait_for_does_not_pass_over_all_that_was_deleted() {
+fn bounded_reads_do_not_scan_all_tombstones() {
     let folder = tempfile::tempdir().expect("a folder");
     let store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
     let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
@@ -128,7 +128,7 @@ fn whom_others_wait_for_does_not_pass_over_all_that_was_deleted() {
         let found = reader.range(&all).expect("it reads").expect("it is allowed");
         assert_eq!(found.count, 1);
         assert_eq!(state.cost(&delete, 1_000).expect("it reads"), None);
-        // And once the marks are in tables.
+        // Repeat with the tombstones flushed to tables.
         state.store_mut().sync().expect("it syncs");
     }
 }
@@ -140,7 +140,7 @@ fn bytes_read() -> u64 {
 }
 
 #[test]
-fn a_lookup_reads_a_few_blocks_although_indexes_do_not_fit_into_the_cache() {
+fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
     const KEYS: u64 = 100_000;
     const LOOKUPS: u64 = 200;
     let folder = tempfile::tempdir().expect("a folder");

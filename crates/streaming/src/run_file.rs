@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_come_back_and_damage_is_found() {
+    fn runs_round_trip_and_corruption_is_detected() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("runs");
         let mut writer = RunWriter::create(&path, 3).expect("a file");

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_bytes_are_in_the_order_of_keys() {
+    fn key_prefixes_preserve_sort_order() {
         let keys = [&b""[..], b"\0", b"a", b"a\0", b"ab", b"abcdefgh", b"abcdefghi", b"\xff"];
         assert!(keys.is_sorted_by_key(|key| pack_key_prefix(key)));
         assert_eq!(pack_key_prefix(b"a"), 0x61 << 56);

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counters_add_up_and_all_else_is_log() {
+    fn counters_accumulate_and_other_lines_are_logged() {
         let mut counters = Counters::new();
         for own in
             ["reporter:counter:words,long,2", "reporter:counter:words,long,3 ", "reporter:status:x"]

@@ -227,9 +227,10 @@ fn known_env_vars() -> BTreeSet<String> {
 mod tests {
     use super::*;
 
-    /// One that has the id of an option for all commands would be read as that option, and end the program.
+    /// An argument with the same id as a global option would be read as that option and crash the
+    /// program.
     #[test]
-    fn no_argument_is_taken_for_one_of_all_commands() {
+    fn argument_ids_do_not_collide_with_global_options() {
         fn check(command: &clap::Command, mut known: BTreeSet<String>) {
             let ids = |global: bool| {
                 let all = command.get_arguments().filter(move |arg| arg.is_global_set() == global);

@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_steady_series_takes_two_bits_a_sample() {
+    fn constant_series_takes_two_bits_per_sample() {
         let mut chunk = Chunk::new(Sample { at: 0, value: 7.0 });
         for i in 1..=1_000 {
             chunk.push(Sample { at: i * 1_000, value: 7.0 });

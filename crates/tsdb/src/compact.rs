@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn spans_grow_threefold_up_to_a_tenth_of_the_retention() {
+    fn block_ranges_triple_up_to_tenth_of_retention() {
         let hours = |retention: i64| -> Vec<i64> {
             let limits = Limits { retention: retention * HOUR, ..Limits::default() };
             level_ranges(&limits).iter().map(|s| s / HOUR).collect()
@@ -189,11 +189,11 @@ mod tests {
     }
 
     #[test]
-    fn what_fills_a_span_or_never_will_is_planned() {
+    fn full_or_closed_ranges_are_compacted() {
         assert_eq!(planned(&[]), None);
         assert_eq!(planned(&[(0, 2), (2, 4), (4, 6)]), None, "the newest stays");
         assert_eq!(planned(&[(0, 2), (2, 4), (4, 6), (6, 8)]), Some(vec![0, 1, 2]));
-        // A gap: nothing more will come before hour 6.
+        // There is a gap, but no more blocks will arrive before hour 6.
         assert_eq!(planned(&[(0, 2), (4, 6), (6, 8)]), Some(vec![0, 1]));
         assert_eq!(planned(&[(2, 4), (6, 8), (12, 14)]), None);
         assert_eq!(planned(&[(0, 6), (6, 12), (12, 18), (18, 20)]), Some(vec![0, 1, 2]));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_not_be_merged_yet_holds_up_no_others() {
+    fn ineligible_group_does_not_block_others() {
         let metas: Vec<BlockMeta> = (0..8).map(|n| meta(n * 2, n * 2 + 2)).collect();
         let metas: Vec<&BlockMeta> = metas.iter().collect();
         let spans = level_ranges(&Limits::default());
@@ -210,10 +210,10 @@ mod tests {
     }
 
     #[test]
-    fn what_overlaps_comes_first() {
+    fn overlapping_blocks_are_compacted_first() {
         assert_eq!(planned(&[(0, 2), (2, 4), (3, 4), (4, 6), (6, 8)]), Some(vec![1, 2]));
         assert_eq!(planned(&[(0, 2), (0, 2)]), Some(vec![0, 1]));
-        // A foreign block over the border of spans goes into a larger one.
+        // An imported block that crosses a range boundary is merged into a larger range.
         assert_eq!(planned(&[(0, 5), (5, 7), (7, 9), (14, 16)]), None);
         assert_eq!(planned(&[(0, 5), (5, 7), (7, 9), (20, 22)]), Some(vec![0, 1, 2]));
     }

@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_stay_and_are_found_by_their_series() {
+    fn newest_exemplars_are_kept_and_selected_by_series() {
         let mut all = ExemplarStore::new(3);
         let series = |n: &str| Labels::new([("__name__", "m"), ("n", n)]);
         for at in 0..5 {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_whose_exemplars_are_gone_begins_anew() {
+    fn eviction_resets_the_out_of_order_check() {
         let mut all = ExemplarStore::new(1);
         let (a, b) = (Labels::new([("n", "a")]), Labels::new([("n", "b")]));
         all.add(&a, exemplar("late", 100)).expect("taken");

@@ -285,7 +285,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// Some of each kind, of labels with few values and with many.
+    /// Generates matchers of every type, on labels of low and high cardinality.
     fn matcher() -> impl Strategy<Value = Matcher> {
         let name = prop::sample::select(vec!["few", "many", "rare", "none"]);
         let op = prop::sample::select(vec!["=", "!=", "=~", "!~"]);

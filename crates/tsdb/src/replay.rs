@@ -336,7 +336,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_record_of_any_bytes_is_refused_or_read_without_a_panic() {
+    fn arbitrary_record_never_panics() {
         let mut rng = synod_base::Rng::new(7);
         let mut head = Head::new(Limits::default());
         replay(&mut head, &mut SpillIndex::default(), None, |replay| {

@@ -126,7 +126,7 @@ mod tests {
     use crate::limits::Limits;
 
     #[test]
-    fn what_is_put_is_read_and_no_bit_of_it_may_differ() {
+    fn records_round_trip_and_corruption_is_detected() {
         let mut head = Head::new(Limits::default());
         let labels = Labels::new([("__name__", "m"), ("n", "1")]);
         let id = head.series(&labels).expect("room");

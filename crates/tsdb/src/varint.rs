@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_their_highest_bytes() {
+    fn truncated_values_fill_the_high_bytes() {
         let bytes = 0x0102_0304_0506_0708_u64.to_be_bytes();
         for len in 0..=15_usize {
             let (mut rest, kept) = (&bytes[..], len.min(8));
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_of_any_length_are_read() {
+    fn varints_of_every_length_round_trip() {
         for shift in 0..64 {
             for number in [1u64 << shift, (1 << shift) - 1, u64::MAX >> shift] {
                 let mut out = Vec::new();

@@ -292,7 +292,7 @@ mod tests {
         JournalOptions { segment_bytes: 1 << 20, spares_max: 1 }
     }
 
-    /// With what is older than `floor` in blocks.
+    /// Opens the log as if samples older than the given time were in blocks.
     fn open(disk: MemDisk, floor: i64) -> (Head, SeriesLog<MemDisk>, ReplayStats) {
         let mut head = Head::new(Limits { block_range: 100_000, ..Limits::default() });
         head.raise_floor(floor);
@@ -300,7 +300,7 @@ mod tests {
         (head, log, recovered)
     }
 
-    /// Rounds of a hundred series, a second apart.
+    /// Appends rounds of samples to 100 series, one second apart.
     fn fill(
         head: &mut Head,
         log: &mut SeriesLog<MemDisk>,
@@ -317,7 +317,7 @@ mod tests {
                 taken.push((id, sample.value));
             }
             gather.add(head, round * 1_000, &taken);
-            // As if blocks were cut.
+            // Simulate cutting blocks.
             if let Some(until) = head.next_cut() {
                 head.raise_floor(until);
                 head.trim(0..head.slots(), until, true);
@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_is_there_after_a_crash_and_what_was_not_may_be_gone() {
+    fn written_samples_survive_a_crash() {
         let (mut head, mut log, _) = open(MemDisk::default(), 0);
         let mut gather = LogBuffer::default();
         fill(&mut head, &mut log, &mut gather, 0..50);
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn old_segments_go_and_the_rest_can_be_read_without_them() {
+    fn old_segments_are_deleted_and_rest_replays() {
         let (mut head, mut log, _) = open(MemDisk::default(), 0);
         let mut gather = LogBuffer::default();
         fill(&mut head, &mut log, &mut gather, 0..3_000);
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(recovered.skipped, 0);
         assert!(recovered.in_blocks < 120_000, "{recovered:?}");
         assert_eq!(held(&again), held(&head));
-        // And it goes on.
+        // The log accepts writes after recovery.
         let (mut head, mut gather) = (again, LogBuffer::default());
         fill(&mut head, &mut log, &mut gather, 3_000..3_010);
         let last = head.select(&[], 3_009_000, i64::MAX).expect("whole");
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn all_comes_back_though_no_block_was_cut_for_long() {
+    fn replay_recovers_all_samples_when_blocks_are_overdue() {
         let (mut head, mut log, _) = open(MemDisk::default(), 0);
         let mut gather = LogBuffer::default();
         for round in 0..400 {
@@ -392,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn late_samples_come_back_though_newer_ones_are_in_blocks() {
+    fn replay_recovers_late_samples_older_than_blocks() {
         let (mut head, mut log, _) = open(MemDisk::default(), 0);
         let mut gather = LogBuffer::default();
         fill(&mut head, &mut log, &mut gather, 0..300);

@@ -1,4 +1,4 @@
-//! Our blocks and Prometheus's own tools, both ways.
+//! Tests block compatibility with Prometheus's tools in both directions.
 
 #[path = "it/common/mod.rs"]
 mod common;
@@ -29,7 +29,7 @@ fn labels(n: u64) -> Labels {
     Labels::new([("__name__", "m"), ("job", job), ("instance", &format!("host-{n}"))])
 }
 
-/// Half a day of some series, a sample every fifteen seconds or so.
+/// Generates 12 hours of samples for 20 series, about one every 15 seconds.
 fn samples(mut take: impl FnMut(Labels, i64, f64)) {
     let mut rng = Rng::new(1);
     for round in 0..12 * 240 {
@@ -46,7 +46,7 @@ fn samples(mut take: impl FnMut(Labels, i64, f64)) {
     }
 }
 
-/// What `promtool tsdb dump` prints, as a model.
+/// Parses the output of `promtool tsdb dump` into a model.
 fn dumped(folder: &str) -> Model {
     let mut model = Model::new();
     for line in promtool(&["tsdb", "dump", folder]).lines() {
@@ -66,7 +66,7 @@ fn dumped(folder: &str) -> Model {
 fn promtool_reads_our_blocks() {
     let dir = tempfile::tempdir().expect("a folder");
     let folder = dir.path().to_str().expect("a name");
-    // The late ones make blocks that overlap others until they are compacted.
+    // Late samples create blocks that overlap others until compaction.
     let limits = Limits { out_of_order: 13 * HOUR, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
     let mut model = Model::new();
@@ -75,7 +75,7 @@ fn promtool_reads_our_blocks() {
         model.entry(labels).or_default().insert(at, value.to_bits());
     });
     assert_eq!(store.cut().expect("space"), 5);
-    // A late one, and what the next cut needs to be due.
+    // Append a late sample, and one new enough to make the next cut due.
     store.append(&labels(3), BEGIN + 7_777, 0.5).expect("late");
     model.entry(labels(3)).or_default().insert(BEGIN + 7_777, 0.5f64.to_bits());
     let end = BEGIN + 14 * HOUR;
@@ -110,7 +110,7 @@ fn promtool_reads_our_blocks() {
 }
 
 #[test]
-fn promtool_reads_what_was_packed_and_unpacked() {
+fn promtool_reads_blocks_after_pack_and_unpack() {
     let dir = tempfile::tempdir().expect("a folder");
     let (data, out) = (dir.path().join("data"), dir.path().join("out"));
     let model = create_blocks(dir.path());
@@ -118,7 +118,7 @@ fn promtool_reads_what_was_packed_and_unpacked() {
     common::copy(&data, &before);
     let store = Store::real(&data, Limits::default());
     let bytes = store.blocks.bytes();
-    // Theirs too are packed without a difference, and their tools pass over what is packed.
+    // Prometheus's blocks pack losslessly too, and its tools skip packed blocks.
     assert_eq!(store.pack().expect("space"), store.blocks.all().len(), "{:?}", store.events());
     assert!(store.blocks.bytes() < bytes);
     assert_eq!(store.all(), model);
@@ -155,7 +155,7 @@ fn create_blocks(dir: &Path) -> Model {
 }
 
 #[test]
-fn we_read_the_blocks_of_prometheus() {
+fn store_reads_prometheus_blocks() {
     let dir = tempfile::tempdir().expect("a folder");
     let model = create_blocks(dir.path());
     let data = dir.path().join("data");
@@ -167,7 +167,8 @@ fn we_read_the_blocks_of_prometheus() {
     let matcher = Matcher::new("instance", "=~", "host-1.").expect("a matcher");
     let found = store.select(std::slice::from_ref(&matcher), BEGIN, BEGIN + HOUR);
     assert_eq!(found.expect("whole").len(), 10);
-    // Ours go on where theirs end, and theirs become part of ours.
+    // Our blocks continue where Prometheus's end, and compaction merges Prometheus's blocks into
+    // ours.
     assert!(store.append(&labels(0), BEGIN, 1.0).is_err());
     while store.compact().expect("space") > 0 {}
     assert!(store.blocks.all().len() < 6);
@@ -175,19 +176,19 @@ fn we_read_the_blocks_of_prometheus() {
     assert_eq!(dumped(data.to_str().expect("a name")), model);
 }
 
-/// The half day in blocks of ours.
+/// Writes the 12 hours of samples into our own blocks.
 fn write_blocks(folder: &Path) -> Store {
     let store = Store::real(folder, Limits::default());
     samples(|labels, at, value| {
         store.append(&labels, at, value).expect("in order");
     });
-    // So late that all of the half day is cut off.
+    // Append a sample new enough that all 12 hours are cut into blocks.
     store.append(&labels(0), BEGIN + 16 * HOUR, 1.0).expect("in order");
     store.cut().expect("space");
     store
 }
 
-/// What the same samples take in blocks of ours.
+/// Returns the size of the same samples in our blocks.
 fn bytes_of_ours(model: &Model) -> u64 {
     let dir = tempfile::tempdir().expect("a folder");
     let store = write_blocks(dir.path());
@@ -196,7 +197,7 @@ fn bytes_of_ours(model: &Model) -> u64 {
     store.blocks.bytes()
 }
 
-/// A request by HTTP/1.0 to a port of this machine; the answer.
+/// Sends an HTTP/1.0 POST to a local port and returns the response.
 fn post(port: u16, path: &str) -> std::io::Result<String> {
     use std::io::{Read, Write};
     let mut connection = std::net::TcpStream::connect(("127.0.0.1", port))?;
@@ -207,7 +208,7 @@ fn post(port: u16, path: &str) -> std::io::Result<String> {
 }
 
 #[test]
-fn a_server_of_prometheus_reads_ours_and_what_it_deletes_stays_deleted() {
+fn prometheus_reads_our_blocks_and_its_deletions_persist() {
     let dir = tempfile::tempdir().expect("a folder");
     drop(write_blocks(&dir.path().join("data")));
     let mut model = Model::new();
@@ -265,7 +266,7 @@ fn a_server_of_prometheus_reads_ours_and_what_it_deletes_stays_deleted() {
 }
 
 #[test]
-fn a_chunk_has_the_bytes_that_prometheus_gives_it() {
+fn chunk_encoding_matches_prometheus_byte_for_byte() {
     let dir = tempfile::tempdir().expect("a folder");
     create_blocks(dir.path());
     let store = Store::real(&dir.path().join("data"), Limits::default());

@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn each_operation_goes_to_its_cell_and_its_answer_comes_back_to_its_place() {
+    fn operations_split_by_shard_and_responses_keep_order() {
         let txn = TxnRequest {
             success: vec![put("a/1"), put("x"), put("a/2"), put("b/1")],
             ..TxnRequest::default()
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_taken_apart_is_refused() {
+    fn unsplittable_transaction_is_refused() {
         let refused = |ops: Vec<Op>| {
             let txn = TxnRequest { success: ops, ..TxnRequest::default() };
             split(&txn, &cells()).expect_err("it is refused").to_string()

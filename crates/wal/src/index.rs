@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_plan_stops_before_entries_that_a_later_segment_overwrites() {
+    fn read_plan_stops_before_overwritten_entries() {
         let index = index(&[(1, 10), (11, 20), (15, 30)]);
         let plan = |from| {
             let plan = index.plan(from, 25);
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_or_missing_segment_fails_the_read() {
+    fn damaged_or_missing_segment_fails_the_read() {
         let options = JournalOptions { segment_bytes: 32 << 10, ..JournalOptions::default() };
         let (mut journal, _) = Journal::open(MemDisk::default(), 7, options).expect("opened");
         let (mut index, payload) = (SegmentIndex::default(), [1_u8; 2_000]);
@@ -177,7 +177,7 @@ mod tests {
         let mut disk = journal.into_disk();
         assert_eq!(plan.read(&mut disk, 7).expect("whole").len(), 2);
         assert!(plan.read(&mut disk, 8).is_err(), "another node's");
-        // In the second record, which overwrites the first.
+        // Corrupt the second record, which supersedes the first.
         disk.overwrite(&file, 3_000, &[0; 64]);
         assert!(plan.read(&mut disk, 7).is_err());
         disk.remove(&file).expect("removed");

@@ -33,7 +33,7 @@ fn filled(n: usize) -> (Journal<MemDisk>, Vec<Vec<u8>>) {
 }
 
 #[test]
-fn what_was_appended_is_recovered_over_many_segments() {
+fn records_are_recovered_across_many_segments() {
     let (journal, all) = filled(100);
     assert!(journal.segments().len() > 3);
     let (mut journal, found) = open(journal.into_disk()).expect("reopen");
@@ -44,7 +44,7 @@ fn what_was_appended_is_recovered_over_many_segments() {
 }
 
 #[test]
-fn recycled_segments_do_not_bring_back_the_dead() {
+fn recycled_segments_do_not_resurrect_old_records() {
     let (mut journal, _) = filled(60);
     let keep = journal.segment();
     journal.drop_before(keep).expect("drop");
@@ -67,7 +67,7 @@ fn another_nodes_journal_is_refused() {
 }
 
 #[test]
-fn a_journal_goes_on_in_another_version_and_back() {
+fn journal_survives_format_upgrade_and_downgrade() {
     let (mut disk, mut all) = (MemDisk::default(), Vec::new());
     for life in 0..6 {
         let version = [VERSION, VERSION_OLDEST][life / 2 % 2];
@@ -77,7 +77,7 @@ fn a_journal_goes_on_in_another_version_and_back() {
         let before = journal.segment();
         all.push(payload(life));
         append(&mut journal, &all[life..]);
-        // The life before may have written the same.
+        // A new segment starts only if the previous run wrote a different version.
         let ended = life > 0 && life % 2 == 0;
         assert_eq!(journal.segment(), before + u64::from(ended), "{life}");
         disk = journal.into_disk();
@@ -89,7 +89,7 @@ fn a_journal_goes_on_in_another_version_and_back() {
 }
 
 #[test]
-fn an_unknown_version_is_named_with_its_writer() {
+fn unknown_version_error_names_the_writer() {
     let (journal, _) = filled(3);
     let mut disk = journal.into_disk();
     let name = segment_name(1);
@@ -106,7 +106,7 @@ fn an_unknown_version_is_named_with_its_writer() {
 }
 
 #[test]
-fn a_missing_middle_segment_is_damage() {
+fn missing_middle_segment_is_corruption() {
     let (journal, _) = filled(100);
     let middle = journal.segments()[1];
     let mut disk = journal.into_disk();
@@ -114,10 +114,10 @@ fn a_missing_middle_segment_is_damage() {
     assert!(matches!(open(disk), Err(JournalError::Corrupt { .. })));
 }
 
-/// Each bit of the last batch, which nothing stands behind: its lengths above all, which a
-/// look for what was not written must not believe.
+/// Flips each bit of the last batch, which no later batch follows. The length fields matter most:
+/// the check for a torn write must not trust them.
 #[test]
-fn no_flipped_bit_makes_the_last_batch_a_torn_one() {
+fn bit_flip_is_never_mistaken_for_torn_batch() {
     let (journal, all) = filled(9);
     let name = segment_name(journal.segment());
     let mut disk = journal.into_disk();
@@ -135,7 +135,7 @@ fn no_flipped_bit_makes_the_last_batch_a_torn_one() {
 }
 
 #[test]
-fn a_journal_without_a_mark_gets_one() {
+fn missing_mark_file_is_recreated() {
     for n in [0, 3, 100] {
         let (journal, all) = filled(n);
         let last = journal.segment();
@@ -151,7 +151,7 @@ fn a_journal_without_a_mark_gets_one() {
 }
 
 #[test]
-fn a_damaged_mark_is_damage() {
+fn damaged_mark_file_is_corruption() {
     let (journal, _) = filled(3);
     let mut disk = journal.into_disk();
     disk.bytes_mut(MARK_FILE).expect("there")[25] ^= 1;
@@ -159,7 +159,7 @@ fn a_damaged_mark_is_damage() {
 }
 
 #[test]
-fn spares_of_another_size_are_not_used() {
+fn spare_segments_of_another_size_are_not_reused() {
     let (mut journal, _) = filled(60);
     journal.drop_before(journal.segment()).expect("dropped");
     let large = JournalOptions { segment_bytes: 8192, ..small() };
@@ -172,7 +172,7 @@ fn spares_of_another_size_are_not_used() {
 }
 
 #[test]
-fn a_failed_batch_closes_the_journal() {
+fn failed_batch_closes_the_journal() {
     let (mut journal, _) = filled(3);
     let big = vec![0u8; 5000];
     assert!(journal.append([(1u32, big.as_slice())].into_iter()).is_err());
@@ -183,8 +183,8 @@ fn a_failed_batch_closes_the_journal() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// A crash in the middle of an append keeps any subset of its sectors. What
-    /// was acknowledged before must be there; the torn batch is whole, or gone.
+    /// A crash during an append keeps any subset of its sectors. Acknowledged records must survive,
+    /// and the torn batch must be complete or absent.
     #[test]
     fn a_crash_during_an_append(before in 0usize..40, items in 1usize..8, seed: u64) {
         let (journal, all) = filled(before);
@@ -210,8 +210,8 @@ proptest! {
         }
     }
 
-    /// One flipped bit anywhere in what was acknowledged is never passed over:
-    /// either it hit padding, a stamp or unused space, or it is reported.
+    /// A flipped bit never loses acknowledged data silently: it either hits padding, a stamp or
+    /// unused space, or it is reported.
     #[test]
     fn a_flipped_bit(seed: u64) {
         let (journal, all) = filled(60);
@@ -229,7 +229,7 @@ proptest! {
         }
     }
 
-    /// What a file system may leave of a file: nothing of it, a part, zeros.
+    /// A file system may lose a file, truncate it or fill it with zeros.
     #[test]
     fn a_lost_file(batches in 1usize..40, seed: u64, kind in 0..3) {
         let (mut journal, all) = filled(batches * 3);
@@ -256,7 +256,7 @@ proptest! {
             _ => disk.bytes_mut(&name).expect("there").fill(0),
         }
         match open(disk) {
-            // The last one may have been made beforehand.
+            // The last segment may have been preallocated and still empty.
             Ok((_, found)) => prop_assert!(found == all, "lost {}", all.len() - found.len()),
             Err(JournalError::Corrupt { .. }) => {}
             Err(other) => prop_assert!(false, "{}", other),
@@ -310,10 +310,10 @@ impl Disk for NoSync {
     }
 }
 
-/// A process that is killed between the write and the sync of a batch: the next one
-/// reads that batch, and may act on it, before it writes anything itself.
+/// A process is killed between writing and syncing a batch. The next process reads that batch, and
+/// may act on it before writing anything itself.
 #[test]
-fn what_is_recovered_is_durable() {
+fn recovered_records_are_durable() {
     let (journal, all) = filled(6);
     let (mut journal, _) = Journal::open(NoSync(journal.into_disk()), NODE, small()).expect("open");
     let more = payload(50);
@@ -327,8 +327,8 @@ fn what_is_recovered_is_durable() {
 }
 
 proptest! {
-    /// One torn batch after another, each under the same number: what the first left
-    /// is not taken for a piece of the second.
+    /// Consecutive torn batches share a number. Remains of the first must not be mistaken for part
+    /// of the second.
     #[test]
     fn batches_torn_one_after_another_are_cut(
         n in 1usize..9,
@@ -339,7 +339,7 @@ proptest! {
         let mut disk = journal.into_disk();
         let mut rng = Rng::new(seed);
         for size in sizes {
-            // What it wipes is synced; only what it appends is not.
+            // Wiping the torn tail is synced, but the next append is not.
             let (journal, found) = open(disk).map_err(|e| TestCaseError::fail(e.to_string()))?;
             prop_assert!(found.len() >= all.len());
             let disk_now = NoSync(journal.into_disk());
@@ -354,7 +354,7 @@ proptest! {
     }
 }
 
-/// A disk that outlives its journals, and whose syncs fail at will.
+/// A disk that outlives its journals, with injectable sync failures.
 #[derive(Clone, Default)]
 struct Shared(Arc<Mutex<(MemDisk, Option<u64>)>>);
 
@@ -363,7 +363,7 @@ impl Shared {
         f(&mut self.0.lock().expect("one thread").0)
     }
 
-    /// The sync after so many more fails.
+    /// Makes a sync fail after the given number of successful ones.
     fn fail_after(&self, syncs: Option<u64>) {
         self.0.lock().expect("one thread").1 = syncs;
     }
@@ -403,10 +403,10 @@ impl Disk for Shared {
     }
 }
 
-/// The pages of a sync that failed are read as they were written, no later sync writes
-/// them, and a loss of power takes them: the next process writes them again.
+/// After a failed sync, the pages still read as written, but no later sync flushes them and a power
+/// loss drops them. The next process must rewrite them.
 #[test]
-fn what_a_failed_sync_left_is_written_again() {
+fn data_from_failed_sync_is_rewritten() {
     let disk = Shared::default();
     let (mut journal, _) = Journal::open(disk.clone(), NODE, small()).expect("open");
     for i in 0..3 {
@@ -423,8 +423,8 @@ fn what_a_failed_sync_left_is_written_again() {
 }
 
 proptest! {
-    /// Syncs fail whenever they like, at the start and while a tail is wiped too, and the
-    /// power goes: what was acknowledged stays, and nothing is taken for damage.
+    /// Syncs fail at random, including at startup and while wiping a torn tail, and power is lost.
+    /// Acknowledged records must survive, and no corruption may be reported.
     #[test]
     fn syncs_fail_over_many_lives(seed: u64) {
         let mut rng = Rng::new(seed);
@@ -448,7 +448,7 @@ proptest! {
                         }
                         acked.push(bytes);
                     }
-                    // A batch that is under way when the power goes.
+                    // A batch that is in flight when power is lost.
                     if !failed && rng.one_in(2) {
                         let mut torn = NoSync(disk.with(|d| d.clone()));
                         let now = Journal::open(torn, NODE, small());

@@ -250,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_inputs_are_what_both_sides_can_read() {
+    fn generated_inputs_have_the_expected_format() {
         let dir = tempfile::tempdir().expect("a folder");
         let (records, words) = (dir.path().join("records"), dir.path().join("words"));
         write_records(&records, 1).expect("it is written");

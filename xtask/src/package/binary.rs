@@ -132,7 +132,7 @@ mod tests {
     use crate::package::ARCHS;
 
     #[test]
-    fn a_program_with_libraries_is_told_from_others() {
+    fn detects_dynamic_linking_and_wrong_architecture() {
         let own = std::env::current_exe().expect("this test");
         let own = std::fs::read(own).expect("it can be read");
         let here = ARCHS.into_iter().find(|a| a.is_host()).expect("a machine that is known");

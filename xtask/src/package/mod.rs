@@ -284,7 +284,7 @@ mod tests {
     use super::{SourceRevision, date};
 
     #[test]
-    fn dates() {
+    fn converts_unix_time_to_dates() {
         assert_eq!(date(0), (1970, 1, 1));
         assert_eq!(date(11_016), (2000, 2, 29));
         assert_eq!(date(11_017), (2000, 3, 1));

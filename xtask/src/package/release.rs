@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tag_needs_its_version_its_changes_and_a_clean_checkout() {
+    fn tag_requires_matching_version_changelog_and_clean_checkout() {
         let source =
             |revision: &str| SourceRevision { version: "1.2.3", revision: revision.into(), time: 0 };
         assert_eq!(check_tag("v1.2.3", &source("abc")), Ok(()));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn notes_keep_only_links_that_work_anywhere() {
+    fn release_notes_keep_only_absolute_links() {
         let text = "[a] see [jobs](docs/jobs.md#x) and [the RFC](https://example.org/1).";
         let options = "[a] see jobs (`docs/jobs.md#x`) and [the RFC](https://example.org/1).";
         assert_eq!(without_local_links(text), options);

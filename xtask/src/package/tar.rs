@@ -76,7 +76,7 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn the_system_reads_what_is_written() {
+    fn system_tar_reads_the_archive() {
         let mut tar = Tar::new(1_700_000_000);
         tar.file("usr/bin/a", 0o755, b"program");
         tar.file("usr/bin/b", 0o644, &[b'x'; 513]);

@@ -92,7 +92,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn python_reads_what_is_written() {
+    fn python_zipfile_reads_the_archive() {
         let write = || {
             let mut zip = Zip::new(1_700_000_001);
             zip.file("bin/a", 0o755, b"program").expect("it is packed");

@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_skip_fails_only_a_strict_run() {
+    fn skip_fails_only_a_strict_run() {
         let test = Test::example("synod", "cluster", "a::b");
         let summary = |strict, outcome| {
             let finished = Finished { test: &test, outcome, duration: Duration::ZERO };
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_selection_is_an_error() {
+    fn empty_selection_is_an_error() {
         assert!(Runner::default().run(&[]).is_err());
     }
 }

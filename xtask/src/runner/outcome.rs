@@ -57,7 +57,7 @@ mod tests {
     const PANIC: &str = "thread 'a' (7) panicked at a.rs:2:1:\nassertion failed\n";
 
     #[test]
-    fn a_skip_is_never_a_pass() {
+    fn skip_never_counts_as_a_pass() {
         assert_eq!(Outcome::of(true, PASSED), Outcome::Passed);
         assert_eq!(Outcome::of(false, SKIP), Outcome::Skipped("needs root".into()));
         let in_part = format!("SKIPPED: needs dig\n{PASSED}");
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skip_hides_no_failure() {
+    fn skip_does_not_hide_a_failure() {
         assert_eq!(Outcome::of(false, &format!("{SKIP}{PANIC}")), Outcome::Failed);
         assert_eq!(Outcome::of(false, &format!("SKIPPED: a part\n{PANIC}")), Outcome::Failed);
         assert_eq!(Outcome::of(false, "SKIPPED: a part\n"), Outcome::Failed);

@@ -1,3 +1,3 @@
-//! What is packed, with real processes: `cargo xtask test --cluster`.
+//! Package tests with real processes: `cargo xtask test --cluster`.
 
 mod wheel;

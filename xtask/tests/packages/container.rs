@@ -1,5 +1,5 @@
-//! Runs an image as a container engine does: its files as the root, its user, its environment,
-//! its entry point, and a network of its own.
+//! Runs an image as a container engine does: with its root filesystem, user, environment and
+//! entrypoint, in its own network namespace.
 
 use crate::net::Net;
 use serde_json::Value;
@@ -9,10 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// An image that was unpacked once for each container.
+/// An image archive, unpacked separately for each container.
 pub struct Image {
     archive: PathBuf,
-    /// How it is run, as it says itself.
+    /// The image's runtime configuration.
     pub config: Value,
     layer: String,
 }
@@ -36,7 +36,7 @@ impl Image {
         Image { archive: archive.to_owned(), config: config["config"].clone(), layer }
     }
 
-    /// The words of a list in the image's settings.
+    /// Returns a list of strings from the image configuration.
     pub fn words(&self, path: &str) -> Vec<String> {
         let list = self.config.pointer(path).and_then(Value::as_array).expect(path);
         list.iter().map(|word| word.as_str().expect("a word").to_owned()).collect()
@@ -52,7 +52,7 @@ impl Image {
     }
 }
 
-/// One container: a machine of the network with the image's files.
+/// A container: a test machine with the image's root filesystem.
 pub struct Container<'a> {
     image: &'a Image,
     net: &'a Net,
@@ -63,7 +63,7 @@ pub struct Container<'a> {
 }
 
 impl<'a> Container<'a> {
-    /// `hosts` are the names that the engine's DNS would know.
+    /// Creates a container. The hosts file stands in for the engine's DNS.
     pub fn new(
         image: &'a Image,
         (net, machine): (&'a Net, usize),
@@ -73,7 +73,7 @@ impl<'a> Container<'a> {
     ) -> Container<'a> {
         image.unpack(&root);
         std::fs::write(root.join("etc/hosts"), hosts).expect("names");
-        // Engines give a container the usual devices.
+        // Container engines provide these standard devices.
         std::fs::create_dir(root.join("dev")).expect("a folder");
         for (name, minor) in [("random", "8"), ("urandom", "9")] {
             let device = root.join("dev").join(name);
@@ -102,11 +102,11 @@ impl<'a> Container<'a> {
         command
     }
 
-    /// Starts what the image starts.
+    /// Starts the image's entrypoint with its default command.
     pub fn start(&mut self) {
         let words = [self.image.words("/Entrypoint"), self.image.words("/Cmd")].concat();
         let log = File::options().create(true).append(true).open(self.log()).expect("a log");
-        // `nsenter` becomes the server, which ends with the test.
+        // `nsenter` execs the server, which exits with the test.
         let args = [&words[1..], &["--with-parent".to_owned()]].concat();
         let mut command = self.command(&words[0], &args);
         self.server = Some(command.stdout(Stdio::null()).stderr(log).spawn().expect("nsenter"));
@@ -116,22 +116,21 @@ impl<'a> Container<'a> {
         self.root.with_extension("log")
     }
 
-    /// Runs the image's own program beside the server; gives whether it succeeded, and what it
-    /// said.
+    /// Runs the image's binary in the container, and returns whether it succeeded and its output.
     pub fn exec(&self, args: &[&str]) -> (bool, String) {
         let program = &self.image.words("/Entrypoint")[0];
         let args: Vec<String> = args.iter().map(|arg| (*arg).to_owned()).collect();
         said(&mut self.command(program, &args))
     }
 
-    /// The image's health check.
+    /// Runs the image's health check.
     pub fn health(&self) -> (bool, String) {
         let words = self.image.words("/Healthcheck/Test");
         assert_eq!(words[0], "CMD");
         said(&mut self.command(&words[1], &words[2..]))
     }
 
-    /// Until the health check succeeds.
+    /// Waits until the health check passes.
     pub fn wait_healthy(&self) {
         let begun = Instant::now();
         loop {
@@ -145,7 +144,7 @@ impl<'a> Container<'a> {
         }
     }
 
-    /// Asks the server to stop, as an engine does, and gives whether it ended well.
+    /// Sends SIGTERM, as an engine does, and returns whether the server exited cleanly.
     pub fn stop(&mut self) -> bool {
         let mut server = self.server.take().expect("it runs");
         let killed = Command::new("kill").arg(server.id().to_string()).status().expect("kill");
@@ -163,7 +162,7 @@ impl Drop for Container<'_> {
     }
 }
 
-/// Runs a command; gives whether it succeeded, and what it said.
+/// Runs a command, and returns whether it succeeded and its output.
 pub fn said(command: &mut Command) -> (bool, String) {
     let out = command.output().expect("a program");
     let text = [out.stdout, out.stderr].concat();

@@ -1,4 +1,4 @@
-//! The Debian package, on three machines with systemd, as `docs/operate/cluster.md` has it.
+//! Tests the Debian package on three systemd machines, following `docs/operate/cluster.md`.
 
 use crate::machine::{CLUSTER_FILE, Machine};
 use crate::net::Net;
@@ -8,7 +8,7 @@ use synod_testkit::{require_program, require_root};
 /// Waits until the node runs.
 const ACTIVE: &str = "timeout 60 sh -c 'until systemctl is-active synod; do sleep 0.1; done'";
 
-/// The settings of the first machine, as the manual shows them.
+/// Returns the first machine's configuration from the manual.
 fn settings() -> String {
     let page = std::fs::read_to_string(root().join("docs/operate/cluster.md")).expect("the page");
     let block = page.split("```toml\n").nth(1).expect("settings");
@@ -16,7 +16,7 @@ fn settings() -> String {
 }
 
 #[test]
-fn three_machines_become_a_cluster_that_is_upgraded_and_restored() {
+fn deb_cluster_is_installed_upgraded_and_restored() {
     require_root("start containers");
     require_program("mmdebstrap", "apt-get install mmdebstrap");
     require_program("systemd-nspawn", "apt-get install systemd-container");
@@ -28,7 +28,7 @@ fn three_machines_become_a_cluster_that_is_upgraded_and_restored() {
         let said = machine.run("dpkg -i /mnt/synod.deb");
         assert!(said.contains("synod is not started"), "{said}");
         assert!(!machine.try_run("systemctl is-active synod").0);
-        // No line but the title: nobody listens.
+        // Only the header line: nothing is listening.
         assert_eq!(machine.run("cat /proc/net/tcp | wc -l"), "1");
 
         let first = settings();
@@ -68,21 +68,21 @@ fn three_machines_become_a_cluster_that_is_upgraded_and_restored() {
     }
     machines[0].run("systemctl reload synod");
 
-    // One that has lost its disk gets everything from the others.
+    // A node that lost its disk recovers from the others.
     machines[2].run("systemctl stop synod && rm -r /var/lib/synod && systemctl start synod");
     machines[2].run("timeout 60 sh -c 'until synod status --ready; do sleep 0.1; done'");
     assert_eq!(machines[2].run("synod get greeting"), "2");
 
     restore(&machines);
 
-    // The data outlive the package.
+    // Purging the package keeps the data.
     let said = machines[1].run("dpkg --purge synod");
     assert!(said.contains("rm -r /var/lib/synod"), "{said}");
     assert!(machines[1].run("ls /var/lib/synod").contains("member.json"));
     machines[0].run("synod put greeting last");
 }
 
-/// A backup becomes a new cluster on the same machines, as `docs/operate/backup.md` has it.
+/// Restores a backup into a new cluster on the same machines, following `docs/operate/backup.md`.
 fn restore(machines: &[Machine]) {
     let members = settings();
     let members = members.lines().find_map(|line| line.strip_prefix("initial-cluster = "));

@@ -7,8 +7,7 @@ use serde_json::Value;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The nodes that a file in `deploy` describes: each one's name in the network, and its
-/// environment.
+/// The nodes that a file in `deploy` describes: each one's hostname and environment.
 type Nodes = Vec<(String, Vec<(String, String)>)>;
 
 fn documents(name: &str) -> Vec<Value> {
@@ -30,7 +29,7 @@ fn compose() -> Nodes {
     services.iter().map(|(name, service)| (name.clone(), environment(service))).collect()
 }
 
-/// What Kubernetes makes of the StatefulSet.
+/// Returns the pods that Kubernetes would create from the StatefulSet.
 fn kubernetes() -> Nodes {
     let all = documents("kubernetes.yaml");
     let set = &all.iter().find(|d| d["kind"] == "StatefulSet").expect("a set")["spec"];
@@ -50,7 +49,7 @@ fn kubernetes() -> Nodes {
     (0..set["replicas"].as_u64().expect("a number")).map(node).collect()
 }
 
-/// Containers for these nodes, each with its files below `folder`.
+/// Creates containers for these nodes, with their root filesystems under the given directory.
 fn containers<'a>(
     image: &'a Image,
     net: &'a Net,
@@ -66,7 +65,7 @@ fn containers<'a>(
 }
 
 #[test]
-fn three_pods_form_the_cluster_of_the_kubernetes_file() {
+fn kubernetes_manifest_forms_a_three_node_cluster() {
     let folder = tempfile::tempdir().expect("a folder");
     let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
     let mut nodes = containers(&image, &net, folder.path(), kubernetes());
@@ -75,13 +74,13 @@ fn three_pods_form_the_cluster_of_the_kubernetes_file() {
     nodes.iter().for_each(Container::wait_healthy);
     assert!(nodes[0].exec(&["put", "greeting", "hello"]).0);
     assert_eq!(nodes[2].exec(&["get", "greeting"]), (true, "hello".into()));
-    // The page that the readiness probe asks.
+    // The endpoint that the readiness probe requests.
     let page = format!("http://{}:7070/readyz", Net::address(1));
     assert_eq!(said(net.on(0).args(["curl", "--silent", "--fail", &page])), (true, "ok".into()));
 }
 
 #[test]
-fn three_containers_form_the_cluster_of_the_compose_file() {
+fn compose_file_forms_a_three_node_cluster() {
     let folder = tempfile::tempdir().expect("a folder");
     let (image, net) = (Image::open(&package("synod-image-amd64.tar")), Net::new(3));
     let mut nodes = containers(&image, &net, folder.path(), compose());
@@ -97,7 +96,7 @@ fn three_containers_form_the_cluster_of_the_compose_file() {
     for name in ["n1", "n2", "n3", "leads term"] {
         assert!(status.contains(name), "{status}");
     }
-    // Another program than ours agrees.
+    // Cross-check with etcdctl.
     let etcdctl = root().join("target/peers/deb/etcd-client/usr/bin/etcdctl");
     let endpoint = format!("--endpoints={}:2379", Net::address(1));
     let read =
@@ -112,7 +111,7 @@ fn three_containers_form_the_cluster_of_the_compose_file() {
     nodes[0].wait_healthy();
     assert_eq!(nodes[0].exec(&["get", "greeting"]), (true, "again".into()));
 
-    // One alone cannot serve, and its check says why.
+    // A single node has no quorum, and its health check reports why.
     assert!(nodes[0].stop() && nodes[1].stop());
     let (healthy, why) = nodes[2].health();
     assert!(!healthy && why.contains("is not ready: linearizable_read failed"), "{why}");

@@ -1,4 +1,4 @@
-//! Whole Debian machines with systemd, in containers of `systemd-nspawn`.
+//! Full Debian systems with systemd, in `systemd-nspawn` containers.
 
 use crate::container::said;
 use crate::net::Net;
@@ -8,10 +8,10 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// Where the manual puts the file by which nodes and people are let in.
+/// The manual's path for the cluster file, which authenticates nodes and users.
 pub const CLUSTER_FILE: &str = "/etc/synod/cluster.pem";
 
-/// The files of a fresh Debian, fetched once.
+/// Returns the root filesystem of a fresh Debian, downloaded once.
 pub fn debian() -> PathBuf {
     let folder = crate::root().join("target/package/debian");
     if !folder.exists() {
@@ -28,17 +28,17 @@ pub fn debian() -> PathBuf {
     folder
 }
 
-/// A machine that runs. What it writes goes with it.
+/// A running machine. Its writes are discarded when it stops.
 pub struct Machine<'a> {
     container: Child,
     net: &'a Net,
     number: usize,
-    /// Its first process, as seen from here.
+    /// The host PID of its init process.
     init: String,
     _groups: Groups,
 }
 
-/// Control groups of the machine's own. Where systemd runs, it would make them.
+/// The machine's cgroups. On a systemd host, systemd would create them.
 struct Groups(Vec<PathBuf>);
 
 impl Groups {
@@ -56,14 +56,14 @@ impl Groups {
 
 impl Drop for Groups {
     fn drop(&mut self) {
-        // A group goes when those in it have gone. Its files are not to be removed.
+        // Remove child cgroups first. A cgroup's files cannot be unlinked.
         let removed = ["-depth", "-type", "d", "-exec", "rmdir", "{}", "+"];
         let _ = Command::new("find").args(&self.0).args(removed).status();
     }
 }
 
 impl<'a> Machine<'a> {
-    /// Boots it. `share` is a folder that it sees at `/mnt`.
+    /// Boots a machine, with the shared directory mounted at `/mnt`.
     pub fn boot(net: &'a Net, number: usize, share: &Path) -> Machine<'a> {
         let log = share.join(format!("machine-{number}.log"));
         let out = File::create(&log).expect("a log");
@@ -97,7 +97,7 @@ impl<'a> Machine<'a> {
         Machine { container, net, number, init, _groups: groups }
     }
 
-    /// Runs a command in it; gives whether it succeeded, and what it said.
+    /// Runs a command on the machine, and returns whether it succeeded and its output.
     pub fn try_run(&self, command: &str) -> (bool, String) {
         let mut enter = self.net.on(self.number);
         enter.args(["--target", &self.init, "--mount", "--uts", "--ipc", "--pid"]);
@@ -105,7 +105,7 @@ impl<'a> Machine<'a> {
         said(enter.args(["/bin/sh", "-c", command]).env("SYNOD_CLUSTER_FILE", CLUSTER_FILE))
     }
 
-    /// The same for one that must succeed.
+    /// Runs a command that must succeed, and returns its output.
     pub fn run(&self, command: &str) -> String {
         let (done, text) = self.try_run(command);
         assert!(done, "{command}: {text}\n{}", self.try_run("journalctl -u synod -n 20").1);
@@ -115,7 +115,7 @@ impl<'a> Machine<'a> {
 
 impl Drop for Machine<'_> {
     fn drop(&mut self) {
-        // It takes all its processes with it.
+        // Killing init kills all processes of the machine.
         let _ = Command::new("kill").args(["-9", &self.init]).status();
         let _ = self.container.wait();
     }

@@ -1,4 +1,4 @@
-//! What is shipped, started: `cargo xtask test --packages` builds the packages and runs this.
+//! Tests of the release packages: `cargo xtask test --packages` builds them and runs these tests.
 
 mod container;
 mod deb;
@@ -12,7 +12,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// The workspace's folder.
+/// Returns the workspace directory.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a workspace").to_owned()
 }
@@ -24,9 +24,9 @@ fn package(name: &str) -> PathBuf {
     path
 }
 
-/// What a command line means must not depend on the build: only here it is a release.
+/// Flags must behave the same in every build, and only this suite runs a release build.
 #[test]
-fn a_node_makes_its_cluster_file() {
+fn node_creates_its_cluster_file() {
     let dir = tempfile::tempdir().expect("a folder");
     let name = if cfg!(target_arch = "x86_64") { "synod-linux-amd64" } else { "synod-linux-arm64" };
     let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));

@@ -1,11 +1,12 @@
-//! Machines of the test's own: network namespaces that a bridge joins. They vanish with the test,
-//! however that ends, and this machine's network sees nothing of them.
+//! Test machines: network namespaces joined by a bridge. They vanish however the test ends, and are
+//! isolated from the host network.
 
 use std::io::{Read, Write};
 use std::process::{Child, Command, Stdio};
 use synod_testkit::require_root;
 
-/// A process that keeps a network namespace. It reads from the test, so it ends with the test.
+/// A process that holds a network namespace open. It reads a pipe from the test, so it exits with
+/// the test.
 struct Namespace(Child);
 
 impl Namespace {
@@ -17,7 +18,7 @@ impl Namespace {
             .stdout(Stdio::piped())
             .spawn()
             .expect("unshare");
-        // What it echoes shows that the namespace is there.
+        // The echo proves that the namespace exists.
         cat.stdin.as_mut().expect("a pipe").write_all(b".").expect("it reads");
         let mut echo = [0];
         cat.stdout.as_mut().expect("a pipe").read_exact(&mut echo).expect("a namespace, as root");
@@ -43,7 +44,7 @@ impl Drop for Namespace {
     }
 }
 
-/// Machines that reach each other, and nobody else.
+/// Machines that can reach only each other.
 pub struct Net {
     machines: Vec<Namespace>,
     _bridge: Namespace,
@@ -71,13 +72,13 @@ impl Net {
         format!("10.0.0.{}", machine + 1)
     }
 
-    /// The machine's network, for a program that wants its file.
+    /// Returns the path of the machine's network namespace file.
     pub fn path(&self, machine: usize) -> String {
         format!("/proc/{}/ns/net", self.machines[machine].0.id())
     }
 
-    /// A command on this machine, to be completed by what it runs: `nsenter`'s own options may
-    /// come first.
+    /// Returns an `nsenter` command for this machine. Append any further `nsenter` options, then
+    /// the program to run.
     pub fn on(&self, machine: usize) -> Command {
         self.machines[machine].enter()
     }

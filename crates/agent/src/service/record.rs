@@ -131,19 +131,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_renewal_is_no_sign_of_life() {
+    fn single_renewal_does_not_prove_liveness() {
         let mut other = RivalSession::default();
         assert!(!other.is_alive(Some((1, 100))) && !other.is_alive(Some((1, 100))));
-        // It was under way when the agent was killed; nothing comes after it.
+        // This renewal was in flight when the agent was killed; none follows it.
         assert!(!other.is_alive(Some((1, 200))) && !other.is_alive(None));
         assert!(!other.is_alive(Some((1, 200))) && other.is_alive(Some((1, 300))));
-        // Another one begins from nothing.
+        // The count restarts for a different holder.
         assert!(!other.is_alive(Some((2, 400))) && !other.is_alive(Some((2, 500))));
         assert!(other.is_alive(Some((2, 600))));
     }
 
     #[test]
-    fn what_will_never_be_granted_is_not_asked_for_again() {
+    fn permanent_errors_are_not_retried() {
         let refused = |code| permanent_error(&Error::Refused(tonic::Status::new(code, "why")));
         assert!(refused(Code::Unimplemented).is_some_and(|w| w.contains("not Synod")));
         assert_eq!(refused(Code::InvalidArgument).as_deref(), Some("why"));

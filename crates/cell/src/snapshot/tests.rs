@@ -1,5 +1,5 @@
-//! Streams between cells that are held by hand: two that have something to send
-//! (each by itself, with learners that it never hears), one that has nothing.
+//! Snapshot streams between manually driven replicas: two senders (each a sole voter, with a
+//! learner that never responds) and one empty receiver.
 
 use super::INSTALL_IDLE_TIMEOUTS;
 use crate::cell::{Replica, CellInput, CellLimits, CellOutput};
@@ -13,18 +13,18 @@ use synod_mvcc::{Command, MemStore, PutRequest, StateMachine, StateLimits};
 const RECEIVER: NodeId = NodeId(9);
 const VALUE_BYTES: usize = 100 << 10;
 
-/// A cell and what it wants done.
+/// A replica and its pending outputs.
 pub(crate) struct Member {
     pub(crate) cell: Replica<MemStore>,
     pub(crate) now: u64,
     out: Vec<PeerMessage>,
     events: Vec<CellEvent>,
     jobs: usize,
-    /// Messages of other kinds.
+    /// Count of non-snapshot messages sent.
     pub(crate) sent: usize,
-    /// Requests that were answered.
+    /// Completed requests.
     pub(crate) done: Vec<u64>,
-    /// How often a command was to be applied beside it.
+    /// How many times a command was handed off to be applied in the background.
     pub(crate) applies: usize,
 }
 
@@ -42,7 +42,7 @@ impl Member {
         Member { cell: cell.unwrap(), now: 0, out, events, jobs: 0, sent: 0, done, applies: 0 }
     }
 
-    /// One that has applied that many puts.
+    /// Creates a leader that has applied the given number of puts.
     fn source(id: u64, puts: u64) -> Member {
         let mut membership = Membership::of_voters([NodeId(id)]);
         membership.learners.insert(RECEIVER);
@@ -67,7 +67,7 @@ impl Member {
         self.take(out);
     }
 
-    /// Does what is asked for, but for messages, and snapshots that are to be read.
+    /// Handles the replica's outputs. Messages are queued or counted, not delivered.
     pub(crate) fn take(&mut self, out: Vec<CellOutput>) {
         for output in out {
             match output {
@@ -105,7 +105,7 @@ impl Member {
         self.take(out);
     }
 
-    /// What it sends next reaches the other; false if there is nothing.
+    /// Delivers the next queued message. Returns false if there is none.
     fn one_to(&mut self, other: &mut Member) -> bool {
         if self.out.is_empty() {
             return false;
@@ -143,7 +143,7 @@ fn receiver() -> Member {
     Member::new(RECEIVER, Membership::default())
 }
 
-/// Moves what the two have for each other; answers first, as they come.
+/// Exchanges messages between two replicas, responses first.
 fn flow(a: &mut Member, b: &mut Member, messages: usize) {
     for _ in 0..messages {
         if !b.one_to(a) && !a.one_to(b) {
@@ -153,7 +153,7 @@ fn flow(a: &mut Member, b: &mut Member, messages: usize) {
 }
 
 #[test]
-fn a_living_stream_is_kept_and_others_are_refused() {
+fn active_stream_is_kept_and_others_are_refused() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
     one.begin();
     flow(&mut one, &mut to, 9);
@@ -173,7 +173,7 @@ fn a_living_stream_is_kept_and_others_are_refused() {
 }
 
 #[test]
-fn a_stream_of_which_nothing_comes_makes_room() {
+fn idle_stream_yields_to_another_sender() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
     one.begin();
     flow(&mut one, &mut to, 9);
@@ -185,7 +185,7 @@ fn a_stream_of_which_nothing_comes_makes_room() {
     two.begin();
     flow(&mut two, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
-    // What still comes of the first one changes nothing and ends it.
+    // Late chunks of the first stream are ignored, and its sender stops.
     flow(&mut one, &mut to, 9);
     assert_eq!(to.receives_from(), Some(NodeId(2)));
     assert!(!one.is_sending());
@@ -194,13 +194,13 @@ fn a_stream_of_which_nothing_comes_makes_room() {
 }
 
 #[test]
-fn a_stream_whose_sender_disconnected_goes_on_or_makes_room() {
+fn disconnected_stream_resumes_or_yields() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
     one.begin();
     flow(&mut one, &mut to, 9);
     to.step(CellInput::Disconnected(NodeId(2)));
     to.step(CellInput::Disconnected(NodeId(1)));
-    // It is back before anybody else came.
+    // The sender reconnects before another stream starts.
     one.out.clear();
     one.step(CellInput::Disconnected(RECEIVER));
     one.wait(10);
@@ -217,7 +217,7 @@ fn a_stream_whose_sender_disconnected_goes_on_or_makes_room() {
 }
 
 #[test]
-fn a_new_stream_of_the_same_sender_replaces_its_old_one() {
+fn new_stream_from_same_sender_replaces_old_one() {
     let (mut one, mut to) = (Member::source(1, 30), receiver());
     one.begin();
     flow(&mut one, &mut to, 9);
@@ -230,14 +230,14 @@ fn a_new_stream_of_the_same_sender_replaces_its_old_one() {
     assert_eq!(to.installed(), Some((NodeId(1), one.cell.status().applied)));
 }
 
-/// The store may look for the next pair for long: the stream lives all the same, but not
-/// for ever.
+/// The store may take a long time to find the next pair. The stream stays alive meanwhile, but not
+/// forever.
 #[test]
-fn a_sender_that_reads_for_long_says_that_it_lives() {
+fn slow_sender_sends_keepalives() {
     let (mut one, mut two, mut to) = (Member::source(1, 30), Member::source(2, 40), receiver());
     one.begin();
     flow(&mut one, &mut to, 3);
-    // The next job takes its time, and all that was sent is acknowledged.
+    // The next read is slow, and everything sent so far is acknowledged.
     one.cell.transfers.sending.get_mut(&RECEIVER).unwrap().reading = true;
     flow(&mut one, &mut to, 1_000);
     assert!(one.cell.transfers.sending[&RECEIVER].unacked.is_empty());

@@ -185,7 +185,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_most_urgent_comes_first_and_says_what_to_do() {
+    fn alerts_are_sorted_by_urgency_and_include_advice() {
         let alert = |state: &str, severity: &str, name: &str| {
             json!({
                 "state": state, "labels": {"alertname": name, "severity": severity},

@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_users_wrote_stays_out() {
+    fn support_bundle_excludes_user_data() {
         let node = json!({"name": "n1", "url": "http://10.0.0.1:2379", "signals":
             {"term": 3, "before": "killed: secret", "peers": [{"id": "a", "silence_ms": 1, "x": "y"}]}});
         let told =

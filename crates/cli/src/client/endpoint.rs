@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_endpoint_where_nobody_listens_says_so() {
+    async fn refused_connection_is_reported_as_unhealthy() {
         let result = probe("127.0.0.1:1".into(), Duration::from_secs(5)).await;
         assert!(result.row()[1].contains("refused"), "{:?}", result.error);
         let json = result.json();

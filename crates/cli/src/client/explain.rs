@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_of_incidents_hides_no_other() {
+    fn many_similar_incidents_do_not_hide_others() {
         let mut all = vec![serde_json::json!({"cause": "service down", "what": "a service"}); 300];
         all.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
         let diagnosis = view(serde_json::json!({"incidents": all}));
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_cannot_write_on_the_terminal() {
+    fn terminal_escapes_in_names_are_neutralized() {
         let diagnosis = view(serde_json::json!({"summary": "n\u{1b}[31m1 is down", "incidents": [
             {"what": "a", "certainty": "likely", "harm": "b", "evidence": ["c", "d"], "remedy": "e"}]}));
         assert_eq!(
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_moment_is_a_time_or_how_long_ago() {
+    fn time_argument_is_absolute_or_relative() {
         assert_eq!(parse_time("2026-01-31T14:00:00Z"), Ok(1_769_868_000_000));
         assert_eq!(parse_time("2026-01-31 14:00:00 UTC"), Ok(1_769_868_000_000));
         assert!(parse_time("9999-01-01 00:00:00").expect_err("later").contains("still to come"));
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_gone_is_explained_from_its_files() {
+    fn stopped_node_is_explained_from_its_recorder_files() {
         let dir = tempfile::tempdir().expect("a folder");
         assert!(diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory"));
         let folder = dir.path().join("recorder");

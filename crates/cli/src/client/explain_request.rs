@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_told_of_in_words() {
+    fn request_trace_is_formatted_as_text() {
         let trace = serde_json::json!({
             "method": "GET", "host": "web", "path": "/\u{1b}[2J", "status": 502, "took_ms": 12.5, "ago_ms": 4_200.0,
             "service": "web", "route": "by its host", "policy": "least", "refused": "service \"web\": a broke off",

@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_found_by_its_id_or_its_name() {
+    fn member_is_found_by_id_or_name() {
         let all = [member(0xa1, "n1"), member(0xb2, "n2"), member(0xc3, "a1"), member(4, "n2")];
         assert_eq!((resolve_member(&all, "a1"), resolve_member(&all, "0xb2")), (Ok(0xa1), Ok(0xb2)));
         assert_eq!((resolve_member(&all, "n1"), resolve_member(&all, "ff")), (Ok(0xa1), Ok(0xff)));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_member_is_told_what_it_starts_with() {
+    fn startup_flags_are_generated_for_a_new_member() {
         let all = [member(1, "n1"), member(2, "n3"), member(3, "")];
         let urls = "n1=http://10.0.0.1:2380,n3=http://10.0.0.2:2380,n2=http://10.0.0.3:2380";
         assert_eq!(

@@ -265,7 +265,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bars_go_from_least_to_most() {
+    fn sparkline_scales_from_minimum_to_maximum() {
         assert_eq!(sparkline(&[0.0, 3.5, f64::NAN, 7.0], 0.0, 7.0), "▁▅ █");
         assert_eq!(sparkline(&[2.0, 2.0], 2.0, 2.0), "▁▁");
         let all = [3.0, 0.0288888, 1234.56, -1.5, f64::NAN].map(format_number);
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_stay_and_a_constant_is_no_zero() {
+    fn sparkline_keeps_gaps_and_shows_nonzero_constants() {
         let steps = Steps { start: 100.0, step: 5.0 };
         let values = steps.align([(100.0, 1.0), (105.0, 1.0), (120.0, 1.0)].into_iter());
         assert_eq!(sparkline(&values, 0.0, 1.0), "██  █");
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_histogram_is_shown_with_the_bounds_of_its_buckets() {
+    fn histogram_is_shown_with_bucket_bounds() {
         let histogram = serde_json::json!({"count": "6", "sum": "2.5", "buckets": [
             [1, "-2", "-1", "3"], [3, "-0.001", "0.001", "1"], [0, "0.5", "1", "2"]]});
         assert_eq!(

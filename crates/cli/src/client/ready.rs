@@ -35,7 +35,7 @@ fn failed_checks(checks: &str) -> String {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn only_what_failed_is_told() {
+    fn only_failed_checks_are_reported() {
         let checks = "[+]a ok\n[-]b failed: no leader\n[+]c ok\n[-]d failed: it learns\n";
         assert_eq!(super::failed_checks(checks), "b failed: no leader; d failed: it learns");
         assert_eq!(super::failed_checks("404 page not found\n"), "404 page not found");

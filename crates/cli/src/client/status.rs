@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_line_says_whether_all_is_well() {
+    fn first_line_summarizes_cluster_health() {
         let line = |id: u64, leader: Option<u64>| MemberStatus {
             member: pb::Member { id, name: format!("n{id}"), ..Default::default() },
             status: leader.map(|leader| pb::StatusResponse { leader, ..Default::default() }),
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reason_is_that_of_the_term_that_lasts() {
+    fn election_reason_matches_the_given_term() {
         let events = "1.0 s ago: holds 7 for lost after 261 ms of silence\n\
                       3.2 s ago: leads term 6 from index 93\n\
                       3.2 s ago: asks for a vote of term 6: a quorum would vote for it\n\

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_are_as_wide_as_they_need() {
+    fn column_widths_fit_their_content() {
         let rows = [["a", "b\nc"], ["long", ""]].map(|row| row.map(str::to_owned));
         assert_eq!(lines(None, &rows), ["a     b\\nc", "long"]);
         assert_eq!(lines(Some(["ID", "WHAT"]), &rows), ["ID    WHAT", "a     b\\nc", "long"]);
@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn no_word_is_cut() {
+    fn wrapping_never_splits_a_word() {
         assert_eq!(wrap("revision 1000016971 of n1", 20, 2), ["revision 1000016971", "  of n1"]);
         assert_eq!(wrap("short", 20, 2), ["short"]);
         assert_eq!(wrap("1000016971", 4, 2), ["1000016971"]);

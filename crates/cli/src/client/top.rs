@@ -456,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_shows_who_leads_who_is_down_and_fits() {
+    fn frame_shows_node_states_and_fits_the_width() {
         let mut metrics = ClusterMetrics::default();
         let mut take = |node: &str, name: &str, more: (&str, &str), value: f64| {
             let mut labels = json!({"__name__": name, "node": node, "cluster": "c1"});
@@ -502,7 +502,7 @@ mod tests {
         assert_eq!(json["alerts"][0]["name"], "NodeDown");
         assert_eq!(json["warnings"], json!(["node n2 did not answer"]));
         assert!(render_frame(&metrics, 40).lines().all(|l| l.chars().count() <= 40));
-        // Numbers are whole or not there.
+        // Numbers are shown in full or omitted, never truncated.
         (metrics.cluster, metrics.revision) = ("b31e5b4372037162".into(), 1_000_016_971.0);
         metrics.nodes.values_mut().for_each(|node| node.watches = Some(1_234.0));
         let narrow = render_frame(&metrics, 80);

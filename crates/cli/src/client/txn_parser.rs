@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn three_parts_with_blank_lines_between() {
+    fn parses_three_sections_separated_by_blank_lines() {
         let text = "mod(\"k\") > \"7\"\r\n  val(\"a b\") = \"x\\\"\\x01\\u00e4\"\n\n\
                     put k \"a b\"\nput 'x y' `z\n\nput --lease=1f k -- -v\n\n";
         let read = parse_txn(text).expect("it is right");
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn parses_key_range_arguments() {
         for (line, key, end) in [
             ("del k", &b"k"[..], &b""[..]),
             ("del a c", b"a", b"c"),
@@ -314,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn parse_errors_name_the_problem() {
         for (text, says) in [
             ("", "ends within the comparisons"),
             ("mod(\"k\") = \"0\"\n\nput k v\n", "ends within the operations if"),

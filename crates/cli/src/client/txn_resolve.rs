@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_belongs_to_these_keys_is_rolled_back() {
+    fn only_transactions_of_this_prefix_are_rolled_back() {
         let args = args("pay/");
         let marked = |number: u32| format!("{number:x}{MARK}");
         let keys = [format!("pay/{}", marked(1)), format!("pay/{}/left", marked(2))];
@@ -280,25 +280,25 @@ mod tests {
         assert_eq!(decision(&marked(1)), Decision::Undecided);
         assert_eq!(decision(&marked(2)), Decision::Commit);
         assert_eq!(decision(&marked(9)), Decision::RollBack);
-        // Without a mark, as released versions name them.
+        // IDs without a marker, as released versions write them.
         assert_eq!(decision("3"), Decision::Undecided);
         assert_eq!(decision("4"), Decision::Commit);
         assert_eq!(decision("9"), Decision::Foreign);
         assert_eq!(snapshot.decision("9", true), Decision::RollBack);
-        // Of another prefix or cluster.
+        // An ID from another prefix or cluster.
         assert_eq!(decision("900112233445566ab"), Decision::Foreign);
         assert_eq!(snapshot.decided().collect::<Vec<_>>(), [&marked(2), "4"]);
     }
 
     #[test]
-    fn without_a_mark_nothing_is_known_to_be_ours() {
+    fn transactions_are_foreign_without_a_marker_key() {
         let args = args("outside/");
         let snapshot = TxnSnapshot { args: &args, keys: BTreeMap::new() };
         assert_eq!(snapshot.decision(MARK, false), Decision::Foreign);
     }
 
     #[test]
-    fn a_server_in_recovery_proves_nothing() {
+    fn postgres_standby_is_rejected() {
         let output = database("left", "f\n77-5\nsynod-7-left\nmine\n").expect("a primary");
         assert_eq!(output.identity, "77-5");
         assert_eq!(output.prepared.len(), 2);

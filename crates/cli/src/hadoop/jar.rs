@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_as_scripts_have_them() {
+    fn parses_hadoop_streaming_flags() {
         let wanted = typed(
             "s.jar -D mapred.reduce.tasks=3 -Dstream.num.map.output.key.fields=2 -files a.py,b#c \
              -input /x -input 'y,z' -output /o -mapper 'python3 a.py' -reducer NONE -cmdenv A=b=c",
@@ -416,7 +416,7 @@ mod tests {
             ("s.jar -D ' textinputformat.record.delimiter=;'", "not built"),
             ("s.jar -lazyOutput -input x", "-lazyOutput is not built"),
         ];
-        // Defaults that somebody spells out change nothing.
+        // Explicitly set defaults are accepted.
         let spelt = "s.jar -D mapred.output.compress=False -D 'textoutputformat.separator=\t' \
                      -D stream.num.reduce.output.key.fields=1 -input x -output y -mapper cat";
         typed(spelt).expect("a job");

@@ -124,7 +124,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_as_hadoop_has_them() {
+    fn hadoop_paths_and_globs_are_translated() {
         let root = hdfs_root().display().to_string();
         let cases = [
             ("a/b*", "a/b*".to_owned()),
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_with_its_name_takes_its_words() {
+    fn hadoop_and_hdfs_symlinks_select_the_subcommand() {
         let args = |all: &[&str]| expand_alias(all.iter().map(OsString::from));
         assert_eq!(args(&["/opt/hadoop", "version"]), ["/opt/hadoop", "hadoop", "version"]);
         assert_eq!(args(&["hdfs", "dfs"]), ["hdfs", "hadoop", "dfs"]);

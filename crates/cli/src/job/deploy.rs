@@ -396,7 +396,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_found_from_an_empty_folder() {
+    fn relative_program_path_is_made_absolute() {
         let message = |all: &[&str]| all.iter().map(|arg| (*arg).to_owned()).collect::<Vec<_>>();
         let here = std::env::current_dir().expect("a folder").display().to_string();
         assert_eq!(

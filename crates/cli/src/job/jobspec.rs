@@ -526,7 +526,7 @@ job "count" {
 "#;
 
     #[test]
-    fn a_file_of_nomads_words_is_read() {
+    fn parses_a_nomad_job_file() {
         let (job, notes) = parse(GOOD, false).expect("it is read");
         assert!(notes.warnings().is_empty());
         let wanted = Job {
@@ -564,7 +564,7 @@ job "count" {
     }
 
     #[test]
-    fn dockers_driver_takes_an_image() {
+    fn docker_driver_accepts_an_image() {
         let text = GOOD.replacen("run_time", "driver = \"docker\"\n      run_time", 1).replacen(
             "command = \"sh\"",
             "image = \"shop:1.8\"",
@@ -578,7 +578,7 @@ job "count" {
     }
 
     #[test]
-    fn a_service_has_no_end() {
+    fn service_job_rejects_a_run_time() {
         let service = GOOD.replacen("\"batch\"", "\"service\"", 1);
         let (job, _) = parse(&service, false).expect("it is read");
         assert!(job.stays && job.validate().is_err_and(|reason| reason.contains("no run time")));
@@ -588,7 +588,7 @@ job "count" {
     }
 
     #[test]
-    fn a_service_says_how_it_is_reached_and_how_large_it_is() {
+    fn parses_service_and_scaling_blocks() {
         let text = r#"
 job "shop" {
   group "web" {
@@ -649,9 +649,9 @@ job "shop" {
         }
     }
 
-    /// What `nomad job init` and most examples have.
+    /// These fields appear in `nomad job init` output and most examples.
     #[test]
-    fn what_changes_nothing_is_read_and_said() {
+    fn ignored_fields_are_accepted_and_reported() {
         let theirs = GOOD
             .replacen(
                 "priority = 70",
@@ -670,7 +670,7 @@ job "shop" {
     }
 
     #[test]
-    fn what_is_not_known_is_refused_by_name() {
+    fn unknown_fields_are_rejected_by_name() {
         let deep = format!("a = {}", "[".repeat(100_000));
         let with = |old: &str, new: &str| GOOD.replacen(old, new, 1);
         let all = [

@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_are_found_in_words_scripts_and_variables() {
+    fn s3_urls_are_found_in_arguments_and_environment() {
         let command = ["sh", "-c", "get 's3://b/x'|wc; run --from=s3://b/y s3://b s3://b/x"];
         let env = [("DATA".to_owned(), "s3://c/a b".to_owned())].into();
         let job = Job { command: command.map(String::from).into(), env, ..Job::default() };

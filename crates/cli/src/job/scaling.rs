@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_as_they_are_typed() {
+    fn parses_and_applies_scaling_flags() {
         assert_eq!((parse_count("3"), parse_count("2..10")), (Ok(InstanceCount::Fixed(3)), Ok(InstanceCount::Between(2, 10))));
         assert!(["", "..", "2..", "x", "-1", "2...4"].iter().all(|bad| parse_count(bad).is_err()));
         let scaled =
@@ -90,7 +90,7 @@ mod tests {
             ScalingPolicy { min: 2, max: 10, requests: DEFAULT_TARGET_REQUESTS, latency_ms: None, measure: None };
         assert_eq!((scaled.count, scaled.scaling.clone()), (2, Some(default.clone())));
         let five = || ScalingTargets { requests: Some(5), ..ScalingTargets::default() };
-        // It has grown, and stays as it is.
+        // A job that has scaled up keeps its count.
         let grown = apply_scaling(Job { count: 7, ..scaled }, None, five()).expect("it scales");
         let scaling = grown.scaling.clone();
         assert_eq!((grown.count, scaling), (7, Some(ScalingPolicy { requests: 5, ..default })));

@@ -262,7 +262,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reason_cannot_control_the_terminal() {
+    fn terminal_escapes_in_reasons_are_neutralized() {
         let reason = "2 nodes lack rack = \x1b[2J\x07\nnearest: n1\u{202e}\n";
         let shown = "  2 nodes lack rack = \\u{1b}[2J\\u{7}\n  nearest: n1\\u{202e}";
         assert_eq!(indented(reason, "  "), shown);

@@ -329,7 +329,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_typed_is_read() {
+    fn parses_job_flag_values() {
         assert_eq!(parse_seconds("2m"), Ok(120));
         assert!(parse_seconds("10ms").is_err());
         assert_eq!(

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_warning_names_the_paths_and_the_loss() {
+    fn volume_warning_names_paths_and_data_loss() {
         assert_eq!(warning("web:1", &[]), None);
         let text = warning("postgres:17", &["/var/lib/data".into()]).expect("a warning");
         assert!(text.contains("postgres:17 declares VOLUME /var/lib/data,"), "{text}");

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_as_people_write_it() {
+    fn job_file_is_parsed_or_rejected_with_a_reason() {
         let text = "input = \"logs\"\r\noutput = \"out\"\r\nmapper = \"awk '{print $1}'\"\r\n\
                     reducer = [\"uniq\", \"-c\"]\r\nmemory = \"1GiB\"\r\ntimeout = \"2m\"\r\n";
         let spec = parse(text, "word count", &Backend::Local).expect("a job");

@@ -229,7 +229,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn back_ends_as_people_name_them() {
+    fn parses_backend_names() {
         let spark = |master: &str| Ok(Backend::Spark(Some(master.into())));
         assert_eq!("spark://h:7077".parse(), spark("spark://h:7077"));
         assert_eq!("spark:local[2]".parse(), spark("local[2]"));

@@ -83,7 +83,7 @@ fn last(text: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn the_last_whole_line_counts() {
+    fn progress_uses_the_last_complete_line() {
         assert_eq!(super::last(b"12\n345\n6"), Some(345));
         assert_eq!(super::last(b"12\n"), Some(12));
         assert_eq!((super::last(b""), super::last(b"7"), super::last(b"x\n")), (None, None, None));

@@ -357,7 +357,7 @@ mod tests {
     use synod_mapreduce::TaskReport;
 
     #[test]
-    fn progress_guesses_what_is_left() {
+    fn progress_estimates_the_remaining_time() {
         let map = TaskReport { read: 50_000_000, written: 25_000_000, ..TaskReport::default() };
         let totals = JobTotals { maps: 1, map, ..JobTotals::default() };
         let state = State { totals, read: [50_000_000, 0], ..State::default() };

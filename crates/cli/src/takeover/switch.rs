@@ -76,7 +76,8 @@ mod tests {
     use super::*;
     use AlarmAction::{Activate, Deactivate, Get};
 
-    /// Runs the switch against scripted answers; returns its result and the requests that it sent.
+    /// Runs the switch against scripted responses; returns its result and the requests that it
+    /// sent.
     fn switch(responses: Vec<Outcome<Option<i64>>>) -> (Outcome<i64>, Vec<AlarmAction>) {
         let (mut responses, mut sent) = (responses.into_iter(), Vec::new());
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_confirmed_alarm_stays() {
+    fn confirmed_alarm_stays_active() {
         let first = switch(vec![Ok(None), Ok(Some(7)), Ok(Some(7))]);
         assert_eq!(first, (Ok(7), vec![Get, Activate, Get]));
         assert_eq!(switch(vec![Ok(Some(7))]), (Ok(7), vec![Get]));
@@ -106,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_switch_is_undone() {
+    fn failed_switch_is_rolled_back() {
         let timeout = || -> Outcome<Option<i64>> { Err("timeout".into()) };
         for responses in [
             vec![Ok(None), timeout(), Ok(None)],

@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_that_no_client_can_use_are_named() {
+    fn warns_about_acls_that_no_client_can_satisfy() {
         let kafka = acl(&[(perms::ALL, "sasl:kafka"), (perms::READ, "world:anyone")]);
         let lines = warnings(b"/brokers", 0, &kafka);
         assert_eq!(lines.len(), 1);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn data_that_fits_no_request_is_named() {
+    fn warns_about_data_over_the_request_size_limit() {
         let most = (1 << 20) - 22;
         assert!(warnings(b"/a", most, &Acl::default()).is_empty());
         assert!(warnings(b"/a", most + 1, &Acl::default())[0].contains("split or shrink"));

@@ -201,7 +201,7 @@ mod tests {
         (from..=to).map(entry).collect()
     }
 
-    /// A transfer that began with the log after 10, and left the peer at 20.
+    /// A transfer that began when the log started after index 10, and brought the peer to index 20.
     fn after_snapshot() -> Backlogs {
         let mut all = Backlogs::default();
         all.begin(PEER, 10, 1);
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn the_backlog_is_read_one_window_at_a_time() {
+    fn backlog_is_read_one_window_at_a_time() {
         let mut all = after_snapshot();
         assert_eq!(ask(&mut all, 9), "memory", "below the floor");
         assert_eq!(ask(&mut all, START), "memory");
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failed_read_ends_the_backlog_and_a_stray_answer_does_not() {
+    fn failed_read_ends_backlog_but_stray_response_does_not() {
         let gap = entries(20, 30, 2).iter().filter(|e| e.index != 25).cloned().collect();
         for bad in [Entries::default(), entries(21, 30, 2), gap] {
             let mut all = after_snapshot();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn the_journal_is_kept_only_while_it_can_help() {
+    fn journal_is_retained_only_while_peer_needs_it() {
         let mut all = Backlogs::default();
         all.begin(PEER, 10, 1);
         all.begin(PEER, 15, 1);

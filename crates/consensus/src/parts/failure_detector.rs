@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_heard_a_long_silence_is_patient_for_a_while() {
+    fn long_silence_temporarily_extends_election_timeout() {
         let limits = Limits::default();
         let mut rng = Rng::new(1);
         let mut wait = |watch: &mut LeaderDetector, at: u64| {

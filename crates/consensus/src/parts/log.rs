@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_later_place_is_found_wherever_it_is() {
+    fn search_finds_first_match_at_any_position() {
         for count in 0..40 {
             for first in 0..=count {
                 assert_eq!(search_from_end(count, |at| at >= first), first);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn places_where_logs_may_agree() {
+    fn finds_last_index_where_logs_may_match() {
         let log = log(&[1, 1, 1, 4, 4, 5, 5, 6, 6, 6]);
         assert_eq!(log.find_match_point(10, 6), (10, 6));
         assert_eq!(log.find_match_point(10, 4), (5, 4));
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_stays_within_the_limits() {
+    fn retained_entries_stay_within_limits() {
         let mut log = log(&[1; 100]);
         assert_eq!(log.droppable(80, u64::MAX, 10), 70);
         assert_eq!(log.droppable(80, 10 * cost(0), u64::MAX), 70);
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_matter_how_entries_came() {
+    fn log_behavior_is_independent_of_append_batching() {
         let entry = |index| Entry {
             index,
             term: index / 4 + 1,

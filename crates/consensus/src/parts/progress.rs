@@ -195,10 +195,10 @@ mod tests {
     use super::*;
     use synod_base::Rng;
 
-    /// etcd-io/raft #149, raft-rs #557: a refusal that was long under way comes when the leader
-    /// asks again where the logs agree, and must not lead below what is known to match.
+    /// etcd-io/raft #149, raft-rs #557: a delayed rejection arrives while the leader is probing
+    /// again. It must not move the next index below the match index.
     #[test]
-    fn a_late_refusal_does_not_lead_below_what_matches() {
+    fn late_rejection_does_not_rewind_below_match_index() {
         let mut peer = Progress::new(2, Tick(0));
         assert!(peer.on_ack(2, 0));
         peer.probe(Tick(0));
@@ -209,9 +209,9 @@ mod tests {
         assert_eq!((peer.matched(), peer.next()), (2, 3));
     }
 
-    /// The same, whatever comes in whatever order.
+    /// The same invariant, for random events in random order.
     #[test]
-    fn what_is_sent_next_is_always_above_what_matches() {
+    fn next_index_always_exceeds_match_index() {
         for seed in 0..2_000 {
             let mut rng = Rng::new(seed);
             let mut peer = Progress::new(rng.below(8), Tick(0));

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_at_a_time_and_longer_pauses() {
+    fn one_stream_per_peer_with_exponential_backoff() {
         let (to, mut streams) = (NodeId(2), SnapshotThrottle::default());
         let mut now = 0;
         for pause in [100, 200, 400, 800, 800, 800] {

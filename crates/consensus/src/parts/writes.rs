@@ -68,10 +68,10 @@ impl WriteTracker {
 mod tests {
     use super::*;
 
-    /// openraft cecb5de8: the end of a write whose entries were cut since, and others put
-    /// in their place, makes none of the others durable.
+    /// openraft cecb5de8: if a write's entries were truncated and replaced, its completion does not
+    /// make the replacements durable.
     #[test]
-    fn the_end_of_a_write_before_a_reversion_says_nothing_about_what_came_after() {
+    fn write_before_truncation_does_not_cover_later_entries() {
         let mut writes = WriteTracker::default();
         let first = writes.issue(7, Tick(0));
         writes.cap_at(3);
@@ -80,10 +80,9 @@ mod tests {
         assert_eq!(writes.finished(second), 9);
     }
 
-    /// openraft #1960: what is told late, twice or for several at once neither stalls nor
-    /// goes back.
+    /// openraft #1960: late, duplicate or batched completions neither stall nor reverse progress.
     #[test]
-    fn ends_that_come_together_late_or_again_do_not_stall() {
+    fn batched_late_or_duplicate_completions_do_not_stall() {
         let mut writes = WriteTracker::default();
         let all: Vec<WriteSeq> = (1..=5).map(|last| writes.issue(last, Tick(last))).collect();
         assert_eq!(writes.finished(all[3]), 4);

@@ -319,7 +319,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a map from slots to values.
+        /// The model is a map from slots to values.
         #[test]
         fn runs_are_a_map(puts: Vec<(u8, u8)>, chosen: Vec<u8>, from in 1..40u64, to in 1..60u64, max in 0..300u64) {
             let (mut slots, mut map) = (Slots::new(0, 0), BTreeMap::new());

@@ -1,4 +1,4 @@
-//! Tests of the codecs, of recovery, and of what makes this Paxos.
+//! Tests of the codecs, recovery and Paxos-specific behavior.
 
 use super::message::{PrepareResponse, PrepareRequest, Body, Message, Report};
 use super::record::{Record, replay};
@@ -27,14 +27,14 @@ fn entry_at(index: u64) -> impl Strategy<Value = Entry> {
     })
 }
 
-/// Entries that follow one another from `first` on.
+/// Consecutive entries, starting at the given index.
 fn row(first: u64) -> impl Strategy<Value = Entries> {
     proptest::collection::vec(entry_at(0), 0..4).prop_map(move |all| {
         all.into_iter().zip(first..).map(|(e, index)| Entry { index, ..e }).collect()
     })
 }
 
-/// Rows with their ballots, as a record holds them.
+/// Runs of entries with their ballots, as stored in a record.
 fn rows() -> impl Strategy<Value = Vec<(u64, Entries)>> {
     let one = (any::<u64>(), 0..u64::MAX / 2)
         .prop_flat_map(|(ballot, first)| row(first).prop_map(move |row| (ballot, row)));
@@ -147,7 +147,7 @@ fn recovered(records: &[Record]) -> Recovered {
 }
 
 #[test]
-fn a_later_value_replaces_and_a_hole_below_the_commit_is_an_error() {
+fn replay_keeps_latest_value_and_rejects_committed_holes() {
     let record = |round, commit, accepted| Record {
         round,
         promised: Some(NodeId(1)),
@@ -181,7 +181,7 @@ fn accept(node: &mut Member<Paxos>, slot: u64) -> Vec<Output> {
     receive(node, Body::Accept { commit: 0, first: slot, entries: vec![value(slot, 1)].into() })
 }
 
-/// A core that never accepts out of order would be Raft renamed.
+/// An implementation that never accepts out of order would just be Raft.
 #[test]
 fn slots_are_accepted_out_of_order() {
     let mut node = follower();
@@ -196,16 +196,16 @@ fn slots_are_accepted_out_of_order() {
 }
 
 #[test]
-fn what_is_held_beyond_a_hole_is_bounded() {
+fn slots_far_beyond_a_hole_are_dropped() {
     let mut node = follower();
     accept(&mut node, 5 * WINDOW);
     assert_eq!(node.status().last, 0);
 }
 
-/// omnipaxos #67 and its like: a watermark says nothing about what another
-/// ballot put into the slot.
+/// omnipaxos #67 and similar bugs: a commit watermark says nothing about a value accepted in
+/// another ballot.
 #[test]
-fn a_watermark_covers_only_slots_accepted_in_its_ballot() {
+fn watermark_covers_only_slots_accepted_in_its_ballot() {
     let old = Record {
         round: 1,
         promised: None,

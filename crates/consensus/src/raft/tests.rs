@@ -152,7 +152,7 @@ fn record(commit: u64, first: u64, terms: &[u64]) -> Bytes {
 }
 
 #[test]
-fn a_lost_stretch_of_the_journal_is_an_error() {
+fn missing_journal_entries_fail_recovery() {
     let records = vec![record(0, 1, &[1, 1]), record(0, 5, &[1])];
     let found = replay(Recovered { records, ..Recovered::default() }).err();
     assert_eq!(found, Some(RecoverError::Gap { missing: 3, found: 5 }));
@@ -162,7 +162,7 @@ fn a_lost_stretch_of_the_journal_is_an_error() {
 }
 
 #[test]
-fn rewritten_entries_replace_and_the_commit_stays_in_the_log() {
+fn replay_replaces_rewritten_entries_and_clamps_commit() {
     let records = vec![record(0, 1, &[1, 1, 1]), record(7, 2, &[2])];
     let r = replay(Recovered { records, ..Recovered::default() }).unwrap();
     assert_eq!(r.entries.iter().map(|e| e.term).collect::<Vec<_>>(), [1, 2]);

@@ -26,7 +26,7 @@ fn entries(prev: u64) -> impl Strategy<Value = Entries> {
     })
 }
 
-/// Two numbers and the entries that follow the first.
+/// An index, an arbitrary number, and entries that follow the index.
 fn parts() -> impl Strategy<Value = (u64, u64, Entries)> {
     (0..u64::MAX / 2, any::<u64>())
         .prop_flat_map(|(prev, n)| entries(prev).prop_map(move |entries| (prev, n, entries)))
@@ -180,7 +180,7 @@ fn terms(records: Vec<Bytes>) -> Vec<u64> {
 }
 
 #[test]
-fn a_lost_stretch_of_the_journal_is_an_error() {
+fn missing_journal_entries_fail_recovery() {
     let records = vec![record(0, None, 1, &[1, 1]), record(0, None, 5, &[1])];
     let found = replay(Recovered { records, ..Recovered::default() }).err();
     assert_eq!(found, Some(RecoverError::Gap { missing: 3, found: 5 }));
@@ -190,14 +190,14 @@ fn a_lost_stretch_of_the_journal_is_an_error() {
 }
 
 #[test]
-fn what_was_cut_stays_cut_over_a_restart() {
+fn log_truncation_survives_restart() {
     assert_eq!(terms(vec![record(0, None, 1, &[1, 1, 1]), record(0, Some(2), 1, &[])]), [1]);
     let cut_and_new = record(0, Some(2), 2, &[3, 3]);
     assert_eq!(terms(vec![record(0, None, 1, &[1, 1, 1, 1]), cut_and_new]), [1, 3, 3]);
 }
 
 #[test]
-fn rewritten_entries_replace_and_the_commit_stays_in_the_history() {
+fn replay_replaces_rewritten_entries_and_clamps_commit() {
     let records = vec![record(0, None, 1, &[1, 1, 1]), record(7, None, 2, &[2])];
     let r = replay(Recovered { records, ..Recovered::default() }).unwrap();
     assert_eq!(r.entries.iter().map(|e| e.term).collect::<Vec<_>>(), [1, 2]);

@@ -1,15 +1,14 @@
-//! Every order of events, up to a depth, in the smallest cells: who is
-//! delivered what first, whose time runs out, whose disk finishes, who crashes.
+//! Explores every order of events in a minimal cluster, up to a given depth: message deliveries,
+//! timeouts, disk syncs and crashes.
 //!
-//! It begins where a script has led, so that what takes many events to come
-//! about (a second leader, an entry that is half replicated, a change half done)
-//! is a few events away. It is breadth first: what it finds is shortest.
+//! The search starts from a scripted state, so that situations that take many events to reach (a
+//! second leader, a partly replicated entry, an unfinished membership change) are only a few events
+//! away. It is breadth-first, so it finds the shortest counterexample.
 //!
-//! A state is the whole of all members, their disks and the network; two paths
-//! that lead to the same one are followed once. Each path is played again from
-//! the start, so that members need not be copied. Asserted in every state: one
-//! leader a ballot, who holds all that was applied anywhere; what is applied at
-//! an index is the same everywhere, in order of ballots.
+//! A state consists of all members, their disks and the network. Each state is expanded once. Each
+//! path is replayed from the start, so members need not be cloned. Invariants: each ballot has one
+//! leader, which has every entry applied anywhere; all members apply the same entry at each index,
+//! in ballot order.
 
 use super::{Effect, Node};
 use std::collections::hash_map::DefaultHasher;
@@ -26,7 +25,7 @@ const HEARTBEAT_MS: u64 = 100;
 const ELECTION_MS: u64 = 300;
 const MEMBERS: u8 = 3;
 
-/// How often each kind of event may happen on one path, behind the script.
+/// How often each kind of event may occur on one path, after the script.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub time_outs: u32,
@@ -34,31 +33,31 @@ pub struct Bounds {
     pub proposals: u32,
 }
 
-/// What may happen. Members are counted from 0.
+/// A possible event. Members are numbered from 0.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Act {
-    /// The message at this place of the network arrives.
+    /// Delivers the message at this position in the network.
     Deliver(u16),
-    /// It waits in vain: a follower until it stands, a leader for one heartbeat.
+    /// Time passes: until a follower campaigns, or one heartbeat interval for a leader.
     TimeOut(u8),
-    /// The disk finishes what it was given.
+    /// The disk completes its pending writes.
     Persist(u8),
-    /// It dies and starts again without what was not durable.
+    /// The member crashes and restarts, losing unsynced writes.
     Crash(u8),
-    /// A client asks the leader.
+    /// A client sends a proposal to the leader.
     Propose(u8),
-    /// All that is on its way from one to another is lost. Only in scripts.
+    /// Drops all messages in flight from one member to another. Only in scripts.
     Lose(u8, u8),
-    /// The leader is asked to remove both others. Only in scripts.
+    /// The leader proposes to remove both other members. Only in scripts.
     Shrink(u8),
 }
 
-/// Where to begin, and what may happen from there.
+/// A starting state and the bounds of the search.
 pub struct Scenario {
     pub name: &'static str,
     pub protocol: Protocol,
     pub bounds: Bounds,
-    /// How many events from there.
+    /// The maximum number of events after the script.
     pub depth: usize,
     pub script: Vec<Act>,
 }
@@ -77,7 +76,7 @@ impl World {
         let voters = (1..=u64::from(MEMBERS)).map(NodeId);
         let membership = Membership::of_voters(voters.clone());
         let first = SnapshotMeta { membership, ..SnapshotMeta::default() };
-        // One entry a message: more of what can be half done.
+        // One entry per message allows more partly replicated states.
         let limits = Limits {
             heartbeat_ms: HEARTBEAT_MS,
             election_ms: ELECTION_MS,
@@ -100,7 +99,7 @@ impl World {
         }
     }
 
-    /// After the script and some more; the bounds count what is behind the script.
+    /// Replays the script and then the path. The bounds apply only to the path.
     fn play(scenario: &Scenario, path: &[Act]) -> World {
         let mut world = World::new(scenario.protocol);
         scenario.script.iter().for_each(|act| world.act(*act));
@@ -169,7 +168,7 @@ impl World {
         }
     }
 
-    /// A leader holds all that was applied anywhere, from its first entry on.
+    /// Checks that a new leader has every entry applied anywhere.
     fn check_leader(&self, i: u8, index: u64) {
         let node = &self.nodes[i as usize];
         let held = node.held();
@@ -248,7 +247,7 @@ impl World {
     }
 }
 
-/// A script in the making.
+/// Builds a script.
 pub struct Script {
     protocol: Protocol,
     world: World,
@@ -266,7 +265,7 @@ impl Script {
         self
     }
 
-    /// What comes next among these: a message, or a write that becomes durable.
+    /// Returns the next event among these members: a delivery or a disk sync.
     fn next_among(&self, ids: &[u8]) -> Option<Act> {
         let among = |id: &u64| ids.contains(&(*id as u8 - 1));
         let message = self.world.network.iter().position(|(a, b, _)| among(a) && among(b));
@@ -275,7 +274,7 @@ impl Script {
         message.map(|place| Act::Deliver(place as u16)).or_else(write)
     }
 
-    /// Messages and writes among these, until nothing is left.
+    /// Runs deliveries and disk syncs among these members until none are left.
     pub fn among(&mut self, ids: &[u8]) -> &mut Script {
         while let Some(act) = self.next_among(ids) {
             self.act(act);
@@ -283,7 +282,7 @@ impl Script {
         self
     }
 
-    /// What is on its way from one to another, but not what follows from it.
+    /// Delivers the messages in flight on one link, but not the messages they trigger.
     pub fn deliver(&mut self, from: u8, to: u8) -> &mut Script {
         let link = (u64::from(from) + 1, u64::from(to) + 1);
         let waiting = |w: &World| -> Vec<_> {
@@ -297,7 +296,7 @@ impl Script {
         self
     }
 
-    /// The same, until one of them has that role.
+    /// Runs events among these members until the given one has the given role.
     pub fn until(&mut self, ids: &[u8], i: u8, role: Role) -> &mut Script {
         while self.world.role(i) != role {
             let act = self.next_among(ids);
@@ -306,18 +305,18 @@ impl Script {
         self
     }
 
-    /// Loses what is on its way between these, both ways.
+    /// Drops the messages in flight between two members, in both directions.
     pub fn lose(&mut self, a: u8, b: u8) -> &mut Script {
         self.act(Act::Lose(a, b)).act(Act::Lose(b, a))
     }
 
-    /// One whose time has run out stands with the other's support; its request for the
-    /// ballot is on its way.
+    /// Makes a member time out and become a candidate with the other's support. Its vote request
+    /// stays in flight.
     pub fn stand(&mut self, i: u8, with: u8) -> &mut Script {
         self.lose(i, with).ask(i).until(&[i, with], i, Role::Candidate).act(Act::Persist(i))
     }
 
-    /// It is that many messages and writes short of leading.
+    /// Stops the given number of events before the member becomes leader.
     pub fn nearly_lead(&mut self, i: u8, with: u8, short: usize) -> &mut Script {
         self.lead(i, with);
         let mut acts = std::mem::take(&mut self.acts);
@@ -329,12 +328,13 @@ impl Script {
         self
     }
 
-    /// The same, and it leads with the other's vote.
+    /// Makes a member time out and become leader with the other's vote.
     pub fn lead(&mut self, i: u8, with: u8) -> &mut Script {
         self.lose(i, with).ask(i).until(&[i, with], i, Role::Leader)
     }
 
-    /// Waits until it asks whether it could win. (Who has heard a long silence is patient.)
+    /// Times out until the member starts a pre-vote. A long silence extends the election timeout,
+    /// so this may take several tries.
     fn ask(&mut self, i: u8) -> &mut Script {
         for _ in 0..5 {
             self.act(Act::TimeOut(i));
@@ -346,7 +346,8 @@ impl Script {
     }
 }
 
-/// All states within the scenario's depth: how many, or a path that broke a rule.
+/// Visits all states within the scenario's depth. Returns their count, or a path that violates an
+/// invariant.
 pub fn explore(scenario: &Scenario) -> Result<usize, Vec<Act>> {
     let mut seen = HashSet::new();
     let mut frontier = vec![Vec::new()];
@@ -367,7 +368,7 @@ pub fn explore(scenario: &Scenario) -> Result<usize, Vec<Act>> {
     Ok(seen.len())
 }
 
-/// Whether `docs/internals/explorer.md` has that row, or one that begins so.
+/// Whether `docs/internals/explorer.md` has a line that starts with this row.
 pub fn documented(row: &str) -> bool {
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/explorer.md");
     std::fs::read_to_string(page).is_ok_and(|page| page.lines().any(|l| l.starts_with(row)))

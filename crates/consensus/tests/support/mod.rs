@@ -1,10 +1,8 @@
-//! A member of a cell with a journal and a state, driven by hand: what the
-//! host is to a protocol, without a machine. Shared by the transcripts and the
-//! random runs.
+//! A manually driven replica with an in-memory journal and state. It stands in for the runtime in
+//! the transcripts and the random runs.
 //!
-//! **Invariants**: a send leaves only after the write it names is durable; a
-//! crash loses what is not durable; the journal is cut after `Forget` as the
-//! contract allows and no later.
+//! **Invariants**: a message is sent only after the write it depends on is durable; a crash loses
+//! unsynced writes; the journal is truncated as early as the contract allows.
 
 #![allow(dead_code)]
 
@@ -18,7 +16,7 @@ use synod_consensus::{
     Refusal, SnapshotMeta, WriteSeq,
 };
 
-/// What a step led to, besides what the member did by itself.
+/// The externally visible effects of a step.
 #[derive(Debug)]
 pub enum Effect {
     Send { to: NodeId, message: Message },
@@ -32,7 +30,7 @@ pub enum Effect {
     Forget { upto: u64 },
 }
 
-/// The replicated state: simply everything applied, and the boundary it stands for.
+/// The replicated state: all applied entries and the snapshot boundary.
 #[derive(Clone, Default)]
 pub struct State {
     pub applied: Vec<Entry>,
@@ -52,7 +50,7 @@ pub struct Node {
     pub core: Option<Box<dyn Consensus>>,
     pub now: Tick,
     pub lives: u64,
-    /// Whether writes become durable by themselves.
+    /// Whether writes become durable automatically.
     pub disk_runs: bool,
     journal: VecDeque<(u64, Vec<u8>)>,
     written: u64,
@@ -86,13 +84,13 @@ impl Node {
         }
     }
 
-    /// Puts a record into the journal as if an earlier life had written it.
+    /// Adds a record to the journal as if an earlier run had written it.
     pub fn plant(&mut self, record: Vec<u8>) {
         self.written += 1;
         self.journal.push_back((self.written, record));
     }
 
-    /// Starts a life with what is durable.
+    /// Starts the node from its durable state.
     pub fn start(&mut self, seed: u64) -> Vec<Effect> {
         self.lives += 1;
         self.state = self.durable.clone();
@@ -108,7 +106,7 @@ impl Node {
         Vec::new()
     }
 
-    /// The process dies. `survive` of the writes under way reach the disk.
+    /// Crashes the process. The given number of pending writes reach the disk.
     pub fn crash(&mut self, survive: usize) {
         let n = survive.min(self.buffered.len());
         let kept: Vec<_> = self.buffered.drain(..n).map(|(_, i, r)| (i, r)).collect();
@@ -123,7 +121,7 @@ impl Node {
         self.core.is_some()
     }
 
-    /// Everything that its future depends on.
+    /// Describes all state that affects the node's future behavior.
     pub fn describe(&self) -> String {
         format!(
             "{:?} {:?} {:?} {:?} {:?} {:?} {:?}",
@@ -137,7 +135,7 @@ impl Node {
         )
     }
 
-    /// The entries that its journal holds, or is about to.
+    /// Returns the entries in the journal, including pending writes.
     pub fn held(&self) -> BTreeMap<u64, Entry> {
         let buffered = self.buffered.iter().map(|(_, _, r)| r);
         let mut held = BTreeMap::new();
@@ -225,7 +223,7 @@ impl Node {
         }
     }
 
-    /// Makes the oldest `n` writes durable; sends what waited for them.
+    /// Makes the oldest `n` writes durable and sends the messages that waited for them.
     fn sync(&mut self, n: usize, fx: &mut Vec<Effect>) -> WriteSeq {
         for (seq, place, record) in self.buffered.drain(..n.min(self.buffered.len())) {
             self.done = seq;
@@ -236,7 +234,7 @@ impl Node {
                 self.forget.push((seq, place, upto));
                 continue;
             }
-            // The harshest reading of the rule: each record a segment.
+            // The strictest case: each record is its own segment.
             while self.journal.front().is_some_and(|(p, r)| {
                 let record = RecordView::decode(r.clone().into()).expect("own records can be read");
                 *p < place && record.last_index() <= upto
@@ -262,7 +260,7 @@ impl Node {
         effects
     }
 
-    /// The state's own copy catches up with what is applied.
+    /// Makes the applied state durable.
     pub fn checkpoint(&mut self) -> Vec<Effect> {
         self.durable = self.state.clone();
         let index = self.state.index();
@@ -275,7 +273,7 @@ impl Node {
         Some(State { applied: self.state.applied.clone(), snapshot })
     }
 
-    /// Installs a snapshot unless it is old; always says so to the protocol.
+    /// Installs a snapshot unless it is stale. Notifies the protocol either way.
     pub fn install(&mut self, state: State) -> Vec<Effect> {
         let meta = state.snapshot.clone();
         if meta.index > self.state.index() {

@@ -1,4 +1,4 @@
-//! Where exploring begins: what each script has led to, and how far it goes from there.
+//! The explorer's scripted starting states and their search bounds.
 
 use super::explorer::{Act, Bounds, Scenario, Script};
 use synod_consensus::{Protocol, Role};
@@ -9,9 +9,9 @@ fn bounds(time_outs: u32, crashes: u32, proposals: u32) -> Bounds {
     Bounds { time_outs, crashes, proposals }
 }
 
-/// All of a protocol.
+/// Returns all scenarios for a protocol.
 pub fn of(protocol: Protocol) -> Vec<Scenario> {
-    // Zab's leaders take more messages to come about, so more happens in fewer events.
+    // Zab's elections take more messages, so its states multiply at a smaller depth.
     let zab = protocol == Protocol::Zab;
     let deep = |others: usize, zabs: usize| if zab { zabs } else { others };
     let mut all = Vec::new();
@@ -32,7 +32,7 @@ pub fn of(protocol: Protocol) -> Vec<Scenario> {
             add("figure 8, an old entry in flight", bounds(0, 1, 1), 9, &figure_8());
             add("a change half done", bounds(0, 1, 0), 8, &shrinking(protocol));
         }
-        // A change counts a window of 1,024 slots later: out of reach.
+        // A membership change takes effect 1,024 slots later, beyond the search depth.
         Protocol::Paxos => {}
         Protocol::Zab => {
             add("a change half done", bounds(0, 0, 0), 6, &shrinking(protocol));
@@ -42,49 +42,48 @@ pub fn of(protocol: Protocol) -> Vec<Scenario> {
     all
 }
 
-/// The first leads, and all know.
+/// Member 0 is the leader, and all members know it.
 fn elected(protocol: Protocol) -> Script {
     let mut script = Script::new(protocol);
     script.act(Act::TimeOut(0)).among(&ALL);
     script
 }
 
-/// The first and the last ask the second for its support in the same ballot.
+/// Members 0 and 2 both request member 1's vote in the same ballot.
 fn rivals(protocol: Protocol) -> Script {
     let mut script = Script::new(protocol);
     script.stand(0, 1).stand(2, 1).lose(0, 2);
     script
 }
 
-/// The leader has proposed, nobody has heard it; the last asks the second for the
-/// next ballot.
+/// The leader has an undelivered proposal. Member 2 requests member 1's vote for the next ballot.
 fn in_flight(protocol: Protocol) -> Script {
     let mut script = elected(protocol);
     script.act(Act::Propose(0)).act(Act::Crash(1)).stand(2, 1).lose(0, 2);
     script
 }
 
-/// Figure 8 (Ongaro and Ousterhout): an entry of the first leader's first term is on its
-/// way again, in a later one; the last, whose entry is newer, asks for a vote.
+/// Figure 8 (Ongaro and Ousterhout): member 0 resends an entry from its first term in a later term,
+/// while member 2, which has a newer entry, requests a vote.
 fn figure_8() -> Script {
     let mut script = elected(Protocol::Raft);
     script.act(Act::Propose(0)).act(Act::Persist(0)).lose(0, 1).lose(0, 2);
     script.act(Act::Crash(1)).lead(2, 1).act(Act::Persist(2)).lose(2, 1).lose(2, 0);
-    // The first hears of the later term, and wins the next.
+    // Member 0 learns of the later term and wins the next one.
     script.act(Act::TimeOut(0)).among(&[0, 1]).lead(0, 1).act(Act::Persist(0));
     probed(&mut script);
-    // So does the last: of that.
+    // Member 2 learns of that term too.
     script.act(Act::Lose(0, 2)).act(Act::TimeOut(2)).deliver(2, 1).deliver(1, 2);
     script.act(Act::Crash(1)).stand(2, 1).lose(0, 2);
     script
 }
 
-/// The leader's first append meets a log that is behind, and it goes back.
+/// A lagging follower rejects the leader's first append, and the leader backs up.
 fn probed(script: &mut Script) {
     script.deliver(0, 1).deliver(1, 0);
 }
 
-/// The leader is to be the only member, nobody has heard it; the last stands.
+/// The leader has an undelivered proposal to become the only member. Member 2 campaigns.
 fn shrinking(protocol: Protocol) -> Script {
     let mut script = elected(protocol);
     script.act(Act::Shrink(0)).lose(0, 1).lose(0, 2).act(Act::Crash(1));
@@ -95,8 +94,8 @@ fn shrinking(protocol: Protocol) -> Script {
     script
 }
 
-/// The first leads an epoch with the second, which has crashed since; the last asks for
-/// the same one.
+/// Member 0 leads an epoch with the support of member 1, which has since crashed. Member 2 requests
+/// the same epoch.
 fn wanted_twice() -> Script {
     let mut script = rivals(Protocol::Zab);
     script.until(&[0, 1], 0, Role::Leader).lose(0, 1).act(Act::Crash(1));

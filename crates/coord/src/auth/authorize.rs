@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn each_refusal_has_its_reason() {
+    fn each_denial_has_the_right_reason() {
         let (users, key) = (users(), single_key("app/x"));
         let (wider, apart) = (prefix_range(b"a"), prefix_range(b"b"));
         let ask = |principal: Principal, action| check_access(&users, &principal, action, Abstains).err();
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_overrides_roles_and_holds_without_users() {
+    fn policy_overrides_roles_and_applies_without_auth() {
         let (root, action) = (Principal::User(ROOT.into()), AuthAction::Call(RequiredAccess::Root));
         assert_eq!(check_access(&users(), &root, action, Denies), Err(DenialReason::Policy));
         assert_eq!(check_access(&users(), &Principal::Anonymous, action, Allows), Ok(()));

@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_outlives_a_password_but_not_its_user() {
+    fn user_id_survives_password_change_but_not_deletion() {
         let mut users = AuthStore { enabled: true, ..AuthStore::default() };
         let mut earlier = Vec::new();
         // Enough rounds for numbers of one and of two digits.
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_counts_until_its_user_is_deleted() {
+    fn certificate_is_valid_until_its_user_is_deleted() {
         let mut users = AuthStore { enabled: true, ..AuthStore::default() };
         let issued = |ms| ClientCertificate::new(Some("ann".into()), "1f", ms);
         let before_the_user = issued(10).principal(&users);
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_revocation_reaches_callers_who_have_authenticated() {
+    fn revocation_applies_to_authenticated_callers() {
         let mut users = AuthStore { enabled: true, ..AuthStore::default() };
         set(&mut users, "ann");
         let holder = |serial| ClientCertificate::new(Some("ann".into()), serial, 1).principal(&users);

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_a_service_goes_by_its_keys() {
+    fn service_records_use_permissions_of_service_keys() {
         let web = || range("synod/service/web/", "synod/service/web0");
         assert_eq!(keys_of_service("web"), web());
         assert_eq!(keys_of_lock(b"synod/office/web"), web());
@@ -99,7 +99,7 @@ mod tests {
             ("synod/report/web/a", "", range("synod/service/web/a", "")),
             ("synod/silence/", "synod/silence0", range("synod/service/", "synod/service0")),
             ("synod/silence/web/", "synod/silence/web0", web()),
-            // What goes on elsewhere is what it is.
+            // A range that extends elsewhere is unchanged.
             ("synod/office/web/", "synod/x", range("synod/office/web/", "synod/x")),
             ("web/", "web0", range("web/", "web0")),
             ("app", "", range("app", "")),
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn records_of_files_are_read_with_the_right_to_all_files() {
+    fn raw_file_records_need_permission_for_all_files() {
         let path: FilePath = "node/02/app".parse().expect("a path");
         assert_eq!(key_of_file(&path), range("synod/file/node/02/app", ""));
         assert_eq!(keys_below_file(&FilePath::default()), range("synod/file/", "synod/file0"));

@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_writes_among_reserved_keys_only_what_its_request_says() {
+    fn client_writes_reserved_keys_only_when_permitted() {
         assert!(RESERVED.iter().all(|(prefix, _)| prefix.as_bytes().starts_with(ROOT)));
         for (key, jobs, owner) in [
             ("synod/session/1", true, KeyOwner::Records),
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deletion_says_what_it_could_take_with_it() {
+    fn delete_reports_reserved_ranges_it_overlaps() {
         let affected = |records, files| Ok(AffectedReserved { records, files, keyring: false });
         for (key, end, jobs, found) in [
             ("a", "b", false, affected(false, false)),
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_split_around_the_keyring() {
+    fn range_is_split_around_keyring() {
         let range =
             |key: &'static str, end: &'static str| KeyRange { key: key.into(), end: end.into() };
         let parts = vec![range("a", KEYRING), range("synod/keyrinh", "\0")];

@@ -120,13 +120,12 @@ mod tests {
 
     const LOOK_MS: u64 = 50;
 
-    /// A sender that beats every so often, with jitter and now and then a pause; from
-    /// `dies_at` on it is dead.
+    /// A sender of periodic heartbeats, with jitter and occasional pauses.
     struct Simulated {
         rng: Rng,
         every: u64,
         jitter: u64,
-        /// One beat in so many is late by up to so much.
+        /// (n, max): one heartbeat in n is delayed by up to max milliseconds.
         pauses: Option<(u64, u64)>,
         due: u64,
     }
@@ -150,7 +149,7 @@ mod tests {
         Simulated { rng: Rng::new(seed), every: 250, jitter, pauses, due: 0 }
     }
 
-    /// Suspicions of a sender that lives for so long.
+    /// Counts false suspicions of a live sender over the given time.
     fn false_ones(mut sender: Simulated, options: PhiOptions, for_ms: u64) -> usize {
         let mut listener = HeartbeatMonitor::new(options, LOOK_MS);
         listener.track(1, 1_000, 0);
@@ -169,10 +168,10 @@ mod tests {
 
     const HOUR_MS: u64 = 3_600_000;
 
-    /// Clients of etcd renew a session at once, and again after a third of its time each time. Whoever
-    /// begins to listen in the middle may hear an early one, too.
+    /// etcd clients renew a session immediately, then every third of its TTL. A listener that
+    /// starts midway may also see an early renewal.
     #[test]
-    fn a_renewal_at_once_is_no_rhythm() {
+    fn early_renewal_does_not_set_expected_interval() {
         for early in [vec![0], vec![98], vec![98, 150], vec![10_000, 10_098]] {
             let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
             listener.track(1, 30_000, 0);
@@ -188,9 +187,9 @@ mod tests {
         }
     }
 
-    /// The false-positive rate, by conditions: it is what services.md says.
+    /// Checks the false-positive rates documented in services.md.
     #[test]
-    fn false_suspicions_by_the_hour() {
+    fn hourly_false_suspicions_match_documented_rates() {
         let default = PhiOptions::default();
         let eager = PhiOptions { threshold: 1.0, acceptable_pause_ms: 0.0, ..default };
         let rates = |options: PhiOptions| {
@@ -205,18 +204,18 @@ mod tests {
         let (ours, others) = (rates(default), rates(eager));
         println!("an hour of 14,400 beats: default {ours:?}, phi 1 without a pause {others:?}");
         assert_eq!(ours[..3], [0, 0, 0], "jitter and pauses that are acceptable");
-        // 144 pauses an hour of up to half a second: few of them are longer than is
-        // acceptable and 5.6 deviations.
+        // Of 144 pauses an hour of up to half a second, few exceed the acceptable pause plus 5.6
+        // standard deviations.
         assert!(ours[3] <= 20, "{ours:?}");
-        // Of those up to two seconds most are, and they are failures as far as can be told.
+        // Most pauses of up to two seconds do, and are indistinguishable from failures.
         assert!(ours[4] > 50, "{ours:?}");
         assert!(others.iter().zip(&ours).all(|(eager, ours)| eager >= ours), "{others:?}");
         assert!(others[2] > 0, "a threshold that is too low is seen to be");
     }
 
-    /// The price: how soon a sender that died is suspected.
+    /// The other side of the trade-off: detection time.
     #[test]
-    fn a_dead_sender_is_suspected_within_a_second() {
+    fn dead_sender_is_suspected_in_about_a_second() {
         for (seed, jitter) in [(1, 0), (2, 40), (3, 240)] {
             let mut sender = simulated(seed, jitter, None);
             let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
@@ -237,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_heard_again_is_not_suspected_and_each_is_judged_alone() {
+    fn suspicion_is_per_sender_and_clears_on_heartbeat() {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         (1..=2).for_each(|id| listener.track(id, 1_000, 0));
         let mut told = Vec::new();
@@ -264,9 +263,9 @@ mod tests {
         assert_eq!(listener.suspicions(20_000).len(), 1);
     }
 
-    /// A listener that was paused for three seconds suspects nobody for it.
+    /// A listener that was paused for three seconds suspects no sender because of it.
     #[test]
-    fn its_own_pause_is_not_held_against_the_senders() {
+    fn listener_pause_causes_no_suspicion() {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         listener.track(1, 1_000, 0);
         let mut told = Vec::new();
@@ -283,7 +282,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_never_heard_is_suspected_after_the_first_interval() {
+    fn silent_new_sender_is_suspected_after_first_interval() {
         let mut listener = HeartbeatMonitor::new(PhiOptions::default(), LOOK_MS);
         listener.track(1, 1_000, 0);
         let looks = (0..10_000).step_by(LOOK_MS as usize);

@@ -187,11 +187,11 @@ mod tests {
     }
 
     #[test]
-    fn the_tail_of_the_normal_distribution() {
+    fn normal_distribution_tail_matches_known_values() {
         for (y, p) in [(-3.0, 0.998_650), (0.0, 0.5), (1.0, 0.158_655), (3.0, 1.349_898e-3)] {
             assert!((tail(y) / p - 1.0).abs() < 1e-4, "{y}: {}", tail(y));
         }
-        // Known values, on both sides of the seam.
+        // Known values on both sides of the switch between approximations.
         for (y, p) in [(4.0, 3.167_124e-5_f64), (5.0, 2.866_516e-7), (6.0, 9.865_876e-10)] {
             let log = minus_log10_of_tail(y);
             assert!((log + p.log10()).abs() < 2e-3, "{y}: {log}");
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn phi_grows_with_the_silence_and_adapts_to_the_rhythm() {
+    fn phi_grows_with_silence_and_adapts_to_interval() {
         let options = PhiOptions::default();
         assert_eq!(PhiDetector::new(options).phi(1_000_000), 0.0, "nobody has spoken yet");
         for every in [100, 1_000] {
@@ -214,7 +214,7 @@ mod tests {
                 before = now;
             }
             let at = phi.suspect_at_ms().expect("it was heard") - last;
-            // The interval, the pause that is acceptable, and 5.6 deviations.
+            // The interval, plus the acceptable pause, plus 5.6 standard deviations.
             let expected = every + 200 + 281;
             assert!(at.abs_diff(expected) <= 2, "{every}: {at}, not {expected}");
             assert!(!phi.is_suspect(last + at - 1) && phi.is_suspect(last + at));
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn an_irregular_sender_is_given_more_time() {
+    fn irregular_sender_gets_more_time() {
         let options = PhiOptions::default();
         let mut phi = PhiDetector::new(options);
         let mut now = 0;
@@ -235,9 +235,9 @@ mod tests {
         assert!(at > steady + 500, "{at} {steady}");
     }
 
-    /// Somebody who renews by hand, every twenty seconds or so: one interval is no rhythm.
+    /// Models manual renewals about every twenty seconds.
     #[test]
-    fn few_intervals_are_not_taken_for_a_steady_rhythm() {
+    fn few_samples_do_not_imply_steady_interval() {
         let options = PhiOptions { first_interval_ms: 30_000.0, ..PhiOptions::default() };
         let mut phi = PhiDetector::new(options);
         let mut now = 0;
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silence_that_was_suspicious_does_not_blunt_the_detector() {
+    fn suspicious_silence_does_not_desensitize_detector() {
         let mut phi = regular(100, 100, PhiOptions::default());
         let before = phi.suspect_at_ms().expect("it was heard") - 9_900;
         phi.record_heartbeat(60_000);
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn another_rhythm_is_learnt() {
+    fn detector_learns_new_interval() {
         let mut phi = regular(100, 100, PhiOptions::default());
         (1..=20).for_each(|i| phi.record_heartbeat(9_900 + i * 5_000));
         assert!(!phi.is_suspect(9_900 + 21 * 5_000));

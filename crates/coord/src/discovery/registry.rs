@@ -284,7 +284,7 @@ mod tests {
     use ServiceMode::{ActiveActive, ActivePassive};
 
     #[test]
-    fn an_instance_is_one_session_of_the_mode_that_its_service_has() {
+    fn instance_needs_own_session_and_matching_service_mode() {
         let passive = record(ActivePassive, false, 0);
         let existing = [pair("a", 1, &passive), pair("b", 2, &passive)];
         let ask = |instance, session, mode, existing: &[KeyValue]| {
@@ -294,17 +294,18 @@ mod tests {
         let other = RegisterError::ModeMismatch("a".into(), ActivePassive);
         assert_eq!(ask("c", 3, ActiveActive, &existing), Err(other));
         assert_eq!(ask("c", 2, ActivePassive, &existing), Err(RegisterError::SessionInUse("b".into())));
-        // One that stays what it is depends on nobody; one that is new, on one that stands for all.
+        // Re-registering depends on no other instance. A new instance is checked against one
+        // representative.
         let again = ask("a", 1, ActivePassive, &existing).expect("its own");
         assert_eq!(again.compare[0].target, CompareTarget::Lease(1));
         let new = ask("c", 3, ActivePassive, &existing).expect("free");
         assert_eq!(new.compare[1].range.key, existing[0].key);
         let first = ask("c", 3, ActivePassive, &[]).expect("free");
         assert_eq!(first.compare[0].target, CompareTarget::Mod(10));
-        // Alone, it may be of another mode.
+        // A sole instance may change its mode.
         assert!(ask("a", 1, ActiveActive, &existing[..1]).is_ok());
         assert!(ask("a", 1, ActiveActive, &existing).is_err());
-        // What is bound to no session is no instance.
+        // A record without a session is not an instance.
         let stray = [kv(instance_key("web", "a"), passive.encode(), 0, 5)];
         assert!(ask("a", 1, ActiveActive, &stray).is_ok());
     }
@@ -328,14 +329,14 @@ mod tests {
     }
 
     #[test]
-    fn who_has_lost_the_office_is_not_active_whatever_it_says() {
+    fn instance_that_lost_leadership_is_not_active() {
         let all = read(&[("a", 1, 10), ("b", 2, 20)], (2, 20));
         assert_eq!(active(&all), ["b"]);
         assert!(active(&read(&[("a", 1, 10)], (1, 11))).is_empty(), "by another token");
     }
 
     #[test]
-    fn a_silent_one_of_many_is_not_offered() {
+    fn silent_active_active_instance_is_not_offered() {
         let records = [pair("a", 1, &record(ActiveActive, true, 0))];
         let mark = kv(crate::silence_key("web", "a"), Bytes::from("late"), 1, 5);
         assert_eq!(active(&read_instances(&records, &[], &[])), ["a"]);
@@ -345,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn who_cannot_follow_is_waited_for_no_longer() {
+    fn failover_stops_waiting_for_ineligible_successor() {
         let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
         let before = all[0].clone();
         assert_eq!(handover_blocker(&all, &before, "b"), None);
@@ -366,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operator_is_told_why_nobody_can_follow() {
+    fn failover_error_explains_why_no_successor_exists() {
         let why = |all: &[Instance], to| check_handover("web", all, to).expect_err("nobody");
         assert!(why(&[], "").contains("no service"));
         let alone = read(&[("a", 1, 10)], (1, 10));
@@ -383,7 +384,7 @@ mod tests {
     }
 
     #[test]
-    fn who_follows_has_the_office_by_a_greater_token() {
+    fn successor_leads_with_greater_token() {
         let before = read(&[("a", 1, 10), ("b", 2, 0)], (1, 10));
         let after =
             |all: &[Instance], to| find_successor(all, &before[0], to).map(|i| i.instance.clone());
@@ -391,12 +392,12 @@ mod tests {
         let b = read(&[("a", 1, 0), ("b", 2, 20)], (2, 20));
         assert_eq!(after(&b, ""), Some("b".into()));
         assert_eq!((after(&b, "b"), after(&b, "c")), (Some("b".into()), None));
-        // It took the office back: nobody else has followed.
+        // The same instance regained leadership, so there is no successor.
         assert_eq!(after(&read(&[("a", 1, 30), ("b", 2, 0)], (1, 30)), ""), None);
     }
 
     #[test]
-    fn stepping_aside_ends_when_another_is_active_or_none_can_be() {
+    fn step_down_ends_when_successor_is_active_or_impossible() {
         let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
         assert!(!can_stop_yielding(&all, "a", "") && !can_stop_yielding(&all, "a", "b"));
         assert!(can_stop_yielding(&all, "a", "gone"));

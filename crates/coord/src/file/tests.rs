@@ -1,4 +1,4 @@
-//! The rules of files, their caches and their writers.
+//! Tests of files, their caches and their writers.
 
 use super::*;
 use crate::tests::{Cell, place, sequencer};
@@ -26,7 +26,7 @@ impl Cell {
         self.state.reader().published().range(&all).expect("memory").expect("read").kvs
     }
 
-    /// Drives a writer until it needs something from outside.
+    /// Drives a writer until it needs external input.
     fn drive(&mut self, writer: &mut FileWriter) -> WriteStep {
         loop {
             match writer.next_step() {
@@ -39,9 +39,9 @@ impl Cell {
         }
     }
 
-    /// A write that nobody's cache is in the way of; its generation.
+    /// Runs a write that no cache blocks. Returns its generation.
     fn write(&mut self, write: FileWrite) -> Result<i64, WriteRejection> {
-        // A wrong guess is set right.
+        // The writer must recover from a wrong guess.
         match self.drive(&mut FileWriter::new(write, self.revision() % 2 == 0)) {
             WriteStep::Done { revision, .. } => Ok(revision),
             WriteStep::Rejected(why) => Err(why),
@@ -59,7 +59,8 @@ impl Cell {
         kvs.iter().filter_map(Child::of).map(|c| c.name).collect()
     }
 
-    /// Reads and registers; the revision, if it was registered, and what was read.
+    /// Reads an object and registers a cache for it. Returns the registration's revision, if any,
+    /// and the data.
     fn register(&mut self, object: &CacheKey, session: i64) -> (Option<i64>, CachedValue) {
         let result = self.txn(register(object, session));
         let (done, found) = parse_registration(result).expect("an answer to it");
@@ -69,7 +70,7 @@ impl Cell {
 }
 
 #[test]
-fn nodes_stand_below_nodes() {
+fn nodes_form_a_tree() {
     let mut cell = Cell::new();
     assert_eq!(cell.write(set("a/b", "x")), Err(WriteRejection::NoParent));
     let a = cell.write(set("a", "1")).expect("free");
@@ -90,7 +91,7 @@ fn nodes_stand_below_nodes() {
 }
 
 #[test]
-fn generations_only_grow_and_can_be_expected() {
+fn generations_increase_and_support_conditional_writes() {
     let mut cell = Cell::new();
     let first = cell.write(set("a", "1")).expect("free");
     let if_it_is = |generation| FileWrite { expect: Expect::Generation(generation), ..set("a", "2") };
@@ -108,7 +109,7 @@ fn generations_only_grow_and_can_be_expected() {
 }
 
 #[test]
-fn an_ephemeral_ends_with_its_session_and_has_no_children() {
+fn ephemeral_node_ends_with_session_and_has_no_children() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     let of = |session, contents| FileWrite { session, ..set("a", contents) };
@@ -125,7 +126,7 @@ fn an_ephemeral_ends_with_its_session_and_has_no_children() {
 }
 
 #[test]
-fn a_write_with_a_stale_sequencer_is_refused() {
+fn write_with_stale_sequencer_is_refused() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let place = place(1, Mode::Exclusive);
@@ -141,11 +142,11 @@ fn a_write_with_a_stale_sequencer_is_refused() {
 }
 
 #[test]
-fn a_writer_waits_for_those_who_cache_what_it_changes() {
+fn writer_waits_for_caches_of_changed_objects() {
     let mut cell = Cell::new();
     (1..=3).for_each(|id| cell.lease(id, 60));
     let (names, contents) = (CacheKey::children(path("")), CacheKey::contents(path("a")));
-    // The absence of a node and a listing without it.
+    // Cache the node's absence and a listing without it.
     let (absent, seen) = cell.register(&contents, 1);
     assert_eq!(seen, CachedValue::Node(None));
     let (empty, seen) = cell.register(&names, 2);
@@ -156,7 +157,7 @@ fn a_writer_waits_for_those_who_cache_what_it_changes() {
     assert_eq!(cell.drive(&mut writer), WriteStep::AwaitRelease(vec![contents.clone(), names.clone()]));
     let marks: Vec<_> = cell.read(mark_range()).iter().filter_map(|kv| parse_mark(&kv.key)).collect();
     assert_eq!(marks, [names.clone(), contents.clone()]);
-    // While it waits nobody new is registered, and nothing is written.
+    // While the writer waits, no new cache registers and nothing is written.
     assert_eq!(cell.register(&contents, 2), (None, CachedValue::Node(None)));
     writer.on_released();
     assert!(matches!(cell.drive(&mut writer), WriteStep::AwaitRelease(_)), "both are there still");
@@ -173,7 +174,7 @@ fn a_writer_waits_for_those_who_cache_what_it_changes() {
     assert!(matches!(end, WriteStep::Done { names_changed: true, .. }), "{end:?}");
     assert!(cell.read(mark_range()).is_empty());
     assert!(matches!(cell.register(&contents, 1), (Some(_), CachedValue::Node(Some(_)))));
-    // The same name again: only who caches the contents is in the way.
+    // Overwriting the node waits only for caches of its contents.
     let (_, _) = cell.register(&names, 2);
     let mut writer = FileWriter::new(set("a", "y"), true);
     assert_eq!(cell.drive(&mut writer), WriteStep::GrantLease);
@@ -182,7 +183,7 @@ fn a_writer_waits_for_those_who_cache_what_it_changes() {
 }
 
 #[test]
-fn a_session_that_ends_is_in_nobodys_way() {
+fn expired_session_does_not_block_writers() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     cell.write(set("a", "x")).expect("free");
@@ -197,7 +198,7 @@ fn a_session_that_ends_is_in_nobodys_way() {
 }
 
 #[test]
-fn what_ends_with_a_session_is_not_cached() {
+fn ephemeral_nodes_are_not_cached() {
     let mut cell = Cell::new();
     (1..=2).for_each(|id| cell.lease(id, 10));
     cell.write(FileWrite { session: 1, ..set("a", "x") }).expect("free");
@@ -209,7 +210,7 @@ fn what_ends_with_a_session_is_not_cached() {
 }
 
 #[test]
-fn a_release_takes_no_newer_registration() {
+fn release_keeps_newer_registration() {
     let mut cell = Cell::new();
     cell.lease(1, 10);
     let object = CacheKey::contents(path("a"));
@@ -237,24 +238,24 @@ fn node(generation: i64) -> CachedValue {
 }
 
 #[test]
-fn a_cache_tells_only_what_it_may() {
+fn cache_serves_only_valid_entries() {
     let mut cache = FileCache::default();
     let object = CacheKey::contents(path("a"));
     assert_eq!(cache.get(&object, true), None);
     let fill = cache.begin_fill(object.clone());
     assert!(cache.finish_fill(fill, object.clone(), Some((7, node(3))), true).is_empty());
     assert_eq!(cache.get(&object, true), Some(&node(3)));
-    // A writer wants it.
+    // A writer invalidates the entry.
     let gives = cache.invalidate(&object, 7);
     assert_eq!(gives, Registration { object: object.clone(), revision: 7 });
     assert_eq!(cache.get(&object, true), None);
-    // It comes while an answer is on its way.
+    // An invalidation arrives while a response is in flight.
     let fill = cache.begin_fill(object.clone());
     cache.invalidate(&object, 8);
     let gives = cache.finish_fill(fill, object.clone(), Some((9, node(3))), true);
     assert_eq!(gives, [Registration { object: object.clone(), revision: 9 }]);
     assert_eq!(cache.get(&object, true), None);
-    // The session is in doubt, and turns out to live.
+    // The session is in jeopardy, then recovers.
     let fill = cache.begin_fill(object.clone());
     cache.finish_fill(fill, object.clone(), Some((9, CachedValue::Node(None))), true);
     let late = cache.begin_fill(object.clone());
@@ -262,7 +263,7 @@ fn a_cache_tells_only_what_it_may() {
     assert_eq!(cache.get(&object, false), None);
     assert_eq!(cache.get(&object, true), None);
     assert_eq!(cache.finish_fill(late, object.clone(), Some((10, node(3))), true).len(), 1);
-    // Nobody was registered.
+    // The read was not registered.
     let fill = cache.begin_fill(object.clone());
     assert!(cache.finish_fill(fill, object.clone(), None, true).is_empty());
     assert_eq!(cache.get(&object, true), None);
@@ -272,7 +273,7 @@ fn a_cache_tells_only_what_it_may() {
 }
 
 #[test]
-fn a_cache_is_bounded() {
+fn cache_size_is_bounded() {
     let limits = CacheLimits { entries_max: 2, bytes_max: 100 };
     let mut cache = FileCache::new(limits);
     let objects = ["a", "b", "c"].map(|p| CacheKey::contents(path(p)));
@@ -289,7 +290,7 @@ fn a_cache_is_bounded() {
 }
 
 #[test]
-fn what_is_no_path_is_refused_with_the_reason() {
+fn invalid_path_is_rejected_with_reason() {
     for (text, why) in [
         ("/a", "is empty"),
         ("a/", "is empty"),
@@ -307,7 +308,7 @@ fn what_is_no_path_is_refused_with_the_reason() {
     assert_eq!((path("a").parent(), path("").parent()), (Some(path("")), None));
 }
 
-/// Names that try to look like keys.
+/// Generates names that resemble encoded keys.
 fn paths() -> impl Strategy<Value = String> {
     let name = "[a-c0-9%:]{1,3}";
     proptest::collection::vec(name, 0..4).prop_map(|names| names.join("/"))
@@ -367,13 +368,13 @@ proptest! {
         }
     }
 
-    /// Whatever order answers, writers' wishes and doubts come in, the cache tells
-    /// nothing that it has given up.
+    /// In any order of responses, invalidations and session jeopardy, the cache never serves an
+    /// entry it has released.
     #[test]
     fn a_cache_never_tells_what_it_gave_up(steps in proptest::collection::vec(0..7u8, 1..60)) {
         let object = CacheKey::contents(path("a"));
         let mut cache = FileCache::default();
-        // Fills on their way, and whether something was given up since.
+        // Fills in flight, and whether the entry was released since each began.
         let mut filling: Vec<(FillId, bool)> = Vec::new();
         let (mut revision, mut may_tell) = (0, false);
         for step in steps {
@@ -411,7 +412,7 @@ proptest! {
 }
 
 #[test]
-fn a_delete_over_everything_is_seen() {
+fn comparison_detects_whether_any_file_exists() {
     let mut cell = Cell::new();
     let none = |cell: &mut Cell| {
         let txn = TxnRequest { compare: vec![no_files()], ..TxnRequest::default() };

@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_circle_is_found_and_who_only_waits_is_not_in_it() {
+    fn cycle_is_found_and_excludes_outside_waiters() {
         let lock = |name: &'static str| Some(Bytes::from_static(name.as_bytes()));
         let mut waits = BTreeMap::from([
             (1, vec![(2, lock("b"))]),
@@ -50,7 +50,7 @@ mod tests {
         waits.insert(4, vec![(2, lock("a"))]);
         let found = [(2, (3, None)), (3, (4, lock("c"))), (4, (2, lock("a")))];
         assert_eq!(find_cycle(&waits), found);
-        // Who waits for itself does so for ever, too.
+        // A session that waits for itself is deadlocked too.
         assert_eq!(find_cycle(&BTreeMap::from([(7, vec![(7, None)])])), [(7, (7, None))]);
     }
 }

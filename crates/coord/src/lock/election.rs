@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn the_best_is_healthy_then_of_the_greatest_priority_then_the_oldest() {
+    fn candidates_rank_by_health_then_priority_then_age() {
         let all = stand(&[(1, 1, true, 10), (2, 5, true, 12), (3, 5, true, 11), (4, 9, false, 9)]);
         let order: Vec<i64> = all.iter().map(|c| c.session).collect();
         assert_eq!(order, [3, 2, 1, 4]);
@@ -197,24 +197,24 @@ mod tests {
     }
 
     #[test]
-    fn whoever_is_in_the_queue_keeps_candidates_out_but_an_idle_guard() {
+    fn any_queue_entry_except_idle_guard_blocks_candidates() {
         let all = stand(&[(1, 0, true, 10)]);
         let claim = LockClaim::new(Mode::Exclusive, "", 1).held(2);
         let guard = claim.guarding(7);
         let holder = Contender { kv: kv("boss/9".into(), Bytes::new(), 9, 5), claim };
         assert_eq!(campaign_action(b"boss", std::slice::from_ref(&holder), &all, 1), CampaignAction::Wait);
-        // The guard of a holder that was lost, and of one that only waited.
+        // The guard of a lost holder, then the guard of a session that only waited.
         let lost = Contender { kv: kv("boss/a".into(), Bytes::new(), 10, 6), claim: guard };
         assert_eq!(campaign_action(b"boss", std::slice::from_ref(&lost), &all, 1), CampaignAction::Wait);
         let waited = Contender { claim: lost.claim.held(0), ..lost };
         assert_eq!(campaign_action(b"boss", &[waited], &all, 1), CampaignAction::TakeLeadership(10));
-        // Its own place, whose taking it did not hear of.
+        // The candidate's own entry, for which it missed the response.
         let own = Contender { kv: kv("boss/1".into(), Bytes::new(), 1, 8), ..holder };
         assert_eq!(campaign_action(b"boss", &[own], &all, 1), CampaignAction::TakeLeadership(10));
     }
 
     #[test]
-    fn a_leader_gives_way_to_a_better_one_that_wants_it() {
+    fn leader_yields_to_preempting_higher_priority_candidate() {
         let mut all = stand(&[(1, 1, true, 10), (2, 5, true, 11)]);
         assert_eq!(preempting_candidate(&all, 1), None);
         all[0].record.preempts = true;
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_not_bound_to_its_session_is_none() {
+    fn record_not_bound_to_its_session_is_ignored() {
         let record = CandidateRecord { healthy: true, ..CandidateRecord::default() };
         let foreign = kv(candidate_key(b"boss", 1), record.encode(), 0, 3);
         let other = kv(candidate_key(b"boss", 1), record.encode(), 2, 3);

@@ -44,15 +44,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_comes_late_is_known_by_what_was_seen() {
+    fn sequencer_older_than_newest_seen_is_rejected() {
         let mut newest = Newest::default();
         let mut admit = |text: &str| newest.admit(&text.parse().expect("a sequencer"));
         assert!(admit("5:exclusive:1:a") && admit("5:exclusive:1:a"));
-        // Another lock's tokens say nothing.
+        // Tokens of different locks are independent.
         assert!(admit("3:exclusive:1:b"));
         assert!(admit("9:exclusive:2:a") && !admit("5:exclusive:1:a"));
         assert!(admit("9:exclusive:2:a"), "it holds still, as far as is known");
-        // Those that share know each other not; who holds alone ends them all.
+        // Shared holders do not invalidate each other. An exclusive holder invalidates them all.
         assert!(admit("12:shared:3:a") && admit("11:shared:4:a") && admit("12:shared:3:a"));
         assert!(!admit("9:exclusive:2:a") && !admit("8:shared:5:a"));
         assert!(admit("20:exclusive:6:a"));

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_leader_is_lost_after_three_election_timeouts_in_a_row() {
+    fn leader_is_lost_after_three_consecutive_election_timeouts() {
         for (election_ms, grace_ms) in [(150, 3_000), (1_000, 3_000), (5_000, 15_000)] {
             let monitor = LeaderMonitor::new(election_ms);
             for _ in 0..2 {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_are_told_from_single_calls() {
+    fn streams_are_distinguished_from_unary_calls() {
         assert!(is_stream("/etcdserverpb.Watch/Watch"));
         assert!(is_stream("/etcdserverpb.Lease/LeaseKeepAlive"));
         assert!(!is_stream("/etcdserverpb.KV/Put") && !is_stream("/unknown"));

@@ -1,4 +1,4 @@
-//! Every call as nobody, as a user with too little, as one with just enough, and as root.
+//! Makes every call anonymously, with too few permissions, with just enough, and as root.
 
 use crate::common::{Node, Plan, three};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -19,7 +19,7 @@ use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-/// A stream or a wait that has said nothing for so long has begun.
+/// A stream or blocking call that is silent for this long counts as accepted.
 const BEGUN_AFTER: Duration = Duration::from_millis(400);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -38,8 +38,8 @@ fn b(text: &str) -> String {
     BASE64_STANDARD.encode(text)
 }
 
-/// A method, what it needs, and a request. `SESSION_ENV` and `SEQUENCER` are the caller's own;
-/// `LEASE` has the key `app`.
+/// A method, its required permission, and a request. `SESSION` and `SEQUENCER` stand for the
+/// caller's own. `LEASE` stands for a lease with the key `app`.
 type Call = (&'static str, &'static str, Needs, Value);
 
 fn calls_of_etcd() -> Vec<Call> {
@@ -192,7 +192,7 @@ fn calls_of_synod() -> Vec<Call> {
     ]
 }
 
-/// Messages as they are.
+/// A codec that passes bytes through unchanged.
 struct Raw;
 
 impl Codec for Raw {
@@ -229,7 +229,7 @@ impl Decoder for Raw {
     }
 }
 
-/// Somebody who calls.
+/// A client with its credentials and session.
 struct Caller {
     name: &'static str,
     channel: Channel,
@@ -276,7 +276,7 @@ impl Caller {
         answers.map(Response::into_inner)
     }
 
-    /// The first answer; `None`: there is none yet, and the call goes on.
+    /// Returns the first response, or `None` if the call is still pending.
     async fn call(
         &self,
         service: &str,
@@ -289,7 +289,7 @@ impl Caller {
         Ok(answer?.map(|bytes| told(&method, bytes)))
     }
 
-    /// All answers, and why there are no more.
+    /// Returns all responses and the reason the stream ended.
     async fn hear(&self, service: &str, method: &str, request: Value) -> (Vec<Value>, String) {
         let method = method_of(service, method);
         let mut answers = match self.open(&method, &request).await {
@@ -318,14 +318,14 @@ impl Caller {
         request
     }
 
-    /// The answer of a call that ends, however long it takes.
+    /// Returns the response of a call that must succeed, without a timeout.
     async fn must(&self, service: &str, method: &str, request: Value) -> Value {
         let (mut answers, why) = self.hear(service, method, request).await;
         assert!(why.is_empty(), "{method}: {why}");
         answers.pop().expect("an answer")
     }
 
-    /// Whether the call was refused because of who calls.
+    /// Whether the call failed authentication or authorization.
     async fn is_refused(&self, service: &str, method: &str, request: &Value) -> bool {
         match self.call(service, method, request).await {
             Ok(answer) => {
@@ -351,7 +351,7 @@ fn method_of(service: &str, method: &str) -> MethodDescriptor {
     service.methods().find(|m| m.name() == method).expect("a method")
 }
 
-/// What a role is told to have: the range of a key or a prefix.
+/// Builds the requests that grant and revoke a role's permission on a key or prefix.
 fn grant(role: &str, keys: &str, right: &str) -> (Value, Value) {
     let (key, end) = match keys.strip_suffix('*') {
         None => (keys.to_owned(), String::new()),
@@ -367,7 +367,7 @@ fn grant(role: &str, keys: &str, right: &str) -> (Value, Value) {
 
 const AUTH: &str = "etcdserverpb.Auth";
 
-/// A member with access checked, and users whose roles have their names.
+/// Starts a member with auth enabled. Each user has a role of the same name.
 async fn with_users(users: &[&str]) -> (Plan, Node) {
     let plan = Plan::alone();
     let node = plan.start().await;
@@ -390,7 +390,7 @@ async fn add_users(node: &Node, users: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_needs_what_it_says() {
+async fn every_call_requires_its_declared_permission() {
     let (_plan, node) = with_users(&["root", "less", "enough"]).await;
     let root = Caller::new(&node, "root").await;
     let (nobody, less) = (Caller::new(&node, "").await, Caller::new(&node, "less").await);
@@ -437,7 +437,7 @@ async fn every_call_needs_what_it_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_session_is_its_users_and_streams_end_with_their_right() {
+async fn sessions_are_owned_and_revocation_ends_streams() {
     let (_plan, node) = with_users(&["root", "ann", "bob"]).await;
     let root = Caller::new(&node, "root").await;
     let (ann, bob) = (Caller::new(&node, "ann").await, Caller::new(&node, "bob").await);
@@ -466,7 +466,7 @@ async fn a_session_is_its_users_and_streams_end_with_their_right() {
         let own = json!({"session": ann.session});
         assert!(bob.is_refused(service, method, &own).await, "{method}");
     }
-    // A write with a sequencer is the user's own, and so is a look at a service's keys.
+    // Fenced writes and reads of service keys use the caller's own permissions.
     ann.must("synod.v1.File", "Set", json!({"path": "x", "sequencer": held["sequencer"]})).await;
     let offices = json!({"key": b("synod/office/"), "range_end": b("synod/office0")});
     ann.must("etcdserverpb.KV", "Range", offices).await;
@@ -499,7 +499,7 @@ async fn a_session_is_its_users_and_streams_end_with_their_right() {
     assert_eq!(list().await.0, 403);
 }
 
-/// One request with a password, from this address of the machine: the status.
+/// Sends one request with a password from the given local address. Returns the HTTP status.
 async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
     let socket = TcpSocket::new_v4().expect("a socket");
     socket.bind((from, 0).into()).expect("an address of this machine");
@@ -516,7 +516,7 @@ async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_guesses_passwords_holds_up_nobody_else() {
+async fn password_guessing_does_not_block_other_clients() {
     let (_plan, node) = with_users(&["root", "ann"]).await;
     let (bad, good) = ([127, 0, 0, 2], [127, 0, 0, 3]);
     let guesses = async {
@@ -541,11 +541,11 @@ async fn who_guesses_passwords_holds_up_nobody_else() {
     let (guessed, (codes, at)) = tokio::join!(guesses, others);
     assert_eq!(codes, [200, 200]);
     assert!(at - begun < Duration::from_secs(20), "{:?}", at - begun);
-    // Four are looked at; then the address has to wait, with the right one too.
+    // Four guesses are checked. Then the address is throttled, even with the right password.
     assert!(guessed.iter().filter(|code| **code == 400).count() <= 5, "{guessed:?}");
     assert!(guessed.iter().all(|code| [400, 429].contains(code)), "{guessed:?}");
     assert_eq!(log_in(&node, good, "root", "root").await, 200);
-    // The node remembers that password by now, and must not tell.
+    // The node has cached this password by now, and must not reveal that it is correct.
     assert_eq!(log_in(&node, bad, "root", "root").await, 429);
     let root = format!("Authorization: Basic {}\r\n", b("root:root"));
     let page = node.get_as("/metrics", &root).await;
@@ -562,17 +562,17 @@ fn revision(answer: &Value) -> i64 {
     answer["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
 }
 
-/// Writes until that is refused: the revision of the last write.
+/// Writes until permission is denied. Returns the revision of the last write.
 async fn write_on(ann: Caller, key: &str) -> i64 {
     let put = json!({"key": b(key)});
     let mut last = 0;
     loop {
         match ann.call("etcdserverpb.KV", "Put", &put).await {
             Ok(Some(answer)) => last = revision(&answer),
-            // A member may hear of the right a moment later than others.
+            // One member may learn of the grant slightly later than the others.
             Err(e) if e.code() == Code::PermissionDenied && last == 0 => {}
             Err(e) if e.code() == Code::PermissionDenied => return last,
-            // Nobody knows what became of it.
+            // The outcome is unknown.
             Ok(None) => {}
             Err(e) => panic!("{e}"),
         }
@@ -580,7 +580,7 @@ async fn write_on(ann: Caller, key: &str) -> i64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_write_follows_the_loss_of_its_right() {
+async fn no_write_succeeds_after_permission_is_revoked() {
     let (_plans, nodes) = three().await;
     add_users(&nodes[0], &["root", "ann"]).await;
     let root = Caller::new(&nodes[0], "root").await;
@@ -607,7 +607,7 @@ async fn no_write_follows_the_loss_of_its_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_cell_does_what_was_allowed_before_a_change() {
+async fn shards_reject_commands_authorized_at_stale_revision() {
     let (_plan, node) = with_users(&["root", "ann"]).await;
     let root = Caller::new(&node, "root").await;
     root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
@@ -616,7 +616,7 @@ async fn no_cell_does_what_was_allowed_before_a_change() {
     let txn = TxnRequest { success: vec![Op::Put(put("other/y"))], ..TxnRequest::default() };
     let part = TxnPart { id: TxnId(1), coordinator: 1, deadline_ms: u64::MAX, txn };
     let asked = [Command::Put(put("other/x")), Command::TwoPhase(TwoPhaseStep::Prepare(part))];
-    // As a member sends what it has allowed at a revision, late.
+    // Simulates a member that proposes a command long after authorizing it.
     let send = async |revision: u64, command: &Command| {
         let command = Box::new(command.clone());
         let command = Command::Checked { revision, command }.encode();
@@ -632,7 +632,7 @@ async fn no_cell_does_what_was_allowed_before_a_change() {
         assert_eq!(send(allowed_at, command).await, stale);
         assert_eq!(cell.propose(WriteRequest::Command(command.encode())).await, stale, "no revision");
     }
-    // Who may write now does, and so does everybody when access is not checked any more.
+    // Currently authorized users can write, and so can everyone once auth is disabled.
     let ann = Caller::new(&node, "ann").await;
     let request = json!({"key": b("other/x")});
     assert!(ann.is_refused("etcdserverpb.KV", "Put", &request).await);

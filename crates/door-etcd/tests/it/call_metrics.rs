@@ -1,4 +1,4 @@
-//! What begins also ends, in the metrics too, when a client goes away.
+//! Metrics record the end of a call or watch when its client disconnects.
 
 use crate::common;
 
@@ -10,14 +10,14 @@ use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use synod_host::ClusterState;
 use tokio_stream::wrappers::ReceiverStream;
 
-/// A series of the metrics page.
+/// Returns the value of a series on the metrics page.
 async fn series(node: &Node, name: &str) -> Option<f64> {
     let page = node.http("GET", "/metrics", "").await.1;
     page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_is_counted_for_as_long_as_it_lasts() {
+async fn watch_is_counted_while_it_is_open() {
     let plan = Plan::alone();
     let node = plan.start().await;
     node.ready().await;
@@ -50,14 +50,14 @@ async fn a_watch_is_counted_for_as_long_as_it_lasts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_whose_client_went_away_is_canceled() {
+async fn abandoned_call_is_counted_as_canceled() {
     let (at, other_at) = (free(), free());
     let other = |name: &str, at| vec![(name.to_owned(), format!("http://{at}"))];
     let plan = Plan::new("n1", at, other("n2", other_at), ClusterState::New);
     let other_plan = Plan::new("n2", other_at, other("n1", at), ClusterState::New);
     let (node, other) = tokio::join!(plan.start(), other_plan.start());
     node.ready().await;
-    // Without the other one nothing is agreed on.
+    // Without the other member there is no quorum.
     other.handle.stop();
     other.handle.stopped().await.expect("it was told to stop");
     let mut client = KvClient::new(node.channel().await);
@@ -71,7 +71,7 @@ async fn a_call_whose_client_went_away_is_canceled() {
     let canceled = format!("grpc_server_handled_total{{grpc_code=\"Canceled\",{labels}}}");
     until("the call to be canceled", || async { series(&node, &canceled).await == Some(1.0) })
         .await;
-    // It was slow, too, and is told of with the trace that the client named.
+    // The call was also slow, and is logged with the client's trace ID.
     assert_eq!(series(&node, "synod_slow_requests_total").await, Some(1.0));
     let (_, events) = node.http("GET", "/synod/events", "").await;
     let told = events.lines().find(|l| l.contains("slow request")).expect("an event");

@@ -1,4 +1,4 @@
-//! Elections with priorities, over gRPC and JSON, beside etcd's.
+//! Elections with priorities over gRPC and JSON, and their interaction with etcd's elections.
 
 use crate::common;
 
@@ -91,7 +91,7 @@ fn refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words: &str)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_best_healthy_candidate_gets_the_office_when_it_is_free() {
+async fn best_healthy_candidate_wins_vacant_leadership() {
     let mut doors = Doors::open().await;
     let mut sessions = Vec::new();
     for name in ["first", "low", "high", "failing", "high too"] {
@@ -118,12 +118,12 @@ async fn the_best_healthy_candidate_gets_the_office_when_it_is_free() {
     let second = elected(high.1).await;
     assert!(second.token > first.token);
     refused(doors.resign(&first.sequencer).await, Code::FailedPrecondition, "stale");
-    // It is well again: now it is the best.
+    // The failing candidate recovers and now ranks first.
     doors.stand(failing.0, 9, false).await;
     doors.resign(&second.sequencer).await.expect("it led");
     let third = elected(failing.1).await;
     assert!(!high_too.1.is_finished() && !low.1.is_finished());
-    // A leader that is lost is followed by the best of the others.
+    // The best remaining candidate replaces a lost leader.
     let close = v1::SessionCloseRequest { session: failing.0 };
     doors.sessions.close(close).await.expect("closed");
     let fourth = elected(high_too.1).await;
@@ -134,7 +134,7 @@ async fn the_best_healthy_candidate_gets_the_office_when_it_is_free() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_proclaims_and_who_campaigns_again_finds_its_office() {
+async fn leader_proclaims_and_retried_campaign_keeps_leadership() {
     let mut doors = Doors::open().await;
     let a = doors.session("a", 60, 30).await;
     refused(doors.campaign(a).await.expect("the task"), Code::FailedPrecondition, "no candidate");
@@ -146,8 +146,8 @@ async fn a_leader_proclaims_and_who_campaigns_again_finds_its_office() {
     let proclaim =
         v1::ElectionProclaimRequest { sequencer: led.sequencer.clone(), value: "v".into() };
     doors.elections.proclaim(proclaim.clone()).await.expect("it leads");
-    // etcd's observers see it; its client looks for the first key, and a session with
-    // a lock-delay has two.
+    // etcd observers see the value. etcd's client reads the first key, and a session with a
+    // lock-delay has two keys.
     let leader = v3electionpb::LeaderRequest { name: "boss".into() };
     let leader = doors.etcd.leader(leader).await.expect("a leader").into_inner();
     assert_eq!(leader.kv.expect("its key").value, "v");
@@ -165,14 +165,14 @@ async fn a_leader_proclaims_and_who_campaigns_again_finds_its_office() {
     refused(doors.elections.proclaim(proclaim).await, Code::FailedPrecondition, "stale");
     let seen = doors.seen().await;
     assert!(seen.leader.is_none() && seen.candidates.is_empty(), "{seen:?}");
-    // What stood for it is gone: others are elected at once.
+    // Resigning removed all its keys, so another candidate is elected immediately.
     let b = doors.session("b", 60, 0).await;
     doors.stand(b, 0, false).await;
     elected(doors.campaign(b)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcds_candidates_and_ours_wait_for_each_other() {
+async fn etcd_and_native_candidates_wait_for_each_other() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
     let theirs = |value: &'static str, lease| v3electionpb::CampaignRequest {
@@ -200,7 +200,7 @@ async fn etcds_candidates_and_ours_wait_for_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_delay_keeps_the_office_closed_and_a_guard_that_stays_behind_does_not() {
+async fn lock_delay_blocks_election_but_leftover_guard_does_not() {
     let mut doors = Doors::open().await;
     let (lost, next) = (doors.session("lost", 1, 2).await, doors.session("next", 60, 30).await);
     doors.stand(lost, 0, false).await;
@@ -209,7 +209,7 @@ async fn a_lock_delay_keeps_the_office_closed_and_a_guard_that_stays_behind_does
     let begun = tokio::time::Instant::now();
     let led = elected(doors.campaign(next)).await;
     assert!(begun.elapsed() > Duration::from_millis(2_500), "{:?}", begun.elapsed());
-    // An etcd client that deletes the leader's key leaves its guard's behind.
+    // An etcd client that deletes the leader's key leaves the guard's key behind.
     let delete = pb::DeleteRangeRequest { key: led.key, ..Default::default() };
     doors.kv.delete_range(delete).await.expect("deleted");
     let other = doors.session("other", 60, 0).await;
@@ -218,7 +218,7 @@ async fn a_lock_delay_keeps_the_office_closed_and_a_guard_that_stays_behind_does
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_campaign_that_is_given_up_does_not_get_the_office() {
+async fn cancelled_campaign_does_not_win() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
     doors.stand(a, 0, false).await;
@@ -236,7 +236,7 @@ async fn a_campaign_that_is_given_up_does_not_get_the_office() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_as_json_and_an_instance_reports_itself() {
+async fn elections_and_health_reports_work_over_json() {
     let mut doors = Doors::open().await;
     let session = doors.session("curl", 60, 0).await;
     let node = &doors.node;

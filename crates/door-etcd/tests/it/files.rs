@@ -101,7 +101,7 @@ async fn files_are_written_read_listed_and_deleted() {
         .expect("made");
     let node = doors.get("a/b/c", 0).await.node.expect("there");
     assert_eq!((&node.contents[..], node.acl_generation, node.session), (&b"deep"[..], 0, 0));
-    // RFC 3720's polynomial, by a calculator of its own.
+    // The expected CRC-32C (RFC 3720) was computed independently.
     doors.set("a", "123456789").await.expect("there");
     let node = doors.get("a", 0).await.node.expect("there");
     assert_eq!((node.checksum, node.writes, node.instance), (0xe306_9283, 2, made.generation));
@@ -133,7 +133,7 @@ async fn files_are_written_read_listed_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ephemerals_end_with_their_session_and_locks_are_the_nodes() {
+async fn ephemerals_expire_and_nodes_expose_their_locks() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session(60).await, doors.session(1).await);
     doors.set("members", "").await.expect("free");
@@ -187,14 +187,14 @@ async fn names_are_listed_page_by_page() {
     refused(doors.files.list(cached).await, Code::InvalidArgument, "a part of the names");
 }
 
-/// The next event, which must come soon.
+/// Returns the next event, with a timeout.
 async fn next(events: &mut Streaming<v1::FileEvent>) -> v1::FileEvent {
     let next = tokio::time::timeout(scaled(Duration::from_secs(10)), events.message());
     next.await.expect("in time").expect("an event").expect("no end")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_tell_what_happened() {
+async fn events_report_node_child_and_lock_changes() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session(60).await, doors.session(60).await);
     let first = doors.set("n", "1").await.expect("free").generation;
@@ -210,7 +210,7 @@ async fn events_tell_what_happened() {
     assert_eq!((added.kind(), added.name.as_str()), (Kind::ChildAdded, "x"));
     doors.set("n/x", "1").await.expect("there");
     assert_eq!(next(&mut events).await.kind(), Kind::ChildChanged);
-    // What is further down is of no interest.
+    // Deeper descendants produce no events.
     doors.set("n/x/y", "").await.expect("free");
     doors.delete("n/x/y").await.expect("there");
     doors.delete("n/x").await.expect("there");
@@ -242,7 +242,7 @@ async fn events_tell_what_happened() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_waits_for_caches_and_tells_them() {
+async fn write_invalidates_caches_and_waits_for_them() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session(60).await, doors.session(60).await);
     let told = v1::FileInvalidationsRequest { session: a };
@@ -258,14 +258,14 @@ async fn a_write_waits_for_caches_and_tells_them() {
     assert_eq!(one.registered, absent.registered);
     tokio::time::sleep(Duration::from_millis(300)).await;
     assert!(!write.is_finished(), "it waits");
-    // Nobody new is registered meanwhile; who only reads, reads.
+    // Meanwhile reads succeed, but no new cache is registered.
     assert_eq!((doors.get("n", b).await.registered, doors.get("n", 0).await.node), (0, None));
     doors.release(a, "n", one.registered).await;
     write.await.expect("the task").expect("written");
     let there = doors.get("n", b).await;
     assert!(there.node.is_some() && there.registered > 0);
 
-    // A listing waits for names, not for contents.
+    // A cached listing blocks changes to names, not to contents.
     let (names, registered) = doors.list("", a).await;
     assert!(names == ["n"] && registered > 0);
     doors.release(b, "n", there.registered).await;
@@ -273,7 +273,7 @@ async fn a_write_waits_for_caches_and_tells_them() {
     let late = v1::FileSetRequest { wait_ms: 300, ..set("m", "") };
     refused(doors.files.set(late).await, Code::DeadlineExceeded, "nothing was written");
     assert_eq!((doors.get("m", 0).await.node, doors.list("", 0).await.0), (None, names));
-    // A session that ends is in nobody's way, and its stream ends.
+    // A closed session blocks no writer, and its stream ends.
     let close = v1::SessionCloseRequest { session: a };
     doors.sessions.close(close).await.expect("closed");
     doors.set("m", "").await.expect("written");
@@ -294,14 +294,14 @@ async fn a_write_waits_for_caches_and_tells_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_ephemeral_is_not_cached_and_registrations_end_with_sessions() {
+async fn ephemerals_are_uncached_and_registrations_end_with_sessions() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session(60).await, doors.session(1).await);
     doors.files.set(v1::FileSetRequest { session: a, ..set("e", "") }).await.expect("free");
     assert_eq!(doors.get("e", b).await.registered, 0);
     assert_eq!(doors.list("", b).await.1, 0);
     assert!(doors.get("n", b).await.registered > 0);
-    // Session b is not kept alive: the write waits for its end.
+    // Session b is not kept alive, so the write waits for it to expire.
     let begun = std::time::Instant::now();
     doors.set("n", "").await.expect("written");
     assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
@@ -310,7 +310,7 @@ async fn what_is_ephemeral_is_not_cached_and_registrations_end_with_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcds_calls_leave_files_alone() {
+async fn etcd_calls_cannot_modify_files() {
     let mut doors = Doors::open().await;
     let everything = pb::DeleteRangeRequest {
         key: vec![0].into(),
@@ -355,7 +355,7 @@ async fn etcds_calls_leave_files_alone() {
         ..Default::default()
     };
     doors.kv.delete_range(beside).await.expect("no files are there");
-    // Nor by way of etcd's locks and elections.
+    // Neither can etcd's lock and election calls.
     let mut etcd = EtcdLockClient::new(doors.channel.clone());
     let lock = v3lockpb::LockRequest { name: "synod/file/node/01".into(), lease: a };
     refused(etcd.lock(lock).await, Code::InvalidArgument, "Synod's own");
@@ -370,7 +370,7 @@ async fn etcds_calls_leave_files_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_as_json() {
+async fn file_calls_work_over_json() {
     let doors = Doors::open().await;
     let node = &doors.node;
     let set = r#"{"path":"a/b","contents":"aGVsbG8=","parents":true}"#;

@@ -31,7 +31,7 @@ fn series(page: &str, name: &str) -> Option<f64> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_for_probes() {
+async fn health_and_version_endpoints_respond() {
     let (_plan, node) = start().await;
     let healthy = (200, r#"{"health":"true","reason":""}"#.to_owned());
     assert_eq!(node.http("GET", "/health", "").await, healthy);
@@ -56,7 +56,7 @@ async fn pages_for_probes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn json_as_etcds_gateway_has_it() {
+async fn json_api_matches_etcd_gateway() {
     let (_plan, node) = start().await;
     let put = json!({"key": "Zm9v", "value": "YmFy"});
     assert_eq!(post(&node, "/v3/kv/put", put.clone()).await.0, 200);
@@ -76,7 +76,7 @@ async fn json_as_etcds_gateway_has_it() {
     let range = &done["responses"][0]["response_range"];
     assert!(done.get("succeeded").is_none() && range["count"] == "1", "{done}");
 
-    // Names and paths that surprise.
+    // Irregular field names and paths.
     let (_, lease) = post(&node, "/v3/lease/grant", json!({"TTL": "60", "ID": 7})).await;
     assert_eq!((&lease["ID"], &lease["TTL"]), (&json!("7"), &json!("60")));
     let (_, left) = post(&node, "/v3/kv/lease/timetolive", json!({"ID": "7"})).await;
@@ -106,9 +106,9 @@ async fn json_as_etcds_gateway_has_it() {
     assert_eq!((status, &answer["code"]), (429, &json!(8)), "{answer}");
 }
 
-/// Fields that etcd leaves out are not there, and codes are its own.
+/// Responses omit the fields that etcd omits, and use etcd's error codes.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_new_store_answers_as_etcds() {
+async fn empty_store_responds_like_etcd() {
     let (_plan, node) = start().await;
     assert_eq!(post(&node, "/v3/maintenance/defragment", json!({})).await, (200, json!({})));
     let own = json!({"targetID": node.handle.id().0.to_string()});
@@ -133,7 +133,7 @@ async fn a_new_store_answers_as_etcds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_over_post_streams_lines() {
+async fn watch_over_post_streams_lines() {
     let (_plan, node) = start().await;
     let mut stream = TcpStream::connect(node.address()).await.expect("the door answers");
     let body = r#"{"create_request": {"key": "dw=="}}"#;
@@ -154,7 +154,7 @@ async fn a_watch_over_post_streams_lines() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_count_what_happened() {
+async fn metrics_count_requests_and_state() {
     let (_plan, node) = start().await;
     let channel = node.channel().await;
     let mut kv = KvClient::new(channel.clone());
@@ -183,7 +183,7 @@ async fn metrics_count_what_happened() {
     let handled = |code: &str, method: &str, service: &str| {
         call("handled_total", &format!("grpc_code=\"{code}\","), method, service, "unary")
     };
-    // The gateway's calls count as those of gRPC do.
+    // Gateway calls are counted like gRPC calls.
     assert_eq!(handled("OK", "Put", "etcdserverpb.KV"), Some(4.0));
     assert_eq!(handled("InvalidArgument", "Put", "etcdserverpb.KV"), Some(1.0));
     assert_eq!(handled("NotFound", "LeaseRevoke", "etcdserverpb.Lease"), Some(1.0));
@@ -213,7 +213,7 @@ async fn metrics_count_what_happened() {
     ] {
         assert!(series(&page, name).is_some_and(|v| v > 0.0), "{name}");
     }
-    // No series twice, and each under its family's head.
+    // No series or family header appears twice.
     let mut seen = BTreeSet::new();
     let mut heads = BTreeSet::new();
     for line in page.lines() {
@@ -226,7 +226,7 @@ async fn metrics_count_what_happened() {
         }
     }
 
-    // A watch whose client has said everything ends with its trailers.
+    // A watch ends with trailers once its client closes the request stream.
     drop(tx);
     while watch.message().await.expect("an orderly end").is_some() {}
     until("the watch to be counted as ended", || async {
@@ -241,9 +241,9 @@ async fn metrics_count_what_happened() {
     .await;
 }
 
-/// The table tells every family that the page has, and no other.
+/// The tables list exactly the families on the metrics page.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_table_of_metrics_is_the_page() {
+async fn metric_tables_match_metrics_page() {
     let (_plan, node) = start().await;
     let page = node.http("GET", "/metrics", "").await.1;
     let tables = [

@@ -21,14 +21,14 @@ async fn move_to(node: &Node, to: u64) -> Result<(), tonic::Status> {
     client.move_leader(pb::MoveLeaderRequest { target_id: to }).await.map(drop)
 }
 
-/// A series of the metrics page.
+/// Returns the value of a series on the metrics page.
 async fn series(node: &Node, name: &str) -> Option<f64> {
     let page = node.http("GET", "/metrics", "").await.1;
     page.lines().find_map(|l| l.strip_prefix(name)?.strip_prefix(' ')?.parse().ok())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_moves_to_whom_it_is_asked() {
+async fn leadership_moves_to_requested_member() {
     let (_plans, nodes) = three().await;
     let at = leader(&nodes).await;
     let (from, to) = (&nodes[at], &nodes[(at + 1) % 3]);
@@ -48,7 +48,7 @@ async fn leadership_moves_to_whom_it_is_asked() {
         status.is_ok_and(|s| s.into_inner().leader == target)
     })
     .await;
-    // Its peers' round trips are measured, and nothing is amiss with its disk.
+    // Peer round-trip times are measured, and no journal write is stalled.
     let peer = format!(
         "etcd_network_peer_round_trip_time_seconds_count{{To=\"{:x}\"}}",
         from.handle.id().0
@@ -61,7 +61,7 @@ async fn leadership_moves_to_whom_it_is_asked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_may_be_removed() {
+async fn leader_can_be_removed() {
     let (_plans, nodes) = three().await;
     let at = leader(&nodes).await;
     let (gone, left) = (&nodes[at], &nodes[(at + 1) % 3]);
@@ -72,7 +72,7 @@ async fn a_leader_may_be_removed() {
         if listed.is_ok_and(|l| l.into_inner().members.iter().all(|m| m.id != id)) {
             return true;
         }
-        // Whatever it answers: the list decides.
+        // Ignore the response and check the member list instead.
         let _ = client.member_remove(pb::MemberRemoveRequest { id }).await;
         false
     })

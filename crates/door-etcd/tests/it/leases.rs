@@ -1,4 +1,4 @@
-//! Clients with many leases renew them on one stream without waiting for answers.
+//! Clients with many leases pipeline their renewals on one stream.
 
 use crate::common::Plan;
 use synod_etcd_proto::etcdserverpb as pb;
@@ -8,7 +8,7 @@ use synod_etcd_proto::synod::v1::session_client::SessionClient;
 use tokio_stream::wrappers::ReceiverStream;
 
 const LEASES: i64 = 500;
-/// Entries of the log that their renewals may take: far fewer than one each.
+/// The limit on log entries for all renewals: far fewer than one each.
 const ENTRIES: u64 = 100;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -36,7 +36,7 @@ async fn renewals_of_one_stream_share_their_commits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn so_do_those_of_sessions() {
+async fn session_renewals_share_their_commits() {
     let plan = Plan::alone();
     let node = plan.start().await;
     node.ready().await;

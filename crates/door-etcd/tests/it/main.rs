@@ -1,4 +1,4 @@
-//! Members in the tests' own process, asked over their sockets.
+//! Tests of in-process members through their sockets.
 
 mod access;
 mod common;

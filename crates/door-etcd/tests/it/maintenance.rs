@@ -38,7 +38,7 @@ fn refused<T: std::fmt::Debug>(result: Result<T, Status>, code: Code, text: &str
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_tells_where_the_member_stands() {
+async fn status_reports_member_state() {
     let (_plan, node, channel) = start().await;
     put(&channel, "a", vec![1; 1000]).await.expect("a put");
     let mut client = MaintenanceClient::new(channel.clone());
@@ -52,10 +52,10 @@ async fn status_tells_where_the_member_stands() {
     client.defragment(pb::DefragmentRequest {}).await.expect("nothing to do");
 }
 
-/// What is in use is a part of the whole, whatever is written out, packed or measured late:
-/// etcd's users work out from the two what a defragmentation would give back.
+/// The size in use never exceeds the total, regardless of flushes, compression or stale
+/// measurements. etcd users subtract the two to estimate what defragmentation would reclaim.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_more_is_in_use_than_there_is() {
+async fn size_in_use_never_exceeds_total_size() {
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
     for i in 0..40 {
@@ -77,7 +77,7 @@ async fn no_more_is_in_use_than_there_is() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alarms_are_raised_told_and_cleared() {
+async fn alarms_are_raised_reported_and_cleared() {
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
     let id = node.handle.id().0;
@@ -89,7 +89,7 @@ async fn alarms_are_raised_told_and_cleared() {
     let cleared = client.alarm(ask(AlarmAction::Deactivate)).await.expect("an answer");
     assert!(cleared.into_inner().alarms.is_empty(), "nothing was raised");
     client.alarm(ask(AlarmAction::Activate)).await.expect("an alarm");
-    // The leader, which looks after the quota every half a second, leaves it alone.
+    // The leader's quota check, which runs every half second, does not clear the alarm.
     tokio::time::sleep(std::time::Duration::from_millis(1_200)).await;
     let space = "etcdserver: mvcc: database space exceeded";
     refused(put(&channel, "a", vec![1]).await, Code::ResourceExhausted, space);
@@ -113,10 +113,10 @@ async fn alarms_are_raised_told_and_cleared() {
     assert_eq!(node.http("GET", "/livez", "").await.0, 200);
 }
 
-/// Many write as fast as they can: the alarm is raised when the quota is used up, not when
-/// it is looked at next.
+/// With many fast writers, the alarm is raised as soon as the quota is used up, not at the next
+/// periodic check.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_quota_is_hardly_overshot() {
+async fn quota_overshoot_is_small() {
     const QUOTA: u64 = 4 << 20;
     const VALUE: usize = 100_000;
     const WRITERS: u64 = 8;
@@ -146,7 +146,7 @@ async fn a_quota_is_hardly_overshot() {
         assert_eq!(status.code(), Code::ResourceExhausted, "{status}");
         written += count * VALUE as u64;
     }
-    // What was on its way when it was used up, and before the alarm was agreed on.
+    // Allow for writes in flight before the alarm was committed.
     let late = 4 * WRITERS * VALUE as u64;
     assert!((QUOTA * 9 / 10..QUOTA + late).contains(&written), "{written} bytes for {QUOTA}");
 
@@ -163,7 +163,7 @@ async fn a_quota_is_hardly_overshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_counts_exactly_and_reads_back() {
+async fn snapshot_reports_exact_size_and_is_readable() {
     let (_plan, _node, channel) = start().await;
     for n in 0..200 {
         put(&channel, &format!("key{n:03}"), vec![n as u8; 3000]).await.expect("a put");
@@ -193,7 +193,7 @@ async fn a_snapshot_counts_exactly_and_reads_back() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hashes_fit_the_revision() {
+async fn hashes_depend_on_the_revision() {
     let (_plan, _node, channel) = start().await;
     put(&channel, "a", vec![1]).await.expect("a put");
     let mut client = MaintenanceClient::new(channel.clone());
@@ -213,7 +213,7 @@ async fn hashes_fit_the_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn leadership_and_versions_are_refused_in_etcds_words() {
+async fn invalid_transfer_and_downgrade_return_etcd_errors() {
     use pb::downgrade_request::DowngradeAction;
     let (_plan, node, channel) = start().await;
     let mut client = MaintenanceClient::new(channel.clone());
@@ -237,7 +237,7 @@ async fn leadership_and_versions_are_refused_in_etcds_words() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn auth_is_disabled_and_says_so() {
+async fn disabled_auth_returns_etcd_errors() {
     let (_plan, _node, channel) = start().await;
     let mut client = AuthClient::new(channel);
     let status = client.auth_status(pb::AuthStatusRequest {}).await.expect("a status");
@@ -256,7 +256,7 @@ async fn auth_is_disabled_and_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_health_service_knows_its_services() {
+async fn health_service_reports_known_and_unknown_services() {
     let (_plan, _node, channel) = start().await;
     let mut client = HealthClient::new(channel);
     for service in ["", "etcdserverpb.KV"] {
@@ -294,7 +294,7 @@ async fn reflection_lists_the_services() {
     for name in ["KV", "Watch", "Lease", "Cluster", "Maintenance", "Auth"] {
         assert!(names.contains(&&*format!("etcdserverpb.{name}")), "{names:?}");
     }
-    // Under the name by which older tools ask.
+    // Older tools use the earlier version of the reflection service.
     use tonic_reflection::pb::v1alpha as older;
     let list = older::server_reflection_request::MessageRequest::ListServices(String::new());
     let request =
@@ -306,7 +306,7 @@ async fn reflection_lists_the_services() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_physical_compaction_ends_when_the_space_is_free() {
+async fn physical_compaction_returns_after_space_is_freed() {
     let (_plan, node, channel) = start().await;
     // So many versions that removing them takes a while.
     let mut writers = JoinSet::new();
@@ -326,9 +326,9 @@ async fn a_physical_compaction_ends_when_the_space_is_free() {
     assert!(node.handle.published().swept() >= revision, "it has not waited");
 }
 
-/// What was compacted is not there, also if it is in memory still.
+/// A compacted version is not returned, even if it is still in memory.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_from_the_compacted_revision_has_no_pair_before_it() {
+async fn watch_from_compacted_revision_has_no_prev_kv() {
     let (_plan, _node, channel) = start().await;
     for value in ["1", "2", "3"] {
         put(&channel, "a", value.into()).await.expect("a put");

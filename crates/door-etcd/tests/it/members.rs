@@ -1,4 +1,4 @@
-//! Members come, are promoted, and go.
+//! Adding, promoting and removing members.
 
 use crate::common;
 
@@ -23,7 +23,7 @@ fn add(url: &str, is_learner: bool) -> pb::MemberAddRequest {
     pb::MemberAddRequest { peer_ur_ls: vec![url.into()], is_learner }
 }
 
-/// A further voter: a learner at first.
+/// Adds a learner and promotes it to voter.
 async fn grow(one: &Plan, client: &ClusterClient<Channel>, name: &str) -> (Plan, Node) {
     let at = free();
     let added = client.clone().member_add(add(&format!("http://{at}"), true)).await;
@@ -51,7 +51,7 @@ async fn put(channel: &Channel) -> Result<(), Status> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn changes_that_cannot_be_are_refused() {
+async fn invalid_membership_changes_are_refused() {
     let plan = Plan::alone();
     let node = plan.start().await;
     node.ready().await;
@@ -79,7 +79,8 @@ async fn changes_that_cannot_be_are_refused() {
     let text = "etcdserver: re-configuration failed due to not enough started members";
     refused(client.member_remove(last).await, Code::FailedPrecondition, text);
 
-    // Its quorum would wait for a member that has not started: so a second voter learns first.
+    // The quorum would depend on a member that has not started, so a second voter is added as a
+    // learner.
     let second = client.member_add(add("http://127.0.0.1:1", false)).await.expect("it is added");
     let second = second.into_inner();
     let id = second.member.as_ref().expect("the member").id;
@@ -106,7 +107,7 @@ async fn changes_that_cannot_be_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_serves_little_until_it_is_promoted() {
+async fn learner_refuses_most_calls_until_promoted() {
     let one = Plan::alone();
     let first = one.start().await;
     first.ready().await;
@@ -138,24 +139,24 @@ async fn a_learner_serves_little_until_it_is_promoted() {
         async move { client.member_promote(pb::MemberPromoteRequest { id }).await.is_ok() }
     })
     .await;
-    // What the answer to the promotion says is so at once.
+    // The promotion is visible as soon as the call returns.
     let list = client.member_list(pb::MemberListRequest { linearizable: true }).await;
     assert!(list.expect("a list").into_inner().members.iter().all(|m| !m.is_learner));
     until("the promoted member to write", || async { put(&channel).await.is_ok() }).await;
     assert_eq!(second.http("GET", "/readyz", "").await.0, 200);
 }
 
-/// Two members, then three; the third is removed while it is away, and stops
-/// when it comes back and its peers say why.
+/// The cluster grows to three members. The third is removed while it is down, and stops when it
+/// restarts and its peers report the removal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_stops() {
+async fn removed_member_stops() {
     let one = Plan::alone();
     let first = one.start().await;
     first.ready().await;
     let channel = first.channel().await;
     let mut client = ClusterClient::new(channel.clone());
     let (_two, second) = grow(&one, &client, "n2").await;
-    // Beside two voters a third may be added at once.
+    // With two voters, a third can be added directly.
     let at = free();
     let wanted = add(&format!("http://{at}"), false);
     until("the third to be added", || {
@@ -169,13 +170,13 @@ async fn a_removed_member_stops() {
     third.handle.stop();
     third.handle.stopped().await.expect("it was told to stop");
     drop(third);
-    // By both: the one that leads decides.
+    // Both must notice, since either may be the leader.
     until("its loss to be noticed", || async {
         let all = [&first, &second].map(|node| node.handle.connected());
         !all.iter().flatten().any(|peer| peer.0 == id)
     })
     .await;
-    // Two voters would be no quorum of four: nobody may come, not even to learn.
+    // Two live voters would not be a quorum of four, so even a learner is refused.
     let learner = client.member_add(add("http://127.0.0.1:1", true)).await;
     refused(learner, Code::Unavailable, "etcdserver: unhealthy cluster");
     client.member_remove(pb::MemberRemoveRequest { id }).await.expect("it is removed");
@@ -184,7 +185,7 @@ async fn a_removed_member_stops() {
     let why = why.expect("it stops").expect_err("it has to");
     assert!(why.contains("was removed from the cluster"), "{why}");
 
-    // One that is up goes by itself, and the rest goes on.
+    // A running member stops when it is removed, and the cluster continues.
     let id = second.handle.id().0;
     until("the second to be removed", || {
         let mut client = client.clone();
@@ -196,9 +197,9 @@ async fn a_removed_member_stops() {
     put(&channel).await.expect("the first goes on alone");
 }
 
-/// A quorum's silence is no word: the member waits.
+/// Unreachable peers do not imply removal.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_whose_peers_are_away_waits() {
+async fn member_keeps_running_while_peers_are_down() {
     let one = Plan::alone();
     let first = one.start().await;
     first.ready().await;

@@ -1,4 +1,4 @@
-//! Ranges in pieces.
+//! Streamed range requests.
 
 use crate::common;
 
@@ -7,9 +7,9 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
 use synod_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 
-/// Whatever the order, a streamed range has what one in a single answer has.
+/// In every sort order, a streamed range matches the unary response.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_streamed_range_is_sorted() {
+async fn streamed_range_is_sorted() {
     let plan = Plan::alone();
     let node = plan.start().await;
     node.ready().await;

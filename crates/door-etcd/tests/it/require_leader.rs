@@ -24,7 +24,7 @@ async fn next(stream: &mut Streaming<pb::WatchResponse>) -> Result<pb::WatchResp
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_outlasts_an_election_but_not_a_lost_quorum() {
+async fn watch_survives_election_but_not_quorum_loss() {
     let (_plans, mut nodes) = three().await;
     until("a leader", || async { nodes.iter().any(|node| node.handle.is_leader()) }).await;
     let leader = nodes.iter().position(|node| node.handle.is_leader()).unwrap_or_default();

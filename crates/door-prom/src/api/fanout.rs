@@ -385,13 +385,14 @@ mod tests {
     }
 
     #[test]
-    fn the_denser_view_counts_and_the_other_fills_its_holes() {
+    fn merge_prefers_denser_replica_and_fills_its_gaps() {
         let dense = view(&[(0, 60_000, 1_000), (120_000, 180_000, 1_000)], 1.0);
         let sparse = view(&[(300, 240_000, 5_000)], 2.0);
         let merged = merge_views(vec![sparse, dense.clone()]);
         assert!(merged.is_sorted_by_key(|s| s.at));
         let from_other: Vec<i64> = merged.iter().filter(|s| s.value == 2.0).map(|s| s.at).collect();
-        // In the hole and behind the end, no closer than a gap to what is there.
+        // The sparse replica fills the gap and the tail, at least one interval away from existing
+        // samples.
         assert_eq!(from_other.first(), Some(&60_300));
         assert!(from_other.iter().all(|at| (60_000..119_000).contains(at) || *at > 180_000));
         assert_eq!(from_other.last(), Some(&235_300));
@@ -399,7 +400,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_of_one_node_is_as_it_is() {
+    fn merge_keeps_series_found_on_one_node() {
         let one = |name: &str, value| {
             Series::new(Labels::new([("__name__", name)]), view(&[(0, 3_000, 1_000)], value))
         };
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_come_as_they_went_and_each_once() {
+    fn histograms_round_trip_and_merge_without_duplicates() {
         let text = "{{schema:1 count:3 sum:2 buckets:[1 2] counter_reset_hint:not_reset}}";
         let value = Arc::new(synod_promql::read_histogram(text).expect("a histogram").0);
         let one = |first: i64| {
@@ -424,7 +425,7 @@ mod tests {
         let sent = QueryResult { timeseries: vec![crate::api::remote_read::encode_series(one(0))] };
         let received: Vec<Series> = decode_series(sent).collect();
         assert_eq!(received[0].histograms, one(0).histograms);
-        // Another node's samples behind the end: what is known of resets may not hold there.
+        // Another node's samples are appended, so the counter reset hints may no longer hold.
         let all = merge_series(vec![received, vec![one(30)]]);
         assert_eq!((all.len(), all[0].histograms.len()), (1, 10));
         assert!(all[0].histograms.is_sorted_by_key(|h| h.at));

@@ -237,7 +237,7 @@ mod tests {
     use synod_promql::read_histogram;
 
     #[test]
-    fn the_protobuf_form_is_for_those_who_like_it_best() {
+    fn protobuf_is_served_only_when_preferred() {
         let wants = |accept: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT, accept.parse().expect("a header"));
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_are_read_back_as_they_were() {
+    fn histograms_round_trip_through_protobuf() {
         for text in [
             "{{schema:3 count:14 sum:-5 z_bucket:2 z_bucket_w:0.01 buckets:[1 0 9] offset:-4 \
              n_buckets:[2]}}",

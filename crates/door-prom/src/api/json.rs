@@ -289,7 +289,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_as_prometheus_does() {
+    fn number_formatting_matches_prometheus() {
         for (v, text) in [
             (0.0, "0"),
             (-1.5, "-1.5"),

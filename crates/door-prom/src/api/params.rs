@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_and_lengths() {
+    fn timestamps_and_durations_are_parsed() {
         let form = Params::new(
             "a=1.5&b=1970-01-01T00:00:02Z&c=1970-01-01T01%3A00%3A00%2B01:00&d=x&e=1m30s&limit=3",
             b"a=2.5",

@@ -97,7 +97,7 @@ mod tests {
         encode_varint(flat.len() as u64, &mut delimited);
         delimited.extend(&flat);
         assert!(check_delimited(&delimited).is_err());
-        // Behind a varint and an empty group, and before a malformed end.
+        // The message follows a varint and an empty group, and precedes a malformed tail.
         let nested = [&[0x10_u8, 1, 0x1b, 0x1c, 0x0a][..], &delimited[..], &[0xff][..]].concat();
         assert!(check_protobuf(&nested).is_err());
     }

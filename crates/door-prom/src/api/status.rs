@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_whole() {
+    fn sizes_use_the_largest_exact_unit() {
         let of = [0, 1_000, 1 << 10, 1 << 30, 3 << 29, 5 << 40].map(format_size);
         assert_eq!(of, ["0B", "1000B", "1KiB", "1GiB", "1536MiB", "5TiB"]);
     }

@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_are_asked_for_as_prometheus_asks() {
+    fn scrape_accept_header_matches_prometheus() {
         const OPEN: &str = "application/openmetrics-text;version=1.0.0;escaping=";
         let of = |own: &str, all: &str| {
             let read = |text: &str| serde_saphyr::from_str(text).expect("fields");

@@ -5,7 +5,7 @@ fn parse(text: &str) -> Result<Config, String> {
     Config::parse(text, Path::new("/conf"))
 }
 
-/// Much of what real files hold.
+/// A configuration with many of the fields that real files use.
 const WHOLE: &str = r#"
 global:
   scrape_interval: 15s
@@ -53,7 +53,7 @@ storage:
 "#;
 
 #[test]
-fn a_whole_file_is_read() {
+fn full_config_is_parsed() {
     let config = parse(WHOLE).expect("a configuration");
     let job = &config.jobs[0];
     let s = Duration::from_secs;
@@ -74,14 +74,14 @@ fn a_whole_file_is_read() {
     assert_eq!((config.retention, config.retention_bytes), (Some(s(30 * 86_400)), Some(1 << 30)));
     assert_eq!(remote.queue.shards, (1, 3));
     assert_eq!(config.ignored, ["scrape_configs[0] (node).kubernetes_sd_configs"]);
-    // Nothing secret is shown.
+    // The rendered configuration contains no secrets.
     let shown = config.to_yaml();
     assert!(shown.contains("job_name: \"node\"") && !shown.contains("secret"), "{shown}");
     assert!(parse(&shown).is_ok(), "{shown}");
 }
 
 #[test]
-fn what_is_in_effect_can_be_read_back() {
+fn rendered_config_can_be_parsed_again() {
     assert!(parse(&Config::default().to_yaml()).is_ok(), "{}", Config::default().to_yaml());
     let text = "remote_write: [{url: 'http://u:hush@h.example:9090/x'}]\n";
     let shown = parse(text).expect(text).to_yaml();
@@ -89,15 +89,15 @@ fn what_is_in_effect_can_be_read_back() {
 }
 
 #[test]
-fn an_empty_file_is_a_configuration() {
+fn empty_file_is_a_valid_config() {
     for text in ["", "# nothing\n", "global: {}\n"] {
         assert!(parse(text).expect(text).jobs.is_empty());
     }
 }
 
 #[test]
-fn fields_without_a_value_are_as_if_they_were_not_there() {
-    // As Prometheus's own example has them, with comments beneath.
+fn null_fields_are_treated_as_absent() {
+    // Prometheus's example configuration has such fields, with only comments below them.
     let config = parse(
         "global:\nalerting:\n  alertmanagers:\n  - static_configs:\n    - targets:\n      # - a:1\n\
          rule_files:\n# - x\nscrape_configs:\n- job_name: a\n  relabel_configs:\n  params:\n  tls_config:\n  \
@@ -108,7 +108,7 @@ fn fields_without_a_value_are_as_if_they_were_not_there() {
 }
 
 #[test]
-fn secrets_are_in_no_error() {
+fn errors_do_not_leak_secrets() {
     for text in [
         "scrape_configs:\n- job_name: a\n  basic_auth: {username: u, password: hush}\n  nonsense: 1\n",
         "scrape_configs:\n- job_name: a\n  bearer_token: hush\n  scheme: [\n",
@@ -127,7 +127,7 @@ fn secrets_are_in_no_error() {
 }
 
 #[test]
-fn external_labels_may_be_of_the_environment() {
+fn external_labels_expand_environment_variables() {
     let path = std::env::var("PATH").expect("there is one");
     let config =
         parse("global: {external_labels: {a: '${PATH}!', b: '$PATH', c: '$$x', d: '$NO_SUCH_1'}}");
@@ -137,7 +137,7 @@ fn external_labels_may_be_of_the_environment() {
 }
 
 #[test]
-fn a_mistake_is_told_with_its_place() {
+fn config_errors_name_the_invalid_field() {
     let job = |more: &str| format!("scrape_configs:\n- job_name: a\n  {more}\n");
     for (text, why) in [
         ("globl: {}".to_owned(), "globl"),
@@ -174,7 +174,7 @@ fn a_mistake_is_told_with_its_place() {
 }
 
 #[test]
-fn a_mistake_is_told_with_the_line_of_its_field() {
+fn config_errors_include_line_and_column() {
     let text = "global:\n  scrape_interval: 10s\nscrape_configs:\n- job_name: shop\n  METHOD\n\
                 - job_name: bank\n  static_configs:\n  - targets: ['a:1', 'b:2']\nremote_write:\n\
                 - url: http://x/y\n  queue_config:\n    OTHER\n";
@@ -199,7 +199,7 @@ fn a_mistake_is_told_with_the_line_of_its_field() {
 }
 
 #[test]
-fn a_queue_that_could_send_nothing_is_refused() {
+fn unusable_queue_config_is_rejected() {
     let of = |queue: &str| {
         let config = parse(&format!("remote_write: [{{url: 'http://a/', queue_config: {queue}}}]"));
         config.map(|config| (config.remote_write[0].queue.clone(), config.ignored))
@@ -221,7 +221,7 @@ fn a_queue_that_could_send_nothing_is_refused() {
 }
 
 #[test]
-fn a_limit_of_zero_is_that_of_all_jobs_or_none() {
+fn zero_limit_means_global_limit_or_unlimited() {
     let of = |own: &str, all: &str| {
         let text = format!("global: {{{all}}}\nscrape_configs: [{{job_name: a, {own}}}]");
         let limits = parse(&text).expect("right").jobs[0].limits;
@@ -236,7 +236,7 @@ fn a_limit_of_zero_is_that_of_all_jobs_or_none() {
 }
 
 #[test]
-fn what_newer_versions_have_is_taken_and_told() {
+fn newer_prometheus_fields_are_reported_as_ignored() {
     let text = "global: {query_max_series: 5, failed_request_logging: true}\n\
                 storage: {tsdb: {chunk_encoding: {floats: xor2}, stale_series_compaction_threshold: 0.5}}\n\
                 alerting: {alertmanagers: [{ec2_sd_configs: [{}], nomad_sd_configs: [{}]}]}\n\
@@ -258,13 +258,13 @@ fn what_newer_versions_have_is_taken_and_told() {
             "remote_write[0].convert_nhcb_to_classic",
         ]
     );
-    // Without the way to authorise that it wants, nothing is asked.
+    // The job's authorization method is unsupported, so it sends no requests.
     let why = config.jobs[0].client().err().expect("no client");
     assert!(why.contains("oauth2.grant_type"), "{why}");
 }
 
 #[test]
-fn a_factor_of_buckets_is_a_schema() {
+fn min_bucket_factor_maps_to_schema() {
     let finest = |factor: &str| {
         let text = format!(
             "scrape_configs:\n- job_name: a\n  native_histogram_bucket_limit: 160\n  \
@@ -275,7 +275,7 @@ fn a_factor_of_buckets_is_a_schema() {
         assert!(config.ignored.is_empty(), "{:?}", config.ignored);
         config.jobs[0].limits.max_schema
     };
-    // Those of Prometheus's documentation: just below the growth of each schema.
+    // The factors from Prometheus's documentation, each just below the growth factor of its schema.
     for (factor, schema) in [
         ("65536", -4),
         ("256", -3),
@@ -311,7 +311,7 @@ fn sizes_have_units() {
 }
 
 #[test]
-fn lists_of_targets_are_yaml_or_json() {
+fn target_groups_parse_from_yaml_or_json() {
     let json = r#"[{"targets": ["a:1"], "labels": {"x": "y"}}]"#;
     let yaml = "- targets: [\"a:1\"]\n  labels:\n    x: y\n";
     let wanted = TargetGroup { targets: vec!["a:1".into()], labels: vec![("x".into(), "y".into())] };
@@ -341,9 +341,9 @@ proptest::proptest! {
     }
 }
 
-/// As the blackbox exporter's page has it, and as editors and templates leave files.
+/// Covers the blackbox exporter's documented setup, and leftovers from editors and templates.
 #[test]
-fn files_as_people_have_them() {
+fn real_world_config_quirks_are_accepted() {
     let text = "scrape_configs:\n- job_name: blackbox\n  metrics_path: /probe\n  params: {module: }\n  \
                 static_configs:\n  - targets: ['https://a.example/path']\n    labels: {env: }\n  \
                 relabel_configs:\n  - {source_labels: [__address__], target_label: __param_target}\n  \

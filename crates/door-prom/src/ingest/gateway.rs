@@ -617,7 +617,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_names_a_group() {
+    fn url_path_is_parsed_into_grouping_key() {
         let of = |path: &str| {
             let pairs = parse_grouping_key(path)?.into_iter().map(|(name, value)| format!("{name}={value}"));
             Ok::<_, String>(pairs.collect::<Vec<_>>().join(" "))
@@ -631,7 +631,7 @@ mod tests {
             of("/metrics/job/d/path@base64/L3Zhci90bXA").as_deref(),
             Ok("job=d path=/var/tmp")
         );
-        // A label without a value is a part of the name too.
+        // A label with an empty value is part of the grouping key too.
         assert_eq!(of("/metrics/job@base64/YQ==/none@base64/=").as_deref(), Ok("job=a none="));
         for bad in ["/metrics/job/", "/metrics/jobs/a", "/metrics/job/a/x", "/metrics/job/a/1/2"] {
             assert!(of(bad).is_err(), "{bad}");
@@ -639,7 +639,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_pushed_comes_back_from_the_file() {
+    fn pushed_groups_are_restored_from_file() {
         let dir = tempfile::tempdir().expect("a folder");
         let file = dir.path().join("pushed");
         let key =
@@ -653,7 +653,7 @@ mod tests {
         back.load(&file);
         let all = |g: &Gateway| format!("{:?}", held(&g.groups).all[&key].samples(&key));
         assert_eq!(all(&back), all(&gateway));
-        // A flipped bit is seen, and the file kept for whoever wants to look.
+        // A flipped bit is detected, and the corrupt file is kept for inspection.
         let mut bytes = std::fs::read(&file).expect("a file");
         let last = bytes.len() - 10;
         bytes[last] ^= 1;

@@ -172,7 +172,7 @@ mod tests {
     use synod_promql::read_histogram;
 
     #[test]
-    fn what_is_written_is_what_is_received() {
+    fn histograms_round_trip_through_remote_write() {
         for text in [
             "{{schema:3 count:14 sum:-5 z_bucket:2 z_bucket_w:0.01 buckets:[1 0 9] offset:-4 \
              n_buckets:[2] counter_reset_hint:not_reset}}",

@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn buckets_are_numbered_one_higher_and_as_coarse_as_need_be() {
+    fn bucket_indexes_are_shifted_and_downscaled() {
         let mut point = ExponentialPoint {
             count: 10,
             sum: Some(3.5),
@@ -112,7 +112,7 @@ mod tests {
         assert_eq!((h.positive, h.negative), (vec![(0, 2.0), (2, 3.0)], vec![(5, 4.0)]));
         point.scale = 10;
         let h = to_native(&point).expect("sound");
-        // Four of its buckets are one.
+        // Downscaling merges four source buckets into one.
         assert_eq!((h.schema, h.positive), (8, vec![(0, 2.0), (1, 3.0)]));
         point.scale = -5;
         assert!(to_native(&point).expect_err("too coarse").0.contains("-5"));

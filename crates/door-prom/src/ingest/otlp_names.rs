@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_those_of_prometheus() {
+    fn name_translation_matches_prometheus() {
         for (name, unit, kind, full) in [
             (
                 "http.server.request.duration",
@@ -177,7 +177,7 @@ mod tests {
             ("bytes", "By", "gauge", "bytes"),
             ("2xx", "", "gauge", "_2xx"),
             ("a..b", "", "gauge", "a_b"),
-            // Units that Prometheus has no word for.
+            // Units that Prometheus does not translate.
             ("link.speed", "bit/s", "gauge", "link_speed_bit_per_second"),
             ("age", "mo", "gauge", "age_mo"),
             ("age", "wk", "gauge", "age_wk"),
@@ -191,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_written_as_the_configuration_wants() {
+    fn name_translation_follows_the_configured_strategy() {
         let plain = OtlpNaming { suffixes: false, ..OtlpNaming::default() };
         assert_eq!(metric_name("http.server__time", "s", "counter", plain), "http_server__time");
         let any = OtlpNaming { escaped: false, ..OtlpNaming::default() };

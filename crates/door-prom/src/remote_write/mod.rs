@@ -285,7 +285,7 @@ mod tests {
     use synod_tsdb::{Head, Limits};
 
     #[test]
-    fn what_is_shared_out_keeps_its_order() {
+    fn sharding_preserves_sample_order_per_series() {
         let mut head = Head::new(Limits::default());
         let id = |n: usize| head.series(&Labels::new([("a", &*n.to_string())])).expect("room");
         let ids: Vec<SeriesId> = (0..50).map(id).collect();

@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_and_histograms_of_a_series_are_two_parts() {
+    fn floats_and_histograms_are_sent_as_separate_entries() {
         let content = SeriesData {
             samples: vec![WireSample { value: 1.0, timestamp: 5 }],
             histograms: vec![WireHistogram { timestamp: 6, ..WireHistogram::default() }],

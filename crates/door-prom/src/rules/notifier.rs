@@ -446,7 +446,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_go_when_too_many_wait_and_what_is_old_is_left_out() {
+    fn queue_drops_oldest_on_overflow_and_skips_expired() {
         let receiver = Receiver::new("http://x", ReceiverKind::Alertmanager);
         let later = now_ms() + 60_000;
         let all: Vec<Notification> = (0..QUEUE_MAX + 5).map(|i| notice(i, later, false)).collect();
@@ -472,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shown_of_an_address_is_no_secret() {
+    fn displayed_receiver_url_hides_secrets() {
         let webhook = |url| display_url(url, &ReceiverKind::Webhook);
         assert_eq!(webhook("https://u:pw@h:1/services/SECRET"), "https://…@h:1/…");
         assert_eq!(webhook("https://h?token=SECRET"), "https://h/…");
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn an_alertmanagers_address_is_made_as_prometheus_makes_it() {
+    fn alertmanager_url_matches_prometheus() {
         let config = |path_prefix: &str| AlertmanagerConfig {
             discovery: Vec::new(),
             scheme: "https".into(),
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_shown_within_what_can_be_shown() {
+    fn timestamps_are_clamped_to_rfc3339_range() {
         assert_eq!(format_time(1_500), "1970-01-01T00:00:01.500Z");
         assert_eq!(format_time(-5), "1970-01-01T00:00:00.000Z");
         assert_eq!(format_time(i64::MAX), "9999-12-31T23:59:59.000Z");

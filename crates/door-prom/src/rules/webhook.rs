@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn one_message_a_group_and_only_news() {
+    fn webhook_sends_one_message_per_changed_group() {
         let mut known = WebhookState::default();
         let first = told(&mut known, 0, vec![notice("a", false), notice("b", false)]);
         assert_eq!(first.len(), 1);
@@ -149,7 +149,7 @@ mod tests {
         assert_eq!(m["alerts"][0]["startsAt"], "1970-01-01T00:00:01.000Z");
         assert_eq!(m["alerts"][0]["endsAt"], NO_TIME);
         assert_eq!(m["alerts"].as_array().map(Vec::len), Some(2));
-        // The same again is no news; an end is, with what still fires beside it.
+        // A repeat sends nothing. A resolved alert is sent along with the alerts that still fire.
         assert!(told(&mut known, 60_000, vec![notice("a", false)]).is_empty());
         let second = told(&mut known, 61_000, vec![notice("a", true)]);
         assert_eq!(second[0]["status"], "firing");
@@ -159,14 +159,14 @@ mod tests {
         assert_eq!(third[0]["status"], "resolved");
         assert_eq!(third[0]["alerts"].as_array().map(Vec::len), Some(1));
         assert!(told(&mut known, 63_000, vec![notice("b", true)]).is_empty());
-        // What goes on for hours is told of again.
+        // An alert that keeps firing is sent again after the repeat interval.
         told(&mut known, 70_000, vec![notice("a", false)]);
         assert_eq!(told(&mut known, 70_000 + REPEAT_INTERVAL_MS, vec![notice("a", false)]).len(), 1);
     }
 
     #[test]
-    fn the_fingerprint_is_that_of_alertmanager() {
-        // Of an empty set it is the hash's beginning, 14695981039346656037.
+    fn fingerprint_matches_alertmanager() {
+        // The empty label set hashes to the FNV offset basis, 14695981039346656037.
         assert_eq!(fingerprint(&Labels::default()), "cbf29ce484222325");
         let one = fingerprint(&Labels::new([("a", "b")]));
         assert_ne!(one, fingerprint(&Labels::new([("ab", "")])));

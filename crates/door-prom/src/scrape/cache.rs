@@ -127,7 +127,7 @@ impl ScrapeCache {
 mod tests {
     use super::*;
 
-    /// Lines that had to be searched for.
+    /// Simulates a scrape and returns how many lines needed a lookup.
     fn scrape(lines: &mut ScrapeCache, page: &str) -> usize {
         let (mut slot, mut searched, mut found) = (None, 0, Vec::new());
         for text in page.split_whitespace() {
@@ -155,17 +155,17 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_expected_where_it_was() {
+    fn line_order_is_predicted_from_the_previous_scrape() {
         let mut lines = ScrapeCache::default();
         assert_eq!(scrape(&mut lines, "a b c d"), 4);
         assert_eq!((scrape(&mut lines, "a b c d"), unseen(&mut lines)), (0, String::new()));
-        // One is new, and one is gone.
+        // One line is added and one is removed.
         assert_eq!((scrape(&mut lines, "a x b d"), unseen(&mut lines)), (3, "c".into()));
         assert_eq!((scrape(&mut lines, "a x b d"), unseen(&mut lines)), (0, String::new()));
-        // The place of one that is gone is another's now.
+        // A new line reuses the slot of a removed one.
         assert_eq!((scrape(&mut lines, "y a d"), unseen(&mut lines)), (3, "bx".into()));
         assert_eq!((scrape(&mut lines, "y a d"), lines.find("x")), (0, None));
-        // A line may stand there twice.
+        // A line may appear twice.
         assert_eq!((scrape(&mut lines, "y y a"), unseen(&mut lines)), (1, "d".into()));
         assert_eq!((scrape(&mut lines, ""), unseen(&mut lines).len()), (0, 2));
         assert_eq!(lines.iter().count(), 0);

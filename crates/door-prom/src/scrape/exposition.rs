@@ -303,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_read() {
+    fn text_and_openmetrics_formats_are_parsed() {
         let page = "# HELP a Things.\n# TYPE a counter\na{b=\"c d}\",e=\"\\\"\\n\"} 1 1500\n\
                     x +Inf\n y {z = \"1\",} 2.5e3 \n{\"with.dots\", l=\"v\"} NaN\n";
         let all = rows(page, false).expect("a page");
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_line() {
+    fn parse_errors_include_the_line_number() {
         for (page, open, line, reason) in [
             ("a 1\nb x\n", false, 2, "\"x\" is no number"),
             ("a{b=\"c\" 1", false, 1, "the braces are not closed"),
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_expected_changes_nothing() {
+    fn expected_series_hint_does_not_change_the_result() {
         for (line, expected) in [
             ("a{b=\"c\"} 1 5", "a{b=\"c\"}"),
             ("a{b=\"c\"}1", "a{b=\"c\"}"),

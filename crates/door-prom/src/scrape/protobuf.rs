@@ -89,7 +89,7 @@ mod tests {
     use crate::ingest::histogram::WireSpan;
 
     #[test]
-    fn a_page_is_text_and_native_histograms() {
+    fn protobuf_decodes_to_text_and_native_histograms() {
         let label = |name: &str, value: &str| LabelPair { name: name.into(), value: value.into() };
         let native = Metric {
             label: vec![label("path", "/a\"b")],
@@ -128,7 +128,7 @@ mod tests {
         assert_eq!(one.value.positive, [(0, 2.0), (1, 4.0)]);
         let (both, _) = read(&body, true).expect("a page");
         assert!(both.contains("took_count{path=\"/a\\\"b\"} 7 5000\n"), "{both}");
-        // Nothing that it is cut to, or that is no message, is a panic.
+        // Truncated input never panics.
         (0..body.len()).for_each(|end| drop(read(&body[..end], true)));
     }
 }

@@ -498,7 +498,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn histograms_are_as_coarse_as_the_bounds_want() {
+    fn histogram_resolution_is_reduced_to_fit_limits() {
         let histogram = |text: &str| Arc::new(synod_promql::read_histogram(text).expect(text).0);
         let fine = histogram("{{schema:3 count:16 sum:9 buckets:[1 1 1 1 1 1 1 1] n_buckets:[8]}}");
         let of = |buckets: usize, max_schema: Option<i32>, value: &Arc<Histogram>| {
@@ -510,7 +510,7 @@ mod tests {
         assert_eq!(of(0, Some(1), &fine), Ok((1, 4, 16.0)));
         assert_eq!(of(5, None, &fine), Ok((1, 4, 16.0)));
         assert_eq!(of(3, Some(1), &fine), Ok((0, 3, 16.0)));
-        // However coarse, three are left.
+        // Three buckets remain even at the coarsest schema.
         let over = of(1, None, &fine).expect_err("too many");
         assert!(over.contains("bucket_limit exceeded") && over.contains("limit 1"), "{over}");
         let custom =
@@ -520,7 +520,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_are_even() {
+    fn le_and_quantile_labels_are_normalized() {
         let kinds: MetricTypes<'_> = [("h", "histogram"), ("s", "summary")].into();
         let of = |labels: &str| {
             normalize_bounds(crate::scrape::exposition::parse_labels(labels).expect(labels), &kinds)

@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reserve_is_kept_in_two_steps_and_given_back_with_a_margin() {
+    fn disk_reserve_has_two_levels_with_hysteresis() {
         let mut now = IngestLevel::All;
         for (free, configured) in [
             (1_000, IngestLevel::All),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_disk_has_a_small_reserve_and_one_that_is_not_wanted_is_none() {
+    fn reserve_shrinks_on_small_disks_and_zero_disables() {
         let room = DiskGuard::new(Arc::new(|| Some((1_000, 350))), 1 << 30);
         assert!(room.fits(u64::MAX / 2), "nothing is known yet");
         room.check();

@@ -62,12 +62,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clock_that_was_ahead_is_named() {
+    fn out_of_order_error_mentions_clock_skew() {
         let (now, newest) = (10_000_000, 13_600_000);
         let logged_at = explain_rejection(&AppendError::OutOfOrder, now - 5, now, newest);
         assert!(logged_at.starts_with("out of order sample: ") && logged_at.contains(" 3600 s "), "{logged_at}");
         for (reason, at, newest) in [
-            // A sender that is late, a value that is wrong, and a clock that is right.
+            // No hint for a late sender, a conflicting value or a correct clock.
             (AppendError::OutOfOrder, now - 100_000, newest),
             (AppendError::Duplicate, now, newest),
             (AppendError::OutOfOrder, now, now),

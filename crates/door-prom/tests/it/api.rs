@@ -1,4 +1,5 @@
-//! The HTTP API, shape by shape, as Grafana, promtool and remote-write senders use it.
+//! Tests the HTTP API's request and response formats, as Grafana, promtool and remote-write senders
+//! use them.
 
 use crate::common;
 
@@ -47,9 +48,9 @@ fn series(labels: &[(&str, &str)], samples: &[(i64, f64)]) -> TimeSeries {
     }
 }
 
-/// What these tests send.
+/// Request helpers for these tests.
 trait Sends {
-    /// As Grafana sends it.
+    /// Posts a URL-encoded form, as Grafana does.
     async fn post(&self, path: &str, form: &[(&str, &str)]) -> (StatusCode, String);
     async fn write(&self, all: Vec<TimeSeries>) -> (StatusCode, String);
 }
@@ -72,7 +73,7 @@ impl Sends for Fixture {
     }
 }
 
-/// Ten minutes of two counters, a sample every fifteen seconds.
+/// Writes ten minutes of two counters, one sample every 15 seconds.
 async fn fill(door: &Fixture) -> i64 {
     let end = now_ms() / 1_000 * 1_000;
     let samples = |each: f64| -> Vec<(i64, f64)> {
@@ -87,10 +88,10 @@ async fn fill(door: &Fixture) -> i64 {
 }
 
 #[tokio::test]
-async fn what_grafana_asks_is_answered_in_its_shapes() {
+async fn grafana_requests_get_the_expected_responses() {
     let door = Fixture::open("");
     let end = fill(&door).await / 1_000;
-    // The data source's check of health.
+    // Grafana's data source health check.
     let (status, sum) = door.post("/api/v1/query", &[("query", "1+1"), ("time", "4")]).await;
     let told = "{\"status\":\"success\",\"data\":{\"resultType\":\"scalar\",\"result\":[4,\"2\"]}}";
     assert_eq!((status, &*sum), (StatusCode::OK, told));
@@ -131,7 +132,7 @@ async fn what_grafana_asks_is_answered_in_its_shapes() {
 }
 
 #[tokio::test]
-async fn an_answer_says_what_its_reader_should_know() {
+async fn query_response_includes_warnings() {
     let door = Fixture::open("");
     fill(&door).await;
     let (_, answer) = door.get("/api/v1/query?query=quantile(2,requests_total)").await;
@@ -140,7 +141,7 @@ async fn an_answer_says_what_its_reader_should_know() {
         json!(["PromQL warning: quantile value should be between 0 and 1, got 2 (1:10)"])
     );
     assert_eq!(answer["infos"], Value::Null);
-    // Ten of a kind are shown.
+    // At most ten warnings are returned.
     let calls: Vec<String> = (0..12).map(|_| "quantile(2,requests_total)".to_owned()).collect();
     let (_, answer) = door.get(&format!("/api/v1/query?query={}", calls.join("%2B"))).await;
     let told = answer["warnings"].as_array().expect("warnings");
@@ -150,7 +151,7 @@ async fn an_answer_says_what_its_reader_should_know() {
 }
 
 #[tokio::test]
-async fn errors_say_what_where_and_why() {
+async fn errors_have_status_type_and_message() {
     let door = Fixture::open("");
     let end = fill(&door).await / 1_000;
     let kind = |v: &Value| v["errorType"].as_str().unwrap_or_default().to_owned();
@@ -182,7 +183,7 @@ async fn errors_say_what_where_and_why() {
 }
 
 #[tokio::test]
-async fn expressions_are_laid_out_and_taken_apart() {
+async fn format_query_and_parse_query_handle_expressions() {
     let door = Fixture::open("");
     let query = "sum by(job)(rate(up{a=\"b\"}[5m]))>1";
     let (_, laid_out) = door.post("/api/v1/format_query", &[("query", query)]).await;
@@ -202,12 +203,12 @@ async fn expressions_are_laid_out_and_taken_apart() {
 }
 
 #[tokio::test]
-async fn what_is_pushed_is_taken_or_refused_with_its_reason() {
+async fn remote_write_accepts_or_rejects_with_a_reason() {
     let door = Fixture::open("");
     let now = now_ms();
     let one = |at: i64, value: f64| vec![series(&[("__name__", "m"), ("a", "b")], &[(at, value)])];
     assert_eq!(door.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
-    // Sent again, as after a lost answer.
+    // A retry, as after a lost response.
     assert_eq!(door.write(one(now, 1.0)).await.0, StatusCode::NO_CONTENT);
     for (all, words) in [
         (one(now, 2.0), "duplicate sample"),
@@ -223,14 +224,14 @@ async fn what_is_pushed_is_taken_or_refused_with_its_reason() {
     assert_eq!(answer.status(), StatusCode::UNSUPPORTED_MEDIA_TYPE);
     let garbage = door.send(Method::POST, "/api/v1/write", &[], vec![0xff; 40]).await;
     assert_eq!(garbage.status(), StatusCode::BAD_REQUEST);
-    // A body that says it is larger than it may be is not decoded.
+    // A body whose declared size exceeds the limit is not decompressed.
     let huge =
         door.send(Method::POST, "/api/v1/write", &[], vec![0xff, 0xff, 0xff, 0xff, 0x0f]).await;
     assert_eq!(huge.status(), StatusCode::PAYLOAD_TOO_LARGE);
 }
 
 #[tokio::test]
-async fn what_was_pushed_is_there_after_a_restart() {
+async fn written_samples_survive_restart() {
     let mut door = Fixture::open("");
     let end = (fill(&door).await / 1_000).to_string();
     let ask = [("query", "sum(requests_total)"), ("time", &*end)];

@@ -1,4 +1,4 @@
-//! The Pushgateway's API: what names a group, how a push may be encoded, what a failure shows.
+//! Tests the Pushgateway API: grouping keys, content encodings and failure reporting.
 
 use crate::common::Fixture;
 
@@ -11,7 +11,7 @@ async fn push(door: &Fixture, path: &str, encoding: &str, body: Vec<u8>) -> Stat
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_label_without_a_value_makes_another_group() {
+async fn empty_label_value_creates_a_distinct_group() {
     let mut door = Fixture::open("");
     let (with, without) = ("/metrics/job/a/zone@base64/=", "/metrics/job/a");
     assert_eq!(push(&door, without, "", b"x 1\n".to_vec()).await, StatusCode::OK);
@@ -27,7 +27,7 @@ async fn a_label_without_a_value_makes_another_group() {
         assert_eq!(labels, ["{\"job\":\"a\",\"zone\":\"\"}", "{\"job\":\"a\"}"]);
         door.sees("x", &[("{\"__name__\":\"x\",\"job\":\"a\"}", "1")]).await;
         door.sees("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "2")]).await;
-        // The file has both, too.
+        // Both groups are persisted.
         door.restart();
     }
     assert_eq!(door.send(Method::DELETE, with, &[], "").await.status(), StatusCode::ACCEPTED);
@@ -58,7 +58,7 @@ async fn pushes_may_be_compressed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_push_that_does_not_fit_is_noted_and_one_that_cannot_be_read_is_not() {
+async fn inconsistent_push_records_failure_but_malformed_does_not() {
     let door = Fixture::open("");
     let failed = |job: &str| format!("count(push_failure_time_seconds{{job=\"{job}\"}} > 0)");
     let put = async |job: &str, body: &str| {
@@ -77,6 +77,6 @@ async fn a_push_that_does_not_fit_is_noted_and_one_that_cannot_be_read_is_not() 
         assert_eq!(put(job, unfit).await, StatusCode::BAD_REQUEST);
         door.sees(&failed(job), &[("{}", "1")]).await;
     }
-    // What was there stays.
+    // Previously pushed metrics are unchanged.
     door.sees("sum(x)", &[("{}", "1")]).await;
 }

@@ -1,4 +1,4 @@
-//! Monitoring over its sockets.
+//! Integration tests of monitoring through its network APIs.
 
 mod api;
 mod common;

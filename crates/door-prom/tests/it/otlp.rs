@@ -1,4 +1,4 @@
-//! OTLP as the configuration wants it named, and its errors.
+//! Tests OTLP name translation settings and error responses.
 
 use crate::common::{Fixture, now_ms};
 
@@ -8,7 +8,7 @@ use serde_json::json;
 
 const PATH: &str = "/api/v1/otlp/v1/metrics";
 
-/// A gauge `http.load` of a service on a host, in a scope.
+/// Builds a request with the gauge `http.load`, resource attributes and a scope.
 fn body() -> String {
     let attribute = |k: &str, v: &str| json!({"key": k, "value": {"stringValue": v}});
     json!({"resourceMetrics": [{
@@ -22,7 +22,7 @@ fn body() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn attributes_of_resources_are_labels_if_the_configuration_says_so() {
+async fn resource_attributes_are_promoted_as_configured() {
     let base = "\"job\":\"shop\"";
     for (otlp, query, labels) in [
         (
@@ -33,7 +33,7 @@ async fn attributes_of_resources_are_labels_if_the_configuration_says_so() {
         (
             "{promote_resource_attributes: [deployment.environment, host.name]}",
             "http_load_bytes",
-            // What a point says comes before what its resource says.
+            // Data point attributes take precedence over resource attributes.
             format!(
                 "\"__name__\":\"http_load_bytes\",\"deployment_environment\":\"prod\",\"host_name\":\"own\",{base}"
             ),
@@ -81,7 +81,7 @@ struct Status {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn errors_have_the_form_of_the_request() {
+async fn errors_use_the_content_type_of_the_request() {
     let door = Fixture::open("");
     let send = async |kind: &'static str, body: &'static str| {
         let answer = door.send(Method::POST, PATH, &[("content-type", kind)], body).await;

@@ -1,5 +1,4 @@
-//! What requests to the HTTP API may ask for besides: statistics and limits; and
-//! what is said of requests that are none.
+//! Tests optional HTTP API parameters (statistics and limits) and responses to invalid requests.
 
 use crate::common;
 
@@ -14,7 +13,7 @@ use synod_testkit::scaled;
 
 const TRUNCATED: &str = "results truncated due to limit";
 
-/// Twenty series with five samples each, a second apart.
+/// Writes 20 series with five samples each, one second apart.
 async fn fill(door: &Fixture) -> i64 {
     let end = now_ms() / 1_000 * 1_000;
     let series = |n: i64| {
@@ -29,7 +28,7 @@ async fn fill(door: &Fixture) -> i64 {
 }
 
 #[tokio::test]
-async fn a_query_tells_what_it_took_if_it_is_asked_to() {
+async fn query_returns_stats_on_request() {
     let door = Fixture::open("");
     let end = fill(&door).await;
     let (_, answer) = door.get(&format!("/api/v1/query?query=m&time={end}")).await;
@@ -53,7 +52,7 @@ async fn a_query_tells_what_it_took_if_it_is_asked_to() {
         stats["samples"]["totalQueryableSamples"].as_u64()
     };
     assert_eq!(samples(format!("/api/v1/query?query=m&time={end}&stats=all")).await, Some(20));
-    // All samples of a window count, and at each step.
+    // Every sample in a window counts, at every step.
     let rate = format!("/api/v1/query?query=rate(m[3s])&time={end}&stats=1");
     assert_eq!(samples(rate).await, Some(60));
     let range = format!("start={}&end={end}&step=1&stats=all", end - 1);
@@ -61,7 +60,7 @@ async fn a_query_tells_what_it_took_if_it_is_asked_to() {
 }
 
 #[tokio::test]
-async fn what_is_beyond_a_limit_is_left_out_and_that_is_told() {
+async fn limit_truncates_results_with_a_warning() {
     let door = Fixture::open("");
     let end = fill(&door).await;
     let range = format!("start={}&end={end}&step=1", end - 2);
@@ -90,7 +89,7 @@ async fn what_is_beyond_a_limit_is_left_out_and_that_is_told() {
 }
 
 #[tokio::test]
-async fn what_is_no_request_of_the_api_is_told() {
+async fn invalid_method_path_or_content_type_is_rejected() {
     let door = Fixture::open("");
     for (method, path, allow) in [
         (Method::DELETE, "/api/v1/query", "GET, POST"),
@@ -124,7 +123,7 @@ async fn what_is_no_request_of_the_api_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn targets_say_what_their_metrics_are() {
+async fn target_metadata_is_listed_and_filtered() {
     let page = |text: &'static str| {
         let page = Response::builder().header("content-type", "text/plain");
         page.body(Bytes::from(text)).expect("a page")
@@ -159,7 +158,7 @@ async fn targets_say_what_their_metrics_are() {
     assert_eq!(all, [x.clone(), y("a", a), y("b", b)]);
     assert_eq!(of("?match_target=%7Bjob=%22b%22%7D").await.1, [y("b", b)]);
     assert_eq!(of("?limit=1").await.1, [x]);
-    // Whoever names the metric knows it.
+    // The response omits the metric name when the request specifies it.
     let mut named = y("a", a);
     named.as_object_mut().expect("an object").remove("metric");
     assert_eq!(of("?metric=y&limit=1").await.1, [named]);
@@ -168,7 +167,7 @@ async fn targets_say_what_their_metrics_are() {
 }
 
 #[tokio::test]
-async fn status_is_as_prometheus_has_it() {
+async fn status_endpoints_match_prometheus() {
     let door = Fixture::open("");
     fill(&door).await;
     let (_, info) = door.get("/api/v1/status/runtimeinfo").await;
@@ -187,7 +186,7 @@ async fn status_is_as_prometheus_has_it() {
     assert_eq!(data["seriesCountByMetricName"], json!([{"name": "m", "value": 20}]));
     let values = json!([{"name": "n", "value": 20}, {"name": "__name__", "value": 1}]);
     assert_eq!(data["labelValueCountByLabelName"], values);
-    // Bytes of values, once for each series.
+    // Label value bytes are counted once per series.
     let bytes = json!([{"name": "n", "value": 40}, {"name": "__name__", "value": 20}]);
     assert_eq!(data["memoryInBytesByLabelName"], bytes);
     let pairs = data["seriesCountByLabelValuePair"].as_array().expect("a list");

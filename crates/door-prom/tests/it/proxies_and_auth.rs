@@ -1,5 +1,5 @@
-//! How targets are reached: by way of proxies, and with tokens; and what is told of those
-//! that cannot be.
+//! Tests scraping through proxies and with OAuth2 tokens, and the errors reported for unreachable
+//! targets.
 
 use crate::common;
 
@@ -14,7 +14,7 @@ use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// A configuration with one job, scraped so.
+/// Returns a configuration with one job and these extra fields.
 fn config(target: &str, more: &str) -> String {
     format!(
         "scrape_configs:\n- job_name: t\n  scrape_interval: 100ms\n  \
@@ -22,7 +22,7 @@ fn config(target: &str, more: &str) -> String {
     )
 }
 
-/// Waits until the only target's error says so.
+/// Waits until the only target is down with this error.
 async fn says(door: &Fixture, why: &str) {
     let begun = Instant::now();
     loop {
@@ -38,7 +38,7 @@ async fn says(door: &Fixture, why: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_is_reached_by_way_of_a_proxy() {
+async fn target_is_scraped_through_http_proxy() {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let note = seen.clone();
     let proxy = serve(move |request| {
@@ -48,21 +48,21 @@ async fn a_target_is_reached_by_way_of_a_proxy() {
         page("a 1\n")
     })
     .await;
-    // Nobody has this name: only the proxy can know what is meant.
+    // This name does not resolve, so the scrape can only succeed through the proxy.
     let more = format!("  proxy_url: http://u:p@{proxy}\n");
     let door = Fixture::open(&config("shop.invalid:80", &more));
     door.sees("sum(a)", &[("{}", "1")]).await;
     let (asked, secret) = seen.lock().expect("held")[0].clone();
     assert_eq!(asked, "http://shop.invalid:80/metrics");
     assert_eq!(secret.as_deref(), Some("Basic dTpw"));
-    // Whom no_proxy names is reached without.
+    // Hosts listed in `no_proxy` are reached directly.
     let direct = serve(|request| page(format!("b{{at=\"{}\"}} 1\n", request.uri()))).await;
     let more = format!("  proxy_url: http://{proxy}\n  no_proxy: 127.0.0.0/8\n");
     let door = Fixture::open(&config(&direct.to_string(), &more));
     door.sees("sum(b{at=\"/metrics\"})", &[("{}", "1")]).await;
 }
 
-/// A proxy that makes tunnels to this address, whatever it is asked for; keeps what that was.
+/// Starts a CONNECT proxy that always tunnels to this address and records each request.
 async fn tunnels(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -77,7 +77,7 @@ async fn tunnels(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
                 asked.lock().expect("held").push(String::from_utf8_lossy(&head).into_owned());
                 client.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.expect("written");
                 let mut server = TcpStream::connect(to).await.expect("connected");
-                // It lasts as long as both want.
+                // The tunnel lasts until either side closes it.
                 let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
             });
         }
@@ -86,7 +86,7 @@ async fn tunnels(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_behind_tls_is_reached_through_a_tunnel() {
+async fn tls_target_is_scraped_through_connect_tunnel() {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let proxy = tunnels(serve_tls("a 1\n", false).await, asked.clone()).await;
     let more = format!(
@@ -105,7 +105,7 @@ async fn a_target_behind_tls_is_reached_through_a_tunnel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proxy_may_be_behind_tls() {
+async fn https_proxy_is_supported() {
     let more = "  tls_config: {insecure_skip_verify: true}\n";
     let proxy = serve_tls("a 1\n", false).await;
     let door =
@@ -113,8 +113,8 @@ async fn a_proxy_may_be_behind_tls() {
     door.sees("sum(a)", &[("{}", "1")]).await;
 }
 
-/// A proxy of SOCKS 5 that wants u and p, and connects to this address whatever it is asked for;
-/// keeps what that was.
+/// Starts a SOCKS5 proxy that requires user `u` and password `p`, always connects to this address
+/// and records each requested destination.
 async fn socks(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address");
@@ -122,7 +122,8 @@ async fn socks(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
         while let Ok((mut client, _)) = listener.accept().await {
             let asked = asked.clone();
             tokio::spawn(async move {
-                // Version and ways to authorise; name and password; then where to.
+                // The handshake: version and authentication methods, then credentials, then the
+                // destination.
                 let mut hello = [0; 2];
                 client.read_exact(&mut hello).await.expect("a greeting");
                 let mut ways = vec![0; hello[1].into()];
@@ -151,7 +152,7 @@ async fn socks(to: SocketAddr, asked: Arc<Mutex<Vec<String>>>) -> SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_proxy_may_be_one_of_socks() {
+async fn socks5_proxy_is_supported() {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let plain = socks(serve(|_| page("a 1\n")).await, asked.clone()).await;
     let door =
@@ -170,7 +171,7 @@ async fn a_proxy_may_be_one_of_socks() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_job_whose_way_is_not_built_is_down_and_says_why() {
+async fn unusable_proxy_or_ca_marks_target_down() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
     let target = serve(move |_| {
@@ -192,12 +193,13 @@ async fn a_job_whose_way_is_not_built_is_down_and_says_why() {
     assert_eq!(asked.load(Ordering::Relaxed), 0, "it was asked around its proxy");
 }
 
-/// Gives tokens that last so long, to those who bring the secret so.
+/// Starts an OAuth2 server that issues tokens with this lifetime. It expects the client secret
+/// either in the body or as basic auth.
 async fn tokens(lasts: &'static str, in_body: bool, given: Arc<AtomicUsize>) -> SocketAddr {
     serve(move |request| {
         let body = String::from_utf8_lossy(request.body()).into_owned();
         let basic = request.headers().get("authorization").map(|v| v.as_bytes().to_vec());
-        // The id is a&b, the secret c:d.
+        // The client ID is `a&b` and the secret is `c:d`.
         let known = match in_body {
             true => basic.is_none() && body.contains("client_id=a%26b&client_secret=c%3Ad"),
             false => basic.as_deref() == Some(b"Basic YSUyNmI6YyUzQWQ="),
@@ -217,7 +219,7 @@ async fn tokens(lasts: &'static str, in_body: bool, given: Arc<AtomicUsize>) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_is_shown_a_token() {
+async fn scrape_sends_oauth2_token() {
     for (in_body, lasts) in [(false, "3600"), (true, "\"3600\""), (false, "10")] {
         let given = Arc::new(AtomicUsize::new(0));
         let at = tokens(lasts, in_body, given.clone()).await;
@@ -244,7 +246,7 @@ async fn a_target_is_shown_a_token() {
             )],
         )
         .await;
-        // One that is about to end is not shown again.
+        // A token that is about to expire is not reused.
         let given = given.load(Ordering::Relaxed);
         assert!(if lasts == "10" { given > 3 } else { given == 1 }, "{lasts}: {given}");
     }

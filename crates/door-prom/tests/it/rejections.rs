@@ -1,4 +1,5 @@
-//! What is refused leaves nothing behind, takes nothing else with it, and is told.
+//! Tests that rejected samples leave no state behind, do not affect other samples, and are
+//! reported.
 
 use crate::common;
 
@@ -9,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use synod_door_prom::{Settings, ClusterContext, encode_write_request};
 use synod_promql::Labels;
 
-/// A monitor with other settings, and perhaps a configuration.
+/// Starts a monitor with modified settings and an optional configuration.
 fn with(config: &str, change: impl FnOnce(&mut Settings)) -> Fixture {
     let dir = tempfile::tempdir().expect("a folder");
     if !config.is_empty() {
@@ -18,7 +19,7 @@ fn with(config: &str, change: impl FnOnce(&mut Settings)) -> Fixture {
     Fixture { monitor: start_with(dir.path(), ClusterContext::standalone(), change), dir }
 }
 
-/// A job that scrapes this address.
+/// Returns a configuration with one job that scrapes this address.
 fn job(address: std::net::SocketAddr) -> String {
     format!(
         "scrape_configs:\n- job_name: t\n  scrape_interval: 200ms\n  static_configs: \
@@ -28,7 +29,7 @@ fn job(address: std::net::SocketAddr) -> String {
 
 type Written = Vec<(Labels, Vec<(i64, f64)>)>;
 
-/// Sends samples by remote-write; gives the status and what was told.
+/// Sends samples by remote-write and returns the response status and body.
 async fn write(door: &Fixture, all: Written) -> (StatusCode, String) {
     let answer = door.send(Method::POST, "/api/v1/write", &[], encode_write_request(all)).await;
     (answer.status(), String::from_utf8_lossy(answer.body()).into_owned())
@@ -47,16 +48,16 @@ async fn target(door: &Fixture) -> serde_json::Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_pushes_leave_room_for_others() {
+async fn rejected_pushes_do_not_consume_the_series_limit() {
     let door = with("", |settings| settings.limits.series = 10);
     let now = now_ms();
     assert_eq!(write(&door, vec![series("a", vec![(now, 1.0)])]).await.0, StatusCode::NO_CONTENT);
-    // Too old, every one of them.
+    // All of these samples are too old.
     let old = (0..9).map(|n| series(&format!("old{n}"), vec![(now - 20_000_000, 1.0)])).collect();
     let (status, told) = write(&door, old).await;
     assert!(status == StatusCode::BAD_REQUEST && told.contains("(9 refused"), "{status} {told}");
     assert_eq!(count(&door).await, 1);
-    // Too many at once: as many as fit are taken by remote-write, and none by the others.
+    // Over the limit, remote-write accepts as many series as fit. The other APIs accept none.
     let page: String = (0..12).map(|n| format!("p{n} 1\n")).collect();
     let pushed = door.send(Method::PUT, "/metrics/job/many", &[], page).await;
     assert_eq!(pushed.status(), StatusCode::TOO_MANY_REQUESTS, "{pushed:?}");
@@ -65,7 +66,7 @@ async fn refused_pushes_leave_room_for_others() {
     let many = (0..12).map(|n| series(&format!("w{n}"), vec![(now, 1.0)])).collect();
     let (status, told) = write(&door, many).await;
     assert!(status == StatusCode::TOO_MANY_REQUESTS && told.contains("(4 refused"), "{told}");
-    // What had one sample that is too old and one that is not is there.
+    // A series with one sample that is too old keeps its valid sample.
     let door = with("", |settings| settings.limits.series = 10);
     write(&door, vec![series("a", vec![(now, 1.0)])]).await;
     let mixed = vec![series("mixed", vec![(now - 20_000_000, 1.0), (now, 2.0)])];
@@ -74,7 +75,7 @@ async fn refused_pushes_leave_room_for_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sender_is_told_whether_to_try_again() {
+async fn full_head_returns_a_retryable_status() {
     // No memory for a second chunk.
     let door = with("", |settings| settings.limits.head_bytes = 0);
     let now = now_ms();
@@ -82,13 +83,13 @@ async fn a_sender_is_told_whether_to_try_again() {
     let (status, told) = write(&door, vec![series("a", many)]).await;
     assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{told}");
     assert!(told.contains("wait for a block"), "{told}");
-    // The same again is no mistake: what was taken is known.
+    // Resending an accepted sample is not an error.
     let first = vec![series("a", vec![(now - 300 + 239, 239.0)])];
     assert_eq!(write(&door, first).await.0, StatusCode::NO_CONTENT);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_with_a_few_odd_series_is_taken() {
+async fn oversized_series_does_not_fail_the_scrape() {
     let labels: Vec<String> = (0..100).map(|n| format!("label_{n}=\"v\"")).collect();
     let (many, long) = (labels.join(","), "x".repeat(14 << 10));
     let huge = "y".repeat(1 << 20);
@@ -106,7 +107,7 @@ async fn a_page_with_a_few_odd_series_is_taken() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_page_at_the_limit_keeps_what_it_had() {
+async fn scrape_at_series_limit_keeps_existing_series() {
     let more = Arc::new(AtomicBool::new(false));
     let is_more = more.clone();
     let at = serve(move |_| {
@@ -114,7 +115,7 @@ async fn a_page_at_the_limit_keeps_what_it_had() {
         page(format!("{new}a 1\nb 2\n"))
     })
     .await;
-    // Five are the scrape's own.
+    // Five series describe the scrape itself.
     let door = with(&job(at), |settings| settings.limits.series = 8);
     door.sees("sum(a) + sum(b)", &[("{}", "3")]).await;
     more.store(true, Ordering::Relaxed);
@@ -133,11 +134,11 @@ async fn a_page_at_the_limit_keeps_what_it_had() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_was_ahead_is_told() {
+async fn scrape_error_mentions_clock_skew() {
     let at = serve(|_| page("a 1\n")).await;
     let door = Fixture::open(&job(at));
     door.sees("sum(a)", &[("{}", "1")]).await;
-    // As if this node's clock had been nine minutes ahead for a moment.
+    // Simulate this node's clock briefly running nine minutes ahead.
     let labels = Labels::new([("__name__", "a"), ("instance", &*at.to_string()), ("job", "t")]);
     let ahead = vec![(labels, vec![(now_ms() + 540_000, 1.0)])];
     assert_eq!(write(&door, ahead).await.0, StatusCode::NO_CONTENT);

@@ -1,4 +1,5 @@
-//! Remote-read by another Prometheus, which knows this one's series by the external labels.
+//! Tests remote-read by another Prometheus, which selects this server's series by their external
+//! labels.
 
 use crate::common::{Fixture, now_ms};
 
@@ -57,7 +58,7 @@ struct Label {
     value: String,
 }
 
-/// The label `region` of each series that is found.
+/// Returns the `region` label of each matching series.
 async fn regions(door: &Fixture, path: &str, kind: i32, value: &str) -> Vec<String> {
     let matcher =
         |kind, name: &str, value: &str| Matcher { kind, name: name.into(), value: value.into() };
@@ -77,7 +78,7 @@ async fn regions(door: &Fixture, path: &str, kind: i32, value: &str) -> Vec<Stri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn external_labels_are_read_as_if_series_had_them() {
+async fn remote_read_matches_and_returns_external_labels() {
     let door = Fixture::open("global: {external_labels: {region: eu}}\n");
     let pushed = door.send(Method::PUT, "/metrics/job/x", &[], "a 1\nb{region=\"us\"} 2\n").await;
     assert_eq!(pushed.status(), StatusCode::OK);
@@ -92,6 +93,6 @@ async fn external_labels_are_read_as_if_series_had_them() {
     ] {
         assert_eq!(regions(&door, outside, kind, value).await, found, "{kind} {value}");
     }
-    // Other nodes know them without.
+    // Reads from other nodes see the series without external labels.
     assert_eq!(regions(&door, "/api/v1/read?nodes=local", 0, "").await, [""]);
 }

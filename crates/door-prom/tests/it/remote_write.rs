@@ -1,4 +1,5 @@
-//! Sending on: one monitor to another, by both versions, over a receiver's failures.
+//! Tests remote-write from one monitor to another, with both protocol versions and failing
+//! receivers.
 
 use crate::common;
 
@@ -10,14 +11,14 @@ use std::time::{Duration, Instant};
 use synod_door_prom::{Monitor, ReceiverStatus};
 use synod_testkit::scaled;
 
-/// A receiver that hands on to this monitor, after so many failures.
+/// Starts a receiver that fails the given number of requests, then forwards to this monitor.
 async fn receiver(monitor: Monitor, failures: usize, asked: Arc<AtomicUsize>) -> String {
     let runtime = tokio::runtime::Handle::current();
     let at = serve(move |request| {
         let empty = |status: StatusCode| {
             Response::builder().status(status).body(bytes::Bytes::new()).expect("a response")
         };
-        // The name and the password of the address come as a header.
+        // The URL's credentials arrive as a header.
         let basic = request.headers().get("authorization").map(|v| v.as_bytes());
         assert_eq!(basic, Some(&b"Basic dTpw"[..]));
         if request.uri().path() == "/moved" {
@@ -35,8 +36,8 @@ async fn receiver(monitor: Monitor, failures: usize, asked: Arc<AtomicUsize>) ->
     format!("http://u:p@{at}/moved")
 }
 
-/// The first receiver, once the sender has read its configuration and it looks so; what it
-/// took is counted when the sender has its answer.
+/// Waits for a receiver status that matches the predicate. The status appears once the sender has
+/// loaded its configuration, and samples are counted once it has the response.
 async fn status(door: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> ReceiverStatus {
     let begun = Instant::now();
     loop {
@@ -50,7 +51,7 @@ async fn status(door: &Fixture, so: impl Fn(&ReceiverStatus) -> bool) -> Receive
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn samples_are_sent_on_relabelled_and_tried_again() {
+async fn remote_write_relabels_and_retries() {
     for message in ["prometheus.WriteRequest", "io.prometheus.write.v2.Request"] {
         let (far, asked) = (Fixture::open(""), Arc::new(AtomicUsize::new(0)));
         let url = receiver(far.monitor.clone(), 3, asked.clone()).await;
@@ -74,7 +75,7 @@ async fn samples_are_sent_on_relabelled_and_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn exemplars_are_sent_on_if_the_receiver_is_to_have_them() {
+async fn exemplars_are_forwarded_only_if_enabled() {
     let messages = ["prometheus.WriteRequest", "io.prometheus.write.v2.Request"];
     for (message, send) in messages.into_iter().flat_map(|m| [(m, true), (m, false)]) {
         let far = Fixture::open("");
@@ -97,7 +98,7 @@ async fn exemplars_are_sent_on_if_the_receiver_is_to_have_them() {
         let answer =
             door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body.to_string()).await;
         assert_eq!((answer.status(), answer.body().as_ref()), (StatusCode::OK, &b"{}"[..]));
-        // Behind it: once that is there, so is all before.
+        // A marker: once it arrives, so has everything before it.
         door.send(Method::PUT, "/metrics/job/x", &[], "last 1\n").await;
         far.sees("last", &[("{\"__name__\":\"last\",\"job\":\"x\",\"region\":\"eu\"}", "1")]).await;
         let (_, found) = far.get("/api/v1/query_exemplars?query=n_total").await;
@@ -113,7 +114,7 @@ async fn exemplars_are_sent_on_if_the_receiver_is_to_have_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn what_a_receiver_refuses_is_not_tried_again() {
+async fn rejected_samples_are_not_retried() {
     let asked = Arc::new(AtomicUsize::new(0));
     let count = asked.clone();
     let at = serve(move |_| {
@@ -132,7 +133,7 @@ async fn what_a_receiver_refuses_is_not_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn native_histograms_are_sent_on_if_the_receiver_is_to_have_them() {
+async fn native_histograms_are_forwarded_only_if_enabled() {
     for (more, sent) in [
         ("protobuf_message: io.prometheus.write.v2.Request", true),
         ("send_native_histograms: true", true),
@@ -164,8 +165,8 @@ async fn native_histograms_are_sent_on_if_the_receiver_is_to_have_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_receiver_that_knows_version_1_only_gets_that() {
-    // Some say so, and some are content with a request in which they found nothing.
+async fn sender_falls_back_to_remote_write_1() {
+    // Some receivers reject version 2. Others decode it as an empty request and report success.
     for unknown in [StatusCode::UNSUPPORTED_MEDIA_TYPE, StatusCode::NO_CONTENT] {
         let far = Fixture::open("");
         let (monitor, runtime) = (far.monitor.clone(), tokio::runtime::Handle::current());
@@ -196,7 +197,7 @@ async fn a_receiver_that_knows_version_1_only_gets_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn a_far_receiver_gets_several_requests_at_a_time_and_all_in_order() {
+async fn slow_receiver_gets_concurrent_requests_in_series_order() {
     let far = Fixture::open("");
     let (monitor, runtime) = (far.monitor.clone(), tokio::runtime::Handle::current());
     let (at_once, most) = (AtomicUsize::new(0), Arc::new(AtomicUsize::new(0)));
@@ -225,7 +226,7 @@ async fn a_far_receiver_gets_several_requests_at_a_time_and_all_in_order() {
     let body = synod_door_prom::encode_write_request(series);
     let answer = door.send(Method::POST, "/api/v1/write", &[], body).await;
     assert_eq!(answer.status(), StatusCode::NO_CONTENT);
-    // Out of order they would be refused.
+    // Out-of-order samples would be rejected.
     let status = status(&door, |status| status.sent + status.rejected == 5_000).await;
     assert_eq!((status.rejected, status.pending), (0, 0), "{status:?}");
     far.sees("sum(count_over_time(s[1m]))", &[("{}", "5000")]).await;
@@ -234,7 +235,7 @@ async fn a_far_receiver_gets_several_requests_at_a_time_and_all_in_order() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn a_receiver_says_how_long_it_wants_to_rest() {
+async fn sender_honors_retry_after() {
     let asked = Arc::new(std::sync::Mutex::new(Vec::new()));
     let times = asked.clone();
     let at = serve(move |_| {
@@ -255,7 +256,7 @@ async fn a_receiver_says_how_long_it_wants_to_rest() {
     assert!(times[1] - times[0] >= Duration::from_secs(1), "{:?}", times[1] - times[0]);
 }
 
-/// A request of version 2.0, as far as it is counted.
+/// The fields of a remote-write 2.0 request that the test counts.
 #[derive(prost::Message)]
 struct Counted {
     #[prost(message, repeated, tag = "5")]
@@ -273,14 +274,14 @@ struct CountedSeries {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
-async fn exemplars_go_with_a_sample_of_their_series() {
+async fn exemplars_are_sent_with_a_sample_of_their_series() {
     use prost::Message;
     let seen = Arc::new(AtomicUsize::new(0));
     let count = seen.clone();
     let at = serve(move |request| {
         let body = snap::raw::Decoder::new().decompress_vec(request.body()).expect("snappy");
         for series in Counted::decode(&*body).expect("a request").timeseries {
-            // The specification wants one of both.
+            // The specification requires either samples or histograms, but not both.
             assert_ne!(series.samples.is_empty(), series.histograms.is_empty(), "{series:?}");
             count.fetch_add(series.exemplars.len(), Ordering::Relaxed);
         }

@@ -1,4 +1,4 @@
-//! What monitoring does not take, so that others have room: of the disk, and of memory.
+//! Tests the disk and memory limits that keep monitoring from starving other subsystems.
 
 use crate::common;
 
@@ -21,7 +21,7 @@ fn page() -> Response<Bytes> {
     text.body(Bytes::from("x 1\n")).expect("a page")
 }
 
-/// A write of one sample of a series with this name.
+/// Builds a remote-write request with one sample of this metric.
 fn one(name: &str) -> Bytes {
     encode_write_request([(Labels::new([("__name__", name)]), vec![(now_ms(), 1.0)])])
 }
@@ -34,14 +34,14 @@ async fn until(what: &str, mut is: impl AsyncFnMut() -> bool) {
     }
 }
 
-/// Whether samples of this series came in the last two seconds.
+/// Returns whether the series received samples in the last two seconds.
 async fn comes(door: &Fixture, series: &str) -> bool {
     let found = door.query(&format!("count_over_time({series}[2s])")).await;
     found.first().is_some_and(|(_, count)| count != "1")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_keyspace_needs_of_the_disk_is_left_to_it() {
+async fn ingestion_stops_to_reserve_disk_for_the_keyspace() {
     let (own, others) = (serve(|_| page()).await, serve(|_| page()).await);
     let free = Arc::new(AtomicU64::new(2_000 * MIB));
     let disk = free.clone();
@@ -72,7 +72,7 @@ async fn what_the_keyspace_needs_of_the_disk_is_left_to_it() {
     until("both are scraped", async || comes(&door, own).await && comes(&door, theirs).await).await;
     assert!(all().await.iter().all(|(status, _)| status.is_success()));
     assert_eq!(door.shows("synod_monitor_disk_reserve_bytes"), (1 << 30) as f64);
-    // Below the reserve only what the cluster says of itself is taken.
+    // Below the reserve, only the cluster's own metrics are ingested.
     free.store(1_000 * MIB, Ordering::Relaxed);
     until("it is seen", async || door.shows("synod_monitor_disk_short") == 1.0).await;
     for (status, why) in all().await {
@@ -90,11 +90,11 @@ async fn what_the_keyspace_needs_of_the_disk_is_left_to_it() {
     assert!(comes(&door, own).await);
     let before = door.shows("synod_monitor_disk_refusals_total");
     assert!(before >= 4.0, "{before}");
-    // Below half of it nothing is.
+    // Below half the reserve, nothing is ingested.
     free.store(100 * MIB, Ordering::Relaxed);
     until("nothing is taken", async || !comes(&door, own).await).await;
     assert_eq!(door.shows("synod_monitor_disk_short"), 2.0);
-    // All of it goes on by itself.
+    // Ingestion resumes automatically.
     free.store(1_500 * MIB, Ordering::Relaxed);
     until("both are back", async || comes(&door, own).await && comes(&door, theirs).await).await;
     assert!(all().await.iter().all(|(status, _)| status.is_success()));
@@ -102,7 +102,7 @@ async fn what_the_keyspace_needs_of_the_disk_is_left_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lower_limit_of_series_drops_none_and_refusals_are_counted() {
+async fn lowered_series_limit_keeps_existing_and_counts_rejections() {
     let mut door = Fixture::open("");
     let write = async |door: &Fixture, name: &str| {
         let headers = [("content-type", "application/x-protobuf")];

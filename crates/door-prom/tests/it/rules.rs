@@ -1,4 +1,4 @@
-//! Rules of files, evaluated on what is pushed; those who are told of alerts.
+//! Tests rule evaluation on pushed samples, and alert notifications.
 
 use crate::common;
 
@@ -30,7 +30,7 @@ groups:
     rules: [{alert: Never, expr: 'x == 99', for: 5m}]
 "#;
 
-/// A folder with a configuration that names the rules, and them.
+/// Starts a monitor in a directory with these rules and a configuration that loads them.
 fn door(config: &str, rules: &str) -> Fixture {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::create_dir(dir.path().join("rules")).expect("a folder");
@@ -59,10 +59,11 @@ async fn until<T>(what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
     }
 }
 
-/// What a server was sent: bodies, in their order.
+/// The requests that a server received, in order.
 type Heard = Arc<Mutex<Vec<(String, Value)>>>;
 
-/// A server that fails so many times first; its address, and what it was sent.
+/// Starts a server that fails the given number of requests first. Returns its address and the
+/// requests it receives.
 async fn listener(failures: usize) -> (String, Heard) {
     let (heard, asked) = (Heard::default(), AtomicUsize::new(0));
     let list = heard.clone();
@@ -79,7 +80,7 @@ async fn listener(failures: usize) -> (String, Heard) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_are_evaluated_and_an_alertmanager_is_told() {
+async fn rules_are_evaluated_and_alertmanager_is_notified() {
     let (at, heard) = listener(1).await;
     let door = door(
         &format!(
@@ -138,7 +139,7 @@ async fn rules_are_evaluated_and_an_alertmanager_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_page_of_rules_is_filtered_and_paged() {
+async fn rules_api_filters_and_paginates() {
     let door = door("", RULES);
     push(&door, "x 6\n").await;
     door.sees("count(ALERTS{alertstate=\"firing\"})", &[("{}", "1")]).await;
@@ -202,7 +203,7 @@ async fn the_page_of_rules_is_filtered_and_paged() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_are_read_again_and_a_mistake_changes_nothing() {
+async fn reload_applies_valid_rules_and_rejects_invalid_ones() {
     let door = door("", RULES);
     push(&door, "x 6\n").await;
     door.sees("count(x:double)", &[("{}", "1")]).await;
@@ -217,7 +218,7 @@ async fn rules_are_read_again_and_a_mistake_changes_nothing() {
     door.monitor.reload().expect("read");
     door.sees("y", &[("{\"__name__\":\"y\",\"job\":\"a\"}", "7")]).await;
     door.sees("{__name__=~\"x:double|ALERTS\"}", &[]).await;
-    // A monitor does not start with rules that are wrong.
+    // A monitor does not start with invalid rules.
     std::fs::write(&file, "groups: 3").expect("written");
     let mut settings = Settings::in_dir(&door.dir.path().join("other"));
     settings.rules.files = vec![file.display().to_string()];
@@ -240,7 +241,7 @@ fn start(dir: &Path, webhooks: Vec<String>) -> Monitor {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_webhook_is_told_of_changes_and_tried_again() {
+async fn webhook_is_notified_of_changes_with_retries() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("r.yml"), RULES).expect("the rules");
     let (at, heard) = listener(2).await;
@@ -264,7 +265,7 @@ async fn a_webhook_is_told_of_changes_and_tried_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn for_goes_on_after_a_restart() {
+async fn alert_for_state_is_restored_after_restart() {
     let dir = tempfile::tempdir().expect("a folder");
     let rules =
         "groups: [{name: g, interval: 200ms, rules: [{alert: Held, expr: x > 5, for: 1h}]}]";
@@ -283,7 +284,7 @@ async fn for_goes_on_after_a_restart() {
         }
     };
     let before = until("an alert", async || since(&door).await).await;
-    // Long enough that a fresh beginning would be told apart.
+    // Wait long enough to distinguish a restored alert from a new one.
     door.sees(
         "time() - ALERTS_FOR_STATE > bool 4",
         &[("{\"alertname\":\"Held\",\"job\":\"a\"}", "1")],

@@ -1,4 +1,5 @@
-//! Pulling by a `prometheus.yml`: targets from everywhere, relabelling, limits, authority.
+//! Tests scraping as configured in `prometheus.yml`: service discovery, relabelling, limits and
+//! authentication.
 
 use crate::common;
 
@@ -14,7 +15,7 @@ use synod_testkit::scaled;
 
 const PAGE: &str = "# TYPE a counter\na{x=\"1\"} 5\na{x=\"2\"} 6\nb{job=\"theirs\"} 7\n";
 
-/// A configuration with one job of this address.
+/// Returns a configuration with one job that scrapes this address.
 fn job(address: impl std::fmt::Display, more: &str) -> String {
     format!(
         "scrape_configs:\n- job_name: t\n  scrape_interval: 200ms\n  static_configs: \
@@ -24,7 +25,7 @@ fn job(address: impl std::fmt::Display, more: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn samples_are_pulled_relabelled_and_honoured() {
+async fn scrape_applies_relabelling_and_honor_labels() {
     let at = serve(|_| page(PAGE)).await;
     let door = Fixture::open(&job(
         at,
@@ -47,7 +48,8 @@ async fn samples_are_pulled_relabelled_and_honoured() {
     ] {
         door.sees(&format!("sum({series})"), &[("{}", value)]).await;
     }
-    // The page's own labels count if the job says so; what is gone from a configuration ends.
+    // With `honor_labels`, scraped labels win. Series of the old configuration go stale after the
+    // reload.
     let config = job(at, "honor_labels: true");
     std::fs::write(door.dir.path().join("prometheus.yml"), config).expect("written");
     let told = door.send(http::Method::POST, "/-/reload", &[], "").await;
@@ -59,7 +61,7 @@ async fn samples_are_pulled_relabelled_and_honoured() {
     )
     .await;
     door.sees("count(a)", &[("{}", "2")]).await;
-    // A mistake leaves all as it was.
+    // An invalid configuration leaves the current one in effect.
     std::fs::write(door.dir.path().join("prometheus.yml"), "x: y").expect("written");
     let told = door.send(http::Method::POST, "/-/reload", &[], "").await;
     assert_eq!(told.status(), StatusCode::INTERNAL_SERVER_ERROR);
@@ -71,7 +73,7 @@ async fn samples_are_pulled_relabelled_and_honoured() {
     assert_eq!(target["scrapeInterval"], "200ms");
 }
 
-/// A server whose page is this, compressed; whoever does not take it so gets another.
+/// Serves this body with gzip. Clients that do not accept gzip get a different body.
 async fn packing(body: &'static str) -> std::net::SocketAddr {
     serve(move |request| {
         let taken = request.headers().get("accept-encoding").is_some_and(|how| how == "gzip");
@@ -88,12 +90,12 @@ async fn packing(body: &'static str) -> std::net::SocketAddr {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_may_be_compressed() {
+async fn scrape_accepts_gzip_responses() {
     for (more, sum) in [("honor_labels: true", "11"), ("enable_compression: false", "1")] {
         let door = Fixture::open(&job(packing(PAGE).await, more));
         door.sees("sum(a)", &[("{}", sum)]).await;
     }
-    // What is behind few bytes is bounded too.
+    // The size limit applies to the decompressed body.
     let many: &'static str = Box::leak(" \n".repeat(200_000).into_boxed_str());
     let door = Fixture::open(&job(packing(many).await, "body_size_limit: 64KB"));
     door.sees("max(up)", &[("{}", "0")]).await;
@@ -104,14 +106,14 @@ async fn pages_may_be_compressed() {
         if told.contains("body size limit exceeded") {
             break;
         }
-        // On a busy machine some pages come too late.
+        // On a busy machine, some scrapes time out instead.
         assert!(begun.elapsed() < scaled(std::time::Duration::from_secs(20)), "{targets}");
         tokio::time::sleep(std::time::Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_any_script_are_asked_for() {
+async fn scrape_negotiates_utf8_metric_names() {
     let at = serve(|request| {
         let accept = request.headers()["accept"].to_str().expect("text");
         let whole = accept.contains("text/plain;version=1.0.0;escaping=allow-utf-8");
@@ -125,7 +127,7 @@ async fn names_of_any_script_are_asked_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_make_a_scrape_fail_and_say_so() {
+async fn exceeded_limits_fail_the_scrape_with_a_reason() {
     for (limit, why) in [
         ("sample_limit: 2", "sample limit exceeded"),
         ("label_limit: 3", "label_limit exceeded"),
@@ -134,14 +136,14 @@ async fn limits_make_a_scrape_fail_and_say_so() {
         ("body_size_limit: 10B", "body size limit exceeded"),
         ("metrics_path: /none", "404"),
         ("metrics_path: /kind", "no content type"),
-        // The last: it keeps threads that others want.
+        // This case goes last because it blocks threads that the others need.
         ("scrape_timeout: 1ms\nmetrics_path: /slow", "no answer within 0.001 s"),
     ] {
         let at = serve(|request| match request.uri().path() {
             "/none" => Response::builder().status(404).body("".into()).expect("a response"),
             "/kind" => Response::new(PAGE.into()),
             "/slow" => {
-                // So long that no pause of this process lets the answer be there first.
+                // Long enough that the timeout fires first even if this process stalls.
                 std::thread::sleep(Duration::from_secs(1));
                 page(PAGE)
             }
@@ -151,7 +153,7 @@ async fn limits_make_a_scrape_fail_and_say_so() {
         let door = Fixture::open(&job(at, limit));
         door.sees("sum(up)", &[("{}", "0")]).await;
         assert!(door.query("a").await.is_empty(), "{limit}");
-        // A page that is refused makes no series either: five are the scrape's own.
+        // A rejected scrape creates no series. These five describe the scrape itself.
         let (_, status) = door.get("/api/v1/status/tsdb").await;
         assert_eq!(status["data"]["headStats"]["numSeries"], 5, "{limit}");
         let (_, targets) = door.get("/api/v1/targets?state=active").await;
@@ -164,13 +166,13 @@ async fn limits_make_a_scrape_fail_and_say_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn targets_come_from_files_http_the_registry_and_relabelling() {
+async fn targets_are_discovered_from_files_http_registry_and_dns() {
     let at = serve(|_| page(PAGE)).await;
     let list = format!("[{{\"targets\": [\"{at}\"], \"labels\": {{\"from\": \"http\"}}}}]");
     let failing = Arc::new(AtomicUsize::new(0));
     let asked = failing.clone();
     let sd = serve(move |_| {
-        // It answers once, and fails from then on: what it said stays.
+        // The endpoint responds once and then fails. Its targets must be kept.
         let answer = Response::builder().header("content-type", "application/json");
         match asked.fetch_add(1, Ordering::Relaxed) {
             0 => answer.body(list.clone().into()).expect("a response"),
@@ -214,7 +216,7 @@ async fn targets_come_from_files_http_the_registry_and_relabelling() {
     door.sees("count(up{job=\"registry\",instance=\"a\"})", &[("{}", "1")]).await;
     door.sees("count(up{job=\"registry\"})", &[("{}", "1")]).await;
     door.sees("count(up{job=\"dns\"} == 1)", &[("{}", "1")]).await;
-    // A file that cannot be read leaves its targets; one that is empty ends them.
+    // An unparsable file keeps its targets. An empty list removes them.
     write("nonsense: [".into());
     tokio::time::sleep(Duration::from_millis(2_500)).await;
     assert_eq!(door.query("up{job=\"files\"}").await.len(), 1);
@@ -227,7 +229,7 @@ async fn targets_come_from_files_http_the_registry_and_relabelling() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scrape_says_who_it_is_and_follows_redirects() {
+async fn scrape_authenticates_and_follows_redirects() {
     let at = serve(|request| {
         let header = |name: &str| request.headers().get(name).and_then(|v| v.to_str().ok());
         let is = |name, value: &str| header(name) == Some(value);
@@ -236,7 +238,7 @@ async fn a_scrape_says_who_it_is_and_follows_redirects() {
                 Response::builder().status(302).header("location", "/new?module=a&module=b");
             return moved.body("".into()).expect("a response");
         }
-        // The parameters of the first address went with it; the second brings its own.
+        // The first URL carries the configured parameters. The redirect location has its own.
         let known = is("authorization", "Basic dTpwYXNz") && is("x-tenant", "one");
         let asked = request.uri().query() == Some("module=a&module=b");
         let status = if known && asked { 200 } else { 401 };
@@ -258,7 +260,7 @@ async fn a_scrape_says_who_it_is_and_follows_redirects() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_cluster_around_is_scraped_without_being_told() {
+async fn cluster_members_are_scraped_without_configuration() {
     let at = serve(|_| page("v 1\n")).await;
     let dir = tempfile::tempdir().expect("a folder");
     let members = move || vec![Labels::new([("__address__", &*at.to_string()), (NODE, "n1")])];
@@ -267,12 +269,12 @@ async fn the_cluster_around_is_scraped_without_being_told() {
     let door = Fixture { monitor: start(dir.path(), around), dir };
     door.sees("count(node_status{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")]).await;
     door.sees("count(v{job=\"own\",node=\"n1\"} == 1)", &[("{}", "1")]).await;
-    // Rules that count members sum over all labels but the instance.
+    // Rules that count members aggregate by every label except the instance.
     door.sees("count(up{job=\"own\",node=\"\"} == 1)", &[("{}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exemplars_on_a_page_are_kept() {
+async fn scraped_exemplars_are_stored() {
     const PAGE: &str = "# TYPE took histogram\ntook_bucket{le=\"1\"} 3 # {trace=\"abc\"} 0.7 1700000000.5\n\
                         took_bucket{le=\"+Inf\"} 4 # {trace=\"def\"} 2.5\ntook_count 4\ntook_sum 5\n# EOF\n";
     let at = serve(|_| {
@@ -299,7 +301,7 @@ async fn exemplars_on_a_page_are_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn more_targets_than_allowed_are_all_down() {
+async fn exceeding_target_limit_marks_all_targets_down() {
     let at = serve(|_| page(PAGE)).await;
     let door = Fixture::open(&format!(
         "scrape_configs:\n- job_name: t\n  scrape_interval: 200ms\n  target_limit: 1\n  static_configs: \
@@ -312,14 +314,14 @@ async fn more_targets_than_allowed_are_all_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_label_that_is_honoured_stays_empty() {
+async fn honor_labels_keeps_empty_label_empty() {
     let at = serve(|_| page("a{instance=\"\",job=\"orig\"} 1\n")).await;
     let door = Fixture::open(&job(at, "honor_labels: true"));
     door.sees("a", &[("{\"__name__\":\"a\",\"env\":\"prod\",\"job\":\"orig\"}", "1")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn samples_of_the_far_future_do_no_harm() {
+async fn extreme_timestamps_do_not_break_ingestion() {
     let at =
         serve(|_| page("now 1\nfar 1 9223372036854775807\npast 1 -9223372036854775808\n")).await;
     let door = Fixture::open(&job(at, ""));
@@ -332,7 +334,7 @@ async fn samples_of_the_far_future_do_no_harm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn secrets_are_not_carried_to_others() {
+async fn credentials_are_not_forwarded_on_cross_origin_redirect() {
     let seen = Arc::new(std::sync::Mutex::new(String::new()));
     let kept = seen.clone();
     let other = serve(move |request| {

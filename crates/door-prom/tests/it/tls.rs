@@ -1,4 +1,5 @@
-//! Targets and Alertmanagers behind TLS: who is trusted, by whom, and what is told when not.
+//! Tests TLS to targets and Alertmanagers: server verification, client certificates and error
+//! reporting.
 
 use crate::common;
 
@@ -14,7 +15,7 @@ use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A configuration that scrapes this address by TLS, so.
+/// Returns a configuration that scrapes this address with these TLS settings.
 fn config(address: SocketAddr, tls: &str) -> String {
     let dir = tls_dir();
     let tls = tls.replace("DIR", &dir.display().to_string());
@@ -25,7 +26,7 @@ fn config(address: SocketAddr, tls: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_is_trusted_by_its_authority_only() {
+async fn target_certificate_is_verified_against_the_ca() {
     let at = serve_tls("a 1\n", false).await;
     for (tls, up, why) in [
         ("ca_file: DIR/ca.pem", "1", ""),
@@ -43,7 +44,7 @@ async fn a_target_is_trusted_by_its_authority_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_target_that_wants_to_know_us_is_shown_our_certificate() {
+async fn scrape_presents_client_certificate() {
     let at = serve_tls("a 1\n", true).await;
     let ours = "ca_file: DIR/ca.pem, cert_file: DIR/client.pem, key_file: DIR/client.key";
     for (tls, up) in [(ours, "1"), ("ca_file: DIR/ca.pem", "0")] {
@@ -56,10 +57,10 @@ async fn a_target_that_wants_to_know_us_is_shown_our_certificate() {
 const RULES: &str =
     "groups: [{name: g, interval: 200ms, rules: [{alert: Always, expr: vector(1)}]}]\n";
 
-/// The alerts that a receiver took.
+/// The alerts that a receiver accepted.
 type Taken = Arc<Mutex<Vec<Value>>>;
 
-/// An Alertmanager by TLS that wants a name and a password if they are given.
+/// Starts a mock Alertmanager over TLS. It requires basic auth if a password is given.
 async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken) {
     use base64::Engine;
     let pair = base64::engine::general_purpose::STANDARD.encode(format!("synod:{password}"));
@@ -80,7 +81,7 @@ async fn alertmanager(known: bool, password: &'static str) -> (SocketAddr, Taken
     (at, taken)
 }
 
-/// A monitor that tells this Alertmanager of its alert, so.
+/// Starts a monitor that sends its alert to this Alertmanager with these settings.
 fn alerting(at: SocketAddr, how: &str) -> Fixture {
     let dir = tempfile::tempdir().expect("a folder");
     let write = |name: &str, text: &str| {
@@ -99,7 +100,7 @@ fn alerting(at: SocketAddr, how: &str) -> Fixture {
     Fixture { monitor: common::start(dir.path(), ClusterContext::standalone()), dir }
 }
 
-/// Whether the alert was taken; otherwise a try must have failed.
+/// Waits until the alert is delivered (true) or an attempt fails (false).
 async fn is_told(door: &Fixture, at: SocketAddr, taken: &Taken) -> bool {
     let failed = format!(
         "synod_monitor_notifications_failed_total{{receiver=\"https://{at}/api/v2/alerts\"}} "
@@ -121,7 +122,7 @@ async fn is_told(door: &Fixture, at: SocketAddr, taken: &Taken) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_alertmanager_is_trusted_by_its_authority_only() {
+async fn alertmanager_certificate_is_verified_against_the_ca() {
     for (how, told) in [
         ("tls_config: {ca_file: DIR/ca.pem}", true),
         ("tls_config: {insecure_skip_verify: true}", true),
@@ -135,7 +136,7 @@ async fn an_alertmanager_is_trusted_by_its_authority_only() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_alertmanager_that_wants_to_know_us_is_shown_our_certificate() {
+async fn notifier_presents_client_certificate() {
     let ours = "ca_file: DIR/ca.pem, cert_file: DIR/client.pem, key_file: DIR/client.key";
     for (tls, told) in [(ours, true), ("ca_file: DIR/ca.pem", false)] {
         let (at, taken) = alertmanager(true, "").await;
@@ -145,10 +146,10 @@ async fn an_alertmanager_that_wants_to_know_us_is_shown_our_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_alertmanager_is_told_name_and_password() {
+async fn notifier_sends_basic_auth() {
     for (auth, told) in [
         ("basic_auth: {username: synod, password: secret}", true),
-        // A path is meant from the configuration's folder.
+        // A relative path is resolved against the configuration's directory.
         ("basic_auth: {username: synod, password_file: password}", true),
         ("basic_auth: {username: synod, password: wrong}", false),
         ("timeout: 5s", false),

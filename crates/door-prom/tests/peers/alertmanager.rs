@@ -1,5 +1,5 @@
-//! A real Alertmanager (Debian's package): it takes our alerts, tells its receiver, silences
-//! them, and hears of their end.
+//! Tests against a real Alertmanager (Debian's package): it accepts our alerts, notifies its
+//! receiver, and silences and resolves them.
 
 use crate::common;
 
@@ -18,7 +18,7 @@ use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// The process; ended when dropped.
+/// An Alertmanager process, killed on drop.
 struct Alertmanager {
     process: Child,
     port: u16,
@@ -40,8 +40,8 @@ impl Alertmanager {
         std::fs::write(dir.path().join("am.yml"), config).expect("the settings");
         let port = free_port();
         let log = std::fs::File::create(dir.path().join("log")).expect("a log");
-        // The package's program wants its templates where the package puts them; nothing is
-        // installed, so it sees its own `/usr/share`, in namespaces of its own.
+        // The packaged binary expects its templates at their install path. The package is not
+        // installed, so run it in private namespaces with its own `/usr/share`.
         let within = "mount --bind \"$1\" /usr/share && shift && exec \"$@\"";
         let process = Command::new("unshare")
             .current_dir(dir.path())
@@ -63,7 +63,7 @@ impl Alertmanager {
         server
     }
 
-    /// The body of a good answer.
+    /// Sends a request and returns the body if the status is 200.
     fn ask(&self, method: &str, path: &str, body: &str) -> Option<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port)).ok()?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(10)))).ok()?;
@@ -93,7 +93,7 @@ impl Drop for Alertmanager {
     }
 }
 
-/// A port that was free a moment ago, below those of outgoing connections.
+/// Returns a currently free port below the ephemeral range.
 fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(137);
     let ports = (0..20_000).map(|i| 10_500 + (first.wrapping_add(i) % 20_000) as u16);
@@ -113,7 +113,7 @@ async fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 3)]
-async fn it_takes_groups_silences_and_resolves_our_alerts() {
+async fn alertmanager_groups_silences_and_resolves_our_alerts() {
     let heard: Arc<Mutex<Vec<Value>>> = Arc::default();
     let list = heard.clone();
     let hook = serve(move |request: Request<Bytes>| {
@@ -153,7 +153,7 @@ async fn it_takes_groups_silences_and_resolves_our_alerts() {
     let known = server.alerts();
     assert_eq!(known.len(), 1);
     assert_eq!(known[0]["status"]["state"], "active");
-    // What identifies an alert is made as ours is made for webhooks.
+    // The fingerprint identifies the alert. Our webhooks compute it the same way.
     assert_eq!(known[0]["fingerprint"], told["alerts"][0]["fingerprint"]);
 
     let time = |from_now: u64| {

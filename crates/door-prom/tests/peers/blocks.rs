@@ -1,5 +1,4 @@
-//! Blocks that a running monitor writes: Prometheus's tools read them, and so does the
-//! next life of the monitor.
+//! Tests that Prometheus's tools and a restarted monitor can read the blocks that a monitor writes.
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
@@ -14,7 +13,7 @@ use synod_promql::Labels;
 use synod_testkit::{require_peer, scaled};
 use synod_tsdb::Exemplar;
 
-/// Blocks of a minute: nobody waits two hours.
+/// One-minute blocks, so that tests need not wait two hours.
 const RANGE: i64 = 60_000;
 const SERIES: usize = 20;
 
@@ -72,7 +71,7 @@ fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
 }
 
-/// One sample of each series at a time.
+/// Writes one sample to each series at this timestamp.
 async fn write(monitor: &Monitor, at: i64, value: f64) -> (StatusCode, String) {
     let one = |n: usize| OneSeries {
         labels: [("__name__", "m".to_owned()), ("n", n.to_string())]
@@ -95,7 +94,7 @@ async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (StatusCod
     (answer.status(), serde_json::from_slice(answer.body()).expect("JSON"))
 }
 
-/// All samples of a series since a time.
+/// Returns all samples of a series since the given time.
 async fn samples(monitor: &Monitor, n: usize, from: i64) -> Vec<(i64, f64)> {
     let now = now_ms();
     let query = format!("m{{n=\"{n}\"}}[{}ms]", now - from);
@@ -111,14 +110,14 @@ async fn samples(monitor: &Monitor, n: usize, from: i64) -> Vec<(i64, f64)> {
     list.iter().map(one).collect()
 }
 
-/// The folders of blocks.
+/// Returns the block directories.
 fn blocks(dir: &Path) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(dir.join("series/blocks")).expect("the folder");
     let paths = entries.map(|e| e.expect("an entry").path());
     paths.filter(|path| path.join("meta.json").exists()).collect()
 }
 
-/// Ten minutes of samples, until their blocks are written; gives when they begin.
+/// Writes ten minutes of samples and waits for their blocks. Returns the first timestamp.
 async fn fill(dir: &Path, monitor: &Monitor) -> i64 {
     let first = now_ms() - 600_000;
     for round in 0..600 {
@@ -130,7 +129,7 @@ async fn fill(dir: &Path, monitor: &Monitor) -> i64 {
     first
 }
 
-/// Waits until what is older is in blocks alone.
+/// Waits until samples older than the given time have left the head.
 async fn leaves_the_head(monitor: &Monitor, until: i64) {
     let begun = Instant::now();
     loop {
@@ -155,7 +154,7 @@ fn promtool(args: &[&str]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn promtool_reads_what_a_monitor_wrote_and_so_does_its_next_life() {
+async fn blocks_are_readable_by_promtool_and_after_restart() {
     let dir = tempfile::tempdir().expect("a folder");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
@@ -194,7 +193,7 @@ async fn promtool_reads_what_a_monitor_wrote_and_so_does_its_next_life() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_log_is_set_aside_and_the_blocks_stay() {
+async fn corrupt_log_is_quarantined_and_blocks_are_kept() {
     let dir = tempfile::tempdir().expect("a folder");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
@@ -219,7 +218,7 @@ async fn a_damaged_log_is_set_aside_and_the_blocks_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_be_written_is_told_and_tried_until_it_can() {
+async fn storage_failure_is_reported_and_retried() {
     let dir = tempfile::tempdir().expect("a folder");
     std::fs::write(dir.path().join("series"), "in the way").expect("a file");
     let monitor = begin(dir.path());
@@ -238,7 +237,7 @@ async fn what_cannot_be_written_is_told_and_tried_until_it_can() {
     assert_eq!(warnings().await, Value::Null);
     assert_eq!(write(&monitor, first + 1, 2.0).await.0, StatusCode::NO_CONTENT);
     monitor.close();
-    // What was taken meanwhile is durable, too.
+    // Samples accepted during the failure are durable too.
     let monitor = begin(dir.path());
     assert_eq!(samples(&monitor, 0, first - 1).await, [(first, 1.0), (first + 1, 2.0)]);
     assert_eq!(monitor.blocks_failure(), None);
@@ -246,7 +245,7 @@ async fn what_cannot_be_written_is_told_and_tried_until_it_can() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn late_samples_are_taken_within_the_window_of_the_configuration() {
+async fn out_of_order_samples_are_accepted_within_window() {
     let dir = tempfile::tempdir().expect("a folder");
     let monitor = begin(dir.path());
     let first = fill(dir.path(), &monitor).await;
@@ -275,14 +274,14 @@ async fn late_samples_are_taken_within_the_window_of_the_configuration() {
     assert_eq!(all.len(), 600 + 4);
     assert!(all.is_sorted_by(|a, b| a.0 < b.0) && all.contains(&(first + 300_500, 300_500.0)));
     monitor.close();
-    // They are in the log; and when the head is cut, in blocks.
+    // The late samples are in the log, and move to blocks when the head is truncated.
     let monitor = begin(dir.path());
     assert_eq!(samples(&monitor, 0, first - 1).await, all, "after a restart");
     for round in 0..5 {
-        // Ahead of the clock, but not too far.
+        // In the future, but within the allowed margin.
         assert_eq!(write(&monitor, first + 600_000 + round * RANGE, 1.0).await.1, "");
     }
-    // The head keeps a span and a half; late samples go into blocks with what it cuts off.
+    // The head keeps 1.5 block ranges. Late samples go into blocks along with the truncated data.
     leaves_the_head(&monitor, first + 600_000 + 2 * RANGE).await;
     let again = samples(&monitor, 0, first - 1).await;
     assert_eq!(again[..all.len()], all[..]);
@@ -294,7 +293,7 @@ async fn late_samples_are_taken_within_the_window_of_the_configuration() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn exemplars_are_found_by_the_series_of_a_query() {
+async fn exemplars_are_selected_by_query_selectors() {
     let dir = tempfile::tempdir().expect("a folder");
     let monitor = begin(dir.path());
     let series =

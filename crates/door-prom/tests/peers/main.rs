@@ -1,4 +1,5 @@
-//! Monitoring beside Prometheus, promtool and Alertmanager: `cargo xtask test --peers`.
+//! Compatibility tests against Prometheus, promtool and Alertmanager. Run with `cargo xtask test
+//! --peers`.
 
 mod alertmanager;
 mod blocks;

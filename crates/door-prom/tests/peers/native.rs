@@ -1,9 +1,9 @@
-//! Native histograms: the same ones sent to us and to a real Prometheus, and the same
-//! queries; then our blocks read by that, and its blocks by us.
+//! Sends the same native histograms and queries to Synod and a real Prometheus, then has each read
+//! the other's blocks.
 //!
-//! The peer is Prometheus 2.42, whose histograms were an experiment; ours follow 3.x. What
-//! differs is in [`NEWER`], with the reason. If `SYNOD_PROMETHEUS_3` names a folder with a Prometheus of
-//! 3.x, that is asked instead, and more.
+//! The peer is Prometheus 2.42, where native histograms were experimental. Synod follows 3.x, and
+//! the differences are listed below with reasons. If `SYNOD_PROMETHEUS_3` names a directory with
+//! Prometheus 3.x, the test uses that instead and runs more queries.
 
 use crate::common;
 use crate::native_peer;
@@ -20,12 +20,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Relative difference of two values that are taken for one.
+/// Maximum relative difference between values that count as equal.
 const TOLERANCE: f64 = 1e-9;
-/// Rows with values that have to be compared, at least.
+/// Minimum number of rows that must be compared.
 const ROWS_MIN: usize = 400;
 
-/// Queries of which both give the same.
+/// Queries for which both servers return the same result.
 const QUERIES: [&str; 66] = [
     "rpc",
     "rpc{instance=\"b\"}",
@@ -95,7 +95,7 @@ const QUERIES: [&str; 66] = [
     "timestamp(rpc)",
 ];
 
-/// Queries that 3.x, and ours, answer in another way than 2.42, and why.
+/// Queries for which 3.x and Synod differ from 2.42, with the reason.
 const NEWER: [(&str, &str); 13] = [
     ("last_over_time(rpc[2m])", "2.42 gives 0 for a histogram"),
     ("histogram_quantile(0.9, rpc)", "2.42 interpolates linearly in all buckets"),
@@ -112,7 +112,7 @@ const NEWER: [(&str, &str); 13] = [
     ("histogram_avg(rpc)", "newer than 2.42"),
 ];
 
-/// Queries that 2.42 cannot read, or takes for others.
+/// Queries that 2.42 cannot parse or interprets differently.
 const ONLY_NEWER: [&str; 49] = [
     "avg by (zone) (rpc)",
     "avg(rate(rpc[5m]))",
@@ -165,20 +165,20 @@ const ONLY_NEWER: [&str; 49] = [
     "limitk(1, rpc{instance=\"b\"})",
 ];
 
-/// What is asked for: more of a Prometheus of 3.x.
+/// Returns the queries to run. There are more for Prometheus 3.x.
 fn queries() -> Vec<&'static str> {
     let newer = NEWER.iter().map(|(query, _)| *query).chain(ONLY_NEWER);
     QUERIES.into_iter().chain(newer.filter(|_| native_peer::newer().is_some())).collect()
 }
 
-/// A value at a time: a number, or count, sum and buckets of a histogram.
+/// Values by timestamp: a float, or a histogram's count, sum and buckets.
 type Row = BTreeMap<i64, Vec<f64>>;
 
 fn number(value: &Value) -> f64 {
     value.as_str().and_then(|v| v.parse().ok()).unwrap_or_else(|| panic!("no number: {value}"))
 }
 
-/// A histogram as numbers: buckets with their rules and bounds.
+/// Flattens a histogram into numbers, including each bucket's boundary rule and bounds.
 fn flat(value: &Value) -> Vec<f64> {
     if value.is_string() {
         return vec![number(value)];
@@ -241,7 +241,7 @@ fn difference(ours: &Value, theirs: &Value, compared: &mut usize) -> Option<Stri
     None
 }
 
-/// Compares the queries at some moments.
+/// Compares the query results at the given times.
 async fn compare(
     monitor: &synod_door_prom::Monitor,
     server: &Prometheus,
@@ -273,7 +273,7 @@ async fn compare(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn histograms_answer_as_in_prometheus_from_memory_and_from_each_others_blocks() {
+async fn native_histograms_match_prometheus_in_head_and_blocks() {
     let dir = tempfile::tempdir().expect("a folder");
     let monitor = begin(dir.path());
     let server = Prometheus::start(None);
@@ -298,7 +298,7 @@ async fn histograms_answer_as_in_prometheus_from_memory_and_from_each_others_blo
         assert!(differs.is_some(), "{query} does not differ any more: {why}");
     }
 
-    // Our blocks, read by another of theirs: what is old enough to be in them.
+    // A second Prometheus reads our blocks. Query only times old enough to be in them.
     let oldest = base + 40 * 60_000;
     leaves_the_head(&monitor, oldest).await;
     monitor.close();
@@ -311,8 +311,8 @@ async fn histograms_answer_as_in_prometheus_from_memory_and_from_each_others_blo
     assert!(compared > ROWS_MIN / 2, "{compared}");
     again.close();
 
-    // And theirs, read by us: without the gauge, of which 2.42 cannot make a block (it takes
-    // what falls for a counter's reset that should not be).
+    // We read Prometheus's blocks. Omit the gauge histogram: 2.42 cannot write it to a block,
+    // because it treats a decrease as an unexpected counter reset.
     let server = Prometheus::start(None);
     for mut request in data(base) {
         request.series.retain(|s| s.labels[0].value != "level");
@@ -336,7 +336,7 @@ fn job(address: impl std::fmt::Display, more: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_are_scraped_in_the_protobuf_form_if_that_is_asked_for() {
+async fn scrape_uses_protobuf_when_configured() {
     let gone = Arc::new(AtomicBool::new(false));
     let is_gone = gone.clone();
     let at = serve(move |request| {
@@ -380,15 +380,15 @@ async fn pages_are_scraped_in_the_protobuf_form_if_that_is_asked_for() {
     door.sees("histogram_fraction(1, 2, took)", &[(&labels, &(4.0 / 7.0).to_string())]).await;
     door.sees("sum(scrape_samples_scraped)", &[("{}", "1")]).await;
     door.sees("count(took_bucket)", &[]).await;
-    // What is not on the page any more has ended.
+    // A series that disappears from the target goes stale.
     gone.store(true, Ordering::Relaxed);
     door.sees("histogram_count(took)", &[]).await;
     drop(door);
     let door = Fixture::open(&job(at, "scrape_protocols: [PrometheusText0.0.4]"));
     door.sees("sum(took_count)", &[("{}", "5")]).await;
     drop(door);
-    // The page of a real one. That of 3.x has native histograms beside its classic ones, and ours takes
-    // them alone from a job that lists this form.
+    // Scrape a real Prometheus. Skip 3.x: it exposes native histograms alongside classic ones, and
+    // we ingest only the native ones from a job that lists this protocol.
     if native_peer::newer().is_some() {
         return;
     }

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_rests_last_and_any_disturbance_ends_it() {
+    fn leader_quiesces_last_and_wakes_on_any_activity() {
         let lead = QuiesceStatus { is_leader: true, ..STAND };
         let others: BTreeSet<NodeId> = [NodeId(2), NodeId(3)].into();
         let (mut leader, mut follower) = (Quiescence::default(), Quiescence::default());
@@ -184,14 +184,14 @@ mod tests {
         assert!(!leader.is_quiesced(), "the other one is awake");
         leader.on_signal(1_013, (NodeId(3), said(SignalKind::Ack)), &lead, &others);
         assert!(leader.is_quiesced());
-        // The cell's clock goes on from where it stood.
+        // The shard's clock resumes from where it paused.
         assert!(leader.wake(5_013) && !leader.wake(5_014));
         assert_eq!(leader.paused_ms(9_000), 4_000);
         assert!(!leader.should_propose(5_900, &lead) && leader.should_propose(6_020, &lead));
     }
 
     #[test]
-    fn nobody_agrees_who_stands_elsewhere_or_is_busy() {
+    fn busy_or_mismatched_follower_refuses_to_quiesce() {
         let others = BTreeSet::from([NodeId(1)]);
         for (from, term, is_idle) in [(3, 2, true), (1, 3, true), (1, 2, false)] {
             let mut follower = Quiescence::default();
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn words_come_back_as_they_were() {
+    fn quiescence_signals_round_trip() {
         for kind in [SignalKind::Propose, SignalKind::Ack, SignalKind::Wake] {
             let mut out = Vec::new();
             said(kind).encode(&mut out);

@@ -165,20 +165,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_does_not_echo_is_reached_by_others() {
+    fn unresponsive_peer_is_reached_through_relay() {
         let (mut ways, third) = (RouteState::default(), NodeId(3));
         assert_eq!(ways.choose(1_000, true, 1 << 20), Route::Direct);
         ways.on_probe(1_000);
         assert_eq!(ways.choose(1_000 + ECHO_TIMEOUT_MS, true, 10), Route::Direct);
         let failed_at = 1_001 + ECHO_TIMEOUT_MS;
         assert_eq!(ways.choose(failed_at, true, 10), Route::ViaAll);
-        // One at a time, and nothing large, until somebody answers.
+        // Until a relay responds, attempts are rate-limited and carry only small messages.
         assert_eq!(ways.choose(failed_at + 1, true, 10), Route::Direct);
         assert_eq!(ways.choose(failed_at + ATTEMPT_INTERVAL_MS, true, 1 << 20), Route::Direct);
         ways.on_relayed(third, failed_at + ATTEMPT_INTERVAL_MS);
         assert_eq!(ways.choose(failed_at + ATTEMPT_INTERVAL_MS, true, 1 << 20), Route::Via(third));
-        // The echo of a probe from before says nothing. The next one does, though the peer has yet
-        // to see that: both would take the detour for good.
+        // An echo of an earlier probe is ignored. The next echo restores the direct route even if
+        // the peer still relays. Otherwise both would relay forever.
         ways.on_echo();
         assert_eq!(ways.choose(failed_at + ATTEMPT_INTERVAL_MS + 1, true, 10), Route::Via(third));
         ways.on_probe(failed_at + ATTEMPT_INTERVAL_MS + 1);
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dead_peer_costs_little() {
+    fn relay_attempts_to_dead_peer_are_rate_limited() {
         let mut ways = RouteState::default();
         let sent = |ways: &mut RouteState, from: u64, to: u64| {
             (from..to).filter(|now| ways.choose(*now, false, 10) == Route::ViaAll).count()
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_comes_back_as_it_was() {
+    fn relayed_message_round_trips() {
         let payload = Bytes::from_static(b"hello");
         let passed = RelayedMessage { from: NodeId(1), incarnation: 7, to: NodeId(2), payload };
         let mut out = Vec::new();

@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_does_not_keep_the_others_out() {
+    fn unidentified_connections_are_limited_per_address() {
         let pending = Rc::new(PendingHandshakes::default());
         let at = |n: u8| IpAddr::from([10, 0, 0, n]);
         let mut all: Vec<_> = (0..HANDSHAKES_PER_ADDRESS_MAX).map(|_| pending.enter(at(1))).collect();

@@ -102,9 +102,9 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     #[test]
-    fn the_kernel_tells_of_a_connection() {
+    fn kernel_reports_tcp_connection_statistics() {
         for address in ["127.0.0.1:0", "[::1]:0"] {
-            // There may be no IPv6 here.
+            // IPv6 may be unavailable.
             let Ok(listener) = TcpListener::bind(address) else { continue };
             let there = listener.local_addr().expect("its address");
             let mut client = TcpStream::connect(there).expect("a connection");

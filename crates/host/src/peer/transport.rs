@@ -639,9 +639,9 @@ mod tests {
     use synod_cell::WriteRequest;
     use tokio::net::{TcpListener, TcpStream};
 
-    /// While the core's thread stands still, a peer can send so much and no more.
+    /// While the core thread is stalled, the data accepted from a peer is bounded.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn peers_are_not_read_while_nobody_takes_what_they_sent() {
+    async fn full_mailbox_applies_backpressure_to_peers() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let to = listener.local_addr().expect("its address");
         let (sender, accepted) = tokio::join!(TcpStream::connect(to), listener.accept());

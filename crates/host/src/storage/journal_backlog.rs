@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_backlog_gives_way_when_the_disk_is_short() {
+    fn backlog_budget_shrinks_when_disk_is_low() {
         let total = 1 << 40;
         let floor = synod_disk::reserve(total) / 4 * 5;
         let budget = |retained, free| budget(retained, DiskSpace { total, free });

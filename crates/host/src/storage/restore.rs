@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_that_was_killed_is_no_new_node_and_can_be_repeated() {
+    fn interrupted_restore_is_detected_and_can_be_repeated() {
         let dir = tempfile::tempdir().expect("a folder");
         let cluster = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
         let create = || RestoreTarget::create(dir.path(), "a", &cluster, "t", Protocol::Raft);
@@ -230,7 +230,7 @@ mod tests {
         assert!(!is_half_restored(dir.path()) && !left.exists());
         let refused = create().err().expect("it holds data").to_string();
         assert!(refused.contains("already holds"), "{refused}");
-        // The state of a node that has lost everything else may be all that is left of a cluster.
+        // A leftover state directory may be the last copy of a cluster's data.
         std::fs::remove_file(dir.path().join("member.json")).expect("it is there");
         let refused = create().err().expect("it holds a state").to_string();
         assert!(refused.contains("move it away") && dir.path().join("state").exists(), "{refused}");

@@ -107,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_driver_tells_is_read() {
+    fn parses_gpu_driver_output() {
         let text =
             "GPU-5d1f, Tesla V100-SXM2-16GB, 16160\nGPU-77aa, NVIDIA A10, 23028\n\nNo devices\n";
         let gpus = parse_gpus(text);

@@ -116,7 +116,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_said_is_read_and_what_is_not_known_refused_by_name() {
+    fn settings_are_parsed_and_invalid_ones_named() {
         let offer = "cores=8, memory=32GiB,ports=1000-2000,gpus=2xV100:16GiB,gpus=T4";
         let settings = MachineSettings::parse(offer, "rack=r7,disk=ssd").expect("it is read");
         assert_eq!((settings.cores_milli, settings.memory, settings.disk), (Some(8_000), Some(32 << 30), None));

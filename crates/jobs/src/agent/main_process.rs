@@ -47,7 +47,7 @@ mod tests {
     use synod_keeper::Tracking;
 
     #[tokio::test]
-    async fn a_leftover_child_does_not_keep_the_runtime_running() {
+    async fn leftover_child_does_not_keep_the_runtime_running() {
         let folder = tempfile::tempdir().expect("a folder");
         let file = folder.path().join("pid");
         // Like runc, this reaps the main process, waits for the leftover, and passes on the exit code.

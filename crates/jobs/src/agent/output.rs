@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_output_can_be_evicted_except_the_file_that_a_task_writes() {
+    fn all_output_is_evictable_except_the_active_file() {
         let node = tempfile::tempdir().expect("a folder");
         let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
         for task in [&ended, &running] {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_is_kept_and_read_from_any_place() {
+    fn rotated_output_is_readable_from_any_offset() {
         let dir = tempfile::tempdir().expect("a folder");
         let dir = dir.path();
         let mut writer = OutputWriter::with_file_size(dir, OutputStream::Stdout, 10);

@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_connected_is_seen() {
+    fn counts_established_connections_per_port() {
         let list = "  sl  local_address rem_address   st tx_queue rx_queue\n\
             0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
             1: 0100007F:1F90 0100007F:9C40 01 00000000:00000000 00:00000000 00000000\n\
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_at_the_wrong_address_is_told_from_one_at_the_wrong_port() {
+    fn wrong_bind_address_is_distinguished_from_wrong_port() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let port = listener.local_addr().expect("an address").port();
         let why = || explain_failure(Err("Connection refused (os error 111)".into()), port);
@@ -345,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn an_instance_is_where_its_node_is() {
+    fn instance_uses_the_host_of_its_node() {
         for (address, host) in [
             ("http://10.0.0.1:2379", "10.0.0.1"),
             ("https://[::1]:2379/", "[::1]"),

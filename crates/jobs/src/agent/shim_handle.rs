@@ -112,9 +112,9 @@ mod tests {
     use std::io::Write;
 
     #[tokio::test]
-    async fn a_keeper_is_found_by_its_folder() {
+    async fn shim_is_found_by_its_directory() {
         let all = tempfile::tempdir().expect("a folder");
-        // Longer than the address of a socket.
+        // The path exceeds the length limit of a Unix socket address.
         let dir = all.path().join("x".repeat(200));
         fs::create_dir(&dir).expect("a folder");
         let listener = with_socket_path(&dir, |socket| UnixListener::bind(socket)).expect("a socket");

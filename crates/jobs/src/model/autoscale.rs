@@ -277,7 +277,8 @@ mod tests {
             self.keys.snapshot().jobs["web"].record.job.count
         }
 
-        /// So many requests are open for so long; `None`: nobody tells.
+        /// Reports a number of in-flight requests for the given duration; `None` means no load
+        /// report.
         fn load(&mut self, seconds: u64, mut open: impl FnMut() -> Option<f64>) {
             for _ in 0..seconds / 5 {
                 self.now += 5_000;
@@ -301,20 +302,20 @@ mod tests {
         }
     }
 
-    /// Whoever changes these rules breaks one of these tests.
+    /// Checks that these tests catch each planted bug in the scaling rules.
     #[cfg(feature = "planted")]
     #[test]
     fn planted_bugs_are_found() {
         let bugs: [(&str, fn()); 3] = [
-            ("size: small differences count", a_little_more_changes_nothing),
-            ("size: it shrinks at once", it_does_not_flap),
-            ("size: silence counts as no load", nobody_tells_and_it_stays),
+            ("size: small differences count", load_within_tolerance_does_not_scale),
+            ("size: it shrinks at once", request_autoscaling_does_not_flap),
+            ("size: silence counts as no load", count_is_unchanged_without_load_reports),
         ];
         bugs.into_iter().for_each(crate::model::fake_keyspace::assert_bug_found);
     }
 
     #[test]
-    fn it_grows_at_once_and_shrinks_when_all_is_calm() {
+    fn scales_up_immediately_and_down_after_a_cooldown() {
         let mut world = World::new();
         world.load(600, || Some(10.0));
         assert_eq!((world.count(), world.changes.len()), (2, 0));
@@ -329,9 +330,9 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_flap() {
+    fn request_autoscaling_does_not_flap() {
         let (mut world, rng) = (World::new(), &mut Rng::new(7));
-        // Around 100 requests, by up to 30 more or fewer.
+        // The load varies between 70 and 130 requests.
         world.load(7_200, || Some(70.0 + rng.below(60) as f64));
         let turns =
             world.changes.windows(3).filter(|all| (all[0].1 < all[1].1) != (all[1].1 < all[2].1));
@@ -340,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn a_little_more_changes_nothing() {
+    fn load_within_tolerance_does_not_scale() {
         let mut world = World::new();
         world.load(60, || Some(100.0));
         world.load(60, || Some(109.0));
@@ -350,7 +351,7 @@ mod tests {
     }
 
     #[test]
-    fn the_larger_wish_counts() {
+    fn larger_desired_count_wins() {
         let mut world = World::new();
         let mut record = world.keys.snapshot().jobs["web"].record.clone();
         let measure = Some(CustomMetric { query: "queue".into(), target: 50.0 });
@@ -366,20 +367,20 @@ mod tests {
         measured(&mut world, 0.0);
         world.load(700, || Some(95.0));
         assert_eq!(world.count(), 5);
-        // Without a number it may still be needed.
+        // Without the metric, the instances may still be needed.
         world.keys.end_session(8);
         world.load(700, || Some(10.0));
         assert_eq!(world.count(), 5);
     }
 
     #[test]
-    fn nobody_tells_and_it_stays() {
+    fn count_is_unchanged_without_load_reports() {
         let mut world = World::new();
         world.load(600, || Some(150.0));
         let before = world.count();
         world.load(3_600, || None);
         assert_eq!((before, world.count()), (8, 8));
-        // Another scheduler does not know what was wanted before.
+        // A new scheduler has no history of desired counts.
         world.sizes = Autoscaler::default();
         world.load(290, || Some(0.0));
         assert_eq!(world.count(), 8);

@@ -122,10 +122,10 @@ mod tests {
     use synod_base::Rng;
 
     const TARGET_MS: u32 = 200;
-    /// Requests a second that an instance can answer.
+    /// Requests per second that one instance can serve.
     const ABLE: f64 = 50.0;
 
-    /// A service whose instances are queues, with the whole scheduler.
+    /// Simulates a service whose instances are queues, under the real scheduler.
     struct Shop {
         world: World,
         sizes: Autoscaler,
@@ -155,14 +155,14 @@ mod tests {
             self.counts[self.counts.len() - 1]
         }
 
-        /// About so many requests come each second, and each waits so long for a database.
+        /// Applies roughly the given request rate, with a fixed database delay per request.
         fn load(&mut self, minutes: u64, per_s: f64, database_ms: f64) {
             for _ in 0..minutes * 12 {
                 self.world.now += 5_000;
                 let mut about = |number: f64| number * (0.97 + self.rng.below(60) as f64 / 1_000.0);
                 let (per_s, own_ms) = (about(per_s), about(60.0));
                 let able = ABLE * f64::from(self.count());
-                // Clients give up at some time.
+                // Cap the latency, because clients eventually time out.
                 self.p95_ms = database_ms + own_ms / (1.0 - per_s / able).max(0.02);
                 let observed = Latency { p95_ms: self.p95_ms, per_s: per_s.min(able) };
                 let load =
@@ -178,14 +178,14 @@ mod tests {
             }
         }
 
-        /// How often it has changed its direction.
+        /// Counts the reversals of scaling direction.
         fn turns(&self) -> usize {
             self.counts.windows(3).filter(|all| (all[0] < all[1]) != (all[1] < all[2])).count()
         }
     }
 
     #[test]
-    fn it_grows_until_it_is_fast_and_shrinks_when_the_load_is_gone() {
+    fn scales_up_to_meet_latency_and_down_when_idle() {
         let mut shop = Shop::new(1);
         shop.load(10, 50.0, 0.0);
         assert_eq!(shop.counts, [2]);
@@ -196,17 +196,17 @@ mod tests {
     }
 
     #[test]
-    fn it_does_not_flap() {
+    fn latency_autoscaling_does_not_flap() {
         for (seed, per_s) in [80.0, 140.0, 180.0, 260.0].into_iter().enumerate() {
             let mut shop = Shop::new(seed as u64);
             shop.load(45, per_s, 0.0);
-            // It may try once whether a size between two steps is enough.
+            // The autoscaler may probe an intermediate size once.
             assert!(shop.turns() <= 2, "{per_s}: {:?}", shop.counts);
         }
     }
 
     #[test]
-    fn a_slow_database_costs_one_step() {
+    fn slow_database_causes_only_one_scale_up() {
         let mut shop = Shop::new(1);
         shop.load(20, 20.0, 500.0);
         assert_eq!(shop.counts, [2, 3]);
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hiccup_changes_nothing() {
+    fn short_latency_spikes_do_not_scale_up() {
         let mut trials = LatencyProbe::default();
         for second in 0..600 {
             let p95_ms = if second % 60 < 15 { 900.0 } else { 100.0 };
@@ -230,8 +230,8 @@ mod tests {
     #[test]
     fn planted_bugs_are_found() {
         let bugs: [(&str, fn()); 2] = [
-            ("latency: more always helps", a_slow_database_costs_one_step),
-            ("latency: what was too much is forgotten", it_does_not_flap),
+            ("latency: more always helps", slow_database_causes_only_one_scale_up),
+            ("latency: what was too much is forgotten", latency_autoscaling_does_not_flap),
         ];
         bugs.into_iter().for_each(crate::model::fake_keyspace::assert_bug_found);
     }

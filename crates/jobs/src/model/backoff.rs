@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_and_begin_anew_after_a_good_run() {
+    fn backoff_grows_and_resets_after_a_healthy_run() {
         let (mut again, mut pauses) = (None, Vec::new());
         for _ in 0..100 {
             let next = RestartBackoff::after_run(again.as_ref(), 1, 5, 1_000);
@@ -72,12 +72,12 @@ mod tests {
         assert!(pauses[10..].iter().all(|pause| *pause == 60), "it never gives up");
         let well = RestartBackoff::after_run(again.as_ref(), 1, RESET_AFTER_MS, 1_000);
         assert_eq!((well.ends, well.remaining_ms(1_000)), (1, 0));
-        // Another version is not to blame for this one.
+        // A new version does not inherit the backoff.
         assert_eq!(RestartBackoff::after_run(again.as_ref(), 2, 5, 1_000).ends, 1);
     }
 
     #[test]
-    fn a_clock_that_goes_wrong_holds_nothing_up() {
+    fn clock_skew_does_not_delay_a_restart() {
         let ahead = RestartBackoff::after_run(Some(&RestartBackoff { ends: 3, ..RestartBackoff::default() }), 0, 5, 7_200_000);
         assert_eq!((ahead.remaining_ms(0), ahead.remaining_ms(7_200_000)), (0, 4_000));
     }

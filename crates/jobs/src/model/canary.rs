@@ -103,8 +103,9 @@ mod tests {
     use std::collections::BTreeMap;
     use synod_base::Rng;
 
-    /// Updates two instances while two balancers send each of them a request every so many moments. So
-    /// many of a hundred fail at the old version and at the new one. Gives why the new one was given up.
+    /// Rolls out an update to two instances while two load balancers send each one requests at a
+    /// fixed interval, with the given failure percentages for the old and new versions. Returns the
+    /// reason for the rollback, if any.
     fn update(seed: u64, every: u64, percent: [u64; 2]) -> Option<RolloutFailure> {
         let (mut world, rng) = (World::new(), &mut Rng::new(seed));
         world.deploy(&job("v1", 2), false);
@@ -143,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_with_more_errors_goes() {
+    fn version_with_a_higher_error_rate_is_rolled_back() {
         for percent in [[0, 100], [0, 40], [30, 100]] {
             let failed = update(1, 1, percent).expect("it is given up");
             assert!(failed.version == 2 && failed.why.contains("to version 1"), "{failed:?}");
@@ -151,12 +152,12 @@ mod tests {
     }
 
     #[test]
-    fn an_update_waits_for_the_few_requests_that_there_are() {
+    fn rollout_waits_for_enough_requests_under_low_traffic() {
         assert!(update(1, 20, [0, 100]).is_some());
     }
 
     #[test]
-    fn errors_that_both_versions_have_change_nothing() {
+    fn errors_shared_by_both_versions_cause_no_rollback() {
         for (seed, percent) in [[0, 0], [100, 100], [50, 10]].into_iter().enumerate() {
             assert_eq!(update(seed as u64, 1, percent), None, "{percent:?}");
         }
@@ -169,8 +170,8 @@ mod tests {
     #[test]
     fn planted_bugs_are_found() {
         let bugs: [(&str, fn()); 2] = [
-            ("answers: chance counts", errors_that_both_versions_have_change_nothing),
-            ("answers: nobody waits for more", an_update_waits_for_the_few_requests_that_there_are),
+            ("answers: chance counts", errors_shared_by_both_versions_cause_no_rollback),
+            ("answers: nobody waits for more", rollout_waits_for_enough_requests_under_low_traffic),
         ];
         bugs.into_iter().for_each(crate::model::fake_keyspace::assert_bug_found);
     }

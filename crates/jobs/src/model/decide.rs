@@ -297,7 +297,7 @@ mod tests {
 
     const NODES: i64 = 4;
 
-    /// Nodes 0 and 1 share a machine of 4 cores, the others have one each.
+    /// Registers a node. Nodes 0 and 1 share a 4-core machine; the others have a machine each.
     fn offer(keys: &mut FakeKeyspace, node: i64, session: i64) {
         let machine = node.max(1).to_string();
         let offer = NodeOffer { machine, cores_milli: 4_000, memory: 4 << 30, ..NodeOffer::default() };
@@ -321,7 +321,7 @@ mod tests {
         keys.put(keys::job(&name), encode(&record), 0);
     }
 
-    /// An agent writes what became of a task, if it still has the grant.
+    /// Records a task's outcome as an agent would, conditional on still holding the grant.
     fn end(keys: &mut FakeKeyspace, placement: &(String, String, u32), grant: &Stored<Grant>) {
         let (node, job, task) = placement.clone();
         let (key, token) = (keys::grant(&node, &job, task), grant.created);
@@ -353,10 +353,10 @@ mod tests {
         assert!(cores.values().all(|cores| *cores <= 4_000), "seed {seed}: {cores:?}");
     }
 
-    /// Schedulers that know an old state, transactions that come late, nodes that are lost: no
-    /// room is given out twice, no task has two places, and all jobs come to their end.
+    /// With stale scheduler views, late transactions and lost nodes, no machine is overcommitted,
+    /// no task is placed twice, and all jobs finish.
     #[test]
-    fn no_room_and_no_task_is_given_out_twice() {
+    fn resources_and_tasks_are_never_allocated_twice() {
         let (mut given, mut late, mut lost, mut preempted) = (0, 0, 0, 0);
         for seed in 0..30 {
             let (rng, mut keys) = (&mut Rng::new(seed), FakeKeyspace::default());
@@ -366,7 +366,7 @@ mod tests {
                 match rng.below(10) {
                     0 if turn < 150 => submit(&mut keys, rng, format!("j{turn}")),
                     1 if turn < 200 => {
-                        // A session ends, with all that is bound to it, and another begins.
+                        // A session expires with all its keys, and a new one starts.
                         let node = rng.below(NODES as u64) as i64;
                         let name = keys::offer(&node.to_string());
                         let over = keys.entries[name.as_bytes()].session;
@@ -402,7 +402,7 @@ mod tests {
                     check(&keys.snapshot(), seed);
                 }
             }
-            // Without faults all that was asked for is done.
+            // Once the faults stop, all jobs finish.
             for turn in 0..1_000 {
                 for txn in decide(&keys.snapshot(), turn) {
                     keys.write(&txn.conditions, txn.changes);
@@ -422,10 +422,10 @@ mod tests {
         assert!(seen.iter().all(|count| *count > 30), "{seen:?}");
     }
 
-    /// A node that stands still for longer than its session lives, again and again, is back as the
-    /// same process each time: its task goes on to wait. A process that was begun anew is another.
+    /// A node that repeatedly stalls past its session TTL returns as the same process, so its task
+    /// stays pending. A restarted process counts as a lost node.
     #[test]
-    fn a_node_that_stood_still_was_not_lost() {
+    fn stalled_node_does_not_count_as_lost() {
         for (expected, ends) in [(true, false), (false, true)] {
             let mut keys = FakeKeyspace::default();
             let job = Job { name: "a".into(), reruns: 3, ..Job::default() };
@@ -454,7 +454,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_task_runs_again_unless_its_job_forbids_it() {
+    fn lost_task_is_rerun_unless_its_job_forbids_it() {
         for (reruns, stopped, rerun) in [(1, false, true), (0, false, false), (1, true, false)] {
             let mut keys = FakeKeyspace::default();
             offer(&mut keys, 0, 7);

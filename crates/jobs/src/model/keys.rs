@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_tells_what_it_is_about() {
+    fn keys_round_trip_through_the_parser() {
         let grant = Key::Grant("rack/7".into(), "a".into(), 3);
         let all = [
             (offer("rack/7"), Key::Offer("rack/7".into())),

@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_is_near_those_that_have_much_of_its_data() {
+    fn task_prefers_nodes_holding_much_of_its_data() {
         let nodes = [("a", "http://a"), ("b", ""), ("c", "http://c")];
         let mut near = DataLocality::new(&nodes.map(|(name, url)| (name.into(), url.into())).into());
         near.add_task(100, [("a", 60), ("b", 10), ("c", 60), ("c", 40), ("lost", 100)].into_iter());

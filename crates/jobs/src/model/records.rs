@@ -387,7 +387,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_held_is_read_as_it_was_written() {
+    fn grant_round_trips_through_its_encoding() {
         let gpus = vec![GpuAllocation { id: "GPU-7f".into(), milli: 500 }];
         let licences = [("x".to_owned(), 2)].into();
         let more =

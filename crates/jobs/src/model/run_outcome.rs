@@ -121,9 +121,9 @@ mod tests {
         RestartPolicy { max_reruns, is_service: false }
     }
 
-    /// A program that stays up, also if it says that all is well or its node forgets it.
+    /// A service restarts even after exit code 0 or a node stall.
     #[test]
-    fn what_stays_up_runs_again_after_any_end() {
+    fn service_restarts_after_any_exit() {
         let stays = RestartPolicy { max_reruns: 0, is_service: true };
         let exited = |code| RunOutcome::Ended { end: RunEnd::Exited { code }, stderr: format!("{code}") };
         let killed = RunOutcome::Ended { end: RunEnd::Signalled { signal: 9 }, stderr: String::new() };
@@ -140,20 +140,20 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_node_ends_a_run_and_not_the_task() {
+    fn node_stall_ends_the_run_but_not_the_task() {
         let mut record = None;
         for _ in 0..50 {
             let paused = RunOutcome::Stalled { started: true };
             record = Some(task_record(paused, None, record.as_ref(), lost(1), ran()).1);
         }
         let record = record.expect("a record");
-        // However often that happens, it does not count as a loss of its node.
+        // Stalls never count as node losses, however many there are.
         assert_eq!((&record.state, record.lost), (&TaskState::Waiting, 0));
         assert_eq!(record.before.last().expect("a run").to_string(), "its node stood still");
     }
 
     #[test]
-    fn what_must_not_run_again_does_not() {
+    fn stalled_task_is_not_rerun_when_forbidden_or_stopped() {
         for (started, end) in [(true, Some(RunEnd::NodeLost)), (false, None)] {
             let (_, record) = task_record(RunOutcome::Stalled { started }, None, None, lost(0), ran());
             let ended = match record.state {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_has_ended() {
+    fn exited_task_is_final_unless_preempted() {
         let run = RunOutcome::Ended { end: RunEnd::Exited { code: 3 }, stderr: "why".into() };
         let (end, record) = task_record(run.clone(), None, None, lost(10), ran());
         assert_eq!(end, RunEnd::Exited { code: 3 });
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn a_huge_error_is_shortened_before_it_is_recorded() {
+    fn long_error_is_truncated_before_it_is_recorded() {
         let error = format!("image a: {}: name too long", "ä".repeat(1 << 20));
         let run = RunOutcome::Ended { end: RunEnd::NotStarted { error }, stderr: String::new() };
         let (end, record) = task_record(run, None, None, lost(0), ran());

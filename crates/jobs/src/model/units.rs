@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn amounts_as_people_write_them() {
+    fn parses_resource_quantities() {
         assert_eq!(parse_cores("0.5"), Ok(500));
         assert!(parse_cores("0").is_err() && parse_cores("-1").is_err() && parse_cores("NaN").is_err());
         assert_eq!(parse_bytes("300MiB"), Ok(300 << 20));

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_number_is_read() {
+    fn query_result_must_be_a_single_number() {
         let response = |kind: &str, result: &str| {
             let text = format!(
                 r#"{{"status":"success","data":{{"resultType":"{kind}","result":{result}}}}}"#

@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_holds_the_last_pair_that_fits_and_never_another_key() {
+    fn cache_never_returns_stale_or_colliding_pair() {
         let mut hot = HotKeyCache::default();
         let one = Bytes::from_static(b"0");
         hot.invalidate(&one);
@@ -128,7 +128,7 @@ mod tests {
         hot.set(live(&other, vec![2]));
         assert_eq!(hot.get(&one), None);
         assert_eq!(hot.get(&other), Some(Some(live(&other, vec![2]))));
-        // Too large: not the new pair, but not the old one either.
+        // An oversized pair is not cached, and evicts the old value.
         hot.set(live(&other, vec![3; PAIR_BYTES_MAX]));
         assert_eq!(hot.get(&other), None);
         hot.set_missing(one.clone());
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn it_grows_with_what_it_holds_and_not_beyond_its_bound() {
+    fn cache_grows_on_demand_up_to_limit() {
         let key = |n: u32| Bytes::from(n.to_string());
         let mut hot = HotKeyCache::default();
         for n in 0..1_000 {

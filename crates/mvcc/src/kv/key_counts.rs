@@ -287,7 +287,7 @@ mod tests {
         Bytes::from(format!("{n:05}"))
     }
 
-    /// The numbers of a tally that follows random changes are those of the keys.
+    /// Applies the changes and checks the counts against the actual keys.
     fn follows(begun: &[u16], changes: &[u16]) {
         let (mut keys, mut store) = (BTreeSet::new(), MemStore::new());
         let mut batch = StoreBatch::default();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_in_order_fill_many_buckets_and_leave_none() {
+    fn deleting_all_sequential_keys_leaves_no_buckets() {
         let all: Vec<u16> = (0..20_000).chain(0..20_000).collect();
         let mut status = KeyCountStatus::Ready(KeyCountIndex::default(), Vec::new());
         let mut store = MemStore::new();

@@ -206,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn conforms() {
+    fn memory_store_passes_conformance_suite() {
         run(&mut Memory);
     }
 }

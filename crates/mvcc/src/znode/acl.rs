@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acl_lets_in_whom_it_names() {
+    fn acl_allows_only_listed_identities() {
         let entry = |perms, grantee| AclEntry { perms, grantee };
         let acl = Acl(vec![
             entry(perms::READ, AuthId::ANYONE),
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_are_addresses_with_the_bits_that_count() {
+    fn addresses_match_cidr_ranges() {
         for (address, range, is_within) in [
             ("10.0.0.1", "10.0.0.1", true),
             ("10.0.0.1", "0.0.0.0/0", true),

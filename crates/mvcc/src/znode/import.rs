@@ -44,7 +44,7 @@ mod tests {
     use crate::{AclEntry, AuthId, znode_stat};
 
     #[test]
-    fn what_is_told_of_a_node_is_the_same_again() {
+    fn import_preserves_stat_and_acl() {
         let stat = ZnodeStat {
             czxid: 4_294_967_297,
             mzxid: 4_294_967_301,

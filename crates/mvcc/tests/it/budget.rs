@@ -56,7 +56,7 @@ fn repeated_reads_are_charged_each_time() {
 }
 
 #[test]
-fn previous_values_count_toward_a_piece_of_history() {
+fn previous_values_count_toward_history_page_size() {
     let mut state = state();
     for key in ["a", "b", "c"] {
         run(&mut state, &Command::Put(put(key))).expect("a put");

@@ -1,5 +1,5 @@
-//! What was found in etcd about watches, compaction, leases and what members make of one log:
-//! each as a test of the state here. All such addresses: `docs/internals/known-traps.md`.
+//! Regression tests for known etcd bugs in watches, compaction, leases and replica divergence.
+//! `docs/internals/known-traps.md` has the full list.
 
 use crate::common::*;
 use bytes::Bytes;
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use synod_base::NodeId;
 use synod_mvcc::*;
 
-/// A member as its watches see it: what the doors have between them and the state.
+/// A member's state plus the watch layer that the APIs use.
 struct Member {
     state: StateMachine<MemStore>,
     recent: RecentRevisions,
@@ -15,12 +15,12 @@ struct Member {
     told: Told,
 }
 
-/// What came to each watch, in numbers of revisions.
+/// The revisions delivered to each watch.
 struct Told {
     revisions: BTreeMap<WatchKey, Vec<i64>>,
-    /// From where on a watch must read history.
+    /// The revision from which each lagging watch must read history.
     behind: BTreeMap<WatchKey, i64>,
-    /// How many revisions the queue of a watch takes.
+    /// The capacity of each watch's queue, in revisions.
     room: usize,
 }
 
@@ -56,7 +56,7 @@ impl Member {
         Member { state: state(), recent: RecentRevisions::new(1, 1 << 20), watches: WatchDispatcher::new(1), told }
     }
 
-    /// Applies a command. Watches hear of it by [`Member::tell`].
+    /// Applies a command without notifying the watches.
     fn run(&mut self, command: &Command) {
         run(&mut self.state, command).expect("allowed");
         self.recent.push(self.state.commit().expect("the store works"));
@@ -71,7 +71,7 @@ impl Member {
         self.watches.dispatch(since, self.recent.newest(), &mut self.told);
     }
 
-    /// A watch that has everything before `next`.
+    /// Adds a watch that starts at the given revision.
     fn watch(&mut self, watch: WatchKey, next: i64) {
         let (range, no) = (everything(), false);
         let follower =
@@ -80,14 +80,14 @@ impl Member {
         assert!(joined.is_ok(), "it is not behind");
     }
 
-    /// The state of another comes in the place of its own.
+    /// Replaces this member's state with a snapshot of another's.
     fn replace_by(&mut self, other: &Member) {
         self.state = installed(&other.state.reader().published());
         self.recent.reset(self.state.revision());
         self.tell();
     }
 
-    /// Revisions as history has them, and whether each begins with a deletion.
+    /// Returns the revisions in history, and whether each starts with a deletion.
     fn history(&self, from: i64) -> Result<Vec<(i64, bool)>, Error> {
         let published = self.state.reader().published();
         let read = published.history(from, i64::MAX, &everything(), usize::MAX, false);
@@ -96,10 +96,10 @@ impl Member {
     }
 }
 
-/// etcd #15220: a note of progress says that all up to there was sent. It waits for what was made
-/// and not told yet, and for a watch that is behind.
+/// etcd #15220: a progress notification promises that all earlier events were sent. It must wait
+/// for undelivered events and lagging watches.
 #[test]
-fn a_note_of_progress_passes_no_event() {
+fn progress_notification_never_overtakes_events() {
     let mut member = Member::new(2);
     member.watch(1, 2);
     member.puts(1);
@@ -112,9 +112,9 @@ fn a_note_of_progress_passes_no_event() {
     assert_eq!(member.watches.progress(&[1]), None);
 }
 
-/// etcd #15271: a member was cut off, and gets another's state. Its watches went back in time.
+/// etcd #15271: watches went back in time after a partitioned member installed a snapshot.
 #[test]
-fn a_state_that_is_replaced_sends_no_watch_back() {
+fn snapshot_install_does_not_rewind_watches() {
     let (mut cut_off, mut leader) = (Member::new(9), Member::new(9));
     cut_off.watch(1, 2);
     cut_off.puts(3);
@@ -129,9 +129,9 @@ fn a_state_that_is_replaced_sends_no_watch_back() {
     assert_eq!(cut_off.told.revisions[&1], [2, 3, 4, 8]);
 }
 
-/// etcd #17529: a stream that starves lost events, those between its queue and history.
+/// etcd #17529: a starved stream lost the events between its queue and history.
 #[test]
-fn a_watch_that_starves_misses_nothing() {
+fn starved_watch_misses_no_events() {
     let mut member = Member::new(3);
     member.watch(1, 2);
     for _ in 0..10 {
@@ -144,10 +144,10 @@ fn a_watch_that_starves_misses_nothing() {
     assert_eq!(all, (2..=11).collect::<Vec<i64>>());
 }
 
-/// etcd #17780: a crash within a compaction took the revision back, since it was read off the
-/// pairs that were left.
+/// etcd #17780: a crash during compaction lowered the revision, because it was derived from the
+/// remaining keys.
 #[test]
-fn a_crash_within_a_compaction_does_not_take_the_revision_back() {
+fn crash_during_compaction_preserves_revision() {
     for steps in 0..6 {
         let mut member = Member::new(0);
         member.puts(2);
@@ -171,10 +171,10 @@ fn a_crash_within_a_compaction_does_not_take_the_revision_back() {
     }
 }
 
-/// etcd #18089, #19179: a deletion at the very revision of a compaction was not told to those
-/// who watch from there, whether they were there before it or came later.
+/// etcd #18089, #19179: a deletion exactly at the compacted revision was not delivered to watches
+/// from that revision, whether they started before or after the compaction.
 #[test]
-fn a_deletion_at_the_compacted_revision_is_told() {
+fn deletion_at_compacted_revision_is_delivered() {
     let mut member = Member::new(0);
     member.puts(1);
     member.run(&delete("a"));
@@ -188,10 +188,10 @@ fn a_deletion_at_the_compacted_revision_is_told() {
     assert_eq!(member.history(2), Err(Error::Compacted));
 }
 
-/// etcd #20221: a watch that begins in the future, as that of a client which comes from a member
-/// that is ahead, was sent older events and notes.
+/// etcd #20221: a watch from a future revision (such as from a client of a member that is further
+/// ahead) received older events and progress notifications.
 #[test]
-fn a_watch_of_the_future_hears_of_nothing_before_it() {
+fn future_watch_receives_no_earlier_events() {
     let (mut member, mut other) = (Member::new(9), Member::new(9));
     member.watch(1, 6);
     member.puts(2);
@@ -207,10 +207,10 @@ fn a_watch_of_the_future_hears_of_nothing_before_it() {
     assert_eq!(member.told.revisions[&1], [6, 7]);
 }
 
-/// etcd #12528, #15247: a leader that was deposed, and does not know it yet, finds a lease due
-/// that was renewed at the next one.
+/// etcd #12528, #15247: a deposed leader that has not yet noticed tries to expire a lease that the
+/// new leader renewed.
 #[test]
-fn what_a_deposed_leader_finds_due_may_have_been_renewed() {
+fn deposed_leader_cannot_expire_renewed_lease() {
     let mut state = state();
     run(&mut state, &Command::LeaseGrant { id: 7, ttl: 5, clock: 1_000 }).expect("allowed");
     run(&mut state, &Command::LeaseRenew { ids: vec![7], clock: 5_500 }).expect("allowed");
@@ -221,7 +221,7 @@ fn what_a_deposed_leader_finds_due_may_have_been_renewed() {
     assert_eq!(state.next_lease_expiry(), None);
 }
 
-/// Commands whose outcome hangs on leases, alarms, versions and what is compacted.
+/// Commands whose outcomes depend on leases, alarms, versions and compaction.
 fn log() -> Vec<Command> {
     let alarm = |raise| Command::Alarm { raise, member: NodeId(1), kind: AlarmKind::NoSpace };
     let expire = |clock| Command::LeaseExpire { ids: vec![7], clock };
@@ -258,10 +258,10 @@ fn hash(state: &mut StateMachine<MemStore>) -> u32 {
     state.reader().published().hash().expect("the store works")
 }
 
-/// etcd #14571: a member that began with a snapshot did not know all that decides about a
-/// command, refused what the others allowed, and had other data from then on.
+/// etcd #14571: a member restored from a snapshot lacked some state, refused commands that the
+/// others accepted, and diverged.
 #[test]
-fn a_member_that_begins_with_a_snapshot_decides_as_the_others() {
+fn member_restored_from_snapshot_does_not_diverge() {
     let log = log();
     for begun in 0..log.len() {
         let mut old = state();
@@ -275,10 +275,10 @@ fn a_member_that_begins_with_a_snapshot_decides_as_the_others() {
     }
 }
 
-/// etcd #13766, #14685: a crash left data of another moment than the applied index, and entries
-/// were applied twice.
+/// etcd #13766, #14685: a crash left the data inconsistent with the applied index, so entries were
+/// applied twice.
 #[test]
-fn a_crash_leaves_data_and_applied_index_of_one_moment() {
+fn crash_keeps_data_consistent_with_applied_index() {
     let log = log();
     let mut whole = state();
     log.iter().for_each(|command| drop(run(&mut whole, command)));

@@ -1,4 +1,4 @@
-//! The state from outside: beside a model of it, by etcd's rules, and by what was found in etcd.
+//! Black-box tests of the state: against a model, etcd's semantics and known etcd bugs.
 
 mod budget;
 mod common;

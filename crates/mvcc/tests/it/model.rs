@@ -1,4 +1,4 @@
-//! The state against a naive model that keeps every revision whole.
+//! Compares the state with a naive model that stores every revision in full.
 
 use crate::common::*;
 use bytes::Bytes;
@@ -15,8 +15,7 @@ enum Step {
     Reopen,
 }
 
-/// What one key held at each revision, leases, and how things are decided,
-/// written down as simply as possible.
+/// The simplest possible model of keys, revisions and leases.
 #[derive(Default)]
 struct Model {
     /// One map per revision; index 0 is revision 1.
@@ -42,7 +41,7 @@ impl Model {
 
     fn finish(&mut self, map: BTreeMap<Bytes, KeyValue>, mut events: Vec<Event>) {
         if !events.is_empty() {
-            // What was there before the whole revision, if the key is older than it.
+            // The previous value is the one before the whole revision, if the key predates it.
             for event in &mut events {
                 let old = event.deleted || event.kv.create_revision <= self.revision();
                 event.prev = self.now().get(&event.kv.key).cloned().filter(|_| old);
@@ -98,7 +97,7 @@ impl Model {
         Ok(())
     }
 
-    /// What a read gives at a revision, over `map` for the present.
+    /// Reads at the request's revision, or from the given map for the current one.
     fn read(&self, map: &BTreeMap<Bytes, KeyValue>, r: &RangeRequest) -> RangeResult {
         let map = if r.revision > 0 { &self.at[r.revision as usize - 1] } else { map };
         let mut kvs: Vec<_> =
@@ -162,7 +161,8 @@ impl Model {
         }
         for op in ops {
             if let Op::Range(r) = op {
-                // Negative: a number like others here, and -1 is where compaction begins.
+                // Negative revisions are compared like any other here, and the compacted revision
+                // starts at -1.
                 if r.revision < 0 && (self.compacted > 0 || r.revision < -1) {
                     return Err(Error::Compacted);
                 }
@@ -279,7 +279,7 @@ fn check_reads(p: &PublishedState<MemView>, model: &Model, from: &Bytes, to: &By
             if one_kind {
                 let few = p.range_if_cheap(&r, total, usize::MAX).expect("the store works");
                 assert_eq!(few, Some(want), "{r:?}");
-                // Where not all is told, it need not be looked at.
+                // A request that returns only some pairs need not scan them all.
                 let all_is_told = r.limit == 0 && !r.count_only && !r.range.end.is_empty();
                 if all_is_told && total > 0 {
                     let few = p.range_if_cheap(&r, total - 1, usize::MAX).expect("the store works");
@@ -301,7 +301,7 @@ fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
         for revision in from..=model.revision() {
             let mut events = model.events[revision as usize - 1].clone();
             if revision == model.compacted {
-                // Only what is readable at it, and its deletions.
+                // Only versions readable at this revision remain, plus its deletions.
                 let now = &model.at[revision as usize - 1];
                 events.retain(|e| e.deleted || now.get(&e.kv.key) == Some(&e.kv));
                 events.iter_mut().for_each(|e| e.prev = None);
@@ -312,7 +312,7 @@ fn check_history(p: &PublishedState<MemView>, model: &Model, range: &KeyRange) {
             }
         }
         assert_eq!(got.expect("not compacted").revisions, want, "from {from}");
-        // The same in small pieces.
+        // Paginated reads give the same result.
         let (mut next, mut pieces) = (from, Vec::new());
         while next <= model.revision() {
             let piece = p.history(next, i64::MAX, range, 1, true).expect("the store works");
@@ -394,7 +394,7 @@ proptest! {
     ) {
         let mut model = Model::new();
         let mut state = state();
-        // A second node: commits and removes at other times, must end the same.
+        // A second replica commits and sweeps at different times, and must end up identical.
         let mut other = crate::common::state();
         let (mut made, mut counting) = (Vec::new(), None);
         for step in steps {
@@ -417,7 +417,7 @@ proptest! {
                 }
                 Step::Commit => {
                     made.extend(state.commit().expect("the store works"));
-                    // Keys are counted while others come and go.
+                    // Keys are counted concurrently with inserts and deletes.
                     if let Some(count) = counting.take() {
                         state.install_key_counts(count).expect("the store works");
                     }

@@ -39,7 +39,7 @@ fn ok(state: &mut StateMachine<MemStore>, command: Command) -> Outcome {
 }
 
 #[test]
-fn revisions() {
+fn revisions_and_versions_advance_with_writes() {
     let mut s = state();
     assert_eq!(s.revision(), 1, "empty");
     assert_eq!(ok(&mut s, Command::Delete(delete(one("a")))), Outcome::Delete(0, vec![]));
@@ -59,7 +59,7 @@ fn revisions() {
 }
 
 #[test]
-fn a_refused_transaction_changes_nothing() {
+fn refused_transaction_changes_nothing() {
     for (bad, error) in [
         (Op::Put(PutRequest { lease: 9, ..put("z", "") }), Error::LeaseNotFound),
         (Op::Put(PutRequest { ignore_value: true, ..put("z", "") }), Error::KeyNotFound),
@@ -101,7 +101,7 @@ fn reads_in_a_transaction_see_its_writes() {
 }
 
 #[test]
-fn nested_conditions_are_decided_before_anything_is_written() {
+fn nested_comparisons_are_evaluated_before_any_write() {
     let mut s = state();
     let missing = Compare {
         range: one("a"),
@@ -115,7 +115,7 @@ fn nested_conditions_are_decided_before_anything_is_written() {
 }
 
 #[test]
-fn comparing() {
+fn comparisons_match_etcd() {
     use CompareResult::*;
     use CompareTarget::*;
     let mut s = state();
@@ -142,7 +142,7 @@ fn comparing() {
 }
 
 #[test]
-fn leases() {
+fn leases_are_granted_renewed_expired_and_revoked() {
     let mut s = state();
     let grant = |id, ttl| Command::LeaseGrant { id, ttl, clock: 1000 };
     assert_eq!(ok(&mut s, grant(7, 1)), Outcome::LeaseGranted(2), "the least is granted");
@@ -174,7 +174,7 @@ fn leases() {
 }
 
 #[test]
-fn alarms() {
+fn alarms_block_writes_until_cleared() {
     let mut s = state();
     let alarm = |raise, kind| Command::Alarm { raise, member: NodeId(1), kind };
     ok(&mut s, Command::Put(put("a", "1")));
@@ -199,7 +199,7 @@ fn alarms() {
 }
 
 #[test]
-fn the_logical_size_is_what_is_readable() {
+fn logical_size_counts_only_readable_versions() {
     let mut s = state();
     ok(&mut s, Command::Put(put("a", "1")));
     let one_pair = s.logical_size();
@@ -220,7 +220,7 @@ fn the_logical_size_is_what_is_readable() {
 }
 
 #[test]
-fn transactions_are_checked_as_etcd_does() {
+fn transaction_validation_matches_etcd() {
     use InvalidTxn::*;
     let p = |key| Op::Put(put(key, ""));
     let d = |range| Op::Delete(delete(range));
@@ -253,7 +253,7 @@ fn transactions_are_checked_as_etcd_does() {
     }
 }
 
-/// Whatever way they come: what is agreed on must be applied.
+/// However such a key gets into the log, applying the committed entry must not fail.
 #[test]
 fn too_long_keys_are_refused_and_read_as_absent() {
     let mut s = state();
@@ -269,9 +269,9 @@ fn too_long_keys_are_refused_and_read_as_absent() {
     ok(&mut s, Command::Put(put("a", "v")));
 }
 
-/// What touches more is applied apart: nobody else may wait for it.
+/// Expensive commands are applied in the background, so that other work does not wait for them.
 #[test]
-fn a_command_costs_the_keys_that_it_looks_at() {
+fn command_cost_counts_keys_scanned() {
     let mut s = state();
     for i in 0..50 {
         let key = format!("queue/{i:02}").into();
@@ -291,9 +291,9 @@ fn a_command_costs_the_keys_that_it_looks_at() {
     assert_eq!(cost(txn(CompareResult::Greater), 49), None, "each key is looked at");
 }
 
-/// What lies behind a page costs nothing, once the keys were counted.
+/// Once the keys have been counted, keys beyond a page cost nothing.
 #[test]
-fn a_page_looks_at_no_more_than_it_has() {
+fn page_read_does_not_scan_whole_range() {
     let mut s = state();
     for i in 0..1_000 {
         let key = format!("k/{i:04}").into();
@@ -310,14 +310,14 @@ fn a_page_looks_at_no_more_than_it_has() {
         let found = few.expect("it looks at no more than five").expect("a range");
         assert_eq!((found.kvs.len(), found.count, found.more), (pairs, 1_000, more));
     }
-    // In a transaction, too: the thread that sends heartbeats applies it.
+    // Also in a transaction, which is applied on the thread that sends heartbeats.
     let txn = TxnRequest { success: vec![Op::Range(page)], ..TxnRequest::default() };
     assert!(s.cost(&Command::Txn(txn), 5).expect("the store works").is_some());
 }
 
-/// What a member says of itself is agreed on after its removal.
+/// A member's own update may commit after its removal.
 #[test]
-fn an_update_brings_no_removed_member_back() {
+fn update_does_not_restore_removed_member() {
     let mut s = state();
     let member = |name: &str| MemberInfo { id: NodeId(3), name: name.into(), ..Default::default() };
     ok(&mut s, Command::MemberSet(member("")));
@@ -329,7 +329,7 @@ fn an_update_brings_no_removed_member_back() {
 }
 
 #[test]
-fn a_restored_cell_of_a_cluster_with_users_takes_requests() {
+fn restored_shard_of_cluster_with_auth_accepts_requests() {
     let mut s = state();
     ok(&mut s, Command::Users(synod_mvcc::AuthChange::SyncRevision(7)));
     assert!(s.commit().is_ok() && s.reader().published().users().enabled);
@@ -338,7 +338,7 @@ fn a_restored_cell_of_a_cluster_with_users_takes_requests() {
 }
 
 #[test]
-fn a_restored_state_moves_on() {
+fn restored_state_continues_at_bumped_revision() {
     let mut s = state();
     ok(&mut s, Command::LeaseGrant { id: 5, ttl: 60, clock: 0 });
     ok(&mut s, Command::Put(PutRequest { lease: 5, ..put("a", "1") }));
@@ -363,14 +363,14 @@ fn a_restored_state_moves_on() {
 }
 
 #[test]
-fn removals_wait_for_a_store_that_is_behind() {
+fn compaction_pauses_while_store_is_behind() {
     let mut s = state();
     for value in ["1", "2", "3"] {
         ok(&mut s, Command::Put(put("a", value)));
     }
     ok(&mut s, Command::Compact { revision: 4 });
     assert!(s.is_compaction_due());
-    // What clients write comes first: more work now would make it wait.
+    // Client writes have priority, and compaction work would delay them.
     s.store_mut().set_behind(true);
     assert!(!s.is_compaction_due());
     s.store_mut().set_behind(false);
@@ -410,9 +410,9 @@ fn damaged_snapshots_are_refused() {
     assert!(read(&[&swapped.concat()[..], &chunks[3..].concat()].concat()).is_err());
 }
 
-/// Found by asking a real etcd the same (`crates/synod/tests/cluster/differential.rs`).
+/// Found by differential testing against etcd (`crates/synod/tests/cluster/differential.rs`).
 #[test]
-fn which_of_two_errors_is_told() {
+fn error_precedence_matches_etcd() {
     let mut s = state();
     ok(&mut s, Command::Put(put("a", "1")));
     ok(&mut s, Command::Put(put("a", "2")));
@@ -432,7 +432,7 @@ fn which_of_two_errors_is_told() {
 }
 
 #[test]
-fn a_sort_target_without_an_order_sorts_what_the_limit_left() {
+fn sort_target_without_order_sorts_after_limit() {
     let mut s = state();
     for key in ["c", "b", "a"] {
         ok(&mut s, Command::Put(put(key, "")));
@@ -444,7 +444,7 @@ fn a_sort_target_without_an_order_sorts_what_the_limit_left() {
         order,
         ..RangeRequest::default()
     };
-    // Of the first two keys, the older one; with an order, the oldest of all.
+    // Without an order: the older of the first two keys. With an order: the oldest of all.
     for (order, key) in [(SortOrder::None, "b"), (SortOrder::Ascend, "c")] {
         let found = s.range(&range(order)).expect("the store works").expect("allowed");
         assert_eq!((&found.kvs[0].key[..], found.more, found.count), (key.as_bytes(), true, 3));
@@ -452,7 +452,7 @@ fn a_sort_target_without_an_order_sorts_what_the_limit_left() {
 }
 
 #[test]
-fn an_event_tells_what_was_there_before_its_revision() {
+fn event_prev_kv_predates_its_revision() {
     let mut s = state();
     ok(&mut s, Command::Put(put("a", "1")));
     ok(&mut s, Command::Txn(then(vec![Op::Put(put("a", "2")), Op::Delete(delete(one("a")))])));
@@ -474,7 +474,7 @@ fn an_event_tells_what_was_there_before_its_revision() {
 }
 
 #[test]
-fn a_transaction_counts_the_past_without_its_own_keys() {
+fn historical_count_excludes_transactions_own_writes() {
     for counted in [false, true] {
         let mut state = state();
         let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };

@@ -24,7 +24,8 @@ impl SeriesSource for Memory {
     }
 }
 
-/// `name{a="b"} 1 2 _ 4`: a value every ten seconds from 0 on, `_` none, `stale` the end.
+/// Builds series with one value every ten seconds from time 0. `_` is a missing sample and `stale`
+/// is a staleness marker.
 fn memory(lines: &[&str]) -> Memory {
     let series = |line: &&str| {
         let (selector, values) = line.split_once(" | ").expect("a bar before the values");
@@ -40,7 +41,7 @@ fn memory(lines: &[&str]) -> Memory {
     Memory(lines.iter().map(series).collect())
 }
 
-/// Time is over when it was asked so often.
+/// A source that times out after a given number of deadline checks.
 struct Impatient(Cell<usize>);
 
 impl SeriesSource for Impatient {
@@ -54,9 +55,9 @@ impl SeriesSource for Impatient {
     }
 }
 
-/// Each distinct value makes a series as long as all steps.
+/// Each distinct value creates a series that spans all steps.
 #[test]
-fn series_that_values_make_count_against_the_limit() {
+fn count_values_series_count_toward_sample_limit() {
     let node = parse("count(count_over_time(count_values(\"v\", vector(time()))[3h:1s]))");
     let limits = Limits { samples: 1_000_000, ..Limits::default() };
     let query = QueryRange::instant(1_000_000_000);
@@ -65,9 +66,9 @@ fn series_that_values_make_count_against_the_limit() {
     assert!(refused.expect_err("too much").message.contains("too many samples"));
 }
 
-/// Each wrapping makes a text ten times as long.
+/// Each nesting level makes the label value ten times longer.
 #[test]
-fn texts_that_are_made_count_against_the_limit() {
+fn generated_label_values_count_toward_sample_limit() {
     let joined = |inner: &str| format!("label_join({inner}, \"a\", \"\"{})", ", \"a\"".repeat(10));
     let replaced = |inner: &str| {
         format!("label_replace({inner}, \"a\", \"{}\", \"a\", \"(.*)\")", "$1".repeat(10))
@@ -107,8 +108,8 @@ fn the_results_of_range_functions_need_memory() {
 }
 
 #[test]
-fn a_query_gives_up_amid_its_windows() {
-    // Nothing is counted while these are gone through: 86,400 windows of as many samples.
+fn query_times_out_while_iterating_windows() {
+    // The sample limit does not apply while iterating these 86,400 windows of 86,400 samples each.
     let inner = "max_over_time(vector(time())[1d:1s])[1d:1s]";
     for query in [format!("max_over_time({inner})"), inner.to_owned()] {
         let node = parse(&query).expect("a query");
@@ -147,12 +148,12 @@ fn at(memory: &Memory, seconds: i64, query: &str) -> Vec<String> {
 }
 
 #[test]
-fn selectors_see_the_newest_value_until_it_is_stale_or_old() {
+fn selector_returns_latest_sample_until_stale_or_expired() {
     let m = memory(&["up{job=\"a\"} | 1 2 stale", "up{job=\"b\"} | 5"]);
     assert_eq!(at(&m, 15, "up"), ["up{job=\"a\"} 2", "up{job=\"b\"} 5"]);
     assert_eq!(at(&m, 20, "up"), ["up{job=\"b\"} 5"]);
     assert_eq!(at(&m, 299, "up{job!=\"a\"}"), ["up{job=\"b\"} 5"]);
-    // The lookback is open at its old end.
+    // The lookback window is left-open.
     assert!(at(&m, 300, "up").is_empty());
     assert_eq!(at(&m, 400, "up @ 10"), ["up{job=\"a\"} 2", "up{job=\"b\"} 5"]);
     assert_eq!(at(&m, 25, "up offset 10s"), ["up{job=\"a\"} 2", "up{job=\"b\"} 5"]);
@@ -161,7 +162,7 @@ fn selectors_see_the_newest_value_until_it_is_stale_or_old() {
 #[test]
 fn rates_are_extrapolated_and_count_resets() {
     let m = memory(&["c | 0 10 20 30 5 15"]);
-    // Windows are open at their old end: 10 to 50 s without the sample at 10 s.
+    // Windows are left-open: 10 to 50 s excludes the sample at 10 s.
     assert_eq!(at(&m, 50, "increase(c[40s])"), ["{} 33.33333333333333"]);
     assert_eq!(at(&m, 50, "resets(c[1m])"), ["{} 1"]);
     assert_eq!(at(&m, 50, "irate(c[1m])"), ["{} 1"]);
@@ -170,7 +171,7 @@ fn rates_are_extrapolated_and_count_resets() {
 }
 
 #[test]
-fn sides_match_by_their_labels() {
+fn binary_operands_match_by_labels() {
     let m = memory(&[
         "a{i=\"1\",j=\"x\"} | 6",
         "a{i=\"2\",j=\"x\"} | 8",
@@ -204,7 +205,7 @@ fn groups_are_aggregated() {
 }
 
 #[test]
-fn a_range_is_evaluated_step_by_step() {
+fn range_query_is_evaluated_at_each_step() {
     let m = memory(&["c | 0 10 20 30 40 50"]);
     let range = QueryRange { start: 0, end: 50_000, step: 10_000 };
     assert_eq!(ask(&m, "c + 1", range), ["{} 1 11 21 31 41 51"]);
@@ -215,7 +216,7 @@ fn a_range_is_evaluated_step_by_step() {
 }
 
 #[test]
-fn quantiles_of_histograms() {
+fn histogram_quantile_interpolates_classic_buckets() {
     let m = memory(&[
         "h_bucket{le=\"0.1\"} | 50",
         "h_bucket{le=\"0.2\"} | 100",
@@ -226,7 +227,7 @@ fn quantiles_of_histograms() {
 }
 
 #[test]
-fn labels_dates_and_scalars() {
+fn label_date_and_scalar_functions_are_evaluated() {
     let m = memory(&["a{i=\"web-7\"} | 2"]);
     let replaced = "label_replace(a, \"n\", \"$1\", \"i\", \".*-(.*)\")";
     assert_eq!(at(&m, 0, replaced), ["a{i=\"web-7\", n=\"7\"} 2"]);
@@ -243,7 +244,7 @@ fn labels_dates_and_scalars() {
 }
 
 #[test]
-fn what_is_no_query_is_told_with_its_place() {
+fn parse_errors_include_the_position() {
     for (query, told) in [
         ("", "1:1: parse error: no expression found in input"),
         ("sum(", "1:5: parse error: unexpected end of input"),
@@ -263,7 +264,7 @@ fn what_is_no_query_is_told_with_its_place() {
 }
 
 #[test]
-fn expressions_print_as_they_are_read() {
+fn printed_expressions_round_trip() {
     for (query, printed) in [
         ("sum(a{x='1'})by(y)", "sum by (y) (a{x=\"1\"})"),
         ("topk without() (3,a)", "topk without () (3, a)"),
@@ -284,7 +285,7 @@ fn expressions_print_as_they_are_read() {
 }
 
 #[test]
-fn what_a_reader_should_know_is_told_with_its_place() {
+fn annotations_include_the_position() {
     let m = memory(&[
         "up | 1 1 1 1",
         "a_total | 1 2 3 4",
@@ -324,7 +325,7 @@ fn what_a_reader_should_know_is_told_with_its_place() {
           \"bad_bucket\""
         ]
     );
-    // Places are those of lines and characters, as clients count.
+    // Positions are in lines and characters, as clients count them.
     let error = parse("up +\n é €").expect_err("no query");
     assert!(
         error.render("up +\n é €").starts_with("2:4: parse error"),

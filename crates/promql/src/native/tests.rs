@@ -6,11 +6,11 @@ fn read(text: &str) -> Histogram {
 }
 
 #[test]
-fn bounds_are_powers() {
+fn bucket_bounds_are_powers_of_the_base() {
     assert_eq!([-1, 0, 1, 5].map(|i| bound(i, 0)), [0.5, 1.0, 2.0, 32.0]);
     assert_eq!([-2, 1, 2].map(|i| bound(i, 1)), [0.5, 2f64.sqrt(), 2.0]);
     assert_eq!([0, 1, 2].map(|i| bound(i, -2)), [1.0, 16.0, 256.0]);
-    // The last bucket has all numbers that there are.
+    // The last finite bucket extends to the largest float.
     assert_eq!((bound(1_024, 0), bound(1_025, 0)), (f64::MAX, f64::INFINITY));
     assert_eq!((bound(64, -4), bound(4_096, 2)), (f64::MAX, f64::MAX));
     assert!(bound(4_095, 2) < f64::MAX && bound(4_095, 2) > 1e308);
@@ -18,7 +18,7 @@ fn bounds_are_powers() {
 }
 
 #[test]
-fn it_is_shown_with_its_bounds() {
+fn display_shows_bucket_bounds() {
     let h = read(
         "{{schema:0 count:12 sum:18.4 z_bucket:2 z_bucket_w:0.001 buckets:[2 0 1] \
          n_buckets:[3 4] n_offset:1}}",
@@ -35,7 +35,7 @@ fn it_is_shown_with_its_bounds() {
 }
 
 #[test]
-fn what_is_from_outside_is_checked() {
+fn invalid_histograms_fail_validation() {
     let good = read("{{schema:0 count:5 sum:18 z_bucket:1 buckets:[2 0 1] n_buckets:[1]}}");
     assert_eq!(good.check(), Ok(()));
     let refused = |change: fn(&mut Histogram), why: &str| {
@@ -65,7 +65,7 @@ fn what_is_from_outside_is_checked() {
 }
 
 #[test]
-fn spans_name_the_indices_of_buckets() {
+fn spans_and_bucket_indexes_round_trip() {
     let buckets = [(-3, 1.0), (-2, 1.0), (1, 2.0), (2, 2.0), (9, 1.0)];
     let spans = Histogram::spans(&buckets);
     let plain: Vec<(i32, u32)> = spans.iter().map(|s| (s.offset, s.length)).collect();
@@ -83,14 +83,14 @@ fn spans_name_the_indices_of_buckets() {
 }
 
 #[test]
-fn sums_are_as_coarse_as_the_coarser_part() {
+fn addition_uses_the_coarser_layout() {
     let mut a = read("{{schema:1 count:10 sum:1 buckets:[1 2 3 4] offset:-1}}");
     let b = read("{{schema:0 count:3 sum:2 buckets:[1 2]}}");
     a.add(&b).expect("alike");
-    // Of schema 1, buckets -1 and 0 lie in 0 of schema 0; 1 and 2 in 1.
+    // Schema 1 buckets -1 and 0 map to schema 0 bucket 0. Buckets 1 and 2 map to bucket 1.
     assert_eq!((a.schema, a.count, a.sum), (0, 13.0, 3.0));
     assert_eq!(a.positive, [(0, 4.0), (1, 9.0)]);
-    // A wider zero bucket takes whole buckets only.
+    // A wider zero bucket absorbs whole buckets only.
     let mut c = read("{{schema:0 count:6 sum:1 z_bucket:1 z_bucket_w:0.001 buckets:[2 3]}}");
     let d = read("{{schema:0 count:1 sum:1 z_bucket:1 z_bucket_w:0.6}}");
     c.add(&d).expect("alike");
@@ -107,18 +107,19 @@ fn sums_are_as_coarse_as_the_coarser_part() {
 }
 
 #[test]
-fn a_reset_is_what_no_counter_does() {
+fn counter_resets_are_detected() {
     let before = read("{{schema:1 count:10 sum:1 z_bucket_w:0.01 z_bucket:2 buckets:[3 5]}}");
     let reset = |text: &str| read(text).is_reset_since(&before);
     assert!(!reset("{{schema:1 count:11 sum:1 z_bucket_w:0.01 z_bucket:2 buckets:[3 6]}}"));
     assert!(!reset("{{schema:0 count:11 sum:1 z_bucket_w:0.01 z_bucket:2 buckets:[3 6]}}"));
-    // Fewer in a bucket, though more in all; a bucket gone; finer; narrower.
+    // Resets: one bucket shrinks although the total grows, a bucket disappears, the schema gets
+    // finer, or the zero bucket narrows or shrinks.
     assert!(reset("{{schema:1 count:11 sum:1 z_bucket_w:0.01 z_bucket:2 buckets:[2 7]}}"));
     assert!(reset("{{schema:1 count:11 sum:1 z_bucket_w:0.01 z_bucket:8 buckets:[3]}}"));
     assert!(reset("{{schema:2 count:20 sum:1 z_bucket_w:0.01 z_bucket:2 buckets:[9 9]}}"));
     assert!(reset("{{schema:1 count:20 sum:1 z_bucket_w:0.001 z_bucket:2 buckets:[9 9]}}"));
     assert!(reset("{{schema:1 count:20 sum:1 z_bucket_w:0.01 z_bucket:1 buckets:[9 10]}}"));
-    // A wider zero bucket is none, if no bucket is divided by it.
+    // A wider zero bucket is not a reset unless it splits a bucket.
     assert!(!reset("{{schema:1 count:11 sum:1 z_bucket_w:1 z_bucket:5 buckets:[0 6]}}"));
     assert!(reset("{{schema:1 count:11 sum:1 z_bucket_w:0.9 z_bucket:5 buckets:[0 6]}}"));
     let told = "{{schema:1 count:99 sum:1 z_bucket_w:0.01 z_bucket:9 buckets:[45 45]";
@@ -129,7 +130,7 @@ fn a_reset_is_what_no_counter_does() {
 #[test]
 fn quantiles_lie_within_the_bucket_of_their_rank() {
     let h = read("{{schema:0 count:8 sum:20 buckets:[2 4 2]}}");
-    // Half of the bucket (1, 2], evenly on the logarithm.
+    // Halfway through the bucket (1, 2] on a logarithmic scale.
     assert_eq!(h.quantile(0.5), 2f64.sqrt());
     assert_eq!([0.25, 0.75, 1.0].map(|q| h.quantile(q)), [1.0, 2.0, 4.0]);
     assert!(h.quantile(-0.1) == f64::NEG_INFINITY && h.quantile(1.1) == f64::INFINITY);

@@ -1,16 +1,16 @@
-//! The samples that both sides get: made up, but the same at each run.
+//! Deterministic synthetic samples for both Synod and Prometheus.
 
 use std::fmt::Write;
 use synod_promql::{Labels, Matcher, NAME, Sample, Series, SeriesSource, all_match};
 
-/// The first sample's time, ms. Samples come every [`EVERY`] from here on.
+/// Timestamp of the first sample, in milliseconds. Samples follow at a fixed interval.
 pub const BASE: i64 = 1_600_000_000_000;
-/// Between two samples, ms.
+/// Sample interval in milliseconds.
 pub const EVERY: i64 = 15_000;
-/// Samples of a series without gaps: one hour.
+/// Number of samples in a series without gaps: one hour.
 const COUNT: i64 = 240;
 
-/// Whether a series has a sample at a turn.
+/// Whether a series has a sample at the given step.
 type Present = fn(i64) -> bool;
 
 /// SplitMix64.
@@ -25,12 +25,12 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// Below `n`.
+    /// Returns a number below the given bound.
     pub fn below(&mut self, n: u64) -> u64 {
         self.next() % n
     }
 
-    /// Between -1 and 1.
+    /// Returns a number between -1 and 1.
     fn signed(&mut self) -> f64 {
         self.below(2_000_001) as f64 / 1e6 - 1.0
     }
@@ -55,7 +55,7 @@ impl SeriesSource for Data {
 }
 
 impl Data {
-    /// The whole data set.
+    /// Builds the whole data set.
     pub fn new() -> Data {
         let mut data = Data { series: Vec::new(), random: Random(5) };
         data.counters();
@@ -66,17 +66,17 @@ impl Data {
         data.for_matching();
         data.for_labels();
         data.for_info();
-        // As blocks have them: `limitk` takes the first.
+        // Sort as blocks do, because `limitk` takes the first series.
         data.series.sort_by(|a, b| a.labels.cmp(&b.labels));
         data
     }
 
-    /// How many series.
+    /// Returns the number of series.
     pub fn len(&self) -> usize {
         self.series.len()
     }
 
-    /// As OpenMetrics text.
+    /// Renders the data as OpenMetrics text.
     pub fn text(&self) -> String {
         let mut text = String::new();
         for series in &self.series {
@@ -98,8 +98,8 @@ impl Data {
         text + "# EOF\n"
     }
 
-    /// A series of a value for each turn that has one. Its samples lie at odd
-    /// milliseconds, other ones in each series, so that none is on a window's edge.
+    /// Adds a series with a sample at each step that has a value. Each series has its own odd
+    /// millisecond offset, so that no sample falls on a window boundary.
     fn add(
         &mut self,
         labels: &[(&str, &str)],
@@ -188,8 +188,8 @@ impl Data {
         }
     }
 
-    /// Gaps beyond the lookback, ends and beginnings. Counters among them are far from
-    /// zero and not reset: see the differences in `main.rs`.
+    /// Adds series that start late, end early or have gaps longer than the lookback. The counters
+    /// are far from zero and never reset: see the differences in `main.rs`.
     fn interrupted(&mut self) {
         let kinds: [(&str, Present); 5] = [
             ("gap", |turn| !(90..140).contains(&turn)),
@@ -208,7 +208,7 @@ impl Data {
                 present(turn).then(|| random.signed() * 40.0)
             });
         }
-        // One label set, two names, never at once.
+        // One label set under two names that never overlap in time.
         self.add(&[(NAME, "early"), ("x", "1")], |_, t| (t < 100).then_some(t as f64));
         self.add(&[(NAME, "late"), ("x", "1")], |_, t| (t > 160).then_some(t as f64));
     }
@@ -232,7 +232,8 @@ impl Data {
             self.add(&[(NAME, "latency_count"), ("job", job)], |_, t| Some(table[t as usize][5]));
             self.add(&[(NAME, "latency_sum"), ("job", job)], |_, t| Some(7.7 * (t + 1) as f64));
         }
-        // Falling, without the last bucket, below zero, one alone, empty, no number.
+        // Edge cases: non-monotonic, no `+Inf` bucket, negative bounds, a single bucket, empty, a
+        // non-numeric bound and a duplicate bound.
         for (kind, buckets) in [
             ("falls", &[("1", 10.0), ("2", 8.0), ("3", 20.0), ("+Inf", 19.0)][..]),
             ("open", &[("1", 10.0), ("2", 12.0)]),
@@ -268,7 +269,7 @@ impl Data {
         }
     }
 
-    /// What is known of instances; their versions change.
+    /// Adds info metrics for the instances. Their versions change over time.
     fn for_info(&mut self) {
         for (i, instance) in ["a:1", "b:1", "b:2"].into_iter().enumerate() {
             let change = 60 + 40 * i as i64;

@@ -1,19 +1,24 @@
-//! The same samples and the same queries to our evaluator and to a real Prometheus.
+//! Runs the same queries on the same samples in our evaluator and in a real Prometheus.
 //!
-//! The peer is Prometheus 2.42, ours is the language of 3.x. What differs between the two
-//! is kept out of the data and the queries, or listed in [`ALLOWED`]:
+//! The peer is Prometheus 2.42, but we implement the 3.x language. Differences between the two are
+//! kept out of the data and queries, or listed as exceptions below:
 //!
-//! - Ranges and the lookback are left-closed in 2.42 and left-open in 3.x: no sample lies
-//!   on a window's edge here.
-//! - Where a window begins long before its first sample and that is near zero, 3.x
-//!   extrapolates a counter by half a spacing, 2.42 further: counters with gaps are far from zero here.
+//! - Ranges and the lookback are left-closed in 2.42 and left-open in 3.x, so no sample here falls
+//!   on a window boundary.
+//!
+//! - If a window starts long before its first sample and that sample is near zero, 3.x extrapolates
+//!   a counter by half an interval and 2.42 further. So counters with gaps are far from zero here.
+//!
 //! - `stddev` and `stdvar` of a single infinity or NaN are 0 in 2.42 and NaN in 3.x.
-//! - `stddev_over_time` and `stdvar_over_time` whose squares overflow are NaN in 2.42 and
-//!   infinite in 3.x.
-//! - `atan2` keeps the series' name in 2.42 and drops it since 2.47, as other arithmetic.
 //!
-//! What is newer than 2.42 is tested beside the evaluator, and here if `SYNOD_PROMETHEUS_3` names a
-//! folder with a Prometheus of 3.x: then that is asked, also the queries of `queries/newer.rs`.
+//! - When the squares overflow, `stddev_over_time` and `stdvar_over_time` are NaN in 2.42 and
+//!   infinite in 3.x.
+//!
+//! - `atan2` keeps the metric name in 2.42. Since 2.47 it drops the name, like other arithmetic.
+//!
+//! Features newer than 2.42 have unit tests in the evaluator. If `SYNOD_PROMETHEUS_3` names a
+//! directory with Prometheus 3.x, this test uses that instead and also runs the queries in
+//! `queries/newer.rs`.
 
 mod data;
 mod peer;
@@ -26,14 +31,14 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use synod_promql::{QueryValue, ValueType, Limits, QueryRange, Series, evaluate, parse};
 
-/// Relative difference of two values that are taken for one.
+/// Maximum relative difference between values that count as equal.
 const TOLERANCE: f64 = 1e-9;
-/// Below this, values are taken for zero: what is left where terms cancel out depends on
-/// the order of additions.
+/// Smaller differences count as zero, because the residue of cancelling terms depends on the order
+/// of additions.
 const ZERO: f64 = 1e-11;
-/// At least so many queries.
+/// Minimum number of queries.
 const QUERIES_MIN: usize = 600;
-/// Queries that 3.x answers in another way than 2.42, and why.
+/// Queries whose results differ between 3.x and 2.42, with the reason.
 const ALLOWED: [(&str, &str); 17] = [
     ("sum(heat) by (a:b)", "3.x takes any name for a label's"),
     ("quantile(1, odd)", EXACT),
@@ -60,7 +65,7 @@ const EXACT: &str = "3.x interpolates nothing at a sample that is infinite";
 const RENAMED: &str = "3.x joins series without their names if both are never there at once";
 const FILTERED: &str = "3.x tells of many matches for one also if a comparison filters them out";
 
-/// Functions that 2.42 has not; [`synod_promql::functions`] has all.
+/// Functions that we implement and 2.42 lacks.
 const NEWER: [&str; 22] = [
     "double_exponential_smoothing",
     "end",
@@ -86,10 +91,10 @@ const NEWER: [&str; 22] = [
     "ts_of_min_over_time",
 ];
 
-/// A series: its labels, and its values by time.
+/// A series' labels and its timestamped values.
 type Row = (BTreeMap<String, String>, Vec<(i64, f64)>);
 
-/// An answer of either side.
+/// A query result from either side.
 #[derive(Debug)]
 enum Told {
     Error(#[allow(dead_code)] String),
@@ -172,7 +177,7 @@ fn same_values(a: &[(i64, f64)], b: &[(i64, f64)]) -> bool {
     a.len() == b.len() && a.iter().zip(b).all(|(x, y)| x.0 == y.0 && same_value(x.1, y.1))
 }
 
-/// What differs; `None` if nothing does.
+/// Describes how the results differ, or returns `None` if they match.
 fn difference(ours: &Told, theirs: &Told, ordered: bool) -> Option<String> {
     let (ours, theirs) = match (ours, theirs) {
         (Told::Error(_), Told::Error(_)) => return None,
@@ -202,17 +207,17 @@ fn difference(ours: &Told, theirs: &Told, ordered: bool) -> Option<String> {
             return Some(format!("{labels:?}: ours {x:?} of {count}, theirs {y:?} of {others}"));
         }
     }
-    // Of equal values either may come first.
+    // Series with equal values may come in either order.
     let in_order = ours.iter().zip(theirs).all(|(a, b)| same_values(&a.1, &b.1));
     (ordered && !in_order).then(|| format!("another order: ours {ours:?}\ntheirs {theirs:?}"))
 }
 
 #[test]
-fn every_function_is_asked_for() {
+fn queries_cover_every_function() {
     let (queries, newer) = (queries::all(), queries::prometheus3::all());
     for function in &synod_promql::functions::FUNCTIONS {
         let call = format!("{}(", function.name);
-        // Behind `@` they are no functions.
+        // After `@`, `start()` and `end()` are not function calls.
         let called = |q: &String| q.replace("@ start()", "").replace("@ end()", "").contains(&call);
         let is_newer = NEWER.contains(&function.name);
         assert_eq!(queries.iter().any(called), !is_newer, "{}", function.name);
@@ -221,7 +226,7 @@ fn every_function_is_asked_for() {
 }
 
 #[test]
-fn printed_queries_are_the_same_queries() {
+fn printed_queries_round_trip() {
     let mut read = 0;
     let newer = queries::prometheus3::all().into_iter().chain(random::newer());
     for text in queries::all().into_iter().chain(random::all()).chain(newer) {
@@ -236,7 +241,7 @@ fn printed_queries_are_the_same_queries() {
 }
 
 #[test]
-fn queries_answer_as_in_prometheus() {
+fn query_results_match_prometheus() {
     let data = Data::new();
     let server = Prometheus::start(&data.text());
     let mut queries = queries::all();
@@ -254,7 +259,7 @@ fn queries_answer_as_in_prometheus() {
     for (i, text) in queries.iter().enumerate() {
         let left_out = match peer::newer() {
             None => ALLOWED.iter().any(|(allowed, _)| allowed == text),
-            // Ours knows the old name, too.
+            // We also accept the old name, which 3.x rejects.
             Some(_) => text.contains("holt_winters"),
         };
         if left_out {

@@ -1,4 +1,4 @@
-//! A real Prometheus with the same samples.
+//! Runs a real Prometheus with the same samples.
 
 use serde_json::Value;
 use std::io::{Read, Write};
@@ -8,14 +8,14 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{require_peer, scaled};
 
-/// How long it may take until it is ready.
+/// Startup timeout.
 const START_MAX: Duration = Duration::from_secs(30);
 
-/// What 3.x has behind flags and we have without.
+/// Features that need flags in 3.x and are always on in Synod.
 const FEATURES: &str = "promql-experimental-functions,promql-duration-expr,\
                         promql-extended-range-selectors,promql-binop-fill-modifiers";
 
-/// The process; ended when dropped.
+/// A Prometheus process, killed on drop.
 pub struct Prometheus {
     process: Child,
     port: u16,
@@ -23,7 +23,7 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Makes blocks of an OpenMetrics text and starts a server on them.
+    /// Creates blocks from OpenMetrics text and starts a server on them.
     pub fn start(text: &str) -> Prometheus {
         let dir = tempfile::tempdir().expect("a folder");
         let input = dir.path().join("samples.txt");
@@ -71,7 +71,7 @@ impl Prometheus {
         }
     }
 
-    /// Its JSON answer to a form.
+    /// Posts a form and returns the JSON response.
     pub fn json(&self, path: &str, form: &[(&str, &str)]) -> Value {
         let pairs = form.iter().map(|(name, value)| format!("{name}={}", escaped(value)));
         let body = pairs.collect::<Vec<_>>().join("&");
@@ -79,7 +79,7 @@ impl Prometheus {
         serde_json::from_str(&answer).unwrap_or_else(|e| panic!("{e}: {answer}"))
     }
 
-    /// The body of an answer. HTTP/1.0: it ends where the connection ends.
+    /// Returns the response body. Uses HTTP/1.0, so the body ends when the connection closes.
     fn ask(&self, method: &str, path: &str, body: &str) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
@@ -106,7 +106,8 @@ fn escaped(text: &str) -> String {
     text.bytes().map(|b| format!("%{b:02X}")).collect()
 }
 
-/// A folder with a `prometheus` and a `promtool` of 3.x, to be asked in place of the packaged ones.
+/// Returns the directory of `prometheus` and `promtool` 3.x binaries to use instead of the packaged
+/// ones.
 pub fn newer() -> Option<PathBuf> {
     std::env::var_os("SYNOD_PROMETHEUS_3").map(PathBuf::from)
 }
@@ -121,7 +122,7 @@ fn program(name: &str) -> PathBuf {
     program
 }
 
-/// A port that was free a moment ago, below those of outgoing connections.
+/// Returns a currently free port below the ephemeral range.
 fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(101);
     let ports = (0..22_000).map(|i| 10_240 + (first.wrapping_add(i) % 22_000) as u16);

@@ -1,10 +1,10 @@
-//! The queries: templates that are filled with everything that fits.
+//! Builds the test queries by filling templates with every suitable argument.
 
 mod edge_cases;
 pub mod prometheus3;
 mod operators;
 
-/// All of them, none twice.
+/// Returns all queries, without duplicates.
 pub fn all() -> Vec<String> {
     let mut all = Vec::new();
     selectors(&mut all);
@@ -24,7 +24,7 @@ pub fn all() -> Vec<String> {
     all
 }
 
-/// Each template with each filling in place of `%`.
+/// Adds each template once per argument, with the argument in place of `%`.
 fn fill(all: &mut Vec<String>, templates: &[&str], fillings: &[&str]) {
     for template in templates {
         all.extend(fillings.iter().map(|filling| template.replace('%', filling)));
@@ -183,7 +183,7 @@ fn range_functions(all: &mut Vec<String>) {
         "heat[1500ms]",
     ];
     for function in functions {
-        // The square of what is huge overflows in other ways in 2.42: see `main.rs`.
+        // Squares of huge values overflow differently in 2.42: see `main.rs`.
         let deviation = function.starts_with("std");
         let fit = ranges.iter().filter(|r| !(deviation && r.starts_with("odd"))).copied();
         fill(all, &[&format!("{function}(%)")], &fit.collect::<Vec<_>>());
@@ -309,7 +309,7 @@ fn aggregations(all: &mut Vec<String>) {
     for op in ["sum", "avg", "min", "max", "count", "group", "stddev", "stdvar"] {
         for template in grouped {
             let template = template.replace('%', op).replace('@', "%");
-            // Of an infinity the deviation differs from 2.42's: see `main.rs`.
+            // The deviation of an infinity differs in 2.42: see `main.rs`.
             let deviation = op.starts_with("std");
             let fit = inner.iter().filter(|i| !(deviation && i.contains("/ 0"))).copied();
             fill(all, &[&template], &fit.collect::<Vec<_>>());
@@ -437,7 +437,7 @@ fn subqueries(all: &mut Vec<String>) {
     for function in functions {
         fill(all, &[&format!("{function}(%)")], &inner);
     }
-    // The ranges are no multiples of the steps: no inner window begins at a sample's time.
+    // The ranges are not multiples of the steps, so no inner window starts at a sample's timestamp.
     add(
         all,
         &[

@@ -1,13 +1,12 @@
-//! Queries at random, always the same ones: the grammar's parts put together, and tokens in
-//! any order, most of which are errors. Of the former, what makes the last bit of a computed
-//! value visible (`%`, `floor`, `count_values`) is left out: it depends on the order of
-//! additions.
+//! Deterministic random queries: some built from the grammar, and some random token sequences,
+//! which are mostly invalid. The former omit operations that expose the last bit of a computed
+//! value (`%`, `floor`, `count_values`), because that bit depends on the order of additions.
 
 use crate::data::Random;
 
-/// How many of tokens in any order.
+/// Number of random token sequences.
 const TOKENS_COUNT: usize = 2_000;
-/// How many of the grammar's parts.
+/// Number of queries built from the grammar.
 const COUNT: usize = 1_500;
 
 const SELECTORS: [&str; 16] = [
@@ -39,18 +38,18 @@ const TIMES: [&str; 7] = [
 ];
 const NUMBERS: [&str; 8] = ["0", "1", "-2.5", "100", "time()", "scalar(job_weight)", "NaN", "1e3"];
 const RANGES: [&str; 4] = ["[5m]", "[1m7s]", "[20s]", "[13m]"];
-/// No range is a multiple of a step: no inner window begins at a sample's time.
+/// No range is a multiple of its step, so no inner window starts at a sample's timestamp.
 const SUBQUERIES: [&str; 3] = ["[4m7s:30s]", "[10m1s:1m]", "[2m3s:20s]"];
 const LABELS: [&str; 9] = ["job", "code", "zone", "host", "n", "le", "kind", "odd", "instance"];
 
-/// The queries.
+/// Returns all random queries.
 pub fn all() -> Vec<String> {
     let mut random = Random(17);
     let made: Vec<String> = (0..COUNT).map(|i| vector(&mut random, 1 + i % 4)).collect();
     made.into_iter().chain((0..TOKENS_COUNT).map(|_| tokens(&mut random))).collect()
 }
 
-/// Of what 2.42 has not.
+/// Number of queries that use features newer than 2.42.
 const NEWER_COUNT: usize = 1_000;
 const LENGTHS: [&str; 7] = [
     "[2m * 2]",
@@ -62,7 +61,7 @@ const LENGTHS: [&str; 7] = [
     "[min_of(10m, range() + 1m1s):1m / 2]",
 ];
 
-/// Queries for a Prometheus of 3.x alone.
+/// Returns queries that need Prometheus 3.x.
 pub fn newer() -> Vec<String> {
     let mut random = Random(23);
     (0..NEWER_COUNT).map(|_| newer_one(&mut random)).collect()
@@ -102,8 +101,8 @@ fn newer_one(random: &mut Random) -> String {
     }
 }
 
-/// What tokens at random are taken from; without what only 3.x knows (numbers for
-/// durations and the other way round, names in quotes).
+/// Tokens for random sequences. Excludes syntax that only 3.x accepts: interchanged numbers and
+/// durations, and quoted names.
 const TOKENS: [&str; 59] = [
     "heat",
     "small",
@@ -166,7 +165,7 @@ const TOKENS: [&str; 59] = [
     "time()",
 ];
 
-/// Tokens in any order: mostly errors, on both sides.
+/// Generates a random token sequence. Both sides reject most of them.
 fn tokens(random: &mut Random) -> String {
     let count = 1 + random.below(7);
     let words: Vec<&str> = (0..count).map(|_| pick(random, &TOKENS)).collect();
@@ -183,7 +182,7 @@ fn labels(random: &mut Random) -> String {
     format!("({})", names.join(", "))
 }
 
-/// An expression that gives an instant vector.
+/// Generates an instant vector expression.
 fn vector(random: &mut Random, depth: usize) -> String {
     if depth == 0 {
         let time = if random.below(4) == 0 { pick(random, &TIMES) } else { "" };

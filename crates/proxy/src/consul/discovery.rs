@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_gos() {
+    fn parses_go_durations() {
         for (text, ms) in [("5m0s", 300_000), ("120000ms", 120_000), ("1.5s", 1_500), ("0s", 0)] {
             assert_eq!(parse_go_duration(text), Some(Duration::from_millis(ms)), "{text}");
         }
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn questions_are_read() {
+    fn parses_consul_query_parameters() {
         let params = QueryParams::parse("index=7&wait=5s&passing&tag=active&dc=x").expect("good");
         let block_until_changed = Some(Duration::from_secs(5));
         let (tags, datacenter) = (vec!["active".into()], Some("x".into()));

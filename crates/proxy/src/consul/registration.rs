@@ -320,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_registration_is_read_as_clients_write_it() {
+    fn parses_consul_service_registrations() {
         let json = json!({
             "name": "web", "id": "web-1", "address": "10.0.0.7", "port": 80, "tags": ["blue"],
             "meta": {"version": "1.8"}, "connect": null,
@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_built_is_refused_by_name() {
+    fn unsupported_fields_are_rejected_by_name() {
         let refused = |more: Value| {
             let mut json = json!({"Name": "a", "Port": 1});
             if let (Some(all), Value::Object(more)) = (json.as_object_mut(), more) {

@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_service_is_where_its_active_instances_are() {
+    fn service_name_resolves_to_active_instances() {
         let catalog = Catalog::new(Settings::default());
         let get = |name: &str, kind| {
             let response = ask(&catalog, name, kind, Transport::Udp, 1);
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_with_an_address_is_no_alias_and_the_bit_do_is_copied() {
+    fn addresses_suppress_cname_and_do_bit_is_echoed() {
         let catalog = Catalog::new(Settings::default());
         let all = ["10.0.0.1:80", "b.example:80"].map(|at| instance("web", at, at, true));
         catalog.set(all.into());
@@ -413,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_says_so_and_changes_its_order() {
+    fn large_udp_response_is_truncated_and_shuffled() {
         let catalog = Catalog::new(Settings::default());
         let many =
             (0..200).map(|n| instance("web", &format!("i{n}"), &format!("10.0.1.{n}:80"), true));
@@ -423,7 +423,7 @@ mod tests {
         assert!(some.metadata.truncation && some.answers.len() > 20, "{}", some.answers.len());
         assert!(!all.metadata.truncation && all.answers.len() == 200);
         assert_ne!(get(Transport::Udp, 2).answers[0], some.answers[0]);
-        // Nonsense gets no answer, and neither does an answer.
+        // Neither garbage nor a DNS response gets a reply.
         assert_eq!(answer_query(&catalog, b"hello", came(Transport::Udp, 1)), None);
         let response = all.to_vec().expect("a message");
         assert_eq!(answer_query(&catalog, &response, came(Transport::Udp, 1)), None);

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn lengths_and_chunks_are_written_anew() {
+    fn message_framing_is_normalized() {
         let head = "POST /a HTTP/1.1\r\ntransfer-encoding: chunked\r\n\r\n";
         let came = format!(
             "\r\n{head}002 ;a=\"b\"\r\nhi\r\nA\r\n0123456789\r\n0\r\nHost: y\r\nA: 1\r\n\r\n"
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_chunk_has_one_size() {
+    fn malformed_chunks_are_rejected() {
         for chunks in [
             "\r\n\r\n",
             "0\n\r\n",

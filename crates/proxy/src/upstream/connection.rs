@@ -284,8 +284,8 @@ mod tests {
         connection.read_response(Duration::from_secs(60), None).await.expect("it is in time")
     }
 
-    /// Asks a server that answers with these bytes, in pieces, and closes if it says so. The status, the
-    /// body and the trailers; and whether the connection can be used again.
+    /// Sends a request to a server that replies with these bytes in pieces and optionally closes.
+    /// Returns the status, body, trailer count, and whether the connection is reusable.
     async fn current(
         method: Method,
         response: &[u8],
@@ -304,7 +304,7 @@ mod tests {
                 tokio::task::yield_now().await;
             }
             if !closes {
-                // Until the client has read all.
+                // Wait until the client has read everything.
                 let _ = stream.read(&mut request[count..]).await;
             }
             Ok::<_, Error>(String::from_utf8_lossy(&request[..count]).into_owned())
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_ends_where_it_says() {
+    async fn response_body_ends_according_to_its_framing() {
         let chunks: &[u8] =
             b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n3;x=y\r\nabc\r\n\
                        A\r\n0123456789\r\n0\r\nx-sum: 1\r\n\r\n";
@@ -359,8 +359,9 @@ mod tests {
         assert_eq!((found.1.len(), found.3), (0, true));
     }
 
-    /// A second request on a connection that the server closes after the first answer: before it reads
-    /// more, or when it has read some of the second request; `resets`: then it does not say goodbye.
+    /// Sends a second request on a connection that the server closes after the first response,
+    /// either before or after reading part of the second request. The close is optionally a TCP
+    /// reset.
     async fn asked_again(reads: bool, resets: bool) -> (Result<()>, Option<usize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("its address");
@@ -370,7 +371,7 @@ mod tests {
                 let _ = stream.read(&mut [0; 1_000]).await?;
                 stream.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await?;
                 if reads {
-                    // The second request is read, and not answered.
+                    // Read the second request without responding.
                     let _ = stream.read(&mut [0; 10]).await?;
                     if resets {
                         stream.set_zero_linger()?;
@@ -401,7 +402,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_surely_not_read_comes_back_whole() {
+    async fn provably_unread_request_is_returned_for_retry() {
         for _ in 0..20 {
             let (done, left) = asked_again(false, false).await;
             assert_eq!((done.is_err(), left), (true, Some(5)), "its end was on the way");
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_could_be_read_in_two_ways_or_ends_early_is_no_answer() {
+    async fn ambiguous_or_truncated_responses_are_errors() {
         let cases: [&[u8]; 8] = [
             b"HTTP/1.1 200 OK\r\ncontent-length: 3\r\n\r\nok",
             b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\ncontent-length: 3\r\n\r\nok",

@@ -252,7 +252,7 @@ mod tests {
     use super::host_port;
 
     #[test]
-    fn addresses() {
+    fn parses_host_port_addresses() {
         for (given, wanted) in [
             ("127.0.0.1:80", "127.0.0.1:80"),
             ("http://web-1.local:8080/", "web-1.local:8080"),

@@ -377,7 +377,7 @@ mod tests {
     use synod_client::InstanceRecord;
 
     #[test]
-    fn the_words_of_the_registry() {
+    fn registry_records_map_to_endpoint_states() {
         let instance = |mode, active, token, in_office, silent: Option<&str>| {
             let (address, healthy) = ("x:1".into(), Some(true));
             let record =
@@ -386,7 +386,7 @@ mod tests {
         };
         let (one, all) = (ServiceMode::ActivePassive, ServiceMode::ActiveActive);
         assert_eq!(registry_status(&instance(one, true, 7, true, None), 7), RegistryStatus::Active);
-        // Silence says nothing for certain, and there is no other.
+        // Silence does not prove failure, and there is no other active instance.
         assert_eq!(registry_status(&instance(one, true, 7, true, Some("late")), 7), RegistryStatus::Active);
         assert_eq!(registry_status(&instance(one, true, 7, true, None), 9), RegistryStatus::Out, "another is later");
         assert_eq!(registry_status(&instance(one, true, 7, false, None), 7), RegistryStatus::Out);

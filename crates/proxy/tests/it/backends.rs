@@ -1,4 +1,4 @@
-//! Small web servers that do as a test says, and requests as they stand on the wire.
+//! Scriptable web servers, and helpers for raw HTTP requests.
 
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -11,31 +11,31 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// Nothing here takes so long unless it is broken.
+/// A timeout that only a broken test reaches.
 pub const LONG: Duration = Duration::from_secs(20);
 
-/// What a server does with a request.
+/// How a server handles a request.
 #[derive(Clone)]
 pub enum Reply {
-    /// Answers 200 with its name and these words.
+    /// Responds 200 with the server's name and this text.
     Words(&'static str),
-    /// Sends these bytes and goes on.
+    /// Sends these bytes and keeps the connection open.
     Raw(String),
-    /// The same, then closes.
+    /// Sends these bytes, then closes.
     RawThenClose(String),
-    /// Closes without a word.
+    /// Closes without responding.
     Close,
-    /// Says nothing.
+    /// Never responds.
     Silence,
 }
 
-/// A server on a port of its own.
+/// A test server on its own port.
 pub struct Web {
     pub name: &'static str,
     pub address: SocketAddr,
-    /// Connections that it accepted.
+    /// The number of accepted connections.
     pub connections: Arc<AtomicUsize>,
-    /// Requests as they came: heads, and bodies of a known length.
+    /// The raw requests received, with their bodies.
     pub requests: Arc<Mutex<Vec<String>>>,
     task: JoinHandle<()>,
 }
@@ -50,7 +50,7 @@ impl Web {
         let (connections, requests) = (Arc::<AtomicUsize>::default(), Arc::default());
         let (count, seen, reply) = (connections.clone(), Arc::clone(&requests), Arc::new(reply));
         let task = tokio::spawn(async move {
-            // They end with it.
+            // Connection tasks are aborted with this task.
             let mut serving = JoinSet::new();
             loop {
                 let (stream, _) = listener.accept().await.expect("a connection");
@@ -61,12 +61,12 @@ impl Web {
         Web { name, address, connections, requests, task }
     }
 
-    /// Answers everything.
+    /// Starts a server that responds 200 to every request.
     pub async fn plain(name: &'static str) -> Web {
         Web::start(name, |_| Reply::Words("")).await
     }
 
-    /// As if its process was killed: connections and port are gone.
+    /// Simulates a killed process: closes the connections and the listener.
     pub async fn kill(&mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
@@ -88,7 +88,7 @@ impl Web {
         Instance { service, instance, session: 1, record, ..Default::default() }
     }
 
-    /// The same in a service that is active/passive.
+    /// Returns the server's record as an instance of an active/passive service.
     pub fn exclusive(&self, service: &str, token: i64) -> Instance {
         let mut instance = self.instance(service);
         instance.record.mode = ServiceMode::ActivePassive;
@@ -132,7 +132,7 @@ async fn serve(
     }
 }
 
-/// The next message: its head, and its body if it has a length or is chunked.
+/// Reads the next message: its headers, and its body if it has a length or is chunked.
 pub async fn message(stream: &mut TcpStream, buffer: &mut String) -> Option<String> {
     loop {
         if let Some(head) = buffer.find("\r\n\r\n").map(|at| at + 4) {
@@ -161,7 +161,7 @@ pub async fn message(stream: &mut TcpStream, buffer: &mut String) -> Option<Stri
     }
 }
 
-/// A proxy for these instances.
+/// Starts a proxy for these instances.
 pub async fn proxy(settings: Settings, instances: Vec<Instance>) -> (Proxy, Arc<Catalog>) {
     let directory = Catalog::new(settings);
     directory.set(instances);
@@ -175,12 +175,12 @@ pub async fn wire(to: SocketAddr, bytes: &str) -> String {
     stream.write_all(bytes.as_bytes()).await.expect("sent");
     let mut answer = Vec::new();
     let read = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut answer)).await;
-    // A server that refuses may close before it has read everything.
+    // A server that rejects the request may close before reading all of it.
     let _ = read.expect("it closes");
     String::from_utf8(answer).expect("text")
 }
 
-/// Asks once: status and body.
+/// Sends one GET, and returns the status and body.
 pub async fn get(to: SocketAddr, host: &str, path: &str) -> (u16, String) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
     split(&wire(to, &request).await)

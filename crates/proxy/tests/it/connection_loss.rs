@@ -1,6 +1,6 @@
-//! What clients must not lose: requests on connections that end, and answers to uploads that nobody
-//! wants. `SYNOD_REQUESTS` says how many of each are tried. If `SYNOD_HAPROXY` names that program, it gets
-//! the same requests, and what it loses is printed.
+//! Clients must not lose requests on closing connections, or responses to rejected uploads.
+//! `SYNOD_REQUESTS` sets the number of requests per test. If `SYNOD_HAPROXY` names an HAProxy
+//! binary, it gets the same requests and its losses are printed.
 
 use crate::backends::{Web, proxy};
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ fn count() -> usize {
     std::env::var("SYNOD_REQUESTS").map_or(400, |count| count.parse().expect("a number"))
 }
 
-/// Reads until there is a whole head; gives it with what came behind it.
+/// Reads until the headers are complete, and returns them with any bytes that followed.
 async fn head(stream: &mut TcpStream) -> Option<String> {
     let mut text = Vec::new();
     while !text.windows(4).any(|end| end == b"\r\n\r\n") {
@@ -33,7 +33,7 @@ async fn head(stream: &mut TcpStream) -> Option<String> {
     Some(String::from_utf8_lossy(&text).into_owned())
 }
 
-/// An instance for which each connection is served by this.
+/// Starts an instance that serves each connection with the given function.
 async fn instance<F: Future<Output = ()> + Send + 'static>(
     serve: impl Fn(TcpStream) -> F + Send + 'static,
 ) -> Instance {
@@ -49,7 +49,7 @@ async fn instance<F: Future<Output = ()> + Send + 'static>(
     instance
 }
 
-/// Requests by several clients, each at a time of its own; gives how each went wrong that did.
+/// Sends requests from several concurrent clients, and returns the errors.
 async fn all(
     at: SocketAddr,
     one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
@@ -75,7 +75,7 @@ async fn all(
         .await
 }
 
-/// Ended when dropped.
+/// A child process that is killed on drop.
 struct Peer(Child);
 
 impl Drop for Peer {
@@ -85,7 +85,7 @@ impl Drop for Peer {
     }
 }
 
-/// HAProxy in front of an instance, with the connections to it shared as Synod's are.
+/// Starts HAProxy in front of an instance, reusing backend connections as Synod does.
 async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
     let program = std::env::var_os("SYNOD_HAPROXY")?;
     let at =
@@ -111,7 +111,8 @@ async fn haproxy(instance: &Instance) -> Option<(Peer, SocketAddr)> {
     Some((peer, at))
 }
 
-/// Each request says how it went wrong, if it did.
+/// Asserts that no request fails. The callback returns an error message, or an empty string on
+/// success.
 async fn none_is_lost(
     instance: Instance,
     one: impl AsyncFn(SocketAddr, usize) -> String + Copy + 'static,
@@ -124,16 +125,17 @@ async fn none_is_lost(
     assert!(lost.is_empty(), "{} of {}: {lost:?}", lost.len(), count());
 }
 
-/// Whether nothing has come, as the kernel knows it. A server that closes a connection with a request that it
-/// has not looked at loses that for everybody: nobody can tell that it did not read it.
+/// Returns whether the kernel has no pending data. If a server closes a connection with an unread
+/// request, any proxy loses that request, because it cannot prove that the request was not read.
 fn is_quiet(stream: &TcpStream) -> bool {
     let same = stream.as_fd().try_clone_to_owned().map(std::net::TcpStream::from);
     same.and_then(|same| same.peek(&mut [0])).is_err()
 }
 
-/// Its idle connections end after 10 to 20 ms, and requests come as often.
+/// The instance closes idle connections after 10 to 20 ms, and requests arrive at similar
+/// intervals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_post_is_lost_on_a_connection_that_ends() {
+async fn no_post_is_lost_on_a_closing_connection() {
     let serve = async |mut stream: TcpStream| {
         for n in 0_u64.. {
             let within = Duration::from_millis(10 + n % 11);
@@ -163,9 +165,9 @@ async fn no_post_is_lost_on_a_connection_that_ends() {
     .await;
 }
 
-/// It answers at the sight of the head, and closes.
+/// The instance responds right after the headers, and closes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_answer_to_a_refused_upload_arrives() {
+async fn response_to_a_rejected_upload_reaches_the_client() {
     let serve = async |mut stream: TcpStream| {
         head(&mut stream).await;
         let answer = b"HTTP/1.1 413 Payload Too Large\r\ncontent-length: 5\r\nconnection: close\r\n\r\nlarge";

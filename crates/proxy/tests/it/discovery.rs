@@ -1,4 +1,4 @@
-//! Services for programs that find them by themselves, and clients with TLS.
+//! Client-side service discovery, and TLS clients.
 
 use crate::backends::{LONG, Web, get, proxy, split};
 use std::sync::Arc;
@@ -9,12 +9,12 @@ use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 
-/// A question for the address of `web.service.synod`, as it stands on the wire (RFC 1035, section 4.1).
+/// An A query for `web.service.synod` in wire format (RFC 1035, section 4.1).
 const QUESTION: &[u8] =
     b"\x12\x34\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x03web\x07service\x05synod\x00\x00\x01\x00\x01";
 
 #[tokio::test]
-async fn dns_answers_by_packets_and_on_connections() {
+async fn dns_is_served_over_udp_and_tcp() {
     let a = Web::plain("a").await;
     let directory = Catalog::new(Settings::default());
     directory.set(vec![a.instance("web")]);
@@ -24,7 +24,7 @@ async fn dns_answers_by_packets_and_on_connections() {
         assert_eq!(&told[..8], b"\x12\x34\x85\x00\x00\x01\x00\x01", "{told:?}");
         assert!(told.ends_with(&[0, 0, 0, 1, 0, 4, 127, 0, 0, 1]), "{told:?}");
     };
-    // What is no question gets no answer, and does no harm.
+    // An invalid query is ignored.
     for asked in [&b"x"[..], QUESTION] {
         socket.send_to(asked, names.address()).await.expect("sent");
     }
@@ -42,7 +42,7 @@ async fn dns_answers_by_packets_and_on_connections() {
 }
 
 #[tokio::test]
-async fn consuls_clients_and_prometheus_find_instances_and_hear_of_changes() {
+async fn consul_and_prometheus_discovery_list_and_watch_instances() {
     let (a, b) = (Web::plain("a").await, Web::plain("b").await);
     let directory = Catalog::new(Settings::default());
     let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
@@ -72,7 +72,7 @@ async fn consuls_clients_and_prometheus_find_instances_and_hear_of_changes() {
     assert_eq!(ask("/sd").await.1.as_array().map(Vec::len), Some(3));
     assert_eq!(ask("/v1/health/service/db?index=x").await.0, 400);
 
-    // News are waited for.
+    // A blocking query waits for a change.
     let request = "GET /v1/catalog/services HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n";
     let told = crate::backends::wire(at, request).await;
     let index = told.lines().find_map(|l| l.strip_prefix("x-consul-index: ")).expect("an index");
@@ -88,7 +88,7 @@ async fn consuls_clients_and_prometheus_find_instances_and_hear_of_changes() {
 }
 
 #[tokio::test]
-async fn what_is_not_built_is_never_an_empty_result() {
+async fn unimplemented_consul_endpoints_return_501() {
     let directory = Catalog::new(Settings::default());
     let pages = AdminServer::start("127.0.0.1:0", directory.clone()).await.expect("a port");
     for _ in ["before the services are known", "afterwards"] {
@@ -138,7 +138,7 @@ async fn clients_with_tls_are_served() {
     assert_eq!(split(&told), (200, "a".into()));
     assert!(a.seen()[0].contains("x-forwarded-proto: https\r\n"), "{:?}", a.seen());
     assert_eq!(dial("h2").await.protocol(), Some(&b"h2"[..]));
-    // Without TLS nothing is said.
+    // A plaintext request is not served.
     assert!(!crate::backends::wire(proxy.address(), request).await.contains("HTTP/1.1 200"));
     let _ = std::fs::remove_dir_all(dir);
 }

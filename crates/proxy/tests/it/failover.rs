@@ -1,4 +1,4 @@
-//! Instances that die, hang or refuse, and what clients notice.
+//! What clients see when instances die, hang or refuse connections.
 
 use crate::backends::{LONG, Reply, Web, get, message, proxy, split, wire};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ fn quick() -> Settings {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_is_killed_under_load_costs_no_failed_request() {
+async fn killing_an_instance_under_load_fails_no_requests() {
     let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let (at, done) = (proxy.address(), Arc::new(AtomicUsize::new(0)));
@@ -52,21 +52,21 @@ async fn one_that_is_killed_under_load_costs_no_failed_request() {
 }
 
 #[tokio::test]
-async fn what_an_instance_may_have_done_is_not_done_twice() {
+async fn delivered_post_is_not_retried() {
     let (a, b) = (Web::start("a", |_| Reply::Close).await, Web::plain("b").await);
     let (proxy, _directory) = proxy(quick(), vec![a.instance("web"), b.instance("web")]).await;
     let post = "POST / HTTP/1.1\r\nHost: web\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi";
     let (status, words) = split(&wire(proxy.address(), post).await);
     assert!(status == 502 && words.contains("a (127.0.0.1:"), "{status} {words}");
     assert!(a.seen().len() == 1 && b.seen().is_empty());
-    // Reading may be repeated.
+    // A GET is idempotent, so it is retried.
     for _ in 0..4 {
         assert_eq!(get(proxy.address(), "web", "/").await, (200, "b".into()));
     }
 }
 
 #[tokio::test]
-async fn what_was_not_sent_goes_elsewhere_with_its_body() {
+async fn unsent_request_is_retried_with_its_body() {
     let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
     let all = vec![a.instance("web"), b.instance("web")];
     a.kill().await;
@@ -80,8 +80,8 @@ async fn what_was_not_sent_goes_elsewhere_with_its_body() {
 }
 
 #[tokio::test]
-async fn a_connection_that_was_kept_too_long_is_no_failure() {
-    // Each answer is the connection's last, though it does not say so.
+async fn stale_pooled_connection_does_not_fail_requests() {
+    // The instance closes after each response, without `Connection: close`.
     let answer = "HTTP/1.1 200 OK\r\nContent-Length: 1\r\n\r\na";
     let a = Web::start("a", move |_| Reply::RawThenClose(answer.into())).await;
     let (proxy, _directory) = proxy(quick(), vec![a.exclusive("web", 7)]).await;
@@ -91,7 +91,7 @@ async fn a_connection_that_was_kept_too_long_is_no_failure() {
 }
 
 #[tokio::test]
-async fn of_active_passive_only_the_active_one_and_requests_wait_for_the_next() {
+async fn active_passive_requests_queue_until_failover() {
     let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
     let timeouts = Timeouts { wait: LONG, ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
@@ -114,7 +114,7 @@ async fn of_active_passive_only_the_active_one_and_requests_wait_for_the_next() 
 }
 
 #[tokio::test]
-async fn a_refusal_says_what_is_wrong() {
+async fn error_responses_explain_the_cause() {
     let mut a = Web::plain("a").await;
     let mut failing = a.instance("sick");
     (failing.record.active, failing.record.healthy) = (false, Some(false));
@@ -141,9 +141,9 @@ async fn a_refusal_says_what_is_wrong() {
     assert!(ask("web", "/").await.1.contains("`synod service register`"));
 }
 
-/// Clients rarely wait until the proxy itself gives up.
+/// Clients usually time out before the proxy does.
 #[tokio::test]
-async fn one_that_hangs_is_left_out_though_clients_give_up_first() {
+async fn hanging_instance_is_ejected_when_clients_time_out() {
     let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
     let balance = BalancerOptions { policy: Policy::RoundRobin, ..BalancerOptions::default() };
     let settings = Settings { balance, ..quick() };
@@ -160,7 +160,7 @@ async fn one_that_hangs_is_left_out_though_clients_give_up_first() {
     let all = asking.join_all().await;
     let lost = all.iter().find(|(_, answered)| !answered);
     let (lost, _) = lost.expect("some went to the one that hangs");
-    // The proxy hears a moment later that they have gone.
+    // The proxy notices the disconnects a moment later.
     let pages = AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
     let gone = async {
         while !get(pages.address(), "x", "/").await.1.contains("too much failed there") {
@@ -176,7 +176,7 @@ async fn one_that_hangs_is_left_out_though_clients_give_up_first() {
 }
 
 #[tokio::test]
-async fn a_circle_ends() {
+async fn forwarding_loop_is_detected() {
     let (proxy, directory) = proxy(quick(), Vec::new()).await;
     let mut own = Web::plain("a").await.instance("web");
     own.record.address = proxy.address().to_string();
@@ -186,11 +186,11 @@ async fn a_circle_ends() {
 }
 
 #[tokio::test]
-async fn who_has_yet_to_register_again_is_not_forgotten() {
+async fn instances_are_kept_until_they_can_reregister() {
     let a = Web::plain("a").await;
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
     directory.mark_unreachable("no quorum".into());
-    // All sessions have ended meanwhile.
+    // All sessions expired during the outage.
     directory.set(Vec::new());
     assert_eq!(get(proxy.address(), "web", "/").await, (200, "a".into()));
     directory.set(vec![a.instance("web")]);
@@ -198,7 +198,7 @@ async fn who_has_yet_to_register_again_is_not_forgotten() {
 }
 
 #[tokio::test]
-async fn what_can_be_repeated_leaves_an_instance_whose_checks_fail() {
+async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
     let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;
     let at = proxy.address();
@@ -215,7 +215,7 @@ async fn what_can_be_repeated_leaves_an_instance_whose_checks_fail() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_is_told_of() {
+async fn truncated_response_appears_in_the_request_trace() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf";
     let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;
     let (proxy, directory) = proxy(quick(), vec![a.instance("web")]).await;

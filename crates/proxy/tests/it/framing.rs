@@ -1,4 +1,4 @@
-//! Where messages end, on the wire.
+//! HTTP message framing on the wire.
 
 use crate::backends::{LONG, Reply, Web, message, proxy, split, wire};
 use std::sync::Arc;
@@ -9,10 +9,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 #[tokio::test]
-async fn what_can_be_read_in_two_ways_is_refused_and_the_connection_closed() {
+async fn ambiguous_request_is_rejected_and_the_connection_closed() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    // A second request hides behind each.
+    // Each case tries to smuggle a second request.
     let hidden = "GET /hidden HTTP/1.1\r\nHost: web\r\n\r\n";
     for head in [
         "Host: web\r\nTransfer-Encoding: gzip, chunked\r\n",
@@ -37,10 +37,10 @@ async fn what_can_be_read_in_two_ways_is_refused_and_the_connection_closed() {
     assert!(a.seen().is_empty(), "{:?}", a.seen());
 }
 
-/// RFC 9112 (section 6.3) lets a server go by the encoding if there is a length besides, or the version
-/// knows no encodings.
+/// RFC 9112 (section 6.3) lets a server follow `Transfer-Encoding` even if `Content-Length` is also
+/// present or the request is HTTP/1.0.
 #[tokio::test]
-async fn of_a_length_and_an_encoding_only_the_encoding_goes_on() {
+async fn transfer_encoding_overrides_content_length() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let (length, encoding) = ("Content-Length: 4\r\n", "Transfer-Encoding: chunked\r\n");
@@ -60,7 +60,7 @@ async fn of_a_length_and_an_encoding_only_the_encoding_goes_on() {
 }
 
 #[tokio::test]
-async fn answers_without_a_body_have_none() {
+async fn bodyless_responses_are_forwarded_without_a_body() {
     let a = Web::start("a", |request| {
         let path = request.split(' ').nth(1).unwrap_or_default();
         Reply::Raw(match path {
@@ -80,7 +80,7 @@ async fn answers_without_a_body_have_none() {
         ("GET", "/304", "etag: x"),
         ("GET", "/empty", "content-length: 0"),
     ] {
-        // The next answer follows at once.
+        // The next response must follow the headers directly.
         let request = format!(
             "{method} {path} HTTP/1.1\r\nHost: web\r\n\r\n\
              GET /empty HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n"
@@ -93,7 +93,7 @@ async fn answers_without_a_body_have_none() {
 }
 
 #[tokio::test]
-async fn chunks_and_trailers_go_through() {
+async fn chunks_and_trailers_are_forwarded() {
     let chunked = "HTTP/1.1 200 OK\r\nTrailer: x-sum\r\nTransfer-Encoding: chunked\r\n\r\n\
                    2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n";
     let a = Web::start("a", move |_| Reply::Raw(chunked.into())).await;
@@ -103,12 +103,13 @@ async fn chunks_and_trailers_go_through() {
     assert!(with.ends_with("\r\n\r\n2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n"), "{with}");
     let without = wire(proxy.address(), &ask("")).await;
     assert!(without.ends_with("\r\n\r\n2\r\nhi\r\n0\r\n\r\n"), "{without}");
-    // A client of HTTP/1.0 knows no chunks: the end of the connection ends the body.
+    // HTTP/1.0 has no chunked encoding, so closing the connection ends the body.
     let old = wire(proxy.address(), "GET / HTTP/1.0\r\nHost: web\r\n\r\n").await;
     assert_eq!(split(&old), (200, "hi".into()), "{old}");
 }
 
-/// An instance that says this at the sight of each head, and counts all that it gets.
+/// Starts an instance that sends this text after the request headers, and counts the body bytes it
+/// receives.
 async fn at_the_head(says: &'static str) -> (Web, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut web = Web::plain("a").await;
@@ -134,7 +135,7 @@ const ASKS_FIRST: &str =
     "POST / HTTP/1.1\r\nHost: web\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n";
 
 #[tokio::test]
-async fn a_client_that_asks_first_is_told_to_go_on_once_also_if_the_instance_says_nothing() {
+async fn expect_continue_gets_one_100_even_from_silent_instances() {
     for says in ["HTTP/1.1 100 Continue\r\n\r\n", ""] {
         let (a, got) = at_the_head(says).await;
         let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
@@ -150,7 +151,7 @@ async fn a_client_that_asks_first_is_told_to_go_on_once_also_if_the_instance_say
 }
 
 #[tokio::test]
-async fn an_instance_that_refuses_by_the_head_gets_no_body() {
+async fn instance_that_rejects_the_headers_gets_no_body() {
     let (a, got) = at_the_head("HTTP/1.1 413 Too Large\r\nContent-Length: 0\r\n\r\n").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let answer = wire(proxy.address(), ASKS_FIRST).await;
@@ -162,7 +163,7 @@ async fn an_instance_that_refuses_by_the_head_gets_no_body() {
 }
 
 #[tokio::test]
-async fn early_hints_and_the_protocol_that_is_required_are_passed_on() {
+async fn early_hints_and_upgrade_required_are_forwarded() {
     let says = "HTTP/1.1 103 Early Hints\r\nLink: </a.css>\r\n\r\nHTTP/1.1 426 Upgrade Required\r\n\
                 Upgrade: websocket\r\nConnection: upgrade\r\nContent-Length: 0\r\n\r\n";
     let a = Web::start("a", move |_| Reply::Raw(says.into())).await;
@@ -171,12 +172,12 @@ async fn early_hints_and_the_protocol_that_is_required_are_passed_on() {
     let answer = wire(proxy.address(), &ask(1)).await;
     let hint = "HTTP/1.1 103 Early Hints\r\nlink: </a.css>\r\n\r\nHTTP/1.1 426 ";
     assert!(answer.starts_with(hint) && answer.contains("\r\nupgrade: websocket\r\n"), "{answer}");
-    // HTTP/1.0 knows no interim answers.
+    // HTTP/1.0 has no interim responses.
     assert_eq!(split(&wire(proxy.address(), &ask(0)).await).0, 426);
 }
 
 #[tokio::test]
-async fn max_forwards_counts_the_proxy() {
+async fn proxy_decrements_max_forwards() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     for (method, left, status, seen) in [
@@ -196,9 +197,9 @@ async fn max_forwards_counts_the_proxy() {
     }
 }
 
-/// Five failures in a row would leave an instance out.
+/// Five consecutive failures would eject an instance.
 #[tokio::test]
-async fn a_client_that_spoils_its_chunks_is_told_so_and_no_instance_is_blamed() {
+async fn malformed_client_chunks_return_400_without_ejecting_instances() {
     let all = [Web::plain("a").await, Web::plain("b").await];
     let (proxy, _directory) =
         proxy(Settings::default(), all.iter().map(|web| web.instance("web")).collect()).await;
@@ -215,7 +216,7 @@ async fn a_client_that_spoils_its_chunks_is_told_so_and_no_instance_is_blamed() 
 }
 
 #[tokio::test]
-async fn a_client_of_http_1_0_keeps_its_connection_if_it_says_so() {
+async fn http_1_0_keep_alive_is_honored() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let two = "GET /web HTTP/1.0\r\nConnection: Keep-Alive\r\n\r\nGET /web HTTP/1.0\r\n\r\n";
@@ -228,7 +229,7 @@ async fn a_client_of_http_1_0_keeps_its_connection_if_it_says_so() {
 }
 
 #[tokio::test]
-async fn an_answer_that_breaks_off_does_not_look_whole() {
+async fn truncated_response_does_not_appear_complete() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\nshort";
     let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
@@ -236,9 +237,9 @@ async fn an_answer_that_breaks_off_does_not_look_whole() {
     assert!(answer.contains("content-length: 10\r\n") && answer.ends_with("short"), "{answer}");
 }
 
-/// Neither a client nor an instance that reads slowly makes the proxy hold what the other sends.
+/// A slow reader causes backpressure instead of buffering in the proxy.
 #[tokio::test]
-async fn bodies_are_not_held() {
+async fn bodies_are_streamed_without_buffering() {
     const ENOUGH: usize = 64 << 20;
     let sent = Arc::new(AtomicUsize::new(0));
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
@@ -262,7 +263,7 @@ async fn bodies_are_not_held() {
     stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
     let mut buffer = vec![0; 1 << 20];
     let mut got = stream.read(&mut buffer).await.expect("a beginning");
-    // Until it stands still: what sockets hold, and a little more.
+    // Wait until the sender stalls, having filled the socket buffers and little more.
     let mut before = usize::MAX;
     while before != sent.load(SeqCst) {
         before = sent.load(SeqCst);

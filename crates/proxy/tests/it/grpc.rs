@@ -21,8 +21,8 @@ use tokio::sync::mpsc;
 
 type Answer = http_body_util::combinators::BoxBody<Bytes, hyper::Error>;
 
-/// A server of gRPC. `/echo.Echo/Both` sends back what comes while it comes; `/echo.Echo/Wait`
-/// never answers; others end with trailers.
+/// Starts a gRPC server. `/echo.Echo/Both` echoes the request stream, `/echo.Echo/Wait` never
+/// responds, and other methods end with trailers.
 async fn calls() -> (Web, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     // Only its name and address are used.
@@ -64,7 +64,7 @@ async fn answer(
     Ok(Response::new(body))
 }
 
-/// What is sent comes from a channel.
+/// A request body fed from a channel.
 struct Sent(mpsc::Receiver<Bytes>);
 
 impl Body for Sent {
@@ -99,7 +99,7 @@ fn call<B>(path: &str, body: B) -> Request<B> {
 }
 
 #[tokio::test]
-async fn a_call_ends_with_trailers() {
+async fn grpc_trailers_are_forwarded() {
     let (web, _) = calls().await;
     let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
     let mut client = connect(proxy.address()).await;
@@ -114,7 +114,7 @@ async fn a_call_ends_with_trailers() {
 }
 
 #[tokio::test]
-async fn both_sides_speak_at_once() {
+async fn bidirectional_streaming_is_forwarded() {
     let (web, _) = calls().await;
     let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
     let mut client = connect(proxy.address()).await;
@@ -133,9 +133,9 @@ async fn both_sides_speak_at_once() {
     assert_eq!(rest.to_bytes(), "5");
 }
 
-/// Instances allow so many calls on a connection; those that wait must not hold the others up.
+/// Instances limit the streams per connection, so pending calls must not block others.
 #[tokio::test]
-async fn calls_that_wait_do_not_fill_a_connection() {
+async fn pending_calls_spill_over_to_new_connections() {
     let (web, open) = calls().await;
     let (proxy, _directory) = proxy(Settings::default(), vec![web.instance("echo")]).await;
     let client = connect(proxy.address()).await;
@@ -155,7 +155,7 @@ async fn calls_that_wait_do_not_fill_a_connection() {
 }
 
 #[tokio::test]
-async fn a_call_that_goes_nowhere_has_a_status_of_its_own() {
+async fn unroutable_call_gets_grpc_status_unavailable() {
     let (proxy, _directory) = proxy(Settings::default(), Vec::new()).await;
     let mut client = connect(proxy.address()).await;
     let answer = client.send_request(call("/echo.Echo/Once", Empty::<Bytes>::new())).await;
@@ -169,7 +169,7 @@ async fn a_call_that_goes_nowhere_has_a_status_of_its_own() {
 }
 
 #[tokio::test]
-async fn an_instance_of_http_1_serves_clients_of_http_2() {
+async fn http1_instance_serves_http2_clients() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let mut client = connect(proxy.address()).await;

@@ -1,4 +1,4 @@
-//! What may take how long, and how much there may be.
+//! Timeouts and limits.
 
 use crate::backends::{LONG, Reply, Web, get, message, proxy, split, wire};
 use std::time::{Duration, Instant};
@@ -14,7 +14,7 @@ fn times(timeouts: Timeouts) -> Settings {
     Settings { timeouts, ..Settings::default() }
 }
 
-/// How long it takes until this connection is closed.
+/// Returns the time until the connection is closed.
 async fn closed(mut stream: TcpStream) -> Duration {
     let (begun, mut rest) = (Instant::now(), Vec::new());
     let end = tokio::time::timeout(scaled(LONG), stream.read_to_end(&mut rest)).await;
@@ -24,12 +24,12 @@ async fn closed(mut stream: TcpStream) -> Duration {
 }
 
 #[tokio::test]
-async fn a_head_has_to_come_soon_but_a_connection_may_be_idle() {
+async fn header_timeout_is_separate_from_idle_timeout() {
     let a = Web::plain("a").await;
     let settings = times(Timeouts { head: SHORT, idle: SHORT * 10, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
-    // Idle for longer than a head may take, also between two requests.
+    // Stay idle for longer than the header timeout, both before and between requests.
     for _ in 0..2 {
         tokio::time::sleep(SHORT * 2).await;
         stream.write_all(b"GET / HTTP/1.1\r\nHost: web\r\n\r\n").await.expect("sent");
@@ -43,7 +43,7 @@ async fn a_head_has_to_come_soon_but_a_connection_may_be_idle() {
 }
 
 #[tokio::test]
-async fn an_instance_that_is_late_is_not_waited_for() {
+async fn first_byte_timeout_returns_504() {
     let a = Web::start("a", |_| Reply::Silence).await;
     let settings = times(Timeouts { first_byte: SHORT, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
@@ -53,9 +53,9 @@ async fn an_instance_that_is_late_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn an_upload_that_goes_on_is_no_silence() {
+async fn ongoing_upload_does_not_trigger_the_first_byte_timeout() {
     let a = Web::plain("a").await;
-    // Longer than a busy machine pauses.
+    // The timeout must exceed the scheduling pauses of a busy machine.
     let settings = times(Timeouts { first_byte: SHORT * 5, ..Timeouts::default() });
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
@@ -72,7 +72,7 @@ async fn an_upload_that_goes_on_is_no_silence() {
 }
 
 #[tokio::test]
-async fn open_requests_have_a_limit_which_the_answer_names() {
+async fn concurrency_limit_returns_503_naming_the_limit() {
     let a = Web::start("a", |_| Reply::Silence).await;
     let balance = BalancerOptions { open_max: 1, ..BalancerOptions::default() };
     let settings = Settings { balance, ..Settings::default() };
@@ -84,7 +84,7 @@ async fn open_requests_have_a_limit_which_the_answer_names() {
     }
     let (status, words) = get(proxy.address(), "web", "/").await;
     assert!(status == 503 && words.contains("1 open requests, which is the limit"), "{words}");
-    // A client that leaves makes room.
+    // A client that disconnects frees its slot.
     drop(first);
     let begun = Instant::now();
     while a.seen().len() < 2 {
@@ -96,7 +96,7 @@ async fn open_requests_have_a_limit_which_the_answer_names() {
 }
 
 #[tokio::test]
-async fn what_is_open_is_answered_before_the_end() {
+async fn shutdown_drains_in_flight_requests() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let at = proxy.address();
@@ -118,7 +118,7 @@ async fn what_is_open_is_answered_before_the_end() {
 }
 
 #[tokio::test]
-async fn a_head_that_is_too_long_is_refused() {
+async fn oversized_headers_are_rejected() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let long = "x".repeat(80 << 10);

@@ -17,7 +17,7 @@ use synod_proxy::{HashBy, Settings, route_key};
 use backends::{Reply, Web, get, proxy, split, wire};
 
 #[tokio::test]
-async fn host_or_path_name_a_service_whose_instances_answer_in_turn() {
+async fn routes_by_host_or_path_and_rotates_instances() {
     let (a, b, other) = (Web::plain("a").await, Web::plain("b").await, Web::plain("other").await);
     let all = vec![a.instance("web"), b.instance("web"), other.instance("shop")];
     let (proxy, _directory) = proxy(Settings::default(), all).await;
@@ -36,18 +36,18 @@ async fn host_or_path_name_a_service_whose_instances_answer_in_turn() {
         assert!(request.contains("x-forwarded-for: 127.0.0.1\r\n"), "{request}");
     }
     assert!(other.seen()[0].contains("x-forwarded-prefix: /shop\r\n"), "{:?}", other.seen());
-    // A connection to an instance serves one request after the other.
+    // The connection to the instance is reused.
     assert_eq!(a.connections.load(SeqCst), 1);
 }
 
 #[tokio::test]
-async fn a_listener_for_one_service_takes_every_host_and_path() {
+async fn single_service_listener_accepts_any_host_and_path() {
     let a = Web::plain("a").await;
     let settings = Settings { service: Some("web".into()), ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
     assert_eq!(get(proxy.address(), "any.example", "/web/x").await.0, 200);
     assert!(a.seen()[0].starts_with("GET /web/x HTTP/1.1\r\n"));
-    // A request as to a proxy: the first line names the host.
+    // In an absolute-form request, the request line names the host.
     let request = "GET http://any.example/y?z HTTP/1.1\r\nHost: other\r\nConnection: close\r\n\r\n";
     assert_eq!(split(&wire(proxy.address(), request).await).0, 200);
     assert!(a.seen()[1].starts_with("GET /y?z HTTP/1.1\r\n"));
@@ -55,7 +55,7 @@ async fn a_listener_for_one_service_takes_every_host_and_path() {
 }
 
 #[tokio::test]
-async fn a_route_that_was_set_goes_before_names() {
+async fn explicit_route_takes_precedence_over_service_names() {
     let (web, shop) = (Web::plain("web").await, Web::plain("shop").await);
     let all = vec![web.instance("web"), shop.instance("shop")];
     let (proxy, directory) = proxy(Settings::default(), all).await;
@@ -76,7 +76,7 @@ async fn a_route_that_was_set_goes_before_names() {
 }
 
 #[tokio::test]
-async fn another_load_balancer_says_who_its_client_is() {
+async fn proxy_protocol_sets_the_forwarded_client_address() {
     let a = Web::plain("a").await;
     let settings = Settings { proxy_protocol: true, ..Settings::default() };
     let (proxy, _directory) = proxy(settings, vec![a.instance("web")]).await;
@@ -88,7 +88,7 @@ async fn another_load_balancer_says_who_its_client_is() {
 }
 
 #[tokio::test]
-async fn a_key_keeps_its_instance() {
+async fn hash_key_sticks_to_one_instance() {
     let names = ["a", "b", "c", "d"];
     let mut webs = Vec::new();
     for name in names {
@@ -117,12 +117,12 @@ async fn a_key_keeps_its_instance() {
 }
 
 #[tokio::test]
-async fn headers_of_an_answer_reach_the_client_but_for_those_of_the_connection() {
+async fn response_headers_are_forwarded_except_hop_by_hop() {
     let answer = "HTTP/1.1 203 Fine\r\nConnection: close, x-own\r\nX-Own: 1\r\nKeep-Alive: 5\r\n\
                   Set-Cookie: a=1\r\nSet-Cookie: b=2\r\nContent-Length: 2\r\n\r\nok";
     let a = Web::start("a", move |_| Reply::RawThenClose(answer.into())).await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
-    // The client's connection goes on: two requests, the second ends it.
+    // The client connection stays open until the second request closes it.
     let two = "GET / HTTP/1.1\r\nHost: web\r\n\r\n\
                GET / HTTP/1.1\r\nHost: web\r\nConnection: close\r\n\r\n";
     let answers = wire(proxy.address(), two).await;
@@ -132,7 +132,7 @@ async fn headers_of_an_answer_reach_the_client_but_for_those_of_the_connection()
 }
 
 #[tokio::test]
-async fn weights_are_shares_and_0_gets_nothing_new() {
+async fn traffic_follows_weights_and_zero_gets_none() {
     let (a, b, c) = (Web::plain("a").await, Web::plain("b").await, Web::plain("c").await);
     let weighing = |web: &Web, weight| {
         let mut instance = web.instance("web");

@@ -1,10 +1,10 @@
-//! What the proxy shows of itself.
+//! The proxy's metrics, status page and request traces.
 
 use crate::backends::{Web, get, proxy, wire};
 use synod_proxy::{Catalog, AdminServer, Proxy, Settings};
 
 #[tokio::test]
-async fn numbers_have_the_names_that_dashboards_know() {
+async fn metrics_use_haproxy_names() {
     let (a, b) = (Web::plain("a").await, Web::plain("b").await);
     let mut sick = b.instance("we\"b");
     (sick.record.active, sick.record.healthy) = (false, Some(false));
@@ -35,7 +35,7 @@ async fn numbers_have_the_names_that_dashboards_know() {
 }
 
 #[tokio::test]
-async fn without_the_registry_the_last_table_stays_and_its_age_is_shown() {
+async fn registry_outage_keeps_the_table_and_reports_its_age() {
     let a = Web::plain("a").await;
     let directory = Catalog::new(Settings::default());
     let proxy = Proxy::start("127.0.0.1:0", directory.clone()).await.expect("a port");
@@ -55,13 +55,13 @@ async fn without_the_registry_the_last_table_stays_and_its_age_is_shown() {
 }
 
 #[tokio::test]
-async fn a_request_tells_by_its_id_which_way_it_took() {
+async fn request_trace_is_available_by_id() {
     let (mut a, b) = (Web::plain("a").await, Web::plain("b").await);
     let (proxy, directory) =
         proxy(Settings::default(), vec![a.instance("web"), b.instance("web")]).await;
     a.kill().await;
     let request = "GET /x HTTP/1.1\r\nHost: web\r\nX-Request-Id: mine\r\nConnection: close\r\n\r\n";
-    // One of the first two is for the instance that is gone.
+    // One of the first two requests is routed to the dead instance.
     let answers = [wire(proxy.address(), request).await, wire(proxy.address(), request).await];
     assert!(
         answers.iter().all(|answer| answer.contains("\r\nx-request-id: mine\r\n")),
@@ -73,7 +73,7 @@ async fn a_request_tells_by_its_id_which_way_it_took() {
     let (status, text) = told("mine").await;
     assert!(status == 200 && text.contains("by its host"), "{text}");
     assert_eq!(told("another").await.0, 404);
-    // Whoever chose no id is told the proxy's.
+    // A client that sent no ID gets one from the proxy.
     let answer =
         wire(proxy.address(), "GET /x HTTP/1.1\r\nHost: none\r\nConnection: close\r\n\r\n").await;
     let id = answer.split("x-request-id: ").nth(1).and_then(|rest| rest.split("\r\n").next());

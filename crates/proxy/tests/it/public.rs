@@ -1,4 +1,4 @@
-//! The public listener serves routes only, and names nothing.
+//! The public listener serves only explicit routes, and reveals no internal names.
 
 use crate::backends::{Reply, Web, get, proxy, split, wire};
 use std::time::Duration;
@@ -60,7 +60,7 @@ async fn errors_name_no_service_or_instance() {
 }
 
 #[tokio::test]
-async fn a_proxy_for_one_service_has_no_public_listener() {
+async fn single_service_proxy_has_no_public_listener() {
     let directory = Catalog::new(Settings { service: Some("db".into()), ..Settings::default() });
     assert!(Proxy::start_public("127.0.0.1:0", directory).await.is_err());
 }

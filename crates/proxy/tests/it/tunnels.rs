@@ -1,4 +1,4 @@
-//! Connections that go on as something else than HTTP.
+//! Upgraded connections and TCP tunnels.
 
 use crate::backends::{LONG, Web, message, proxy, wire};
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ use tokio::net::{TcpListener, TcpStream};
 const ASK: &str = "GET /chat HTTP/1.1\r\nHost: web\r\nConnection: keep-alive, Upgrade\r\n\
                    Upgrade: websocket\r\nSec-WebSocket-Key: x\r\n\r\n";
 
-/// Agrees to an upgrade, sends back what comes, and says goodbye when no more does.
+/// Starts a server that accepts an upgrade, echoes its input, and sends `goodbye` at EOF.
 async fn chat() -> Web {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let mut web = Web::plain("chat").await;
@@ -24,7 +24,7 @@ async fn chat() -> Web {
             tokio::spawn(async move {
                 let request = message(&mut stream, &mut String::new()).await.expect("a request");
                 seen.lock().expect("requests").push(request);
-                // The first words come with the answer's head.
+                // The first payload bytes arrive together with the response headers.
                 let head = "HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\n\
                             Upgrade: websocket\r\nSec-WebSocket-Accept: y\r\n\r\nwelcome;";
                 stream.write_all(head.as_bytes()).await.expect("sent");
@@ -65,7 +65,7 @@ async fn read_until(stream: &mut TcpStream, mut text: String, end: &str) {
 }
 
 #[tokio::test]
-async fn a_websocket_speaks_both_ways_until_both_have_said_all() {
+async fn websocket_is_bidirectional_and_supports_half_close() {
     let web = chat().await;
     let (proxy, directory) = proxy(Settings::default(), vec![web.instance("web")]).await;
     let (mut stream, begun) = open(proxy.address()).await;
@@ -76,7 +76,7 @@ async fn a_websocket_speaks_both_ways_until_both_have_said_all() {
     }
     let seen = web.seen().remove(0);
     assert!(seen.contains("upgrade: websocket\r\n") && seen.contains("sec-websocket-key: x\r\n"));
-    // It counts as open.
+    // The tunnel counts as an open session.
     let pages = synod_proxy::AdminServer::start("127.0.0.1:0", directory).await.expect("a port");
     let open = async || crate::backends::get(pages.address(), "x", "/metrics").await.1;
     let line = "haproxy_server_current_sessions{proxy=\"web\",server=\"chat\"} ";
@@ -89,7 +89,7 @@ async fn a_websocket_speaks_both_ways_until_both_have_said_all() {
 }
 
 #[tokio::test]
-async fn a_tunnel_in_which_nothing_moves_ends() {
+async fn idle_tunnel_is_closed() {
     let web = chat().await;
     let timeouts = Timeouts { tunnel: Duration::from_millis(300), ..Timeouts::default() };
     let settings = Settings { timeouts, ..Settings::default() };
@@ -101,7 +101,7 @@ async fn a_tunnel_in_which_nothing_moves_ends() {
 }
 
 #[tokio::test]
-async fn an_upgrade_that_nobody_could_check_is_none() {
+async fn upgrades_with_a_body_or_to_h2c_are_declined() {
     let a = Web::plain("a").await;
     let (proxy, _directory) = proxy(Settings::default(), vec![a.instance("web")]).await;
     let with = |more: &str| {
@@ -110,14 +110,15 @@ async fn an_upgrade_that_nobody_could_check_is_none() {
     let body = with("Upgrade: websocket\r\nContent-Length: 2\r\n\r\nhi");
     assert!(wire(proxy.address(), &body).await.starts_with("HTTP/1.1 400 "));
     assert!(a.seen().is_empty());
-    // HTTP/2 would carry requests past the proxy: the request is served as it is.
+    // An h2c tunnel would let requests bypass the proxy, so the request is served without the
+    // upgrade.
     let h2 = with("Upgrade: h2c\r\nHTTP2-Settings: AA\r\n\r\n");
     assert!(wire(proxy.address(), &h2).await.starts_with("HTTP/1.1 200 "));
     assert!(!a.seen()[0].contains("upgrade") && !a.seen()[0].contains("http2-settings"));
 }
 
 #[tokio::test]
-async fn bytes_are_carried_as_they_are_to_an_instance_that_is_there() {
+async fn tcp_mode_forwards_bytes_to_a_live_instance() {
     let (mut dead, web) = (Web::plain("a").await, chat().await);
     let instances = vec![dead.instance("db"), web.instance("db")];
     dead.kill().await;
@@ -136,9 +137,9 @@ async fn bytes_are_carried_as_they_are_to_an_instance_that_is_there() {
     assert_eq!(wire(proxy.address(), "").await, "", "it closes");
 }
 
-/// A client must not go on writing to a database that another has followed.
+/// A client must not keep writing to a former primary database.
 #[tokio::test]
-async fn a_tunnel_ends_when_another_instance_becomes_the_active_one() {
+async fn tunnel_is_closed_on_failover() {
     let (old, new) = (chat().await, Web::plain("new").await);
     let settings = Settings { service: Some("db".into()), tcp: true, ..Settings::default() };
     let (proxy, directory) =
@@ -146,7 +147,7 @@ async fn a_tunnel_ends_when_another_instance_becomes_the_active_one() {
     let mut stream = TcpStream::connect(proxy.address()).await.expect("a connection");
     stream.write_all(b"HELO\r\n\r\n").await.expect("sent");
     read_until(&mut stream, String::new(), "welcome;").await;
-    // News that do not concern it.
+    // An unrelated update leaves the tunnel open.
     directory.set(vec![old.exclusive("db", 7)]);
     stream.write_all(b"still there").await.expect("sent");
     read_until(&mut stream, String::new(), "still there").await;

@@ -1,4 +1,4 @@
-//! Files that are read, and what is said about those that are not.
+//! Tests rule file parsing and its error messages.
 
 use super::*;
 
@@ -6,13 +6,13 @@ fn errors(text: &str) -> Vec<String> {
     RuleFile::parse(text).expect_err(text).iter().map(FileError::to_string).collect()
 }
 
-/// A file with one rule, which these lines are.
+/// Returns a rule file with one group that contains these lines.
 fn rule(lines: &str) -> String {
     format!("groups:\n  - name: g\n    rules:\n{lines}")
 }
 
 #[test]
-fn a_file_is_read_with_all_its_fields() {
+fn all_rule_file_fields_are_parsed() {
     let text = "groups:\n  - name: g\n    interval: 1m30s\n    limit: 3\n    query_offset: 10s\n    labels: {team: a, severity: low}\n    rules:\n      - alert: A\n        expr: |\n          up == 0\n        for: 5m\n        keep_firing_for: 1m\n        labels: {severity: page, code: 7}\n        annotations: {summary: '{{ $value }}'}\n      - record: a:b\n        expr: 1\n";
     let file = RuleFile::parse(text).expect("a file");
     let g = &file.groups[0];
@@ -27,7 +27,7 @@ fn a_file_is_read_with_all_its_fields() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_its_place() {
+fn rule_errors_include_the_position() {
     let cases = [
         (
             rule("      - {alert: A, record: b, expr: up}"),
@@ -79,12 +79,12 @@ fn what_is_wrong_is_said_with_its_place() {
         assert!(found.len() == 1 && found[0].contains(wanted), "{text}\n{found:?}\nnot {wanted}");
         assert!(!found[0].contains('\n'), "{found:?}");
     }
-    // All at once.
+    // All errors are reported together.
     assert_eq!(errors(&rule("      - {expr: up}\n      - {alert: A}")).len(), 2);
 }
 
 #[test]
-fn what_is_there_twice_is_found() {
+fn duplicate_rules_and_utf8_names_are_detected() {
     let text = rule(
         "      - {record: a, expr: up}\n      - {record: a, expr: down}\n      - {record: a, expr: up, labels: {x: y}}\n      - {alert: A, expr: up}",
     );

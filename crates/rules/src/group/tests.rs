@@ -1,4 +1,4 @@
-//! Groups on a store in memory.
+//! Tests rule groups against an in-memory store.
 
 use super::*;
 use crate::alert::AlertState;
@@ -29,7 +29,7 @@ fn values(store: &MemoryStore, query: &str, at: i64) -> Vec<(String, f64)> {
 }
 
 #[test]
-fn a_rule_sees_what_the_one_before_it_gave_and_series_end_when_they_are_gone() {
+fn rules_see_earlier_results_and_mark_series_stale() {
     let store = MemoryStore::default();
     let mut group = group(
         "    - {record: 'y', expr: 'x * 2', labels: {by: rule}}\n    - {record: z, expr: 'sum(y)'}\n",
@@ -45,7 +45,7 @@ fn a_rule_sees_what_the_one_before_it_gave_and_series_end_when_they_are_gone() {
 }
 
 #[test]
-fn a_failure_is_kept_with_its_reason_and_the_next_evaluation_heals() {
+fn evaluation_error_is_recorded_until_next_success() {
     let store = MemoryStore::default();
     let mut group =
         group("    - {record: y, expr: 'label_replace(x, \"job\", \"\", \"\", \"\")'}\n");
@@ -67,8 +67,8 @@ fn a_failure_is_kept_with_its_reason_and_the_next_evaluation_heals() {
 
 const HELD: &str = "    - {alert: A, expr: x, for: 30m}\n";
 
-/// Runs until a minute, then restarts after an outage and evaluates twice; gives since when
-/// the alert is taken as active, in minutes.
+/// Evaluates until the given minute, restarts after an outage and restores the alert. Returns the
+/// time from which the alert counts as active, in minutes.
 fn restarted(until: i64, outage: i64) -> f64 {
     let store = MemoryStore::default();
     let mut before = group(HELD);
@@ -89,19 +89,19 @@ fn restarted(until: i64, outage: i64) -> f64 {
 }
 
 #[test]
-fn for_goes_on_after_a_restart() {
-    // It had 20 minutes to go; the outage of 5 does not count.
+fn alert_for_state_is_restored_after_restart() {
+    // 20 minutes remained. The 5-minute outage does not count.
     assert_eq!(restarted(10, 5), 5.0);
-    // It fired: it does so again at once.
+    // The alert was firing, so it fires again at once.
     assert_eq!(restarted(40, 5), 0.0);
-    // It had 5 minutes to go: it gets the grace of 10.
+    // 5 minutes remained, so the alert gets the 10-minute grace period.
     assert_eq!(restarted(25, 5), 30.0 + 10.0 - 30.0);
-    // More than the tolerance: from the beginning.
+    // The outage exceeds the tolerance, so the alert starts over.
     assert_eq!(restarted(10, 70), 80.0);
 }
 
 #[test]
-fn what_is_known_outlives_a_reload() {
+fn alert_state_survives_reload() {
     let store = MemoryStore::default();
     let mut old = group("    - {alert: A, expr: x, for: 2m}\n    - {record: gone, expr: x}\n");
     for minute in 0..3 {
@@ -120,7 +120,7 @@ fn what_is_known_outlives_a_reload() {
 }
 
 #[test]
-fn groups_are_spread_over_their_interval_in_a_steady_way() {
+fn group_offsets_are_spread_and_stable() {
     let slots: BTreeSet<i64> =
         (0..50).map(|i| scheduled_time("f", &format!("g{i}"), MINUTE, 1_000_000_000) % MINUTE).collect();
     assert!(slots.len() > 40, "{slots:?}");

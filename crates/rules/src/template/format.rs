@@ -313,7 +313,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_are_written_as_go_does() {
+    fn number_formatting_matches_go() {
         let all = [0.0, -0.5, 1e6, 123_456_789.0, 1e21, 1.5e-7, 0.0001, f64::INFINITY, f64::NAN];
         let shown: Vec<String> = all.iter().map(|v| format_general(*v, None)).collect();
         let wanted =
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn printf_takes_the_verbs() {
+    fn printf_supports_go_verbs() {
         let f = |format: &str, v: Value| printf(format, &[v]);
         assert_eq!(f("%.2f%%", Value::Float(12.345)), "12.35%");
         assert_eq!(f("%6.1f|", Value::Float(-2.25)), "  -2.2|");

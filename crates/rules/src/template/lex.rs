@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_texts() {
+    fn number_and_string_literals_are_lexed() {
         assert_eq!(words("1 -2 0x1F 1_000"), [1, -2, 31, 1000].map(Token::Int));
         assert_eq!(words("1.5 1e3 -.5 2."), [1.5, 1000.0, -0.5, 2.0].map(Token::Float));
         let texts =
@@ -290,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn space_is_trimmed_where_asked() {
+    fn trim_markers_remove_whitespace() {
         let texts = |t: &str| {
             let found = tokenize(t).expect("a template").into_iter();
             found.filter_map(|p| if let Segment::Text(t) = p { Some(t) } else { None }).collect()

@@ -1,10 +1,10 @@
-//! Templates as alerts write them, and what they give.
+//! Tests the expansion of alert templates.
 
 use super::*;
 use proptest::prelude::*;
 use synod_promql::{Matcher, Sample, Series};
 
-/// Series for `query`.
+/// Fixed series for the `query` template function.
 struct Fixed;
 
 impl SeriesSource for Fixed {
@@ -45,7 +45,7 @@ fn fails(text: &str, part: &str) {
 }
 
 #[test]
-fn labels_and_values() {
+fn labels_and_value_are_expanded() {
     gives(
         "{{ $labels.instance }} of {{ .Labels.job }}: {{ $value }}",
         "db-1.example.org:9100 of node: 1234.5",
@@ -63,7 +63,7 @@ fn labels_and_values() {
 }
 
 #[test]
-fn conditions_and_loops() {
+fn conditionals_and_loops_are_evaluated() {
     gives("{{ if gt $value 1000.0 }}much{{ else }}little{{ end }}", "much");
     gives("{{ if eq .Labels.job \"x\" \"node\" }}yes{{ end }}", "yes");
     gives("{{ if eq .Labels.job \"x\" }}a{{ else if .Labels.none }}b{{ else }}c{{ end }}", "c");
@@ -94,7 +94,7 @@ fn conditions_and_loops() {
 }
 
 #[test]
-fn templates_within() {
+fn nested_templates_are_expanded() {
     gives(
         "{{ define \"t\" }}<{{ . }}>{{ end }}{{ template \"t\" $value }}{{ template \"t\" \"x\" }}",
         "<1234.5><x>",
@@ -109,7 +109,7 @@ fn templates_within() {
 }
 
 #[test]
-fn functions_of_prometheus() {
+fn prometheus_template_functions_are_supported() {
     let humanized = [
         ("humanize 0.0", "0"),
         ("humanize 1234567.0", "1.235M"),
@@ -131,7 +131,7 @@ fn functions_of_prometheus() {
         ("toUpper \"ab\"", "AB"),
         ("toLower \"AB\"", "ab"),
         ("title \"ab cd-ef\"", "Ab Cd-Ef"),
-        // 2.42: 2a.
+        // Prometheus 2.42 returns `2a`.
         ("title \"2a b2c\"", "2A B2c"),
         ("match \"b+\" \"abbc\"", "true"),
         ("reReplaceAll \"(a)b\" \"${1}x\" \"abab\"", "axax"),
@@ -165,7 +165,7 @@ fn functions_of_prometheus() {
 }
 
 #[test]
-fn functions_of_go() {
+fn go_builtin_functions_are_supported() {
     gives("{{ printf \"%.1f|%s|%d\" $value \"a\" 3 }}", "1234.5|a|3");
     gives("{{ print 1 2 \"a\" 3 \"b\" }}{{ println 1 \"x\" }}", "1 2a3b1 x\n");
     gives(
@@ -178,7 +178,7 @@ fn functions_of_go() {
 }
 
 #[test]
-fn what_is_no_template_is_refused() {
+fn invalid_templates_are_rejected() {
     let bad = [
         "{{",
         "{{ if }}x{{ end }}",
@@ -211,7 +211,7 @@ fn what_is_no_template_is_refused() {
 }
 
 #[test]
-fn what_runs_too_long_or_gives_too_much_is_stopped() {
+fn iterations_and_output_size_are_limited() {
     fails("{{ range 1000 }}{{ range 1000 }}x{{ end }}{{ end }}", "more than");
     fails("{{ $x := \"0123456789\" }}{{ range 30 }}{{ $x = print $x $x }}{{ end }}", "more than");
     fails("{{ range 99999999999 }}{{ end }}", "more than");

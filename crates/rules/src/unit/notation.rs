@@ -157,7 +157,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_short_form_is_written_out() {
+    fn series_shorthand_is_expanded() {
         let plain = |t: &str| -> Vec<f64> {
             let number = |v| match v {
                 Some(SampleValue::Number(value)) => value,
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn histograms_are_values_too() {
+    fn series_notation_supports_histograms() {
         let all = values("1 {{sum:1 count:2 buckets:[1 1]}}+{{count:1 buckets:[1]}}x2 _ {{}}x1");
         let shown = |v: Option<SampleValue>| match v {
             None => "_".to_owned(),
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn a_series_is_named_by_equality() {
+    fn series_labels_allow_only_equality_matchers() {
         let all = labels("up{job=\"a\", x='y'}").expect("a series");
         assert_eq!(all, Labels::new([("__name__", "up"), ("job", "a"), ("x", "y")]));
         assert_eq!(labels("{}"), Ok(Labels::default()));

@@ -1,4 +1,4 @@
-//! Test files that pass, and that fail as they should.
+//! Tests the rule unit test runner with passing and failing files.
 
 use super::*;
 use crate::file::RuleFile;
@@ -64,12 +64,12 @@ fn failures(tests: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_test_passes_if_all_is_as_expected() {
+fn unit_test_passes_when_expectations_match() {
     assert_eq!(failures(TESTS), Vec::<String>::new());
 }
 
 #[test]
-fn a_difference_is_told() {
+fn mismatch_is_reported() {
     let told = failures(
         &TESTS.replace("'a is down: 0'}\n      - eval_time: 6m", "'?'}\n      - eval_time: 6m"),
     );
@@ -78,12 +78,12 @@ fn a_difference_is_told() {
     assert!(told[0].contains("- {") && told[0].contains("summary: ?"), "{}", told[0]);
     let told = failures(&TESTS.replace("value: 60", "value: 61"));
     assert!(told[0].contains("query \"ALERTS_FOR_STATE\" at 2m: 1 expected, 1 given"), "{told:?}");
-    // One minute earlier it does not fire yet.
+    // One minute earlier, the alert is not firing yet.
     assert_eq!(failures(&TESTS.replace("3m30s", "2m30s")).len(), 1);
 }
 
 #[test]
-fn what_is_no_test_file_is_refused_with_its_place() {
+fn invalid_test_file_is_rejected_with_position() {
     let fail = |text: &str| TestFile::parse(text).expect_err(text).to_string();
     assert!(fail("tests:\n  - intervall: 1m\n").contains("intervall"));
     assert!(fail("tests:\n  - interval: x\n").starts_with("2:5: not a valid duration"));
@@ -97,7 +97,7 @@ fn what_is_no_test_file_is_refused_with_its_place() {
 }
 
 #[test]
-fn groups_are_evaluated_in_the_order_that_is_named() {
+fn groups_follow_group_eval_order() {
     let rules = "groups:\n  - name: late\n    rules: [{record: b, expr: a * 2}]\n  - name: early\n    rules: [{record: a, expr: x + 1}]\n";
     let rules = [("r".to_owned(), RuleFile::parse(rules).expect("rules"))];
     let tests = "group_eval_order: [early, late]\ntests:\n  - input_series: [{series: x, values: '1 1'}]\n    promql_expr_test: [{expr: b, eval_time: 0m, exp_samples: [{labels: b, value: 4}]}]\n";

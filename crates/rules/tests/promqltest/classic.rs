@@ -1,10 +1,10 @@
-//! Classic histograms as native ones with custom buckets, as `load_with_nhcb` loads them beside the
-//! series that they are made of.
+//! Converts classic histograms to native histograms with custom buckets, which `load_with_nhcb`
+//! loads alongside the original series.
 
 use std::collections::BTreeMap;
 use synod_promql::{CUSTOM_SCHEMA, Histogram, HistogramSample, Labels, NAME, Series};
 
-/// What the series of one histogram say at one time.
+/// The samples of one classic histogram at one timestamp.
 #[derive(Default)]
 struct Parts {
     /// Upper bounds and cumulative counts.
@@ -37,7 +37,7 @@ impl Parts {
     }
 }
 
-/// The native histograms of the classic ones among these series.
+/// Converts the classic histograms among these series to native ones.
 pub fn native(series: &[Series]) -> Result<Vec<Series>, String> {
     let mut all = BTreeMap::<Labels, BTreeMap<i64, Parts>>::new();
     for one in series {

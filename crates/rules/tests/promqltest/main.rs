@@ -1,7 +1,8 @@
-//! Scripts in the format of Prometheus's `promqltest`: series, queries and what they give. Ours are
-//! beside this file; `SYNOD_PROMQLTEST` names another file or a folder of them, to try theirs.
+//! Runs scripts in Prometheus's `promqltest` format: series, queries and expected results. Our
+//! scripts are in this directory. Set `SYNOD_PROMQLTEST` to a file or directory to run others, such
+//! as Prometheus's.
 //!
-//! Not read: start times of counters (`@st`).
+//! Counter start timestamps (`@st`) are not supported.
 
 mod classic;
 mod script;
@@ -48,7 +49,7 @@ impl Memory {
     }
 }
 
-/// What is stored says of a histogram if it goes on from the one before.
+/// Sets counter reset hints as storage does: marks each histogram that continues the previous one.
 fn hint(all: &mut [HistogramSample]) {
     let counts = |h: &Histogram| h.hint != ResetHint::Gauge && !h.is_stale();
     for i in 1..all.len() {
@@ -59,7 +60,7 @@ fn hint(all: &mut [HistogramSample]) {
     }
 }
 
-/// Within a millionth, as there.
+/// Compares with a relative tolerance of 1e-6, as `promqltest` does.
 fn near(a: f64, b: f64) -> bool {
     let far = (a - b).abs();
     a == b || a.is_nan() && b.is_nan() || far < 1e-6 * a.abs().max(b.abs()) || far < 1e-300
@@ -97,7 +98,7 @@ fn show(series: &[Series]) -> String {
     series.iter().map(one).collect::<Vec<_>>().join("\n")
 }
 
-/// What is wrong with an answer, if something is.
+/// Describes how the result differs from the expected one, if it does.
 fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option<String> {
     let got = match (answer, &expected.value) {
         (QueryValue::Text(got), Value::Text(text)) => {
@@ -124,7 +125,7 @@ fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option
     (!equal).then(|| format!("expected\n{}\n    got\n{}", show(&wanted), show(&got)))
 }
 
-/// What is expected may end with the place in the query that it is about, or say nothing of it.
+/// Compares annotations. An expected annotation may include or omit the trailing query position.
 fn notes(expected: &Expected, notes: &[Annotation]) -> Option<String> {
     let takes = |wanted: &Told, told: &str| {
         wanted.takes(told) || told.rsplit_once(" (").is_some_and(|(text, _)| wanted.takes(text))
@@ -164,7 +165,7 @@ fn run(expected: &Expected, source: &Memory) -> Option<String> {
     }
 }
 
-/// Runs a file; tells what differs.
+/// Runs a script and returns the mismatches.
 fn run_file(path: &Path) -> Outcome {
     let text = std::fs::read_to_string(path).expect("a script");
     let mut outcome = Outcome::default();
@@ -210,13 +211,13 @@ fn run_all(path: &Path) {
 }
 
 #[test]
-fn scripts_give_what_they_say() {
+fn bundled_promqltest_scripts_pass() {
     run_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promqltest"));
 }
 
 #[test]
 #[ignore = "runs the scripts in the directory that SYNOD_PROMQLTEST names"]
-fn scripts_of_others() {
+fn external_promqltest_scripts_pass() {
     let path = std::env::var_os("SYNOD_PROMQLTEST").expect("SYNOD_PROMQLTEST names a directory");
     run_all(Path::new(&path));
 }

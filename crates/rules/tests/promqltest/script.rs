@@ -1,16 +1,16 @@
-//! The format: commands, each with the lines below it up to an empty one.
+//! Parses the script format: each command is followed by its lines, up to a blank line.
 
 use regex::Regex;
 use synod_promql::{HistogramSample, QueryRange, Sample, Series, parse_duration};
 use synod_rules::SampleValue;
 use synod_rules::unit::{read_labels, read_values};
 
-/// What came of a file.
+/// The result of running a script.
 #[derive(Default)]
 pub struct Outcome {
     pub count: usize,
     pub wrong: Vec<String>,
-    /// Commands that this does not know.
+    /// Commands that could not be parsed.
     pub unread: Vec<String>,
 }
 
@@ -21,14 +21,14 @@ pub enum Step {
     Eval(Box<Expected>),
 }
 
-/// A query and what it gives.
+/// A query and its expected result.
 pub struct Expected {
     pub text: String,
     pub query: QueryRange,
     pub value: Value,
     pub ordered: bool,
     pub fails: Option<Told>,
-    /// `None`: whatever they are.
+    /// `None` accepts any annotations.
     pub warnings: Option<Vec<Told>>,
     pub infos: Option<Vec<Told>>,
 }
@@ -39,7 +39,7 @@ pub enum Value {
     Series(Vec<Series>),
 }
 
-/// What an error or an annotation says.
+/// The expected message of an error or annotation.
 #[derive(Debug)]
 pub enum Told {
     Anything,
@@ -56,10 +56,10 @@ impl Told {
         }
     }
 
-    /// `msg: …`, `regex: …` or nothing.
+    /// Parses `msg: …`, `regex: …` or an empty string.
     fn read(text: &str) -> Result<Told, String> {
         let text = text.trim();
-        // Bytes that are no UTF-8 are shown as such there.
+        // Scripts write invalid UTF-8 bytes as escapes. Our messages show U+FFFD instead.
         let byte = Regex::new(r"(\\x[89a-f][0-9a-f])+").expect("a pattern");
         if let Some(wanted) = text.strip_prefix("msg:") {
             return Ok(Told::Exactly(byte.replace_all(wanted.trim(), "\u{fffd}").into_owned()));
@@ -72,7 +72,7 @@ impl Told {
     }
 }
 
-/// The commands of a text, with the lines that they begin at.
+/// Iterates over a script's commands and their line numbers.
 pub struct Script<'a> {
     lines: Vec<&'a str>,
     at: usize,
@@ -129,7 +129,7 @@ fn time(text: &str) -> Result<i64, String> {
     parse_duration(text.trim()).or_else(seconds).ok_or_else(|| format!("{text:?} is no time"))
 }
 
-/// A series and its samples.
+/// Parses a series and its samples.
 fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
     let (mut quoted, mut depth, mut end) = (None, 0, line.len());
     for (at, c) in line.char_indices() {
@@ -160,7 +160,7 @@ fn series(line: &str, from: i64, interval: i64) -> Result<Series, String> {
     Ok(series)
 }
 
-/// `instant at 5m rate(x[1m])` or `range from 0 to 5m step 1m x`.
+/// Parses `instant at 5m rate(x[1m])` or `range from 0 to 5m step 1m x`.
 fn query(text: &str) -> Result<(QueryRange, &str), String> {
     let wrong = || format!("{text:?} says no time");
     let mut words = text.splitn(4, char::is_whitespace);
@@ -190,7 +190,7 @@ fn eval(word: &str, text: &str, below: &[&str]) -> Result<Expected, String> {
     let (mut all, mut times) = (Vec::new(), query);
     for line in below {
         if let Some(rest) = line.strip_prefix("expect range vector ") {
-            // The times of the samples that a range selector gives.
+            // The timestamps of the samples that the range selector returns.
             (times, _) = self::query(&format!("range {rest} "))?;
         } else if let Some(rest) = line.strip_prefix("expect ") {
             expect(&mut expected, rest)?;

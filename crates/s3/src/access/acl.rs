@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_name_who_has_what() {
+    fn acl_headers_are_parsed_into_grants() {
         let ann = || Grantee::User("ann".into());
         let acl = |all: &[(Grantee, Permission)]| {
             let all = all.iter().cloned();
@@ -317,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn a_user_with_the_name_of_the_owner_is_another_one() {
+    fn user_named_like_the_owner_gets_no_owner_grants() {
         let who = Requester::User(OWNER.into(), 1);
         let caller = Identity { requester: &who, added_after: None };
         let grant = Grant::new(Grantee::Cluster, Permission::FullControl);

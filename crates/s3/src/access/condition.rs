@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn operators() {
+    fn condition_operators_are_evaluated() {
         for (operator, key, value, holds) in [
             ("StringEquals", "s3:prefix", json!(["x", "home/ann/"]), true),
             ("StringEquals", "s3:prefix", json!("home/${aws:username}/"), true),
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_judged_is_refused() {
+    fn unsupported_or_malformed_conditions_are_rejected() {
         for (operator, key, value, code) in [
             ("ArnLike", "aws:SourceArn", json!("x"), "NotImplemented"),
             ("StringEquals", "aws:SourceVpce", json!("x"), "NotImplemented"),

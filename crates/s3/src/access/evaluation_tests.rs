@@ -114,7 +114,7 @@ async fn headers_need_the_actions_that_they_imply() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn creating_a_bucket_again_obeys_its_rules() {
+async fn recreating_a_bucket_obeys_its_access_rules() {
     let nodes = TestCluster::start().await;
     assert_eq!(nodes.request_text("PUT", "/new", PUBLIC, "").await.0, 200);
     assert_eq!(nodes.request_text("PUT", "/new", NONE, "").await.0, 200);
@@ -129,7 +129,7 @@ const TWO_BLOCKS: &str = r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allo
     "StringLike":{"aws:Referer":"https://shop/*"},"StringLike":{"aws:UserAgent":"*"}}}]}"#;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed() {
+async fn invalid_policy_is_rejected_or_fails_closed_if_stored() {
     let (mut nodes, ann) = with_ann().await;
     nodes.keys.allow("ann", "b", Some(WRITER));
     nodes.keys.allow("bob", "b", Some(Rights { number: 6, ..WRITER }));
@@ -160,14 +160,14 @@ async fn a_policy_that_cannot_be_obeyed_is_refused_and_a_stored_one_fails_closed
     let headers = [("user-agent", "curl"), ("referer", "https://shop/cart")];
     assert_eq!(nodes.request_unsigned("GET", "/b/x", &headers[..1], b"").await.0, 403);
     assert_eq!(nodes.request_unsigned("GET", "/b/x", &headers, b"").await.0, 200);
-    // Deleting a user whom a checked policy denies something locks nobody else out.
+    // Deleting a user named in a validated Deny statement locks nobody else out.
     set_policy(&nodes, &[statement("Deny", "ann", &["s3:GetObject"])]).await;
     nodes.keys.allow("ann", "", None);
     by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", 200)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_source_is_judged_however_it_is_spelled() {
+async fn copy_source_is_normalized_before_policy_evaluation() {
     let nodes = TestCluster::start().await;
     nodes.put("/b/secret/a", b"data").await;
     nodes.put("/b/open", b"data").await;
@@ -189,7 +189,7 @@ async fn a_copy_source_is_judged_however_it_is_spelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_grant_leaves_objects_of_others_alone() {
+async fn write_grant_does_not_cover_other_users_objects() {
     let (mut nodes, ann) = with_ann().await;
     nodes.put("/b/x", b"data").await;
     let (_, _, begun) = nodes.request_text("POST", "/b/new?uploads=", NONE, "").await;
@@ -212,7 +212,7 @@ async fn a_write_grant_leaves_objects_of_others_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_in_a_presigned_url_are_obeyed_and_authorized() {
+async fn presigned_url_headers_are_applied_and_authorized() {
     let nodes = TestCluster::start().await;
     enable_lock(&nodes).await;
     let more = [
@@ -234,7 +234,7 @@ async fn headers_in_a_presigned_url_are_obeyed_and_authorized() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_owner_loses_the_object_with_the_right_to_write_it() {
+async fn owner_loses_object_access_with_write_permission() {
     let (mut nodes, ann) = with_ann().await;
     nodes.keys.allow("ann", "b", Some(WRITER));
     let own = [("x-amz-grant-full-control", "id=ann")];
@@ -244,7 +244,7 @@ async fn an_owner_loses_the_object_with_the_right_to_write_it() {
         let acl = format!("{path}?acl=");
         by(&mut nodes, &ann, &[("GET", path, NONE, "", 403), ("PUT", &acl, PUBLIC, "", 403)]).await;
     }
-    // A right to write counts whatever headers it demands, but only if it is the owner's.
+    // Write permission counts whatever headers it requires, but only if it applies to the owner.
     for (key, value, status) in [("s3:x-amz-acl", "private", 200), ("aws:username", "bob", 403)] {
         let condition = json!({"StringEquals": {key: value}});
         set_policy(
@@ -257,7 +257,7 @@ async fn an_owner_loses_the_object_with_the_right_to_write_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rotation_ends_all_pairs_and_presigned_urls() {
+async fn rotation_invalidates_all_key_pairs_and_presigned_urls() {
     let (mut nodes, ann) = with_ann().await;
     nodes.keys.allow("ann", "b", Some(WRITER));
     nodes.put("/b/x", b"data").await;

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns() {
+    fn patterns_match_wildcards_and_variables() {
         for (pattern, text, is) in [
             ("b/*", "b/x/y", true),
             ("b/*.html", "b/x.html", true),

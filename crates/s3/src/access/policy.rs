@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn statements_fit_whom_and_what_they_name() {
+    fn statements_match_principal_action_and_resource() {
         let fits = |change: Value, user: &str, action: &str, resource: &str| {
             let who = match user {
                 "" => Requester::Anonymous,
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_obeyed_is_refused_by_name() {
+    fn unsupported_or_malformed_statements_are_rejected_by_name() {
         for (change, code, says) in [
             (json!({"Effect": "Perhaps"}), "MalformedPolicy", "Effect"),
             (json!({"Principal": {"Service": "x"}}), "NotImplemented", "Service"),
@@ -482,7 +482,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_named_is_not_the_public() {
+    fn statement_restricted_to_fixed_callers_is_not_public() {
         let everybody = |condition: Value| {
             let change = json!({"Principal": "*", "Condition": condition});
             with(change).expect("a policy")[0].is_public()

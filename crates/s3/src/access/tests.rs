@@ -29,7 +29,7 @@ pub(super) async fn by(nodes: &mut TestCluster, access: &KeyPair, cases: &[Case<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn everybody_reads_what_a_policy_or_an_acl_shows() {
+async fn public_policy_or_acl_allows_anonymous_reads() {
     let nodes = TestCluster::start().await;
     for path in ["/b/shown/x", "/b/hidden", "/b/one"] {
         nodes.put(path, b"data").await;
@@ -84,7 +84,7 @@ async fn everybody_reads_what_a_policy_or_an_acl_shows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grants_let_users_do_what_no_role_allows() {
+async fn acl_grants_give_access_without_a_role() {
     let (mut nodes, ann) = with_ann().await;
     nodes.put("/b/x", b"data").await;
     let none: &[(&str, &str)] = &[];
@@ -157,7 +157,7 @@ async fn grants_let_users_do_what_no_role_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
+async fn policy_allows_users_and_can_deny_root() {
     let (mut nodes, ann) = with_ann().await;
     for path in ["/b/home/ann/x", "/b/home/bob/x", "/b/kept/x"] {
         nodes.put(path, b"data").await;
@@ -212,7 +212,7 @@ async fn a_policy_lets_users_in_and_denies_even_the_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_block_keeps_a_bucket_from_everybody() {
+async fn public_access_block_overrides_acls_and_policies() {
     let (mut nodes, ann) = with_ann().await;
     let block = |names: &[&str]| {
         let all: String = names.iter().map(|name| format!("<{name}>true</{name}>")).collect();
@@ -254,7 +254,7 @@ async fn a_block_keeps_a_bucket_from_everybody() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_is_made_with_its_rules_and_tags() {
+async fn bucket_is_created_with_acl_ownership_and_tags() {
     let (mut nodes, ann) = with_ann().await;
     let tags = "<CreateBucketConfiguration><Tags><Tag><Key>team</Key><Value>blue</Value></Tag></Tags>\
                 </CreateBucketConfiguration>";
@@ -281,7 +281,7 @@ async fn a_bucket_is_made_with_its_rules_and_tags() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_denied_object_is_neither_described_nor_compared() {
+async fn denied_object_is_neither_described_nor_compared() {
     let (mut nodes, ann) = with_ann().await;
     let both = Rights { number: 5, read: true, write: true };
     nodes.keys.allow("ann", "b", Some(both));

@@ -86,7 +86,7 @@ mod tests {
     use crate::test_nodes::{TestCluster, element_text};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_object_and_its_parts_are_described() {
+    async fn get_object_attributes_describes_object_and_parts() {
         let nodes = TestCluster::start().await;
         let crc = ("x-amz-checksum-algorithm", "CRC32");
         let (_, _, message) = nodes.request_text("POST", "/b/x?uploads=", &[crc], "").await;

@@ -187,7 +187,7 @@ impl ChunkedDecoder {
 mod tests {
     use super::*;
 
-    /// Whatever the pieces are that it comes in.
+    /// Decodes the text, fed in pieces of the given size.
     fn decoded(text: &str, step: usize) -> S3Result<(Vec<u8>, Trailers)> {
         let (mut chunks, mut all) = (ChunkedDecoder::new(None), Vec::new());
         for piece in text.as_bytes().chunks(step) {
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn chunks_and_trailers() {
+    fn decodes_chunks_and_trailers() {
         let text = "5\r\nhello\r\n3\r\n, w\r\n0\r\nX-Amz-Checksum-CRC32: abc=\r\n\r\n";
         for step in 1..text.len() {
             let (data, trailers) = decoded(text, step).expect("the encoding");

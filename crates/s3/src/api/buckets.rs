@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn names_of_buckets() {
+    fn bucket_names_are_validated() {
         for valid in ["abc", "my.bucket-1", &"a".repeat(63)] {
             assert!(super::check_name(valid).is_ok(), "{valid}");
         }

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_values() {
+    fn checksums_match_known_values() {
         let of = |kind: ChecksumAlgorithm| encode(&kind.compute(b"123456789"));
         assert_eq!(of(ChecksumAlgorithm::Crc32), "y/Q5Jg==");
         assert_eq!(of(ChecksumAlgorithm::Crc32c), "4waSgw==");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_of_pieces_combine() {
+    fn crc_checksums_of_parts_combine() {
         for kind in [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme] {
             let both = kind.combine(&kind.compute(b"1234"), &kind.compute(b"56789"), 5);
             assert_eq!(both, Some(kind.compute(b"123456789")));

@@ -236,7 +236,7 @@ mod tests {
     use super::parse_source_range;
 
     #[test]
-    fn a_copy_has_all_bytes_that_were_asked_for() {
+    fn copy_range_must_lie_within_the_source() {
         for (text, found) in [
             ("bytes=0-99", Ok((0, 100))),
             ("bytes=5-", Ok((5, 100))),

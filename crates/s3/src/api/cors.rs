@@ -239,7 +239,7 @@ mod tests {
     use crate::test_nodes::TestCluster;
 
     #[test]
-    fn a_star_stands_for_anything() {
+    fn wildcard_matches_any_substring() {
         for (pattern, text, right) in [
             ("*", "http://a", true),
             ("http://*.a", "http://x.a", true),
@@ -259,7 +259,7 @@ mod tests {
         </CORSConfiguration>";
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn browsers_hear_what_pages_may_do() {
+    async fn cors_rules_control_preflight_and_response_headers() {
         let nodes = TestCluster::start().await;
         let wrong = RULES.replace("PUT", "PATCH");
         let rule = RULES.split_once("<CORSRule>").map(|(_, rest)| rest.split_once("<CORSRule>"));
@@ -307,7 +307,7 @@ mod tests {
         let (status, ..) = nodes.request_unsigned("OPTIONS", "/b/x", &[], b"").await;
         assert_eq!(status, 400);
 
-        // Pages can read answers, refusals too.
+        // Both successful and error responses carry CORS headers.
         let (status, head, _) =
             nodes.request_text("PUT", "/b/x", &[("origin", "http://x.a")], "data").await;
         assert!(status == 200 && head["access-control-expose-headers"] == "ETag");

@@ -196,7 +196,7 @@ mod tests {
     use crate::test_nodes::{TestCluster, element_text};
 
     #[test]
-    fn versions_of_a_key_go_one_after_another() {
+    fn versions_of_one_key_are_deleted_in_separate_batches() {
         let names = [("a", None), ("a", Some("1")), ("b", None), ("a", Some("2")), ("b", None)];
         assert_eq!(plan_batches(&names), [vec![0, 2], vec![1, 4], vec![3]]);
         let many: Vec<String> = (0..=BATCH_SIZE).map(|n| n.to_string()).collect();
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn each_object_is_deleted_or_says_why_not() {
+    async fn each_object_is_deleted_or_reports_an_error() {
         let nodes = TestCluster::start().await;
         for key in ["a", "b", "c"] {
             nodes.put(&format!("/b/{key}"), b"data").await;
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_object_that_has_changed_stays() {
+    async fn conditional_delete_keeps_a_changed_object() {
         let nodes = TestCluster::start().await;
         let etag = async |path: &str, body: &str| {
             let (_, head, _) = nodes.request_text("PUT", path, &[], body).await;
@@ -261,7 +261,7 @@ mod tests {
         let size = [("x-amz-if-match-size", "4")];
         assert_eq!(nodes.request_text("DELETE", "/b/a", &size, "").await.0, 412);
 
-        // A version is compared itself, not the newest one.
+        // The condition applies to the named version, not the latest one.
         let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
         assert_eq!(nodes.request_text("PUT", "/b?versioning=", &[], enabled).await.0, 200);
         etag("/b/a", "newest").await;

@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn sums_of_many_uploads_are_those_of_each() {
+    async fn concurrent_uploads_get_correct_digests() {
         let uploads = (0..20_usize).map(|number| {
             tokio::spawn(async move {
                 let byte = |at: usize| (at * (number + 3) / 7) as u8;

@@ -14,7 +14,7 @@ fn all(rules: &str) -> String {
 const DAYS: &str = "<Expiration><Days>1</Days></Expiration>";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rules_come_back_as_they_were_sent() {
+async fn lifecycle_rules_round_trip() {
     let nodes = TestCluster::start().await;
     let path = "/b?lifecycle=";
     let and = "<Filter><And><Prefix>a/</Prefix><Tag><Key>k</Key><Value>v</Value></Tag>\
@@ -54,7 +54,7 @@ async fn rules_come_back_as_they_were_sent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_writes_and_reads_an_object_hears_of_its_end() {
+async fn responses_include_the_expiration_header() {
     let nodes = TestCluster::start().await;
     let date = "<Expiration><Date>2130-01-01T00:00:00.000Z</Date></Expiration>";
     let rules = rule(&format!("<ID>a b</ID><Filter><Prefix>log/</Prefix></Filter>{date}"));
@@ -68,7 +68,7 @@ async fn who_writes_and_reads_an_object_hears_of_its_end() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_rule_is_refused() {
+async fn invalid_lifecycle_rules_are_rejected() {
     let nodes = TestCluster::start().await;
     let put = async |rules: &str, status: u16, says: &str| {
         nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(rules), status, says)]).await;
@@ -98,7 +98,7 @@ async fn what_is_no_rule_is_refused() {
 }
 
 #[test]
-fn days_end_at_midnight() {
+fn expiration_is_rounded_up_to_midnight() {
     let noon = DAY_MS / 2;
     assert!(!is_past(noon, 1, noon + DAY_MS) && is_past(noon, 1, 2 * DAY_MS));
     assert!(is_past(0, 1, DAY_MS) && !is_past(0, 1, DAY_MS - 1) && !is_past(u64::MAX, 9, 5));

@@ -215,7 +215,7 @@ mod tests {
     use crate::test_nodes::TestCluster;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_listing_that_begins_in_a_folder_does_not_show_it_again() {
+    async fn listing_omits_the_common_prefix_containing_its_marker() {
         let nodes = TestCluster::start().await;
         for key in ["a", "d/1", "d/2", "e/1", "f"] {
             nodes.put(&format!("/b/{key}"), b"").await;
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn common_prefixes() {
+    fn computes_common_prefixes() {
         assert_eq!(common_prefix("a/b/c", "", "/"), Some("a/"));
         assert_eq!(common_prefix("a/b/c", "a/", "/"), Some("a/b/"));
         assert_eq!(common_prefix("a/b/c", "a/b/", "/"), None);

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_is_shared_out_among_those_who_have_its_pieces() {
+    fn byte_range_is_attributed_to_its_holders() {
         let piece = |nodes: [&str; 2], data_shards| PieceHolders {
             bytes: 100,
             nodes: nodes.map(String::from).into(),

@@ -474,7 +474,7 @@ mod tests {
     use crate::test_nodes::{TestCluster, element_text};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn uploads_are_listed_with_their_folders() {
+    async fn uploads_are_listed_with_common_prefixes() {
         let nodes = TestCluster::start().await;
         for key in ["a%20b", "d/1", "d/2", "e"] {
             let path = format!("/b/{key}?uploads=");
@@ -502,7 +502,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_a_client_says_of_the_whole_must_be_so() {
+    async fn completion_verifies_declared_size_and_checksum() {
         let nodes = TestCluster::start().await;
         for algorithm in [None, Some(("x-amz-checksum-algorithm", "CRC64NVME"))] {
             let created = nodes.request_text("POST", "/b/x?uploads=", algorithm.as_slice(), "").await;

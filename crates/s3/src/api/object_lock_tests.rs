@@ -27,7 +27,7 @@ async fn put(nodes: &TestCluster, path: &str, headers: &[(&str, &str)]) -> Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kept_versions_are_removed_by_nobody_before_their_time() {
+async fn retention_and_legal_hold_prevent_deletion() {
     let nodes = TestCluster::start().await;
     let locks = [("x-amz-bucket-object-lock-enabled", "true")];
     assert_eq!(nodes.request_text("PUT", "/locked", &locks, "").await.0, 200);
@@ -110,7 +110,7 @@ async fn kept_versions_are_removed_by_nobody_before_their_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_has_a_default_for_new_versions() {
+async fn default_retention_applies_to_new_versions() {
     let nodes = TestCluster::start().await;
     let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let days = default("<Mode>COMPLIANCE</Mode><Days>1</Days>");

@@ -20,7 +20,7 @@ fn form(fields: &[(&str, &str)], file: Option<&str>) -> String {
 }
 
 #[test]
-fn fields_and_the_file_are_found_wherever_a_form_is_cut() {
+fn form_is_parsed_at_any_chunk_boundary() {
     let file = "one\r\n--xY\r\n--\r\n\r\n--xYtwo";
     let form = form(&[("Key", "a\r\nb"), ("x", "")], Some(file));
     let form = form.as_bytes();
@@ -46,7 +46,7 @@ fn fields_and_the_file_are_found_wherever_a_form_is_cut() {
 }
 
 #[test]
-fn what_is_no_form_is_refused() {
+fn malformed_forms_are_rejected() {
     let code = |text: &str| parse_fields(text.as_bytes(), MARK).err().map_or("", |refused| refused.code);
     assert_eq!(code(&form(&[("a", "b")], None)), "InvalidArgument");
     assert_eq!(code(&form(&[("a", "b"), ("A", "b")], Some(""))), "MalformedPOSTRequest");
@@ -95,7 +95,7 @@ async fn post(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_upload_what_the_policy_allows() {
+async fn post_policy_restricts_form_uploads() {
     let nodes = TestCluster::start().await;
     let rules = "[\"starts-with\",\"$key\",\"up/\"],[\"content-length-range\",2,5],\
         {\"success_action_status\":\"201\"},[\"starts-with\",\"$Content-Type\",\"text/\"]";
@@ -131,7 +131,7 @@ async fn browsers_upload_what_the_policy_allows() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_signatures_redirects_and_large_files_work() {
+async fn form_uploads_support_sigv2_redirects_and_large_files() {
     let nodes = TestCluster::start().await;
     let policy = policy(
         "[\"starts-with\",\"$key\",\"\"],[\"starts-with\",\"$success_action_redirect\",\"\"]",

@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn ranges() {
+    fn parses_range_headers() {
         for (text, found) in [
             ("bytes=0-9", Some((0, 10))),
             ("bytes=5-", Some((5, 100))),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn writes_and_reads_with_conditions() {
+    fn preconditions_apply_to_writes_and_reads() {
         let head = ObjectMeta { etag: "abc".into(), modified: 784_111_777_999, ..ObjectMeta::default() };
         let write = |name, value, old: Option<&ObjectMeta>| {
             conditions(name, value).check_write("k", old).err().map_or("", |e| e.code)

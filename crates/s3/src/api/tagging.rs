@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn objects_have_tags_within_limits() {
+    async fn tags_are_stored_and_limits_enforced() {
         let nodes = TestCluster::start().await;
         let given = [("x-amz-tagging", "a=1&b%20c=%C3%A4")];
         let (status, _, message) = nodes.request_text("PUT", "/b/x", &given, "data").await;
@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn copies_have_the_tags_of_their_source_or_new_ones() {
+    async fn copy_inherits_or_replaces_tags() {
         let nodes = TestCluster::start().await;
         nodes.request_text("PUT", "/b/x", &[("x-amz-tagging", "a=1")], "data").await;
         let source = ("x-amz-copy-source", "b/x");

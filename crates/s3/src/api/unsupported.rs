@@ -50,7 +50,7 @@ mod tests {
     use crate::test_nodes::TestCluster;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_cannot_be_set_is_not_set_and_what_is_not_built_says_so() {
+    async fn unsupported_features_return_defaults_or_not_implemented() {
         let nodes = TestCluster::start().await;
         nodes.put("/b/x", b"data").await;
         let cases = [
@@ -70,7 +70,7 @@ mod tests {
             ("PUT", "/b?website=", "{}", 501, "NotImplemented"),
             ("GET", "/b/x?torrent=", "", 501, "NotImplemented"),
             ("PUT", "/b?encryption=", "", 501, "NotImplemented"),
-            // To pass these over would replace and remove the object.
+            // Ignoring these unknown parameters would overwrite or delete the object.
             ("PUT", "/b/x?annotation=&annotationName=a", "note", 501, "NotImplemented"),
             ("DELETE", "/b/x?of-next-year=", "", 501, "NotImplemented"),
             ("DELETE", "/b/x?x-id=DeleteObject", "", 204, ""),

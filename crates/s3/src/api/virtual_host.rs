@@ -45,7 +45,7 @@ mod tests {
     use super::bucket_from_host;
 
     #[test]
-    fn hosts_below_the_domain_name_buckets() {
+    fn virtual_host_subdomain_names_the_bucket() {
         let of = |host| bucket_from_host(host, "s3.example.org");
         assert_eq!(of("photos.s3.example.org:9000"), Some("photos"));
         assert_eq!(of("a.b.S3.example.org"), Some("a.b"));

@@ -236,7 +236,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn xml_round_trips_special_characters() {
         let mut xml = XmlWriter::new("Delete");
         for key in ["a&b<c>\"'d\r\n\u{1}", " ä ", ""] {
             xml.open("Object").text("Key", key).close();
@@ -249,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_xml_is_refused() {
+    fn malformed_xml_is_rejected() {
         let deep = "<a>".repeat(20) + &"</a>".repeat(20);
         for bad in [
             "",

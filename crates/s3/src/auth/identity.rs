@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn users_do_what_their_roles_may_do_in_a_bucket() {
+    async fn roles_control_bucket_access() {
         let mut nodes = TestCluster::start().await;
         nodes.assert_responses(&[("PUT", "/b/x", "data", 200, ""), ("PUT", "/other", "", 200, "")]).await;
         nodes.assert_responses(&[("PUT", "/object", "", 200, ""), ("PUT", "/b/y", "data", 200, "")]).await;
@@ -350,7 +350,7 @@ mod tests {
                 ("POST", "/b?delete=", delete, 200, "AccessDenied"),
                 ("PUT", "/b?versioning=", "", 403, "AccessDenied"),
                 ("GET", "/other", "", 403, "AccessDenied"),
-                // That right is on heads of objects.
+                // That permission covers the object metadata keys, not a bucket named `object`.
                 ("GET", "/object", "", 403, "AccessDenied"),
                 ("PUT", "/new", "", 403, "AccessDenied"),
                 ("GET", "/?synod-key=root", "", 403, "AccessDenied"),
@@ -363,12 +363,12 @@ mod tests {
         nodes.keys.allow(user, "b", Some(both));
         nodes.keys.allow(user, "new", Some(both));
         nodes.assert_responses(&[("PUT", "/b/x", "new", 200, ""), ("PUT", "/new", "", 200, "")]).await;
-        // A copy needs the right to read its source.
+        // A copy needs read permission on its source.
         for (source, status) in [("b/x", 200), ("other/x", 403)] {
             let found = nodes.request_text("PUT", "/new/x", &[("x-amz-copy-source", source)], "").await.0;
             assert_eq!(found, status, "{source}");
         }
-        // Another password, or another user of that name, has another pair.
+        // A new password, or a new user with the same name, gets a different key pair.
         nodes.keys.allow(user, "b", Some(Rights { number: 6, ..both }));
         nodes.keys.allow(user, "", Some(Rights { number: 6, ..Rights::default() }));
         nodes.assert_responses(&[("GET", "/b/x", "", 403, "SignatureDoesNotMatch")]).await;
@@ -384,7 +384,7 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn what_is_agreed_on_when_the_right_is_gone_changes_nothing() {
+    async fn commit_fails_after_permission_is_revoked() {
         let nodes = TestCluster::start().await;
         let both = Rights { number: 5, read: true, write: true };
         nodes.keys.allow("ann", "b", Some(both));

@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn conditions_hold_or_refuse() {
+    fn post_policy_conditions_are_enforced() {
         let rules =
             "{\"Bucket\":\"b\"},[\"starts-with\",\"$key\",\"a/\"],[\"eq\",\"$acl\",\"private\"]";
         let right = [("bucket", "b"), ("key", "a/x"), ("acl", "private"), ("policy", "...")];
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_policy_is_refused() {
+    fn invalid_post_policies_are_rejected() {
         let good = "[\"content-length-range\",1,10],[\"content-length-range\",\"0\",\"5\"]";
         let policy = with("2030-01-01T00:00:00.000Z", good).expect("a policy");
         assert_eq!(policy.size_range, (1, 5));

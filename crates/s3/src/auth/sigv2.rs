@@ -198,9 +198,9 @@ mod tests {
         verify_presigned(&head, &query, &key_pair, now).err().map_or("", |error| error.code)
     }
 
-    /// From the documentation of that version.
+    /// The examples are from the Signature Version 2 documentation.
     #[test]
-    fn known_headers() {
+    fn verifies_known_sigv2_headers() {
         let key_pair = KeyPair {
             access_key: "AKIAIOSFODNN7EXAMPLE".into(),
             secret_key: "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY".into(),
@@ -227,9 +227,9 @@ mod tests {
         assert_eq!(verified(&format!("{path}&synod-scrub"), date, list, now), "AccessDenied");
     }
 
-    /// The first is the documentation's, the others were made by botocore.
+    /// The first URL is from the documentation; botocore generated the others.
     #[test]
-    fn known_urls() {
+    fn verifies_known_sigv2_urls() {
         let key = "AWSAccessKeyId=AKIAIOSFODNN7EXAMPLE";
         let photo = format!(
             "/johnsmith/photos/puppy.jpg?{key}&Signature=NpgCjnDzrM%2BWFzoENXmpNDUsSn8%3D&Expires=1175139620"

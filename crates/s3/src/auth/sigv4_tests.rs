@@ -43,7 +43,7 @@ fn checked(head: &Parts, now: u64) -> S3Result<VerifiedSignature> {
 }
 
 #[test]
-fn published_requests() {
+fn verifies_aws_example_requests() {
     let put = "44ce7dd67c959e0d3524ffac1771dfbba87d2b6b4b4e99e42034a8b803f8b072";
     let date = ("date", "Fri, 24 May 2013 00:00:00 GMT");
     let put_headers = [date, ("x-amz-storage-class", "REDUCED_REDUNDANCY")];
@@ -101,7 +101,7 @@ fn refusal(head: &Parts, now: u64) -> &'static str {
 }
 
 #[test]
-fn published_url() {
+fn presigned_url_matches_the_aws_example() {
     let url = "/test.txt?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AKIAIOSFODNN7EXAMPLE%2F20130524%2F\
                us-east-1%2Fs3%2Faws4_request&X-Amz-Date=20130524T000000Z&X-Amz-Expires=86400&\
                X-Amz-SignedHeaders=host&X-Amz-Signature=\
@@ -116,7 +116,7 @@ fn published_url() {
 }
 
 #[test]
-fn published_chunks() {
+fn verifies_aws_example_chunk_signatures() {
     let headers = [
         ("content-encoding", "aws-chunked"),
         ("content-length", "66824"),
@@ -141,7 +141,7 @@ fn published_chunks() {
 }
 
 #[test]
-fn what_is_not_signed_right_is_refused_with_a_reason() {
+fn bad_authorization_gets_a_specific_error_code() {
     let none = Request::get("/").body(()).expect("a request").into_parts().0;
     assert_eq!(refusal(&none, NOW), "AccessDenied");
     let mut other = head("GET", "/", &[], EMPTY, "00");
@@ -165,7 +165,7 @@ fn what_is_not_signed_right_is_refused_with_a_reason() {
 }
 
 #[test]
-fn a_request_of_ours_is_signed_as_published() {
+fn client_signature_matches_the_aws_example() {
     let request = Request::get("https://examplebucket.s3.amazonaws.com/test.txt");
     let request = request.header("host", "examplebucket.s3.amazonaws.com");
     let request = request.header("range", "bytes=0-9").body(()).expect("a request");

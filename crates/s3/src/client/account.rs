@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_as_s3s_clients_have_them() {
+    fn reads_standard_aws_environment_variables() {
         let pair = [("AWS_ACCESS_KEY_ID", "a"), ("AWS_SECRET_ACCESS_KEY", "b ")];
         let with = |more: &[(&'static str, &'static str)]| of(&[&pair[..], more].concat());
         let usual = with(&[("AWS_REGION", "eu-west-1"), ("AWS_ENDPOINT_URL", "")]);

@@ -78,7 +78,7 @@ async fn objects_are_written_listed_read_and_deleted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refusal_says_what_was_wrong() {
+async fn client_errors_explain_the_cause() {
     let nodes = TestCluster::start().await;
     let (good, bad) = (buckets(&nodes, "secret"), buckets(&nodes, "other"));
     let work = move || {
@@ -101,7 +101,7 @@ async fn a_refusal_says_what_was_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_store_tells_its_nodes_and_who_has_an_object() {
+async fn client_discovers_nodes_and_object_holders() {
     let nodes = TestCluster::start().await;
     let (buckets, stranger) = (buckets(&nodes, "secret"), buckets(&nodes, "wrong"));
     let work = move || {

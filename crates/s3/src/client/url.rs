@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_by_their_names() {
+    fn parses_and_joins_s3_urls() {
         let read = |text| S3Url::parse(text).map(|place| (place.bucket, place.key));
         let is = |bucket: &str, key: &str| Some((bucket.to_owned(), key.to_owned()));
         assert_eq!(read("s3://b/a/c d"), is("b", "a/c d"));

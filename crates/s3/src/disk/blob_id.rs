@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_has_its_time_and_can_be_read_again() {
+    fn id_contains_its_timestamp_and_round_trips() {
         let id = BlobId::new(1_766_224_800_123);
         assert_eq!(id.created_ms(), 1_766_224_800_123);
         assert_eq!(id.to_string().parse(), Ok(id));

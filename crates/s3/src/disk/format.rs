@@ -279,7 +279,7 @@ impl BlobVerifier {
 pub mod tests {
     use super::*;
 
-    /// An image of so many bytes, and these bytes.
+    /// Returns an encoded blob file with the given payload size, and the payload.
     pub fn image(blob: BlobId, size: usize) -> (Vec<u8>, Vec<u8>) {
         let data: Vec<u8> = (0..size).map(|n| (n * 7 + n / 251) as u8).collect();
         let label = BlobLabel::new(blob, "b", "k");
@@ -301,7 +301,7 @@ pub mod tests {
     }
 
     #[test]
-    fn images_of_all_lengths_are_right() {
+    fn blob_files_of_all_sizes_verify() {
         let blob = BlobId::new(1);
         for size in [0, 1, 100, FRAME_DATA_BYTES - 1, FRAME_DATA_BYTES, FRAME_DATA_BYTES + 1, 3 * FRAME_DATA_BYTES, 200_001]
         {
@@ -314,7 +314,7 @@ pub mod tests {
     }
 
     #[test]
-    fn no_flipped_byte_and_no_cut_passes() {
+    fn corruption_and_truncation_are_detected() {
         let blob = BlobId::new(1);
         let (image, _) = image(blob, 2 * FRAME_DATA_BYTES + 100);
         for at in (0..200)
@@ -326,7 +326,7 @@ pub mod tests {
             assert!(checked(blob, &bad, 100_000).is_err(), "flipped {at}");
             assert!(checked(blob, &image[..at], 100_000).is_err(), "cut at {at}");
         }
-        // Two frames that changed places.
+        // Swap two frames.
         let mut swapped = image.clone();
         let from = image.len() - FOOTER_BYTES - 104 - 2 * FRAME_BYTES;
         swapped[from..from + 2 * FRAME_BYTES].rotate_left(FRAME_BYTES);

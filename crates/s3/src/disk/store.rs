@@ -419,7 +419,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_written_is_read_and_what_was_not_finished_is_gone() {
+    async fn finished_writes_are_readable_and_unfinished_ones_removed() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::open(dir.path()).expect("a store");
         let (blob, data) = stored(&store, 5 * FRAME_DATA_BYTES + 7).await;
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn files_of_several_blocks_are_whole_with_large_ones_and_without() {
+    async fn multi_block_files_verify_with_any_block_size() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::open(dir.path()).expect("a store");
         for size in [LARGE_BLOCK_BYTES - 300, 2 * LARGE_BLOCK_BYTES + 1] {
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn flipped_and_cut_bytes_are_found() {
+    async fn corruption_and_truncation_are_detected() {
         let dir = tempfile::tempdir().expect("a folder");
         let store = BlobStore::open(dir.path()).expect("a store");
         let (blob, _) = stored(&store, FRAME_DATA_BYTES + 100).await;

@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_full_block_suits_the_disk_and_only_so_many_are_large() {
+    fn full_blocks_are_aligned_and_large_blocks_limited() {
         let (large, data) = (Arc::new(Semaphore::new(1)), vec![7; LARGE_BLOCK_BYTES + 5]);
         let (mut first, mut second) = (WriteBuffer::new(), WriteBuffer::new());
         assert!(first.append(b"head", &large).is_empty());

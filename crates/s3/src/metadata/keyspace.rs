@@ -458,15 +458,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ends_of_prefixes() {
+    fn computes_prefix_range_ends() {
         assert_eq!(prefix_end(b"a/"), b"a0");
         assert_eq!(prefix_end(b"a\xff\xff"), b"b");
         assert_eq!(object("b", "x/y"), b"synod/s3/object/b/x/y");
     }
 
-    /// Buckets and objects of nodes that knew no versions, tags or locks open, and stay as they are.
+    /// Bucket and object records from releases without versions, tags or locks are still readable,
+    /// and re-encode unchanged.
     #[test]
-    fn the_first_records_are_read_and_written_as_they_were() {
+    fn oldest_record_format_round_trips() {
         let bucket = "{\"created\":1766224800123}";
         let read: BucketRecord = serde_json::from_str(bucket).expect("a bucket");
         assert!(read.versions.is_none() && read.lock.is_none());

@@ -64,7 +64,7 @@ async fn nothing_is_lost(hub: &StoreContext, mut written: Vec<BlobId>) {
 type Known = (String, String, bool);
 
 #[tokio::test]
-async fn whatever_is_done_versions_are_those_of_a_naive_model() {
+async fn random_operations_match_a_naive_versioning_model() {
     let dir = tempfile::tempdir().expect("a folder");
     for seed in 0..40 {
         let (mut rng, keys) = (Rng::new(seed), Arc::new(MemoryKeyspace::default()));
@@ -138,7 +138,7 @@ async fn whatever_is_done_versions_are_those_of_a_naive_model() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_writes_at_once_loses_no_version_and_leaves_no_gap() {
+async fn concurrent_writers_lose_no_versions() {
     let (dir, keys) = (tempfile::tempdir().expect("a folder"), Arc::new(MemoryKeyspace::default()));
     let hub = hub(&keys, dir.path());
     keep(&keys, Some(VersioningState::Enabled));
@@ -177,7 +177,7 @@ async fn who_writes_at_once_loses_no_version_and_leaves_no_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_get_each_version_and_the_marks_of_deletes() {
+async fn api_exposes_versions_and_delete_markers() {
     let nodes = TestCluster::start().await;
     let version = |head: &http::HeaderMap| {
         let id = head.get("x-amz-version-id").map(|id| id.to_str().expect("text").to_owned());
@@ -266,7 +266,7 @@ async fn clients_get_each_version_and_the_marks_of_deletes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn listings_of_versions_have_prefixes_and_markers() {
+async fn version_listings_support_prefixes_and_markers() {
     let nodes = TestCluster::start().await;
     nodes.assert_responses(&[("PUT", "/b?versioning=", ON, 200, "")]).await;
     for key in ["a", "d/1", "d/1", "d/2", "e"] {
@@ -295,7 +295,7 @@ async fn listings_of_versions_have_prefixes_and_markers() {
 
 /// `aws s3 rb` does not see incomplete uploads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_that_nobody_completes_do_not_keep_a_bucket() {
+async fn incomplete_uploads_do_not_block_bucket_deletion() {
     let nodes = TestCluster::start().await;
     let begin = [
         ("PUT", "/gone", "", 200, ""),

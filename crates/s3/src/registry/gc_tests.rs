@@ -16,7 +16,7 @@ async fn after(docker: &Docker, hours: u64) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_no_image_needs_goes_after_a_day() {
+async fn unreferenced_blobs_are_collected_after_a_day() {
     let docker = Docker::start().await;
     let mut texts = Vec::new();
     for name in ["a", "b", "c"] {

@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_name_images_with_slashes() {
+    fn parses_paths_with_slashes_in_repository_names() {
         let digest = Digest::from_sha256(&[10; 32]);
         let of = |path: &str| parse(path).map_err(|error| error.code);
         let name = || "team/shop".to_owned();

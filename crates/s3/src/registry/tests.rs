@@ -14,7 +14,7 @@ fn basic(user: &str, password: &str) -> String {
     format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")))
 }
 
-/// A client that has logged in with the cluster's pair.
+/// A registry client logged in with the cluster's key pair.
 pub struct Docker(pub TestCluster, String);
 
 impl Docker {
@@ -83,7 +83,7 @@ pub fn manifest(config: &Digest, layers: &[Digest]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_image_is_pushed_and_pulled() {
+async fn image_is_pushed_and_pulled() {
     let docker = Docker::start().await;
     assert_eq!(docker.ask("GET", "/v2/", "", "").await.0, 200);
     let (layer, config) = (docker.push("team/shop", "the layer").await, digest("{}"));
@@ -140,7 +140,7 @@ async fn an_image_is_pushed_and_pulled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
+async fn monolithic_and_chunked_uploads_are_accepted_and_validated() {
     let docker = Docker::start().await;
     let uploads = "/v2/shop/blobs/uploads/";
     // A monolithic upload.
@@ -185,7 +185,7 @@ async fn blobs_come_in_several_ways_and_wrong_ones_are_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_those_push_and_pull_who_may_use_the_bucket() {
+async fn push_and_pull_require_bucket_permissions() {
     let mut docker = Docker::start().await;
     let (status, headers, words) = docker.0.request_unsigned("GET", "/v2/", &[], b"").await;
     assert!(status == 401 && words.contains("UNAUTHORIZED"), "{words}");

@@ -35,7 +35,7 @@ async fn versions(nodes: &TestCluster) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_and_uploads_go_after_their_days() {
+async fn objects_and_uploads_expire_when_due() {
     let nodes = TestCluster::start().await;
     let tag = [("x-amz-tagging", "temp=yes")];
     for key in ["log/1", "log/2", "lot", "other"] {
@@ -70,7 +70,7 @@ async fn objects_and_uploads_go_after_their_days() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_versions_go_and_locked_ones_stay() {
+async fn noncurrent_versions_expire_unless_locked() {
     let nodes = TestCluster::start().await;
     let on = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let lock = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</ObjectLockEnabled>\

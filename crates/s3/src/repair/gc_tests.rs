@@ -51,8 +51,8 @@ async fn list(nodes: &TestCluster) -> Vec<QuarantinedBlob> {
     serde_json::from_str::<QuarantinePage>(&body).expect(&body).blobs
 }
 
-/// Starts a cluster on the disks of `old`: node `names[i]` gets the files of `disks[i]`. The
-/// keyspace has the keys of `old` under the prefixes `kept`.
+/// Starts a cluster on an old cluster's disks, assigned to the new nodes in order. Only keys under
+/// the given prefixes are carried over.
 async fn restored(old: &TestCluster, disks: &[&str], names: &[&str], kept: &[&str]) -> TestCluster {
     let mut new = TestCluster::named(&[]).await;
     for prefix in kept {
@@ -78,7 +78,7 @@ async fn restored(old: &TestCluster, disks: &[&str], names: &[&str], kept: &[&st
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_file_without_a_record_stays_however_old_it_is() {
+async fn file_without_a_record_is_kept_regardless_of_age() {
     let nodes = TestCluster::start().await;
     let hub = hub(&nodes, "d");
     let (old, uploading) = (BlobId::new(1_000), BlobId::new(time::now()));
@@ -95,7 +95,7 @@ async fn a_file_without_a_record_stays_however_old_it_is() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_was_away_learns_of_a_deletion_from_its_tombstone() {
+async fn returning_node_applies_deletion_tombstones() {
     let nodes = TestCluster::start().await;
     let (blob, away) = (put_everywhere(&nodes, "/b/x", b"data").await, hub(&nodes, "d"));
     give_old_copy(&nodes, &away, blob);
@@ -109,7 +109,7 @@ async fn a_node_that_was_away_learns_of_a_deletion_from_its_tombstone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stray_copy_goes_only_if_all_holders_verify_theirs() {
+async fn stray_replica_is_removed_only_after_all_holders_verify() {
     let nodes = TestCluster::start().await;
     let (blob, stray) = (put_everywhere(&nodes, "/b/x", &[7; 1_000]).await, hub(&nodes, "d"));
     give_old_copy(&nodes, &stray, blob);
@@ -127,7 +127,7 @@ async fn a_stray_copy_goes_only_if_all_holders_verify_theirs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_record_is_written_again_or_reported() {
+async fn missing_blob_record_is_rebuilt_or_reported() {
     let nodes = TestCluster::start().await;
     put_everywhere(&nodes, "/b/x", b"data").await;
     delete(&nodes, &["blob/"]);
@@ -141,7 +141,7 @@ async fn a_missing_record_is_written_again_or_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_are_adopted_or_recovered_on_shuffled_and_renamed_disks() {
+async fn shards_are_recovered_from_shuffled_and_renamed_disks() {
     let disks = ["a", "b", "c", "d", "e"];
     let old = TestCluster::named(&disks).await;
     let data: Vec<u8> = (0..300_001_u32).flat_map(|n| n.to_le_bytes()).collect();
@@ -169,7 +169,7 @@ async fn parts_are_adopted_or_recovered_on_shuffled_and_renamed_disks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_root_decides_on_quarantined_files() {
+async fn only_root_manages_quarantined_files() {
     let mut nodes = TestCluster::start().await;
     let requests = [
         json!({ "list": { "from": 0 } }),

@@ -82,7 +82,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_ends_begins_anew() {
+    fn timer_resets_when_the_condition_clears() {
         let (mut since, none) = (ConditionTimers::default(), Duration::ZERO);
         assert!(since.has_held_for("a", true, none));
         assert!(!since.has_held_for("a", true, Duration::from_secs(60)));

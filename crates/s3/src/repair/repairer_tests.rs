@@ -41,7 +41,7 @@ async fn until_lost(nodes: &TestCluster, wanted: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_and_deleted_copies_come_back() {
+async fn corrupt_and_missing_replicas_are_repaired() {
     let nodes = TestCluster::start().await;
     let data: Vec<u8> = (0..300_000_u32).flat_map(|n| n.to_le_bytes()).collect();
     nodes.put("/b/large", &data).await;
@@ -90,7 +90,7 @@ async fn damaged_and_deleted_copies_come_back() {
 
 /// Seven nodes erasure-code large objects, and any four of the six shards suffice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_in_parts_outlives_two_of_them() {
+async fn erasure_coded_object_survives_two_lost_shards() {
     let names = ["a", "b", "c", "d", "e", "f", "g"];
     let nodes = TestCluster::named(&names).await;
     let data: Vec<u8> = (0..700_000_u32).flat_map(|n| n.to_le_bytes()).collect();
@@ -162,7 +162,7 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_want_to_make_an_object_one_does() {
+async fn exactly_one_concurrent_conditional_create_succeeds() {
     let nodes = Arc::new(TestCluster::start().await);
     let tasks = (0..64).map(|n: usize| {
         let nodes = nodes.clone();
@@ -182,7 +182,7 @@ async fn of_many_that_want_to_make_an_object_one_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_needs_two_nodes_and_the_third_catches_up() {
+async fn write_needs_two_nodes_and_the_third_catches_up() {
     let mut nodes = TestCluster::start().await;
     nodes.serving[2].close();
     // The node is registered but unreachable.
@@ -206,7 +206,7 @@ async fn a_write_needs_two_nodes_and_the_third_catches_up() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_waits_to_be_asked_for_a_body_and_is_not_gets_no_more_on_that_connection() {
+async fn connection_closes_when_100_continue_is_never_sent() {
     let nodes = TestCluster::start().await;
     let waits = [("expect", "100-continue")];
     for (path, body, status, closes) in [
@@ -221,7 +221,7 @@ async fn who_waits_to_be_asked_for_a_body_and_is_not_gets_no_more_on_that_connec
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_with_fewer_nodes_gets_more_copies() {
+async fn under_replicated_blob_gains_replicas() {
     let mut nodes = TestCluster::start().await;
     nodes.put("/b/x", b"data").await;
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;
@@ -251,7 +251,7 @@ fn spread(nodes: &TestCluster, names: &[&str]) -> Vec<usize> {
 
 /// One node leaves permanently, and another joins.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_move_when_nodes_come_and_go() {
+async fn objects_are_rebalanced_when_nodes_join_and_leave() {
     let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
     let mut nodes = TestCluster::named(&names[..7]).await;
     let data: Vec<u8> = (0..300_000_u32).flat_map(|n| n.to_le_bytes()).collect();
@@ -282,7 +282,7 @@ async fn objects_move_when_nodes_come_and_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_does_not_know_the_secrets_gets_nothing() {
+async fn requests_without_valid_secrets_are_denied() {
     let mut nodes = TestCluster::start().await;
     nodes.put("/b/x", b"data").await;
     let blob = copies(&nodes.node_dir("a"))[0].file_name().expect("a name").to_owned();
@@ -296,7 +296,7 @@ async fn who_does_not_know_the_secrets_gets_nothing() {
 
 /// Rounds start more than an hour apart.
 #[test]
-fn each_copy_has_its_turn_within_a_month() {
+fn every_replica_is_scrubbed_once_a_month() {
     for low in [0_u16, 7, 719, 720, u16::MAX] {
         let mut id = [0; 16];
         id[14..].copy_from_slice(&low.to_be_bytes());

@@ -28,7 +28,7 @@ async fn scrubbed(nodes: &TestCluster) -> Vec<NodeStatus> {
 
 /// Corrupts, truncates, empties or deletes as many replicas or shards as may be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrub_makes_all_whole_again() {
+async fn scrub_repairs_all_recoverable_damage() {
     for names in [&["a", "b", "c"][..], &["a", "b", "c", "d", "e", "f", "g"]] {
         let (nodes, mut rng) = (TestCluster::named(names).await, Rng::new(names.len() as u64));
         let sizes = [1, 5_000, 70_000, 1 << 20, 3_000_000];
@@ -75,7 +75,7 @@ async fn a_scrub_makes_all_whole_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_scrub_names_what_is_lost_and_mends_the_rest() {
+async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     let nodes = TestCluster::start().await;
     nodes.put("/b/lost%20%C3%A4", b"nobody has it").await;
     wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;

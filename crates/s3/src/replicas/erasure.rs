@@ -169,7 +169,7 @@ mod tests {
         Redundancy { data: 8, parity: 3 },
     ];
 
-    /// The parts of so many bytes, as frames.
+    /// Erasure-codes the data, and returns the frames of each shard.
     fn parts(of: Redundancy, data: &[u8]) -> Vec<Vec<Vec<u8>>> {
         let blob = BlobId::new(7);
         let label = BlobLabel::new(blob, "b", "k");
@@ -200,13 +200,13 @@ mod tests {
     }
 
     #[test]
-    fn any_parts_give_back_the_data() {
+    fn data_is_restored_after_tolerated_shard_losses() {
         for of in LAYOUTS {
             let stripe = of.data * FRAME_DATA_BYTES;
             for size in [1, FRAME_DATA_BYTES, stripe - 1, stripe, stripe + 1, 2 * stripe + 70_000] {
                 let data: Vec<u8> = (0..size).map(|n| (n * 31 + n / 253) as u8).collect();
                 let shards = parts(of, &data);
-                // Each part once among the lost, with its neighbours.
+                // Lose each shard in turn, together with its neighbors.
                 for lost in 0..of.total_shards() {
                     let is_lost = |shard: usize| (shard + of.total_shards() - lost) % of.total_shards() < of.parity;
                     let mut found = Vec::new();
@@ -230,9 +230,9 @@ mod tests {
         }
     }
 
-    /// The parity is part of the format: files of an older release are read with it.
+    /// Parity is part of the on-disk format: files from older releases depend on it.
     #[test]
-    fn parity_stays_what_it_is() {
+    fn parity_bytes_are_stable_across_releases() {
         let data: Vec<u8> = (0..4 * FRAME_DATA_BYTES).map(|n| (n % 251) as u8).collect();
         let shards = parts(Redundancy { data: 4, parity: 2 }, &data);
         let begin = |shard: usize| shards[shard][0][..8].to_vec();

@@ -293,7 +293,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_who_knows_the_secret_can_prove_it() {
+    fn peer_authentication_requires_the_secret() {
         let (secret, other) = (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
         let (now, path) = (time::now() / 1_000, "/_synod/blob/1");
         let good = sign_request(&secret, &Method::GET, path, now);

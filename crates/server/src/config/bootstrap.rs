@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_begins_anew_by_mistake() {
+    fn misconfigured_first_start_is_refused() {
         let dir = tempfile::tempdir().expect("a folder");
         let at = |advertised: &str, state: &str, cluster: &str| {
             let mut settings = Settings {

@@ -67,7 +67,7 @@ mod tests {
     use clap::{Args, Command};
 
     #[test]
-    fn what_no_command_reads_is_unknown() {
+    fn variables_no_command_reads_are_reported() {
         let commands = Command::new("synod")
             .subcommand(ServerArgs::augment_args(Command::new("server")))
             .subcommand(WorkerArgs::augment_args(Command::new("worker")));
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kubernetes_sets_for_a_service_is_nobodys_mistake() {
+    fn kubernetes_service_variables_are_recognized() {
         let theirs = [
             "SYNOD_SERVICE_HOST",
             "SYNOD_SERVICE_PORT",

@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_the_flags_of_a_command_line() {
+    fn config_file_maps_to_flags() {
         let text = "# This is the configuration file for the etcd server.\r\n\
             name: 'n1'\r\ndata-dir:\r\nwal-dir: \r\nsnapshot-count: 10000\r\n\
             listen-client-urls: http://10.0.0.1:2379,http://127.0.0.1:2379\r\n\
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn what_could_let_more_in_is_refused() {
+    fn unknown_security_settings_and_malformed_files_are_refused() {
         for (text, wanted) in [
             (
                 "client-transport-security: {client-cert-outh: true}",

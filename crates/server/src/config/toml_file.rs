@@ -45,7 +45,7 @@ mod tests {
     use crate::settings::PartialSettings;
 
     #[test]
-    fn a_mistake_is_told_in_plain_words_with_its_place() {
+    fn errors_use_plain_language_and_give_position() {
         for (text, wanted) in [
             ("\nnmae = \"x\"", "line 2 column 1: \"nmae\" is not known here: is \"name\" meant?"),
             ("name = n1", "line 1 column 8: a text needs quotes around it"),
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_however_it_was_saved() {
+    fn file_with_bom_crlf_or_utf16_is_read() {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join("synod.toml");
         let text = "name = \"n1\"\r\nheartbeat-ms = 30";

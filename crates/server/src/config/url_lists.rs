@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_two_addresses_the_one_is_taken_that_clients_try() {
+    fn ipv4_address_is_preferred_over_ipv6() {
         let both = ["[::1]:2379", "127.0.0.1:2379"].map(|text| text.parse().expect("an address"));
         assert_eq!(prefer_ipv4(both.into_iter()), Some(both[1]));
         assert_eq!(prefer_ipv4([both[0]].into_iter()), Some(both[0]));

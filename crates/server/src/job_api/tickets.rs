@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ticket_covers_one_run_until_it_expires_or_users_change() {
+    fn ticket_covers_one_run_until_expiry_or_user_change() {
         let current = signer("secret", 7);
         let ticket = issue(&current, "a.0.1", 0).expect("a ticket");
         assert!(is_valid(&current, "a.0.1", &ticket, LIFETIME_MS - 1));

@@ -279,7 +279,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_file_is_all_that_is_needed() {
+    fn cluster_file_alone_configures_tls() {
         let mut s = Settings { cluster_file: "c.pem".into(), ..Settings::default() };
         s.listen_client_urls = "http://0.0.0.0:2379,https://[::1]:1".into();
         s.advertise_client_urls = "http://n1.test:2379".into();
@@ -293,7 +293,7 @@ mod tests {
         let named = |host: &str| hosts.iter().any(|named| named == host);
         assert!(named("n1.test") && named("::1") && named("*.s3.test"), "{hosts:?}");
         assert!(!hosts.contains(&"0.0.0.0".to_owned()), "{hosts:?}");
-        // Who has certificates of his own for clients keeps them.
+        // An explicitly configured certificate for the client API is kept.
         let mut s = Settings { cluster_file: "c.pem".into(), ..Settings::default() };
         s.cert_file = "own.pem".into();
         s.fill_derived();

@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_headers_say() {
+    fn credentials_are_parsed_from_headers() {
         let of = |name: &'static str, value: &'static str| {
             parse_credentials(&HeaderMap::from_iter([(
                 http::HeaderName::from_static(name),

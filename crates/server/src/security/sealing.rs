@@ -162,7 +162,7 @@ mod tests {
     use synod_net::ClusterCa;
 
     #[test]
-    fn each_authority_gives_one_key_whatever_the_line_ends() {
+    fn each_ca_yields_one_key_regardless_of_line_endings() {
         let [old, new] = [(); 2].map(|()| ClusterCa::generate().expect("an authority"));
         let both = private_keys(&format!("{old}{new}"));
         assert_eq!(both.len(), 2);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_file_holds_only_long_keys() {
+    fn key_file_accepts_only_long_keys() {
         let key = "k".repeat(KEY_CHARS_MIN);
         assert_eq!(key_lines(&format!("{key}\r\n\n{key}")).map(|keys| keys.len()), Ok(2));
         for text in [String::new(), format!("{key}\nshort"), format!("# {key}")] {

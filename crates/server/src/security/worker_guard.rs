@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn old_nodes_make_the_key_count_only_until_a_ticket_is_judged() {
+    async fn key_fallback_ends_once_a_node_verifies_tickets() {
         let old = node(&[(401, ""), (401, ""), (401, "")]);
         let upgraded = node(&[(401, ""), (200, INVALID), (503, ""), (200, NO_USERS)]);
         let verifier = Verifier::new(vec![old, upgraded], Access::default());

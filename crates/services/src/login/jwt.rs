@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn claims_of_others_are_read_as_etcd_reads_them() {
+    fn external_claims_are_validated_as_in_etcd() {
         let (users, ours) = (AuthStore { revision: 4, ..AuthStore::default() }, jwt("ES256", 60));
         let encode = |part: String| BASE64_URL_SAFE_NO_PAD.encode(part);
         let now = now_s() as f64;
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_ends_with_its_time_and_with_a_change_of_users() {
+    fn token_expires_with_ttl_or_auth_revision() {
         let (users, jwt_es) = (AuthStore::default(), jwt("ES256", 60));
         let token = jwt_es.issue(&users, "ann").expect("it signs");
         let read = |jwt: &Jwt, users: &AuthStore, token: &str| {

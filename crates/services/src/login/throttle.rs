@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_by_user_and_address() {
+    fn login_backoff_grows_per_user_and_address() {
         let (all, begun) = (LoginThrottle::new(3, 30), Instant::now());
         let (a, b): (IpAddr, IpAddr) = ([10, 0, 0, 1].into(), [10, 0, 0, 2].into());
         let mut pauses = Vec::new();
@@ -139,14 +139,14 @@ mod tests {
             all.record_attempt(&n.to_string(), a, false, begun);
         }
         assert_eq!(lock(&all.failures).len(), TRACKED_MAX);
-        // Without a pause there is none.
+        // A maximum delay of zero disables the backoff.
         let none = LoginThrottle::new(0, 0);
         none.record_attempt("ann", a, false, begun);
         assert_eq!(none.remaining_backoff("ann", a, begun), None);
     }
 
     #[test]
-    fn one_address_fills_its_own_line_only() {
+    fn login_queue_is_limited_per_address() {
         let all = LoginThrottle::new(3, 30);
         let a = [10, 0, 0, 1].into();
         let waiting: Vec<_> = (0..40).filter_map(|_| all.hash_queue(a)).collect();

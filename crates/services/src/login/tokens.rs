@@ -146,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_good_until_the_password_changes() {
+    fn token_is_valid_until_password_changes() {
         let ann = User { number: 7, ..User::default() };
         let mut users = AuthStore { secret: "secret".into(), ..AuthStore::default() };
         users.users.insert("ann".into(), ann.clone());
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_that_is_used_stays_good() {
+    fn using_a_token_extends_its_lifetime() {
         let (tokens, expiry) = (Tokens::new(300, None), 1_000);
         assert!(tokens.check_and_extend("idle", expiry, 999) && !tokens.check_and_extend("unused", expiry, 1_000));
         for now in [999, 1_290, 1_580] {

@@ -207,7 +207,7 @@ mod tests {
         all
     }
 
-    /// The keyring as a node with these master keys reads it.
+    /// Decodes the keyring as a node with these master keys would.
     fn read(keyring: &Keyring, names: &[&str]) -> Keyring {
         Keyring::decode(&keyring.encode().expect("JSON"), &masters(names)).expect("a keyring")
     }
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_opens_only_unchanged_under_its_name_with_the_key() {
+    fn decryption_needs_right_key_name_and_intact_data() {
         let (keyring, sealed) = sealed_with_old();
         assert_eq!(read(&keyring, &["old"]).open(b"name", &sealed), Ok(Bytes::from("value")));
         assert_eq!(read(&keyring, &["other"]).open(b"name", &sealed), Err(wrong_key()));
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_master_key_replaces_the_old_one() {
+    fn new_master_key_replaces_old_one() {
         let (keyring, sealed) = sealed_with_old();
         let both = masters(&["old", "new"]);
         let shared = keyring.shared_with(&both).expect("wraps").expect("one more wrap");
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_key_that_is_found_again_opens_its_values() {
+    fn recovered_master_key_decrypts_its_values() {
         let (keyring, sealed) = sealed_with_old();
         let rotated = read(&keyring, &["new"]).rotated(&masters(&["new"])).expect("a keyring");
         assert_eq!(rotated.check(), Ok(()));

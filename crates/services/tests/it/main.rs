@@ -1,4 +1,4 @@
-//! The services of a member in this process, called as functions.
+//! Calls the services of an in-process member directly.
 
 use bytes::Bytes;
 use std::net::{SocketAddr, TcpListener};
@@ -20,7 +20,7 @@ use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::task::JoinSet;
 
-/// What a test waits for comes within this time.
+/// The timeout for every wait in these tests.
 const PATIENCE: Duration = Duration::from_secs(20);
 
 struct Member {
@@ -28,7 +28,7 @@ struct Member {
     _dir: TempDir,
 }
 
-/// The only member of a new cluster, which leads.
+/// Starts a single-member cluster and waits until the member is leader.
 async fn start() -> Member {
     let dir = tempfile::tempdir().expect("a directory");
     let handle = synod_host::start(config(dir.path())).await.expect("the member starts");
@@ -86,7 +86,7 @@ fn put(key: &'static str) -> Op {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_learns_from_the_error_what_is_wrong() {
+async fn lock_errors_identify_their_cause() {
     let Member { cell, _dir } = start().await;
     let acquire = |session| AcquireRequest { name: "x".into(), session, ..AcquireRequest::default() };
     let refused = lock::acquire(&cell, acquire(0)).await.expect_err("no session");
@@ -100,7 +100,7 @@ async fn a_caller_learns_from_the_error_what_is_wrong() {
     let only_try = AcquireRequest { try_only: true, ..acquire(other) };
     let taken = lock::acquire(&cell, only_try).await.expect_err("held");
     assert!(matches!(&taken, Error::LockHeld(why) if why.contains("is held by")), "{taken}");
-    // A write with the sequencer is done while it is good.
+    // A fenced write succeeds while the sequencer is valid.
     let shown = || WriteCredentials { fence: Some(held.sequencer.clone()), jobs: false };
     cell.write(put("a"), shown()).await.expect("it holds");
     lock::release(&cell, &held.sequencer).await.expect("it held");
@@ -109,7 +109,7 @@ async fn a_caller_learns_from_the_error_what_is_wrong() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_synod_keeps_for_itself_is_no_clients_to_write() {
+async fn clients_cannot_write_reserved_keys() {
     let Member { cell, _dir } = start().await;
     let write = |op| cell.write(op, WriteCredentials::default());
     let all = || {
@@ -136,7 +136,7 @@ async fn what_synod_keeps_for_itself_is_no_clients_to_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_knows_the_registry_without_decoding_keys() {
+async fn node_reads_service_registry_locally() {
     let Member { cell, _dir } = start().await;
     let mode = ServiceMode::ActiveActive;
     for (service, instance) in [("web", "a"), ("web", "b"), ("db", "a")] {
@@ -159,7 +159,7 @@ async fn a_node_knows_the_registry_without_decoding_keys() {
     assert_eq!((health.active, health.healthy, health.instances), (2, 2, 2));
 }
 
-/// Work that is done at once.
+/// A leader job that finishes immediately.
 struct Short;
 
 impl LeaderJob for Short {
@@ -171,7 +171,7 @@ impl LeaderJob for Short {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_does_its_work_and_counts_it() {
+async fn leader_runs_and_counts_background_jobs() {
     let Member { cell, _dir } = start().await;
     cell.jobs().add(Short);
     cell.jobs().add(AutoCompaction::new(1, 0).expect("a period"));
@@ -189,9 +189,10 @@ async fn a_leader_does_its_work_and_counts_it() {
     until(|| cell.handle().published().compacted() >= newest).await;
 }
 
-/// More than a command may look at before it is applied apart.
+/// There are more waiters than the number of keys a command may scan before it is applied in the
+/// background.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_crowd_waits_for_one_lock() {
+async fn many_lock_waiters_use_bounded_memory() {
     let Member { cell, _dir } = start().await;
     let crowd = 2 * CellLimits::default().inline_keys_max;
     let before = resident();
@@ -213,7 +214,7 @@ async fn a_crowd_waits_for_one_lock() {
         assert!(begun.elapsed() < scaled(PATIENCE), "only {} wait", queue.waiters.len());
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    // Some KiB each, and what a node takes for itself.
+    // A few KiB per waiter, plus the node's own overhead.
     let grown = resident().saturating_sub(before) >> 20;
     assert!(grown < 200, "{crowd} clients that wait take {grown} MiB");
     for _ in 0..5 {
@@ -222,9 +223,9 @@ async fn a_crowd_waits_for_one_lock() {
     }
 }
 
-/// Half a snapshot is no new cluster.
+/// A partly restored snapshot must not start as a new cluster.
 #[tokio::test]
-async fn a_folder_that_is_half_restored_begins_nothing() {
+async fn partly_restored_directory_refuses_to_start() {
     let dir = tempfile::tempdir().expect("a directory");
     let config = config(dir.path());
     let target = || {
@@ -237,9 +238,9 @@ async fn a_folder_that_is_half_restored_begins_nothing() {
     target().expect("it can be begun again");
 }
 
-/// Connections are served by few threads: one that reads a million pairs is none of them.
+/// Few threads serve connections, so a large read must not run on one of them.
 #[tokio::test]
-async fn long_ranges_are_read_and_encoded_elsewhere() {
+async fn large_ranges_are_read_on_another_thread() {
     let Member { cell, _dir } = start().await;
     for from in (0..1_100).step_by(100) {
         let put = |i: i32| PutRequest { key: format!("k/{i:04}").into(), ..PutRequest::default() };

@@ -145,12 +145,12 @@ mod tests {
     }
 
     #[test]
-    fn what_an_order_explains_is_good() {
+    fn serializable_history_is_accepted() {
         let history = [
             txn((0, 10), &[(1, &[]), (2, &[])], &[(1, 7), (2, 7)]),
             txn((5, 15), &[(1, &[7]), (2, &[7])], &[(1, 8)]),
             txn((6, 9), &[(1, &[]), (2, &[])], &[]),
-            // Never answered: done, and not done.
+            // Two transactions without a response: one committed, one did not.
             txn((20, 0), &[(2, &[7])], &[(2, 9)]),
             txn((20, 0), &[(2, &[7])], &[(2, 10)]),
         ];
@@ -158,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn what_none_does_is_found() {
+    fn non_serializable_histories_are_rejected() {
         let both = txn((0, 10), &[(1, &[]), (2, &[])], &[(1, 7), (2, 7)]);
         let end = lists(&[(1, &[7]), (2, &[7])]);
         for (what, more) in [
@@ -171,7 +171,7 @@ mod tests {
             assert!(check(&[both.clone(), more], &end).is_err(), "{what}");
         }
         assert!(check(&[], &end).is_err(), "nobody wrote it");
-        // Each reads what the other has not written yet.
+        // Write skew: each reads a key before the other writes it.
         let skew = [txn((0, 9), &[(1, &[])], &[(2, 1)]), txn((0, 9), &[(2, &[])], &[(1, 2)])];
         assert!(check(&skew, &lists(&[(1, &[2]), (2, &[1])])).is_err());
     }

@@ -1,4 +1,4 @@
-//! A folder with an input, and jobs that run over it.
+//! A temporary directory with input files, and helpers to run jobs on them.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use synod_streaming::{LocalRunner, PreparedJob, JobError, CancelHandle, JobReque
 
 pub struct Kit(tempfile::TempDir);
 
-/// A job that is done.
+/// A completed job.
 pub struct Done {
     pub output: PathBuf,
-    /// What is in the parts, in order.
+    /// The contents of the output part files, in order.
     pub parts: Vec<Vec<u8>>,
     pub totals: JobTotals,
 }
@@ -24,7 +24,7 @@ impl ProgressObserver for Nobody {
     fn on_attempt_end(&self, _: &TaskTracker, _: Option<&TaskFailure>) {}
 }
 
-/// A script for the shell; none without one.
+/// Returns the command that runs a shell script, or no command if the script is empty.
 pub fn program(script: &str) -> Vec<String> {
     let words = ["sh", "-c", script].map(str::to_owned);
     if script.is_empty() { Vec::new() } else { words.to_vec() }
@@ -37,7 +37,7 @@ impl Kit {
         Kit(folder)
     }
 
-    /// Lines pass as they are.
+    /// Returns a job that passes lines through unchanged.
     pub fn job() -> Job {
         Job { name: "test".into(), ..Job::default() }
     }
@@ -75,7 +75,7 @@ impl Kit {
         (prepared, done)
     }
 
-    /// Runs it; an output that was there is gone.
+    /// Runs the job, removing any previous output first.
     pub fn run(&self, job: &Job) -> Result<Done, TaskFailure> {
         if self.folder().join("out/_SUCCESS").exists() {
             std::fs::remove_dir_all(self.folder().join("out")).expect("it is removed");
@@ -91,13 +91,13 @@ impl Kit {
         self.run(job).map(|done| done.totals).expect_err("it fails")
     }
 
-    /// What a script prints.
+    /// Runs a shell script, and returns its stdout.
     pub fn shell(&self, script: &str) -> Vec<u8> {
         let mut shell = Command::new("sh");
         shell.args(["-c", script]).current_dir(self.folder()).output().expect("a shell").stdout
     }
 
-    /// What the same programs give in a pipeline.
+    /// Returns the output of the same programs in a shell pipeline.
     pub fn pipeline(&self, mapper: &str, reducer: &str) -> Vec<u8> {
         let script = "for f in in/[!_]*; do cat \"$f\"; done | sh -c \"$0\" |
             LC_ALL=C sort -s -t \"$(printf '\\t')\" -k1,1 | sh -c \"$1\"";
@@ -107,13 +107,13 @@ impl Kit {
     }
 }
 
-/// Puts the output in its place; where that is.
+/// Commits the output, and returns its path.
 pub fn finish(job: PreparedJob, reports: &BTreeMap<TaskId, TaskReport>) -> String {
     let summary = JobSummary::from_reports(&job.plan, reports, 1_000);
     job.commit(reports, &summary).expect("it ends")
 }
 
-/// The parts of an output, in order.
+/// Reads the part files of an output, in order.
 fn parts(output: &Path) -> Vec<Vec<u8>> {
     let files = std::fs::read_dir(output).expect("a folder").flatten();
     let mut parts: Vec<PathBuf> = files.map(|file| file.path()).collect();

@@ -1,4 +1,4 @@
-//! Jobs on this machine beside the same programs in a pipeline: `cat | mapper | sort | reducer`.
+//! Compares local jobs with the same programs in a pipeline: `cat | mapper | sort | reducer`.
 
 mod fixtures;
 
@@ -8,7 +8,7 @@ use std::io::Write;
 use synod_mapreduce::{FailureCause, Job, Phase, TaskTracker, JobStatus};
 use synod_streaming::{JobError, TaskContext, CancelHandle, locate_line};
 
-/// Words with a 1, and their sums.
+/// The word count mapper and reducer.
 const COUNT: [&str; 2] = [
     "tr -cs '[:alnum:]' '\\n' | awk 'NF { print $0 \"\\t1\" }'",
     "awk -F '\\t' '$1 != k { if (NR > 1) print k \"\\t\" n; k = $1 \"\"; n = 0 } { n += $2 }
@@ -20,7 +20,7 @@ fn counts() -> Job {
 }
 
 #[test]
-fn a_word_count_is_that_of_a_pipeline_however_it_is_cut() {
+fn word_count_matches_a_pipeline_for_any_split() {
     let kit = Kit::new();
     let text: String = (0..20_000).map(|n| format!("w{} w{} x\n", n % 97, n % 1_009)).collect();
     kit.input("a.txt", text.as_bytes());
@@ -70,9 +70,9 @@ fn lines_are_sorted_by_several_fields() {
     assert!(parts.iter().filter(|part| !part.is_empty()).count() > 1);
 }
 
-/// The combiner may print in any order, and gets a buffer's lines at a time.
+/// The combiner may print in any order, and gets one buffer of lines at a time.
 #[test]
-fn a_combiner_changes_no_result() {
+fn combiner_does_not_change_the_result() {
     let kit = Kit::new();
     let line = |n: u32| format!("w{}\t{n:0400}\n", n % 997);
     kit.input("a.txt", (0..100_000).map(line).collect::<String>().as_bytes());
@@ -90,7 +90,7 @@ fn a_combiner_changes_no_result() {
 }
 
 #[test]
-fn compressed_input_is_that_of_the_plain_files() {
+fn compressed_input_matches_plain_input() {
     let kit = Kit::new();
     let text: String = (0..30_000).map(|n| format!("line {n}\t{}\n", n * n)).collect();
     let halves = text.as_bytes().split_at(text.len() / 3);
@@ -106,7 +106,7 @@ fn compressed_input_is_that_of_the_plain_files() {
         use ruzstd::encoding::{CompressionLevel, compress_to_vec};
         compress_to_vec(bytes, CompressionLevel::Fastest)
     };
-    // Each as two files put together, and one with a frame that readers pass over.
+    // Each file is two concatenated streams, and the zstd file has a skippable frame.
     kit.input("a.gz", &[gzip(halves.0), gzip(halves.1)].concat());
     kit.input("b.bz2", &[bzip2(halves.0), bzip2(halves.1)].concat());
     let skipped = b"\x50\x2a\x4d\x18\x03\0\0\0abc".to_vec();
@@ -126,9 +126,9 @@ fn compressed_input_is_that_of_the_plain_files() {
     assert_eq!(kit.prepare(&["in"], &job).expect_err("it is refused").exit_code(), 2);
 }
 
-/// Several runs of one map, and more files than are read at once.
+/// Covers several sorted runs from one map, and more files than one merge pass reads.
 #[test]
-fn what_does_not_fit_into_memory_is_sorted_too() {
+fn input_larger_than_memory_is_sorted() {
     let kit = Kit::new();
     let mut rng = synod_base::Rng::new(7);
     for file in 0..80 {
@@ -146,7 +146,7 @@ fn what_does_not_fit_into_memory_is_sorted_too() {
 }
 
 #[test]
-fn files_as_people_save_them() {
+fn handles_bom_line_endings_and_binary_input() {
     let kit = Kit::new();
     kit.input("1", b"\xef\xbb\xbfwindows\t1\r\nmac\t2\rno tab\r\n\r\nlast\t3");
     kit.input("2", b"bytes\t\xff\x00\n");
@@ -159,14 +159,14 @@ fn files_as_people_save_them() {
     let job = Job { reduces: 0, mapper: program("cat"), ..Kit::job() };
     let parts = kit.run(&job).expect("it runs").parts;
     assert_eq!(parts[0], b"windows\t1\nmac\t2\nno tab\t\n\t\nlast\t3\n");
-    // As Hadoop's format with keys and values has them.
+    // As in Hadoop's `KeyValueTextInputFormat`.
     kit.input("1", b"one,two,three\r\nfour\n");
     let job = Job { pairs: Some(b','), mapper: program("sed s/^/+/"), ..job };
     assert_eq!(kit.run(&job).expect("it runs").parts[0], b"+one\ttwo,three\n+four\t\n");
 }
 
 #[test]
-fn a_reducer_without_input_runs_and_prints_nothing() {
+fn reducer_without_input_runs_but_produces_no_output() {
     let kit = Kit::new();
     kit.input("empty", b"");
     let reducer = program("cat; echo never; echo reporter:counter:g,runs,1 >&2");
@@ -176,7 +176,7 @@ fn a_reducer_without_input_runs_and_prints_nothing() {
 }
 
 #[test]
-fn programs_find_their_task_in_the_environment() {
+fn task_details_are_passed_in_the_environment() {
     let kit = Kit::new();
     kit.input("a", b"x\n");
     let script = "cat >/dev/null; basename \"$map_input_file\"; echo $mapreduce_task_partition \
@@ -188,7 +188,7 @@ fn programs_find_their_task_in_the_environment() {
     assert_eq!(std::fs::read(done.output.join("side")).expect("a file"), b"side\n");
 }
 
-/// Their lines stay apart, also without an end, and come in the order of the files.
+/// Lines from different files stay separate, even without a final newline, and keep the file order.
 #[test]
 fn small_files_share_tasks() {
     let kit = Kit::new();
@@ -200,14 +200,14 @@ fn small_files_share_tasks() {
     let lines = wanted(|name| format!("a {name}\t\nb {name}\t\n"));
     assert_eq!(done.parts.concat(), lines.as_bytes());
     assert_eq!((done.totals.maps, done.totals.map.read), (9, 300 * 12));
-    // Who asks for its file gets one after the other, and need not end its last line.
+    // A mapper that reads its input file name runs once per file, and may omit the final newline.
     kit.file("own.sh", b"read line; printf %s \"$(basename $mapreduce_map_input_file) $line\"");
     let asks = Job { mapper: ["sh", "own.sh"].map(str::to_owned).to_vec(), ..job.clone() };
     let done = kit.run(&asks).expect("it runs");
     let lines = wanted(|name| format!("{name} a {name}\t\n"));
     assert_eq!(done.parts.concat(), lines.as_bytes());
     assert!((64..=75).contains(&done.totals.maps), "{}", done.totals.maps);
-    // A failure is found in its file, and can be left out there, however the mapper runs.
+    // A bad line is traced to its file and can be skipped, in both mapper modes.
     let script = "while read a b; do [ \"$a $b\" != 'b 033' ] || exit 3; echo $a; done";
     for per_file in [false, true] {
         let bad = Job { mapper: program(script), attempts: 2, per_file, ..job.clone() };
@@ -224,7 +224,7 @@ fn small_files_share_tasks() {
 }
 
 #[test]
-fn a_failure_names_the_line_and_the_last_words() {
+fn failure_reports_the_input_line_and_stderr() {
     let kit = Kit::new();
     let text: String = (1..=2_000).map(|n| format!("line {n}\n")).collect();
     kit.input("a", text.as_bytes());
@@ -235,16 +235,16 @@ fn a_failure_names_the_line_and_the_last_words() {
     assert_eq!((&*broken.end, &*broken.stderr), ("exit code 3", &["no 1234".to_owned()][..]));
     let record = broken.record.expect("a line");
     assert_eq!((record.text.as_str(), record.line), ("line 1234", 1_234));
-    // What failed leaves its folder to the next run.
+    // A failed job does not block the output directory for the next run.
     assert!(kit.run(&Kit::job()).is_ok());
 }
 
 #[test]
-fn lines_at_which_a_program_fails_are_left_out_if_asked() {
+fn bad_lines_are_skipped_when_enabled() {
     let kit = Kit::new();
     let line = |n: u32| format!("line {n} {}\n", "x".repeat(90));
     kit.input("a", (1..=20_000).map(line).collect::<String>().as_bytes());
-    // It looks at each line when it has it; awk reads several before.
+    // Python handles each line as it arrives; awk would read ahead.
     let script = "import sys
 for line in sys.stdin:
     number = line.split()[1]
@@ -260,7 +260,7 @@ for line in sys.stdin:
 }
 
 #[test]
-fn programs_that_cannot_run_or_do_nothing() {
+fn handles_missing_hanging_and_early_exiting_programs() {
     let kit = Kit::new();
     kit.input("a", b"x\n");
     kit.file("dos.sh", b"#!/bin/sh\r\ncat\r\n");
@@ -273,7 +273,7 @@ fn programs_that_cannot_run_or_do_nothing() {
     assert!(why(&["./dos.sh"], 0).contains("its first line ends with CR LF"));
     assert!(why(&["sleep", "60"], 1).contains("did not read, write or report anything for 1 s"));
     assert!(why(&["sh", "-c", "kill -9 $$"], 0).contains("ended by signal 9"));
-    // A script without a first line that names its interpreter is the shell's.
+    // A script without a shebang runs in the shell.
     let mapper = vec!["./bare.sh".to_owned()];
     assert_eq!(kit.run(&Job { mapper, ..Kit::job() }).expect("it runs").parts, [b"x\t\n"]);
     // A program may end before it has read everything.
@@ -282,9 +282,9 @@ fn programs_that_cannot_run_or_do_nothing() {
     assert_eq!(kit.run(&job).expect("it runs").parts, [b"many\t\nx\t\n"]);
 }
 
-/// A flipped bit in what one task has written for another.
+/// Flips a bit in a map's output before the reducer reads it.
 #[test]
-fn what_is_damaged_between_tasks_is_made_anew() {
+fn corrupt_map_output_is_recomputed() {
     let kit = Kit::new();
     let text: String = (0..3_000).map(|n| format!("{}\t{n}\n", n % 77)).collect();
     for name in ["a", "b", "c"] {
@@ -315,7 +315,7 @@ fn what_is_damaged_between_tasks_is_made_anew() {
 }
 
 #[test]
-fn what_cannot_begin_is_refused_with_hadoops_codes() {
+fn invalid_jobs_are_rejected_with_hadoop_exit_codes() {
     let kit = Kit::new();
     let code = |input: &str, job: &Job| {
         let refused = kit.prepare(&[input], job).expect_err("it is refused");
@@ -327,11 +327,11 @@ fn what_cannot_begin_is_refused_with_hadoops_codes() {
     std::fs::create_dir(kit.folder().join("in/inner")).expect("a folder");
     let (number, why) = code("in", &Kit::job());
     assert!(number == 2 && why.contains("recursive = true"), "{why}");
-    // Nobody waits for the maps to hear of that.
+    // A missing reducer is reported before the maps run.
     let misspelled = Job { reducer: vec!["./redcue.sh".into()], ..Kit::job() };
     let (number, why) = code("in/a", &misspelled);
     assert!(number == 3 && why.contains("redcue.sh is not there"), "{why}");
-    // Two jobs do not share an output, and a complete one is not touched.
+    // Two jobs cannot share an output directory, and a completed output is not overwritten.
     let first = kit.prepare(&["in/a"], &Kit::job()).expect("it begins");
     assert!(matches!(kit.prepare(&["in/a"], &Kit::job()), Err(JobError::Exists(_))));
     finish(first, &BTreeMap::new());

@@ -1,5 +1,4 @@
-//! Alerts of real clusters: those that are in the program, those that people bring, and the
-//! commands about them.
+//! Alerting on real clusters: built-in rules, user-supplied rules, and the related commands.
 
 use crate::common;
 
@@ -36,7 +35,7 @@ fn text(out: &Output) -> String {
     String::from_utf8_lossy(&all).into_owned()
 }
 
-/// The names of series in an expression.
+/// Collects the metric names in an expression.
 fn names(node: &Node, found: &mut BTreeSet<String>) {
     let of = |s: &synod_promql::ast::Selector, found: &mut BTreeSet<String>| {
         let name = s.matchers.iter().find(|m| m.name == NAME).and_then(|m| m.equal_to());
@@ -90,7 +89,7 @@ fn until<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
     }
 }
 
-/// All rules were evaluated, without an error.
+/// Returns the number of rules if all were evaluated without an error.
 fn healthy(cluster: &Cluster) -> Result<usize, String> {
     let answer = get(cluster, "/api/v1/rules").ok_or("not ready")?;
     let groups = answer["data"]["groups"].as_array().expect("a list").clone();
@@ -103,14 +102,14 @@ fn healthy(cluster: &Cluster) -> Result<usize, String> {
 }
 
 #[test]
-fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told() {
+fn builtin_and_etcd_alerts_evaluate_and_detect_node_loss() {
     let dir = tempfile::tempdir().expect("a folder");
     let quick = "groups: [{name: quick, interval: 500ms, rules: [{alert: Down, expr: node_status == 0, \
                  for: 1s, labels: {severity: page}, annotations: {summary: '{{ $labels.node }} is gone'}}]}]";
     std::fs::write(dir.path().join("quick.yml"), quick).expect("the rules");
     let mixin = root().join("crates/synod/tests/cluster/alerts/etcd_mixin.yml");
     let rules = format!("{},{}", dir.path().join("*.yml").display(), mixin.display());
-    // Nobody listens there: the families about receivers are there all the same.
+    // Nothing listens on this port, but configuring it exports the receiver metrics.
     let settings = [
         "--monitor-scrape-ms",
         "200",
@@ -118,7 +117,7 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
         &rules,
         "--monitor-webhooks",
         "http://127.0.0.1:1/",
-        // The same for jobs, and for ZooKeeper.
+        // Likewise, export the job and ZooKeeper metrics.
         "--jobs",
         "--listen-zookeeper-urls",
         "http://127.0.0.1:0",
@@ -127,12 +126,12 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
     let endpoint = cluster.endpoint(0);
     let put = synod(&["put", "a", "b", "--endpoints", &endpoint]);
     assert!(put.status.success(), "{}", text(&put));
-    // It has metrics, and never a process.
+    // An unschedulable service has metrics but never starts a process.
     let service = ["--gpus", "9", "--anyway", "--detach", "--command", "true"];
     let deployed = synod(&[&["deploy", "web", "--endpoints", &endpoint], &service[..]].concat());
     assert!(deployed.status.success(), "{}", text(&deployed));
     let shipped = root().join("alerts/synod.yml");
-    // Only nodes with certificates, or with objects, have these.
+    // Only nodes with TLS or object storage export these.
     let others = ["synod_certificate", "synod_tls", "synod_object"];
     let is_own = |name: &&String| !others.iter().any(|other| name.starts_with(other));
     for name in names_of(&shipped).union(&names_of(&mixin)).filter(is_own) {
@@ -152,7 +151,7 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
         firing.map(|a| a["labels"]["alertname"].as_str().expect("a name").to_owned()).collect()
     };
     let mut wrong = firing(&cluster);
-    // The machine that this runs on may be short of either.
+    // The test machine may really be low on disk or memory.
     wrong.retain(|n| !["SynodDiskNearlyFull", "SynodMemoryLow"].contains(&n.as_str()));
     assert_eq!(wrong, Vec::<String>::new(), "nothing is wrong with a new cluster");
     let listed = text(&synod(&["rules", "list", "--endpoints", &endpoint]));
@@ -171,7 +170,7 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
     let json = synod(&["alerts", "--output", "json", "--endpoints", &endpoint]);
     let json: Value = serde_json::from_slice(&json.stdout).expect("JSON");
     assert!(json["alerts"].to_string().contains("\"alertname\":\"Down\""), "{json}");
-    // Two of three are enough; one is not.
+    // Two of three nodes are a quorum; one is not.
     let few = |firing: Vec<String>| firing.iter().any(|name| name == "InsufficientMembers");
     assert!(!few(firing(&cluster)), "{:?}", firing(&cluster));
     cluster.kill(1);
@@ -182,7 +181,7 @@ fn shipped_and_etcds_alerts_evaluate_on_a_live_cluster_and_a_lost_node_is_told()
 }
 
 #[test]
-fn the_shipped_alerts_pass_their_tests_here_and_with_promtool() {
+fn builtin_alert_tests_pass_in_synod_and_promtool() {
     let file = root().join("alerts/synod_test.yml");
     let path = file.to_str().expect("a name");
     for out in [synod(&["rules", "test", path]), promtool(&["test", "rules", path])] {
@@ -200,7 +199,7 @@ fn the_shipped_alerts_pass_their_tests_here_and_with_promtool() {
 }
 
 #[test]
-fn check_and_test_end_with_promtools_codes() {
+fn rules_check_and_test_match_promtool_exit_codes() {
     let dir = tempfile::tempdir().expect("a folder");
     let at = |name: &str| dir.path().join(name).display().to_string();
     let write =

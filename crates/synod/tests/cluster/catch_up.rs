@@ -50,7 +50,7 @@ fn wait_for_compaction(cluster: &Cluster, node: usize, index: u64) {
 }
 
 #[test]
-fn one_snapshot_and_then_the_journal() {
+fn member_catches_up_from_one_snapshot_then_journal() {
     let mut cluster = Cluster::with_net_and(3, &SETTINGS);
     let leader = cluster.leader();
     let member = (leader + 1) % 3;

@@ -1,5 +1,5 @@
-//! Two cells on one cluster: etcdctl works on both, and what is moved between them is never half
-//! there, whichever nodes die.
+//! Two cells on one cluster: etcdctl works on both, and cross-cell transactions stay atomic when
+//! nodes fail.
 
 use crate::common;
 use common::shell::{run, text, until};
@@ -32,7 +32,8 @@ pub fn make_orders(cluster: &Cluster) {
     assert!(made.status.success(), "{}", text(&made.stderr));
 }
 
-/// A node's member of a cell has a number of its own. Cuts hold for both.
+/// Registers each node's member id for the second cell with the test network, so that partitions
+/// affect both cells.
 pub fn learn_members(cluster: &Cluster) {
     for node in 0..cluster.nodes.len() {
         until("each node takes part", || {
@@ -67,12 +68,12 @@ fn etcdctl_works_on_every_cell_at_the_same_address() {
             assert_eq!(out.trim(), value, "{key} after {node}: {err}");
         }
     }
-    // Each has revisions of its own.
+    // Each cell has its own revisions.
     let (_, out, _) = call(&cluster, 0, &["get", "/orders/", "--prefix", "--rev=2"]);
     assert!(out.contains("v0"), "{out}");
     let (ok, _, err) = call(&cluster, 0, &["get", "/", "--prefix"]);
     assert!(!ok && err.contains("cells main and orders"), "{err}");
-    // What was written stays when all nodes start again.
+    // Writes survive a restart of all nodes.
     for node in 0..3 {
         cluster.kill(node);
     }
@@ -83,7 +84,7 @@ fn etcdctl_works_on_every_cell_at_the_same_address() {
     until("the cell is there again", || call(&cluster, 1, &["get", "/orders/1"]).1.contains("v2"));
     let listed = run(&cluster.endpoints(), &["cell", "list", "--output", "json"]);
     assert!(text(&listed.stdout).contains(r#""name":"orders""#), "{}", text(&listed.stdout));
-    // It goes with its keys only if that is said.
+    // Removing a non-empty cell requires `--with-keys`.
     until("a refusal", || {
         let removed = run(&cluster.endpoints(), &["cell", "remove", "orders"]);
         text(&removed.stderr).contains("has keys")
@@ -95,7 +96,7 @@ fn etcdctl_works_on_every_cell_at_the_same_address() {
 }
 
 #[test]
-fn a_cell_with_addresses_of_its_own_is_a_whole_etcd_there() {
+fn cell_serves_full_etcd_api_on_its_own_ports() {
     let cluster = with_orders(3);
     let ports = ["cell", "change", "orders", "--port-offset", "9000"];
     let changed = run(&cluster.endpoints(), &ports);
@@ -105,7 +106,7 @@ fn a_cell_with_addresses_of_its_own_is_a_whole_etcd_there() {
         output(&etcdctl(), &[&["--endpoints", &own, "--command-timeout=20s"], args].concat())
     };
     until("it listens", || call(&["endpoint", "health"]).0);
-    // Clients that ask for the members stay in the cell.
+    // The member list has the cell's URLs, so clients that sync endpoints stay in the cell.
     let members = call(&["member", "list"]).1;
     assert!(members.contains(&format!("http://{own}")), "{members}");
     let lock = run(&cluster.endpoints(), &["lock", "/orders/x", "--", "true"]);
@@ -125,9 +126,9 @@ fn a_cell_with_addresses_of_its_own_is_a_whole_etcd_there() {
     assert!(refused.status.success(), "main has leases, too: {}", text(&refused.stderr));
 }
 
-/// Without addresses of its own, too.
+/// The cell does not need its own ports for this.
 #[test]
-fn a_cell_is_looked_after_by_its_name() {
+fn maintenance_commands_select_cell_by_name() {
     let mut cluster = with_orders(3);
     let all = cluster.endpoints();
     let done = |args: &[&str]| {
@@ -164,7 +165,7 @@ fn a_cell_is_looked_after_by_its_name() {
     assert!(!run(&all, &["get", "/orders/bound"]).status.success());
     let refused = run(&all, &["cell", "change", "main", "--quota-bytes", "1"]);
     assert!(text(&refused.stderr).contains("settings of the nodes"), "{refused:?}");
-    // Its quota is its own, and can be raised, also while a member is away.
+    // The cell has its own quota, which can be raised even while a member is down.
     cluster.kill(2);
     done(&["cell", "change", "orders", "--quota-bytes", "100000"]);
     let large = "x".repeat(90_000);
@@ -205,7 +206,7 @@ fn get(key: &str) -> pb::RequestOp {
     pb::RequestOp { request: Some(pb::request_op::Request::RequestRange(range)) }
 }
 
-/// Amount and revision of each account that was read.
+/// Returns the balance and revision of each account that was read.
 fn amounts(responses: &[pb::ResponseOp]) -> Vec<(i64, i64)> {
     let read = responses.iter().map(|r| match &r.response {
         Some(pb::response_op::Response::ResponseRange(r)) => {
@@ -228,14 +229,14 @@ async fn transact(
     }
 }
 
-/// What became of the transfers: their numbers.
+/// Transfer ids, by outcome.
 #[derive(Default)]
 struct Seen {
     done: BTreeSet<u64>,
     refused: BTreeSet<u64>,
 }
 
-/// Moves amounts until told to end. Each transfer leaves a receipt in both cells.
+/// Makes transfers until stopped. Each transfer writes a receipt in both cells.
 async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &AtomicU64) -> Seen {
     let channel = |address: &String| {
         let address = Endpoint::from_shared(format!("http://{address}")).expect("an address");
@@ -275,7 +276,7 @@ async fn transfer(endpoints: &[String], client: u64, end: &AtomicBool, count: &A
             Ok(_) => {
                 seen.refused.insert(number);
             }
-            // Nobody knows, as with any write.
+            // The outcome is unknown, as with any failed write.
             Err(_) => {}
         }
     }
@@ -294,7 +295,7 @@ fn receipts(cluster: &Cluster, prefix: &str) -> BTreeSet<u64> {
 }
 
 #[test]
-fn transfers_between_cells_are_whole_while_nodes_are_killed() {
+fn cross_cell_transfers_stay_atomic_under_node_failures() {
     let mut cluster = Cluster::with_net(3);
     make_orders(&cluster);
     learn_members(&cluster);
@@ -316,7 +317,7 @@ fn transfers_between_cells_are_whole_while_nodes_are_killed() {
         clients.into_iter().map(|client| client.join().expect("no half transfer")).collect()
     });
     cluster.wait_ready();
-    // One that was killed before it took part for the first time does so now.
+    // A node that was killed before it first joined the cell joins now.
     until("each node takes part in the cell", || {
         (0..3).all(|node| run(&cluster.endpoint(node), &["get", ACCOUNTS[3]]).status.success())
     });
@@ -344,7 +345,7 @@ fn transfers_between_cells_are_whole_while_nodes_are_killed() {
     assert_eq!(total.sum::<i64>(), EACH * ACCOUNTS.len() as i64);
 }
 
-/// Tells the clients to end, whatever becomes of who waits for them.
+/// Stops the clients on drop, even if the test panics.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -353,7 +354,7 @@ impl Drop for Ends<'_> {
     }
 }
 
-/// Kills one node after another, has others stand still, and cuts links.
+/// Randomly kills nodes, pauses nodes and cuts links.
 fn disturb(cluster: &mut Cluster, time: Duration) {
     let (begun, mut rng) = (Instant::now(), Rng::new(7));
     while begun.elapsed() < time {
@@ -376,10 +377,10 @@ fn disturb(cluster: &mut Cluster, time: Duration) {
     }
 }
 
-/// Nothing happens in a cell for a while, so that its clock stands still. Then somebody writes, at any
-/// node, or a node dies.
+/// The cell is idle long enough for its clock to stop. Then a client writes through any node, or a
+/// node dies.
 #[test]
-fn a_cell_that_rests_wakes_at_once() {
+fn idle_cell_wakes_immediately() {
     let mut cluster = with_orders(3);
     let put = |cluster: &Cluster, node: usize, value: &str| {
         let begun = Instant::now();
@@ -412,9 +413,9 @@ fn a_cell_that_rests_wakes_at_once() {
     });
 }
 
-/// Whoever writes with a lock that was lost writes nothing, in no cell.
+/// A write fenced by a lost lock has no effect in any cell.
 #[test]
-fn a_sequencer_counts_over_cells() {
+fn stale_sequencer_rejects_cross_cell_transaction() {
     let cluster = with_orders(1);
     let all = cluster.endpoints();
     let held = run(&all, &["lock", "x", "--", "sh", "-c", "echo $SYNOD_SEQUENCER"]);
@@ -425,9 +426,9 @@ fn a_sequencer_counts_over_cells() {
     assert_eq!(text(&run(&all, &["get", "/orders/", "--prefix"]).stdout), "");
 }
 
-/// Two programs count in both cells at once; none of their steps gets lost.
+/// Two clients concurrently increment a counter in each cell; no increment is lost.
 #[test]
-fn programs_transact_over_cells() {
+fn concurrent_cross_cell_transactions_lose_no_updates() {
     const STEPS: u64 = 40;
     let cluster = with_orders(3);
     let keys = ["/stock", "/orders/count"];
@@ -452,9 +453,10 @@ fn programs_transact_over_cells() {
     assert_eq!(first.max(second).as_deref(), Some((2 * STEPS).to_string().as_bytes()));
 }
 
-/// It takes its journal's files at once, and a node that gets none would end with all its cells.
+/// A cell preallocates its journal files. If that failed, the node would exit and take all its
+/// cells down.
 #[test]
-fn a_cell_for_which_a_disk_has_no_room_is_refused() {
+fn cell_creation_is_rejected_without_disk_space() {
     let mut cluster = Cluster::prepare(3, &[]);
     let dir = cluster.nodes[1].dir.clone();
     let small = Mounted::new(&dir, "256m");
@@ -469,7 +471,7 @@ fn a_cell_for_which_a_disk_has_no_room_is_refused() {
     std::fs::write(dir.join("filler"), filler).expect("there is room");
     let create =
         || run(&cluster.endpoints(), &["cell", "create", "orders", "--prefix", "/orders/"]);
-    // What the disks have is looked at every second or so.
+    // Free disk space is sampled about once a second.
     std::thread::sleep(Duration::from_secs(3));
     let refused = create();
     let why = text(&refused.stderr);

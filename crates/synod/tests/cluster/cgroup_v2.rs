@@ -1,5 +1,5 @@
-//! Limits of tasks by version 2 of the control groups. Many machines for tests have version 1, so this runs in
-//! a guest: user-mode Linux, a program whose root is the host's.
+//! Task limits with cgroup v2. Many test machines have v1, so this runs in a user-mode Linux guest
+//! that shares the host's root file system.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -7,11 +7,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{require_peer, scaled};
 
-/// Such a guest needs half a minute.
+/// The guest normally needs about 30 seconds.
 const WITHIN: Duration = Duration::from_secs(180);
 
 #[test]
-fn tasks_are_held_to_their_limits_by_version_2_of_the_groups() {
+fn cgroup_v2_enforces_task_limits() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR"));
     let linux = source.join("../../target/peers/deb/user-mode-linux/usr/bin/linux.uml");
     require_peer(&linux);
@@ -37,7 +37,7 @@ fn tasks_are_held_to_their_limits_by_version_2_of_the_groups() {
     let begun = Instant::now();
     while guest.try_wait().expect("wait").is_none() {
         if begun.elapsed() > scaled(WITHIN) {
-            // It has processes of its own, which would stay.
+            // Kill the whole process group, or the guest's helper processes would remain.
             let _ = Command::new("kill").args(["-9", "--", &format!("-{}", guest.id())]).status();
         }
         std::thread::sleep(Duration::from_millis(50));

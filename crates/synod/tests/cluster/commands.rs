@@ -1,4 +1,4 @@
-//! The commands as a person types them.
+//! End-to-end tests of the CLI.
 
 use crate::common;
 
@@ -17,7 +17,7 @@ fn synod(args: &[&str]) -> (bool, String, String) {
 fn run(cluster: &Cluster, args: &[&str]) -> String {
     let endpoints = cluster.endpoints();
     let mut all = args.to_vec();
-    // Before `--`, behind which stands a command of its own.
+    // Insert before `--`, which starts the child command.
     let at = all.iter().position(|a| *a == "--").unwrap_or(all.len());
     all.splice(at..at, ["--endpoints", endpoints.as_str()]);
     let (ok, out, err) = synod(&all);
@@ -26,7 +26,7 @@ fn run(cluster: &Cluster, args: &[&str]) -> String {
 }
 
 #[test]
-fn a_watch_goes_on_with_another_member() {
+fn watch_fails_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
     let args = ["watch", "k", "--prefix", "--events", "20", "--endpoints", &endpoints];
@@ -48,7 +48,7 @@ fn a_watch_goes_on_with_another_member() {
         }
     };
     (0..10).for_each(put);
-    // The first that it was given.
+    // The watch is connected to its first endpoint.
     cluster.kill(0);
     (10..20).for_each(put);
     let out = watch.wait_with_output().expect("it ends");
@@ -60,14 +60,14 @@ fn a_watch_goes_on_with_another_member() {
 }
 
 #[test]
-fn the_client() {
+fn basic_client_commands_work() {
     let cluster = Cluster::start(3);
     assert_eq!(run(&cluster, &["put", "greeting", "hello"]).split(' ').next(), Some("revision"));
     assert_eq!(run(&cluster, &["get", "greeting"]), "hello\n");
     let json = run(&cluster, &["get", "greeting", "--output", "json"]);
     let json: serde_json::Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!((&json["key"], &json["value"]), (&"greeting".into(), &"hello".into()));
-    // What is no text can still be told from what looks like it.
+    // Binary values are distinguishable from text in JSON output.
     let post = |body| http(&cluster.endpoint(0), "POST", "/v3/kv/put", body);
     assert_eq!(post(r#"{"key":"AWJpbg==","value":"/wA="}"#).0, 200);
     let json = run(&cluster, &["get", "\u{1}bin", "--output", "json"]);
@@ -107,9 +107,9 @@ fn the_client() {
     assert!(!ok && err.contains("no endpoint answers"), "{err}");
 }
 
-/// `status` begins with what is wrong, and a script hears of it. The other commands ask what is left.
+/// `status` prints the problem first and exits non-zero. Other commands query the surviving nodes.
 #[test]
-fn a_lost_quorum_is_told_first() {
+fn status_reports_lost_quorum_first() {
     let mut cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let (ok, said, err) = synod(&["status", "--endpoints", &at]);
@@ -132,7 +132,7 @@ fn a_lost_quorum_is_told_first() {
     assert!(!ok && said.lines().count() == 3 && err.contains("3 of 3 endpoints"), "{said}{err}");
 }
 
-/// `synod status | head -0`: it ends without a word.
+/// `synod status | head -0` exits without writing to stderr.
 fn nobody_reads_on(cluster: &Cluster) {
     let mut child = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["status", "--endpoints", &cluster.endpoints()])
@@ -146,7 +146,7 @@ fn nobody_reads_on(cluster: &Cluster) {
 }
 
 #[test]
-fn snapshot_and_restore_never_rewind() {
+fn snapshot_restore_never_rewinds_revision() {
     let mut cluster = Cluster::start(1);
     for i in 0..=20 {
         run_quiet(&cluster, &["put", &format!("k/{i}"), "v"]);
@@ -156,7 +156,7 @@ fn snapshot_and_restore_never_rewind() {
     run(&cluster, &["snapshot", "save", &file]);
     let (ok, out, err) = synod(&["snapshot", "status", &file]);
     assert!(ok && out.contains("revision 22"), "{out}{err}");
-    // What was written after the snapshot is not in it.
+    // This write is not in the snapshot.
     run_quiet(&cluster, &["put", "later", "v"]);
     let mut damaged = std::fs::read(&file).expect("the file");
     damaged[100] ^= 1;
@@ -182,7 +182,7 @@ fn snapshot_and_restore_never_rewind() {
     ];
     let (ok, out, err) = synod(&restore);
     assert!(ok && out.contains("at revision 1000000022"), "{out}{err}");
-    // Whoever copies the command gets this data, and no new cluster.
+    // The suggested command must start on the restored data, not bootstrap a new cluster.
     for word in ["--data-dir", &dir, "--name n0", "--initial-cluster", &initial] {
         assert!(out.contains(word), "no {word}: {out}");
     }
@@ -203,7 +203,7 @@ fn run_quiet(cluster: &Cluster, args: &[&str]) {
 }
 
 #[test]
-fn the_journal_can_be_looked_at() {
+fn journal_can_be_verified_and_dumped() {
     let mut cluster = Cluster::start(1);
     run(&cluster, &["put", "a", "b"]);
     cluster.kill(0);
@@ -217,7 +217,7 @@ fn the_journal_can_be_looked_at() {
 }
 
 #[test]
-fn a_script_that_starts_etcd_starts_synod() {
+fn etcd_subcommand_accepts_etcd_flags_and_environment() {
     let (ok, out, _) = synod(&["etcd", "--version"]);
     assert!(ok && out.starts_with("etcd Version: 3."), "{out}");
     let (ok, _, err) = synod(&["etcd", "--discovery", "http://127.0.0.1:1"]);
@@ -251,7 +251,7 @@ fn a_script_that_starts_etcd_starts_synod() {
         assert!(begun.elapsed() < scaled(Duration::from_secs(30)));
     }
     assert!(noted);
-    // It counts as started from then on: members can be added at once.
+    // Once the ready line is logged, members can be added immediately.
     let at = format!("127.0.0.1:{client}");
     let (ok, out, err) = synod(&["member", "add", "http://127.0.0.1:1", "--endpoints", &at]);
     assert!(ok && err.contains("--initial-cluster-state existing"), "{out}{err}");
@@ -262,8 +262,8 @@ fn a_script_that_starts_etcd_starts_synod() {
 }
 
 #[test]
-fn errors_say_what_to_do() {
-    // Either this binds the port or somebody else has it.
+fn startup_errors_are_actionable() {
+    // The port is taken either way: by this listener or by another process.
     let _taken = std::net::TcpListener::bind("127.0.0.1:2379");
     let dir = tempfile::tempdir().expect("a folder");
     let dir = dir.path().to_str().expect("a path");
@@ -277,10 +277,10 @@ fn errors_say_what_to_do() {
     assert!(ok && out.contains("data-dir = \"x.synod\""), "{out}");
 }
 
-/// Without a cluster a command names whom it asked and what came of it; an agent, which
-/// goes on trying, says so once.
+/// Without a cluster, a command reports the endpoint and the error. An agent keeps retrying and
+/// logs the error once.
 #[test]
-fn a_cluster_that_is_away_is_named() {
+fn connection_errors_name_the_unreachable_endpoint() {
     let [port] = free_ports(1)[..] else { panic!("one port") };
     let away = format!("127.0.0.1:{port}");
     for args in
@@ -296,7 +296,7 @@ fn a_cluster_that_is_away_is_named() {
     let _agent = Process::spawn(&mut agent);
     let read = || std::fs::read_to_string(log.path()).expect("the file");
     wait_until("the agent's report", || read().contains("has no session"));
-    // It retries meanwhile, and must not repeat itself.
+    // The agent retries meanwhile, and must not repeat the message.
     std::thread::sleep(Duration::from_secs(2));
     let told = read();
     assert_eq!(told.matches("has no session").count(), 1, "{told}");
@@ -304,7 +304,7 @@ fn a_cluster_that_is_away_is_named() {
 }
 
 #[test]
-fn a_configuration_is_checked_without_a_server() {
+fn config_check_works_without_a_server() {
     let dir = tempfile::tempdir().expect("a folder");
     let write = |name: &str, text: &str| {
         let path = dir.path().join(name);
@@ -351,9 +351,10 @@ fn a_configuration_is_checked_without_a_server() {
     }
 }
 
-/// A command that is led to another member, or to itself, must not take that for the one it looks for.
+/// If a member's advertised URL leads to a different member, that response must not be attributed
+/// to it.
 #[test]
-fn a_dead_member_is_not_taken_for_another() {
+fn dead_member_is_not_mistaken_for_another() {
     let mut cluster = Cluster::prepare(3, &[]);
     let urls: Vec<String> = (0..3).map(|i| format!("http://{}", cluster.endpoint(i))).collect();
     for (i, own) in urls.iter().enumerate() {
@@ -366,9 +367,9 @@ fn a_dead_member_is_not_taken_for_another() {
     assert!(line.is_some_and(|line| line.contains("does not answer")), "{out}{err}");
 }
 
-/// Its connections end as those of a server do that wants TLS.
+/// The connection closes just as it would on a server that requires TLS.
 #[test]
-fn a_node_that_dies_during_a_call_went_away() {
+fn node_crash_is_not_reported_as_tls_error() {
     let mut cluster = Cluster::start(1);
     cluster.signal(0, "-STOP");
     let mut get = common::shell::synod(&cluster.endpoints(), &["get", "x"]);

@@ -1,5 +1,5 @@
-//! Container images: pushed and pulled by the real Docker, with Synod's objects as its registry, and run by
-//! the real runc.
+//! Container images: real Docker pushes to and pulls from Synod's registry, and real runc runs
+//! them.
 
 use crate::common;
 use crate::objects::{Aws, url};
@@ -11,16 +11,16 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use synod_testkit::{require_peer, require_root};
 
-/// Each node takes any port.
+/// Each node picks a free port.
 const OBJECTS: [&str; 2] = ["--listen-s3-urls", "http://127.0.0.1:0"];
 
-/// Docker's engine with a folder of its own, without networks. It ends when this is dropped.
+/// A Docker daemon with its own data directory and no networking. It is stopped on drop.
 struct Docker {
     engine: Child,
     folder: tempfile::TempDir,
 }
 
-/// A program of a package below `target/peers`.
+/// Returns the path of a package's binary under `target/peers`.
 fn program(package: &str, path: &str) -> PathBuf {
     require_root("run containers");
     let peers = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers/deb");
@@ -29,7 +29,7 @@ fn program(package: &str, path: &str) -> PathBuf {
     program.canonicalize().expect("a path")
 }
 
-/// Where Docker finds what it starts.
+/// Returns a `PATH` that includes Docker's helper binaries.
 fn path() -> String {
     let all = [
         program("docker.io", "usr/sbin/dockerd"),
@@ -55,7 +55,7 @@ impl Docker {
                 "--bridge=none",
                 "--iptables=false",
             ])
-            // It works on every file system.
+            // This driver works on every file system.
             .args(["--storage-driver", "vfs"])
             .env("PATH", path())
             .stdout(Stdio::null())
@@ -66,7 +66,7 @@ impl Docker {
         docker
     }
 
-    /// A command of Docker's, with a file as its input.
+    /// Runs a Docker command with a file as stdin.
     fn run(&self, args: &[&str], input: &Path) -> Output {
         let socket = self.folder.path().join("socket");
         Command::new(program("docker.io", "usr/bin/docker"))
@@ -79,14 +79,14 @@ impl Docker {
             .expect("docker runs")
     }
 
-    /// The same, if it succeeds.
+    /// Runs a Docker command and asserts that it succeeds.
     fn does(&self, args: &[&str]) -> String {
         let output = self.run(args, Path::new("/dev/null"));
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
     }
 
-    /// Logs in at Synod's registry with the pair that S3's clients have; gives the registry's address.
+    /// Logs in to Synod's registry with the S3 key pair, and returns the registry's address.
     fn login(&self, cluster: &Cluster) -> String {
         let keys = Aws::of(cluster).keys;
         let registry = url(cluster, 0).trim_start_matches("http://").to_owned();
@@ -98,7 +98,7 @@ impl Docker {
         registry
     }
 
-    /// Builds an image of busybox with these further lines.
+    /// Builds a busybox image with these extra Dockerfile lines.
     fn build(&self, name: &str, lines: &str) {
         let folder = self.folder.path().join("image");
         std::fs::create_dir_all(&folder).expect("a folder");
@@ -113,7 +113,7 @@ impl Docker {
 impl Drop for Docker {
     fn drop(&mut self) {
         let id = self.engine.id().to_string();
-        // It ends what it has started, and then itself.
+        // On SIGTERM, the daemon stops its children and then exits.
         let _ = Command::new("kill").arg(&id).status();
         let _ = self.engine.wait();
     }
@@ -128,7 +128,7 @@ fn docker_pushes_and_pulls_images() {
     let id = docker.does(&["image", "inspect", "--format", "{{.Id}}", &image]);
     docker.does(&["push", &image]);
     docker.does(&["image", "rm", "--force", id.trim()]);
-    // Any node has it.
+    // Every node serves the registry, and requires a login.
     let other = url(&cluster, 1).trim_start_matches("http://").to_owned();
     let refused = docker.run(&["pull", &format!("{other}/team/shop:1.8")], Path::new("/dev/null"));
     let why = text(&refused.stderr);
@@ -136,7 +136,7 @@ fn docker_pushes_and_pulls_images() {
     docker.does(&["pull", &image]);
     let pulled = docker.does(&["image", "inspect", "--format", "{{.Id}} {{.Config.Env}}", &image]);
     assert!(pulled.starts_with(id.trim()) && pulled.contains("GREETING=hello"), "{pulled}");
-    // What is there is not sent again.
+    // Existing layers are not uploaded again.
     let again = docker.does(&["push", &image]);
     assert!(again.contains("Layer already exists"), "{again}");
     let listed =
@@ -144,7 +144,7 @@ fn docker_pushes_and_pulls_images() {
     assert!(listed.contains("1.8"), "{listed}");
 }
 
-/// Nodes that run jobs, with runc in their path.
+/// Starts nodes that run jobs, with runc in their `PATH`.
 fn with_runc(nodes: usize) -> Cluster {
     let ports = free_ports(12);
     let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
@@ -160,7 +160,7 @@ fn with_runc(nodes: usize) -> Cluster {
     cluster
 }
 
-/// What is left of containers on this machine below these folders.
+/// Lists the container directories and runc state under the nodes' data directories.
 fn left(cluster: &Cluster) -> Vec<PathBuf> {
     let jobs = cluster.nodes.iter().map(|node| node.dir.join("jobs"));
     let runs = jobs.flat_map(|jobs| std::fs::read_dir(jobs).into_iter().flatten().flatten());
@@ -171,7 +171,7 @@ fn left(cluster: &Cluster) -> Vec<PathBuf> {
 }
 
 #[test]
-fn an_image_runs_as_a_service_and_is_updated() {
+fn image_runs_as_service_and_is_updated() {
     let (mut cluster, docker) = (with_runc(3), Docker::start());
     let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
     let web = |version: &str| {
@@ -208,7 +208,7 @@ fn an_image_runs_as_a_service_and_is_updated() {
         ports.filter_map(|address| get(address).ok()).map(|said| said.trim().to_owned()).collect()
     };
     until("the first version", || answers() == ["1 33", "1 33", "1 33"]);
-    // A node that restarts finds its container, and leaves it alone.
+    // A restarted node adopts its running container.
     let containers = left(&cluster);
     cluster.signal(1, "-TERM");
     assert!(cluster.wait_end(1, std::time::Duration::from_secs(15)), "it does not end");
@@ -218,7 +218,7 @@ fn an_image_runs_as_a_service_and_is_updated() {
     until("all three", || answers() == ["1 33", "1 33", "1 33"]);
     let sorted = |all: Vec<PathBuf>| std::collections::BTreeSet::from_iter(all);
     assert_eq!(sorted(left(&cluster)), sorted(containers));
-    // The name stands for another image now, and what runs is what ran.
+    // Moving the tag to another image does not change the deployed version.
     docker.does(&["tag", &format!("{registry}/shop:2"), &format!("{registry}/shop:1")]);
     docker.does(&["push", &format!("{registry}/shop:1")]);
     well(&["deploy", "shop", "--count", "2"]);
@@ -233,7 +233,7 @@ fn an_image_runs_as_a_service_and_is_updated() {
 }
 
 #[test]
-fn a_job_in_an_image_has_limits_and_files_of_its_own() {
+fn container_job_has_resource_limits_and_private_files() {
     let (mut cluster, docker) = (with_runc(1), Docker::start());
     let (at, registry) = (cluster.endpoints(), docker.login(&cluster));
     let image = format!("{registry}/tools:1");
@@ -249,7 +249,7 @@ fn a_job_in_an_image_has_limits_and_files_of_its_own() {
     let (code, out, err) =
         job(&["--env", "NAME=ann"], "echo $GREETING $NAME; echo x >/file; exit 3");
     assert_eq!((code, &*out), (Some(3), "hello ann\n"), "{err}");
-    // Nobody sees what another task has written.
+    // A task cannot see files written by another task.
     let (code, out, err) = job(&[], "busybox ls /");
     assert!(code == Some(0) && out.contains("bin") && !out.contains("file"), "{out}{err}");
     let (_, _, err) =
@@ -259,7 +259,7 @@ fn a_job_in_an_image_has_limits_and_files_of_its_own() {
     assert!(err.contains("run time over"), "{err}");
     until("nothing to be left", || left(&cluster).is_empty());
 
-    // A node that is killed leaves nothing that runs.
+    // Killing the node also stops its container.
     let script = "busybox sleep 4242";
     let args = ["job", "run", "--detach", "--image", "tools:1", "--command", script];
     assert!(run(&at, &args).status.success());

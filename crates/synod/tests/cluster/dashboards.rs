@@ -1,5 +1,5 @@
-//! What the program shows of itself: the page of metrics is true, and every query of the
-//! dashboards, ours and etcd's, answers on a live cluster.
+//! The metrics reference is up to date, and every query of Synod's and etcd's dashboards works on a
+//! live cluster.
 
 use crate::common;
 
@@ -19,9 +19,9 @@ fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// `docs/reference/metrics.md` is made of the tables that the page is made of.
+/// `docs/reference/metrics.md` is generated from the same tables as `/metrics`.
 #[test]
-fn the_page_of_metrics_is_true() {
+fn metrics_reference_is_up_to_date() {
     let mut text = String::from(
         "# Metrics\n\nWhat `/metrics` shows on each node's client port and http port. etcd's names are there so that \
          its dashboards\nand alerts work. This page is generated; a test says when it is old (`SYNOD_REWRITE=1` \
@@ -42,7 +42,7 @@ fn the_page_of_metrics_is_true() {
     assert!(have == text, "docs/reference/metrics.md is old: run this test with SYNOD_REWRITE=1");
 }
 
-/// A command of a client.
+/// Runs a client command.
 fn run(cluster: &Cluster, args: &[&str]) {
     let done = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(args)
@@ -52,7 +52,7 @@ fn run(cluster: &Cluster, args: &[&str]) {
     assert!(done.status.success(), "{args:?}: {done:?}");
 }
 
-/// What rates need again and again: they forget within seconds.
+/// Generates light traffic. Call it repeatedly, because the rate windows are only seconds long.
 fn little(cluster: &Cluster) {
     run(cluster, &["put", "a", "1"]);
     run(cluster, &["get", "a"]);
@@ -60,7 +60,7 @@ fn little(cluster: &Cluster) {
     run(cluster, &["file", "set", "f", "1"]);
 }
 
-/// A little of everything that dashboards show.
+/// Generates some of each kind of traffic that the dashboards show.
 fn load(cluster: &Cluster) {
     let run = |args: &[&str]| run(cluster, args);
     little(cluster);
@@ -70,7 +70,7 @@ fn load(cluster: &Cluster) {
     run(&["del", "a"]);
 }
 
-/// The answer to a range query over the last half minute: how many series, or an error.
+/// Runs a range query over the last 30 seconds, and returns the number of series or the error.
 fn ask(cluster: &Cluster, query: &str) -> Result<usize, String> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.expect("after 1970").as_secs_f64();
@@ -88,7 +88,7 @@ fn ask(cluster: &Cluster, query: &str) -> Result<usize, String> {
     }
 }
 
-/// Asks until there is data.
+/// Retries a query until it returns data.
 fn has_data(cluster: &Cluster, query: &str) {
     let begun = Instant::now();
     loop {
@@ -102,7 +102,7 @@ fn has_data(cluster: &Cluster, query: &str) {
     }
 }
 
-/// Names of metrics in a query of ours: they all stand before a brace.
+/// Extracts the metric names from a query. In Synod's dashboards, each precedes a brace.
 fn names(query: &str) -> BTreeSet<&str> {
     let before = query.match_indices('{').map(|(at, _)| &query[..at]);
     let name = |text: &'_ str| {
@@ -112,11 +112,11 @@ fn names(query: &str) -> BTreeSet<&str> {
     before.map(|text| &text[name(text)..]).collect()
 }
 
-/// What failures show: with luck there is none.
+/// Queries about failures, which may have no data.
 const MAY_BE_EMPTY: [&str; 2] = ["grpc_code!~", "etcd_server_quota_backend_bytes"];
 
 #[test]
-fn every_query_of_the_dashboards_answers() {
+fn every_dashboard_query_returns_data() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     load(&cluster);
     let exported: BTreeSet<&str> = synod_server::METRICS
@@ -155,7 +155,7 @@ fn every_query_of_the_dashboards_answers() {
                 }
             }
         }
-        // What the variables at the top ask.
+        // The queries behind the dashboard variables.
         for label in ["cluster", "node"] {
             let path = format!("/api/v1/label/{label}/values?match[]=etcd_server_has_leader");
             let (status, body) = http(&cluster.endpoint(0), "GET", &path, "");
@@ -165,7 +165,7 @@ fn every_query_of_the_dashboards_answers() {
     assert!(queries > 60, "only {queries} queries");
 }
 
-/// What etcd's own dashboard asks, in its shapes.
+/// Queries modeled on etcd's own dashboard.
 const ETCD: [&str; 22] = [
     "sum(etcd_server_has_leader{job=~\".*etcd.*\"})",
     "sum(rate(grpc_server_started_total{job=~\".*etcd.*\",grpc_type=\"unary\"}[10s]))",
@@ -194,7 +194,7 @@ const ETCD: [&str; 22] = [
 ];
 
 #[test]
-fn etcds_own_dashboard_works() {
+fn etcd_dashboard_queries_return_data() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     load(&cluster);
     for query in ETCD {

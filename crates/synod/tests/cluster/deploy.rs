@@ -1,5 +1,4 @@
-//! A program that stays up on nodes of real processes: updated under load, killed, and given a bad
-//! version.
+//! Services on real nodes: rolling updates under load, crashes, and bad versions.
 
 use crate::common;
 
@@ -12,9 +11,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 use synod_testkit::{Process, wait_for};
 
-/// Takes a moment for each answer, which has its version, its node and its process. It ends at once
-/// when it is asked to, whatever it has to do. The version `broken` passes only its checks, and `serial`
-/// answers one request at a time.
+/// A web server that responds after a short delay with its version, node and PID. It exits
+/// immediately on SIGTERM, without draining. Version `broken` passes only its health checks, and
+/// `serial` handles one request at a time.
 pub const WEB: &str = "
 import contextlib, http.server, os, sys, threading, time
 turn = threading.Lock() if sys.argv[1] == 'serial' else contextlib.nullcontext()
@@ -44,7 +43,8 @@ fn well(output: &Output) -> String {
     out
 }
 
-/// Half of it POST, at a steady pace, until that is true; how much was answered, and what was lost.
+/// Sends alternating GETs and POSTs at a steady rate until stopped. Counts successes and returns
+/// the failures.
 pub fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) -> Vec<String> {
     let mut lost = Vec::new();
     for method in ["GET", "POST"].into_iter().cycle() {
@@ -60,7 +60,7 @@ pub fn load(front: &str, path: &str, stop: &AtomicBool, answered: &AtomicUsize) 
     lost
 }
 
-/// Three nodes that run jobs, and a balancer in front of them.
+/// Starts three nodes that run jobs, and a load balancer.
 fn served() -> (Cluster, String, Process) {
     served_by(3)
 }
@@ -81,13 +81,13 @@ fn served_by(nodes: usize) -> (Cluster, String, Process) {
 }
 
 #[test]
-fn a_service_is_updated_under_load_and_loses_no_request() {
+fn rolling_update_under_load_drops_no_requests() {
     let (mut cluster, front, _proxy) = served();
     let at = cluster.endpoints();
     let said = well(&deploy(&at, "v1", &["--count", "3"]));
     assert_eq!(said, "web: 3 instances are well, at n0, n1, n2\n");
     let get = || try_http(&front, "GET", "/web/", "", b"").map_or(String::new(), |got| got.1);
-    // Answers of all instances, without their processes.
+    // Collects the responses of all instances, without their PIDs.
     let seen = || -> BTreeSet<String> {
         let nodes = (0..6).map(|_| get());
         nodes.map(|said| said.rsplit_once(' ').unwrap_or_default().0.to_owned()).collect()
@@ -109,10 +109,10 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     std::thread::scope(|scope| {
         let clients: Vec<_> =
             (0..6).map(|_| scope.spawn(|| load(&front, "/web/", &stop, &answered))).collect();
-        // Nor does one that takes long.
+        // Slow requests must not be dropped either.
         let slow = scope.spawn(|| load(&front, "/web/slow", &stop, &answered));
         let updated = deploy(&at, "v2", &[]);
-        // A bad one: it says why, and the others go on.
+        // A bad version fails with a reason, and the old instances keep running.
         let bad = ["deploy", "web", "--command", "sh", "-c", "echo no database >&2; exit 7"];
         let bad = run(&at, &bad);
         stop.store(true, SeqCst);
@@ -128,7 +128,7 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     });
     all_serve("v2");
 
-    // One that is killed runs again.
+    // A killed instance is restarted.
     let killed = get();
     let pid = killed.rsplit(' ').next().expect("a process").to_owned();
     let kill = std::process::Command::new("kill").args(["-KILL", &pid]).status();
@@ -156,9 +156,9 @@ fn a_service_is_updated_under_load_and_loses_no_request() {
     }
 }
 
-/// Nothing is written while its check goes on failing.
+/// Nothing is written to the store while its health check keeps failing.
 #[test]
-fn a_service_that_never_answers_is_named_among_jobs_that_never_run() {
+fn unhealthy_service_is_diagnosed_among_unschedulable_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let at = cluster.endpoints();
     let says = |line: &str| well(&run(&at, &line.split(' ').collect::<Vec<_>>()));
@@ -183,7 +183,7 @@ fn a_service_that_never_answers_is_named_among_jobs_that_never_run() {
 }
 
 #[test]
-fn earlier_runs_keep_their_output_and_are_told_from_the_present_version() {
+fn earlier_runs_keep_their_logs_and_version() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let (at, once) = (cluster.endpoints(), cluster.folder().join("once"));
     let script = format!(
@@ -205,10 +205,10 @@ fn earlier_runs_keep_their_output_and_are_told_from_the_present_version() {
     assert!(text(&run(&at, &["explain", "job"]).stderr).contains("`synod job list` has the names"));
 }
 
-/// It says in a file how it is reached and how large it may be. Under load it grows, and nobody notices
-/// that a node is emptied.
+/// The job file defines routing and scaling limits. The service scales up under load, and draining
+/// a node drops no requests.
 #[test]
-fn a_service_of_a_file_follows_its_load_and_leaves_a_node() {
+fn job_file_service_autoscales_and_survives_node_drain() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
     let folder = cluster.nodes[0].dir.parent().expect("a folder").to_owned();
@@ -249,7 +249,7 @@ job "shop" {{
     let said = well(&run(&at, &["deploy", &file]));
     assert!(said.starts_with("shop: 2 instances are well"), "{said}");
     let get = || {
-        // Every request of these tests is for this host.
+        // The test client always sends the host name that the job file routes.
         try_http(&front, "GET", "/", "", b"").map_or(String::new(), |got| got.1)
     };
     until("an answer", || get().starts_with("hello n"));
@@ -272,7 +272,7 @@ job "shop" {{
         assert!(!status.contains(" at n1 for") && status.contains("2 to 4 instances"), "{status}");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });
-    // Deployed again, it stays as large as it is.
+    // Redeploying keeps the current instance count.
     let again = well(&run(&at, &["deploy", &file]));
     assert!(again.starts_with("shop: 4 instances"), "{again}");
     well(&run(&at, &["job", "drain", "n1", "--off"]));
@@ -280,9 +280,9 @@ job "shop" {{
     assert!(text(&unknown.stderr).contains("job nodes"), "{unknown:?}");
 }
 
-/// Its checks cannot tell either of these: the balancer does.
+/// Health checks detect neither errors nor latency; the load balancer measures both.
 #[test]
-fn a_service_goes_by_the_errors_and_the_latency_of_its_answers() {
+fn errors_trigger_rollback_and_latency_triggers_scaling() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
     well(&deploy(&at, "serial", &[]));
@@ -312,7 +312,7 @@ fn a_service_goes_by_the_errors_and_the_latency_of_its_answers() {
     });
 }
 
-/// Ends the load, also when the test fails.
+/// Stops the load on drop, even if the test fails.
 pub struct Stops<'a>(pub &'a AtomicBool);
 
 impl Drop for Stops<'_> {
@@ -331,7 +331,7 @@ fn runs(pid: &str) -> bool {
     !pid.is_empty() && !stat.is_empty() && !stat.contains(") Z ")
 }
 
-/// The process that answers for a service; empty: none does.
+/// Returns the PID that serves a service, or an empty string if there is none.
 fn process_of(front: &str, service: &str) -> String {
     match try_http(front, "GET", &format!("/{service}/"), "", b"") {
         Ok((200, said)) => said.rsplit(' ').next().unwrap_or_default().to_owned(),
@@ -339,7 +339,7 @@ fn process_of(front: &str, service: &str) -> String {
     }
 }
 
-/// Waits until a process answers for a service, and not this one.
+/// Waits until a process other than the given one serves the service.
 fn next_process(front: &str, service: &str, than: &str) -> String {
     let found = std::cell::RefCell::new(String::new());
     until(service, || {
@@ -349,13 +349,14 @@ fn next_process(front: &str, service: &str, than: &str) -> String {
     found.into_inner()
 }
 
-/// The only node of a cluster is stopped and killed. The balancer has its table, and the service goes on.
+/// The only node is stopped, and later killed. The load balancer keeps its routing table, and the
+/// service stays up.
 #[test]
-fn a_service_runs_on_while_its_node_restarts() {
+fn service_keeps_running_while_its_node_restarts() {
     let (mut cluster, front, _proxy) = served_by(1);
     let at = cluster.endpoints();
     well(&deploy(&at, "v1", &[]));
-    // Each of its runs holds a lock on a file, or leaves word that another has that.
+    // Each run locks a file, or creates a marker if another run holds the lock.
     let (lock, twice) = (cluster.folder().join("lock"), cluster.folder().join("twice"));
     let alone = "flock -n 9 || touch \"$1\"; exec python3 -c \"$2\" v1";
     let alone = format!("exec 9>\"$0\"; {alone}");
@@ -371,14 +372,14 @@ fn a_service_runs_on_while_its_node_restarts() {
         for (round, signal) in ["-TERM", "-KILL"].into_iter().enumerate() {
             cluster.signal(0, signal);
             assert!(cluster.wait_end(0, Duration::from_secs(15)), "it does not end");
-            // Without a node nobody says that it may go on.
+            // Without a node, nothing renews the at-most-once task's permission to run.
             until("the end of what runs once", || !runs(&alone));
             cluster.spawn(0);
             cluster.wait_node(0);
             alone = next_process(&front, "alone", &alone);
             assert_eq!(cluster.log(0).matches("web/0 goes on at n0").count(), round + 1);
         }
-        // Longer than any session lasts that nobody renews.
+        // Longer than the TTL of any session.
         std::thread::sleep(Duration::from_secs(8));
         drop(stops);
         assert_eq!(client.join().expect("a client"), Vec::<String>::new(), "of {answered:?}");
@@ -386,7 +387,7 @@ fn a_service_runs_on_while_its_node_restarts() {
     assert_eq!(process_of(&front, "web"), web);
     assert!(!twice.exists(), "two ran at once");
 
-    // What has ended while its node was away is heard of.
+    // An exit during the node's downtime is reported after the restart.
     cluster.kill(0);
     signal(&web, "-USR1");
     until("its end", || !runs(&web));
@@ -401,9 +402,9 @@ fn a_service_runs_on_while_its_node_restarts() {
     assert!(!runs(&web), "an interrupt ends all");
 }
 
-/// Two of three nodes stand still for longer than any session lasts.
+/// Two of three nodes are paused for longer than any session's TTL.
 #[test]
-fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
+fn quorum_loss_stops_only_at_most_once_services() {
     let (cluster, front, _proxy) = served();
     let at = cluster.endpoints();
     well(&deploy(&at, "v1", &["--count", "3"]));
@@ -422,7 +423,7 @@ fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
         std::thread::sleep(Duration::from_secs(12));
         let runs_on = runs(&of_alone);
         [1, 2].iter().for_each(|node| cluster.signal(*node, "-CONT"));
-        // Longer than the cluster keeps what has no sign of life.
+        // Longer than the cluster keeps anything that sends no heartbeats.
         std::thread::sleep(Duration::from_secs(8));
         stop.store(true, SeqCst);
         let lost: Vec<String> =
@@ -430,16 +431,16 @@ fn without_a_quorum_a_service_goes_on_and_what_runs_once_ends() {
         assert!(!runs_on, "it runs on without a quorum");
         assert_eq!(lost, Vec::<String>::new(), "of {}", answered.load(SeqCst));
     });
-    // The same processes.
+    // The same processes are still serving.
     until("all three", || seen().len() == 3);
     assert_eq!(seen(), before);
     next_process(&front, "alone", &of_alone);
 }
 
-/// A worker goes on with the program that is installed now, or is killed and started again. What runs there
-/// does not notice, unless the worker is away for too long.
+/// A worker re-executes the installed binary, or is killed and restarted. Its tasks are unaffected
+/// unless the worker is down for too long.
 #[test]
-fn tasks_run_on_while_their_worker_is_updated() {
+fn tasks_survive_worker_upgrade_and_restart() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let mut ports = free_ports(6);
@@ -488,7 +489,7 @@ fn tasks_run_on_while_their_worker_is_updated() {
                 worker = start();
             }
             until("both tasks", || told().matches("goes on at w").count() == 2 * round);
-            // Longer than any session lasts that nobody renews.
+            // Longer than the TTL of any session.
             std::thread::sleep(Duration::from_secs(8));
         }
         std::fs::write(&gate, "").expect("a file");
@@ -502,7 +503,7 @@ fn tasks_run_on_while_their_worker_is_updated() {
     assert!(!status.contains("lost"), "{status}");
     let logs = try_http(&at, "GET", "/synod/job/logs?job=batch", "", b"").expect("an answer").1;
     assert!(logs.contains("begins"), "a node reads what a worker keeps: {logs}");
-    // It is looked after as before.
+    // The adopted service can still be managed.
     let first = process_of(&front, "web");
     well(&run(&at, &["job", "restart", "web"]));
     until("one instance", || well(&run(&at, &["service", "list", "web"])).lines().count() == 1);
@@ -522,7 +523,7 @@ fn tasks_run_on_while_their_worker_is_updated() {
     until("its end", || !runs(&second) && told().contains("was away for too long"));
     let third = next_process(&front, "web", &second);
 
-    // Nobody can find it without the worker's folder.
+    // Without the worker's data directory, no worker could adopt the task.
     drop(worker);
     std::fs::remove_dir_all(&folder).expect("removed");
     until("its end", || !runs(&third));

@@ -1,7 +1,6 @@
-//! The same random requests to Synod and to a real etcd, one node each: every
-//! answer is compared field by field. What cannot be the same is made the same
-//! first ([`Plain`]): ids of cluster and member, terms, the seconds a lease has
-//! left, and orders that etcd leaves to chance.
+//! Sends the same random requests to one Synod node and one real etcd node, and compares the
+//! responses field by field. Fields that must differ are normalized first: cluster and member ids,
+//! terms, remaining lease TTLs, and orders that are nondeterministic in etcd.
 
 use crate::common;
 
@@ -22,10 +21,10 @@ use tonic::{Response, Status, Streaming};
 
 const REQUESTS: usize = 400;
 const ANSWER_WITHIN: Duration = Duration::from_secs(20);
-/// Silence after which a watch is thought to have said everything.
+/// A watch is considered drained after this much silence.
 const QUIET: Duration = Duration::from_millis(400);
 
-/// What two servers cannot have in common, taken out.
+/// Normalizes the fields that necessarily differ between two servers.
 trait Plain {
     fn plain(&mut self);
 }
@@ -84,7 +83,7 @@ impl Plain for pb::LeaseLeasesResponse {
     }
 }
 
-/// An answer as text that must be equal, and the revision it tells of.
+/// Formats a normalized response, including its revision, for comparison.
 fn text<T: Plain + std::fmt::Debug>(answer: Result<Response<T>, Status>) -> String {
     match answer {
         Ok(answer) => {
@@ -145,8 +144,8 @@ impl Server {
             }
             Request::StayingWatch(r) => {
                 self.create.send(create_request(r)).expect("the stream is open");
-                // What it finds is compared at the end. etcd reads history in its own
-                // time, and a compaction before that would end the watch.
+                // Its events are compared at the end. etcd reads history asynchronously, and an
+                // earlier compaction would cancel the watch.
                 tokio::time::sleep(QUIET).await;
                 String::new()
             }
@@ -154,7 +153,7 @@ impl Server {
     }
 }
 
-/// Opens a stream with one watch: etcd does not open it before the first.
+/// Opens a stream with one watch, because etcd does not open it before the first request.
 async fn stream(
     watch: &mut WatchClient<Channel>,
     first: pb::WatchCreateRequest,
@@ -170,8 +169,8 @@ fn create_request(r: pb::WatchCreateRequest) -> pb::WatchRequest {
     pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(r)) }
 }
 
-/// Everything that a stream says until it is quiet: for each watch its events in
-/// order, whatever the answers that they came in, and the other answers.
+/// Drains a stream. Returns each watch's events in order, regardless of batching, and its other
+/// responses.
 async fn seen(stream: &mut Streaming<pb::WatchResponse>) -> String {
     let mut events: BTreeMap<i64, Vec<_>> = BTreeMap::new();
     let mut others: BTreeMap<i64, Vec<_>> = BTreeMap::new();
@@ -230,7 +229,8 @@ fn compare(seed: u64) {
             "seed {seed}, the watches that stayed\n{}",
             difference(&ours, &theirs)
         );
-        // Both what is served and what is refused was compared, and history grew.
+        // Check that the run covered both accepted and rejected requests, and that the history
+        // grew.
         println!("seed {seed}: {refused} of {REQUESTS} refused, revision {}", requests.revision());
         assert!(refused > REQUESTS / 20 && refused < REQUESTS / 2, "{refused} refused");
         assert!(requests.revision() > REQUESTS as i64 / 8, "{}", requests.revision());
@@ -239,9 +239,9 @@ fn compare(seed: u64) {
 }
 
 #[test]
-fn answers_are_etcds() {
+fn responses_match_etcd() {
     let seeds = match std::env::var("SYNOD_SEEDS") {
-        // FROM..TO, for a longer hunt.
+        // FROM..TO, for a longer run.
         Ok(range) => {
             let (from, to) = range.split_once("..").expect("FROM..TO");
             from.parse().expect("a number")..to.parse().expect("a number")

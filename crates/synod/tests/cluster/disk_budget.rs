@@ -36,7 +36,7 @@ fn chatter(cluster: &Cluster, round: usize) {
     }
 }
 
-/// Writes until `is_over`, and until the disks have refused a write.
+/// Writes until the test is over and a full disk has rejected a write.
 fn fill(write: impl Fn(usize) -> Reply, is_over: impl Fn() -> bool) {
     let (mut accepted, mut refused) = (0, 0);
     // 200 writes are more than a disk holds.
@@ -55,14 +55,14 @@ fn fill(write: impl Fn(usize) -> Reply, is_over: impl Fn() -> bool) {
 }
 
 #[test]
-fn the_journal_has_room_whatever_else_is_written() {
+fn other_disk_users_leave_space_for_the_journal() {
     require_root("mount small disks");
     let mut cluster = Cluster::prepare(3, &["--jobs", "--auto-compaction-s", "10"]);
     let _disks: Vec<Mounted> = cluster.nodes.iter().map(|n| Mounted::new(&n.dir, "250m")).collect();
     let storage = Storage::start(&mut cluster);
     storage.put("/files", "").expect("a bucket");
     let load = Load::start(&cluster, PAUSE);
-    // Jobs alone write more than the disks hold. The oldest output gives way to the newest.
+    // Jobs alone write more than the disks hold. The oldest output is evicted first.
     (0..9).for_each(|round| chatter(&cluster, round));
     let output = |round: usize| {
         let tasks = std::fs::read_dir(cluster.nodes[0].dir.join("jobs")).expect("tasks").flatten();
@@ -94,7 +94,7 @@ fn the_journal_has_room_whatever_else_is_written() {
     }
     check(&cluster, load.finish());
     assert!(storage.get("/files/0") == Ok(content(0)), "objects are never evicted");
-    // Before the file systems go.
+    // Kill the nodes before unmounting.
     (0..3).for_each(|i| cluster.kill(i));
 }
 
@@ -109,7 +109,7 @@ fn layer(busybox: &Path, mib: u64) -> Vec<u8> {
 }
 
 #[test]
-fn unused_images_give_way_and_one_that_does_not_fit_is_refused() {
+fn unused_images_are_evicted_and_oversized_image_is_rejected() {
     require_root("mount a small disk and run containers");
     let (runc, busybox) = ("deb/runc/usr/sbin", "deb/busybox-static/bin/busybox");
     let (runc, busybox) = (peers().join(runc), peers().join(busybox));

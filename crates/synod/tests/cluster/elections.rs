@@ -1,4 +1,4 @@
-//! Elections with real candidates: priorities, health, and who gives way to whom.
+//! Elections with real candidate processes: priorities, health checks and preemption.
 
 use crate::common;
 
@@ -15,7 +15,7 @@ use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::election_client::ElectionClient;
 use synod_testkit::scaled;
 
-/// Notes when it begins and when it is asked to end.
+/// A script that logs its start and its SIGTERM.
 const WORK: &str = r#"
 trap 'echo "end $NAME" >>"$LOG"; exit 0' TERM
 echo "begin $NAME $SYNOD_TOKEN" >>"$LOG"
@@ -51,7 +51,7 @@ fn lines(log: &PathBuf) -> Vec<String> {
     log.lines().map(str::to_owned).collect()
 }
 
-/// Who began, in order, with growing tokens.
+/// Returns the leaders in order, and asserts that their tokens increase.
 fn leaders(log: &PathBuf) -> Vec<String> {
     let (mut names, mut last) = (Vec::new(), 0);
     for line in lines(log) {
@@ -65,7 +65,7 @@ fn leaders(log: &PathBuf) -> Vec<String> {
     names
 }
 
-/// The candidates' number, as an observer sees it.
+/// Returns the number of candidates that an observer sees.
 fn candidates(at: &str) -> usize {
     block_on(async {
         let client = Client::connect(at.split(',')).await.expect("endpoints");
@@ -74,14 +74,14 @@ fn candidates(at: &str) -> usize {
 }
 
 #[test]
-fn the_clients_example_runs() {
+fn client_election_example_runs() {
     let cluster = Cluster::start(3);
     let at: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     block_on(example::show(&at)).expect("it runs to its end");
 }
 
 #[test]
-fn the_best_healthy_candidate_leads_and_gives_way_to_a_better_one() {
+fn healthy_higher_priority_candidate_preempts_leader() {
     let cluster = Cluster::start(3);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let (log, well) = (dir.path().join("log"), dir.path().join("well"));
@@ -94,13 +94,13 @@ fn the_best_healthy_candidate_leads_and_gives_way_to_a_better_one() {
     let _middle = Candidate::start(&at, &log, "middle", &["--priority", "5"]);
     until("all candidates", || candidates(&at) == 3);
     std::thread::sleep(Duration::from_millis(500));
-    // Neither who fails nor who does not preempt takes it from the leader.
+    // Neither an unhealthy nor a non-preempting candidate displaces the leader.
     assert_eq!(led(), ["low"]);
     std::fs::write(&well, "").expect("a file");
     until("the best", || led() == ["low", "best"]);
-    // In order: the one had ended before the other began.
+    // The old leader stopped before the new one started.
     assert_eq!(lines(&log)[1], "end low");
-    // It fails its checks, resigns, and the next in order follows.
+    // The leader fails its checks and resigns, and the next highest priority takes over.
     std::fs::remove_file(&well).expect("removed");
     until("the next", || led() == ["low", "best", "middle"]);
     until("its return as a candidate", || candidates(&at) == 3);
@@ -110,7 +110,7 @@ fn the_best_healthy_candidate_leads_and_gives_way_to_a_better_one() {
 }
 
 #[test]
-fn what_an_election_refuses_and_how_it_ends() {
+fn elect_propagates_exit_code_and_rejects_ttl_checks() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let done = run(&at, &["elect", "boss", "--priority", "-3", "--", "sh", "-c", "exit 7"]);
@@ -123,7 +123,7 @@ fn what_an_election_refuses_and_how_it_ends() {
 }
 
 #[test]
-fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
+fn client_campaigns_proclaims_and_gets_stop_reasons() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     block_on(async {
@@ -150,7 +150,7 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
         let seen = observer.next().await.expect("an answer");
         assert!(seen.candidates.len() <= 2, "{seen:?}");
 
-        // By its sequencer anybody can take the office from it, while its session lives.
+        // Anyone with the leader's sequencer can depose it, even while its session is alive.
         let deposed = won.must_stop(second.kill_margin());
         let taken = async {
             tokio::time::sleep(Duration::from_millis(300)).await;
@@ -164,9 +164,9 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
         assert_eq!(deposed.expect("in time"), Stop::Deposed);
         let won = other.campaign().await.expect("elected again");
 
-        // A margin of its whole time to live is reached at once.
+        // A margin of the whole TTL is reached immediately.
         assert_eq!(won.must_stop(Duration::from_secs(60)).await, Stop::Deadline);
-        // What is dropped on the way is given up in the background: a third is elected.
+        // Dropped handles are released in the background, so a third candidate is elected.
         drop((won, other, candidate));
         let third = client.open_session(SessionOptions::named("third")).await.expect("a session");
         let candidate = third.stand("boss", Candidacy::default()).await.expect("it stands");
@@ -181,9 +181,9 @@ fn a_program_campaigns_proclaims_and_is_told_when_to_stop() {
     });
 }
 
-/// What a signal means to its command is the command's: the candidate stands again.
+/// Signals are forwarded to the command and do not end the candidacy.
 #[test]
-fn a_command_may_take_a_signal_and_go_on() {
+fn forwarded_signal_does_not_end_candidacy() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let (log, well) = (dir.path().join("log"), dir.path().join("well"));

@@ -1,4 +1,5 @@
-//! etcd judges `synod etcd`: both are started with the same flags, and nobody may do more here than there.
+//! Compares `synod etcd` with real etcd under the same flags: Synod must not allow anything that
+//! etcd denies.
 
 use crate::common::{free_ports, output, peers};
 use std::path::{Path, PathBuf};
@@ -8,7 +9,7 @@ use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Who asks: with what certificate, and with which password.
+/// The callers: description, certificate and password.
 const CALLERS: [(&str, &str, &str); 7] = [
     ("nobody", "", ""),
     ("a stranger called root", "stranger", ""),
@@ -19,7 +20,7 @@ const CALLERS: [(&str, &str, &str); 7] = [
     ("root with a wrong password", "root", "root:x"),
 ];
 
-/// What etcdctl does.
+/// The etcdctl commands that each caller tries.
 const COMMANDS: &[&[&str]] = &[
     &["get", "a"],
     &["put", "a", "1"],
@@ -37,11 +38,10 @@ const COMMANDS: &[&[&str]] = &[
 
 const PAGES: [&str; 5] = ["/health", "/metrics", "/version", "/v3/kv/range", "/nothing"];
 
-/// What etcd 3.5.1 gives to everybody, or takes, and Synod does not: later releases of etcd refuse some of
-/// it, too.
+/// Requests that etcd 3.5.1 accepts and Synod rejects. Later etcd releases reject some of them too.
 const STRICTER: [&str; 4] = ["compaction", "member list", "lease grant", "readwrite b"];
 
-/// Whether the answer is about something else than who asks.
+/// Whether the request passed authentication and authorization, even if it then failed.
 fn lets_in(why: &str) -> bool {
     let refusals =
         ["not served", "permission denied", "user name is empty", "authentication failed"];
@@ -67,7 +67,7 @@ fn etcd() -> PathBuf {
 }
 
 impl Server {
-    /// One of the two, with these flags for who is let in.
+    /// Starts etcd or Synod with these authentication flags.
     fn start(program: &Path, before: &[&str], name: &str, dir: &Path, flags: &[&str]) -> Server {
         let ports = free_ports(3);
         let url = |n: usize| format!("https://127.0.0.1:{}", ports[n]);
@@ -105,12 +105,12 @@ impl Server {
             how.extend(["--user", user]);
         }
         let (ok, _, err) = output(&peers().join("py/bin/etcdctl"), &[&how, args].concat());
-        // What the server says; what comes before it names the address.
+        // Keep only the server's message; the text before it contains the address.
         let why = err.rsplit("etcdserver: ").next().filter(|_| err.contains("etcdserver: "));
         (ok, why.unwrap_or(if ok { "" } else { "not served" }).trim().to_owned())
     }
 
-    /// The status of each page at both addresses.
+    /// Returns the status of each HTTP path on the client and metrics ports.
     fn pages(&self, dir: &Path, cert: &str) -> Vec<String> {
         let file = |name: &str| dir.join(name).display().to_string();
         let (ca, pem, key) =
@@ -136,7 +136,7 @@ impl Server {
 }
 
 #[test]
-fn the_same_flags_let_the_same_callers_in() {
+fn access_control_matches_etcd_for_same_flags() {
     let own = PathBuf::from(env!("CARGO_BIN_EXE_synod"));
     let dir = tempfile::tempdir().expect("a folder");
     let dir = dir.path();
@@ -180,7 +180,8 @@ fn the_same_flags_let_the_same_callers_in() {
                 &["user", "grant-role", "ann", "app"],
                 &["auth", "enable"],
             ] {
-                // With names in certificates, root enables the check of his own.
+                // With client certificate authentication, enabling auth requires root's
+                // certificate.
                 let (ok, why) = server.ctl(dir, "root", "", step);
                 assert!(ok, "{step:?}: {why}");
             }
@@ -190,7 +191,7 @@ fn the_same_flags_let_the_same_callers_in() {
                 (true, false) if !STRICTER.iter().any(|known| what.contains(known)) => {
                     differ.push(format!("{flags:?}, {who}, {what}: only etcd lets him"));
                 }
-                // Here JSON knows the user of a certificate, too.
+                // Unlike etcd's, Synod's JSON gateway also authenticates by certificate.
                 (false, true) if !(what.contains("/v3/") && flags[0].ends_with("TRUE")) => {
                     differ.push(format!("{flags:?}, {who}, {what}: only here he may"));
                 }
@@ -199,7 +200,7 @@ fn the_same_flags_let_the_same_callers_in() {
             for command in COMMANDS {
                 let [theirs, ours] = [0, 1].map(|n| both[n].ctl(dir, cert, user, command).1);
                 compare(&command.join(" "), lets_in(&theirs), lets_in(&ours));
-                // Who gets no connection would wait for it each time.
+                // A caller that cannot connect would time out on every command.
                 if [&theirs, &ours].iter().all(|why| *why == "not served") {
                     break;
                 }

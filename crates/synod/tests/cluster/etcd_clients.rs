@@ -32,7 +32,7 @@ impl Ctl<'_> {
 }
 
 #[test]
-fn etcdctl_of_both_versions() {
+fn etcdctl_3_4_and_3_5_work() {
     let cluster = Cluster::start(3);
     for program in &etcdctls() {
         let ctl = Ctl { program, endpoints: cluster.endpoints() };
@@ -166,7 +166,7 @@ fn members(ctl: &Ctl, cluster: &Cluster) {
     ctl.run(&["member", "remove", &id]);
     ctl.fails(&["member", "remove", &id], "member not found");
     assert_eq!(ctl.run(&["member", "list"]).lines().count(), 3);
-    // Leadership can be moved, and only by the leader.
+    // Leadership transfer must be requested at the leader.
     let leader = cluster.leader();
     let list = ctl.run(&["member", "list"]);
     let target = list
@@ -221,7 +221,7 @@ print('done')
 "#;
 
 #[test]
-fn the_python_client() {
+fn python_etcd3_client_works() {
     let cluster = Cluster::start(3);
     let python = peers().join("py/bin/python");
     let port = cluster.nodes[1].client.to_string();

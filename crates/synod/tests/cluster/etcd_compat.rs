@@ -1,4 +1,4 @@
-//! What scripts, unit files and log readers that were written for etcd expect of `synod etcd`.
+//! Compatibility of `synod etcd` with scripts, unit files and log parsers written for etcd.
 
 use crate::common::shell::{run, text, until};
 use crate::common::{etcdctls, free_ports, output};
@@ -16,7 +16,7 @@ struct Member {
 }
 
 impl Member {
-    /// The member with this number, of those with these addresses for each other.
+    /// Starts the member with this index, given the peer URLs of all members.
     fn start(
         dir: &Path,
         number: usize,
@@ -47,7 +47,7 @@ impl Member {
 }
 
 #[test]
-fn one_port_takes_both_and_a_file_is_a_socket() {
+fn serves_http_and_https_on_one_port_and_unix_socket() {
     let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
     let socket = format!("unix://{}", dir.path().join("socket").display());
     let [plain, secure] = ["http", "https"].map(|how| format!("{how}://127.0.0.1:{}", ports[0]));
@@ -56,7 +56,7 @@ fn one_port_takes_both_and_a_file_is_a_socket() {
     let (peers, clients) =
         ([format!("http://127.0.0.1:{}", ports[1])], format!("{plain},{secure},{socket}"));
     let ctl = |args: &[&str]| output(&etcdctls()[1], args);
-    // The second start finds the file of the first.
+    // The second start finds the socket file left by the first.
     for _ in 0..2 {
         let member = Member::start(dir.path(), 0, &peers, &clients, &tls);
         until("a member", || member.has_logged(READY));
@@ -86,7 +86,7 @@ fn one_port_takes_both_and_a_file_is_a_socket() {
 }
 
 #[test]
-fn a_member_is_ready_with_a_quorum_that_takes_its_certificate() {
+fn readiness_requires_quorum_that_accepts_peer_certificate() {
     let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(4));
     let peers = [0, 1].map(|n| format!("https://127.0.0.1:{}", ports[n]));
     let start = |number: usize, names: &str| {
@@ -107,7 +107,7 @@ fn a_member_is_ready_with_a_quorum_that_takes_its_certificate() {
     let all = [0, 1].map(|number| start(number, both));
     until("two members", || all.iter().all(|member| member.has_logged(READY)));
     drop(all);
-    // They call each other by the other certificate, which is not allowed now.
+    // Members connect to each other with the client certificate, whose CN is no longer allowed.
     let all = [0, 1].map(|number| start(number, servers));
     until("refusals", || all.iter().all(|member| member.has_logged("not_allowed")));
     until("open ports", || all.iter().all(|member| member.has_logged(r#""msg":"listening""#)));

@@ -1,4 +1,4 @@
-//! Real bbolt and real etcd judge the snapshots that Synod exports in etcd's format.
+//! Validates Synod's etcd-format snapshots with real bbolt and real etcd.
 
 use crate::common::{Cluster, Etcd, block_on};
 use crate::snapshots::{ctl, pairs};
@@ -69,7 +69,7 @@ fn restore_and_compact(ours: &str, file: &str) {
 }
 
 #[test]
-fn exports_of_every_size_pass_bbolts_check_and_etcd_compacts_them() {
+fn exports_pass_bbolt_check_and_etcd_compaction() {
     let cluster = Cluster::start(1);
     let (ours, file) = (cluster.endpoint(0), cluster.folder().join("etcd.db"));
     let file = file.to_str().expect("a path");

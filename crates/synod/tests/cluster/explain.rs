@@ -1,6 +1,6 @@
-//! `synod explain` names what is wrong: each fault of a catalogue is made with real processes and real
-//! packets, and the first verdict that lasts has to name its cause and its place. `SYNOD_FAULTS=all` makes
-//! all of them, others in `SYNOD_FAULTS` those with such names.
+//! Tests of `synod explain`. Each fault in a catalogue is injected with real processes and packets,
+//! and the first stable verdict must name its cause and location. `SYNOD_FAULTS=all` runs all
+//! faults; other values select faults by name.
 
 mod actions;
 mod faults;
@@ -20,24 +20,24 @@ use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_testkit::skip;
 
-/// Part of the faults whose cause and place have to be named.
+/// The fraction of faults that must be diagnosed correctly.
 const RIGHT: f64 = 0.9;
 
-/// What a command prints as JSON.
+/// Runs a command and parses its JSON output.
 fn told(endpoints: &str, args: &[&str]) -> Value {
     let done = run(endpoints, &[args, &["--output", "json"]].concat());
     serde_json::from_slice(&done.stdout)
         .unwrap_or_else(|_| panic!("{args:?}: {}", text(&done.stderr)))
 }
 
-/// Stops a node as a supervisor does.
+/// Stops a node with SIGTERM, as a supervisor would.
 fn stop(cluster: &mut Cluster, node: usize) {
     cluster.signal(node, "-TERM");
     assert!(cluster.wait_end(node, Duration::from_secs(30)), "{}", cluster.log(node));
 }
 
 #[test]
-fn faults_are_named() {
+fn injected_faults_are_diagnosed() {
     let asked = std::env::var("SYNOD_FAULTS").unwrap_or_default();
     let is_asked = |fault: &&Fault| match &asked[..] {
         "" => USUAL.contains(&fault.name),
@@ -82,11 +82,12 @@ fn faults_are_named() {
     assert!(right as f64 >= all as f64 * RIGHT, "{right} of {all} faults were named");
 }
 
-/// Somebody looks at the console and says what is wrong. `SYNOD_GUESSES` is a folder: each fault has its
-/// console's address in `console`, and lasts until `guess` is there; `faults` gets both at the end.
+/// A person diagnoses each fault from the console. `SYNOD_GUESSES` names a directory: for each
+/// fault, `console` holds the console's URL, and the fault lasts until `guess` exists. At the end,
+/// `faults` lists each fault with its guess.
 #[test]
 #[ignore = "interactive: a person reads the console"]
-fn faults_that_somebody_names_by_the_console() {
+fn person_diagnoses_faults_from_the_console() {
     let folder = std::env::var("SYNOD_GUESSES").expect("SYNOD_GUESSES names a folder");
     let folder = Path::new(&folder);
     let mut stage = Stage::new();
@@ -101,7 +102,7 @@ fn faults_that_somebody_names_by_the_console() {
         let any = SystemTime::now().duration_since(UNIX_EPOCH).expect("now").subsec_micros();
         let fault = left.swap_remove(any as usize % left.len());
         (fault.make)(&mut stage);
-        // Before that there is nothing to see.
+        // Wait for the fault to become visible.
         std::thread::sleep(Duration::from_secs(15));
         let well = [stage.other, stage.follower, stage.leader];
         let answers = |i: &usize| stage.cluster.status(*i).is_some();
@@ -125,7 +126,7 @@ fn faults_that_somebody_names_by_the_console() {
 }
 
 #[test]
-fn a_cluster_that_is_gone_is_explained_from_its_files() {
+fn dead_cluster_is_explained_from_its_data_directory() {
     let mut cluster = Cluster::start(3);
     let program = Path::new(env!("CARGO_BIN_EXE_synod"));
     let dir = cluster.nodes[1].dir.display().to_string();
@@ -135,7 +136,7 @@ fn a_cluster_that_is_gone_is_explained_from_its_files() {
     (0..3).for_each(|i| cluster.kill(i));
     let (ok, _, err) = output(program, &["explain", "--endpoints", &cluster.endpoints()]);
     assert!(!ok && err.contains("--data-dir"), "{err}");
-    // What one noted is enough to know how the others were.
+    // One node's recording is enough to know the state of the others.
     let (ok, out, err) = output(program, &["explain", "--data-dir", &dir]);
     assert!(ok, "{out}{err}");
     assert!(out.contains("the last that") && out.contains("Before that:"), "{out}");
@@ -143,7 +144,7 @@ fn a_cluster_that_is_gone_is_explained_from_its_files() {
 }
 
 #[test]
-fn old_versions_are_named_before_the_quota_is_used_up() {
+fn doctor_warns_of_old_revisions_before_quota_is_exhausted() {
     let cluster = Cluster::with_settings(1, &["--quota-bytes", "1000000"]);
     let (at, value) = (cluster.endpoints(), "x".repeat(90_000));
     (0..10).for_each(|_| assert!(run(&at, &["put", "one", &value]).status.success()));
@@ -161,7 +162,7 @@ fn old_versions_are_named_before_the_quota_is_used_up() {
 }
 
 #[test]
-fn an_alert_of_one_node_is_shown_by_all() {
+fn alert_on_one_node_is_visible_from_others() {
     let mut cluster = Cluster::prepare(3, &[]);
     let rules = cluster.folder().join("own.yml");
     let rule = "groups:\n- name: own\n  interval: 1s\n  rules:\n  - alert: OnlyHere\n    expr: vector(1)\n";

@@ -1,4 +1,5 @@
-//! Transfers between two PostgreSQL servers, decided by the cluster, while whoever drives them dies.
+//! Two-phase commit across two PostgreSQL servers, with the decision stored in the cluster, while
+//! the coordinating clients crash.
 
 #[path = "../../../client/examples/outside.rs"]
 mod example;
@@ -16,7 +17,7 @@ use synod_testkit::Process;
 
 const TRANSFERS: usize = 40;
 const EACH: i64 = 1_000;
-/// How long what a driver left stays undecided.
+/// How long a crashed coordinator's transaction stays undecided.
 const TTL: Duration = Duration::from_secs(2);
 
 fn start(programs: &std::path::Path, name: &'static str) -> Postgres {
@@ -39,14 +40,15 @@ fn resolve(endpoints: &str, name: &str, prefix: &str, at: &str) -> Command {
     synod
 }
 
-/// The same without an end.
+/// Starts a resolver that runs continuously.
 fn resolver(endpoints: &str, name: &str, prefix: &str, at: &str) -> Process {
     let mut synod = resolve(endpoints, name, prefix, at);
     let quiet = synod.args(["--every", "1"]).stdout(Stdio::null()).stderr(Stdio::null());
     Process(quiet.spawn().expect("synod runs"))
 }
 
-/// Keys that begin so. The caller may be on a runtime of its own.
+/// Lists the keys with this prefix. Uses a separate thread, because the caller may be inside a
+/// runtime.
 fn keys(endpoints: &str, prefix: &str) -> BTreeSet<String> {
     let asked = || {
         block_on(async {
@@ -58,14 +60,14 @@ fn keys(endpoints: &str, prefix: &str) -> BTreeSet<String> {
     all.expect("an answer").into_iter().map(|(key, _)| text(&key)).collect()
 }
 
-/// Those of transactions that have not come to their end.
+/// Lists the keys of unfinished transactions.
 fn left(endpoints: &str, prefix: &str) -> BTreeSet<String> {
     let mark = format!("{prefix}mark");
     keys(endpoints, prefix).into_iter().filter(|key| !key.starts_with(&mark)).collect()
 }
 
 #[test]
-fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
+fn transactions_across_two_postgres_servers_are_atomic() {
     let programs = programs();
     let cluster = Cluster::start(3);
     let both = [start(&programs, "left"), start(&programs, "right")];
@@ -75,7 +77,7 @@ fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
     };
     let resolving: Vec<Process> = both.iter().map(resolve).collect();
     let mut committed = 0;
-    // Sessions are renewed while psql waits.
+    // Worker threads keep renewing sessions while psql blocks.
     let threads =
         tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     threads.expect("a runtime").block_on(async {
@@ -85,7 +87,7 @@ fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
             let session = client.open_session(options).await.expect("a session");
             let mut outside = session.outside("outside/").await.expect("it begins");
             let parts = both.each_ref().map(|db| outside.part(db.name).expect("a good name"));
-            // The driver dies after so many steps; mostly it does not.
+            // In every other transfer, the coordinator crashes after this many steps.
             let steps = if number % 2 == 0 { usize::MAX } else { number / 2 % 5 };
             for ((db, part), change) in both.iter().zip(&parts).zip([-1, 1]).take(steps) {
                 db.ask(&format!(
@@ -99,7 +101,7 @@ fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
             assert!(outside.commit(vec![receipt]).await.expect("an answer"), "in time");
             committed += 1;
             for (db, part) in both.iter().zip(&parts).take(steps - 3) {
-                // Somebody else may have been quicker.
+                // A resolver may already have committed it.
                 db.run(&format!("COMMIT PREPARED '{part}'"));
                 outside.is_done(db.name).await.expect("an answer");
             }
@@ -121,7 +123,7 @@ fn what_two_postgresqls_have_prepared_is_done_in_both_or_in_none() {
     assert!(committed > TRANSFERS as i64 / 2);
 }
 
-/// Both servers' addresses, as libpq takes them: it asks the first that answers.
+/// A libpq connection string with both servers. libpq uses the first that responds.
 fn either(servers: &[Postgres; 2]) -> String {
     let [primary, standby] = servers.each_ref().map(|server| server.port);
     format!("host=127.0.0.1,127.0.0.1 port={primary},{standby} user=postgres dbname=postgres")
@@ -134,14 +136,14 @@ fn with_standby(programs: &std::path::Path, name: &'static str) -> [Postgres; 2]
 }
 
 #[test]
-fn the_clients_example_runs_and_leaves_no_decision() {
+fn client_example_runs_and_leaves_no_decision_record() {
     let cluster = Cluster::start(1);
     block_on(example::show(&[cluster.endpoint(0)])).expect("it runs to its end");
     assert!(left(&cluster.endpoints(), "outside/").is_empty());
 }
 
 #[test]
-fn what_is_not_known_for_sure_is_left_as_it_is() {
+fn resolver_leaves_uncertain_transactions_untouched() {
     let programs = programs();
     let cluster = Cluster::start(1);
     let endpoints = cluster.endpoints();
@@ -163,7 +165,7 @@ fn what_is_not_known_for_sure_is_left_as_it_is() {
         let mut payment = session.outside("pay/").await.expect("it begins");
         let part = payment.part("left").expect("a good name");
         prepare(&servers[0], &part);
-        // Somebody else has a mark of his own under the default prefix.
+        // Another transaction has its own marker under the default prefix.
         let other = session.outside("outside/").await.expect("it begins");
         let (ended, said) = look("outside/", &at);
         assert!(ended && said.contains(&format!("{part}: left alone")), "{said}");
@@ -171,13 +173,13 @@ fn what_is_not_known_for_sure_is_left_as_it_is() {
         assert!(ended && said.contains("waits for its decision"), "{said}");
         assert!(payment.commit(Vec::new()).await.expect("an answer"), "nobody has touched it");
 
-        // The standby lists nothing that is prepared, and nothing follows from that.
+        // The standby lists no prepared transactions, which proves nothing.
         servers[0].kill();
         let (ended, said) = look("pay/", &at);
         assert!(!ended && said.contains("is a standby"), "{said}");
         servers[0].spawn();
         servers[0].wait();
-        // Neither does it from another database.
+        // Nor does an empty list from a different database.
         servers[0].ask("CREATE DATABASE another");
         let (ended, said) = look("pay/", &at.replace("dbname=postgres", "dbname=another"));
         assert!(!ended && said.contains("this is not the database"), "{said}");
@@ -187,12 +189,13 @@ fn what_is_not_known_for_sure_is_left_as_it_is() {
         assert_eq!(servers[0].ask("SELECT id FROM done"), part);
         assert!(left(&endpoints, "pay/").is_empty());
 
-        // A name of an earlier version says nothing of whose it is, unless it was seen undecided.
+        // A transaction name in the old format does not identify its owner, so it is resolved only
+        // if it was seen undecided.
         prepare(&servers[0], "synod-70-left");
         prepare(&servers[0], "synod-71-left");
         client.put("outside/71", "", session.id()).await.expect("it begins");
         let resolving = resolver(&endpoints, "left", "outside/", &at);
-        // It writes down where it has seen a part of its own.
+        // The resolver records the database in which it saw one of its transactions.
         let place = "outside/mark/left/at".to_owned();
         until("a first look", || keys(&endpoints, "outside/").contains(&place));
         other.roll_back().await.expect("an answer");
@@ -203,7 +206,7 @@ fn what_is_not_known_for_sure_is_left_as_it_is() {
     });
 }
 
-/// How a transfer went on, as far as its driver knows.
+/// Transfer outcomes, as far as the coordinator knows them.
 #[derive(Default, Debug)]
 struct Tally {
     committed: AtomicU32,
@@ -213,7 +216,7 @@ struct Tally {
 }
 
 impl Tally {
-    /// Whether there were enough to tell of: a machine may be busy.
+    /// Whether enough transfers ran for a meaningful result; the machine may be busy.
     fn tells(&self) -> bool {
         self.committed.load(Ordering::Relaxed) > 5 && self.abandoned.load(Ordering::Relaxed) > 0
     }
@@ -223,7 +226,7 @@ fn count(one: &AtomicU32) {
     one.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Writes a row in both databases, or in none, and dies now and then.
+/// Inserts a row in both databases or in neither, and sometimes simulates a crash.
 async fn transfer(
     session: &Session,
     prefix: &str,
@@ -238,7 +241,7 @@ async fn transfer(
         let row = format!("INSERT INTO done VALUES ('{id}')");
         let prepared = db.run(&format!("BEGIN; {row}; PREPARE TRANSACTION '{part}'"));
         if !prepared.status.success() {
-            // It may be prepared all the same: then `synod txn resolve` rolls it back.
+            // It may have been prepared anyway; then `synod txn resolve` rolls it back.
             count(&tally.refused);
             return outside.roll_back().await;
         }
@@ -270,7 +273,7 @@ async fn transfer(
     Ok(())
 }
 
-/// Transfers until it is told to end. Each driver that dies leaves its session, too.
+/// Makes transfers until stopped. Each simulated crash also abandons its session.
 fn drive(
     endpoints: &str,
     (prefix, tally): (&str, &Tally),
@@ -285,13 +288,13 @@ fn drive(
         while !end.load(Ordering::Relaxed) {
             let options = SessionOptions { ttl: TTL, ..SessionOptions::named("transfer") };
             let Ok(session) = client.open_session(options).await else { continue };
-            // What fails now is left to the others.
+            // The resolvers clean up after any failure.
             let _ = transfer(&session, prefix, both, (&mut rng, tally)).await;
         }
     });
 }
 
-/// Tells the drivers to end, also if the test fails: they are waited for.
+/// Stops the coordinators on drop, even if the test fails, because their threads are joined.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -301,12 +304,12 @@ impl Drop for Ends<'_> {
 }
 
 #[test]
-fn no_half_transaction_while_databases_drivers_and_resolvers_are_killed() {
+fn atomicity_survives_database_coordinator_and_resolver_crashes() {
     let programs = programs();
     let mut cluster = Cluster::start(3);
     let endpoints = cluster.endpoints();
     let both = [with_standby(&programs, "left"), with_standby(&programs, "right")];
-    // Each database has transactions of two prefixes, and a resolver for each.
+    // Each database has transactions under two prefixes, and a resolver for each.
     let prefixes = ["outside/", "pay/"];
     let of = |number: usize| {
         let (servers, prefix) = (&both[number / 2], prefixes[number % 2]);
@@ -327,13 +330,14 @@ fn no_half_transaction_while_databases_drivers_and_resolvers_are_killed() {
             let mut pause = |to| std::thread::sleep(Duration::from_millis(rng.between(0, to)));
             pause(1_500);
             let mut again = |number: usize| {
-                // The old one ends first.
+                // Stop the old resolver first.
                 drop(resolvers.remove(number));
                 resolvers.insert(number, of(number));
             };
             match rng.below(8) {
                 victim @ 0..4 => {
-                    // The primary more often, and for long enough that its standby is asked.
+                    // Kill the primary more often, and for long enough that resolvers reach its
+                    // standby.
                     let server = &both[victim as usize % 2][usize::from(rng.one_in(4))];
                     server.kill();
                     if rng.one_in(2) {

@@ -1,5 +1,4 @@
-//! Silences: which node suspects which, by the rhythm of its heartbeats, and which
-//! instances' agents are taken to be silent.
+//! Heartbeat-based failure detection, between nodes and for service agents.
 
 use crate::common;
 
@@ -17,7 +16,7 @@ fn synod(at: &str, args: &[&str]) -> (bool, String, String) {
     output(Path::new(env!("CARGO_BIN_EXE_synod")), &all)
 }
 
-/// Waits until `true`; for how long.
+/// Waits until the condition holds, and returns the elapsed time.
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !done() {
@@ -33,7 +32,7 @@ fn get(at: &str, path: &str) -> String {
     page
 }
 
-/// What a node says of another by this number of its metrics page.
+/// Reads one node's per-peer metric about another node.
 fn told(cluster: &Cluster, by: usize, of: usize, name: &str) -> f64 {
     let member = cluster.status(of).map_or(0, |s| s.header.expect("a header").member_id);
     let page = get(&cluster.endpoint(by), "/metrics");
@@ -50,11 +49,11 @@ fn suspects(cluster: &Cluster, by: usize, of: usize) -> bool {
 const PAIRS: [(usize, usize); 6] = [(0, 1), (1, 0), (0, 2), (2, 0), (1, 2), (2, 1)];
 
 #[test]
-fn nodes_that_do_not_hear_each_other_suspect_each_other() {
+fn partitioned_nodes_suspect_each_other() {
     let cluster = Cluster::with_net(3);
     let limit = Duration::from_secs(20);
     within(limit, "all hear all", || PAIRS.iter().all(|(by, of)| !suspects(&cluster, *by, *of)));
-    // A rhythm is learnt.
+    // Let the detectors learn the heartbeat interval.
     std::thread::sleep(Duration::from_secs(3));
     cluster.net().cut_both(0, 1);
     let both = || suspects(&cluster, 0, 1) && suspects(&cluster, 1, 0);
@@ -85,7 +84,7 @@ fn nodes_that_do_not_hear_each_other_suspect_each_other() {
 }
 
 #[test]
-fn a_node_that_was_paused_suspects_nobody_for_it() {
+fn resumed_node_does_not_suspect_its_peers() {
     let cluster = Cluster::start(3);
     let paused = (cluster.leader() + 1) % 3;
     let other = (paused + 1) % 3;
@@ -108,7 +107,7 @@ fn a_node_that_was_paused_suspects_nobody_for_it() {
     assert_eq!((wrong(other), wrong(third)), before, "its own pause was held against others");
 }
 
-/// An agent, with a session that is much longer than its heartbeats' rhythm.
+/// An agent whose session TTL is much longer than its heartbeat interval.
 struct Agent(Child);
 
 impl Agent {
@@ -136,7 +135,7 @@ impl Drop for Agent {
     }
 }
 
-/// Active, healthy and registered instances.
+/// Returns the numbers of active, healthy and registered instances.
 fn counts(at: &str) -> (u64, u64, u64) {
     let (_, json, told) = synod(at, &["service", "health", "web", "--output", "json"]);
     let line = json.lines().last().unwrap_or_default();
@@ -146,10 +145,10 @@ fn counts(at: &str) -> (u64, u64, u64) {
     (count("active"), count("healthy"), count("instances"))
 }
 
-/// Of instances that are all active, one whose agent is silent is taken out long before
-/// its session ends, and is back when it is heard.
+/// In active/active mode, an instance whose agent is silent is deactivated long before its session
+/// expires, and returns when heartbeats resume.
 #[test]
-fn a_silent_instance_is_taken_out_and_comes_back() {
+fn silent_instance_is_deactivated_and_recovers() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let agents: Vec<Agent> =
@@ -167,7 +166,7 @@ fn a_silent_instance_is_taken_out_and_comes_back() {
     assert!(!ok && why.contains("active/active"), "{why}");
     agents[1].signal("-CONT");
     within(limit, "it is back", || counts(&at) == (3, 3, 3));
-    // A new leader judges the same, and what the old one said is taken back.
+    // A new leader also detects recovery, and clears the old leader's suspicion.
     agents[2].signal("-STOP");
     within(Duration::from_secs(10), "it is taken out", || counts(&at) == (2, 2, 3));
     let mut cluster = cluster;
@@ -177,10 +176,10 @@ fn a_silent_instance_is_taken_out_and_comes_back() {
     within(limit, "it is back under a new leader", || counts(&at) == (3, 3, 3));
 }
 
-/// A silent agent of the active one of active/passive keeps its office until its session
-/// ends; a silent passive one is not chosen by an operator.
+/// In active/passive mode, a silent active instance stays active until its session expires. A
+/// silent passive instance is not a valid failover target.
 #[test]
-fn a_silence_takes_no_office_away() {
+fn silence_does_not_demote_active_passive_instance() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let limit = Duration::from_secs(20);
@@ -205,10 +204,10 @@ fn a_silence_takes_no_office_away() {
     within(limit, "it is heard", || counts(&at) == (1, 2, 2));
 }
 
-/// An agent of one's own, with a session of a minute: it renews at once, as etcd's clients do, and then
-/// after a third of its time.
+/// A custom agent with a 60-second session renews immediately, as etcd's clients do, and then after
+/// a third of the TTL.
 #[test]
-fn who_renews_as_seldom_as_his_session_allows_is_not_silent() {
+fn infrequent_renewals_within_ttl_are_not_suspected() {
     let mut cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let renew = || {

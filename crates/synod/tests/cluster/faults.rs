@@ -1,5 +1,5 @@
-//! Faults with real processes under load: every acknowledged write is there
-//! afterwards, on every node, and what clients saw is linearizable.
+//! Faults with real processes under load: every acknowledged write survives on every node, and the
+//! client history is linearizable.
 
 use crate::common;
 
@@ -9,8 +9,7 @@ use std::time::{Duration, Instant};
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_testkit::{scaled, wait_until};
 
-/// A member that came back without its data takes its old place once it is in
-/// sync: three members, none a learner.
+/// Waits for three voters. A member that lost its data is promoted again once it has caught up.
 fn wait_all_vote(cluster: &Cluster) {
     let begun = Instant::now();
     loop {
@@ -28,7 +27,7 @@ fn wait_all_vote(cluster: &Cluster) {
 }
 
 #[test]
-fn kill_minus_nine_in_a_loop() {
+fn repeated_sigkill_loses_no_writes() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(4));
     for round in 0..6 {
@@ -45,7 +44,7 @@ fn kill_minus_nine_in_a_loop() {
 }
 
 #[test]
-fn all_killed_at_once_and_started_again() {
+fn killing_all_nodes_loses_no_writes() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(4));
     for _ in 0..2 {
@@ -60,7 +59,7 @@ fn all_killed_at_once_and_started_again() {
 }
 
 #[test]
-fn a_paused_leader_wakes_up_to_another() {
+fn paused_leader_does_not_break_linearizability() {
     let cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(4));
     for _ in 0..2 {
@@ -76,11 +75,11 @@ fn a_paused_leader_wakes_up_to_another() {
 }
 
 #[test]
-fn paused_followers_catch_up_when_they_wake() {
+fn paused_followers_catch_up_after_resuming() {
     let cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(4));
     load.wait_writes(40);
-    // One at a time: the other two are a quorum, and the leader stays.
+    // Pause one at a time: the other two form a quorum, and the leader does not change.
     for round in 1..=2 {
         let follower = (cluster.leader() + round) % 3;
         cluster.signal(follower, "-STOP");
@@ -88,11 +87,11 @@ fn paused_followers_catch_up_when_they_wake() {
         cluster.signal(follower, "-CONT");
         cluster.wait_node(follower);
     }
-    // Both: nothing is acknowledged without them.
+    // Pause both: no write is acknowledged without them.
     let leader = cluster.leader();
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     followers.iter().for_each(|f| cluster.signal(*f, "-STOP"));
-    // What they had sent before may still count.
+    // Acknowledgements already in flight may still commit writes.
     std::thread::sleep(Duration::from_millis(300));
     let before = load.acknowledged();
     std::thread::sleep(Duration::from_millis(1_500));
@@ -104,7 +103,7 @@ fn paused_followers_catch_up_when_they_wake() {
 }
 
 #[test]
-fn a_wiped_follower_comes_back_as_a_new_member() {
+fn wiped_follower_rejoins_as_new_member() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(4));
     load.wait_writes(40);
@@ -121,7 +120,7 @@ fn a_wiped_follower_comes_back_as_a_new_member() {
 }
 
 #[test]
-fn a_journal_with_a_flipped_bit_is_named_and_rebuilt() {
+fn corrupt_journal_is_reported_and_rebuilt() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(2));
     load.wait_writes(200);
@@ -141,10 +140,10 @@ fn a_journal_with_a_flipped_bit_is_named_and_rebuilt() {
     check(&cluster, history);
 }
 
-/// What a file system that a crash left damaged may do to files: a member that may have voted
-/// with what is lost must not vote without it.
+/// Simulates file loss from file system damage after a crash. The lost data may include votes, so
+/// the member must not vote without it.
 #[test]
-fn a_lost_journal_is_named_and_rebuilt() {
+fn missing_journal_is_reported_and_rebuilt() {
     type Loss = fn(&std::path::Path);
     fn newest(dir: &std::path::Path) -> Option<std::path::PathBuf> {
         let all = std::fs::read_dir(dir.join("journal")).expect("a journal").flatten();
@@ -184,7 +183,7 @@ fn a_lost_journal_is_named_and_rebuilt() {
 }
 
 #[test]
-fn whole_data_are_not_set_aside_and_a_lost_majority_makes_no_new_cluster() {
+fn rebuild_keeps_intact_data_and_never_bootstraps_new_cluster() {
     let mut cluster = Cluster::start(3);
     let load = Load::start(&cluster, Duration::from_millis(2));
     load.wait_writes(200);
@@ -204,17 +203,17 @@ fn whole_data_are_not_set_aside_and_a_lost_majority_makes_no_new_cluster() {
             std::thread::sleep(Duration::from_millis(50));
         }
     };
-    // They are two of three, and still know that there was a cluster.
+    // The two are a majority, but remember that a cluster already existed.
     for node in [0, 1] {
         waits(&cluster, node);
         assert!(aside(&cluster, node) && cluster.status(node).is_none());
     }
-    // Nor do they forget it by a start without the flag.
+    // They still remember after a restart without `--rebuild`.
     cluster.kill(0);
     cluster.spawn(0);
     std::thread::sleep(Duration::from_secs(2));
     assert!(cluster.status(0).is_none() && cluster.status(1).is_none());
-    // The third has the data, and nobody to agree with. It is whole, whatever it is told.
+    // The third node has the data but no quorum. It keeps intact data despite `--rebuild`.
     cluster.spawn_with(2, &["--rebuild"]);
     wait_until("the check of its data", || cluster.log(2).contains("the data are whole"));
     assert!(!aside(&cluster, 2));
@@ -222,7 +221,7 @@ fn whole_data_are_not_set_aside_and_a_lost_majority_makes_no_new_cluster() {
 }
 
 #[test]
-fn a_full_disk_stops_a_node_and_loses_nothing() {
+fn full_disk_stops_node_without_data_loss() {
     let mut cluster = Cluster::with_settings(3, &["--segment-bytes", "8388608"]);
     let load = Load::start(&cluster, Duration::from_millis(3));
     load.wait_writes(40);
@@ -234,7 +233,7 @@ fn a_full_disk_stops_a_node_and_loses_nothing() {
     cluster.spawn(victim);
     cluster.wait_node(victim);
     wait_all_vote(&cluster);
-    // Full to the last block; then more is written than a segment holds.
+    // Fill the disk completely, then write more than one segment.
     let filler = cluster.nodes[victim].dir.join("filler");
     let mut file = std::fs::File::create(&filler).expect("filler");
     while std::io::Write::write_all(&mut file, &[7u8; 1 << 16]).is_ok() {}
@@ -247,7 +246,7 @@ fn a_full_disk_stops_a_node_and_loses_nothing() {
                 value: vec![b'x'; 100 << 10].into(),
                 ..Default::default()
             };
-            // The leader may change on the way; the load says whether writes go on.
+            // The leader may change meanwhile; the background load checks that writes continue.
             let _ = kv.put(put).await;
         }
     });
@@ -260,6 +259,6 @@ fn a_full_disk_stops_a_node_and_loses_nothing() {
     load.wait_writes(40);
     let history = load.finish();
     check(&cluster, history);
-    // Before the file system goes.
+    // Kill the node before unmounting.
     cluster.kill(victim);
 }

@@ -1,5 +1,5 @@
-//! Small files with real processes: the commands, the client's cache while its process
-//! stands still or the leader is killed, and events over a change of leader.
+//! Small files with real processes: the commands, the client cache across client pauses and leader
+//! crashes, and events across leader changes.
 
 use crate::common;
 
@@ -41,14 +41,14 @@ async fn session(at: &[String], ttl_s: u64) -> Session {
 }
 
 #[test]
-fn the_clients_example_runs() {
+fn client_files_example_runs() {
     let cluster = Cluster::start(3);
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     runtime.block_on(example::show(&endpoints(&cluster))).expect("it runs to its end");
 }
 
 #[test]
-fn files_by_commands() {
+fn file_commands_work() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     refused(&at, &["file", "get", "a/b"], "there is no file");
@@ -68,7 +68,8 @@ fn files_by_commands() {
     let about: serde_json::Value = serde_json::from_str(&json).expect("JSON");
     assert_eq!((&about["contents"], &about["writes"]), (&"again".into(), &2.into()));
     assert_eq!(about["session"], serde_json::Value::Null);
-    // It ends with the lock's session, and is written only while the lock is held.
+    // The first file is deleted with the lock's session; the second is written only while the lock
+    // is held.
     let held = "synod file set members/me here --parents --session $SYNOD_SESSION && \
                 synod file set a/b fenced --sequencer $SYNOD_SEQUENCER && \
                 synod file list members && synod file get members/me --stat && \
@@ -82,7 +83,7 @@ fn files_by_commands() {
     assert!(words.contains("with session"), "{words}");
     let sequencer = words.trim().lines().last().expect("the sequencer").to_owned();
     refused(&at, &["file", "set", "a/b", "late", "--sequencer", &sequencer], "is stale");
-    // What is refused leaves nothing behind, not even the nodes above.
+    // A rejected write creates nothing, not even parent nodes.
     let late = ["file", "set", "p/q/r", "late", "--parents"];
     refused(&at, &[&late[..], &["--sequencer", &sequencer]].concat(), "is stale");
     refused(&at, &[&late[..], &["--generation", "7"]].concat(), "there is no node");
@@ -101,14 +102,14 @@ fn files_by_commands() {
     said(&at, &["file", "set", "a/c", ""]);
     assert!(next().contains(" child-added c"));
     assert!(watch.0.wait().expect("its end").success());
-    // etcd's own commands leave them alone.
+    // Key-value commands cannot modify files.
     refused(&at, &["put", "synod/file/node/01/a", "x"], "File calls only");
     refused(&at, &["del", "--prefix", ""], "nothing was deleted");
 }
 
-/// The process with the cache stands still past the end of its session.
+/// The caching client is paused until after its session expires.
 #[test]
-fn a_paused_cache_tells_nothing_old() {
+fn paused_client_never_reads_stale_cache() {
     let cluster = Cluster::start(3);
     let at = endpoints(&cluster);
     let (cached_tx, cached) = std::sync::mpsc::channel();
@@ -116,7 +117,7 @@ fn a_paused_cache_tells_nothing_old() {
     let reader = std::thread::spawn({
         let at = at.clone();
         move || {
-            // One thread for all of it: while it waits here, nothing of it runs.
+            // The runtime is single-threaded, so blocking this thread pauses the whole client.
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async {
                 let session = session(&at, 2).await;
@@ -149,8 +150,8 @@ fn a_paused_cache_tells_nothing_old() {
     reader.join().expect("the reader");
 }
 
-/// Readers read through caches all the time, one writes, and the leader is killed: no
-/// read tells a number below one that was acknowledged before it began.
+/// Readers read through caches while one client writes and the leader is killed. No read returns a
+/// value older than a write that was acknowledged before the read began.
 #[test]
 fn caches_stay_coherent_while_leaders_are_killed() {
     let mut cluster = Cluster::start(3);
@@ -188,8 +189,8 @@ fn caches_stay_coherent_while_leaders_are_killed() {
             let files = session.files();
             let mut written = 0;
             while !stop.load(Ordering::Relaxed) {
-                // A write of which nobody knows the end may come late: but not after
-                // another, since it expects what it found.
+                // A write with an unknown outcome may apply late, but never after a later write,
+                // because it is conditional on the generation it read.
                 let Ok(found) = files.get("number").await else { continue };
                 let before = found.as_ref().map_or("0".into(), |n| n.contents.clone());
                 let before: u64 = String::from_utf8_lossy(&before).parse().expect("a number");
@@ -228,14 +229,14 @@ fn caches_stay_coherent_while_leaders_are_killed() {
 }
 
 #[test]
-fn events_tell_of_another_leader_and_go_on() {
+fn file_events_report_failover_and_continue() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let at = [cluster.endpoint(one), cluster.endpoint(other)];
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let session = runtime.block_on(session(&at, 10));
-    // It begins to listen for writers.
+    // Creating the cache starts a listener for invalidations, which needs a runtime.
     let _on_a_runtime = runtime.enter();
     let files = session.files();
     let mut events = files.events("n");
@@ -251,11 +252,11 @@ fn events_tell_of_another_leader_and_go_on() {
     assert_eq!(next(), FileEventKind::FailedOver);
     runtime.block_on(files.set("n", "2")).expect("written");
     assert_eq!(next(), FileEventKind::Changed);
-    // Its server is lost: it goes on at the other, and begins there.
+    // When its server dies, the stream restarts on the other one.
     cluster.spawn(leader);
     cluster.wait_node(leader);
     cluster.kill(one);
-    // It may have led by then.
+    // That server may have become the leader meanwhile.
     let told = Some(next()).filter(|told| *told != FileEventKind::FailedOver);
     assert_eq!(told.unwrap_or_else(&mut next), FileEventKind::Begun);
     let held = runtime.block_on(session.lock("n")).expect("nobody has it");
@@ -263,9 +264,9 @@ fn events_tell_of_another_leader_and_go_on() {
     assert_eq!(generation, Some(held.token()));
 }
 
-/// Who follows at the leader itself hears of its end, too.
+/// A subscriber connected to the leader itself also sees the failover.
 #[test]
-fn events_from_a_leader_that_ends_tell_of_the_next() {
+fn subscriber_on_killed_leader_sees_failover() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let at = [cluster.endpoint(leader), cluster.endpoint((leader + 1) % 3)];
@@ -283,9 +284,9 @@ fn events_from_a_leader_that_ends_tell_of_the_next() {
     assert_eq!([next(), next()], [FileEventKind::FailedOver, FileEventKind::Begun]);
 }
 
-/// A member whose process stands still is there for the system, and for nobody else.
+/// A paused member still accepts TCP connections, but never responds.
 #[test]
-fn a_member_that_stands_still_is_passed_by() {
+fn commands_skip_paused_member() {
     let cluster = Cluster::start(3);
     let still = (cluster.leader() + 1) % 3;
     let mut order: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
@@ -310,9 +311,8 @@ fn a_member_that_stands_still_is_passed_by() {
     cluster.signal(still, "-CONT");
 }
 
-/// The commands that follow something go on when their member is lost.
 #[test]
-fn watches_of_the_commands_go_on_at_another_member() {
+fn watch_commands_fail_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let (one, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -328,7 +328,7 @@ fn watches_of_the_commands_go_on_at_another_member() {
     said(&at, &["elect", "boss", "first", "--", "true"]);
     assert_eq!(word(&boss.line(), 1), "-");
     assert_eq!(word(&boss.line(), 1), "first");
-    // The leader is lost: it tells so. Its own member is lost: another goes on.
+    // Losing the leader is reported. Losing the connected member moves the watch to another.
     cluster.kill(leader);
     assert_eq!(word(&file.line(), 1), "failed-over");
     cluster.spawn(leader);
@@ -341,7 +341,7 @@ fn watches_of_the_commands_go_on_at_another_member() {
     until_word(&mut boss, "second");
 }
 
-/// A command that goes on printing, ended when dropped.
+/// A command that streams output. It is killed on drop.
 struct Following {
     child: std::process::Child,
     lines: std::sync::mpsc::Receiver<String>,

@@ -1,4 +1,4 @@
-//! The JSON gateway and the pages, over bare HTTP/1.
+//! The JSON gateway and the HTTP endpoints, over plain HTTP/1.
 
 use crate::common;
 
@@ -9,7 +9,7 @@ use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
 #[test]
-fn gateway_and_pages() {
+fn json_gateway_health_and_metrics_endpoints_work() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoint(0);
     let (status, put) = http(&at, "POST", "/v3/kv/put", r#"{"key":"Zm9v","value":"YmFy"}"#);
@@ -52,7 +52,7 @@ fn gateway_and_pages() {
 }
 
 #[test]
-fn a_watch_over_json() {
+fn watch_streams_over_json_gateway() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoint(0);
     let mut stream = TcpStream::connect(&at).expect("connect");
@@ -77,10 +77,10 @@ fn a_watch_over_json() {
     assert!(seen.contains("{\"result\":{"), "{seen}");
 }
 
-/// Fields that this version does not know are passed over in etcd's calls, as etcd's own
-/// gateway does: a newer client may send them. Our own interface names the mistake.
+/// The etcd API ignores unknown fields, as etcd's gateway does, because a newer client may send
+/// them. Synod's own API rejects them by name.
 #[test]
-fn unknown_fields_are_taken_as_etcd_takes_them() {
+fn unknown_json_fields_are_handled_like_etcd() {
     let (cluster, etcd) = (Cluster::start(1), Etcd::start());
     block_on(etcd.channel());
     let requests = [
@@ -90,7 +90,7 @@ fn unknown_fields_are_taken_as_etcd_takes_them() {
         ("/v3/kv/txn", r#"{"success":[{"request_range":{"key":"YQ==","bogus":true}}],"x":[]}"#),
         ("/v3/kv/range", r#"{"key":"YQ==","limit":{"bogus":1}}"#),
         ("/v3/kv/range", r#"{"key":"YQ==","limit":"many"}"#),
-        // What is called as nothing is called is a mistake, and no default.
+        // An unknown enum value is an error, and does not fall back to the default.
         ("/v3/kv/range", r#"{"key":"YQ==","sort_order":"FOO"}"#),
         ("/v3/kv/range", r#"{"key":"YQ==","sort_target":"VERSIN"}"#),
         ("/v3/kv/range", r#"{"key":"YQ==","sortOrder":"DESCEND","sort_target":1}"#),
@@ -112,9 +112,9 @@ fn unknown_fields_are_taken_as_etcd_takes_them() {
     assert!(status == 400 && why.contains("bogus"), "{status}: {why}");
 }
 
-/// Pages of other origins may ask, as with etcd, unless that is forbidden.
+/// With `--cors *`, the headers match etcd's. An origin that is not allowed gets none.
 #[test]
-fn browsers_are_told_who_may_ask() {
+fn cors_headers_match_etcd_and_respect_allowlist() {
     let cluster = Cluster::with_settings(1, &["--cors", "http://a.example"]);
     let (all, etcd) = (Cluster::with_settings(1, &["--cors", "*"]), Etcd::start());
     block_on(etcd.channel());
@@ -137,9 +137,10 @@ fn browsers_are_told_who_may_ask() {
     }
 }
 
-/// What etcd counts as puts, deletes and transactions, whoever was asked.
+/// The put, delete and transaction counters match etcd's on every node, whichever node got the
+/// request.
 #[test]
-fn writes_are_counted_as_etcd_counts_them() {
+fn write_metrics_match_etcd() {
     let (cluster, etcd) = (Cluster::start(3), Etcd::start());
     block_on(etcd.channel());
     let put = r#"{"key":"YQ==","value":"Yg=="}"#;
@@ -183,7 +184,8 @@ fn writes_are_counted_as_etcd_counts_them() {
     }
 }
 
-/// A key that the store could not hold ends nobody, whatever asks for it, and is in no log.
+/// A key too long for the store crashes no node and never reaches the log, whichever API it is sent
+/// to.
 #[test]
 fn too_long_keys_are_refused_everywhere() {
     let mut cluster = Cluster::start(1);
@@ -221,9 +223,9 @@ fn too_long_keys_are_refused_everywhere() {
     assert_eq!(post("/v3/kv/put", r#"{"key":"YQ=="}"#.into()).0, 200);
 }
 
-/// A sequencer may come as grpc-gateway's clients pass metadata: it is checked as well.
+/// A sequencer passed as grpc-gateway metadata is checked too.
 #[test]
-fn a_stale_sequencer_does_not_pass_as_metadata() {
+fn stale_sequencer_in_gateway_metadata_is_rejected() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoint(0);
     let put = |headers: &str| {
@@ -236,7 +238,7 @@ fn a_stale_sequencer_does_not_pass_as_metadata() {
     }
     let (status, why) = put(&format!("{stale}Grpc-Metadata-{stale}"));
     assert!(status == 400 && why.contains("more than one"), "{why}");
-    // Where none is checked, none may seem to be.
+    // A request that does not check sequencers rejects the header instead of ignoring it.
     let headers = format!("Grpc-Metadata-{stale}");
     let (status, why) = http_with(&at, "POST", "/v3/lease/grant", &headers, r#"{"TTL": 60}"#);
     assert!(status == 400 && why.contains("checks no synod-sequencer"), "{why}");

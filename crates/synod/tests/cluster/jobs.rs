@@ -1,4 +1,4 @@
-//! Jobs on nodes of real processes: placed, shown, and run again when their node is lost.
+//! Jobs on real nodes: placement, status, and rescheduling after node loss.
 
 use crate::common;
 
@@ -8,7 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// A command at any node of the cluster that runs.
+/// Runs a `job` command against any live node.
 fn job(cluster: &Cluster, args: &[&str]) -> (bool, String, String) {
     let endpoints = cluster.endpoints();
     let all = [&["job", "--endpoints", &endpoints][..], args].concat();
@@ -28,7 +28,8 @@ fn task(cluster: &Cluster, name: &str) -> Value {
     status["tasks"][0]["record"].clone()
 }
 
-/// Waits until the job's only task runs at another node than this one; its number.
+/// Waits until the job's only task runs on a node other than the given one, and returns that node's
+/// index.
 fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u64) -> usize {
     let begun = Instant::now();
     loop {
@@ -47,7 +48,7 @@ fn runs_elsewhere(cluster: &Cluster, name: &str, than: Option<usize>, within: u6
     }
 }
 
-/// Waits until a job has written something, which is this.
+/// Waits for a job's first output, and asserts that it equals this text.
 fn says_only(cluster: &Cluster, name: &str, wanted: &str) {
     let begun = Instant::now();
     loop {
@@ -63,7 +64,8 @@ fn says_only(cluster: &Cluster, name: &str, wanted: &str) {
 fn until_nodes_offer(cluster: &Cluster, count: usize) {
     let begun = Instant::now();
     loop {
-        // Each has its attribute; what fits a node that is not there yet waits.
+        // Probe each node by its attribute. A task for a node that has not registered yet would
+        // wait.
         let offers = (0..cluster.nodes.len()).filter(|i| {
             let there = format!("node=n{i}");
             let plan = done(
@@ -80,7 +82,8 @@ fn until_nodes_offer(cluster: &Cluster, count: usize) {
     }
 }
 
-/// Ends the nodes in order: that takes their groups away, and is done in time.
+/// Shuts the nodes down gracefully, which removes their cgroups, and asserts that they exit in
+/// time.
 fn end(mut cluster: Cluster) {
     for i in 0..cluster.nodes.len() {
         cluster.signal(i, "-TERM");
@@ -91,7 +94,7 @@ fn end(mut cluster: Cluster) {
 }
 
 #[test]
-fn a_job_runs_and_a_too_large_one_is_told_what_is_missing() {
+fn job_runs_and_oversized_job_reports_missing_resources() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
 
@@ -99,7 +102,7 @@ fn a_job_runs_and_a_too_large_one_is_told_what_is_missing() {
     let out =
         done(&cluster, &[&echo[..], &["echo \"hello from $SYNOD_NODE\"; echo aside >&2"]].concat());
     assert_eq!(out, "hello from n1\n");
-    // Any node knows where the output is.
+    // Any node can serve the output.
     for i in 0..3 {
         let at = cluster.endpoint(i);
         let logs = ["job", "logs", "hello", "--stderr", "--endpoints", &at];
@@ -121,15 +124,15 @@ fn a_job_runs_and_a_too_large_one_is_told_what_is_missing() {
     assert!(err.contains("3 nodes too small: not enough cores"), "{err}");
     assert!(!done(&cluster, &["list"]).contains("big"), "nothing was submitted");
 
-    // How a task ends is told, and is the command's exit code.
+    // The task's exit status is reported, and becomes the command's exit code.
     let ends = [
         ("exit 3", 3, "failed with exit code 3"),
         ("kill -KILL $$", 137, "ended by signal 9"),
-        // It is asked first.
+        // The task gets SIGTERM first.
         ("trap 'echo so be it >&2; exit' TERM; while :; do sleep 0.1; done", 1, "so be it"),
         ("echo why >&2; sleep 60 & sleep 60", 1, "run time over: 3 s"),
     ];
-    // Where the machine lets a node limit its tasks, that is seen, too.
+    // If the machine supports resource limits, also check an out-of-memory kill.
     let limited = done(&cluster, &["plan", "--where", "limits!=none", "--command", "true"]);
     let greedy = "python3 -c 'bytearray(200 << 20)'; exit $?";
     let greedy = (greedy, 1, "out of memory: it may use 100 MiB");
@@ -161,8 +164,8 @@ fn a_job_runs_and_a_too_large_one_is_told_what_is_missing() {
 }
 
 #[test]
-fn gpus_ports_and_licences_have_one_task_each() {
-    // Other tests take none of these.
+fn gpus_ports_and_licences_are_allocated_exclusively() {
+    // No other test uses these ports.
     let first = 8_500 + (std::process::id() % 300) as u16;
     let offer = format!("gpus=2xV100:16GiB,ports={first}-{}", first + 50);
     let settings = ["--jobs", "--job-offer", &offer, "--job-attributes", "rack=r7"];
@@ -197,7 +200,7 @@ fn gpus_ports_and_licences_have_one_task_each() {
         (&0.into(), &1_000.into())
     );
 
-    // What another program listens on is not for a task that takes any port.
+    // Dynamic port allocation skips ports that another program listens on.
     let taken = std::net::TcpListener::bind(("127.0.0.1", first + 1)).expect("it is free");
     assert_eq!(run(&["--name", "c"], script), format!("{0} {0}\n", first + 2));
     let named = format!("web={}", first + 1);
@@ -210,7 +213,7 @@ fn gpus_ports_and_licences_have_one_task_each() {
 }
 
 #[test]
-fn a_program_holds_resources_without_a_job() {
+fn job_hold_reserves_resources_without_a_job() {
     let cluster = Cluster::with_settings(1, &["--jobs", "--job-offer", "gpus=V100"]);
     until_nodes_offer(&cluster, 1);
     let file = cluster.folder().join("first");
@@ -237,7 +240,7 @@ fn a_program_holds_resources_without_a_job() {
         job(&cluster, &["hold", "--gpus", "1", "--wait", "1s", "--", "echo", "never"]);
     assert!(!ok && err.contains("no machine had room"), "{err}");
 
-    // Killed, it cannot let go: its session ends.
+    // A killed holder cannot release its grant; its session expires instead.
     drop(first);
     let script = "echo $CUDA_VISIBLE_DEVICES $SYNOD_TOKEN";
     let second = done(&cluster, &["hold", "--gpus", "1", "--", "sh", "-c", script]);
@@ -248,13 +251,13 @@ fn a_program_holds_resources_without_a_job() {
     let first = token(&std::fs::read_to_string(&file).expect("it had written"));
     assert!(token(&second) > first, "{second} after {first}");
     assert_eq!(done(&cluster, &["grants", "--output", "json"]), "");
-    // What was given back is a job's at once.
+    // Released resources are immediately available to jobs.
     assert_eq!(done(&cluster, &["run", "--gpus", "1", "--command", "echo", "here"]), "here\n");
     end(cluster);
 }
 
 #[test]
-fn queues_and_preferences_are_heard() {
+fn scheduler_respects_queues_and_preferences() {
     let settings = ["--jobs", "--job-offer", "cores=4,memory=4GiB"];
     let mut cluster = Cluster::prepare(2, &settings);
     cluster.spawn_with(0, &[]);
@@ -266,7 +269,7 @@ fn queues_and_preferences_are_heard() {
         let echo = ["--command", "sh", "-c", "echo $SYNOD_NODE"];
         done(&cluster, &[&here[..], more, &echo].concat())
     };
-    // What only one node has is left to those who want it.
+    // A node with a rare attribute is kept for tasks that want it.
     assert_eq!(node(&[]), "n0\n");
     assert_eq!(node(&["--prefer", "disk=ssd"]), "n1\n");
 
@@ -283,12 +286,12 @@ fn queues_and_preferences_are_heard() {
 }
 
 #[test]
-fn work_of_a_lost_node_runs_elsewhere_and_never_twice_at_once() {
+fn lost_node_tasks_are_rescheduled_without_overlap() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
     let file = cluster.folder().join("runs");
-    // Each run looks whether an earlier one lives, and leaves its own number. What it starts
-    // in a session of its own counts, too.
+    // Each run checks whether an earlier run is alive, and records its own PID. A child in a
+    // separate session counts too.
     let script = "for run in $(cat \"$0\" 2>/dev/null); do
             case \"$(cat /proc/$run/stat 2>/dev/null)\" in ''|*') Z '*) ;; *) echo twice;; esac
         done
@@ -302,7 +305,7 @@ fn work_of_a_lost_node_runs_elsewhere_and_never_twice_at_once() {
     let second = runs_elsewhere(&cluster, "long", Some(first), 10);
     says_only(&cluster, "long", "begun\n");
 
-    // A node that stands still cannot end its work itself.
+    // A paused node cannot kill its own tasks.
     cluster.spawn(first);
     cluster.wait_node(first);
     until_nodes_offer(&cluster, 3);
@@ -332,9 +335,9 @@ fn work_of_a_lost_node_runs_elsewhere_and_never_twice_at_once() {
     end(cluster);
 }
 
-/// A pause of a node may end a run, and never the task: it goes on, or it runs again.
+/// Pausing a node may end a run, but never the task: it continues or is restarted.
 #[test]
-fn a_task_outlives_a_pause_of_its_node() {
+fn task_survives_node_pause() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     until_nodes_offer(&cluster, 3);
     let file = cluster.folder().join("runs");
@@ -353,7 +356,7 @@ fn a_task_outlives_a_pause_of_its_node() {
         std::thread::sleep(Duration::from_millis(pause));
         cluster.signal(1, "-CONT");
         let (begun, mut since) = (Instant::now(), Instant::now());
-        // Long enough for a session that was lost to be noticed.
+        // Long enough to detect a lost session.
         while since.elapsed() < Duration::from_secs(3) {
             let record = task(&cluster, "long");
             assert!(record["state"]["state"] != "ended", "it has ended for good: {record}");
@@ -370,7 +373,7 @@ fn a_task_outlives_a_pause_of_its_node() {
     end(cluster);
 }
 
-/// A process that ends with the test.
+/// A process that is killed on drop.
 pub struct Worker(pub std::process::Child);
 
 impl Drop for Worker {
@@ -381,7 +384,7 @@ impl Drop for Worker {
 }
 
 #[test]
-fn twenty_workers_without_a_vote_run_what_three_voters_have_no_room_for() {
+fn twenty_non_voting_workers_run_jobs() {
     let cluster = Cluster::start(3);
     let dir = tempfile::tempdir().expect("a folder");
     let ports = common::free_ports(20);

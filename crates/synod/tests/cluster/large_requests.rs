@@ -1,4 +1,4 @@
-//! One client's huge request holds nobody else up.
+//! One client's huge request does not block other clients.
 
 use crate::common::{Cluster, block_on};
 use std::time::{Duration, Instant};
@@ -9,10 +9,10 @@ use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_etcd_proto::etcdserverpb::request_op::Request;
 use tokio::task::JoinSet;
 
-/// More make a measurement: `SYNOD_LONG_KEYS=1000000 … long --nocapture`.
+/// For a benchmark, use more: `SYNOD_LONG_KEYS=1000000 … long --nocapture`.
 const KEYS: usize = 100_000;
 const AT_ONCE: usize = 200;
-/// Seconds: without a renewal it would be over before a long deletion is.
+/// In seconds. Without renewals, the lease would expire during a long deletion.
 const TTL: i64 = 2;
 
 async fn fill(cluster: &Cluster, keys: usize) {
@@ -29,7 +29,7 @@ async fn fill(cluster: &Cluster, keys: usize) {
         let mut kv = cluster.kv((first / AT_ONCE) % cluster.nodes.len());
         all.spawn(async move {
             let txn = pb::TxnRequest { success, ..Default::default() };
-            // The same pairs again do no harm.
+            // These puts are idempotent, so retrying is safe.
             while let Err(e) = kv.txn(txn.clone()).await {
                 assert_eq!(e.code(), tonic::Code::Unavailable, "{e}");
             }
@@ -43,7 +43,7 @@ async fn fill(cluster: &Cluster, keys: usize) {
     }
 }
 
-/// How many of the keys a member has.
+/// Counts the keys on one member.
 async fn count(cluster: &Cluster, node: usize) -> i64 {
     let all = pb::RangeRequest {
         key: "many/".into(),
@@ -61,7 +61,7 @@ async fn term_of(cluster: &Cluster, node: usize) -> u64 {
     status.into_inner().raft_term
 }
 
-/// How long one call takes, if that is longer than any before.
+/// Awaits a request, and updates the maximum latency.
 async fn wait<T, E: std::fmt::Debug>(
     longest: &mut Duration,
     call: impl Future<Output = Result<T, E>>,
@@ -73,7 +73,7 @@ async fn wait<T, E: std::fmt::Debug>(
 }
 
 #[test]
-fn a_long_deletion_costs_no_leader_no_lease_and_no_session() {
+fn large_range_delete_does_not_expire_leases_or_sessions() {
     let keys = std::env::var("SYNOD_LONG_KEYS").map_or(KEYS, |n| n.parse().expect("a number"));
     let cluster = Cluster::with_settings(3, &["--max-txn-ops", "1000"]);
     let leader = cluster.leader();
@@ -100,7 +100,7 @@ fn a_long_deletion_costs_no_leader_no_lease_and_no_session() {
             kv.delete_range(range).await.map(|done| done.into_inner().deleted)
         });
         let (mut renewed, mut read) = (Duration::ZERO, Duration::ZERO);
-        // Whoever asked loses patience with a very long one, as with etcd. It goes on all the same.
+        // As with etcd, a very long deletion times out for the client but still completes.
         while !delete.is_finished() || count(&cluster, leader).await > 0 {
             asks.send(pb::LeaseKeepAliveRequest { id }).await.expect("the stream goes on");
             let answer = wait(&mut renewed, answers.message()).await.expect("an answer");

@@ -1,4 +1,4 @@
-//! A server whose answers come late: what a client makes of them.
+//! Client behaviour when the server responds late.
 
 use crate::common;
 
@@ -17,7 +17,8 @@ use tonic::{Request, Response, Status, Streaming};
 
 const TTL: Duration = Duration::from_secs(1);
 
-/// Gives a lock out after the session's deadline, and renews no session until it shall.
+/// A mock server that grants a lock after the session's deadline, and withholds renewals until they
+/// are enabled.
 #[derive(Clone, Default)]
 struct Late {
     renews: Arc<AtomicBool>,
@@ -106,9 +107,10 @@ impl Lock for Late {
     }
 }
 
-/// Nobody knows whether the session lives when the lock comes: its next renewal tells.
+/// When the grant arrives, the client does not know whether its session is alive until the next
+/// renewal.
 #[test]
-fn a_lock_that_comes_past_the_deadline_is_not_handed_out() {
+fn late_lock_grant_waits_for_session_renewal() {
     block_on(async {
         let at = SocketAddr::from(([127, 0, 0, 1], free_ports(1)[0]));
         let late = Late::default();
@@ -118,7 +120,7 @@ fn a_lock_that_comes_past_the_deadline_is_not_handed_out() {
         tokio::spawn(server.serve(at));
         let client = Client::connect([at.to_string()]).await.expect("an endpoint");
         let session = loop {
-            // Until the server listens.
+            // Retry until the server is listening.
             match client.open_session(SessionOptions::default()).await {
                 Ok(session) => break session,
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,

@@ -1,4 +1,4 @@
-//! The link between two nodes is cut, and a third one reaches both. Nobody else may notice.
+//! The link between two nodes is cut while a third node reaches both. Clients must not notice.
 //! `SYNOD_FAULT_S=600` cuts one link after another for ten minutes.
 
 use crate::cells::{learn_members, make_orders};
@@ -15,12 +15,13 @@ use synod_client::{Client, InstanceRecord, SessionOptions};
 use synod_testkit::scaled;
 
 const LINKS: [(usize, usize); 3] = [(0, 1), (1, 2), (2, 0)];
-/// An echo that stays out tells of the cut; then all goes by way of the third.
+/// A missed echo reveals the cut; then all traffic is relayed through the third node.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 
-/// Also begun at the moment of the cut, a transaction over two cells is done soon, from each end.
+/// A cross-cell transaction finishes quickly from either end of the link, even if it starts at the
+/// moment of the cut.
 #[test]
-fn transactions_over_cells_do_without_a_link() {
+fn cross_cell_transactions_survive_a_cut_link() {
     let cluster = Cluster::with_net(3);
     make_orders(&cluster);
     learn_members(&cluster);
@@ -43,7 +44,7 @@ fn transactions_over_cells_do_without_a_link() {
             }
         }
         cluster.net().heal();
-        // Long enough for a cell to rest.
+        // Long enough for a cell to go idle.
         std::thread::sleep(Duration::from_millis(if number.is_multiple_of(2) {
             500
         } else {
@@ -54,9 +55,9 @@ fn transactions_over_cells_do_without_a_link() {
     println!("{number} cuts, the slowest transaction took {slowest:?}");
 }
 
-/// A node that does not reach the leader tells all the same how its tasks ended: none runs twice.
+/// A node without a direct link to the leader still reports its tasks' results, so none runs twice.
 #[test]
-fn tasks_do_not_run_again_because_of_a_link() {
+fn cut_link_does_not_rerun_tasks() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     let file = cluster.folder().join("runs");
     let path = file.to_str().expect("a path");
@@ -96,7 +97,7 @@ fn tasks_do_not_run_again_because_of_a_link() {
     assert!(twice.is_empty(), "they ran again: {twice:?}");
 }
 
-/// How long clients waited, by what they did.
+/// The maximum client latency, by operation.
 type Waits = BTreeMap<&'static str, Duration>;
 
 fn note(waits: &mut Waits, what: &'static str, begun: Instant) {
@@ -104,7 +105,7 @@ fn note(waits: &mut Waits, what: &'static str, begun: Instant) {
     *longest = begun.elapsed().max(*longest);
 }
 
-/// Transactions over two cells, locks and services, all by way of one node.
+/// Runs cross-cell transactions, locks and service registrations through one node.
 async fn work_at(at: &str, number: usize, stop: &AtomicBool) -> Waits {
     let client = Client::connect([at]).await.expect("an endpoint");
     let options = SessionOptions::named(&format!("at {number}"));
@@ -140,7 +141,7 @@ async fn work_at(at: &str, number: usize, stop: &AtomicBool) -> Waits {
     waits
 }
 
-/// One short job after another by way of one node; how many there were.
+/// Runs short jobs one after another through one node, and returns their count and latency.
 fn run_jobs(at: &str, number: usize, file: &Path, stop: &AtomicBool) -> (usize, Waits) {
     let (mut count, mut waits) = (0, Waits::new());
     let path = file.to_str().expect("a path");
@@ -159,9 +160,9 @@ fn run_jobs(at: &str, number: usize, file: &Path, stop: &AtomicBool) -> (usize, 
     (count, waits)
 }
 
-/// All of it at once, at all nodes, while one link after another is cut.
+/// Runs all workloads concurrently on all nodes while one link after another is cut.
 #[test]
-fn a_majority_is_enough_for_everything() {
+fn all_workloads_survive_rotating_link_cuts() {
     let cluster = Cluster::with_net_and(3, &["--jobs"]);
     make_orders(&cluster);
     learn_members(&cluster);
@@ -196,7 +197,7 @@ fn a_majority_is_enough_for_everything() {
     println!("{cuts} cuts, {jobs} jobs; the longest waits: {waits:?}");
     let ran = || std::fs::read_to_string(&file).unwrap_or_default().lines().count();
     common::shell::until("all jobs", || ran() >= jobs);
-    // What would run again does so soon.
+    // Any duplicate run would start within this time.
     thread::sleep(Duration::from_secs(2));
     assert_eq!(ran(), jobs, "jobs ran again");
     assert!(waits.values().all(|longest| *longest < SETTLED_WITHIN), "{waits:?}");

@@ -1,5 +1,5 @@
-//! The process that holds a lock for a command: whatever becomes of it, its watchdog,
-//! its terminal or its place, the command never runs on without the lock.
+//! The process that holds a lock for a command. Whatever happens to the holder, its watchdog, its
+//! terminal or its lock key, the command never keeps running without the lock.
 
 use crate::common;
 
@@ -19,12 +19,12 @@ fn signal(process: u32, name: &str) {
 }
 
 fn is_alive(process: u32) -> bool {
-    // A zombie has ended.
+    // A zombie counts as dead.
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, after)| !after.trim_start().starts_with('Z'))
 }
 
-/// Process ids of a process's children, with their commands.
+/// Returns the PIDs and command lines of a process's children.
 fn children(parent: u32) -> Vec<(u32, String)> {
     let out = Command::new("ps").args(["-o", "pid=,args=", "--ppid", &parent.to_string()]).output();
     let line = |line: &str| {
@@ -38,7 +38,7 @@ fn watchdog(holder: u32) -> Option<u32> {
     children(holder).into_iter().find(|(_, args)| args.ends_with(" watchdog")).map(|(pid, _)| pid)
 }
 
-/// The number in a file, once it is there.
+/// Waits for a file, and returns the number in it.
 fn number(path: &Path) -> u32 {
     let read = || std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     until("a number in a file", || read().is_some());
@@ -56,7 +56,7 @@ fn code(process: &mut Process) -> Option<i32> {
     panic!("it did not end");
 }
 
-/// Notes its process, and works until it is ended.
+/// A script that records its PID and runs until killed.
 const WORK: &str = "echo $$ >\"$LOG\"; while :; do sleep 0.05; done";
 
 struct Bench {
@@ -82,11 +82,11 @@ impl Bench {
         command
     }
 
-    /// Runs a shell's script on a terminal; what is written to its input is typed there.
+    /// Runs a shell script on a pseudo-terminal. Writes to its stdin act as typed input.
     fn typed(&self, script: &str) -> Process {
         let bin = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
         let path = format!("{}:{}", bin.display(), std::env::var("PATH").unwrap_or_default());
-        // Whoever waits for a line waits for this.
+        // The timeout bounds every wait for a line of output.
         let mut command = from_a_shell("timeout");
         command.args(["--foreground", "60", "script"]);
         command.args(["-qefc", script, "/dev/null"]).env("SHELL", "/bin/sh");
@@ -97,7 +97,7 @@ impl Bench {
 }
 
 #[test]
-fn a_killed_watchdog_is_followed_by_another() {
+fn killed_watchdog_is_replaced() {
     let b = Bench::of(1);
     let log = b.log("work");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
@@ -108,16 +108,16 @@ fn a_killed_watchdog_is_followed_by_another() {
     until("another watchdog", || watchdog(holder.0.id()).is_some_and(|pid| pid != first));
     std::thread::sleep(Duration::from_secs(3));
     assert!(is_alive(work), "the holder lives, and so does the lock");
-    // The new one does what the first was for.
+    // The new watchdog kills the command when the holder dies.
     signal(holder.0.id(), "KILL");
     until("the command's end", || !is_alive(work));
     let _ = holder.0.wait();
 }
 
-/// `timeout` makes a group of its own. What is in it is found by who started it, and who did
-/// must not have died before, of a signal that the system sends while the holder ends.
+/// `timeout` creates its own process group. Its processes are found through their parents, so the
+/// parents must not die first from a signal that the kernel sends when the holder exits.
 #[test]
-fn what_left_the_commands_group_ends_with_a_killed_holder() {
+fn killing_holder_kills_descendants_in_other_process_groups() {
     let b = Bench::of(1);
     let work = "timeout 60 sh -c 'echo $$ >\"$LOG\"; exec sleep 60'; true";
     let names: Vec<String> = (0..12).map(|i| format!("l{i}")).collect();
@@ -133,10 +133,10 @@ fn what_left_the_commands_group_ends_with_a_killed_holder() {
     until("the end of all", || !works.iter().any(|work| is_alive(*work)));
 }
 
-/// The command ends at once when it is asked to, and what it started in another group does
-/// not: the lock is given back after that has ended, too.
+/// The command exits on SIGTERM, but its child in another process group does not. The lock is
+/// released only after that child is gone too.
 #[test]
-fn what_left_the_commands_group_ends_before_the_lock_is_given_back() {
+fn escaped_descendants_are_killed_before_lock_release() {
     let b = Bench::of(1);
     let log = b.log("work");
     let deaf = "setsid sh -c 'trap \"\" TERM; echo $$ >\"$LOG\"; exec sleep 60'; true";
@@ -145,15 +145,15 @@ fn what_left_the_commands_group_ends_before_the_lock_is_given_back() {
     let work = number(&log);
     signal(holder.0.id(), "TERM");
     assert!(run(&b.at, &["lock", "l", "--", "true"]).status.success());
-    // What was killed may take a moment.
+    // A killed process may take a moment to disappear.
     until("its end", || !is_alive(work));
     assert_eq!(code(&mut holder), Some(128 + 15));
 }
 
-/// What is below another holder is asked to end by that, and not a second time; what has lost
-/// its parent is asked all the same, and has time to clean up.
+/// A process under a nested holder gets SIGTERM only from that holder. An orphan gets it too, and
+/// has time to clean up.
 #[test]
-fn each_is_asked_to_end_once() {
+fn each_descendant_gets_sigterm_once() {
     let b = Bench::of(1);
     let work = "trap 'echo told >>\"$LOG.told\"; sleep 0.3; exit' TERM; \
                 echo $$ >\"$LOG.new\"; mv \"$LOG.new\" \"$LOG\"; while :; do sleep 0.05; done";
@@ -177,9 +177,9 @@ fn each_is_asked_to_end_once() {
     }
 }
 
-/// A waiter that stood still while it was given the lock, and lost it again.
+/// A waiter is granted the lock and loses it again, all while paused.
 #[test]
-fn no_command_begins_on_a_lock_that_was_lost_meanwhile() {
+fn command_never_starts_on_already_lost_lock() {
     let b = Bench::of(1);
     let names: Vec<String> = (0..6).map(|i| format!("l{i}")).collect();
     let all = |what: &str, role: &str, owner: &str| {
@@ -211,7 +211,7 @@ fn no_command_begins_on_a_lock_that_was_lost_meanwhile() {
     let _third = take("third", "60", false);
     all("the third", "holds", "third");
     second.iter().for_each(|p| signal(p.0.id(), "CONT"));
-    // It ends, or waits anew.
+    // Each waiter either exits or queues again.
     for (name, process) in names.iter().zip(&mut second) {
         until("its insight", || {
             process.0.try_wait().expect("a child").is_some()
@@ -221,9 +221,9 @@ fn no_command_begins_on_a_lock_that_was_lost_meanwhile() {
     }
 }
 
-/// The first process of a container gets all that have lost their parents.
+/// PID 1 of a container inherits all orphans.
 #[test]
-fn an_agent_that_is_the_first_process_keeps_no_zombies() {
+fn agent_running_as_pid_1_reaps_zombies() {
     require_root("create a PID namespace");
     let b = Bench::of(1);
     let work = "for i in 1 2 3 4 5; do (sleep 0.1 &); done; echo $$ >\"$LOG\"; \
@@ -235,13 +235,13 @@ fn an_agent_that_is_the_first_process_keeps_no_zombies() {
     let outside = Process(command.stderr(Stdio::null()).spawn().expect("unshare, as root"));
     number(&b.log("work"));
     let (agent, _) = children(outside.0.id()).pop().expect("the agent");
-    // An ended one is shown as `[sleep] <defunct>`.
+    // A zombie is shown as `[sleep] <defunct>`.
     let is_orphan = |args: &str| args.trim_start_matches('[').starts_with("sleep");
     until("no orphans", || !children(agent).iter().any(|(_, args)| is_orphan(args)));
 }
 
 #[test]
-fn a_holder_outlives_its_readers() {
+fn holder_survives_closed_stdout_and_stderr() {
     let b = Bench::of(1);
     let log = b.log("lock");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
@@ -249,14 +249,14 @@ fn a_holder_outlives_its_readers() {
     let mut holder = Process(command.stdout(Stdio::piped()).spawn().expect("it starts"));
     drop((holder.0.stdout.take(), holder.0.stderr.take()));
     let work = number(&log);
-    // It has something to say, and nobody reads it.
+    // Make the holder log to its closed stderr.
     signal(watchdog(holder.0.id()).expect("a watchdog"), "KILL");
     std::thread::sleep(Duration::from_secs(3));
     assert!(is_alive(work) && is_alive(holder.0.id()));
     signal(holder.0.id(), "TERM");
     assert_eq!(code(&mut holder), Some(128 + 15));
 
-    // One that only says what it holds goes on, too.
+    // A holder without a command, which only prints its status, survives too.
     let mut command = synod(&b.at, &["elect", "e", "me"]);
     let mut leader = Process(command.stdout(Stdio::piped()).spawn().expect("it starts"));
     drop(leader.0.stdout.take());
@@ -268,7 +268,7 @@ fn a_holder_outlives_its_readers() {
 }
 
 #[test]
-fn signals_are_the_commands() {
+fn signals_are_forwarded_to_the_command() {
     let b = Bench::of(1);
     let work = "for s in INT TERM HUP QUIT; do trap \"echo $s >\\\"$LOG.got\\\"; exit 9\" $s; done; \
                 trap 'echo USR >>\"$LOG.got\"' USR1 USR2; \
@@ -283,7 +283,7 @@ fn signals_are_the_commands() {
         let got = std::fs::read_to_string(log.with_extension("got")).expect("a signal");
         assert_eq!(got.trim(), name);
     }
-    // What means something else ends nothing.
+    // Other signals are forwarded without terminating anything.
     let log = b.log("USR");
     let lock = ["lock", "l", "--ttl", "20", "--", "sh", "-c", work];
     let mut holder = Process(b.hold(&lock, &log).spawn().expect("it starts"));
@@ -295,11 +295,11 @@ fn signals_are_the_commands() {
             got.lines().count() == times
         });
     }
-    // Each gave the lock back: nobody waits for a ttl.
+    // Each holder released the lock, so nobody has to wait for a TTL.
     signal(holder.0.id(), "HUP");
     assert_eq!(code(&mut holder), Some(9));
     assert!(run(&b.at, &["lock", "l", "--try", "--", "true"]).status.success());
-    // Who waits is ended by them, and holds nobody up.
+    // A signal terminates a waiter and removes it from the queue.
     let mut first = Process(synod(&b.at, &["lock", "l"]).stdout(Stdio::null()).spawn().expect("x"));
     let shown = || text(&run(&b.at, &["lock", "l", "--show"]).stdout);
     until("the lock", || shown().contains("holds"));
@@ -312,9 +312,9 @@ fn signals_are_the_commands() {
     assert_eq!(code(&mut first), Some(0));
 }
 
-/// A lock that was taken from a holder, by its own command's sequencer or by hand.
+/// A lock can be taken from its holder, with the command's sequencer or by deleting its key.
 #[test]
-fn who_loses_its_place_is_stopped() {
+fn losing_lock_key_stops_the_command() {
     let b = Bench::of(1);
     let log = b.log("first");
     let lock = ["lock", "l", "--", "sh", "-c", WORK];
@@ -330,7 +330,8 @@ fn who_loses_its_place_is_stopped() {
     std::io::Read::read_to_string(&mut said, &mut words).expect("its words");
     assert!(words.contains("taken from it"), "{words}");
 
-    // Of two with equal priorities, a deposed one stands again, and somebody leads.
+    // With two candidates of equal priority, the deposed one campaigns again, and a leader is
+    // elected.
     let logs = [b.log("a"), b.log("b")];
     let elect = |log: &PathBuf| {
         let elect = ["elect", "boss", "--", "sh", "-c", WORK];
@@ -356,7 +357,7 @@ fn who_loses_its_place_is_stopped() {
 }
 
 #[test]
-fn what_a_shell_learns_from_the_exit_code() {
+fn exit_codes_distinguish_failure_causes() {
     let b = Bench::of(1);
     let codes = |args: &[&str]| run(&b.at, args).status.code();
     assert_eq!(codes(&["lock", "l", "--", "/no/such/program"]), Some(127));
@@ -373,11 +374,11 @@ fn what_a_shell_learns_from_the_exit_code() {
     }
 }
 
-/// The command reads from the terminal, and its group is ended with it.
+/// The command can read from the terminal, and its process group is killed when it exits.
 #[test]
-fn a_command_on_a_terminal_takes_all_its_own_with_it() {
+fn terminal_command_exit_kills_its_descendants() {
     let b = Bench::of(1);
-    // Itself ends, is interrupted, or loses its lock: what it started must be gone.
+    // Whether the command exits, is interrupted or loses its lock, its children must be gone.
     let work = "sleep 1000 & echo $! >$DIR/below.new; mv $DIR/below.new $DIR/below; \
                 read line; echo got-$line; exit 3";
     let script =
@@ -393,15 +394,16 @@ fn a_command_on_a_terminal_takes_all_its_own_with_it() {
     wait("got-one");
     wait("code-3");
     assert!(!is_alive(below), "it outlived the lock");
-    // The terminal is the shell's again.
+    // The shell has the terminal again.
     writeln!(input, "two").expect("typed");
     wait("then-two");
     assert_eq!(code(&mut typed), Some(0));
 }
 
-/// A shell that becomes a holder leaves it what it had started: that is not the command's.
+/// A shell that execs the holder passes on its existing children, which do not belong to the
+/// command.
 #[test]
-fn what_was_there_before_a_command_on_a_terminal_stays() {
+fn children_inherited_through_exec_are_not_killed() {
     let b = Bench::of(1);
     let work = "sleep 60 & echo \\$! >$DIR/below";
     let shell = format!("sleep 60 & echo $! >$DIR/server; exec synod lock l -- sh -c \"{work}\"");
@@ -416,14 +418,13 @@ fn what_was_there_before_a_command_on_a_terminal_stays() {
     assert_eq!(code(&mut typed), Some(0));
 }
 
-/// Ctrl-C is for all of a job: the command, what it started, and the script that it is
-/// held in.
+/// Ctrl-C reaches the whole job: the command, its children, and the enclosing script.
 #[test]
-fn an_interrupted_command_ends_and_its_script_with_it() {
+fn ctrl_c_stops_command_and_enclosing_script() {
     let b = Bench::of(1);
     let work = "sleep 1000 & echo $! >$DIR/below.new; mv $DIR/below.new $DIR/below; wait";
     let lock = format!("synod lock l -- sh -c '{work}'");
-    // A shell that goes on after an interruption, and one that does not.
+    // One shell traps SIGINT and continues; the other does not.
     for (trap, shown) in [("trap : INT; ", true), ("", false)] {
         let mut typed = b.typed(&format!("{trap}{lock}; echo code-$?; exit 0"));
         let below = number(&b.log("below"));
@@ -442,9 +443,9 @@ fn an_interrupted_command_ends_and_its_script_with_it() {
     }
 }
 
-/// What is in another group does not have what is typed, and who started it is gone.
+/// A process in another group does not receive Ctrl-C, and its parent is already gone.
 #[test]
-fn what_left_the_job_ends_with_an_interrupted_command() {
+fn ctrl_c_also_kills_descendants_outside_the_job() {
     let b = Bench::of(1);
     let work = "setsid sh -c \"echo \\$\\$ >$DIR/below; exec sleep 60\" & exec sleep 60";
     let mut typed = b.typed(&format!("trap : INT; synod lock l -- sh -c '{work}'; read line"));
@@ -457,7 +458,7 @@ fn what_left_the_job_ends_with_an_interrupted_command() {
     code(&mut typed);
 }
 
-/// The lines of a terminal, up to one that ends so.
+/// Reads terminal lines until one ends with the given text.
 fn wait_for(lines: &mut impl Iterator<Item = std::io::Result<String>>, wanted: &str) {
     let mut said = Vec::new();
     for line in lines {
@@ -469,9 +470,9 @@ fn wait_for(lines: &mut impl Iterator<Item = std::io::Result<String>>, wanted: &
     panic!("no {wanted}: {said:?}");
 }
 
-/// In a pipeline any part may read from the terminal, as passwords and pagers do.
+/// Any part of a pipeline may read from the terminal, as password prompts and pagers do.
 #[test]
-fn a_pipeline_shares_its_terminal() {
+fn pipeline_shares_the_terminal() {
     let b = Bench::of(1);
     let asks = "echo $$ >$DIR/asks; read x; read y </dev/tty; echo got-$x-$y";
     let mut typed = b.typed(&format!("echo data | synod lock l -- sh -c '{asks}'; exit 0"));
@@ -495,14 +496,14 @@ fn a_pipeline_shares_its_terminal() {
     assert_eq!(code(&mut typed), Some(0));
 }
 
-/// The state of a process: `T` when it is stopped.
+/// Returns a process's state; `T` means stopped.
 fn state(process: u32) -> Option<char> {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
     stat.rsplit_once(')')?.1.trim_start().chars().next()
 }
 
 #[test]
-fn a_command_is_stopped_and_goes_on_with_its_holder() {
+fn ctrl_z_and_fg_affect_command_and_holder() {
     let b = Bench::of(1);
     let work = "echo $PPID >$DIR/holder; echo $$ >$DIR/work; read line; echo got-$line; exit 3";
     let lock = format!("synod lock l --ttl 60 -- sh -c '{work}'");
@@ -521,7 +522,7 @@ fn a_command_is_stopped_and_goes_on_with_its_holder() {
     drop(input);
     code(&mut typed);
 
-    // One that does not stop keeps its holder.
+    // If the command ignores SIGTSTP, its holder keeps running too.
     let work = "trap \"\" TSTP; echo $PPID >$DIR/holder; echo $$ >$DIR/deaf; read line; exit 4";
     std::fs::remove_file(b.log("holder")).expect("removed");
     let mut typed = b.typed(&format!("synod lock l --ttl 60 -- sh -c '{work}'; echo code-$?"));
@@ -538,9 +539,9 @@ fn a_command_is_stopped_and_goes_on_with_its_holder() {
     code(&mut typed);
 }
 
-/// What is stopped would not hear that it is to end.
+/// A stopped process cannot handle SIGTERM until it is resumed.
 #[test]
-fn a_command_that_is_stopped_ends_when_it_is_asked_to() {
+fn stopped_command_terminates_on_sigterm() {
     let b = Bench::of(1);
     let log = b.log("work");
     let work = "echo $$ >\"$LOG\"; kill -STOP $$; sleep 1000";
@@ -553,14 +554,14 @@ fn a_command_that_is_stopped_ends_when_it_is_asked_to() {
 }
 
 #[test]
-fn a_watchdog_that_was_stopped_believes_what_it_was_told_meanwhile() {
+fn resumed_watchdog_honors_renewals_sent_while_paused() {
     let b = Bench::of(1);
     let log = b.log("work");
     let lock = ["lock", "l", "--ttl", "2", "--", "sh", "-c", WORK];
     let mut holder = Process(b.hold(&lock, &log).spawn().expect("it starts"));
     let work = number(&log);
     let watched = watchdog(holder.0.id()).expect("a watchdog");
-    // Its name is not the one by which all holders can be killed.
+    // The watchdog has a different name, so killing all holders by name spares it.
     let name = || std::fs::read_to_string(format!("/proc/{watched}/comm")).expect("its name");
     until("its own name", || name().trim() == "hold-watchdog");
     let line = std::fs::read(format!("/proc/{watched}/cmdline")).expect("its command line");
@@ -571,7 +572,7 @@ fn a_watchdog_that_was_stopped_believes_what_it_was_told_meanwhile() {
     std::thread::sleep(Duration::from_secs(1));
     assert!(is_alive(work) && is_alive(watched));
 
-    // Of a holder that stands still it hears nothing.
+    // A paused holder sends no renewals.
     signal(holder.0.id(), "STOP");
     until("the command's end", || !is_alive(work));
     signal(holder.0.id(), "CONT");
@@ -583,9 +584,9 @@ fn a_watchdog_that_was_stopped_believes_what_it_was_told_meanwhile() {
     assert!(words.contains("the watchdog killed the command"), "{words}");
 }
 
-/// Twelve seconds without a quorum: who waited holds nothing that could be lost.
+/// Twelve seconds without a quorum. Waiters hold nothing that they could lose.
 #[test]
-fn waiters_wait_on_over_a_loss_of_quorum() {
+fn waiters_keep_waiting_through_quorum_loss() {
     let mut b = Bench::of(3);
     let log = b.log("waiter");
     let mut holder =
@@ -601,13 +602,13 @@ fn waiters_wait_on_over_a_loss_of_quorum() {
     std::thread::sleep(Duration::from_secs(1));
     b.cluster.kill(0);
     b.cluster.kill(1);
-    // The holder ends before its deadline, and the waiters' sessions with theirs.
+    // The holder exits before its deadline, and the waiters' sessions expire at theirs.
     assert_eq!(code(&mut holder), Some(1));
     std::thread::sleep(Duration::from_secs(2));
     b.cluster.spawn(0);
     b.cluster.spawn(1);
     b.cluster.wait_ready();
-    // Both wait for the same lock: one has it, and the other after it.
+    // Both wait for the same lock, and acquire it one after the other.
     until("one", || log.exists() || others.exists());
     let (one, other) = if log.exists() { (&log, &others) } else { (&others, &log) };
     signal(number(one), "KILL");
@@ -615,7 +616,7 @@ fn waiters_wait_on_over_a_loss_of_quorum() {
 }
 
 #[test]
-fn who_waits_for_what_nobody_ends_is_told_so() {
+fn waiter_reports_plain_key_that_blocks_the_lock() {
     let b = Bench::of(1);
     assert!(run(&b.at, &["put", "nightly/last", "ok"]).status.success());
     let lock = ["lock", "nightly", "--wait=3", "--", "true"];
@@ -623,7 +624,7 @@ fn who_waits_for_what_nobody_ends_is_told_so() {
     assert_eq!(waited.status.code(), Some(75));
     let words = text(&waited.stderr);
     assert!(words.contains("key \"nightly/last\" is in the way"), "{words}");
-    // Another lock's keys are in nobody's way.
+    // Keys of a nested lock name do not block this lock.
     assert!(run(&b.at, &["del", "nightly/last"]).status.success());
     assert!(run(&b.at, &["put", "nightly/other/last", "ok"]).status.success());
     assert!(run(&b.at, &lock).status.success());

@@ -1,5 +1,5 @@
-//! Locks and sessions with real processes: holders that are paused or cut off,
-//! leaders that are killed, and other servers.
+//! Locks and sessions with real processes: paused or partitioned holders, killed leaders, and etcd
+//! interoperability.
 
 use crate::common;
 
@@ -20,12 +20,12 @@ use synod_testkit::scaled;
 
 /// Signals a process group: the command and all that it started.
 fn signal_group(leader: u32, name: &str) {
-    // It may have ended.
+    // The group may already have exited.
     let mut kill = Command::new("kill");
     let _ = kill.args(["-s", name, "--", &format!("-{leader}")]).stderr(Stdio::null()).status();
 }
 
-/// A process that starts a group of its own, ended when dropped.
+/// A process in its own process group. It is killed on drop.
 struct Group(Child);
 
 impl Group {
@@ -43,7 +43,7 @@ impl Drop for Group {
 }
 
 #[test]
-fn the_command_runs_while_the_lock_is_held() {
+fn command_runs_while_lock_is_held() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let said = run(
@@ -56,7 +56,7 @@ fn the_command_runs_while_the_lock_is_held() {
         name == "l" && sequencer.contains(":exclusive:") && sequencer.ends_with(":l"),
         "{said}"
     );
-    // The exit code is the command's.
+    // The command's exit code is propagated.
     assert_eq!(run(&at, &["lock", "l", "--", "sh", "-c", "exit 7"]).status.code(), Some(7));
     let missing = run(&at, &["lock", "l", "--", "/no/such/program"]);
     assert!(!missing.status.success() && text(&missing.stderr).contains("cannot run"));
@@ -72,7 +72,7 @@ fn the_command_runs_while_the_lock_is_held() {
     assert!(text(&late.stderr).contains("waited"), "{}", text(&late.stderr));
     let list = text(&run(&at, &["session", "list"]).stdout);
     assert!(list.contains("first") && list.contains("l/"), "{list}");
-    // Interrupted, it gives the lock back: no lock-delay for the next.
+    // On SIGTERM the holder releases the lock, so the next one is not subject to the lock-delay.
     signal_group(held.0.id(), "TERM");
     assert!(held.0.wait().expect("its end").success());
     let begun = Instant::now();
@@ -81,9 +81,9 @@ fn the_command_runs_while_the_lock_is_held() {
     assert!(text(&run(&at, &["lock", "l", "--show"]).stdout).contains("free"));
 }
 
-/// Who names a time that is longer than any waits for as long as it takes.
+/// A timeout too large to represent means waiting indefinitely.
 #[test]
-fn a_time_without_end_can_be_waited_for() {
+fn maximum_timeout_does_not_overflow() {
     let cluster = Cluster::start(1);
     let (at, most) = (cluster.endpoints(), u64::MAX.to_string());
     let locked = run(&at, &["lock", "l", &format!("--wait={most}"), "--", "true"]);
@@ -92,9 +92,9 @@ fn a_time_without_end_can_be_waited_for() {
     assert!(written.status.success(), "{}", text(&written.stderr));
 }
 
-/// Two share, one waits for both.
+/// Two holders share the lock; an exclusive request waits for both.
 #[test]
-fn shared_and_exclusive() {
+fn shared_holders_block_exclusive_lock() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let sharers: Vec<Group> =
@@ -109,9 +109,9 @@ fn shared_and_exclusive() {
     assert!(run(&at, &["lock", "s", "--", "true"]).status.success());
 }
 
-/// etcdctl makes its queue itself, key by key.
+/// etcdctl builds its lock queue on the client side, from plain keys.
 #[test]
-fn etcdctl_and_synod_wait_for_each_other() {
+fn etcdctl_and_synod_locks_exclude_each_other() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     for etcdctl in etcdctls() {
@@ -137,7 +137,7 @@ fn etcdctl_and_synod_wait_for_each_other() {
     }
 }
 
-/// What a holder does: every write carries its sequencer; a refusal ends it.
+/// A holder's script: every write carries its sequencer, and it exits when one is rejected.
 const WRITER: &str = r#"
 i=0
 while synod put data "$SYNOD_TOKEN" --sequencer "$SYNOD_SEQUENCER" 2>>"$LOG"; do
@@ -158,15 +158,15 @@ fn writer(at: &str, log: &Path) -> Command {
     command
 }
 
-/// Process ids whose parent is this one.
+/// Returns the PIDs of a process's children.
 fn children(parent: u32) -> Vec<u32> {
     let out = Command::new("ps").args(["-o", "pid=", "--ppid", &parent.to_string()]).output();
     text(&out.expect("ps runs").stdout).split_whitespace().filter_map(|p| p.parse().ok()).collect()
 }
 
-/// The script of the manual, started on three machines by the same line of their crontabs.
+/// Runs the manual's script as if the same crontab line started it on three machines.
 #[test]
-fn a_nightly_job_runs_once_a_night() {
+fn nightly_job_runs_once_per_night() {
     let cluster = Cluster::start(3);
     let page = include_str!("../../../../docs/use/locks.md");
     let script = page.split("```sh\n#!/bin/sh\n").nth(1).and_then(|rest| rest.split("```").next());
@@ -190,20 +190,20 @@ fn a_nightly_job_runs_once_a_night() {
         runs.lines().count()
     };
     assert_eq!(night(), 1);
-    // The day after, it is due again.
+    // The job is due again on the next day.
     assert!(run(&cluster.endpoints(), &["put", "last-run/backup", "2020-01-01"]).status.success());
     assert_eq!(night(), 2);
 }
 
 #[test]
-fn the_clients_example_runs() {
+fn client_locks_example_runs() {
     let cluster = Cluster::start(3);
     let at: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     block_on(example::show(&at)).expect("it runs to its end");
 }
 
 #[test]
-fn a_paused_holder_wakes_up_and_cannot_write() {
+fn resumed_holder_is_fenced() {
     let cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let dir = tempfile::tempdir().expect("a folder");
@@ -211,10 +211,10 @@ fn a_paused_holder_wakes_up_and_cannot_write() {
     let mut first = Group::start(writer(&at, &log));
     let count = |log: &Path| std::fs::read_to_string(log.with_extension("count")).is_ok();
     until("the first holder's writes", || count(&log));
-    // All stop, as on a machine that stands still: the one that holds the lock, its
-    // command and all below it, and the watchdog.
+    // Stop everything, as on a frozen machine: the holder, its command with its descendants, and
+    // the watchdog.
     let below = children(first.0.id());
-    // Its watchdog was there before it.
+    // The watchdog was started before the command.
     let command = below.last().copied().expect("its command");
     signal_group(first.0.id(), "STOP");
     below.iter().for_each(|process| signal_group(*process, "STOP"));
@@ -222,7 +222,7 @@ fn a_paused_holder_wakes_up_and_cannot_write() {
     until("the second holder's writes", || count(&other));
     let token = || text(&run(&at, &["get", "data"]).stdout);
     let now = token();
-    // The holder's command wakes first: nothing has told it that the lock is lost.
+    // Resume the command first, so that it does not know that the lock is lost.
     signal_group(command, "CONT");
     until("the refusal", || {
         std::fs::read_to_string(&log).is_ok_and(|l| l.contains("the sequencer is stale"))
@@ -234,10 +234,10 @@ fn a_paused_holder_wakes_up_and_cannot_write() {
     drop(second);
 }
 
-/// Only the holder stands still: its watchdog ends the command before anybody else
-/// can have the lock.
+/// Only the holder is paused or killed. Its watchdog kills the command before anyone else can
+/// acquire the lock.
 #[test]
-fn the_command_of_a_paused_or_killed_holder_is_ended_in_time() {
+fn watchdog_kills_command_of_paused_or_killed_holder() {
     let cluster = Cluster::start(3);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let work = "while :; do date +%s%N >\"$LOG.new\"; mv \"$LOG.new\" \"$LOG\"; sleep 0.02; done";
@@ -260,9 +260,9 @@ fn the_command_of_a_paused_or_killed_holder_is_ended_in_time() {
     }
 }
 
-/// Every holder's token is its own, and greater than those before.
+/// Every holder's token is unique, and greater than earlier ones.
 #[test]
-fn a_killed_leader_takes_no_locks_with_it() {
+fn locks_survive_leader_crash() {
     let mut cluster = Cluster::start(3);
     let endpoints: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let leader = cluster.leader();
@@ -282,7 +282,7 @@ fn a_killed_leader_takes_no_locks_with_it() {
         held
     });
     cluster.kill(leader);
-    // Longer than they live without a sign of life.
+    // Longer than the sessions' TTL.
     std::thread::sleep(Duration::from_secs(7));
     runtime.block_on(async {
         for (session, locks) in &held {
@@ -308,10 +308,10 @@ fn a_killed_leader_takes_no_locks_with_it() {
     });
 }
 
-/// A session that is cut off is in jeopardy, and safe again when the cluster is back
-/// in time; without grace it is over.
+/// A disconnected session is in jeopardy, and is safe again if the cluster returns in time. Without
+/// a grace period it expires.
 #[test]
-fn jeopardy_and_back() {
+fn session_recovers_from_jeopardy_within_grace_period() {
     let mut cluster = Cluster::start(3);
     let endpoints: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -339,7 +339,7 @@ fn jeopardy_and_back() {
 }
 
 #[test]
-fn on_a_real_etcd_there_is_etcds_lock_and_no_sequencer() {
+fn real_etcd_supports_locks_but_not_sequencers() {
     let etcd = Etcd::start();
     block_on(etcd.channel());
     let at = format!("127.0.0.1:{}", etcd.client);
@@ -358,9 +358,9 @@ fn on_a_real_etcd_there_is_etcds_lock_and_no_sequencer() {
     assert!(text(&agent.stderr).contains("it is not Synod"), "{agent:?}");
 }
 
-/// A caller that stops waiting and tries again gets the lock, and keeps it.
+/// A caller that cancels a request and retries gets the lock, and keeps it.
 #[test]
-fn a_call_that_was_dropped_takes_nothing_from_the_next() {
+fn cancelled_lock_request_does_not_affect_retry() {
     let cluster = Cluster::start(3);
     let endpoints: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -388,9 +388,9 @@ fn a_call_that_was_dropped_takes_nothing_from_the_next() {
     });
 }
 
-/// A waiter outlives the member that it waits at.
+/// A waiter survives the loss of the member it is connected to.
 #[test]
-fn a_waiter_goes_on_at_another_member() {
+fn waiter_fails_over_to_another_member() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
@@ -419,10 +419,9 @@ fn a_waiter_goes_on_at_another_member() {
     });
 }
 
-/// Who follows what holders write knows a late one by what it has seen.
-/// Who gave up while nothing could be agreed on does not hold the lock without knowing it.
+/// A waiter that gave up during a quorum loss must not later hold the lock without knowing it.
 #[test]
-fn a_place_that_was_given_up_without_a_quorum_is_free_later() {
+fn request_abandoned_without_quorum_does_not_hold_lock() {
     let mut cluster = Cluster::start(3);
     let (all, one) = (cluster.endpoints(), cluster.endpoint(0));
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
@@ -435,7 +434,7 @@ fn a_place_that_was_given_up_without_a_quorum_is_free_later() {
     let (holder, waiter) = runtime.block_on(async { (open(all.clone()).await, open(one).await) });
     let lock = runtime.block_on(holder.lock("l")).expect("the lock");
     let waiting = runtime.spawn(async move {
-        // Long enough for its call to end at a member that knows of no leader.
+        // Long enough for the request to fail at a member that has no leader.
         let given_up =
             tokio::time::timeout(scaled(Duration::from_secs(20)), waiter.lock("l")).await;
         assert!(given_up.is_err());
@@ -456,7 +455,7 @@ fn a_place_that_was_given_up_without_a_quorum_is_free_later() {
 }
 
 #[test]
-fn a_recipient_of_a_watch_refuses_a_late_holder_without_a_call() {
+fn watcher_rejects_stale_sequencer_locally() {
     let cluster = Cluster::start(1);
     block_on(async {
         let client = Client::connect([cluster.endpoint(0)]).await.expect("endpoints");
@@ -479,14 +478,14 @@ fn a_recipient_of_a_watch_refuses_a_late_holder_without_a_call() {
         first.release().await.expect("it held");
         let second = two.lock("l").await.expect("free");
         assert!(writes(second.sequencer().to_string()).await);
-        // It comes late, and nothing has checked it on the way.
+        // This write is stale, and the server has not checked it.
         assert!(!writes(late).await);
     });
 }
 
-/// Whose place is gone while its session lives hears of it at once.
+/// A holder whose lock key is gone while its session is alive is notified immediately.
 #[test]
-fn a_holder_hears_that_its_lock_was_taken_from_it() {
+fn holder_is_notified_when_lock_is_lost() {
     let mut cluster = Cluster::start(3);
     let endpoints: Vec<String> = (0..3).map(|i| cluster.endpoint(i)).collect();
     let at = cluster.endpoints();
@@ -499,7 +498,7 @@ fn a_holder_hears_that_its_lock_was_taken_from_it() {
     let (short, long) = (Duration::from_millis(700), Duration::from_secs(10));
     let lock = runtime.block_on(session.lock("x")).expect("free");
     assert!(!soon(&lock, short), "it is held");
-    // Another member goes on telling.
+    // The notification fails over to another member.
     let waits = runtime.spawn(async move {
         lock.lost().await;
         lock
@@ -513,15 +512,15 @@ fn a_holder_hears_that_its_lock_was_taken_from_it() {
     let waited = async { tokio::time::timeout(long, waits).await };
     let lock = runtime.block_on(waited).expect("in time").expect("the task");
     assert!(soon(&lock, long), "it stays lost");
-    // Taken again, it is another acquisition.
+    // Acquiring the lock again is a separate acquisition.
     let again = runtime.block_on(session.lock("x")).expect("free");
     assert!(soon(&lock, long) && !soon(&again, short));
-    // Written over, its key is nobody's: writes by its sequencer would be refused.
+    // Overwriting the key invalidates the lock: writes with its sequencer would be rejected.
     let other = runtime.block_on(session.lock("y")).expect("free");
     assert!(run(&at, &["put", &format!("y/{:x}", session.id()), "junk"]).status.success());
     assert!(soon(&other, long));
     runtime.block_on(async {
-        // The session's end, by others, is told long before its deadline.
+        // An external revocation of the session is reported long before its deadline.
         let revoke = pb::LeaseRevokeRequest { id: session.id() };
         LeaseClient::new(cluster.channel(1)).lease_revoke(revoke).await.expect("revoked");
     });

@@ -1,5 +1,5 @@
-//! Many kinds of MapReduce jobs write the same bytes on this machine, on a cluster's nodes and on
-//! a real Spark, and those of `cat | mapper | sort | reducer`.
+//! Many kinds of MapReduce jobs produce the same bytes locally, on a cluster, on real Spark, and
+//! with `cat | mapper | sort | reducer`.
 
 use crate::common;
 
@@ -16,7 +16,7 @@ use synod_testkit::{require_root, scaled};
 
 const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 
-/// A kind of job: what is in its file beside input and output, and its programs.
+/// A kind of job: its programs, and its settings other than input and output.
 #[derive(Clone, Copy)]
 pub struct Kind {
     pub name: &'static str,
@@ -84,7 +84,7 @@ const KINDS: [Kind; 13] = [
     },
 ];
 
-/// A kind's input, and the same as the pipeline gets it.
+/// Writes the input files for a kind of job. The reference pipeline reads the same files.
 fn input(folder: &Path, name: &str) {
     let write = |file: &str, bytes: &[u8]| {
         std::fs::write(folder.join("in").join(file), bytes).expect("it is written");
@@ -127,7 +127,7 @@ fn input(folder: &Path, name: &str) {
     }
 }
 
-/// The command that runs one kind where `on` says.
+/// Builds the command that runs a job on the given backend.
 pub fn command(folder: &Path, kind: &Kind, (input, out): (&str, &str), on: &str) -> Command {
     let program = |name: &str, script: &str| match script {
         "" => String::new(),
@@ -145,12 +145,12 @@ pub fn command(folder: &Path, kind: &Kind, (input, out): (&str, &str), on: &str)
     command
 }
 
-/// `spark` of `spark:local[2]`
+/// Returns the backend's name, such as `spark` for `spark:local[2]`.
 fn name_of(on: &str) -> &str {
     on.split([':', '[']).next().unwrap_or(on)
 }
 
-/// Runs one kind where `on` says; gives its output: all parts, one after the other.
+/// Runs a job on the given backend, and returns its concatenated output parts.
 pub fn run(folder: &Path, kind: &Kind, on: &str, more: &[&str]) -> Vec<u8> {
     let out = format!("out-{}", name_of(on));
     let done = command(folder, kind, ("in", &out), on).args(more).output().expect("it runs");
@@ -161,7 +161,8 @@ pub fn run(folder: &Path, kind: &Kind, on: &str, more: &[&str]) -> Vec<u8> {
     parts.concat()
 }
 
-/// Whether a job's output is that of the pipeline. Each of several parts is sorted by itself.
+/// Whether a job's output matches the reference pipeline's. With several parts, each is sorted
+/// separately.
 fn is_right(kind: &Kind, output: &[u8], wanted: &[u8]) -> bool {
     let sorted = |bytes: &[u8]| {
         let mut lines: Vec<Vec<u8>> = bytes.split(|b| *b == b'\n').map(<[u8]>::to_vec).collect();
@@ -171,7 +172,8 @@ fn is_right(kind: &Kind, output: &[u8], wanted: &[u8]) -> bool {
     if kind.name == "parts" { sorted(output) == sorted(wanted) } else { output == wanted }
 }
 
-/// What a pipeline makes of the input; `sort` decides about lines with a tab alone.
+/// Returns the output of the reference shell pipeline. `sort` determines the order of lines with
+/// only a tab.
 pub fn pipeline(folder: &Path, kind: &Kind) -> Vec<u8> {
     let script = "for f in in/*; do
             case $f in *.gz) gzip -dc $f;; *.bz2) bzip2 -dc $f;; *) cat $f; echo;; esac
@@ -184,7 +186,7 @@ pub fn pipeline(folder: &Path, kind: &Kind) -> Vec<u8> {
     };
     let or_cat = |script: &'static str| if script.is_empty() { "cat" } else { script };
     let mut shell = Command::new("sh");
-    // The sort is cut at blanks alone, so that its tab stays.
+    // Split the sort command on spaces only, to preserve its tab argument.
     let script = format!("IFS=' '; {script}");
     shell.args(["-c", &script, or_cat(kind.map), or_cat(kind.reduce), sort]).env("LC_ALL", "C");
     shell.current_dir(folder).output().expect("a shell").stdout
@@ -198,7 +200,7 @@ pub fn folder(of: &Path, kind: &Kind) -> PathBuf {
 }
 
 #[test]
-fn all_kinds_of_jobs_here_and_on_a_cluster() {
+fn local_and_cluster_output_match_shell_pipeline() {
     let cluster = Cluster::with_settings(3, &["--jobs"]);
     let endpoints = ["--endpoints", &cluster.endpoints()];
     for kind in &KINDS {
@@ -212,9 +214,9 @@ fn all_kinds_of_jobs_here_and_on_a_cluster() {
     }
 }
 
-/// Its machines share nothing but the cluster's objects.
+/// The job's machines share nothing but the cluster's object store.
 #[test]
-fn input_and_output_in_buckets() {
+fn jobs_read_and_write_s3_buckets() {
     let cluster = Cluster::with_settings(3, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
     let (aws, url) = (Aws::of(&cluster), url(&cluster, 0));
     aws.s3(&url, &["mb", "s3://work"]);
@@ -239,13 +241,13 @@ fn input_and_output_in_buckets() {
             let part = std::fs::read(back.join("part-00000")).expect("a part");
             assert!(part == wanted, "{name} is another on {on}");
             assert!(back.join("_SUCCESS").exists() && !back.join("_temporary").exists());
-            // It is there now, and is not touched again.
+            // A rerun refuses to overwrite the existing output.
             assert_eq!(command.output().expect("it runs").status.code(), Some(4));
         }
     }
 }
 
-/// As the manual has it: who runs programs for others is another user of the machine.
+/// As the manual recommends, the worker runs as a separate Unix user.
 #[test]
 fn workers_run_as_another_user() {
     const NOBODY: u32 = 65_534;
@@ -271,14 +273,14 @@ fn workers_run_as_another_user() {
     assert!(why.contains(&barrier), "{why}");
     open(0o711).expect("it is open");
     assert!(run(&folder, kind, "cluster", &endpoints) == pipeline(&folder, kind));
-    // What the worker has written belongs to who asked for it.
+    // The submitter owns the files that the worker wrote.
     let part = std::fs::metadata(folder.join("out-cluster/part-00000")).expect("a part");
     assert_eq!((part.uid(), part.mode() & 0o777), (0, 0o644));
     drop(worker);
     std::fs::remove_dir_all(own).expect("it is removed");
 }
 
-/// Waits until a node runs tasks; the list of them says which one that is.
+/// Waits until a task is running, and returns its node.
 pub fn until_runs(cluster: &Cluster) -> usize {
     let begun = Instant::now();
     loop {
@@ -293,10 +295,10 @@ pub fn until_runs(cluster: &Cluster) -> usize {
     }
 }
 
-/// Spark takes long to begin: without `SYNOD_KINDS=all` in the environment only those run that
-/// differ most from what it does by itself.
+/// Spark starts slowly. Without `SYNOD_KINDS=all`, only the jobs that differ most from Spark's
+/// native behaviour run.
 #[test]
-fn kinds_of_jobs_on_spark() {
+fn spark_output_matches_shell_pipeline() {
     let all = tempfile::tempdir().expect("a folder");
     let few = ["secondary", "unsorted", "binary", "lines"];
     let every = std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all");
@@ -311,7 +313,7 @@ fn kinds_of_jobs_on_spark() {
     }
 }
 
-/// A job of mrjob, as its documentation begins, and one that fails.
+/// The introductory job from mrjob's documentation. The test also derives a failing job from it.
 const WORDS: &str = "from mrjob.job import MRJob
 class Words(MRJob):
     def mapper(self, _, line):
@@ -326,7 +328,7 @@ if __name__ == '__main__':
 ";
 
 #[test]
-fn mrjob_runs_its_jobs_by_hadoops_words() {
+fn mrjob_runs_jobs_through_hadoop_cli() {
     let all = tempfile::tempdir().expect("a folder");
     let folder = all.path();
     std::os::unix::fs::symlink(SYNOD, folder.join("hadoop")).expect("a link");

@@ -1,5 +1,5 @@
-//! What a MapReduce job on the cluster makes of a slow node, of nodes and workers that are killed, and of a damaged
-//! file between its tasks: the output that it always has. The times are printed beside one another.
+//! A MapReduce job's output is unchanged by a slow node, killed nodes and workers, or a corrupt
+//! intermediate file. The run times are printed for comparison.
 
 use crate::jobs::Worker;
 use crate::mapreduce::{Kind, SUM, folder, pipeline, run};
@@ -9,18 +9,18 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// What each map does beside its work. `node` is the one that it runs on; `OUT` is the job's folder, where the
-/// maps leave their lines.
+/// An extra script that each map task runs. `node` is the task's node; `OUT` is the job's directory
+/// for map output.
 const BESIDE: [(&str, &str); 5] = [
     ("undisturbed", "sleep 1"),
-    // It is sixty times slower with the task that begins first. (All nodes are on one machine here, and
-    // the scheduler gives the same one all places.)
+    // The first task to start is 60 times slower. (All nodes share one machine here, and the
+    // scheduler places all tasks on the same node.)
     (
         "a slow node",
         "me=$node-$mapreduce_task_id; echo $me >first.$$; ln first.$$ $OUT/slow 2>/dev/null
          if [ $(cat $OUT/slow) = $me ]; then sleep 60; else sleep 1; fi",
     ),
-    // One bit of what the first map has written, once.
+    // Corrupts one byte of the first map task's output, once.
     (
         "a damaged file",
         "sleep 1; file=$(ls $OUT/maps/m-00000.* 2>/dev/null | head -n 1)
@@ -32,17 +32,17 @@ const BESIDE: [(&str, &str); 5] = [
     ("a node with tasks is killed", "sleep 1"),
 ];
 
-/// Sets `node`: who runs the task knows its node, and the program itself does not.
+/// Sets `node` from the parent's environment, because the program itself does not know its node.
 const NODE: &str = "node=$(tr '\\0' '\\n' </proc/$PPID/environ | sed -n 's/^SYNOD_NODE=//p')";
 
-/// The node that gives out places: it logs each.
+/// Finds the scheduler's node by its placement log lines.
 fn scheduler(cluster: &Cluster) -> usize {
     let placed = |i: &usize| cluster.log(*i).matches("task_placed").count();
     (0..cluster.nodes.len()).max_by_key(placed).expect("nodes")
 }
 
 #[test]
-fn slow_and_killed_nodes_and_damage_change_no_byte() {
+fn node_faults_and_corruption_do_not_change_output() {
     let mut cluster = Cluster::with_settings(3, &["--jobs"]);
     let mut times = Vec::new();
     for (name, beside) in BESIDE {
@@ -56,7 +56,7 @@ fn slow_and_killed_nodes_and_damage_change_no_byte() {
             reduce: SUM,
         };
         let folder = folder(&at, &kind);
-        // The pipeline has no node, and nothing to disturb.
+        // The reference pipeline runs without the fault script.
         let plain = Kind { map: "awk '{ print $1 \"\\t1\" }'", ..kind };
         let wanted = pipeline(&folder, &plain);
         let (endpoints, begun) = (cluster.endpoints(), Instant::now());
@@ -84,12 +84,12 @@ fn slow_and_killed_nodes_and_damage_change_no_byte() {
         }
     }
     times.iter().for_each(|(name, took)| println!("{name}: {:.1} s", took.as_secs_f64()));
-    // A second copy on another node is done before the first one would be.
+    // A speculative attempt on another node finishes before the slow one would.
     assert!(times[1].1 < Duration::from_secs(60), "{times:?}");
 }
 
 #[test]
-fn workers_killed_under_a_map_and_under_the_reducer_change_no_byte() {
+fn killed_map_and_reduce_workers_do_not_change_output() {
     let cluster = Cluster::start(1);
     let (endpoints, at) = (cluster.endpoints(), cluster.folder());
     let start = |port: u16| {
@@ -100,7 +100,8 @@ fn workers_killed_under_a_map_and_under_the_reducer_change_no_byte() {
         (name, Worker(worker.spawn().expect("it starts")))
     };
     let mut workers: Vec<_> = common::free_ports(3).into_iter().map(start).collect();
-    // The first of its kind prints a part of its lines, names its worker, and waits to be killed.
+    // The first task of each kind prints partial output, records its worker, and waits to be
+    // killed.
     let stops = |kind: &str, program: &str| -> &str {
         let mark = at.join(kind).display().to_string();
         let first = format!("{program} | head -n 50; echo $node >{mark}/node; sleep 100");

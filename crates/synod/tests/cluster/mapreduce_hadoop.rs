@@ -1,7 +1,7 @@
-//! Hadoop is the judge: its local runner and Synod get the same words and the same input, and write the
-//! same files. The jobs are those of `hadoop/jobs.txt`, and the examples that come with mrjob.
+//! Compares Synod with Hadoop's local runner: the same arguments and input must produce the same
+//! files. The jobs come from `hadoop/jobs.txt` and from mrjob's examples.
 //!
-//! With `SYNOD_KINDS=all` in the environment all of them run, and also on a cluster and on Spark.
+//! With `SYNOD_KINDS=all`, all of them run, also on a cluster and on Spark.
 
 use crate::common::{Cluster, peers};
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ const JOBS: &str = include_str!("hadoop/jobs.txt");
 const SORTED: &str = "-D mapreduce.job.output.key.comparator.class=\
                       org.apache.hadoop.mapreduce.lib.partition.KeyFieldBasedComparator";
 const PARTED: &str = "-partitioner org.apache.hadoop.mapred.lib.KeyFieldBasedPartitioner";
-/// The jobs that run on a cluster and on Spark in any case.
+/// The jobs that always run on a cluster and on Spark too.
 const EVERYWHERE: [&str; 2] = ["no-options", "lines-each"];
-/// The examples of mrjob that are made of streaming steps and always print the same, with their flags. The
-/// first two run in any case.
+/// mrjob's deterministic, streaming-only examples, with their flags. The first two always run.
 const EXAMPLES: [&str; 9] = [
     "mr_most_used_word.py",
-    // It adds floats in the order of a key's values, and prints in the order of a set.
+    // Its output depends on the order of a key's values (float addition) and on set iteration
+    // order.
     "mr_text_classifier.py -D stream.num.map.output.key.fields=2 --cmdenv PYTHONHASHSEED=0",
     "mr_count_lines_right.py",
     "mr_grep.py -e the",
@@ -35,7 +35,7 @@ fn is_all() -> bool {
     std::env::var("SYNOD_KINDS").is_ok_and(|kinds| kinds == "all")
 }
 
-/// A cluster that runs jobs, and the folder in which they are started.
+/// A cluster that runs jobs, and their working directory.
 struct Bench {
     cluster: Cluster,
     folder: PathBuf,
@@ -69,7 +69,7 @@ impl Bench {
         done.stdout
     }
 
-    /// The files of an output, but for marks and checksums.
+    /// Returns the output files, without markers and checksums.
     fn parts(&self, output: &str) -> BTreeMap<String, String> {
         let files = std::fs::read_dir(self.folder.join(output)).expect("an output").flatten();
         let files =
@@ -84,7 +84,7 @@ fn back_ends(everywhere: bool) -> &'static [&'static str] {
 }
 
 #[test]
-fn jobs_write_the_files_that_hadoop_writes_or_are_refused_by_name() {
+fn jobs_match_hadoop_output_or_are_explicitly_rejected() {
     let bench = Bench::new();
     bench.shell("cp $OWN/course.py . && python3 course.py inputs");
     let jobs =
@@ -117,9 +117,9 @@ fn jobs_write_the_files_that_hadoop_writes_or_are_refused_by_name() {
 }
 
 #[test]
-fn examples_of_mrjob_print_what_they_print_with_hadoop() {
+fn mrjob_examples_match_hadoop_output() {
     let bench = Bench::new();
-    // Synod moves the files for Hadoop, too: each start of Java takes seconds.
+    // Synod handles the file commands for Hadoop too, because each JVM start takes seconds.
     let judge = format!(
         "#!/bin/sh\n[ $1 = jar ] || exec {SYNOD} hadoop \"$@\"\nshift 2\nexec $JAVA Jobs \"$@\" ::\n"
     );

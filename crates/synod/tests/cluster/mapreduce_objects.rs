@@ -1,4 +1,5 @@
-//! Jobs that read the cluster's own objects run where the copies are, and need no single node.
+//! Jobs that read the cluster's objects run on the nodes with replicas, and depend on no single
+//! node.
 
 use crate::common::{Cluster, output};
 use crate::mapreduce::{Kind, SUM, command, pipeline, until_runs};
@@ -8,10 +9,10 @@ use std::path::Path;
 use std::process::Command;
 
 const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
-/// Each lacks one of four nodes, so any one node lacks about three.
+/// Each object is on three of four nodes, so each node lacks about three objects.
 const OBJECTS: usize = 12;
 
-/// The nodes that have a copy of an object, by a command that has each of them read it.
+/// Returns the nodes with a replica of an object, using a command that makes each of them read it.
 fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
     let words = ["explain", "object", object, "--output", "json", "--endpoints"];
     let told = output(Path::new(SYNOD), &[&words[..], &[&cluster.endpoints()]].concat());
@@ -21,7 +22,7 @@ fn holders(cluster: &Cluster, object: &str) -> Vec<String> {
 }
 
 #[test]
-fn tasks_run_where_their_objects_are_and_outlive_the_node_that_the_job_names() {
+fn tasks_run_near_replicas_and_survive_s3_endpoint_loss() {
     let mut cluster =
         Cluster::with_settings(4, &["--jobs", "--listen-s3-urls", "http://127.0.0.1:0"]);
     let urls: Vec<String> = (0..4).map(|node| url(&cluster, node)).collect();
@@ -61,7 +62,8 @@ fn tasks_run_where_their_objects_are_and_outlive_the_node_that_the_job_names() {
     let logs: String = (0..4).map(|node| cluster.log(node)).collect();
     assert!(logs.matches("it has the task's data").count() >= OBJECTS);
 
-    // Any job that names an object; without the object it would get the first node.
+    // Locality applies to any job that names an object. Without the object, this job would run on
+    // the first node.
     let object = held.iter().position(|held| !held.contains(&"n0".into())).unwrap_or(0);
     let mut plain = signed(Command::new(SYNOD));
     plain.args(["job", "run", "--command", "sh", "-c", "echo $SYNOD_NODE $SYNOD_S3_URL"]);

@@ -1,5 +1,5 @@
-//! Members come and go: a real fourth process joins as a learner, votes, and is
-//! removed, by etcdctl and by the Rust client.
+//! Membership changes through etcdctl and the Rust client: a fourth process joins as a learner, is
+//! promoted, and is removed.
 
 use crate::common;
 
@@ -23,7 +23,7 @@ fn ctl(program: &Path, endpoints: &str, args: &[&str]) -> (bool, String) {
     (ok, out + &err)
 }
 
-/// Runs it again and again until it succeeds.
+/// Retries a command until it succeeds.
 fn until(program: &Path, endpoints: &str, args: &[&str]) {
     let begun = Instant::now();
     loop {
@@ -36,7 +36,7 @@ fn until(program: &Path, endpoints: &str, args: &[&str]) {
     }
 }
 
-/// Reads a key of one node as it is there: (value, the answer's revision).
+/// Does a serializable read on one node, and returns the value and the response's revision.
 fn local(cluster: &Cluster, i: usize, key: &str) -> Option<(Vec<u8>, i64)> {
     block_on(async {
         let key = key.to_owned().into();
@@ -47,13 +47,13 @@ fn local(cluster: &Cluster, i: usize, key: &str) -> Option<(Vec<u8>, i64)> {
 }
 
 #[test]
-fn a_learner_joins_is_promoted_and_removed() {
+fn learner_joins_is_promoted_and_removed() {
     for program in &etcdctls() {
         let mut cluster = Cluster::start(3);
         let three = cluster.endpoints();
         let load = Load::start(&cluster, Duration::from_millis(5));
         load.wait_writes(100);
-        // What the newcomer has to be brought.
+        // Data that the new member has to catch up on.
         let (ok, text) = ctl(program, &three, &["put", "before", "it came"]);
         assert!(ok, "{text}");
         let new = cluster.add_node();
@@ -64,7 +64,7 @@ fn a_learner_joins_is_promoted_and_removed() {
         let id = added.split_whitespace().nth(1).expect("an id").to_owned();
         cluster.spawn_joining(new);
         cluster.wait_node(new);
-        // A learner has the data, and answers only for itself.
+        // A learner has the data, but serves only serializable reads.
         let begun = Instant::now();
         while local(&cluster, new, "before").is_none() {
             assert!(begun.elapsed() < scaled(Duration::from_secs(20)), "the learner got no data");
@@ -77,7 +77,7 @@ fn a_learner_joins_is_promoted_and_removed() {
         until(program, &alone, &["put", "through", "the new one"]);
         let (ok, text) = ctl(program, &alone, &["member", "list"]);
         assert!(ok && text.lines().count() == 4 && !text.contains("true"), "{text}");
-        // It counts: with one of the old ones dead, three of four go on.
+        // Its vote counts: with one original member down, three of four form a quorum.
         let victim = (cluster.leader() + 1) % 3;
         cluster.kill(victim);
         load.wait_writes(100);
@@ -95,10 +95,9 @@ fn a_learner_joins_is_promoted_and_removed() {
     }
 }
 
-/// Who was away while others joined has no address of theirs, and none of them
-/// can lead without its vote.
+/// Clients skip a learner that is first in their endpoint list.
 #[test]
-fn a_learner_that_is_asked_first_stops_nobody() {
+fn learner_as_first_endpoint_does_not_block_clients() {
     let mut cluster = Cluster::start(3);
     let new = cluster.add_node();
     let url = cluster.peer_url(new);
@@ -107,7 +106,7 @@ fn a_learner_that_is_asked_first_stops_nobody() {
     cluster.spawn_joining(new);
     cluster.wait_node(new);
     let first = format!("{},{}", cluster.endpoint(new), cluster.endpoints());
-    // A lock is free at once when its command has ended: nobody waits for its session.
+    // A lock is released as soon as its command exits, without waiting for the session to expire.
     let mark = cluster.folder().join("ran");
     for args in [
         &["put", "k", "v"][..],
@@ -126,13 +125,13 @@ fn a_learner_that_is_asked_first_stops_nobody() {
     block_on(async {
         let client = Client::connect(first.split(',')).await.expect("a client");
         let session = client.open_session(SessionOptions::named("s")).await.expect("a session");
-        // Each begins anew at the learner.
+        // Each new client starts at the learner.
         let fresh = async || Client::connect(first.split(',')).await.expect("a client");
         let put = Change::Put("once".into(), "1".into(), session.id());
         let written = fresh().await.write_if(Vec::new(), vec![put], None).await;
         assert!(written.expect("it is taken").is_some());
         fresh().await.transact(&["once"], |_| Vec::new()).await.expect("it is read");
-        // That it is held no more would be another code.
+        // A lock that is no longer held would return a different code.
         let sequencer = "1:exclusive:1:job".to_owned();
         let release = v1::LockReleaseRequest { sequencer };
         let refused = LockClient::new(cluster.channel(new)).release(release).await;
@@ -141,7 +140,7 @@ fn a_learner_that_is_asked_first_stops_nobody() {
 }
 
 #[test]
-fn a_returning_member_elects_those_who_got_a_vote_meanwhile() {
+fn returning_member_votes_for_members_promoted_in_its_absence() {
     let program = &etcdctls()[0];
     let mut cluster = Cluster::start(3);
     let two = format!("{},{}", cluster.endpoint(0), cluster.endpoint(1));
@@ -156,7 +155,7 @@ fn a_returning_member_elects_those_who_got_a_vote_meanwhile() {
         cluster.spawn_joining(new);
         cluster.wait_node(new);
         if new == joined[1] {
-            // Nobody is added while a member is down, and a learner is promoted.
+            // Members cannot be added while one is down, but a learner can be promoted.
             cluster.kill(2);
         }
         until(program, &two, &["member", "promote", &id]);
@@ -175,7 +174,7 @@ fn a_returning_member_elects_those_who_got_a_vote_meanwhile() {
 }
 
 #[test]
-fn the_rust_client() {
+fn rust_etcd_client_works() {
     let program = peers().join("rust/debug/rust-client");
     require_peer(&program);
     let mut cluster = Cluster::start(3);

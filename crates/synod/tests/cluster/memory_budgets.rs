@@ -90,7 +90,7 @@ fn each(count: usize, text: impl Fn(usize) -> String) -> String {
 }
 
 #[test]
-fn a_capped_node_serves_the_largest_requests_and_refuses_larger_ones() {
+fn memory_capped_node_enforces_request_size_limits() {
     // Declared first, so that it is removed after the node has ended.
     let cap = MemoryCap::new(1 << 30);
     let ports = free_ports(2);

@@ -1,4 +1,4 @@
-//! A cluster that watches itself: real processes, and what each of them saw.
+//! Self-monitoring of a real cluster, as seen from each node.
 
 use crate::common;
 
@@ -9,10 +9,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// Quick scrapes, so that nobody waits long.
+/// A short scrape interval keeps the tests fast.
 const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"];
 
-/// The value of a query that has one, at this node.
+/// Runs an instant query on a node, and returns its value, if any.
 fn ask(cluster: &Cluster, node: usize, query: &str) -> Option<f64> {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     let path = format!("/api/v1/query?query={query}");
@@ -51,7 +51,7 @@ fn synod(cluster: &Cluster, node: usize, args: &[&str]) -> String {
 }
 
 #[test]
-fn every_node_sees_all_and_answers_without_a_quorum() {
+fn every_node_scrapes_all_and_serves_without_quorum() {
     let mut cluster = Cluster::with_settings(3, &SETTINGS);
     for node in 0..3 {
         until(&cluster, node, "count(up{job=\"synod-etcd\"} == 1)", 3.0);
@@ -60,7 +60,7 @@ fn every_node_sees_all_and_answers_without_a_quorum() {
     assert_eq!(synod(&cluster, 1, &["query", "count(etcd_server_has_leader)"]), "{}  3\n");
     let drawn = synod(&cluster, 1, &["query", "node_status{node=\"n1\"}", "--range", "1m"]);
     assert!(drawn.contains("█") && drawn.contains("last 1"), "{drawn}");
-    // The others may have told of a target that this node has not scraped yet.
+    // The results above may have come from other nodes, before this node scraped every target.
     let begun = Instant::now();
     loop {
         let targets = synod(&cluster, 1, &["targets"]);
@@ -87,7 +87,7 @@ fn every_node_sees_all_and_answers_without_a_quorum() {
     cluster.kill(1);
     cluster.kill(2);
     until(&cluster, 0, "count(up == 0)", 2.0);
-    // What they showed has ended, at once.
+    // The dead nodes' series go stale immediately.
     until(&cluster, 0, "count(etcd_server_has_leader)", 1.0);
     until(&cluster, 0, "sum(etcd_server_has_leader)", 0.0);
     let top = synod(&cluster, 0, &["top", "--once"]);
@@ -96,7 +96,7 @@ fn every_node_sees_all_and_answers_without_a_quorum() {
 }
 
 #[test]
-fn series_outlive_a_kill_but_for_what_was_not_synced() {
+fn crash_loses_only_unsynced_samples() {
     let mut cluster = Cluster::with_settings(1, &SETTINGS);
     let begun = Instant::now();
     let count = "count_over_time(up[10m])";
@@ -109,7 +109,7 @@ fn series_outlive_a_kill_but_for_what_was_not_synced() {
     cluster.kill(0);
     cluster.spawn(0);
     cluster.wait_node(0);
-    // 200 ms without a sync, a scrape every 200 ms; a busy machine may take longer.
+    // The sync and scrape intervals are both 200 ms; a busy machine may take longer.
     let mut after = None;
     while after.is_none() {
         assert!(begun.elapsed() < scaled(Duration::from_secs(60)), "the log is not back");
@@ -122,8 +122,8 @@ fn series_outlive_a_kill_but_for_what_was_not_synced() {
 }
 
 #[test]
-fn blocks_outlive_kills_at_any_moment() {
-    // Blocks of two seconds, cut, compacted and packed all the time.
+fn blocks_survive_crashes_at_any_time() {
+    // Two-second blocks are constantly being cut, compacted and packed.
     let settings = ["--monitor-block-s", "2", "--monitor-pack-after-s", "6"];
     let settings = [&SETTINGS[..], &settings].concat();
     let mut cluster = Cluster::with_settings(1, &settings);
@@ -136,13 +136,13 @@ fn blocks_outlive_kills_at_any_moment() {
     let seconds = "count_over_time(up[10m])";
     let mut before = 0.0;
     for life in 0..8 {
-        // Each life ends at another moment of the work.
+        // Each round crashes at a different point in that cycle.
         let alive = Duration::from_millis(2_500 + 270 * life);
         let born = Instant::now();
         while born.elapsed() < alive {
             std::thread::sleep(Duration::from_millis(50));
             if let Some(count) = ask(&cluster, 0, seconds) {
-                // What a crash may take is what was not synced; never a block.
+                // A crash may lose unsynced samples, but never a block.
                 assert!(count >= before - 8.0, "life {life}: {count} samples of {before}");
                 before = count.max(before);
             }
@@ -157,7 +157,7 @@ fn blocks_outlive_kills_at_any_moment() {
     }
     let after = ask(&cluster, 0, seconds).unwrap_or(0.0);
     assert!(after >= before - 8.0 && after > 50.0, "{after} of {before}");
-    // Nothing was damaged by it, and nothing half-written stays.
+    // No block was damaged, and no partial block remains.
     let names = std::fs::read_dir(&blocks).expect("the folder").flatten();
     let names: Vec<String> = names.map(|e| e.file_name().to_string_lossy().into_owned()).collect();
     assert!(!names.iter().any(|n| n.starts_with("damaged")), "{names:?}");
@@ -165,7 +165,7 @@ fn blocks_outlive_kills_at_any_moment() {
     unpacked(&cluster.nodes[0].dir);
 }
 
-/// A running node's blocks are written as Prometheus has them.
+/// Exports a running node's blocks in Prometheus's format.
 fn unpacked(data: &std::path::Path) {
     let out = tempfile::tempdir().expect("a folder");
     let unpack = || {
@@ -173,7 +173,7 @@ fn unpacked(data: &std::path::Path) {
         synod.args(["series", "unpack"]).arg(data).arg("--to").arg(out.path());
         synod.output().expect("it runs")
     };
-    // The node changes its blocks all the time here, and then the command says so.
+    // The blocks change constantly here, in which case the command asks for a retry.
     let begun = Instant::now();
     let mut done = unpack();
     while !done.status.success() {
@@ -187,14 +187,14 @@ fn unpacked(data: &std::path::Path) {
 }
 
 #[test]
-fn deltas_add_up_whichever_nodes_they_come_to() {
+fn otlp_deltas_add_up_across_nodes() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     for node in 0..3 {
         until(&cluster, node, "count(up{job=\"synod-etcd\"} == 1)", 3.0);
     }
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.expect("after 1970").as_nanos() as u64;
-    // As by a balancer that gives each point to the next node: 1 + 2 + … + 9.
+    // Send the points round-robin, as a load balancer would: 1 + 2 + … + 9.
     for (i, value) in (1..=9u64).enumerate() {
         let at = now + value * 1_000_000;
         let exemplar = serde_json::json!({
@@ -217,7 +217,7 @@ fn deltas_add_up_whichever_nodes_they_come_to() {
     for node in 0..3 {
         until(&cluster, node, "sum(orders_total)", 45.0);
         until(&cluster, node, "orders_total{synod_node=\"n1\"}", 2.0 + 5.0 + 8.0);
-        // Each point's exemplar is with the node that took it; whoever is asked has all.
+        // Each exemplar is stored on the node that received it, but any node returns all of them.
         let path = "/api/v1/query_exemplars?query=orders_total";
         let (_, body) = http(&cluster.endpoint(node), "GET", path, "");
         let answer: Value = serde_json::from_str(&body).expect("JSON");
@@ -228,7 +228,7 @@ fn deltas_add_up_whichever_nodes_they_come_to() {
 }
 
 #[test]
-fn a_node_that_is_not_to_watch_says_so() {
+fn query_returns_404_when_monitoring_is_disabled() {
     let cluster = Cluster::with_settings(1, &["--monitor", "false"]);
     assert_eq!(http(&cluster.endpoint(0), "GET", "/api/v1/query?query=up", "").0, 404);
 }

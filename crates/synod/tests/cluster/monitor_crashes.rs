@@ -1,4 +1,4 @@
-//! What a monitor has taken outlives kills and a full disk, but for what the settings state.
+//! Ingested samples survive crashes and a full disk, except for the configured sync interval.
 
 use crate::common;
 
@@ -13,7 +13,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_promql::Labels;
 use synod_testkit::scaled;
 
-/// What a crash may take, by the settings of these tests.
+/// The window of samples that a crash may lose with these settings.
 const SYNC: Duration = Duration::from_millis(1_000);
 const SETTINGS: [&str; 4] = ["--monitor-sync-ms", "1000", "--monitor-scrape-ms", "200"];
 const WRITE: &str = "Content-Type: application/x-protobuf\r\nContent-Encoding: snappy\r\n";
@@ -23,23 +23,23 @@ fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
 }
 
-/// By remote write; whether it was taken.
+/// Sends samples by remote write, and returns whether they were accepted.
 fn push(address: &str, series: Vec<(Labels, Vec<(i64, f64)>)>) -> std::io::Result<bool> {
     let body = synod_door_prom::encode_write_request(series);
     let (status, _) = try_http(address, "POST", "/api/v1/write", WRITE, &body)?;
     Ok((200..300).contains(&status))
 }
 
-/// Samples of one series that were taken: their times, and when the answer was there.
+/// The accepted samples of one series: their timestamps, and when each was acknowledged.
 #[derive(Default)]
 struct Marks {
     taken: Vec<(i64, Instant)>,
-    /// The longest that the node let somebody wait: so much later a sync may come, too.
+    /// The highest write latency seen. A sync may be late by as much.
     longest: Duration,
 }
 
 impl Marks {
-    /// Marks until told to end, or until the node is gone.
+    /// Writes samples until stopped, or until the node is gone.
     fn set(&mut self, address: &str, end: &AtomicBool) {
         let mut last = 0;
         while !end.load(Ordering::Relaxed) {
@@ -56,7 +56,7 @@ impl Marks {
         }
     }
 
-    /// All that was answered before the last interval is there.
+    /// Asserts that every sample acknowledged before the last sync interval is present.
     fn are_there(&self, address: &str, killed: Instant) {
         let begun = Instant::now();
         let found = loop {
@@ -84,7 +84,7 @@ impl Marks {
     }
 }
 
-/// Pushes the samples of a fleet until the node goes.
+/// Pushes samples for a simulated fleet until the node dies.
 fn fleet(address: &str) -> Child {
     Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["bench", "series", "--hosts", "50", "--step", "1", "--samples", "5000"])
@@ -96,7 +96,7 @@ fn fleet(address: &str) -> Child {
 }
 
 #[test]
-fn a_kill_while_samples_come_takes_what_was_not_synced_and_no_more() {
+fn crash_during_ingestion_loses_only_unsynced_samples() {
     let mut cluster = Cluster::with_settings(1, &SETTINGS);
     let address = cluster.endpoint(0);
     until_written(&address, "1");
@@ -113,12 +113,12 @@ fn a_kill_while_samples_come_takes_what_was_not_synced_and_no_more() {
         cluster.spawn(0);
         cluster.wait_node(0);
         all.are_there(&address, killed);
-        // What was lost of this life is not looked for in the next.
+        // Do not expect samples that this crash may have lost in the next round.
         all.taken.retain(|(_, when)| killed.duration_since(*when) > SYNC + all.longest * 2);
     }
 }
 
-/// Tells a thread to end, whatever becomes of who waits for it.
+/// Stops a thread on drop, even if the test panics.
 struct Ends<'a>(&'a AtomicBool);
 
 impl Drop for Ends<'_> {
@@ -127,7 +127,7 @@ impl Drop for Ends<'_> {
     }
 }
 
-/// A small disk, for as long as this lives.
+/// A small tmpfs, which is unmounted on drop.
 struct SmallDisk(PathBuf);
 
 impl SmallDisk {
@@ -147,7 +147,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// Until the node says whether its log of series is written.
+/// Waits until the metric for write-ahead log health has this value.
 fn until_written(address: &str, wanted: &str) {
     let (begun, wanted) = (Instant::now(), format!("synod_monitor_log_writes {wanted}"));
     while !http(address, "GET", "/metrics", "").1.lines().any(|line| line == wanted) {
@@ -157,7 +157,7 @@ fn until_written(address: &str, wanted: &str) {
 }
 
 #[test]
-fn a_full_disk_takes_no_sample() {
+fn full_disk_loses_no_samples() {
     let settings = [&SETTINGS[..], &["--monitor-reserve-bytes", "0"]].concat();
     let mut cluster = Cluster::with_settings(1, &settings);
     let address = cluster.endpoint(0);
@@ -172,7 +172,7 @@ fn a_full_disk_takes_no_sample() {
     std::thread::scope(|scope| {
         scope.spawn(|| marks.set(&address, &end));
         let _ends = Ends(&end);
-        // Long names fill the log quickly: 10 MB, for which there is room without the ballast.
+        // Long labels fill the log quickly: 10 MB, which fits only without the ballast.
         let pad = "x".repeat(1_500);
         for batch in 0..13 {
             let name = |n: usize| {
@@ -183,7 +183,7 @@ fn a_full_disk_takes_no_sample() {
             assert!(push(&address, series).expect("it runs"), "refused");
         }
         until_written(&address, "0");
-        // It goes on in memory, and writes all when there is room.
+        // Ingestion continues in memory, and everything is written once there is space.
         std::thread::sleep(SYNC);
         std::fs::remove_file(&ballast).expect("it is there");
         until_written(&address, "1");

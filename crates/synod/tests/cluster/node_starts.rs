@@ -1,5 +1,4 @@
-//! How a node is started by what people start etcd with: units of systemd, flags,
-//! variables.
+//! Starting a node the way etcd is started: systemd units, flags and environment variables.
 
 use crate::common;
 
@@ -16,7 +15,7 @@ fn synod(args: &[&str]) -> (bool, String, String) {
     output(Path::new(env!("CARGO_BIN_EXE_synod")), args)
 }
 
-/// A node alone, by `synod server` or `synod etcd`; killed when dropped.
+/// A single node, started by `synod server` or `synod etcd`. It is killed on drop.
 struct Alone {
     child: Child,
     client: u16,
@@ -52,7 +51,7 @@ impl Alone {
         std::fs::read_to_string(self.dir.path().join("log")).unwrap_or_default()
     }
 
-    /// Until the log has this.
+    /// Waits until the log contains this text.
     fn until(&self, text: &str) {
         let begun = Instant::now();
         while !self.log().contains(text) {
@@ -80,14 +79,14 @@ impl Drop for Alone {
     }
 }
 
-/// The next word that the supervisor gets.
+/// Receives the next `sd_notify` message.
 fn word(socket: &UnixDatagram) -> io::Result<String> {
     let mut buffer = [0; 256];
     let n = socket.recv(&mut buffer)?;
     Ok(String::from_utf8_lossy(&buffer[..n]).into_owned())
 }
 
-/// A supervisor hears when the doors are open and when they close, each once.
+/// The supervisor gets `READY=1` and `STOPPING=1`, once each.
 fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
     socket.set_read_timeout(Some(scaled(Duration::from_secs(30)))).expect("a time-out");
     let mut node = Alone::start(how, &[], &[("NOTIFY_SOCKET", name)]);
@@ -102,7 +101,7 @@ fn supervise(how: &str, socket: &UnixDatagram, name: &str) {
 }
 
 #[test]
-fn supervisors_are_told() {
+fn systemd_is_notified_of_ready_and_stopping() {
     let dir = tempfile::tempdir().expect("a temporary folder");
     let path = dir.path().join("notify");
     let socket = UnixDatagram::bind(&path).expect("bound");
@@ -113,7 +112,7 @@ fn supervisors_are_told() {
     let socket = UnixDatagram::bind_addr(&address).expect("bound");
     supervise("server", &socket, &format!("@{name}"));
 
-    // Nobody listens: the node says so and goes on.
+    // If nothing listens on the socket, the node logs that and keeps running.
     let gone = dir.path().join("gone");
     let node = Alone::start("server", &[], &[("NOTIFY_SOCKET", gone.to_str().expect("a path"))]);
     node.until("the supervisor could not be told");
@@ -122,10 +121,10 @@ fn supervisors_are_told() {
     assert!(ok, "{err}");
 }
 
-/// A cell keeps its protocol, which `status` shows: here that of the variable by which all tests
-/// are run on each.
+/// A cell keeps its protocol, which `status` shows. Here it comes from `SYNOD_PROTOCOL`, which runs
+/// the whole suite on each protocol.
 #[test]
-fn a_cell_is_not_started_with_another_protocol() {
+fn restart_with_different_protocol_is_rejected() {
     let wanted = std::env::var("SYNOD_PROTOCOL").unwrap_or("raft".to_owned());
     let mut cluster = common::Cluster::start(1);
     let (ok, status, err) = synod(&["status", "--endpoints", &cluster.endpoint(0)]);
@@ -140,9 +139,9 @@ fn a_cell_is_not_started_with_another_protocol() {
     }
 }
 
-/// A misspelt variable is told of, once and without its value; what is read is not.
+/// A misspelled variable is logged once, without its value. Known variables are not logged.
 #[test]
-fn unknown_variables_are_told_of() {
+fn unknown_environment_variables_log_a_warning() {
     let given = [
         ("ETCD_NMAE", "secret"),
         ("ETCD_MAX_WALS", "3"),

@@ -1,5 +1,5 @@
-//! Objects with real processes and Amazon's own client: what went in comes out, also when a node has
-//! lost all it had.
+//! Object storage with real processes and the AWS clients: objects read back intact, even after a
+//! node loses all its data.
 
 use crate::common;
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 use synod_etcd_proto::etcdserverpb as pb;
 use synod_testkit::require_peer;
 
-/// A file of more than the 8 MiB from which on the client sends parts.
+/// Above the client's multipart threshold of 8 MiB.
 const LARGE: usize = 21 << 20;
 
 /// Writes objects at all nodes until a file exists and 20 writes are acknowledged, or for five minutes.
@@ -34,7 +34,7 @@ for thread in threads: thread.start()
 for thread in threads: thread.join()
 print('\\n'.join(lines))";
 
-/// Reads all of them at a node.
+/// Reads and verifies all written objects through one node.
 const READER: &str = "
 import boto3, hashlib, sys
 client = boto3.client('s3', endpoint_url=sys.argv[1])
@@ -43,7 +43,8 @@ for line in open(sys.argv[2]):
     data = client.get_object(Bucket='busy', Key=key)['Body'].read()
     assert hashlib.md5(data).hexdigest() == md5, key";
 
-/// Versions, locks, tags, rules and a form, at one node; what is refused has the code it should have.
+/// Exercises versioning, object lock, tags, lifecycle rules and POST uploads on one node, and
+/// checks the error codes.
 const FEATURES: &str = "
 import boto3, datetime, sys, urllib.request
 from botocore.exceptions import ClientError
@@ -95,7 +96,8 @@ by_host.put_object(Bucket=b, Key='by host/é', Body=b'h')
 assert s3.get_object(Bucket=b, Key='by host/é')['Body'].read() == b'h'
 assert by_host.list_objects_v2(Bucket=b, Prefix='by ')['KeyCount'] == 1";
 
-/// What a request says must be so is heeded, and nothing else is done.
+/// Checks that filters and preconditions are honored, and that a failed precondition changes
+/// nothing.
 const CLAIMS: &str = "
 import boto3, sys
 from botocore.exceptions import ClientError
@@ -124,7 +126,7 @@ s3.complete_multipart_upload(Bucket=b, MpuObjectSize=3, **upload)
 assert s3.get_object(Bucket=b, Key='y')['Body'].read() == b'new'
 assert delete(new)['Deleted'][0]['Key'] == 'x'";
 
-/// A client that asks nobody but this cluster.
+/// An AWS client that contacts only this cluster.
 pub struct Aws {
     program: PathBuf,
     pub keys: Vec<(String, String)>,
@@ -144,19 +146,19 @@ impl Aws {
         Aws { program, keys: variables(&keys) }
     }
 
-    /// `aws s3 ...` at a node.
+    /// Runs `aws s3 ...` against a node.
     pub fn s3(&self, url: &str, args: &[&str]) -> String {
         self.run("aws", &[&["--endpoint-url", url, "s3"], args].concat())
     }
 
-    /// A program that is installed beside it.
+    /// Runs a program from the AWS CLI's directory.
     pub fn run(&self, program: &str, args: &[&str]) -> String {
         let (done, said) = self.try_run(program, args);
         assert!(done, "{args:?}: {said}");
         said
     }
 
-    /// Whether it succeeds, and what it says.
+    /// Returns whether the program succeeded, and its output.
     fn try_run(&self, program: &str, args: &[&str]) -> (bool, String) {
         let out = Command::new(self.program.with_file_name(program))
             .args(args)
@@ -175,13 +177,13 @@ impl Aws {
     }
 }
 
-/// What `synod object key` prints.
+/// Parses the output of `synod object key`.
 fn variables(keys: &str) -> Vec<(String, String)> {
     let pairs = keys.split_whitespace().filter_map(|pair| pair.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect()
 }
 
-/// Where a node's objects are, as it told the cluster when it started.
+/// Returns the S3 URL that a node logged at startup.
 pub fn url(cluster: &Cluster, i: usize) -> String {
     let mut url = String::new();
     until("its address", || {
@@ -193,7 +195,7 @@ pub fn url(cluster: &Cluster, i: usize) -> String {
     url
 }
 
-/// All files below a folder, with their bytes; those that a node has not finished may go meanwhile.
+/// Reads all files under a directory. Skips a node's unfinished files, which may vanish meanwhile.
 fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let (mut all, mut folders) = (BTreeMap::new(), vec![dir.to_owned()]);
     while let Some(folder) = folders.pop() {
@@ -212,7 +214,7 @@ fn tree(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     all
 }
 
-/// The copies that a node has.
+/// Returns the replicas on a node's disk.
 fn copies(cluster: &Cluster, i: usize) -> BTreeMap<PathBuf, Vec<u8>> {
     tree(&cluster.nodes[i].dir.join("objects"))
 }
@@ -228,7 +230,7 @@ fn noise(seed: usize, length: usize) -> Vec<u8> {
 }
 
 #[test]
-fn a_folder_comes_back_also_after_a_node_lost_its_data() {
+fn directory_round_trips_after_node_loses_its_data() {
     let mut cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let aws = Aws::of(&cluster);
     let urls: Vec<String> = (0..3).map(|i| url(&cluster, i)).collect();
@@ -252,7 +254,7 @@ fn a_folder_comes_back_also_after_a_node_lost_its_data() {
     assert!(tree(&back) == tree(&from), "another tree came back");
     assert_eq!(aws.s3(&urls[2], &["ls", "s3://backup/x/a/"]).lines().count(), 23);
 
-    // A node dies with all that it had; what is written meanwhile it has never seen.
+    // A node dies and loses all its data. It also misses the writes made meanwhile.
     let victim = (cluster.leader() + 1) % 3;
     let (next, last) = (&urls[(victim + 1) % 3], &urls[(victim + 2) % 3]);
     cluster.kill(victim);
@@ -272,7 +274,7 @@ fn a_folder_comes_back_also_after_a_node_lost_its_data() {
     let said = text(&explained.stdout);
     assert!(said.contains("all copies are whole"), "{said}{}", text(&explained.stderr));
 
-    // It has what the others have: they may go, as far as the keyspace allows.
+    // The node has all replicas again, so the others may lose theirs as long as a quorum remains.
     std::fs::remove_dir_all(&back).expect("removed");
     let other = (victim + 1) % 3;
     cluster.kill(other);
@@ -288,7 +290,8 @@ fn a_folder_comes_back_also_after_a_node_lost_its_data() {
     assert_eq!(keys, 0, "uploads are left");
 }
 
-/// Writes at all nodes while some are killed at a time; what was acknowledged must be there.
+/// Writes through all nodes while killing several at a time. Every acknowledged object must
+/// survive.
 fn is_there(nodes: usize, killed: usize) {
     let mut cluster = Cluster::with_settings(nodes, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let aws = Aws::of(&cluster);
@@ -303,7 +306,7 @@ fn is_there(nodes: usize, killed: usize) {
             let objects = ["get", "--prefix", "--keys-only", "--limit=1", "synod/s3/object/busy/"];
             !run(&cluster.endpoints(), &objects).stdout.is_empty()
         });
-        // The leader, and then another one before the first has all its copies.
+        // Kill the leader, then the next one before the first has all its replicas again.
         for _ in 0..2 {
             std::thread::sleep(Duration::from_secs(2));
             let leader = cluster.leader();
@@ -328,7 +331,7 @@ fn is_there(nodes: usize, killed: usize) {
     }
     let scrub = run(&cluster.endpoints(), &["object", "scrub"]);
     assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
-    // All copies are whole now: as many nodes as may be lost can lose theirs.
+    // All replicas are repaired, so the maximum tolerated number of nodes can lose their data.
     for i in 0..killed {
         std::fs::remove_dir_all(cluster.nodes[i].dir.join("objects")).expect("removed");
     }
@@ -336,31 +339,31 @@ fn is_there(nodes: usize, killed: usize) {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_whoever_was_killed_meanwhile() {
+fn acknowledged_objects_survive_node_crashes() {
     is_there(3, 1);
 }
 
-/// Here large objects are in parts.
+/// With seven nodes, large objects are erasure coded.
 #[test]
-fn it_is_there_also_if_two_of_seven_were_killed_at_a_time() {
+fn acknowledged_objects_survive_two_of_seven_crashing() {
     is_there(7, 2);
 }
 
 #[test]
-fn amazons_client_finds_versions_locks_rules_and_forms() {
+fn boto3_versioning_locks_lifecycle_and_forms_work() {
     let settings = ["--listen-s3-urls", "http://127.0.0.1:0", "--s3-domain", "s3.test"];
     let cluster = Cluster::with_settings(1, &settings);
     Aws::of(&cluster).run("python", &["-c", FEATURES, &url(&cluster, 0)]);
 }
 
 #[test]
-fn amazons_client_is_told_what_is_not_as_it_says() {
+fn boto3_filters_and_preconditions_are_enforced() {
     let cluster = Cluster::with_settings(1, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     Aws::of(&cluster).run("python", &["-c", CLAIMS, &url(&cluster, 0)]);
 }
 
 #[test]
-fn users_have_pairs_that_end_with_them() {
+fn access_keys_follow_user_roles_and_deletion() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let (mut aws, url) = (Aws::of(&cluster), url(&cluster, 1));
     aws.s3(&url, &["mb", "s3://photos"]);
@@ -397,7 +400,7 @@ fn users_have_pairs_that_end_with_them() {
 }
 
 #[test]
-fn a_policy_lets_a_user_in_and_it_is_explained() {
+fn bucket_policy_grants_access_and_is_explained() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let (mut aws, url) = (Aws::of(&cluster), url(&cluster, 1));
     let endpoints = cluster.endpoints();

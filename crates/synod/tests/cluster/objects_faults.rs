@@ -1,5 +1,6 @@
-//! Five nodes keep objects while they are killed and paused, one disk is damaged and another emptied, and
-//! clients replace, copy and delete, and a rule expires what is old. `SYNOD_OBJECTS` says how many are written.
+//! Five nodes keep their objects through kills, pauses, one corrupted disk and one wiped disk,
+//! while clients overwrite, copy and delete, and a lifecycle rule expires objects. `SYNOD_OBJECTS`
+//! sets the number of writes.
 
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, free_ports};
@@ -10,8 +11,9 @@ use std::time::Duration;
 
 const NODES: usize = 5;
 
-/// Changes objects at all nodes until so many writes are acknowledged, and prints what each key may hold: the MD5
-/// of its bytes, or `-` for nothing. A request that failed may have been done, also after later ones.
+/// Modifies objects through all nodes until the given number of writes is acknowledged. Prints each
+/// key's possible values: an MD5, or `-` for absent. A failed request may still have taken effect,
+/// even after later ones.
 const CLIENTS: &str = "
 import boto3, hashlib, os, random, sys, threading, time
 from botocore.config import Config
@@ -50,7 +52,8 @@ for thread in threads: thread.start()
 for thread in threads: thread.join()
 for key, sums in may.items(): print(key, *sums)";
 
-/// Waits until the rule has done its work, and reads all other keys. The listing must agree.
+/// Waits until the lifecycle rule has expired its objects, then reads all other keys. The listing
+/// must agree.
 const READER: &str = "
 import boto3, hashlib, sys, time
 from concurrent.futures import ThreadPoolExecutor
@@ -79,7 +82,7 @@ impl Five {
         self.cluster.spawn_with(i, &["--listen-s3-urls", &self.urls[i]]);
     }
 
-    /// Kills a node, and starts it again when `meanwhile` is done with its folder.
+    /// Kills a node, runs the callback on its data directory, and restarts it.
     fn restart(&mut self, i: usize, meanwhile: impl FnOnce(&PathBuf)) {
         self.cluster.kill(i);
         meanwhile(&self.cluster.nodes[i].dir);
@@ -87,7 +90,7 @@ impl Five {
         self.cluster.wait_node(i);
     }
 
-    /// The leader is killed while another node stands still.
+    /// Restarts the leader while another node is paused.
     fn shake(&mut self, round: usize) {
         let leader = self.cluster.leader();
         let other = (leader + 1 + round % (NODES - 1)) % NODES;
@@ -96,14 +99,14 @@ impl Five {
         self.cluster.signal(other, "-CONT");
     }
 
-    /// Whether all nodes answer and have all their copies.
+    /// Whether all nodes respond and have all their replicas.
     fn is_whole(&self) -> bool {
         let told = run(&self.cluster.endpoints(), &["object", "status", "--output", "json"]);
         let all: Vec<Value> = serde_json::from_slice(&told.stdout).unwrap_or_default();
         all.len() == NODES && all.iter().all(|node| node["status"]["missing"] == 0)
     }
 
-    /// The copies and parts on the disk that is to be damaged.
+    /// The replica and shard files on the disk that will be corrupted.
     fn files(&self) -> Vec<PathBuf> {
         let folders =
             std::fs::read_dir(self.cluster.nodes[0].dir.join("objects")).expect("objects");
@@ -112,11 +115,11 @@ impl Five {
         files.flatten().map(|file| file.path()).collect()
     }
 
-    /// Damages every file of one node, and takes all from another one. Two copies of what was written last
-    /// may be all that there are, so only what has had all of its copies is damaged. Gives how many files.
+    /// Corrupts one node's files, wipes another node, and returns the number of files. Recent
+    /// writes may have only two replicas, so only fully replicated files are corrupted.
     fn lose_two_disks(&mut self) -> usize {
         let files = self.files();
-        // A write notes what is missing when it ends.
+        // A write records its missing replicas only when it finishes.
         std::thread::sleep(Duration::from_secs(6));
         until("all copies of these", || {
             let notes = ["get", "--prefix", "synod/s3/repair/", "--keys-only"];
@@ -140,7 +143,7 @@ impl Five {
 }
 
 #[test]
-fn five_nodes_keep_what_was_acknowledged_through_lost_disks() {
+fn acknowledged_objects_survive_losing_two_of_five_disks() {
     let count = std::env::var("SYNOD_OBJECTS").unwrap_or_else(|_| "2000".into());
     let urls = free_ports(NODES).iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let mut five = Five { cluster: Cluster::prepare(NODES, &[]), urls };
@@ -151,13 +154,13 @@ fn five_nodes_keep_what_was_acknowledged_through_lost_disks() {
     aws.s3(&urls[0], &["mb", "s3://busy"]);
     let args: Vec<&str> =
         ["-c", CLIENTS, &count].into_iter().chain(urls.iter().map(|u| &**u)).collect();
-    // A node has a copy of more than half of all objects: so this is early in the run.
+    // Each node stores more than half of all objects, so this is reached early in the run.
     let enough = count.parse::<usize>().expect("a number") / 10;
     let (mut rounds, mut damaged) = (0, 0);
     let may = std::thread::scope(|scope| {
         let clients = scope.spawn(|| aws.run("python", &args));
         while !clients.is_finished() {
-            // A new leader looks at the rules after 15 s.
+            // A new leader evaluates lifecycle rules after 15 s.
             std::thread::sleep(Duration::from_secs(if rounds % 3 == 2 { 20 } else { 5 }));
             five.shake(rounds);
             rounds += 1;
@@ -177,7 +180,7 @@ fn five_nodes_keep_what_was_acknowledged_through_lost_disks() {
     let scrub = run(&five.cluster.endpoints(), &["object", "scrub"]);
     assert!(scrub.status.success(), "{}{}", text(&scrub.stdout), text(&scrub.stderr));
     until("all copies", || five.is_whole());
-    // The two that were repaired have to stand in for others.
+    // Force reads from the two repaired nodes.
     [2, 3].into_iter().for_each(|i| five.cluster.kill(i));
     five.cluster.leader();
     assert_eq!(read(0), kept);

@@ -1,5 +1,5 @@
-//! Real clusters whose peers' links are cut silently, one way or both, delayed
-//! and healed, under load.
+//! Real clusters under load whose peer links are silently cut in one or both directions, delayed,
+//! and healed.
 
 use crate::common;
 
@@ -16,11 +16,11 @@ use synod_etcd_proto::etcdserverpb as pb;
 use synod_etcd_proto::v3lockpb;
 use synod_testkit::scaled;
 
-/// Far above what an election takes, and far below a time-out of the kernel's.
+/// Much longer than an election, and much shorter than a kernel TCP timeout.
 const GAP_MAX: Duration = Duration::from_secs(10);
 const PAUSE: Duration = Duration::from_millis(10);
 
-/// Waits until `true`.
+/// Waits until the condition holds, and returns the elapsed time.
 fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) -> Duration {
     let begun = Instant::now();
     while !done() {
@@ -30,7 +30,7 @@ fn within(limit: Duration, what: &str, mut done: impl FnMut() -> bool) -> Durati
     begun.elapsed()
 }
 
-/// Whether a write through this node is acknowledged within a moment.
+/// Whether a write through this node is acknowledged quickly.
 fn writes(cluster: &Cluster, i: usize, value: u64) -> bool {
     block_on(async {
         let mut kv = cluster.kv(i);
@@ -39,26 +39,26 @@ fn writes(cluster: &Cluster, i: usize, value: u64) -> bool {
     })
 }
 
-/// Whom this node holds for the leader: its number.
+/// Returns the index of the leader according to this node.
 fn leader_by(cluster: &Cluster, i: usize) -> Option<usize> {
     let leader = cluster.status(i)?.leader;
     (0..cluster.nodes.len())
         .find(|n| cluster.status(*n).is_some_and(|s| s.header.expect("header").member_id == leader))
 }
 
-/// How long no write went through these nodes once `fault` was there.
+/// Injects a fault, and returns how long writes through these nodes were unavailable.
 fn gap(cluster: &Cluster, through: &[usize], fault: impl Fn(&Net)) -> Duration {
     within(GAP_MAX, "a write", || writes(cluster, through[0], 1));
     fault(cluster.net());
     let begun = Instant::now();
-    // A forwarded write may still be acknowledged by what was on its way; the
-    // gap ends when a new leader answers to everyone here.
+    // Messages in flight may still acknowledge a forwarded write. The outage ends when a new leader
+    // serves all of these nodes.
     within(GAP_MAX, "writes go on", || through.iter().all(|i| writes(cluster, *i, 2)));
     begun.elapsed()
 }
 
 #[test]
-fn a_silent_partition_of_the_leader() {
+fn cluster_survives_silent_partition_of_leader() {
     let cluster = Cluster::with_net(3);
     let load = Load::start(&cluster, PAUSE);
     load.wait_writes(40);
@@ -71,7 +71,7 @@ fn a_silent_partition_of_the_leader() {
         cluster.status(old).is_some_and(|s| s.leader == 0)
     });
     println!("the old leader was down {} ms later", down.as_millis());
-    // What it knows is old: it says so to who asks for that, and nobody else.
+    // The old leader's data is stale, and only serializable reads return it.
     within(GAP_MAX, "a write", || writes(&cluster, others[0], 12_345));
     let fresh = block_on(async { read(&mut cluster.kv(others[1]), 99).await });
     assert_eq!(fresh, Ok(12_345));
@@ -96,12 +96,12 @@ fn a_silent_partition_of_the_leader() {
 }
 
 #[test]
-fn a_leader_that_sends_but_does_not_hear() {
+fn leader_that_cannot_receive_is_replaced() {
     asymmetric(|net, leader, other| net.cut(other, leader));
 }
 
 #[test]
-fn a_leader_that_hears_but_cannot_send() {
+fn leader_that_cannot_send_is_replaced() {
     asymmetric(|net, leader, other| net.cut(leader, other));
 }
 
@@ -120,7 +120,7 @@ fn asymmetric(cut: impl Fn(&Net, usize, usize)) {
     within(GAP_MAX, "the old leader stands down", || {
         cluster.status(old).is_some_and(|s| s.leader != s.header.expect("header").member_id)
     });
-    // It stays so: a node that hears half does not unseat the new leader again and again.
+    // Leadership is stable: the half-connected node does not keep deposing the new leader.
     let term = cluster.status(others[0]).expect("status").raft_term;
     load.wait_writes(200);
     std::thread::sleep(Duration::from_millis(1_500));
@@ -133,7 +133,7 @@ fn asymmetric(cut: impl Fn(&Net, usize, usize)) {
 }
 
 #[test]
-fn two_nodes_that_do_not_hear_each_other_and_a_third_that_hears_both() {
+fn partial_partition_keeps_leadership_stable() {
     let cluster = Cluster::with_net(3);
     let load = Load::start(&cluster, PAUSE);
     load.wait_writes(40);
@@ -143,8 +143,8 @@ fn two_nodes_that_do_not_hear_each_other_and_a_third_that_hears_both() {
         let gap = gap(&cluster, &[third], |net| net.cut_both(a, b));
         load.wait_writes(200);
         std::thread::sleep(Duration::from_millis(1_500));
-        // A leader that a majority hears stays; the one that misses it does not
-        // unseat it by asking for votes.
+        // A leader that reaches a majority stays. The node that cannot reach it does not depose it
+        // by requesting votes.
         let status = cluster.status(third).expect("status");
         println!("no writes for {} ms; terms {before} to {}", gap.as_millis(), status.raft_term);
         assert!(status.leader != 0, "no leader: {status:?}");
@@ -156,10 +156,10 @@ fn two_nodes_that_do_not_hear_each_other_and_a_third_that_hears_both() {
     check(&cluster, history);
 }
 
-/// Only one node reaches a majority, and it lacks writes that were acknowledged. (OmniPaxos calls it a
-/// "constrained election".) Whoever leads, the others hear it by way of that node.
+/// Only one node reaches a majority, and it lacks acknowledged writes (OmniPaxos calls this a
+/// "constrained election"). Whichever node leads, the others reach it through that node.
 #[test]
-fn only_a_node_that_is_behind_reaches_a_majority() {
+fn cluster_recovers_when_only_lagging_node_reaches_majority() {
     let cluster = Cluster::with_net(5);
     let load = Load::start(&cluster, PAUSE);
     load.wait_writes(40);
@@ -186,7 +186,7 @@ fn only_a_node_that_is_behind_reaches_a_majority() {
 }
 
 #[test]
-fn random_cuts_and_delays() {
+fn random_cuts_and_delays_preserve_linearizability() {
     for seed in 1..=3 {
         random(seed);
     }
@@ -221,11 +221,10 @@ fn random(seed: u64) {
     check(&cluster, history);
 }
 
-/// A proxy between two ends that are not Synod: what a cut swallows does not
-/// arrive, what a delay holds arrives late, and after healing a new connection
-/// carries again.
+/// Tests the proxy itself with an echo server: a cut drops data, a delay holds it back, and a new
+/// connection works after healing.
 #[test]
-fn the_network_cuts_delays_and_heals() {
+fn test_proxy_cuts_delays_and_heals() {
     let port = common::free_ports(1)[0];
     let echo = TcpListener::bind(("127.0.0.1", port)).expect("a port");
     let net = Net::before(&[echo.local_addr().expect("bound").port()]);
@@ -264,15 +263,16 @@ fn the_network_cuts_delays_and_heals() {
     net.heal();
     assert_eq!(stream.read(&mut answer).expect("closed"), 0, "it lost bytes");
     dial().read_exact(&mut answer).expect("healed");
-    // The other direction: what goes there arrives, what comes back does not.
+    // Cut the other direction: requests arrive, but responses do not.
     net.cut(0, 1);
     assert!(is_timeout(&dial().read(&mut answer).expect_err("cut on the way back")));
 }
 
-/// Who waits at a member that is cut off from the others, though not from its clients,
-/// goes on at another one; who knows no other is told, and does not wait for ever.
+/// A client waiting at a member that is partitioned from its peers, but not from clients, fails
+/// over to another member. A client with no other endpoint gets an error instead of waiting
+/// forever.
 #[test]
-fn who_waits_at_a_member_that_is_cut_off_goes_on_at_another() {
+fn waiters_fail_over_from_partitioned_member() {
     let cluster = Cluster::with_net(3);
     let leader = cluster.leader();
     let (alone, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -309,7 +309,7 @@ fn who_waits_at_a_member_that_is_cut_off_goes_on_at_another() {
             }
         }
     });
-    // Neither makes another call that would tell it of the trouble.
+    // Neither of these sends another request that would reveal the partition.
     let mut seen = connect(&[alone]).observe("e");
     let observes = runtime.spawn(async move { while seen.next().await.is_ok() {} });
     let channel = runtime.block_on(async { cluster.channel(alone) });
@@ -332,7 +332,7 @@ fn who_waits_at_a_member_that_is_cut_off_goes_on_at_another() {
         held.release().await.expect("it was held");
         leads.resign().await.expect("it led");
         standing.withdraw().await.expect("it stood");
-        // Written when the one that follows the key hears of nothing.
+        // Written while the watcher's member is partitioned.
         well.put("k", "last", 0).await.expect("written");
         let done = async {
             lock.await.expect("the task").expect("its turn");

@@ -1,5 +1,5 @@
-//! Monitoring beside the real thing: a real Prometheus, promtool, and the Pushgateway's
-//! client library, against real nodes.
+//! Interoperability of real nodes with real Prometheus, promtool, and the Pushgateway client
+//! library.
 
 use crate::common;
 
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Quick scrapes, so that nobody waits long.
+/// A short scrape interval keeps the tests fast.
 const SETTINGS: [&str; 4] = ["--monitor-scrape-ms", "200", "--monitor-sync-ms", "200"];
 
 fn program(name: &str) -> PathBuf {
@@ -21,7 +21,7 @@ fn program(name: &str) -> PathBuf {
     program
 }
 
-/// A real Prometheus; ended when dropped.
+/// A real Prometheus, which is killed on drop.
 pub struct Prometheus {
     process: Child,
     pub address: String,
@@ -63,7 +63,7 @@ impl Drop for Prometheus {
     }
 }
 
-/// The first value of a query, at anything that speaks the API.
+/// Queries any Prometheus-compatible API, and returns the first value and the full response.
 fn ask(address: &str, query: &str) -> (Option<String>, Value) {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
     let (_, body) = http(address, "GET", &format!("/api/v1/query?query={query}"), "");
@@ -85,7 +85,7 @@ pub fn until(address: &str, query: &str, wanted: &str) {
 }
 
 #[test]
-fn a_real_prometheus_scrapes_federates_writes_and_reads() {
+fn prometheus_scrapes_federates_remote_writes_and_reads() {
     // A scrape's timeout is at most its interval, which must leave a busy machine time to answer.
     let cluster = Cluster::with_settings(3, &["--monitor-scrape-ms", "2000"]);
     let targets: Vec<String> = (0..3).map(|n| format!("\"{}\"", cluster.endpoint(n))).collect();
@@ -104,15 +104,16 @@ fn a_real_prometheus_scrapes_federates_writes_and_reads() {
     let real = &prometheus.address;
     until(real, "count(up{job=\"synod\"} == 1)", "3");
     until(real, "sum(etcd_server_is_leader{job=\"synod\"})", "1");
-    // By federation: what the node has scraped of all three.
+    // Federation returns what the node has scraped from all three.
     until(real, "count(etcd_server_has_leader{job=\"synod-etcd\"})", "3");
-    // By remote-write: what it sends is here, with its label.
+    // Remote write delivers Prometheus's samples with its external label.
     until(&first, "count(up{job=\"synod\",from=\"real\"} == 1)", "3");
-    // By remote-read: what was pushed here only (it asks for its external labels, too).
+    // Remote read returns a series pushed only to Synod. Prometheus also matches on its external
+    // labels.
     let (status, told) = http(&first, "PUT", "/metrics/job/pushed/from/real", "only_here 42\n");
     assert_eq!(status, 200, "{told}");
     until(real, "only_here{job=\"pushed\"}", "42");
-    // Whichever node is asked, it answers for all.
+    // Every node responds with the data of all nodes.
     let typed = "# TYPE typed_here counter\n# HELP typed_here So.\ntyped_here 1\n";
     assert_eq!(http(&first, "PUT", "/metrics/job/pushed/typed/yes", typed).0, 200);
     for node in 0..3 {
@@ -144,14 +145,14 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
     until(&node, "count(prometheus_build_info{job=\"real\"})", "1");
     until(&real, "count(prometheus_build_info{job=\"real\",from=\"synod\"})", "1");
     until(&real, "count(etcd_server_has_leader{job=\"synod-etcd\"})", "1");
-    // The same configuration, changed and read again on a signal.
+    // SIGHUP reloads the changed configuration.
     let text = std::fs::read_to_string(&config)
         .expect("there")
         .replace("job_name: real", "job_name: other");
     std::fs::write(&config, text).expect("written");
     cluster.signal(0, "-HUP");
     until(&node, "count(up{job=\"other\"} == 1)", "1");
-    // A mistake in it does not end the node.
+    // An invalid configuration does not stop the node.
     std::fs::write(&config, "scrape_configs: 1").expect("written");
     cluster.signal(0, "-HUP");
     let begun = Instant::now();
@@ -163,7 +164,7 @@ fn synod_scrapes_and_writes_to_a_real_prometheus() {
 }
 
 #[test]
-fn promtool_asks_a_node() {
+fn promtool_queries_a_node() {
     let cluster = Cluster::with_settings(1, &SETTINGS);
     let node = cluster.endpoint(0);
     until(&node, "count(up)", "1");
@@ -181,7 +182,7 @@ fn promtool_asks_a_node() {
     assert!(!ok && told.contains("expected type range vector"), "{told}");
     let (status, page) = http(&node, "GET", "/metrics", "");
     assert_eq!(status, 200);
-    // Its linter has opinions on names; that it can be read is what counts.
+    // The linter may warn about names; only parse errors matter here.
     let mut lint = Command::new(program("promtool"))
         .args(["check", "metrics"])
         .stdin(Stdio::piped())
@@ -197,7 +198,7 @@ fn promtool_asks_a_node() {
 }
 
 #[test]
-fn the_pushgateways_client_pushes() {
+fn pushgateway_client_pushes_and_deletes() {
     let cluster = Cluster::with_settings(1, &SETTINGS);
     let node = cluster.endpoint(0);
     let script = "\
@@ -224,7 +225,7 @@ delete_from_gateway(at, job='gone')\n";
 }
 
 #[test]
-fn a_query_asks_all_nodes_and_says_which_did_not_answer() {
+fn query_fans_out_and_warns_about_unreachable_nodes() {
     let mut cluster = Cluster::with_settings(3, &SETTINGS);
     for node in 0..3 {
         until(&cluster.endpoint(node), "count(up{job=\"synod-etcd\"} == 1)", "3");
@@ -233,7 +234,7 @@ fn a_query_asks_all_nodes_and_says_which_did_not_answer() {
     assert_eq!(status, 200, "{told}");
     for node in 0..3 {
         until(&cluster.endpoint(node), "only_here", "42");
-        // Each node sees each member's own series: once.
+        // Each member's series appears exactly once on every node.
         until(&cluster.endpoint(node), "count(up{job=\"synod-etcd\"} == 1)", "3");
     }
     let there = cluster.endpoint(1);
@@ -249,8 +250,7 @@ fn a_query_asks_all_nodes_and_says_which_did_not_answer() {
             "{path}: {body}"
         );
     }
-    // A group is what was pushed last, to whichever node; and is gone when it is deleted
-    // at any of them.
+    // The latest push to any node defines a group, and a delete on any node removes it.
     let push = |node: usize, method: &str, body: &str| {
         let (status, told) = http(&cluster.endpoint(node), method, "/metrics/job/y", body);
         assert!((200..300).contains(&status), "{told}");
@@ -284,7 +284,7 @@ fn a_query_asks_all_nodes_and_says_which_did_not_answer() {
     assert!(String::from_utf8_lossy(&told.stderr).contains("node n0"), "{told:?}");
 }
 
-/// A histogram of six observations, as an OpenTelemetry SDK sends one.
+/// Pushes a histogram of six observations, as an OpenTelemetry SDK would.
 fn push_native(node: &str) {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let at = now.expect("after 1970").as_nanos().to_string();
@@ -302,7 +302,7 @@ fn push_native(node: &str) {
     assert_eq!((status, &*told), (200, "{}"));
 }
 
-/// What `synod query` prints.
+/// Returns the output of `synod query`.
 fn printed(node: &str, args: &[&str]) -> String {
     let run = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["query", "--endpoints", node])
@@ -333,7 +333,7 @@ fn native_histograms_are_shown_and_federated() {
              static_configs: [{{targets: [\"{node}\"]}}]\n{more}"
         )
     };
-    // By a real Prometheus, and by another Synod, which has them coarser.
+    // Federate into real Prometheus, and into another Synod at a lower resolution.
     let prometheus = Prometheus::start(&job(""));
     until(&prometheus.address, "histogram_count(took_seconds{job=\"shop\"})", "6");
     until(&prometheus.address, "histogram_sum(took_seconds{job=\"shop\"})", "9.5");
@@ -346,7 +346,7 @@ fn native_histograms_are_shown_and_federated() {
     let other = Cluster::with_settings(1, &settings);
     let other = other.endpoint(0);
     until(&other, "histogram_count(took_seconds{job=\"shop\"})", "6");
-    // An empty label of the page is no reason to put in the target's.
+    // An empty label in the scraped data is not replaced by the target's label.
     let coarse = "{count:6, sum:9.5, [-1e-128,1e-128]:1, (0.25,1]:2, (1,4]:3}";
     let shown = printed(&other, &["took_seconds"]);
     assert_eq!(shown, format!("took_seconds{{job=\"shop\"}}  {coarse}\n"));

@@ -1,4 +1,4 @@
-//! The load balancer with real processes: instances with their agents, one of which dies.
+//! The load balancer with real instances and agents, one of which dies.
 
 use crate::common;
 
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// Answers every GET with its name, and keeps connections.
+/// A keep-alive web server that responds to every GET with its name.
 const WEB: &str = "
 import http.server, sys
 class Web(http.server.BaseHTTPRequestHandler):
@@ -24,7 +24,7 @@ class Web(http.server.BaseHTTPRequestHandler):
     def log_message(self, *args): pass
 http.server.ThreadingHTTPServer(('127.0.0.1', int(sys.argv[2])), Web).serve_forever()";
 
-/// Ended when dropped.
+/// A process that is killed on drop.
 struct Process(Child);
 
 impl Process {
@@ -60,7 +60,7 @@ fn instance(at: &str, name: &str, port: u16) -> [Process; 2] {
 }
 
 #[test]
-fn both_instances_answer_in_turn_and_killing_one_costs_no_request() {
+fn round_robin_drops_no_requests_when_instance_dies() {
     let mut cluster = Cluster::start(3);
     let (at, ports) = (cluster.endpoints(), free_ports(4));
     let (front, pages) = (format!("127.0.0.1:{}", ports[2]), format!("127.0.0.1:{}", ports[3]));
@@ -95,16 +95,16 @@ fn both_instances_answer_in_turn_and_killing_one_costs_no_request() {
     let failing = || text(&run(&at, &["service", "list", "web"]).stdout).contains(" failing");
     until("the failed check", failing);
 
-    // Without a quorum the last table stays.
+    // Without a quorum, the proxy keeps its last routing table.
     cluster.kill(0);
     cluster.kill(1);
     until("its age", || page("/").contains(" s old: "));
     assert_eq!(get(), (200, "b".into()));
 }
 
-/// The proxy's watch is at a member that says nothing more, and does not close either.
+/// The proxy watches through a member that stops responding without closing the connection.
 #[test]
-fn a_member_that_stands_still_does_not_hide_what_changes() {
+fn proxy_sees_changes_when_its_member_is_paused() {
     let cluster = Cluster::start(3);
     let (at, ports) = (cluster.endpoints(), free_ports(3));
     let (front, pages) = (format!("127.0.0.1:{}", ports[1]), format!("127.0.0.1:{}", ports[2]));
@@ -118,14 +118,15 @@ fn a_member_that_stands_still_does_not_hide_what_changes() {
     let others = [cluster.endpoint(1), cluster.endpoint(2)].join(",");
     let (_a, begun) = (instance(&others, "a", ports[0]), Instant::now());
     until("the instance", known);
-    // A connection's own signs of life would take more than twice as long to be missed.
+    // Connection keepalives alone would take more than twice as long to detect this.
     assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{:?}", begun.elapsed());
     cluster.signal(0, "-CONT");
 }
 
-/// gRPC, by way of the cluster's own clients: its members are instances of a service.
+/// Tests gRPC proxying with Synod's own client, by registering the members as instances of a
+/// service.
 #[test]
-fn the_cluster_is_reached_through_its_own_load_balancer() {
+fn proxy_balances_grpc_across_cluster_members() {
     let cluster = Cluster::start(3);
     let (at, ports) = (cluster.endpoints(), free_ports(2));
     let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
@@ -147,7 +148,7 @@ fn the_cluster_is_reached_through_its_own_load_balancer() {
         assert!(run(&front, &["put", &key, &value]).status.success());
         assert_eq!(text(&run(&front, &["get", &key]).stdout).trim(), value);
     }
-    // A stream that lasts.
+    // A long-lived stream.
     let mut watch = synod(&front, &["watch", "w"]);
     let watch = watch.stdout(Stdio::piped()).spawn().expect("a watch");
     let mut watch = Process(watch);
@@ -168,7 +169,7 @@ fn the_cluster_is_reached_through_its_own_load_balancer() {
 }
 
 #[test]
-fn programs_register_themselves_as_they_do_at_consuls_agent() {
+fn services_register_through_consul_agent_api() {
     let cluster = Cluster::start(1);
     let (at, ports) = (cluster.endpoints(), free_ports(3));
     let (front, pages) = (format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
@@ -209,13 +210,13 @@ fn programs_register_themselves_as_they_do_at_consuls_agent() {
     assert!(health("early?dc=elsewhere").starts_with("No path to datacenter"));
     let program = r#"{"Name": "x", "Port": 1, "Check": {"HTTP": "exec:true"}}"#;
     assert_eq!(put("service/register", program).ok(), Some(400));
-    // Whoever registers again with other words takes the place of the one before.
+    // Registering again with a different definition replaces the previous one.
     let tagged = checked.replacen('{', r#"{"Tags": ["blue"], "#, 1);
     assert_eq!(put("service/register", &tagged).ok(), Some(200));
     let list = ["service", "list", "web", "--output", "json"];
     until("the tag", || text(&run(&at, &list).stdout).contains("blue"));
     until("the tagged service", served);
-    // What was registered comes back with the proxy.
+    // Registrations survive a proxy restart.
     let brief = r#"{"Name": "brief", "Port": 1, "Check": {"TTL": "1s", "Status": "passing"}}"#;
     assert_eq!(put("service/register", brief).ok(), Some(200));
     let reports = reports.replace("30s", "600s");
@@ -228,7 +229,7 @@ fn programs_register_themselves_as_they_do_at_consuls_agent() {
     });
     let _proxy = start();
     until("the service again", served);
-    // So does a report, while it lives.
+    // So does a TTL check's status, until it expires.
     status_is("job", "warning");
     assert!(health("job").contains("before"));
     until("a report that is too old", || health("brief").contains("has not reported yet"));

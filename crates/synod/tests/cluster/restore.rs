@@ -33,7 +33,7 @@ fn save(cluster: &Cluster, name: &str, more: &[&str]) -> String {
     file
 }
 
-/// Restores all nodes of a cluster that has not started, and returns what the last restore noted.
+/// Restores all nodes of a cluster that has not started, and returns the last restore's stderr.
 fn restore(cluster: &Cluster, args: &[&str]) -> String {
     let member = |i: usize| format!("{}={}", cluster.nodes[i].name, cluster.peer_url(i));
     let members = (0..cluster.nodes.len()).map(member).collect::<Vec<_>>().join(",");
@@ -128,7 +128,7 @@ fn history() -> (Cluster, Backup, Backup) {
     (cluster, early, late)
 }
 
-/// Restores a snapshot beside surviving disks, in four ways, and has `check` look at each cluster.
+/// Restores a snapshot next to surviving disks in four ways, and runs the check on each cluster.
 fn drill(snapshot: &str, disks: &[PathBuf], check: impl Fn(&Cluster, &Storage)) {
     for (prefix, nodes, surviving) in [("n", 3, 3), ("n", 3, 1), ("t", 3, 3), ("t", 1, 1)] {
         eprintln!("{nodes} nodes named {prefix}*, with {surviving} disks");
@@ -154,7 +154,7 @@ fn drill(snapshot: &str, disks: &[PathBuf], check: impl Fn(&Cluster, &Storage)) 
 }
 
 #[test]
-fn objects_that_are_newer_than_the_snapshot_are_quarantined_and_recovered() {
+fn objects_newer_than_snapshot_are_quarantined_and_recovered() {
     let (_folder, early, late) = history();
     drill(&early.snapshot, &late.disks, |cluster, storage| {
         let quarantine = |args: &[&str]| json(cluster, &[&["object", "quarantine"], args].concat());
@@ -188,7 +188,7 @@ fn objects_that_are_newer_than_the_snapshot_are_quarantined_and_recovered() {
 }
 
 #[test]
-fn objects_that_are_newer_than_the_disks_are_reported_and_can_be_written_again() {
+fn objects_missing_from_disks_are_reported_and_rewritable() {
     let (_folder, early, late) = history();
     drill(&late.snapshot, &early.disks, |cluster, storage| {
         assert!(storage.get("/more/new").is_err_and(|why| why.starts_with("500")));
@@ -202,7 +202,7 @@ fn objects_that_are_newer_than_the_disks_are_reported_and_can_be_written_again()
         storage.put("/more/new", "again").expect("a write");
         assert_eq!(storage.get("/more/new").as_deref(), Ok("again"));
         assert!(storage.pull("new").is_err());
-        // Some clients send a layer without asking for it first.
+        // Some clients upload a layer without first checking whether it exists.
         let upload = format!("new/blobs/uploads/?digest={}", digest(b"new layer"));
         storage.registry("POST", &upload, b"new layer").expect("a layer");
         let layer = storage.registry("GET", &format!("new/blobs/{}", digest(b"new layer")), b"");

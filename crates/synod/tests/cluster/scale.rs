@@ -1,4 +1,4 @@
-//! Many of something: sessions and locks through the loss of the leader, and connections that say nothing.
+//! Scale tests: many sessions and locks across a leader failure, and many idle connections.
 
 use crate::common;
 
@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 
 const SESSIONS: usize = 1_000;
 const LOCKS_EACH: usize = 10;
-/// All at once would only measure the queue before the servers.
+/// Unbounded concurrency would only measure queueing at the servers.
 const AT_A_TIME: usize = 100;
 const CLIENTS: usize = 12;
 
@@ -41,7 +41,7 @@ async fn hold(client: Client, number: usize) -> Holder {
     Holder { session, locks }
 }
 
-/// Runs one task for each number, some at a time; what they give, in no order.
+/// Runs one task per number with bounded concurrency, and returns the results in any order.
 async fn all<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     count: usize,
     task: impl Fn(usize) -> F,
@@ -59,17 +59,16 @@ async fn all<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     done
 }
 
-/// 1,000 sessions hold 10,000 locks when the leader is killed: every session can write
-/// by its locks soon, every lock is still its holder's, and nobody else
-/// can take one.
+/// 1,000 sessions hold 10,000 locks when the leader is killed. Every session can soon make fenced
+/// writes again, keeps its locks, and no other session can take one.
 #[test]
-fn ten_thousand_locks_outlive_the_leader() {
+fn ten_thousand_locks_survive_leader_crash() {
     let mut cluster = Cluster::start(3);
     let leader = cluster.leader();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("one");
     let clients: Vec<Client> = runtime.block_on(async {
         let at = |i: usize| {
-            // Each begins at another member, and knows them all.
+            // Each client starts at a different member, and knows all of them.
             let turned: Vec<String> = (0..3).map(|k| cluster.endpoint((i + k) % 3)).collect();
             async move { Client::connect(turned).await.expect("endpoints") }
         };
@@ -90,7 +89,7 @@ fn ten_thousand_locks_outlive_the_leader() {
     let wrote = runtime.block_on(all(SESSIONS, |i| {
         let (client, sequencer) = (client(i), sequencer(i));
         async move {
-            // A write whose end is not known is made again: it is the same one.
+            // Retry a write with an unknown outcome; it is idempotent.
             loop {
                 match client.put_fenced("last-writer", format!("{i}"), &sequencer).await {
                     Ok(_) => return killed.elapsed(),
@@ -104,10 +103,11 @@ fn ten_thousand_locks_outlive_the_leader() {
     }));
     let (first, last) = (wrote.iter().min().expect("some"), wrote.iter().max().expect("some"));
     println!("after the kill the first session wrote within {first:?}, the last within {last:?}");
-    // How soon is measured with a packaged build; a session would be lost by then.
+    // The exact time is benchmarked with a release build. This limit is the point at which a
+    // session would expire.
     assert!(*last < Duration::from_secs(10), "{last:?}");
 
-    // None is lost, none doubled.
+    // No lock was lost or granted twice.
     assert!(holders.iter().all(|h| h.session.is_safe()));
     let tokens: BTreeSet<i64> = holders.iter().flat_map(|h| &h.locks).map(Lock::token).collect();
     assert_eq!(tokens.len(), SESSIONS * LOCKS_EACH);
@@ -118,7 +118,7 @@ fn ten_thousand_locks_outlive_the_leader() {
         async move { client.is_good(&sequencer).await.expect("an answer") }
     }));
     assert!(good.iter().all(|good| *good), "{} are lost", good.iter().filter(|g| !**g).count());
-    // Nobody gets any of them beside its holder.
+    // No other session can acquire any of the locks.
     let thieves =
         runtime.block_on(all(CLIENTS, |i| {
             let client = client(i);
@@ -139,17 +139,17 @@ fn ten_thousand_locks_outlive_the_leader() {
     }));
     println!("{} locks were asked for in vain in {:?}", taken.len() * LOCKS_EACH, begun.elapsed());
     assert!(holders.iter().all(|h| h.session.is_safe()));
-    // Sessions and locks are given up on this runtime.
+    // Dropping sessions and locks needs the runtime.
     runtime.block_on(async { drop((holders, thieves)) });
 }
 
-/// Clients that only connect leave the node the descriptors that its log and its state need.
+/// Idle clients must leave the node enough file descriptors for its log and state.
 #[test]
-fn idle_connections_do_not_take_what_the_log_needs() {
+fn idle_connections_do_not_exhaust_file_descriptors() {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })
         .expect("as many as may be");
-    // New segments, and with them new descriptors, every few writes.
+    // Small segments need a new file descriptor every few writes.
     let small = ["--max-request-bytes", "262144", "--segment-bytes", "1048576"];
     let mut cluster = Cluster::prepare(1, &small);
     let few = cluster.folder().join("few");

@@ -1,4 +1,4 @@
-//! Real clients of a node that was made secure by a cluster file: with TLS, and as a user.
+//! Third-party clients with TLS and user authentication, against a node secured by a cluster file.
 
 use crate::common::{free_ports, output, peers};
 use crate::prometheus::{Prometheus, until};
@@ -11,7 +11,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 struct Secure {
     address: String,
-    /// Where ZooKeeper's clients come.
+    /// The ZooKeeper client address.
     zookeeper: String,
     dir: tempfile::TempDir,
     node: Child,
@@ -33,7 +33,7 @@ pub fn pem(name: &str) -> String {
 }
 
 impl Secure {
-    /// A node that gives JSON Web Tokens, and users whose passwords are their names.
+    /// Starts a node that issues JWTs, and adds users whose passwords are their names.
     fn start() -> Secure {
         let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
@@ -60,7 +60,7 @@ impl Secure {
         assert!(secure.own(&["certificate", "root"]).0);
         for (user, right, keys) in [
             ("ann", "readwrite", &["py/", "--prefix"][..]),
-            // Where this client keeps its locks.
+            // The Python client keeps its locks here.
             ("ann", "readwrite", &["/locks/", "--prefix"]),
             ("rust", "readwrite", &["r/", "--prefix"]),
             ("patroni", "readwrite", &["/service/", "--prefix"]),
@@ -69,7 +69,7 @@ impl Secure {
             ("prom", "write", &["synod/api/series"]),
             ("graf", "read", &["synod/api/series"]),
         ] {
-            // The second right of a user finds him there.
+            // For a user's second permission, the user already exists, so errors are ignored.
             secure.ctl(&["user", "add", &format!("{user}:{user}")]);
             secure.ctl(&["role", "add", user]);
             secure.ctl(&["user", "grant-role", user, user]);
@@ -84,7 +84,7 @@ impl Secure {
         self.dir.path().join(name)
     }
 
-    /// A command with the cluster's file.
+    /// Runs a command with the cluster file.
     fn own(&self, args: &[&str]) -> (bool, String, String) {
         let done = Command::new(env!("CARGO_BIN_EXE_synod"))
             .current_dir(self.dir.path())
@@ -97,7 +97,7 @@ impl Secure {
         (done.status.success(), text(done.stdout), text(done.stderr))
     }
 
-    /// etcdctl as root.
+    /// Runs etcdctl as root.
     fn ctl(&self, args: &[&str]) -> (bool, String, String) {
         let file = |name: &str| self.path(name).display().to_string();
         let (ca, cert, key) = (file("ca.pem"), file("root.pem"), file("root.key"));
@@ -135,7 +135,7 @@ else:
 ";
 
 #[test]
-fn the_python_client_and_prometheus_are_users() {
+fn python_client_and_prometheus_authenticate() {
     let secure = Secure::start();
     let (_, port) = secure.address.split_once(':').expect("a port");
     let ca = secure.path("ca.pem").display().to_string();
@@ -158,7 +158,7 @@ fn the_python_client_and_prometheus_are_users() {
     ));
     until(&prometheus.address, "up{job=\"allowed\"}", "1");
     until(&prometheus.address, "up{job=\"refused\"}", "0");
-    // What it sent is here, for whoever may read series.
+    // Its remote writes have arrived, and are visible to users who may read series.
     let page = format!("https://{at}/api/v1/query?query=up%7Bjob%3D%22allowed%22%7D");
     let ask = |user: &str| output(Path::new("curl"), &["-s", "--cacert", &ca, "-u", user, &page]).1;
     let begun = Instant::now();
@@ -170,7 +170,7 @@ fn the_python_client_and_prometheus_are_users() {
 }
 
 #[test]
-fn the_rust_client_is_a_user() {
+fn rust_client_authenticates() {
     let program = peers().join("rust/debug/rust-client");
     let secure = Secure::start();
     let (at, ca) = (format!("https://{}", secure.address), secure.path("ca.pem"));
@@ -178,7 +178,7 @@ fn the_rust_client_is_a_user() {
     assert!(ok && out == "done\n", "{out}{err}");
 }
 
-/// Two of Patroni's nodes without their PostgreSQL: one comes by a password, one by a certificate.
+/// Two Patroni nodes without PostgreSQL: one authenticates by password, the other by certificate.
 const PATRONI: &str = r#"
 import logging, sys
 from patroni.dcs import get_dcs
@@ -210,7 +210,7 @@ assert one.get_cluster().leader.name == 'two'
 "#;
 
 #[test]
-fn patroni_keeps_its_settings() {
+fn patroni_works_with_password_and_certificate_auth() {
     let secure = Secure::start();
     let (ok, _, err) = secure.own(&["certificate", "patroni"]);
     assert!(ok, "{err}");
@@ -250,7 +250,7 @@ except KazooTimeoutError:
 "#;
 
 #[test]
-fn zookeepers_client_comes_by_its_certificate() {
+fn zookeeper_client_authenticates_by_certificate() {
     let secure = Secure::start();
     let (ok, _, err) = secure.own(&["certificate", "kafka"]);
     assert!(ok, "{err}");

@@ -1,5 +1,5 @@
-//! A new secure cluster is closed from its first moment, whoever starts first and however late the
-//! others come.
+//! A new secure cluster requires authentication from the start, whatever the order and timing in
+//! which its nodes start.
 
 use crate::common::{free_ports, output};
 use std::path::Path;
@@ -10,7 +10,7 @@ use synod_base::Rng;
 use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(120);
-/// The longest pause between two starts, ms.
+/// The maximum delay between two starts, in milliseconds.
 const PAUSE_MS: u64 = 2_500;
 
 struct Nodes(Vec<Child>, tempfile::TempDir);
@@ -30,7 +30,7 @@ impl Drop for Nodes {
     }
 }
 
-/// Writes without a user: what the node says, if it answers.
+/// Sends an unauthenticated write, and returns the response, if any.
 fn knock(dir: &Path, address: &str) -> Option<String> {
     let (ca, url) = (dir.join("ca.pem"), format!("https://{address}/v3/kv/put"));
     let what = ["-sm", "5", "--cacert", ca.to_str()?, "-d", r#"{"key":"YQ==","value":"Yg=="}"#];
@@ -38,7 +38,7 @@ fn knock(dir: &Path, address: &str) -> Option<String> {
     done.then_some(said)
 }
 
-/// Starts three nodes in some order, and knocks at all of them until each has refused.
+/// Starts three nodes in random order, and probes all of them until each has rejected a write.
 fn start_one(seed: u64) {
     let mut rng = Rng::new(seed);
     let mut nodes = Nodes(Vec::new(), tempfile::tempdir().expect("a folder"));
@@ -95,7 +95,7 @@ fn start_one(seed: u64) {
         }
         knocking.into_iter().for_each(|one| one.join().expect("closed"));
     });
-    // It is closed, and no ruin.
+    // The cluster works for an authenticated client.
     let endpoint = format!("127.0.0.1:{}", ports[3]);
     let put =
         synod(&["put", "a", "b", "--cluster-file", "c.pem", "--endpoints", &endpoint]).output();
@@ -103,9 +103,10 @@ fn start_one(seed: u64) {
     assert!(put.status.success(), "seed {seed}: {}", String::from_utf8_lossy(&put.stderr));
 }
 
-/// `SYNOD_FOUNDINGS` says how many clusters are made. So many at a time keep a small machine busy.
+/// `SYNOD_FOUNDINGS` sets the number of clusters. The concurrency is enough to keep a small machine
+/// busy.
 #[test]
-fn no_order_of_first_starts_leaves_a_secure_cluster_open() {
+fn secure_bootstrap_never_accepts_unauthenticated_writes() {
     let all = std::env::var("SYNOD_FOUNDINGS").map_or(8, |count| count.parse().expect("a number"));
     let next = AtomicU64::new(0);
     std::thread::scope(|scope| {

@@ -16,14 +16,14 @@ use synod_etcd_proto::synod::v1;
 use synod_etcd_proto::synod::v1::lock_client::LockClient;
 use synod_testkit::scaled;
 
-/// An agent whose instance is healthy while its file is there, and which notes
-/// what becomes of it in a log that all agents share.
+/// An agent whose instance is healthy while its file exists. It records its transitions in a log
+/// that all agents share.
 struct Agent {
     child: Child,
     healthy: PathBuf,
 }
 
-/// Writes a heartbeat as long as it runs, then (asked to end) a farewell.
+/// A script that writes heartbeats while it runs, and logs when it gets SIGTERM.
 const WORK: &str = r#"
 trap 'echo "stopped $SYNOD_INSTANCE $SYNOD_TOKEN" >>"$LOG"; exit 0' TERM
 while :; do date +%s%N >"$LOG.$SYNOD_INSTANCE"; sleep 0.05; done
@@ -90,8 +90,8 @@ fn log(dir: &Path) -> Vec<String> {
     log.lines().map(str::to_owned).collect()
 }
 
-/// Each is promoted with a greater token, and after the one before it was stopped. What
-/// was interrupted while it was promoted is demoted without having said more.
+/// Asserts that each promotion has a greater token and follows the previous instance's stop. An
+/// instance interrupted during promotion logs only its demotion.
 fn in_order(log: &[String], killed: &[&str]) {
     let (mut serving, mut last): (Option<String>, i64) = (None, 0);
     for line in log {
@@ -113,10 +113,10 @@ fn in_order(log: &[String], killed: &[&str]) {
     }
 }
 
-/// The check asks the command, which runs only where the instance is active: neither waits for the other. One
-/// that ends again and again is not taken for healthy because it has just begun.
+/// The check probes the command, which runs only on an active instance; the two must not deadlock.
+/// A crash-looping command does not count as healthy just because it has restarted.
 #[test]
-fn a_command_that_answers_or_ends_is_shown_as_what_it_is() {
+fn health_distinguishes_slow_start_from_crash_loop() {
     let cluster = Cluster::start(1);
     let at = cluster.endpoints();
     let register = |name: &str, more: &[&str]| {
@@ -141,7 +141,7 @@ fn a_command_that_answers_or_ends_is_shown_as_what_it_is() {
 }
 
 #[test]
-fn one_instance_is_active_and_another_follows() {
+fn passive_instance_takes_over_from_active() {
     let cluster = Cluster::start(3);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let dir = dir.path();
@@ -154,7 +154,7 @@ fn one_instance_is_active_and_another_follows() {
     until("all healthy", || with(&at, "healthy").len() == 3);
     assert!(health().status.success() && active(&at).as_deref() == Some("a"));
 
-    // The agent dies: its command with it, and another takes over.
+    // When the agent dies, its command dies too, and another instance takes over.
     a.kill();
     until("another", || active(&at).is_some_and(|n| n != "a"));
     let beat = || std::fs::read_to_string(dir.join("log.a")).expect("a's heartbeat");
@@ -163,12 +163,12 @@ fn one_instance_is_active_and_another_follows() {
     std::thread::sleep(Duration::from_millis(300));
     assert_eq!(beat(), last, "the command of a killed agent runs on");
 
-    // It comes back as a passive one.
+    // It returns as a passive instance.
     let a = Agent::start(&at, dir, "a", &[]);
     until("a's return", || with(&at, "passive").contains(&"a".to_owned()));
     until("all healthy", || with(&at, "healthy").len() == 3);
 
-    // The active one fails its checks, and comes back as a passive one.
+    // The active instance fails its checks, and recovers as a passive one.
     let all = [("a", &a), ("b", &b), ("c", &c)];
     let failing = active(&at).expect("an active one");
     let (_, agent) = all.iter().find(|(n, _)| *n == failing).expect("one of them");
@@ -179,7 +179,7 @@ fn one_instance_is_active_and_another_follows() {
     until("its recovery", || with(&at, "healthy").len() == 3);
     assert_ne!(active(&at).as_deref(), Some(failing.as_str()), "it takes nothing back");
 
-    // An operator moves it.
+    // Manual failover.
     let before = active(&at).expect("an active one");
     let to = all.iter().map(|(n, _)| *n).find(|n| **n != before).expect("another");
     let moved = run(&at, &["service", "failover", "web", "--to", to]);
@@ -196,7 +196,7 @@ fn one_instance_is_active_and_another_follows() {
 }
 
 #[test]
-fn all_healthy_instances_are_active_if_that_is_wanted() {
+fn active_active_mode_activates_all_healthy_instances() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let more = ["--mode", "active/active"];
@@ -209,9 +209,8 @@ fn all_healthy_instances_are_active_if_that_is_wanted() {
     assert!(text(&stuck.stderr).contains("active/active"), "{stuck:?}");
 }
 
-/// What cannot be promoted lets another try.
 #[test]
-fn an_instance_whose_promotion_fails_steps_aside() {
+fn failed_promotion_lets_another_instance_take_over() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let broken = Agent::start(&at, dir.path(), "broken", &["--on-promote", "exit 9"]);
@@ -221,10 +220,10 @@ fn an_instance_whose_promotion_fails_steps_aside() {
     drop(broken);
 }
 
-/// An application that reports itself, by the command and over JSON; when it falls
-/// silent, that is noticed by its rhythm, long before its time to live is over.
+/// An application reports its own health. When the reports stop, the phi accrual detector notices
+/// long before the TTL expires.
 #[test]
-fn an_instance_that_reports_itself() {
+fn self_reporting_instance_fails_when_reports_stop() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let more = ["--check", "ttl:60", "--phi-pause", "300"];
@@ -261,16 +260,16 @@ fn an_instance_that_reports_itself() {
     assert!(text(&stranger.stderr).contains("no instance"), "{stranger:?}");
 }
 
-/// Takes two seconds, longer than its session lives, to end in order.
+/// A script whose graceful shutdown takes two seconds, longer than its session's TTL.
 const SLOW: &str = r#"
 trap 'sleep 2; echo "stopped $SYNOD_INSTANCE" >>"$LOG"; exit 0' TERM
 echo "begun $SYNOD_INSTANCE" >>"$LOG"
 while :; do sleep 0.05; done
 "#;
 
-/// A command that is asked to end has time for it, and nobody else begins before.
+/// A command gets time to shut down after SIGTERM, and no other instance starts before it exits.
 #[test]
-fn a_command_ends_in_order_before_the_next_begins() {
+fn command_shuts_down_before_successor_starts() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let start = |name: &str| {
@@ -289,9 +288,9 @@ fn a_command_ends_in_order_before_the_next_begins() {
     assert_eq!(log(dir.path())[..3], ["begun a", "stopped a", "begun b"]);
 }
 
-/// What a hook started does not go on when its agent gives the office back, or is killed.
+/// A hook's children are killed when its agent steps down or is killed.
 #[test]
-fn a_hook_that_is_cut_short_ends_with_all_that_it_started() {
+fn interrupted_hook_is_killed_with_its_children() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let hook = r#"echo begun >>"$LOG"; sh -c 'sleep 2; echo "promoted late" >>"$LOG"'; true"#;
@@ -306,10 +305,10 @@ fn a_hook_that_is_cut_short_ends_with_all_that_it_started() {
     assert!(!log.contains(&"promoted late".to_owned()), "{log:?}");
 }
 
-/// The second agent of an instance that is there is refused; so is one that wants another
-/// mode. What is there stays as it is.
+/// A second agent for an existing instance is rejected, as is one with a different mode. The
+/// existing instance is unaffected.
 #[test]
-fn an_instance_is_there_once_and_a_service_has_one_mode() {
+fn duplicate_instance_and_conflicting_mode_are_rejected() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let _a = Agent::start(&at, dir.path(), "a", &[]);
@@ -331,13 +330,13 @@ fn an_instance_is_there_once_and_a_service_has_one_mode() {
     assert_eq!(active(&at).as_deref(), Some("a"));
     let health = run(&at, &["service", "health", "web"]);
     assert_eq!(text(&health.stdout), "1 active, 1 healthy, 1 instances\n");
-    // Nor is what is healthy meant by `web` what another service of such a name has.
+    // A service name does not match by prefix.
     assert_eq!(text(&run(&at, &["service", "list", "we"]).stdout), "");
 }
 
-/// Whoever gave the office back, its holder is not active any longer.
+/// An instance stops being active when its lock is released, whoever released it.
 #[test]
-fn an_active_instance_that_loses_the_office_stops() {
+fn active_instance_stops_when_it_loses_leadership() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let promoted = format!(r#"{PROMOTED}; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer""#);
@@ -357,9 +356,9 @@ fn an_active_instance_that_loses_the_office_stops() {
     assert_eq!(beat(), last, "a's command runs on");
 }
 
-/// After an operator's handover, those that made room for it are there again.
+/// After a manual failover, the instances that stepped aside are candidates again.
 #[test]
-fn a_handover_leaves_no_hole() {
+fn instances_remain_candidates_after_manual_failover() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let mut a = Agent::start(&at, dir.path(), "a", &[]);
@@ -375,9 +374,9 @@ fn a_handover_leaves_no_hole() {
     assert!(begun.elapsed() < scaled(Duration::from_millis(3_500)), "{:?}", begun.elapsed());
 }
 
-/// What is no answer has another exit code than the answer no, and comes in time.
+/// An unavailable cluster gives a different exit code than a negative result, and does so promptly.
 #[test]
-fn a_cluster_without_a_quorum_is_not_a_service_without_an_instance() {
+fn quorum_loss_has_distinct_exit_code() {
     let mut cluster = Cluster::start(3);
     let at = cluster.endpoints();
     let code = |args: &[&str]| {
@@ -399,10 +398,9 @@ fn a_cluster_without_a_quorum_is_not_a_service_without_an_instance() {
     }
 }
 
-/// A silence needs no further failures, however many `--fall` asks for; and the list
-/// tells the latest reason.
+/// Missing reports fail an instance regardless of `--fall`, and the list shows the latest reason.
 #[test]
-fn a_silence_is_believed_at_once_and_reasons_are_kept_up_to_date() {
+fn silence_fails_immediately_and_failure_reason_is_updated() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let more = ["--check", "ttl:60", "--fall", "600", "--rise", "1"];
@@ -431,9 +429,9 @@ fn a_silence_is_believed_at_once_and_reasons_are_kept_up_to_date() {
     until("its next reason", || with(&at, "failing: it reports: disk full") == ["a"]);
 }
 
-/// The client crate's calls, and the same over JSON.
+/// Uses the client crate, then the JSON API.
 #[test]
-fn services_without_an_agent() {
+fn services_work_without_an_agent() {
     let cluster = Cluster::start(1);
     block_on(example::show(&[cluster.endpoint(0)])).expect("the example");
     let ask = |path: &str, body: &str| -> serde_json::Value {
@@ -462,9 +460,9 @@ fn services_without_an_agent() {
     assert!(nobody["message"].as_str().is_some_and(|m| m.contains("no session")), "{nobody}");
 }
 
-/// An agent whose reader goes away goes on, and its instance can be demoted.
+/// An agent whose stderr is closed keeps running, and its instance can still be demoted.
 #[test]
-fn an_agent_outlives_the_reader_of_what_it_says() {
+fn agent_survives_closed_stderr() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let healthy = dir.path().join("a.up");
@@ -486,7 +484,7 @@ fn an_agent_outlives_the_reader_of_what_it_says() {
     assert!(agent.child.try_wait().expect("its state").is_none(), "it has ended");
 }
 
-/// An agent with a command of its own.
+/// Starts an agent with a custom command.
 fn agent_of(at: &str, dir: &Path, name: &str, more: &[&str], command: &str) -> Agent {
     let args = [&["service", "register", "web", "--instance", name], more];
     let mut process = synod(at, &[&args.concat()[..], &["--", "sh", "-c", command]].concat());
@@ -494,7 +492,7 @@ fn agent_of(at: &str, dir: &Path, name: &str, more: &[&str], command: &str) -> A
     Agent { child: process.spawn().expect("it starts"), healthy: PathBuf::new() }
 }
 
-/// The number in a file, once it is there.
+/// Waits for a file, and returns the number in it.
 fn number(path: &Path) -> u32 {
     let read = || std::fs::read_to_string(path).ok().filter(|text| text.ends_with('\n'));
     until("a number in a file", || read().is_some());
@@ -502,14 +500,14 @@ fn number(path: &Path) -> u32 {
 }
 
 fn is_alive(process: u32) -> bool {
-    // A zombie has ended.
+    // A zombie counts as dead.
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).unwrap_or_default();
     stat.rsplit_once(')').is_some_and(|(_, after)| !after.trim_start().starts_with('Z'))
 }
 
-/// When others may be active, nothing that the command started goes on.
+/// Once another instance may become active, none of the command's descendants may keep running.
 #[test]
-fn a_lost_session_ends_what_has_left_the_commands_group() {
+fn session_loss_kills_descendants_outside_process_group() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let work = r#"setsid sh -c 'echo $$ >"$LOG.$SYNOD_SESSION"; exec sleep 1000' & wait"#;
@@ -525,10 +523,10 @@ fn a_lost_session_ends_what_has_left_the_commands_group() {
     until("its end", || !is_alive(below));
 }
 
-/// An agent that stands still past its session wakes up and is not active: nor has anything
-/// that it had started been since.
+/// An agent paused past its session's expiry resumes as passive, and its command has not run since
+/// the expiry.
 #[test]
-fn a_paused_agent_leaves_one_active() {
+fn paused_agent_does_not_cause_two_active_instances() {
     let cluster = Cluster::start(3);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let dir = dir.path();
@@ -549,14 +547,14 @@ fn a_paused_agent_leaves_one_active() {
     signal("CONT");
     until("a's return", || with(&at, "passive") == ["a"]);
     assert_eq!((active(&at).as_deref(), beat()), (Some("b"), last));
-    // Its own demotion comes late, and nobody was promoted twice.
+    // Its demotion hook runs late, and no instance was promoted twice.
     until("its demotion", || log(dir).last().is_some_and(|l| l == "demoted a"));
     assert_eq!(log(dir).len(), 3, "{:?}", log(dir));
 }
 
-/// An instance is healthy while its page says so, and somebody listens.
+/// An instance is healthy while its HTTP check passes and its TCP port is open.
 #[test]
-fn health_by_http_and_tcp() {
+fn http_and_tcp_checks_determine_health() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let page = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -588,9 +586,9 @@ fn health_by_http_and_tcp() {
     until("b's failure", || with(&at, "failing") == ["b"]);
 }
 
-/// One that takes its time to end has none left when another may be active.
+/// A slow shutdown is cut short as soon as another instance may become active.
 #[test]
-fn an_instance_that_is_deposed_while_it_ends_is_killed_at_once() {
+fn instance_deposed_during_shutdown_is_killed_immediately() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let stubborn = r#"trap 'echo asked >"$LOG"' TERM; echo "$SYNOD_SEQUENCER" >"$LOG.sequencer"
@@ -607,14 +605,13 @@ fn an_instance_that_is_deposed_while_it_ends_is_killed_at_once() {
     let release = v1::LockReleaseRequest { sequencer: sequencer.trim().to_owned() };
     block_on(async { LockClient::new(cluster.channel(0)).release(release).await.expect("free") });
     until("its end", || !is_alive(process));
-    // The time that it would have had otherwise is five seconds.
+    // Otherwise the grace period would be five seconds.
     assert!(asked.elapsed() < scaled(Duration::from_millis(4_500)), "{:?}", asked.elapsed());
     moving.wait().expect("its end");
 }
 
-/// What could not be made active once is tried again.
 #[test]
-fn one_of_many_that_could_not_be_promoted_tries_again() {
+fn active_active_instance_retries_failed_promotion() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let more = ["--mode", "active/active", "--on-promote", "test -f \"$LOG.ok\""];
@@ -624,9 +621,9 @@ fn one_of_many_that_could_not_be_promoted_tries_again() {
     until("its turn", || with(&at, " active ") == ["a"] && with(&at, " healthy") == ["a"]);
 }
 
-/// Whatever ends an agent in order, its instance is demoted.
+/// Any graceful shutdown of an agent demotes its instance.
 #[test]
-fn an_agent_whose_terminal_goes_away_demotes_its_instance() {
+fn agent_demotes_its_instance_on_sighup_and_sigquit() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     for name in ["HUP", "QUIT"] {
@@ -639,10 +636,9 @@ fn an_agent_whose_terminal_goes_away_demotes_its_instance() {
     }
 }
 
-/// Of wishes that follow one another at once, the last counts: nobody steps aside for
-/// one that is meant no longer.
+/// The last of several rapid failover requests wins: no instance steps aside for a superseded one.
 #[test]
-fn operators_who_change_their_minds_leave_no_hole() {
+fn rapid_failovers_leave_no_gap() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let _all: Vec<Agent> =
@@ -650,37 +646,37 @@ fn operators_who_change_their_minds_leave_no_hole() {
     until("all", || with(&at, " healthy").len() == 3 && active(&at).is_some());
     let first = active(&at).expect("an active one");
     let other = if first == "c" { "b" } else { "c" };
-    // Who stepped aside in vain does so for five seconds.
+    // An instance that stepped aside needlessly would stay aside for five seconds.
     for to in [&["--to", other][..], &["--to", &first], &[], &[], &[]] {
         let moved = run(&at, &[&["service", "failover", "web", "--within", "4"], to].concat());
         assert!(moved.status.success(), "{to:?}: {moved:?}");
     }
 }
 
-/// Who cannot follow is not waited for.
+/// A failover does not wait for an instance whose promotion failed.
 #[test]
-fn an_operator_is_told_that_a_promotion_failed() {
+fn failover_reports_failed_promotion() {
     let cluster = Cluster::start(1);
     let (at, dir) = (cluster.endpoints(), tempfile::tempdir().expect("a folder"));
     let _a = Agent::start(&at, dir.path(), "a", &[]);
     until("a", || active(&at).as_deref() == Some("a"));
     let _b = Agent::start(&at, dir.path(), "b", &["--on-promote", "exit 9"]);
     until("b", || with(&at, " healthy").len() == 2);
-    // As long as it takes, if it took that.
+    // With an unlimited timeout, only the failure can end the wait.
     let most = u64::MAX.to_string();
     let moved = run(&at, &["service", "failover", "web", "--to", "b", "--within", &most]);
     assert_eq!(moved.status.code(), Some(1));
     let words = text(&moved.stderr);
     assert!(words.contains("b has not followed: failing: could not be promoted"), "{words}");
     until("a again", || active(&at).as_deref() == Some("a"));
-    // The same when whoever can shall follow, and nobody can.
+    // The same holds without a target, when no instance can be promoted.
     until("b", || with(&at, " healthy").len() == 2);
     let moved = run(&at, &["service", "failover", "web", "--within", &most]);
     let words = text(&moved.stderr);
     assert!(words.contains("nobody has followed: b: failing: could not be"), "{words}");
 }
 
-/// The first line that an agent says.
+/// Returns the first line of an agent's stderr.
 fn first_word(at: &str, more: &[&str]) -> String {
     let args = [&["service", "register", "web", "--instance", "x"][..], more].concat();
     let mut command = synod(at, &args);
@@ -693,13 +689,13 @@ fn first_word(at: &str, more: &[&str]) -> String {
 }
 
 #[test]
-fn an_agent_says_why_it_is_no_instance() {
+fn agent_reports_why_registration_fails() {
     let mut cluster = Cluster::start(3);
     let at = cluster.endpoints();
-    // What will never be granted is not tried again.
+    // A permanent error is not retried.
     let done = run(&at, &["service", "register", "web", "--ttl", "99999999999999"]);
     assert_eq!(done.status.code(), Some(1), "{done:?}");
-    // Whatever stands in a record, a line of the list is an instance.
+    // The list has one line per instance, whatever characters a record contains.
     let body = r#"{"ttl_s": 60}"#;
     let (_, opened) = http(&cluster.endpoint(0), "POST", "/synod/v1/session/open", body);
     let opened: serde_json::Value = serde_json::from_str(&opened).expect("JSON");

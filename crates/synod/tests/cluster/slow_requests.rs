@@ -1,4 +1,4 @@
-//! A slow request is found again: from its exemplar, by an id, in the log and among the events.
+//! A slow request can be traced by its id through exemplars, the log and events.
 
 use crate::common;
 
@@ -20,7 +20,7 @@ fn now() -> f64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64()
 }
 
-/// The exemplars of calls of Put that a node knows: (labels of the series, exemplar).
+/// Returns a node's exemplars for Put requests, as (series labels, exemplar).
 fn exemplars(cluster: &Cluster, node: usize, from: f64) -> Vec<(Value, Value)> {
     let mut form = form_urlencoded::Serializer::new(String::new());
     form.append_pair("query", "grpc_server_handling_seconds_bucket{grpc_method=\"Put\"}")
@@ -41,7 +41,7 @@ fn exemplars(cluster: &Cluster, node: usize, from: f64) -> Vec<(Value, Value)> {
     each.collect()
 }
 
-/// A put that has to wait until the others go on.
+/// Sends a put that blocks until the paused followers resume.
 fn slow_put(cluster: &Cluster, leader: usize, headers: &str) {
     let others: Vec<usize> = (0..3).filter(|i| *i != leader).collect();
     others.iter().for_each(|i| cluster.signal(*i, "-STOP"));
@@ -51,12 +51,12 @@ fn slow_put(cluster: &Cluster, leader: usize, headers: &str) {
         let put = scope.spawn(move || http_with(&at, "POST", "/v3/kv/put", headers, body));
         std::thread::sleep(Duration::from_millis(1_200));
         others.iter().for_each(|i| cluster.signal(*i, "-CONT"));
-        // Done, or refused since the leader was lost meanwhile.
+        // The put either succeeds or fails because leadership was lost meanwhile.
         put.join().expect("an answer");
     });
 }
 
-/// The lines of a node's log about slow requests, as JSON objects.
+/// Returns a node's slow-request log entries as JSON objects.
 fn told(cluster: &Cluster, node: usize) -> Vec<Value> {
     let log = cluster.log(node);
     let lines = log.lines().map(|l| serde_json::from_str::<Value>(l).expect("a JSON object"));
@@ -64,7 +64,7 @@ fn told(cluster: &Cluster, node: usize) -> Vec<Value> {
 }
 
 #[test]
-fn a_slow_request_is_found_again() {
+fn slow_request_is_found_by_trace_id() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     let (leader, begun) = (cluster.leader(), now());
     let traced = format!("traceparent: 00-{TRACE}-00f067aa0ba902b7-01\r\n");
@@ -75,7 +75,7 @@ fn a_slow_request_is_found_again() {
     assert!(took >= 1.0, "{line}");
     assert_eq!((&line["method"], &line["key"]), (&"/etcdserverpb.KV/Put".into(), &"slow".into()));
 
-    // Among the events it stands with what was decided while it ran.
+    // The events show it together with the decisions made while it ran.
     let at = cluster.endpoint(leader);
     let (status, events) = http(&at, "GET", &format!("/synod/events?id={TRACE}"), "");
     assert_eq!(status, 200, "{events}");
@@ -108,7 +108,7 @@ fn a_slow_request_is_found_again() {
 }
 
 #[test]
-fn one_without_a_trace_gets_an_id() {
+fn untraced_slow_request_gets_request_id() {
     let cluster = Cluster::with_settings(3, &SETTINGS);
     let leader = cluster.leader();
     slow_put(&cluster, leader, "");
@@ -126,7 +126,7 @@ fn one_without_a_trace_gets_an_id() {
     assert!(text.ends_with('\n') && !text.contains("# EOF") && !text.contains("request_id"));
 }
 
-/// The page as Python's client library reads it, which is strict.
+/// Parses the metrics with Python's strict OpenMetrics parser.
 fn reads_as_openmetrics(page: &str, id: &str) {
     const READ: &str = "\
 import sys
@@ -151,6 +151,6 @@ for family in read(sys.stdin.read()):
     let bucket = format!("histogram grpc_server_handling_seconds_bucket {id}\n");
     assert!(read.contains(&bucket), "{read}");
     assert!(read.contains("counter synod_slow_requests_total -\n"), "{read}");
-    // Of both parts of the page.
+    // The second part of the page, with the monitor's metrics, is parsed too.
     assert!(read.contains("counter synod_monitor_samples_total -\n"), "{read}");
 }

@@ -1,4 +1,4 @@
-//! What `synod snapshot` tells of files, also of those that come from an etcd.
+//! `synod snapshot` with both Synod's and etcd's snapshot files.
 
 use crate::common;
 
@@ -22,9 +22,9 @@ fn json(args: &[&str]) -> Value {
     serde_json::from_str(&out).unwrap_or_else(|e| panic!("{e}: {out}"))
 }
 
-/// The same in JSON from all three, and it is what the cluster holds.
+/// The JSON output of `save`, `status` and `restore` agrees, and matches the cluster's contents.
 #[test]
-fn scripts_can_read_what_a_file_holds() {
+fn snapshot_commands_print_consistent_json() {
     let cluster = Cluster::start(1);
     let endpoint = cluster.endpoint(0);
     let run = |args: &[&str]| {
@@ -58,7 +58,7 @@ fn scripts_can_read_what_a_file_holds() {
     assert_eq!(told, (&1_000_000_015_i64.into(), &11.into(), &dir.as_str().into()));
     assert_eq!(restored["initial_cluster"], "default=http://127.0.0.1:2380");
 
-    // With a name alone, where `synod server` with that name alone looks.
+    // With only a name, the restore uses the same defaults as `synod server`.
     let done = Command::new(env!("CARGO_BIN_EXE_synod"))
         .args(["snapshot", "restore", &file, "--name", "j", "--output", "json"])
         .current_dir(cluster.folder())
@@ -71,14 +71,14 @@ fn scripts_can_read_what_a_file_holds() {
     assert!(cluster.folder().join("j.synod").is_dir());
 }
 
-/// PyPI's etcdctl, which must succeed.
+/// Runs PyPI's etcdctl and asserts that it succeeds.
 pub fn ctl(address: &str, args: &[&str]) -> String {
     let (ok, out, err) = output(&etcdctls()[1], &[&["--endpoints", address], args].concat());
     assert!(ok, "{args:?}: {err}");
     out
 }
 
-/// All pairs with their revisions, versions and leases.
+/// Returns all key-value pairs with their revisions, versions and leases.
 pub fn pairs(address: &str, user: &[&str]) -> Value {
     let all = ["get", "", "--prefix", "--write-out", "json"];
     let mut all: Value = serde_json::from_str(&ctl(address, &[user, &all].concat())).expect("JSON");
@@ -86,7 +86,8 @@ pub fn pairs(address: &str, user: &[&str]) -> Value {
     all
 }
 
-/// Gives an etcd keys on many pages, some replaced and some gone, users and a lease, whose id it gives.
+/// Fills an etcd with many pages of keys (some overwritten, some deleted), users and a lease.
+/// Returns the lease id.
 pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
     block_on(async {
         let channel = channel.await;
@@ -96,7 +97,7 @@ pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
             KvClient::new(channel.clone()).put(put).await.expect("written");
         }
     });
-    // Any client serves to bind a key to a lease.
+    // Any client can attach a key to a lease.
     let granted = json(&["lease", "grant", "600", "--endpoints", address]);
     let lease = granted["id"].as_str().expect("an id");
     let (ok, _, err) = synod(&["put", "k/0", "v", "--lease", lease, "--endpoints", address]);
@@ -118,7 +119,7 @@ pub fn fill(channel: impl Future<Output = Channel>, address: &str) -> String {
     lease.to_owned()
 }
 
-/// A process that ends with the test, whatever becomes of that.
+/// A process that is killed on drop.
 pub struct Process(pub Child);
 
 impl Drop for Process {
@@ -128,7 +129,7 @@ impl Drop for Process {
     }
 }
 
-/// Restores a file of etcd's into a node of its own, which has to go on where etcd was.
+/// Restores an etcd file into a new node, and checks that it has etcd's state.
 fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
     let held = json(&["snapshot", "status", file]);
     assert_eq!(held["keys"], before["count"], "{held}");
@@ -160,16 +161,16 @@ fn goes_on(file: &str, dir: &str, before: &Value, lease: &str) {
     assert!(!ok && err.contains("permission denied"), "{err}");
 }
 
-/// By its snapshot, or by a copy of the database's file.
+/// Restores both from a snapshot and from a copy of the database file.
 #[test]
-fn an_etcd_moves_with_its_revisions_leases_and_users() {
+fn etcd_snapshot_restores_revisions_leases_and_users() {
     let (folder, etcd) = (tempfile::tempdir().expect("a folder"), Etcd::start());
     let theirs = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &theirs);
     let path = |name: &str| folder.path().join(name).to_str().expect("a path").to_owned();
     let (saved, raw, half) = (path("etcd.db"), path("db"), path("half.db"));
     ctl(&theirs, &["snapshot", "save", &saved]);
-    // As it stands in a data directory: without the hash that saving puts at its end.
+    // The file as it is in a data directory: without the hash that saving appends.
     let bytes = std::fs::read(&saved).expect("the file");
     std::fs::write(&raw, &bytes[..bytes.len() - 32]).expect("written");
     std::fs::write(&half, &bytes[..bytes.len() / 2]).expect("written");
@@ -181,16 +182,16 @@ fn an_etcd_moves_with_its_revisions_leases_and_users() {
     }
 }
 
-/// And back: what etcdctl saves of Synod is a file of etcd's.
+/// The reverse migration: a snapshot that etcdctl saves from Synod is in etcd's format.
 #[test]
-fn a_real_etcd_goes_on_from_what_etcdctl_saved_here() {
+fn real_etcd_restores_snapshot_saved_from_synod() {
     let cluster = Cluster::start(1);
     let ours = cluster.endpoint(0);
     let lease = fill(async { cluster.channel(0) }, &ours);
     let file = cluster.folder().join("etcd.db").to_str().expect("a path").to_owned();
     ctl(&ours, &["snapshot", "save", &file]);
     let before = pairs(&ours, &[]);
-    // It looks through the whole database.
+    // `snapshot status` scans the whole database.
     let told = ctl(&ours, &["snapshot", "status", &file, "--write-out", "json"]);
     let told: Value = serde_json::from_str(&told).expect("JSON");
     let now = ctl(&ours, &["get", "k/0", "--write-out", "json"]);
@@ -201,7 +202,7 @@ fn a_real_etcd_goes_on_from_what_etcdctl_saved_here() {
     block_on(etcd.channel());
     assert_eq!(pairs(&theirs, &[]), before);
     assert!(ctl(&theirs, &["lease", "timetolive", &lease, "--keys"]).contains("[k/0]"));
-    // The past is there, too, as far as it was not compacted.
+    // Uncompacted history is preserved too.
     let first = ctl(&theirs, &["get", "many/0", "--rev", "11", "--print-value-only"]);
     assert_eq!(first.trim().len(), 200);
     ctl(&theirs, &["put", "k/1", "third"]);
@@ -210,9 +211,9 @@ fn a_real_etcd_goes_on_from_what_etcdctl_saved_here() {
     assert!(ctl(&theirs, &["--user", "ann:ann", "get", "k/1"]).contains("third"));
 }
 
-/// Keys alone move by a mirror, while both run.
+/// `make-mirror` copies only keys, while both servers run.
 #[test]
-fn keys_are_mirrored_from_an_etcd() {
+fn make_mirror_copies_keys_from_etcd() {
     let (cluster, etcd) = (Cluster::start(1), Etcd::start());
     block_on(etcd.channel());
     let theirs = format!("127.0.0.1:{}", etcd.client);
@@ -245,9 +246,9 @@ fn keys_are_mirrored_from_an_etcd() {
     }
 }
 
-/// Each has a file of its own until it is whole.
+/// Each save uses its own temporary file until it is complete.
 #[test]
-fn two_can_be_saved_at_once() {
+fn concurrent_snapshot_saves_do_not_collide() {
     let cluster = Cluster::start(1);
     let (folder, endpoint) = (cluster.folder().join("b"), cluster.endpoint(0));
     std::fs::create_dir(&folder).expect("a folder");

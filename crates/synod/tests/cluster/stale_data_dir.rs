@@ -1,4 +1,4 @@
-//! An old copy of a member's data is put back while the others run.
+//! Restores a stale copy of a member's data directory while the other members keep running.
 
 use crate::common;
 
@@ -37,8 +37,8 @@ fn doctor(cluster: &Cluster, at: usize) -> (bool, String) {
     (ok, out + &err)
 }
 
-/// It is noticed by what the others know, takes its place under a new id as one that lost its disk
-/// does, and the cluster can lose another node then.
+/// The member detects the rollback from its peers' state and rejoins under a new id, as after a
+/// disk loss. The cluster can then tolerate another node failure.
 fn an_old_copy_is_noticed(protocol: &str) {
     let mut cluster = Cluster::with_settings(3, &["--protocol", protocol]);
     let leader = cluster.leader();
@@ -71,7 +71,7 @@ fn an_old_copy_is_noticed(protocol: &str) {
     }
     let (well, told) = doctor(&cluster, leader);
     assert!(!well && told.contains("older than what it has promised"), "{protocol}: {told}");
-    // What it has is enough to go on without another one.
+    // The rejoined member can form a quorum with just one other node.
     stop(&mut cluster, other);
     assert!(put(&cluster, old, "last"), "{protocol}: nothing is written with two of three");
     let all = block_on(async {
@@ -83,16 +83,16 @@ fn an_old_copy_is_noticed(protocol: &str) {
 }
 
 #[test]
-fn an_old_copy_is_noticed_on_raft() {
+fn stale_data_directory_is_detected_with_raft() {
     an_old_copy_is_noticed("raft");
 }
 
 #[test]
-fn an_old_copy_is_noticed_on_paxos() {
+fn stale_data_directory_is_detected_with_paxos() {
     an_old_copy_is_noticed("paxos");
 }
 
 #[test]
-fn an_old_copy_is_noticed_on_zab() {
+fn stale_data_directory_is_detected_with_zab() {
     an_old_copy_is_noticed("zab");
 }

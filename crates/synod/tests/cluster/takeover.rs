@@ -26,8 +26,8 @@ fn by<T>(token: &str, ask: T) -> Request<T> {
     ask
 }
 
-/// Replaces and deletes keys, several in a revision, until etcd refuses; gives the last revision that it
-/// acknowledged.
+/// Overwrites and deletes keys, several per revision, until etcd rejects writes. Returns the last
+/// acknowledged revision.
 async fn write(channel: Channel, count: &AtomicU64) -> i64 {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
     let (token, mut last) = (token(channel.clone()).await, 0);
@@ -84,7 +84,7 @@ fn succeeds(process: &mut Process) -> bool {
 }
 
 #[test]
-fn three_nodes_take_over_an_etcd_and_lose_no_write() {
+fn takeover_from_etcd_loses_no_writes() {
     let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
     let theirs = format!("127.0.0.1:{}", etcd.client);
     let lease = fill(etcd.channel(), &theirs);
@@ -97,7 +97,7 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
     let (last, mut followers) = std::thread::scope(|scope| {
         let writer = scope.spawn(|| block_on(async { write(lazily(&theirs), &count).await }));
         let switch = Switch(&theirs);
-        // Each begins at another revision, and sees other users first.
+        // Each follower starts at a different revision, with a different set of users.
         let followers = ["user add bob:bob", "user grant-role bob app", "lease grant 900"];
         let followers = followers.into_iter().enumerate().map(|(i, step)| {
             let (follower, before) = (follow(&cluster, i, &theirs), count.load(Ordering::Relaxed));
@@ -138,7 +138,8 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
         assert_eq!(found.into_inner().kvs[0].mod_revision, last);
         hashes.push(as_root(&ours, "endpoint hashkv").split(", ").nth(1).map(str::to_owned));
     }
-    // The way back, if nobody has written here yet. Without old versions, etcd has the same hash.
+    // Rolling back to etcd works until Synod accepts a write. After compaction, etcd has the same
+    // hash.
     as_root(&theirs, "alarm disarm");
     as_root(&theirs, &format!("compaction {last} --physical"));
     for at in [&theirs, &cluster.endpoint(1)] {
@@ -153,7 +154,7 @@ fn three_nodes_take_over_an_etcd_and_lose_no_write() {
 }
 
 #[test]
-fn a_lock_cannot_pass_on_while_etcd_renews_its_lease() {
+fn lock_is_not_reassigned_while_etcd_renews_its_lease() {
     let (etcd, mut cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
     let theirs = format!("127.0.0.1:{}", etcd.client);
     block_on(etcd.channel());
@@ -187,7 +188,7 @@ fn a_lock_cannot_pass_on_while_etcd_renews_its_lease() {
 }
 
 #[test]
-fn a_waiting_copy_fails_when_the_switch_is_undone() {
+fn waiting_follower_fails_when_switch_is_undone() {
     let (etcd, cluster) = (Etcd::start(), Cluster::prepare(3, &[]));
     let theirs = format!("127.0.0.1:{}", etcd.client);
     block_on(etcd.channel());
@@ -202,7 +203,7 @@ fn a_waiting_copy_fails_when_the_switch_is_undone() {
     ctl(&theirs, &["put", "writes", "work"]);
 }
 
-/// Switches when it is dropped: the writer ends then, also if the test has failed.
+/// Runs the switch on drop, which stops the writer even if the test has failed.
 struct Switch<'a>(&'a str);
 
 impl Drop for Switch<'_> {

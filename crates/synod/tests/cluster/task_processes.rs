@@ -1,11 +1,12 @@
-//! The processes of a task: none outlives its keeper, and none stays a zombie.
+//! A task's processes: none outlives its shim, and none remains a zombie.
 
 use crate::common::Cluster;
 use crate::common::shell::{run, text};
 use std::process::Command;
 use synod_testkit::wait_until;
 
-/// Starts a node, and a script as a task of `command`. The script writes process IDs to the file `$0`.
+/// Starts a node, and runs a script as a task with the given command. The script writes process IDs
+/// to the file `$0`.
 fn start(command: &[&str], script: &str) -> (Cluster, Vec<u32>) {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let at = cluster.endpoints();
@@ -33,12 +34,12 @@ fn signal(name: &str, pid: u32) {
 }
 
 #[test]
-fn a_child_dies_when_its_node_and_keeper_are_killed() {
+fn child_dies_when_node_and_shim_are_killed() {
     let script = "sleep 300 & echo $PPID $! > $0; wait";
     let (mut cluster, pids) = start(&["deploy", "db", "--once"], script);
     let (keeper, child) = (pids[0], pids[1]);
     assert!(is_running(child));
-    // The node is stopped first, so that it cannot clean up after the keeper.
+    // The node is stopped first, so that it cannot clean up after the shim.
     cluster.signal(0, "-STOP");
     signal("-KILL", keeper);
     cluster.kill(0);
@@ -46,7 +47,7 @@ fn a_child_dies_when_its_node_and_keeper_are_killed() {
 }
 
 #[test]
-fn the_keeper_reaps_orphans() {
+fn shim_reaps_orphans() {
     let script = "all=$(for i in $(seq 20); do (sleep 0.1 & echo $!); done); \
                   echo $$ $all > $0; exec sleep 300";
     let (_cluster, pids) = start(&["job", "run"], script);

@@ -16,7 +16,7 @@ use synod_testkit::{Process, skip, wait_until};
 
 const CURRENT: &str = env!("CARGO_BIN_EXE_synod");
 
-/// `rolling.py` beside a cluster.
+/// The `rolling.py` client workload, running against a cluster.
 struct Clients(Child, BufReader<std::process::ChildStdout>);
 
 impl Clients {
@@ -82,7 +82,7 @@ fn replace_all(cluster: &mut Cluster) {
 }
 
 #[test]
-fn no_call_fails_while_all_nodes_are_replaced() {
+fn rolling_restart_fails_no_requests() {
     let mut cluster = Cluster::start(3);
     replace_all(&mut cluster);
     let logs: String = (0..3).map(|i| cluster.log(i)).collect();
@@ -102,7 +102,7 @@ fn install(binary: &Path, installed: &Path) {
 
 /// Voters, worker, balancer and service all start on the previous release.
 #[test]
-fn an_upgrade_from_the_previous_release_loses_no_write_and_no_request() {
+fn rolling_upgrade_loses_no_writes_or_requests() {
     let Some(previous) = std::env::var_os("SYNOD_OLDER").map(PathBuf::from) else {
         skip("needs the previous release in SYNOD_OLDER (cargo xtask test --cluster builds it)");
     };

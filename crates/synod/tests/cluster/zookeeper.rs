@@ -1,4 +1,4 @@
-//! Programs that want a ZooKeeper, and find Synod's nodes.
+//! Third-party ZooKeeper applications running against Synod.
 
 use crate::common::shell::{text, until};
 use crate::common::{Cluster, fault_time, free_ports, peers};
@@ -8,10 +8,10 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{Process, require_peer, require_program};
 
-/// Kafka's commands end by themselves within this.
+/// The timeout for Kafka's commands.
 const WITHIN_MS: &str = "60000";
 
-/// Three nodes with addresses for ZooKeeper's clients; gives these, separated by commas.
+/// Starts three nodes with the ZooKeeper API, and returns their comma-separated addresses.
 fn start() -> (Cluster, String) {
     let mut cluster = Cluster::prepare(3, &[]);
     let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
@@ -33,7 +33,7 @@ fn python() -> Command {
 }
 
 #[test]
-fn kazoos_own_tests_of_its_recipes_pass() {
+fn kazoo_recipe_tests_pass() {
     let (cluster, at) = start();
     let recipes = ["lock", "party", "counter", "barrier", "election", "queue", "watchers"];
     let out = python()
@@ -51,8 +51,8 @@ fn kazoos_own_tests_of_its_recipes_pass() {
     assert!(out.status.success() && said.contains(" passed"), "{said}{}", text(&out.stderr));
 }
 
-/// Kills a node at a time for a while, each at least once, and starts it again when this is done. Gives how
-/// often.
+/// Kills the nodes in turn, each at least once, and restarts each after the callback returns.
+/// Returns the number of kills.
 fn kill_in_turn(cluster: &mut Cluster, mut meanwhile: impl FnMut()) -> usize {
     let (begun, mut kills) = (Instant::now(), 0);
     while kills < 3 || begun.elapsed() < fault_time() {
@@ -65,7 +65,8 @@ fn kill_in_turn(cluster: &mut Cluster, mut meanwhile: impl FnMut()) -> usize {
     kills
 }
 
-/// Runs a program that works from when it says "begun" until its input ends, and then checks its work.
+/// Kills nodes under a program that works from printing "begun" until its stdin closes, and then
+/// verifies its results.
 fn works_under_kills(cluster: &mut Cluster, program: &mut Command) {
     let piped = program.stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut working = Process(piped.spawn().expect("it runs"));
@@ -79,13 +80,13 @@ fn works_under_kills(cluster: &mut Cluster, program: &mut Command) {
 }
 
 #[test]
-fn numbers_and_counts_are_right_whichever_nodes_were_killed() {
+fn sequences_and_counters_survive_node_crashes() {
     let (mut cluster, at) = start();
     works_under_kills(&mut cluster, python().arg(common("counting.py")).arg(at));
 }
 
 #[test]
-fn hbase_goes_on_while_nodes_are_killed_one_after_another() {
+fn hbase_survives_rolling_node_crashes() {
     let (mut cluster, at) = start();
     let jars = peers().join("hbase/lib");
     require_peer(&jars);
@@ -98,10 +99,10 @@ fn hbase_goes_on_while_nodes_are_killed_one_after_another() {
     works_under_kills(&mut cluster, &mut java);
 }
 
-/// What a ZooKeeper knows its administrator by, here `super` with the password `test`.
+/// ZooKeeper's superuser digest for `super` with the password `test`.
 const SUPER_TEST: &str = "super:D/InIHSb7yEEbrWz8b9l71RjZJU=";
 
-/// A real ZooKeeper; gives where it listens.
+/// Starts a real ZooKeeper, and returns its address.
 fn start_judge(dir: &Path) -> (Process, String) {
     let jars = peers().join("zookeeper/lib");
     require_peer(&jars);
@@ -122,7 +123,7 @@ fn start_judge(dir: &Path) -> (Process, String) {
     let says_how_it_is = || {
         let mut answer = String::new();
         let mut stream = std::net::TcpStream::connect(&at)?;
-        // One that came too early may never be answered.
+        // A request sent too early may never get a response.
         stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         stream.write_all(b"srvr")?;
         stream.read_to_string(&mut answer)?;
@@ -133,7 +134,7 @@ fn start_judge(dir: &Path) -> (Process, String) {
 }
 
 #[test]
-fn random_requests_are_answered_as_by_a_real_zookeeper() {
+fn random_requests_match_real_zookeeper() {
     for seed in ["1", "2"] {
         let (cluster, at) = start();
         let dir = cluster.folder().join("zookeeper");
@@ -148,7 +149,7 @@ fn random_requests_are_answered_as_by_a_real_zookeeper() {
     }
 }
 
-/// Synod takes over what a ZooKeeper has.
+/// Migrates a ZooKeeper's tree to Synod, and compares the two.
 fn moves_to_a_new_node(zookeeper: &str) {
     let mut cluster = Cluster::prepare(1, &[]);
     let synod = |args: &[&str]| {
@@ -190,7 +191,7 @@ impl Kafka {
         java
     }
 
-    /// Runs a command with this on its standard input; gives what it says.
+    /// Runs a command with this stdin, and returns its stdout.
     fn run(&self, class: &str, args: &[&str], input: &str) -> String {
         let mut java = self.java(class);
         java.args(["--bootstrap-server", &self.at]).args(args);
@@ -205,7 +206,7 @@ impl Kafka {
         said
     }
 
-    /// Makes a topic, and has messages carried by it.
+    /// Creates a topic, then produces and consumes messages.
     fn carries(&self, topic: &str) {
         let create = ["--create", "--topic", topic, "--partitions", "3"];
         self.run("org.apache.kafka.tools.TopicCommand", &create, "");
@@ -218,7 +219,7 @@ impl Kafka {
         let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";
         let came = self.run(class, &[&all[..], &until].concat(), "");
         let mut came: Vec<&str> = came.lines().collect();
-        // Three partitions, each in its own order.
+        // Messages are ordered only within each of the three partitions.
         came.sort_unstable();
         let mut sent: Vec<&str> = messages.iter().map(String::as_str).collect();
         sent.sort_unstable();
@@ -227,7 +228,7 @@ impl Kafka {
 }
 
 #[test]
-fn kafka_goes_on_while_nodes_are_killed_one_after_another() {
+fn kafka_survives_rolling_node_crashes() {
     let (mut cluster, zookeeper) = start();
     let jars = peers().join("kafka/lib");
     require_peer(&jars);
@@ -257,6 +258,6 @@ fn kafka_goes_on_while_nodes_are_killed_one_after_another() {
     println!("{kills} kills, and during each a new topic carried all its messages");
     let said = || std::fs::read_to_string(dir.join("log")).unwrap_or_default();
     assert!(broker.0.try_wait().expect("a process").is_none(), "Kafka has ended: {}", said());
-    // Its session was carried on: it never had to register again.
+    // The broker's session survived, so it never had to register again.
     assert!(!said().contains("Session expired"), "{}", said());
 }

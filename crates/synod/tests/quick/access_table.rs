@@ -1,8 +1,9 @@
-//! Who may ask for what, at every kind of address, in the three ways to make a node secure. The answer
-//! is a page for people to read: `data/who.txt`, rewritten with `SYNOD_REWRITE=1`.
+//! Checks which callers may make which requests on every listener, for the three ways to secure a
+//! node. The expected result is the human-readable `data/who.txt`; `SYNOD_REWRITE=1` regenerates
+//! it.
 //!
-//! The calls have no message, or none that can be read, so that none does anything: an answer about
-//! that says that the caller was let in.
+//! The requests have an empty or malformed body, so they have no effect. An error about the body
+//! means that the caller passed the access check.
 
 use crate::common::{etcdctl, free_ports, output};
 use crate::http_access::PAGES;
@@ -15,14 +16,14 @@ use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Who asks, and what he shows: `stranger` has root's name, by another authority; `ann` is a user and
-/// may nothing; `app` may all that needs a right, and is not root; `reader` has the same keys with READ
-/// alone. `removed` and `recreated` show the certificates of deleted users, and a new user `recreated`
-/// has the role of `app`.
+/// The callers and their certificates. `stranger` has root's name from another CA; `ann` has no
+/// permissions; `app` has every permission but is not root; `reader` has read-only access to the
+/// same keys. `removed` and `recreated` present the certificates of deleted users, and a new user
+/// `recreated` has the role of `app`.
 const CALLERS: [&str; 8] =
     ["nobody", "stranger", "ann", "removed", "recreated", "reader", "app", "root"];
 
-/// What `app` may.
+/// The key prefixes granted to `app`.
 const RIGHTS: [&str; 2] = ["synod/api/", "synod/job/"];
 
 struct Processes(Vec<Child>, tempfile::TempDir);
@@ -63,7 +64,8 @@ impl Processes {
     }
 }
 
-/// Requests of one caller to one address, and whether each was let in; none: no handshake.
+/// Sends one caller's requests to one address, and returns whether each was allowed, or `None` if
+/// the handshake failed.
 fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<Vec<bool>> {
     let mut config = String::new();
     let (ca, cert, key) = (of.at("ca.pem"), of.at("root.pem"), of.at("root.key"));
@@ -75,7 +77,7 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
     };
     for (n, one) in asked.iter().enumerate() {
         let next = if n == 0 { "" } else { "next\n" };
-        // This one goes on until its caller leaves.
+        // This stream stays open until the client disconnects.
         let wait = if one.path.ends_with("Health/Watch") { "0.3" } else { "20" };
         let _ = write!(
             config,
@@ -99,7 +101,7 @@ fn ask(of: &Processes, address: &str, caller: &str, asked: &[Asked]) -> Option<V
     std::fs::write(&file, config).expect("a file");
     let done = Command::new("curl").args(["-K", &file]).output().expect("curl runs");
     let text = String::from_utf8_lossy(&done.stdout).into_owned();
-    // What one said, and then how it ended.
+    // Each response body is followed by its status line.
     let mut answers = Vec::new();
     let mut said = String::new();
     for line in text.lines() {
@@ -144,7 +146,7 @@ struct Asked {
     path: String,
 }
 
-/// Every page, every path for JSON, and every method in the `.proto` files.
+/// Returns every HTTP endpoint, every JSON gateway path, and every method in the `.proto` files.
 fn everything() -> Vec<Asked> {
     let pages = PAGES.iter().map(|(method, path, _)| {
         let how = if *method == "GET" { How::Get } else { How::Post };
@@ -176,11 +178,11 @@ fn everything() -> Vec<Asked> {
     all
 }
 
-/// Who was let in to what: for each set of callers, the paths.
+/// Formats the allowed paths, grouped by set of callers.
 fn table(of: &Processes, address: &str, asked: &[Asked]) -> String {
     let answers = CALLERS.map(|caller| (caller, ask(of, address, caller, asked)));
     let of_caller = |name: &str| answers.iter().find(|(caller, _)| *caller == name)?.1.as_ref();
-    // Where a certificate is optional, that of a deleted user is worth as much as none.
+    // Where a certificate is optional, a deleted user's certificate is treated as anonymous.
     if let Some(anonymous) = of_caller("nobody") {
         assert_eq!(of_caller("removed"), Some(anonymous), "{address}");
     }
@@ -238,7 +240,7 @@ fn listens(address: &str) {
     }
 }
 
-/// Certificates by one authority for all but the stranger.
+/// Issues certificates from one CA for everyone but the stranger.
 fn certify(all: &Processes) {
     all.done(&["cluster-file", "other.pem"]);
     all.done(&["certificate", "root", "--cluster-file", "other.pem"]);
@@ -252,7 +254,7 @@ fn certify(all: &Processes) {
     }
 }
 
-/// How a node is started in one of the three ways, with all that it can listen on.
+/// Returns the flags for one of the three ways to secure a node, with every listener enabled.
 fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
     let (client, peer, metrics) = (url(0), url(1), url(2));
     let always = format!(
@@ -272,7 +274,7 @@ fn flags(way: &str, url: impl Fn(usize) -> String) -> String {
     }
 }
 
-/// Makes the callers users, once the node answers.
+/// Waits until the node responds, then creates the callers' users.
 fn make_users(all: &Processes, way: &str, url: &str) {
     let (ca, cert, key) = (all.at("ca.pem"), all.at("root.pem"), all.at("root.key"));
     let how = ["--endpoints", url, "--cacert", &ca, "--cert", &cert, "--key", &key];
@@ -282,7 +284,7 @@ fn make_users(all: &Processes, way: &str, url: &str) {
         assert!(begun.elapsed() < scaled(PATIENCE), "{:?}", run(&["get", "a"]));
         std::thread::sleep(Duration::from_millis(50));
     }
-    // With a cluster file, root is there.
+    // With a cluster file, root already exists.
     let root = ["user add root --no-password", "user grant-role root root"];
     let root = root.iter().filter(|_| way != "cluster file").map(|step| (*step).to_owned());
     let users = ["ann", "app", "reader", "removed", "recreated"];
@@ -311,7 +313,7 @@ fn make_users(all: &Processes, way: &str, url: &str) {
     }
 }
 
-/// What is let in where, of a node that was made secure in one of three ways.
+/// Returns the access table for every listener of a node secured in the given way.
 fn asked_at_all(way: &str, asked: &[Asked]) -> String {
     let mut all = Processes(Vec::new(), tempfile::tempdir().expect("a folder"));
     let ports = free_ports(9);
@@ -327,7 +329,7 @@ fn asked_at_all(way: &str, asked: &[Asked]) -> String {
         address(7)
     );
     all.start("proxy", &proxy.split(' ').collect::<Vec<_>>());
-    // A worker makes no use of a cluster file.
+    // Workers do not use a cluster file.
     let worker = (way != "cluster file").then(|| address(8));
     if let Some(at) = &worker {
         let worker = format!("worker --name w --listen {at} {own}");
@@ -367,7 +369,7 @@ fn asked_at_all(way: &str, asked: &[Asked]) -> String {
 }
 
 #[test]
-fn every_address_lets_in_whom_the_page_names() {
+fn access_on_every_listener_matches_golden_file() {
     let asked = everything();
     let ways = ["cluster file", "own certificates", "etcd"];
     let text: String = std::thread::scope(|scope| {

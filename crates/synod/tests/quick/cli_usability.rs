@@ -1,4 +1,4 @@
-//! What people type first works, or the answer names the right word.
+//! The commands that newcomers try first either work, or the error suggests the right one.
 
 use crate::common::shell::{run, synod, text};
 use crate::common::{Cluster, output};
@@ -10,14 +10,14 @@ fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_synod"))
 }
 
-/// What a command prints that succeeds.
+/// Runs a command that must succeed, and returns its stdout.
 fn says(at: &str, line: &str) -> String {
     let done = run(at, &line.split(' ').collect::<Vec<_>>());
     assert!(done.status.success(), "{line}: {}", text(&done.stderr));
     text(&done.stdout)
 }
 
-/// Why a command fails.
+/// Runs a command that must fail, and returns its stderr.
 fn refuses(at: &str, line: &str) -> String {
     let done = run(at, &line.split(' ').collect::<Vec<_>>());
     assert!(!done.status.success(), "{line}: {}", text(&done.stdout));
@@ -25,7 +25,7 @@ fn refuses(at: &str, line: &str) -> String {
 }
 
 #[test]
-fn words_of_other_tools_work() {
+fn aliases_and_hints_cover_other_tools_commands() {
     let cluster = Cluster::start(1);
     let at = &cluster.endpoints();
     for line in ["set app/a 1", "put app/b 2", "put app/c 3", "put other 4", "delete app/c"] {
@@ -78,7 +78,7 @@ fn words_of_other_tools_work() {
 }
 
 #[test]
-fn users_and_roles_need_no_other_program() {
+fn cli_manages_users_and_roles() {
     let cluster = Cluster::start(1);
     let at = &cluster.endpoints();
     let with_password = |line: &str, password: &str| {

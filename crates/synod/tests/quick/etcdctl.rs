@@ -16,7 +16,7 @@ fn etcdctl_writes_reads_and_locks() {
     assert_eq!(run(&["get", "a", "--rev", "2", "--print-value-only"]), "1\n");
     assert_eq!(run(&["lock", "mutex", "echo", "held"]), "held\n");
     assert_eq!(run(&["endpoint", "health"]).len(), 0, "it says so on its standard error");
-    // It sends the members' addresses as the server's name, with `http://`.
+    // This etcdctl uses each member's URL, including `http://`, as the server name.
     assert_eq!(run(&["endpoint", "status", "--cluster"]).lines().count(), 3);
     assert_eq!(run(&["del", "", "--prefix"]), "1\n");
 }

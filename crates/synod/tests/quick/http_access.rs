@@ -1,4 +1,4 @@
-//! Pages over HTTP, and what jobs print, as nobody, as a user with too little, as one with just
+//! Access to HTTP endpoints and job output: anonymously, with too few permissions, with just
 //! enough, and as root.
 
 use crate::common::{etcdctl, free_ports, output};
@@ -9,7 +9,7 @@ use synod_testkit::{Process, scaled, wait_until};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Users who have only this right; the password of each is his name.
+/// Users with a single permission. Each user's password is their name.
 const ENOUGH: [(&str, &str, &[&str]); 6] = [
     ("few", "readwrite", &["app/", "--prefix"]),
     ("metrics", "read", &["synod/api/metrics"]),
@@ -84,7 +84,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/action/drain?name=a", "jobs"),
     ("POST", "/synod/action/undrain?name=a", "jobs"),
     ("POST", "/synod/action/lead?name=a", "root"),
-    // However it is written, it is for who may see both it and other pages.
+    // A variant spelling requires the permissions for both this endpoint and unknown ones.
     ("GET", "/synod/job/output/?task=a.0.1", "root"),
     ("POST", "/synod/diagnosis", "root"),
     ("POST", "/synod/secrets", "root"),
@@ -102,7 +102,7 @@ fn spawn(dir: &Path, args: &[&str]) -> Process {
     Process(child.expect("it starts"))
 }
 
-/// The status of each page for this user.
+/// Returns the status of each endpoint for this user.
 fn ask(address: &str, user: &str) -> Vec<u16> {
     let user = format!("{user}:{user}");
     let mut args = Vec::new();
@@ -178,7 +178,7 @@ fn every_route_has_a_row() {
 }
 
 #[test]
-fn every_page_asks_who_wants_it() {
+fn every_http_endpoint_checks_permissions() {
     let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(3));
     let [address, peer, worker] = [0, 1, 2].map(|n| format!("127.0.0.1:{}", ports[n]));
     let (client_url, peer_url) = (format!("http://{address}"), format!("http://{peer}"));
@@ -213,7 +213,7 @@ fn every_page_asks_who_wants_it() {
         }
     }
 
-    // A worker needs no more than jobs do, and shows what they print to whoever may read them.
+    // A worker needs only the job permissions, and serves job output to users who may read jobs.
     let as_user = ["--endpoints", &address, "--user", "jobs:jobs"];
     let begin = ["worker", "--name", "w1", "--listen", &worker, "--data-dir", "worker"];
     let _worker = spawn(dir.path(), &[&begin[..], &as_user].concat());
@@ -227,7 +227,8 @@ fn every_page_asks_who_wants_it() {
         let args = ["-so", "/dev/null", "-w", "%{http_code}", "-u", user, &page];
         assert_eq!(output(Path::new("curl"), &args).1, "401", "{user:?}");
     }
-    // Its records hold no key, and a ticket ends with the right that it was issued for.
+    // The worker's key is not in its records, and a ticket expires with the permission that it was
+    // issued for.
     let curl = |args: &[&str]| output(Path::new("curl"), &[&["-s"][..], args].concat()).1;
     let key = std::fs::read_to_string(dir.path().join("worker/key")).expect("the worker's key");
     let records = ctl(&["--user", "root:root", "get", "synod/job/", "--prefix"]).1;
@@ -244,7 +245,7 @@ fn every_page_asks_who_wants_it() {
     assert_eq!(code("x:x", &with_ticket), "404", "admitted, but no run has that name");
     assert!(ctl(&["--user", "root:root", "user", "delete", "push"]).0);
     assert_eq!(code("x:x", &with_ticket), "401");
-    // Who may not know is not told that nobody is there.
+    // An unauthorized user gets a permission error, not a report that the cluster is down.
     let few = ["--endpoints", &address, "--user", "few:few"];
     for command in [&["doctor"][..], &["query", "up"], &["top", "--once"], &["alerts"]] {
         let (ok, _, err) = synod(&[command, &few].concat());

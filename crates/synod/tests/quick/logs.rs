@@ -1,4 +1,4 @@
-//! The log of real nodes, as the programs read it that collect logs.
+//! The JSON log of real nodes, as log collectors read it.
 
 use crate::common;
 
@@ -9,16 +9,16 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// A node's entries, each a JSON object of its own.
+/// Returns a node's log entries, one JSON object each.
 fn entries(cluster: &Cluster, node: usize) -> Vec<Value> {
     let log = cluster.log(node);
-    // The last line may be in the middle of being written.
+    // The last line may be only partly written.
     let whole = log.rfind('\n').map_or("", |end| &log[..end]);
     let entry = |line: &str| serde_json::from_str(line).unwrap_or_else(|e| panic!("{e}: {line}"));
     whole.lines().map(entry).collect()
 }
 
-/// Until a node has such an entry; gives its fields.
+/// Waits for a matching log entry, and returns its fields.
 fn until(cluster: &Cluster, node: usize, is: impl Fn(&Value) -> bool) -> Value {
     let begun = Instant::now();
     loop {
@@ -30,7 +30,7 @@ fn until(cluster: &Cluster, node: usize, is: impl Fn(&Value) -> bool) -> Value {
     }
 }
 
-/// The fields that the page lists.
+/// The fields listed in the log reference.
 fn listed() -> BTreeSet<String> {
     let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/reference/logs.md");
     let text = std::fs::read_to_string(page).expect("the page");
@@ -39,7 +39,7 @@ fn listed() -> BTreeSet<String> {
 }
 
 #[test]
-fn every_line_is_an_object_with_fields_of_the_list() {
+fn log_lines_are_json_with_documented_fields() {
     let config = tempfile::NamedTempFile::new().expect("a file");
     let write = |text: &str| std::fs::write(config.path(), text).expect("written");
     write("global: {scrape_interval: 1s, query_log_file: x}\n");
@@ -51,7 +51,7 @@ fn every_line_is_an_object_with_fields_of_the_list() {
     let ignored = until(&cluster, 0, |f| f["message"] == "a setting has no effect here");
     assert_eq!((&ignored["file"], ignored["setting"].is_string()), (&path.into(), true));
 
-    // Decisions have what they are about as fields.
+    // Events carry their details as fields.
     let old = cluster.leader();
     let id = cluster.status(old).expect("status").header.expect("header").member_id;
     cluster.kill(old);
@@ -64,7 +64,7 @@ fn every_line_is_an_object_with_fields_of_the_list() {
     assert_eq!(suspected["peer"], format!("{id:x}"), "{suspected}");
     assert!(suspected["silence_ms"].as_u64().is_some_and(|ms| ms > 0), "{suspected}");
 
-    // What is wrong is in a field, and the message is the same whatever it is.
+    // The error goes in a field, and the message stays constant.
     write("global: {scrape_interval: soon}\n");
     cluster.signal(new, "-HUP");
     let refused =
@@ -77,7 +77,7 @@ fn every_line_is_an_object_with_fields_of_the_list() {
             for name in ["timestamp", "level", "target"] {
                 assert!(entry[name].is_string(), "{name} of {entry}");
             }
-            // Libraries have names of their own.
+            // Libraries use their own field names.
             if !entry["target"].as_str().is_some_and(|t| t.starts_with("synod")) {
                 continue;
             }

@@ -1,4 +1,4 @@
-//! What `cargo xtask test` runs with real processes: few and quick.
+//! The few quick tests with real processes that `cargo xtask test` runs.
 
 #[path = "../cluster/common/mod.rs"]
 mod common;

@@ -1,4 +1,4 @@
-//! What shells and `man` are given.
+//! Shell completions and man pages.
 
 use crate::common::output;
 use std::path::Path;
@@ -18,7 +18,7 @@ fn bash_completes_a_command_and_its_options() {
 }
 
 #[test]
-fn each_command_has_a_page() {
+fn each_command_has_a_man_page() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path().to_str().expect("a path");
     let (ok, _, err) = output(Path::new(env!("CARGO_BIN_EXE_synod")), &["manual", dir]);

@@ -1,7 +1,6 @@
-//! The fuzz entries (`fuzz/src/lib.rs`) on a stable toolchain: valid encodings,
-//! mutated from a seed, a bounded number of times. With `SYNOD_CORPUS=DIR` the
-//! valid encodings are written there, a folder for each entry, for a fuzzer to
-//! begin with.
+//! Runs the fuzz targets (`fuzz/src/lib.rs`) on stable Rust with a bounded number of seeded
+//! mutations of valid encodings. With `SYNOD_CORPUS=DIR`, the valid encodings are written there as
+//! a seed corpus, one directory per target.
 
 use crate::common;
 #[path = "../../../../fuzz/src/lib.rs"]
@@ -30,15 +29,15 @@ use synod_mvcc::{
 use synod_wal::{Disk, Journal, MemDisk, segment_name};
 
 const MUTANTS: usize = 20_000;
-/// Bytes at which codecs turn corners.
+/// Byte values at codec boundaries.
 const CORNERS: [u8; 8] = [0, 1, 0x7f, 0x80, 0xfe, 0xff, 0x40, 0x20];
 
-/// Runs an entry over its valid inputs and mutants of them.
+/// Runs a fuzz target on its valid inputs and on mutations of them.
 fn run(name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> bool) {
     run_some(MUTANTS, name, seeds, entry);
 }
 
-/// The same with so many mutants.
+/// Runs a fuzz target with the given number of mutations.
 fn run_some(mutants: usize, name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> bool) {
     if let Some(dir) = std::env::var_os("SYNOD_CORPUS") {
         let dir = std::path::Path::new(&dir).join(name);
@@ -61,7 +60,7 @@ fn run_some(mutants: usize, name: &str, seeds: &[Vec<u8>], entry: fn(&[u8]) -> b
     assert!(accepted > 0 && accepted < mutants, "{name}: {accepted} of {mutants} accepted");
 }
 
-/// One of the inputs with a few changes.
+/// Picks an input and applies a few random mutations.
 fn mutate(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     let pick = |rng: &mut Rng| &seeds[rng.below(seeds.len() as u64) as usize];
     let mut bytes = pick(rng).clone();
@@ -91,7 +90,7 @@ fn mutate(rng: &mut Rng, seeds: &[Vec<u8>]) -> Vec<u8> {
     bytes
 }
 
-/// Transactions as clients send them, those that pass the door's checks.
+/// Generates client transactions that pass the API's validation.
 fn transactions(count: usize) -> Vec<(pb::TxnRequest, Command)> {
     let mut requests = Requests::new(1);
     let mut all = Vec::new();
@@ -105,7 +104,7 @@ fn transactions(count: usize) -> Vec<(pb::TxnRequest, Command)> {
     all
 }
 
-/// What a client of ZooKeeper asks to be written.
+/// Builds a command with ZooKeeper writes.
 fn znodes() -> Command {
     let (path, data) = (Bytes::from_static(b"/a/b"), Some(Bytes::from_static(b"data")));
     let create = |mode, sequential| {
@@ -152,8 +151,8 @@ fn commands() -> Vec<Command> {
     all
 }
 
-/// Records and messages of a real protocol: those of a cell that is led, writes,
-/// and changes its members.
+/// Returns real records and messages from a cell that elects a leader, writes, and changes its
+/// membership.
 fn traffic() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let mut messages = vec![
         PeerMessage::SnapshotChunk {
@@ -189,8 +188,7 @@ fn traffic() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     (records, messages.iter().map(encode).collect())
 }
 
-/// Three members elect a leader, write, and take in a learner: every record and
-/// every message of theirs.
+/// Returns all records and messages of three members that elect a leader, write, and add a learner.
 fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::Message>) {
     let membership = Membership::of_voters((1..=3).map(NodeId));
     let first = SnapshotMeta { membership, ..SnapshotMeta::default() };
@@ -238,13 +236,13 @@ fn consensus_traffic(protocol: Protocol) -> (Vec<Vec<u8>>, Vec<synod_consensus::
         }
     }
     assert!(records.len() > 40 && messages.len() > 500, "{} {}", records.len(), messages.len());
-    // Most are heartbeats: as many of them as of anything else would drown it.
+    // Drop the heartbeats, which would drown out all other messages.
     messages.retain(|m| !m.is_heartbeat());
     (records, messages)
 }
 
 #[test]
-fn journals() {
+fn fuzz_journal_segments() {
     let mut seeds = Vec::new();
     for batches in 1..6u8 {
         let (mut journal, _) =
@@ -254,7 +252,7 @@ fn journals() {
             journal.append(records.iter().map(|r| (3, r.as_slice()))).expect("an append");
         }
         let mut bytes = journal.into_disk().read(&segment_name(1)).expect("the segment");
-        // The zeros at the end would take most of the changes.
+        // Otherwise most mutations would hit the trailing zeros.
         let end = bytes.iter().rposition(|b| *b != 0).expect("it was written to");
         bytes.truncate(end + 1);
         seeds.push(bytes);
@@ -263,7 +261,7 @@ fn journals() {
 }
 
 #[test]
-fn records_and_messages() {
+fn fuzz_records_and_peer_messages() {
     let (records, messages) = traffic();
     run("record", &records, entries::record);
     run("message", &messages, entries::message);
@@ -278,7 +276,7 @@ fn records_and_messages() {
 }
 
 #[test]
-fn snapshots() {
+fn fuzz_snapshot_streams() {
     let mut state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("memory");
     for (index, command) in commands().iter().cycle().take(60).enumerate() {
         let _ = state.apply(index as u64 + 1, 1, command).expect("memory");
@@ -296,7 +294,7 @@ fn snapshots() {
         bytes
     });
     run("snapshot", &seeds, entries::snapshot);
-    // Checksums refuse nearly all of these, so others are changed beneath them.
+    // Checksums reject nearly all of those, so also mutate payloads and recompute the checksums.
     let mut rng = Rng::new(2);
     let mut accepted = 0;
     for i in 0..MUTANTS / 10 {
@@ -309,9 +307,10 @@ fn snapshots() {
     assert!(accepted > 0, "nothing gets through");
 }
 
-/// A snapshot with one frame's payload changed and the checksums right again.
+/// Mutates one frame's payload in a snapshot, and recomputes the checksums.
 fn change_beneath(rng: &mut Rng, seed: &[u8]) -> Vec<u8> {
-    // How it is to be cut, the magic; then length, checksum, kind and payload.
+    // The chunk size and the magic come first; then each frame has a length, checksum, kind and
+    // payload.
     let (mut out, mut rest) = (seed[..9].to_vec(), &seed[9..]);
     let mut frames = Vec::new();
     while let Some((head, more)) = rest.split_first_chunk::<9>() {
@@ -333,7 +332,7 @@ fn change_beneath(rng: &mut Rng, seed: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn commands_and_transactions() {
+fn fuzz_commands_and_transactions() {
     let seeds: Vec<_> = commands().iter().map(|c| c.encode().to_vec()).collect();
     run("command", &seeds, entries::command);
     let seeds: Vec<_> = transactions(40).iter().map(|(txn, _)| txn.encode_to_vec()).collect();
@@ -341,7 +340,7 @@ fn commands_and_transactions() {
 }
 
 #[test]
-fn messages_of_http_1_1() {
+fn fuzz_http1_messages() {
     let chunks =
         "Transfer-Encoding: chunked\r\n\r\n2;a=b\r\nhi\r\nA\r\n0123456789\r\n0\r\nX: 1\r\n\r\n";
     let seeds = [
@@ -358,13 +357,13 @@ fn messages_of_http_1_1() {
 }
 
 #[test]
-fn requests_of_zookeepers_clients() {
+fn fuzz_zookeeper_requests() {
     run("zookeeper", &crate::zookeeper::requests(), entries::zookeeper);
 }
 
-/// Each watch or lease that a client may ask for, on its stream and as JSON.
+/// Watch and lease requests, both as gRPC streams and as JSON.
 #[test]
-fn streams_and_json() {
+fn fuzz_grpc_streams_and_json_requests() {
     use pb::watch_request::RequestUnion;
     let create = pb::WatchCreateRequest {
         key: "a".into(),
@@ -404,9 +403,9 @@ fn streams_and_json() {
     run("json", &texts.map(|text| text.as_bytes().to_vec()), entries::json);
 }
 
-/// The file that says which segments there are, with sums that fit what was changed.
+/// The file that lists the journal's segments, with checksums recomputed after each mutation.
 #[test]
-fn marks_of_a_journal() {
+fn fuzz_journal_mark_file() {
     let (mut journal, _) =
         Journal::open(MemDisk::default(), entries::NODE, entries::options()).expect("memory");
     journal.append(std::iter::once((3, &b"a record"[..]))).expect("memory");
@@ -415,9 +414,9 @@ fn marks_of_a_journal() {
     run("mark", &[mark], entries::mark);
 }
 
-/// What opens a connection between peers, and what is answered.
+/// Peer handshakes and their responses.
 #[test]
-fn openings() {
+fn fuzz_peer_handshakes() {
     let texts = [
         "{\"kind\": \"stream\", \"cluster\": 7, \"from\": 1, \"to\": 2, \"urls\": [\"http://a:1\"]}",
         "{\"kind\": \"info\"}",

@@ -164,7 +164,7 @@ fn users_get_only_their_own_pair_until_it_is_rotated() {
 }
 
 #[test]
-fn a_grant_outlives_a_new_password_but_not_its_user() {
+fn acl_grant_survives_password_change_not_user_deletion() {
     let node = PasswordNode::start();
     let root = |line: &str| assert!(node.etcdctl("root", line).0, "{line}");
     let cluster = node.pair("root", "");

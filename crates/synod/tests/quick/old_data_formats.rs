@@ -1,5 +1,5 @@
-//! Data that the first release wrote, on each protocol: keys with versions, a lease and a file; with
-//! Raft series, too, in blocks, in packed blocks and in their log. They open whole.
+//! Data written by the first release opens intact on each protocol: versioned keys, a lease and a
+//! file. The Raft data also has series in blocks, packed blocks and the write-ahead log.
 
 use crate::common::{free_ports, output};
 use std::path::Path;
@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::scaled;
 
-/// When the last was written: Unix time, s.
+/// The time of the last write, in Unix seconds.
 const WRITTEN: i64 = 1_797_803_853;
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -21,7 +21,7 @@ impl Drop for Node {
 }
 
 #[test]
-fn what_the_first_release_wrote_opens_whole() {
+fn data_from_first_release_opens_intact() {
     let data = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick/data/e67fc11.tar.gz");
     let dir = tempfile::tempdir().expect("a folder");
     let to = dir.path().display().to_string();

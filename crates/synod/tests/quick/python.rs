@@ -1,10 +1,10 @@
-//! The quick tests of the Python package, with this build's program.
+//! Runs the Python package's quick tests against this build's binary.
 
 use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn the_python_package_passes_its_quick_tests() {
+fn python_package_quick_tests_pass() {
     let folder = Path::new(env!("CARGO_BIN_EXE_synod")).parent().expect("a folder");
     let path = format!("{}:{}", folder.display(), std::env::var("PATH").unwrap_or_default());
     let done = Command::new("python3")

@@ -40,7 +40,7 @@ impl SealedNode {
         SealedNode(node)
     }
 
-    /// Runs curl, and returns what it has received, also if its time ran out.
+    /// Runs curl, and returns what it received, even if it timed out.
     fn fetch(&self, args: &[&str]) -> String {
         let mut curl = Command::new("curl");
         curl.current_dir(self.site.dir())
@@ -161,7 +161,7 @@ fn plant_and_scan(site: &Site) -> (String, String) {
 }
 
 #[test]
-fn secrets_are_sealed_and_open_only_with_the_cluster_file() {
+fn sealed_secrets_open_only_with_cluster_file() {
     let site = Site::create();
     let dir = site.dir();
     for file in ["old.pem", "new.pem", "both.pem"] {
@@ -186,7 +186,7 @@ fn secrets_are_sealed_and_open_only_with_the_cluster_file() {
     assert!(node.accepts_pair(&pair) && node.accepts_token(&token));
     drop(node);
 
-    // Without the key, the node says so and makes no new secrets.
+    // Without the key, the node reports an error and creates no new secrets.
     let node = SealedNode::start(&site, "keyless", "new.pem");
     node.wait_for_log("lacks the key");
     assert_eq!(node.admin("secrets status"), "wrong-key");

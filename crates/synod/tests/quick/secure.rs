@@ -1,4 +1,4 @@
-//! Three members that speak TLS to each other and to clients, and know users.
+//! Three members with peer TLS, client TLS and user authentication.
 
 use crate::common::{etcdctl, free_ports, output};
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use synod_testkit::scaled;
 
 struct Secure {
     endpoints: String,
-    /// How etcdctl knows the servers.
+    /// etcdctl's flags for verifying the servers.
     known: Vec<String>,
     children: Vec<Child>,
     dir: tempfile::TempDir,
@@ -34,11 +34,11 @@ fn pem(name: &str) -> String {
     dir.join(name).display().to_string()
 }
 
-/// The password of each user has this in it.
+/// Every user's password contains this string.
 const SECRET: &str = "hush";
 
 impl Secure {
-    /// Three members with these flags for TLS.
+    /// Starts three members with these TLS flags.
     fn start(tls: &[&str], known: &[&str]) -> Secure {
         let (dir, ports) = (tempfile::tempdir().expect("a folder"), free_ports(6));
         let url = |port: u16| format!("https://127.0.0.1:{port}");
@@ -53,7 +53,7 @@ impl Secure {
                 .args(["--initial-advertise-peer-urls", &url(ports[n])])
                 .args(["--listen-client-urls", &url(ports[n + 3])])
                 .args(["--advertise-client-urls", &url(ports[n + 3])])
-                // All that can be logged, but what the members say to each other.
+                // Log everything except peer messages.
                 .args(["--log-level", "trace,synod_host=debug,synod_cell=debug"])
                 .args(tls)
                 .stdin(Stdio::null())
@@ -146,7 +146,7 @@ fn etcdctl_manages_users_over_tls() {
     {
         cluster.fails(&ann(refused), "permission denied");
     }
-    // The head of a queue is a key like others.
+    // Observing an election's leader requires read permission, like any other key.
     cluster.fails(&ann(&["elect", "--listen", "a"]), "permission denied");
     let own = |user: &str, args: &[&str]| {
         let (ca, endpoints) = (pem("ca.pem"), &cluster.endpoints[..]);
@@ -164,7 +164,7 @@ fn etcdctl_manages_users_over_tls() {
     cluster.fails(&ann(&["put", "app/x", "4"]), "permission denied");
     cluster.done(&["--user", "root:top-hush", "auth", "disable"]);
     assert_eq!(cluster.done(&["get", "app/x"]), "app/x\n2\n");
-    // Neither passwords nor tokens are in any log or metric, also as a header has them.
+    // No log or metric contains a password or token, even in Base64 header form.
     let page = cluster.endpoints.split(',').next().expect("one").to_owned() + "/metrics";
     let metrics = output(Path::new("curl"), &["-s", "--cacert", &ca, &page]).1;
     assert!(metrics.contains("synod_passwords_refused_total"), "{metrics}");
@@ -177,17 +177,17 @@ fn etcdctl_manages_users_over_tls() {
 }
 
 #[test]
-fn nodes_make_certificates_that_nobody_has_signed() {
+fn auto_tls_generates_self_signed_certificates() {
     let known = ["--insecure-transport=false", "--insecure-skip-tls-verify"];
     let cluster = Secure::start(&["--auto-tls", "--peer-auto-tls"], &known);
     let first = cluster.endpoints.split(',').next().expect("one");
     let plain = first.replace("https", "http") + "/health";
     assert!(!output(Path::new("curl"), &["-sfm", "5", &plain]).0, "nothing is said in the plain");
-    // Who has noted the certificate knows the node by it.
+    // A client can verify the node by pinning its certificate.
     let own = cluster.dir.path().join("n0/tls/clients.pem").display().to_string();
     let get = ["--endpoints", first, "--cacert", &own, "get", "a"];
     assert_eq!(output(&etcdctl(), &get).1, "a\n1\n");
-    // The nodes watch each other.
+    // The nodes scrape each other.
     let page = format!("{first}/api/v1/query?query=sum(up%7Bjob%3D%22synod-etcd%22%7D)");
     let begun = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! Clusters that become secure: at their first start by one file, or later, node by node.
+//! Securing a cluster: at bootstrap with a cluster file, or later, node by node.
 
 use crate::common::{etcdctl, free_ports, output};
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use synod_testkit::scaled;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Three nodes, each started as a step of its test says.
+/// Three nodes that a test can restart with different flags.
 struct Three {
     ports: Vec<u16>,
     dir: tempfile::TempDir,
@@ -64,7 +64,7 @@ impl Three {
         self.dir.path().join(name)
     }
 
-    /// Starts a node; one that runs is ended in order first.
+    /// Starts a node, after stopping it gracefully if it is running.
     fn start(&mut self, n: usize, scheme: &str, more: &[&str]) {
         if let Some(mut child) = self.children[n].take() {
             let pid = child.id().to_string();
@@ -87,7 +87,7 @@ impl Three {
         self.children[n] = Some(child.expect("the server starts"));
     }
 
-    /// etcdctl at all nodes, by TLS.
+    /// Runs etcdctl against all nodes over TLS.
     fn ctl(&self, args: &[&str]) -> (bool, String, String) {
         output(&etcdctl(), &[&["--endpoints", &self.endpoints("https://")], args].concat())
     }
@@ -101,13 +101,13 @@ impl Three {
     }
 }
 
-/// Writes one key after another until it is told to stop: how many, and the longest wait.
+/// Writes keys sequentially until stopped, and returns the count and the maximum latency.
 fn write_on(client: Client, prefix: &'static str, stop: Arc<AtomicBool>) -> Writer {
     tokio::spawn(async move {
         let (mut count, mut longest) = (0, Duration::ZERO);
         while !stop.load(Ordering::Relaxed) {
             let begun = Instant::now();
-            // Whoever loses his node asks another.
+            // Retry, so that the client fails over to another node.
             while client.put(&format!("{prefix}{count:06}"), "x", 0).await.is_err() {
                 assert!(begun.elapsed() < scaled(PATIENCE), "nobody answers");
             }
@@ -122,7 +122,7 @@ fn write_on(client: Client, prefix: &'static str, stop: Arc<AtomicBool>) -> Writ
 type Writer = tokio::task::JoinHandle<(usize, Duration)>;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_plain_cluster_moves_to_tls_node_by_node() {
+async fn plaintext_cluster_migrates_to_tls_node_by_node() {
     let mut three = Three::new();
     for n in 0..3 {
         three.start(n, "http://", &[]);
@@ -149,7 +149,8 @@ async fn a_plain_cluster_moves_to_tls_node_by_node() {
             three.until("a node that serves", || healthy(three, n));
         }
     };
-    // Each takes both; then members are told to call each other by TLS; then nobody else is served.
+    // First accept both plaintext and TLS, then switch the peer URLs to TLS, then disable
+    // plaintext.
     restart(&mut three, &both);
     let members = three.ctl(&["--cacert", &ca, "member", "list"]).1;
     for member in members.lines() {
@@ -187,8 +188,8 @@ async fn a_plain_cluster_moves_to_tls_node_by_node() {
     });
 }
 
-/// A worker with a certificate of its own runs jobs, and shows by TLS what they print.
-/// It registers the instances of a service, too.
+/// A worker with its own certificate runs jobs and serves their output over TLS. It also registers
+/// service instances.
 fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, how: &[&str]) {
     let ports = free_ports(2);
     let (listen, offer) = (format!("127.0.0.1:{}", ports[0]), format!("ports={0}-{0}", ports[1]));
@@ -216,7 +217,7 @@ fn a_worker_prints_by_tls(dir: &Path, endpoints: &str, how: &[&str]) {
 }
 
 #[test]
-fn one_file_makes_a_new_cluster_secure() {
+fn cluster_file_secures_new_cluster() {
     let mut three = Three::new();
     let file = three.path("cluster.pem").display().to_string();
     let run = |dir: &Path, args: &[&str]| {
@@ -277,7 +278,7 @@ fn one_file_makes_a_new_cluster_secure() {
     for told in ["method=\"UserGrantRole\" key=\"ann app\"", "event=\"refused\" user=\"ann\""] {
         assert!(log.contains(told), "{told}");
     }
-    // A user's certificate is none of a member's.
+    // A user certificate is not accepted as a peer certificate.
     let curl = |user: &str, url: &str| {
         let (cert, key) = (path(format!("{user}.pem")), path(format!("{user}.key")));
         output(
@@ -291,7 +292,7 @@ fn one_file_makes_a_new_cluster_secure() {
     assert!(metrics.contains(refused), "{metrics}");
     let expires = "synod_certificate_expires_timestamp_seconds{shown_to=\"clients\"} ";
     assert!(metrics.contains(expires), "{metrics}");
-    // One that comes back alone tells how things are.
+    // A node that restarts alone serves its diagnosis without a quorum.
     for child in three.children.iter_mut().filter_map(Option::take).collect::<Vec<_>>().iter_mut() {
         child.kill().expect("it runs");
         child.wait().expect("it ends");
@@ -307,7 +308,7 @@ fn one_file_makes_a_new_cluster_secure() {
 }
 
 #[test]
-fn objects_go_by_tls_from_node_to_node() {
+fn objects_replicate_over_tls() {
     let mut three = Three::new();
     let (dir, ports) = (three.dir.path().to_owned(), free_ports(3));
     let run = |args: &[&str]| {
@@ -334,7 +335,7 @@ fn objects_go_by_tls_from_node_to_node() {
     let ask = |n: usize, path: &str, args: &[&str]| {
         let at = format!("https://127.0.0.1:{}/{path}", ports[n]);
         let signed = ["--aws-sigv4", "aws:amz:us-east-1:s3", "-u", &pair];
-        // This curl signs no more than it is told.
+        // This curl version does not add the payload hash header itself.
         let told = ["-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"];
         let how = [&["-sfm", "20", "--cacert", &ca], &signed[..], &told].concat();
         output(Path::new("curl"), &[&how[..], args, &[&at]].concat())

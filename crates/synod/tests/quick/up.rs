@@ -1,4 +1,4 @@
-//! `synod up`, on its ports, in a network namespace of the test's own.
+//! `synod up` on its default ports, in a private network namespace.
 
 use crate::common;
 
@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 use synod_testkit::{require_root, scaled, wait_until};
 
-/// Brings the namespace's loopback up, then becomes the command.
+/// Brings up the namespace's loopback interface, then execs the command.
 const IN_NAMESPACE: &str = "import fcntl, os, socket, struct, sys
 fcntl.ioctl(socket.socket(), 0x8914, struct.pack('16sH14s', b'lo', 0x1, b''))
 os.execv(sys.argv[1], sys.argv[1:])";
@@ -22,7 +22,7 @@ struct Up {
 }
 
 impl Up {
-    /// Until it says so.
+    /// Starts `synod up`, and waits until it prints the given text.
     fn start(dir: &Path, more: &[&str], until: &str) -> Up {
         require_root("create a network namespace");
         let log = dir.join("up.log");
@@ -56,7 +56,7 @@ impl Up {
         }
     }
 
-    /// A command beside it.
+    /// Runs a command in the same network namespace.
     fn run(&self, args: &[&str]) -> String {
         let (pid, synod) = (self.process.id().to_string(), env!("CARGO_BIN_EXE_synod"));
         let inside = [&["--net", "-t", &pid, synod][..], args].concat();
@@ -65,7 +65,7 @@ impl Up {
         out
     }
 
-    /// Nodes that run, by what they were started with.
+    /// Counts the running nodes by their command lines.
     fn nodes(&self) -> usize {
         let dir = self.dir.to_str().expect("a path");
         let all = std::fs::read_dir("/proc").expect("/proc").flatten();
@@ -73,7 +73,7 @@ impl Up {
         lines.filter(|l| l.contains("server\0") && l.contains(dir)).count()
     }
 
-    /// Its nodes go with it.
+    /// Signals `synod up`, and asserts that its nodes exit too.
     fn end(mut self, signal: &str) {
         assert!(self.nodes() >= 2);
         let pid = self.process.id().to_string();
@@ -88,7 +88,7 @@ impl Up {
 }
 
 #[test]
-fn up_goes_on_without_a_damaged_node_and_takes_its_nodes_with_it() {
+fn up_tolerates_damaged_node_and_stops_nodes_on_exit() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = &folder.path().join("my data");
     std::fs::create_dir(dir).expect("a folder");
@@ -122,9 +122,10 @@ fn up_goes_on_without_a_damaged_node_and_takes_its_nodes_with_it() {
     up.end("KILL");
 }
 
-/// Beside another cluster, and again where its members know each other.
+/// A port offset allows a second cluster. Restarts must reuse it, because the members know each
+/// other's ports.
 #[test]
-fn up_keeps_the_ports_that_it_was_given() {
+fn up_remembers_its_port_offset() {
     let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path();
     let endpoints = "SYNOD_ENDPOINTS=127.0.0.1:3379,127.0.0.1:23379,127.0.0.1:33379";
@@ -144,9 +145,9 @@ fn up_keeps_the_ports_that_it_was_given() {
     assert!(!ok && err.contains("a cluster with --port-offset 1000"), "{err}");
 }
 
-/// Somebody reads the first lines only, or the terminal is closed.
+/// For example, the reader takes only the first lines, or the terminal is closed.
 #[test]
-fn up_goes_on_when_nobody_reads() {
+fn up_survives_closed_stdout() {
     require_root("create a network namespace");
     let folder = tempfile::tempdir().expect("a folder");
     let dir = folder.path();
@@ -178,7 +179,7 @@ fn up_goes_on_when_nobody_reads() {
 }
 
 #[test]
-fn a_wrong_setting_ends_up_with_what_is_wrong() {
+fn up_exits_with_error_on_invalid_setting() {
     let folder = tempfile::tempdir().expect("a folder");
     let mut up = Up::start(folder.path(), &["--", "--election-ms", "10"], "three times");
     assert!(!up.process.wait().expect("it ends").success());

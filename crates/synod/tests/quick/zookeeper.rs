@@ -1,4 +1,4 @@
-//! ZooKeeper's protocol, message by message, over the socket of a real node.
+//! Wire-level tests of the ZooKeeper protocol against a real node.
 
 use crate::common::http::http;
 use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
@@ -8,7 +8,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use synod_testkit::wait_until;
 
-/// One of each kind.
+/// Returns one request of each kind.
 pub fn requests() -> Vec<Vec<u8>> {
     let delete = |part: Message| part.text("/a").int(-1);
     let part = |message: Message, kind: i32| message.int(kind).bytes(&[0]).int(-1);
@@ -33,10 +33,10 @@ fn node() -> (Cluster, String) {
 }
 
 #[test]
-fn an_event_comes_before_the_answer_that_shows_its_change() {
+fn watch_event_precedes_response_that_shows_the_change() {
     let (_node, at) = node();
     let mut client = Client::connect(&at, 0, &[0; 16]);
-    // All at once, and answered in order.
+    // The requests are pipelined, and the responses arrive in order.
     client.send(create(1, "/a", 0));
     client.send(Message::request(2, 4).text("/a").bytes(&[1]));
     client.send(Message::request(3, 5).text("/a").text("new").int(0));
@@ -56,7 +56,7 @@ fn an_event_comes_before_the_answer_that_shows_its_change() {
     assert_eq!(changed, set);
     let ((xid, _, error), mut answer) = client.reply();
     assert_eq!((xid, error, answer.text().as_str()), (4, 0, "/a/n-0000000000"));
-    // A node with a time to live is refused, and what comes behind it is not.
+    // A TTL znode is rejected, but the request after it succeeds.
     assert_eq!(
         [client.reply().0, client.reply().0].map(|(xid, _, e)| (xid, e)),
         [(5, -6), (-2, 0)]
@@ -64,7 +64,7 @@ fn an_event_comes_before_the_answer_that_shows_its_change() {
 }
 
 #[test]
-fn a_session_goes_on_with_its_password_alone() {
+fn resuming_a_session_requires_its_password() {
     let (_node, at) = node();
     let mut before = Client::connect(&at, 0, &[0; 16]);
     before.send(create(1, "/mine", 1));
@@ -89,7 +89,7 @@ fn a_session_goes_on_with_its_password_alone() {
 }
 
 #[test]
-fn the_tree_and_its_clients_troubles_are_shown() {
+fn http_api_shows_tree_and_client_problems() {
     let (node, at) = node();
     let get = |path: &str| {
         let (status, text) = http(&node.endpoint(0), "GET", path, "");
@@ -127,9 +127,9 @@ fn the_tree_and_its_clients_troubles_are_shown() {
     assert!(found["warnings"].to_string().contains("asks for what is not built"), "{found}");
 }
 
-/// Curator makes containers for each of its locks.
+/// Curator creates a container znode for each of its locks.
 #[test]
-fn containers_are_made_while_a_member_is_away_and_a_first_client_is_told_of() {
+fn tree_needs_all_members_but_containers_do_not() {
     let mut cluster = Cluster::prepare(3, &[]);
     let at: Vec<String> = free_ports(3).iter().map(|port| format!("127.0.0.1:{port}")).collect();
     for (node, at) in cluster.nodes.iter_mut().zip(&at) {
@@ -185,7 +185,7 @@ fn secure_node() -> Node {
 }
 
 #[test]
-fn watch_events_need_a_role_that_may_read_the_znode() {
+fn watch_events_require_read_permission() {
     let node = secure_node();
     let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
     for client in [&mut ann, &mut guest] {
@@ -207,7 +207,7 @@ fn watch_events_need_a_role_that_may_read_the_znode() {
 }
 
 #[test]
-fn counting_descendants_needs_the_right_to_read_them() {
+fn counting_descendants_requires_read_permission() {
     let node = secure_node();
     node.admin("role grant-permission app read synod/zookeeper/");
     let mut ann = node.connect("ann");
@@ -219,7 +219,7 @@ fn counting_descendants_needs_the_right_to_read_them() {
 }
 
 #[test]
-fn an_acl_hides_the_events_of_a_multi_that_deletes_its_znode() {
+fn acl_hides_events_of_multi_that_deletes_znode() {
     let (_node, at) = node();
     let [mut owner, mut other] = [(); 2].map(|()| Client::connect(&at, 0, &[0; 16]));
     assert_eq!(other.call(add_watch("/", true)).0, 0);
@@ -237,14 +237,14 @@ const INVALID_ACL: i32 = -114;
 const AUTH_FAILED: i32 = -115;
 
 #[test]
-fn oversized_batches_are_refused_and_the_connection_stays() {
+fn oversized_batches_are_rejected_without_closing_connection() {
     let (node, at) = node();
     let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
     assert_eq!(client.call(create(1, "/big", 0)).0, 0);
     assert_eq!(client.call(set_data("/big", &"x".repeat(1_000_000))).0, 0);
     let reads = |path: &str, count: usize| batch(22, (0..count).map(|_| get_data(path)));
     assert_eq!(client.call(reads("/big", 2_000)).0, BAD_ARGUMENTS);
-    // More often than there are permits for large responses: each is given back.
+    // Repeat more often than there are permits for large responses, to check that each is released.
     for _ in 0..10 {
         assert_eq!(client.call(reads("/big", 9)).0, BAD_ARGUMENTS);
     }
@@ -258,7 +258,7 @@ fn oversized_batches_are_refused_and_the_connection_stays() {
 }
 
 #[test]
-fn a_client_that_does_not_read_delays_nobody_else() {
+fn slow_reader_does_not_block_other_clients() {
     let (_node, at) = node();
     let [mut slow, mut other] = [(); 2].map(|()| Client::with_timeout(&at, 0, &[0; 16], 40_000));
     assert_eq!(slow.call(create(1, "/big", 0)).0, 0);
@@ -275,7 +275,7 @@ fn a_client_that_does_not_read_delays_nobody_else() {
 }
 
 #[test]
-fn long_child_lists_are_whole_or_refused() {
+fn long_child_lists_are_complete_or_rejected() {
     let (_node, at) = node();
     let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
     assert_eq!(client.call(create(1, "/q", 0)).0, 0);
@@ -306,7 +306,7 @@ fn acls_and_credentials_are_bounded() {
     for n in (0..16).chain([0]) {
         assert_eq!(client.call(add_auth(&credentials(n))).0, 0);
     }
-    // Each of these small operations stands for 15 kB of ids.
+    // Each of these small operations expands to 15 kB of ids.
     let creates = batch(14, (0..1_000).map(|n| create_private(&format!("/n{n}"))));
     assert_eq!(client.call(creates).0, BAD_ARGUMENTS);
     assert_eq!(client.call(get_data("/n0")).0, -101, "the multi has failed");
@@ -317,7 +317,7 @@ fn acls_and_credentials_are_bounded() {
 }
 
 #[test]
-fn watches_on_too_many_bytes_of_paths_end_the_connection() {
+fn exceeding_watch_path_byte_limit_closes_connection() {
     let (_node, at) = node();
     let mut client = Client::with_timeout(&at, 0, &[0; 16], 40_000);
     let watch = |n: usize| add_watch(&format!("/{n}{}", "x".repeat(1_000_000)), true);
@@ -330,7 +330,7 @@ fn watches_on_too_many_bytes_of_paths_end_the_connection() {
 }
 
 #[test]
-fn open_connections_follow_their_own_user_only() {
+fn user_changes_affect_only_that_users_connections() {
     let node = secure_node();
     node.admin("user grant-role guest root");
     let [mut root, mut ann, mut guest] = ["root", "ann", "guest"].map(|user| node.connect(user));
@@ -354,7 +354,7 @@ fn open_connections_follow_their_own_user_only() {
 }
 
 #[test]
-fn refusals_by_roles_and_acls_are_audited() {
+fn role_and_acl_denials_are_audited() {
     let node = secure_node();
     let [mut root, mut ann] = ["root", "ann"].map(|user| node.connect(user));
     assert_eq!(root.call(add_auth("owner:secret")).0, 0);

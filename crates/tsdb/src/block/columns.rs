@@ -228,7 +228,7 @@ mod tests {
         chunk.seal().data
     }
 
-    /// Bytes of columns; they give the chunk again.
+    /// Packs the samples into columns, checks the round trip and returns the packed size.
     fn packed(samples: &[(i64, f64)]) -> Option<usize> {
         let data = chunk_of(samples);
         let packed = pack(&data)?;
@@ -267,7 +267,7 @@ mod tests {
     }
 
     #[test]
-    fn what_series_are_like_takes_few_bytes() {
+    fn typical_series_pack_into_few_bytes() {
         let stale = f64::from_bits(SPECIAL[0]);
         let cases = [
             ("a constant", 20, every_minute(|_| 7.25)),

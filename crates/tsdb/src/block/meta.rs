@@ -152,8 +152,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_ulids() {
-        // The example of the ULID's specification.
+    fn block_ids_are_ulids() {
+        // The example from the ULID specification.
         let id: BlockId = "01ARZ3NDEKTSV4RRFFQ69G5FAV".parse().expect("a ULID");
         assert_eq!(id.to_string(), "01ARZ3NDEKTSV4RRFFQ69G5FAV");
         assert_eq!(id.0 >> 80, 1_469_922_850_259);

@@ -39,7 +39,7 @@ fn series_are_found_by_their_labels() {
 }
 
 #[test]
-fn what_is_out_of_order_or_too_much_is_refused() {
+fn out_of_order_or_over_limit_writes_fail() {
     let mut head = Head::new(Limits { series: 1, labels: 2, ..Limits::default() });
     let id = head.series(&Labels::new([("a", "b")])).expect("room");
     assert_eq!(head.append(id, sample(10, 1.0)), Ok(AppendOutcome::InOrder));
@@ -53,13 +53,14 @@ fn what_is_out_of_order_or_too_much_is_refused() {
 }
 
 #[test]
-fn who_is_refused_leaves_nothing_behind() {
+fn rejected_write_leaves_no_series_behind() {
     let mut head = Head::new(Limits { series: 3, ..Limits::default() });
     let named = |name: &str| Labels::new([("a", name), ("common", "x")]);
     let kept = head.series(&named("kept")).expect("room");
     head.append(kept, sample(10_000, 1.0)).expect("in order");
     let before = head.stats();
-    // Two were given the same one: it stays until both gave it back, or one has a sample.
+    // Two writers hold the same series. It stays until both release it, or for good once one
+    // appends a sample.
     let [one, two] = [(); 2].map(|()| head.series(&named("new")).expect("room"));
     let other = head.series(&named("other")).expect("room");
     assert_eq!(head.series(&named("more")), Err(AppendError::TooManySeries(3)));
@@ -68,11 +69,11 @@ fn who_is_refused_leaves_nothing_behind() {
     assert_eq!(head.release(&[two, other, other]), [other]);
     assert_eq!((head.stats().series, head.stats().pairs), (2, before.pairs + 1));
     assert_eq!(head.append(other, sample(10_000, 1.0)), Err(AppendError::SeriesGone));
-    // A cut meanwhile leaves one to whom it was given.
+    // Truncation keeps an empty series that a writer still holds.
     let waiting = head.series(&named("waiting")).expect("room");
     assert_eq!(head.trim(0..head.slots(), 0, false), 0);
     assert_eq!(head.release(&[waiting]), [waiting]);
-    // What was another's is found again by all its labels.
+    // A series in a reused slot is found by all its labels.
     let more = head.series(&named("more")).expect("room again");
     head.append(more, sample(10_000, 1.0)).expect("in order");
     let found = head.select(&[matcher("common", "=", "x")], 0, 20_000).expect("whole");
@@ -81,7 +82,7 @@ fn who_is_refused_leaves_nothing_behind() {
 }
 
 #[test]
-fn what_is_old_goes() {
+fn series_older_than_retention_are_dropped() {
     let mut head = head();
     let first = head.series(&Labels::new([("__name__", "up"), ("job", "a")])).expect("there");
     let before = head.stats();
@@ -91,7 +92,7 @@ fn what_is_old_goes() {
     assert!(head.stats().chunk_bytes < before.chunk_bytes);
     assert_eq!(head.label_values("job"), ["late"]);
     assert_eq!(head.append(first, sample(9_999, 1.0)), Err(AppendError::SeriesGone));
-    // Its place is taken by others, which it must not be mistaken for.
+    // The slot is reused, and the old ID must not refer to the new series.
     let next = head.series(&Labels::new([("job", "next")])).expect("room");
     assert_eq!(head.append(next, sample(9_999, 2.0)), Ok(AppendOutcome::InOrder));
     assert_eq!(head.append(first, sample(10_000, 1.0)), Err(AppendError::SeriesGone));
@@ -102,13 +103,13 @@ fn what_is_old_goes() {
 }
 
 #[test]
-fn late_samples_are_taken_within_the_window_and_seen_in_their_place() {
+fn late_samples_within_window_are_returned_in_order() {
     let mut head = Head::new(Limits { out_of_order: 1_000, ..Limits::default() });
     let id = head.series(&Labels::new([("a", "b")])).expect("room");
     for at in [1_000, 2_000, 3_000] {
         assert_eq!(head.append(id, sample(at, 0.0)), Ok(AppendOutcome::InOrder));
     }
-    // More than a chunk of late ones is made of.
+    // More late samples than fit in one chunk.
     for at in (2_001..2_999).rev() {
         assert_eq!(head.append(id, sample(at, 1.0)), Ok(AppendOutcome::OutOfOrder));
     }
@@ -120,11 +121,11 @@ fn late_samples_are_taken_within_the_window_and_seen_in_their_place() {
     assert_eq!(times, (2_000..2_999).chain([3_000]).collect::<Vec<_>>());
     let held = head.stats().chunk_bytes;
     assert!((998 * 16..999 * 16 + 200).contains(&held), "{held} bytes");
-    // One that is in order at the same time counts for more.
+    // An in-order sample with the same timestamp takes precedence.
     assert_eq!(head.append(id, sample(2_000, 9.0)), Ok(AppendOutcome::OutOfOrder));
     let found = head.select(&[matcher("a", "=", "b")], 2_000, 2_000).expect("whole");
     assert_eq!(found[0].samples, [sample(2_000, 0.0)]);
-    // A series may begin late.
+    // A new series may start in the past.
     let other = head.series(&Labels::new([("a", "c")])).expect("room");
     assert_eq!(head.append(other, sample(2_500, 1.0)), Ok(AppendOutcome::InOrder));
     head.trim(0..head.slots(), 3_000, false);
@@ -132,7 +133,7 @@ fn late_samples_are_taken_within_the_window_and_seen_in_their_place() {
 }
 
 #[test]
-fn without_a_window_the_old_is_refused() {
+fn old_samples_are_rejected_without_window() {
     let hour = 3_600_000;
     let mut head = Head::new(Limits::default());
     let id = |head: &mut Head, n: &str| head.series(&Labels::new([("n", n)])).expect("room");
@@ -146,7 +147,7 @@ fn without_a_window_the_old_is_refused() {
 }
 
 #[test]
-fn memory_that_no_block_frees_is_bounded() {
+fn head_memory_is_bounded() {
     let mut head = Head::new(Limits { head_bytes: 10_000, ..Limits::default() });
     let id = head.series(&Labels::new([("a", "b")])).expect("room");
     let refused = (0..)
@@ -154,10 +155,10 @@ fn memory_that_no_block_frees_is_bounded() {
     let refused = refused.expect("it ends");
     let held = head.stats().chunk_bytes;
     assert!((10_000..16_000).contains(&held), "{held} bytes");
-    // Late ones count, too.
+    // The limit applies to late samples too.
     head.set_limits(Limits { out_of_order: 1_000, ..head.limits() });
     assert_eq!(head.append(id, sample(refused - 9, 1.0)), Err(AppendError::HeadFull(10_000)));
-    // Nothing of the old is lost, and there is room again when it is in a block.
+    // No existing samples are lost, and there is room again once they move to a block.
     assert_eq!(head.select(&[], 0, i64::MAX).expect("whole")[0].samples.len() as i64, refused);
     head.trim(0..head.slots(), refused, true);
     let id = head.series(&Labels::new([("a", "b")])).expect("room");

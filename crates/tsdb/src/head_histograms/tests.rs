@@ -9,12 +9,12 @@ fn histogram(text: &str) -> Arc<Histogram> {
     Arc::new(read_histogram(text).expect(text).0)
 }
 
-/// How a counter's histogram goes on: how much later, and what is added.
+/// Generates the steps of a counter histogram: the time delta and the increment.
 fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
     let buckets = || prop::collection::btree_map(-300i32..300, 1u32..1_000, 0..6);
     let one = (1i64..1 << 20, 0usize..30, buckets(), buckets(), 0u32..9, prop::num::f64::NORMAL);
     let made = one.prop_map(|(step, special, positive, negative, zero, sum)| {
-        // Now and then counts that are not whole, another layout, a reset, a gauge.
+        // Occasionally use fractional counts, another layout, a reset or a gauge.
         let factor = if special == 1 { 0.3 } else { 1.0 };
         let counts = |b: std::collections::BTreeMap<i32, u32>| -> Vec<(i32, f64)> {
             b.into_iter().map(|(i, count)| (i, f64::from(count) * factor)).collect()
@@ -43,7 +43,7 @@ fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
     prop::collection::vec(made, 1..40)
 }
 
-/// Each that is like the one before grows from it.
+/// Accumulates the steps: each histogram adds to the previous one if their layouts match.
 fn grown(start: i64, steps: Vec<(i64, Histogram)>) -> Vec<HistogramSample> {
     let mut all: Vec<HistogramSample> = Vec::new();
     let mut at = start;
@@ -97,7 +97,7 @@ proptest! {
         let all = grown(start, steps);
         let chunks = encode_histograms(&all);
         same(&decoded(&chunks), &all)?;
-        // Ascending, and resets only where a chunk begins.
+        // Chunks are in time order, and resets occur only at the start of a chunk.
         prop_assert!(chunks.is_sorted_by(|a, b| a.1.last < b.1.first));
         let found = decoded(&chunks);
         for pair in found.windows(2) {
@@ -153,7 +153,7 @@ fn head() -> Head {
     Head::new(Limits { block_range: 100_000, ..Limits::default() })
 }
 
-/// What there is of all series: times and texts, numbers among them.
+/// Renders the floats and histograms of all series as text, with timestamps.
 fn held(head: &Head) -> Vec<String> {
     let of = |s: Series| {
         let mut all: Vec<(i64, String)> =
@@ -169,7 +169,7 @@ fn held(head: &Head) -> Vec<String> {
 }
 
 #[test]
-fn a_series_takes_both_kinds_in_order() {
+fn series_accepts_floats_and_histograms_in_order() {
     let mut head = head();
     let id = head.series(&labels("m")).expect("room");
     let one = histogram("{{count:1 sum:2 buckets:[1]}}");
@@ -198,7 +198,7 @@ fn a_series_takes_both_kinds_in_order() {
 }
 
 #[test]
-fn the_log_brings_them_back() {
+fn histograms_are_recovered_from_the_log() {
     let options = || JournalOptions { segment_bytes: 1 << 20, spares_max: 1 };
     let mut first = head();
     let (mut log, _) = SeriesLog::open(MemDisk::default(), options(), &mut first).expect("open");
@@ -206,7 +206,7 @@ fn the_log_brings_them_back() {
     for round in 1..30 {
         let at = round * 1_000;
         if round % 3 == 0 {
-            // A number of the same series.
+            // A float sample in the same series.
             first.append(id, Sample { at, value: 0.5 }).expect("in order");
             gather.add(&first, at, &[(id, 0.5)]);
             log.write(&gather.take(), 0).expect("written");

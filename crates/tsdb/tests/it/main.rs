@@ -1,4 +1,4 @@
-//! Stores over their lives.
+//! Integration tests of the time series store's lifecycle.
 
 mod block_set;
 mod common;

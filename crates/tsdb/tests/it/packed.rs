@@ -1,4 +1,4 @@
-//! Packed blocks: the same answers, and the same bytes when they are unpacked.
+//! Tests that packed blocks return the same results and unpack to the same bytes.
 
 use crate::common;
 
@@ -8,14 +8,14 @@ use synod_base::{Rng, crc32c};
 use synod_promql::{Histogram, Labels};
 use synod_tsdb::{FileReader, Limits, PackedFile, unpack};
 
-/// Blocks of a hundred seconds.
+/// A block range of 100 seconds.
 const RANGE: i64 = 100_000;
 
 fn limits() -> Limits {
     Limits { block_range: RANGE, ..Limits::default() }
 }
 
-/// Blocks of series of all kinds: decimals, floats of any bits, histograms.
+/// Returns a store whose blocks contain decimals, arbitrary floats and histograms.
 fn filled(dir: &Path) -> Store {
     let (store, mut rng) = (Store::real(dir, limits()), Rng::new(3));
     for round in 0..500 {
@@ -42,13 +42,13 @@ fn filled(dir: &Path) -> Store {
     store
 }
 
-/// What is in blocks, of which the last ends there.
+/// Returns the samples up to the end of the last block.
 fn in_blocks(store: &Store) -> Model {
     let end = store.blocks.end().expect("blocks");
     part(&store.all(), &[], i64::MIN, end - 1)
 }
 
-/// Whether two folders have the same files with the same bytes.
+/// Asserts that two directories contain identical files.
 fn same_files(a: &Path, b: &Path) {
     let of = |folder: &Path| -> Vec<_> {
         let named = |f: &std::path::PathBuf| f.strip_prefix(folder).expect("below").to_owned();
@@ -59,10 +59,10 @@ fn same_files(a: &Path, b: &Path) {
 }
 
 #[test]
-fn unpacked_blocks_have_the_bytes_that_they_had() {
+fn unpacking_restores_the_original_bytes() {
     let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
-    // A second file of chunks, which large blocks have; no series refers to it.
+    // Add a second chunk file, as large blocks have. No series refers to it.
     let first = store.blocks.all()[0].dir().join("chunks");
     std::fs::copy(first.join("000001"), first.join("000002")).expect("a copy");
     drop(store);
@@ -73,14 +73,14 @@ fn unpacked_blocks_have_the_bytes_that_they_had() {
     assert_eq!(store.pack().expect("space"), 9);
     assert!(store.blocks.bytes() < bytes * 9 / 10, "{} of {bytes}", store.blocks.bytes());
     assert!(in_blocks(&store) == model);
-    // Who asked before they were packed is still answered.
+    // Readers that opened the blocks before packing still work.
     assert!(all.iter().all(|b| b.label_values("n").is_ok_and(|all| all.len() == 40)));
     for (block, old) in store.blocks.all().iter().zip(all.iter()) {
         assert!(block.is_packed() && !old.dir().exists());
         let made = unpack(block.dir(), other.path()).expect("space");
         same_files(&made, &before.join(&block.meta().ulid));
         assert!(unpack(block.dir(), other.path()).is_err(), "it is there");
-        // One that is not packed is copied.
+        // Unpacking a plain block copies it.
         let copied = unpack(&made, &other.path().join("copied")).expect("space");
         same_files(&made, &copied);
     }
@@ -91,7 +91,7 @@ fn unpacked_blocks_have_the_bytes_that_they_had() {
 }
 
 #[test]
-fn unpacked_beside_the_packed_ones_they_are_what_an_older_program_needs() {
+fn blocks_unpacked_in_place_allow_downgrade() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     store.pack().expect("space");
@@ -104,7 +104,7 @@ fn unpacked_beside_the_packed_ones_they_are_what_an_older_program_needs() {
     let store = Store::real(dir.path(), limits());
     let plain = store.blocks.all().iter().filter(|b| !b.is_packed()).count();
     assert!(plain == 9 && in_blocks(&store) == model);
-    // Who forgets to delete the packed ones does not have them twice.
+    // If the packed blocks are not deleted, no block is loaded twice.
     let damaged = other.path().join(all[0].dir().file_name().expect("a name")).join("packed");
     std::fs::write(&damaged, b"nothing").expect("a file");
     let store = Store::real(other.path(), limits());
@@ -114,13 +114,14 @@ fn unpacked_beside_the_packed_ones_they_are_what_an_older_program_needs() {
 }
 
 #[test]
-fn packed_blocks_become_larger_ones_that_are_packed_too() {
+fn compacted_packed_blocks_stay_packed() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     let all = store.blocks.all();
     store.pack().expect("space");
     let (model, bytes, end) = (in_blocks(&store), store.blocks.bytes(), store.blocks.end());
-    // Not before the whole of it is old enough: until it is packed it would take more.
+    // Compaction waits until the whole result is old enough to pack, because it would use more
+    // space until then.
     for pack_after in [0, 8 * RANGE] {
         let limits = Limits { pack_after, ..limits() };
         assert_eq!(store.blocks.compaction_bytes(&limits), 0);
@@ -159,14 +160,14 @@ fn blocks_are_packed_when_they_are_old_enough() {
 }
 
 #[test]
-fn a_crash_leaves_one_form_or_the_other() {
+fn crash_during_packing_leaves_one_valid_form() {
     let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     copy(dir.path(), other.path());
     store.pack().expect("space");
     let (all, model) = (store.blocks.all(), in_blocks(&store));
     drop(store);
-    // The first was not renamed yet; of the second the old files did not go.
+    // The first block was not renamed yet. The second block's old files were not deleted.
     let (first, second) = (&all[0], &all[1]);
     let old = |name: &str| other.path().join(name);
     let plain = dir.path().join(&first.meta().ulid);
@@ -183,7 +184,7 @@ fn a_crash_leaves_one_form_or_the_other() {
 }
 
 #[test]
-fn the_old_form_goes_only_if_the_packed_one_is_whole() {
+fn plain_files_are_deleted_only_if_packed_is_intact() {
     let (dir, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("one"));
     let store = filled(dir.path());
     copy(dir.path(), other.path());
@@ -222,11 +223,11 @@ fn the_old_form_goes_only_if_the_packed_one_is_whole() {
 }
 
 #[test]
-fn a_block_that_cannot_be_packed_or_read_holds_up_no_others() {
+fn unpackable_or_unreadable_block_does_not_block_others() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     let all = store.blocks.all();
-    // The first cannot be written to; of the fifth the disk has lost the end.
+    // The first block is not writable, and the fifth is truncated.
     let (first, fifth) = (all[0].dir(), all[4].dir());
     std::fs::create_dir(first.join("packed")).expect("a folder");
     let chunks = std::fs::File::options().write(true).open(fifth.join("chunks/000001"));
@@ -246,7 +247,7 @@ fn a_block_that_cannot_be_packed_or_read_holds_up_no_others() {
 }
 
 #[test]
-fn what_cannot_be_packed_stays_and_is_told_once() {
+fn unpackable_block_is_kept_and_reported_once() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     let (block, model) = (store.blocks.all()[2].clone(), in_blocks(&store));
@@ -265,7 +266,7 @@ fn what_cannot_be_packed_stays_and_is_told_once() {
 }
 
 #[test]
-fn damage_beneath_the_checksums_is_told_or_read_but_never_a_panic() {
+fn corruption_with_valid_checksums_never_panics() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = filled(dir.path());
     store.pack().expect("space");
@@ -281,7 +282,7 @@ fn damage_beneath_the_checksums_is_told_or_read_but_never_a_panic() {
         let part = if rng.below(2) == 0 { 8..table - 4 } else { table..bytes.len() - 4 };
         let at = part.start + rng.below(part.len() as u64) as usize;
         mutant[at] = rng.next_u64() as u8;
-        // The first group may be the only one; then its checksum holds again.
+        // Recompute the checksums. The first group's is valid again if it is the only group.
         for part in [8..table, table..bytes.len()] {
             let sum = crc32c(&mutant[part.start..part.end - 4]).to_be_bytes();
             mutant[part.end - 4..part.end].copy_from_slice(&sum);

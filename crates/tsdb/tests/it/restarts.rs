@@ -1,7 +1,7 @@
-//! A store over many lives against a plain model: whatever happens between (crashes, blocks
-//! that cannot be written, damaged files), what was acknowledged and synced is there, nothing
-//! is there with another value, nothing that was never sent. `SYNOD_SEED=n` runs one seed,
-//! `SYNOD_SEEDS=n` as many, from `SYNOD_FROM` on.
+//! Checks a store against a simple model across restarts, crashes, failed block writes and corrupt
+//! files. Every acknowledged and synced sample must be present with its value, and no other samples
+//! may appear unless they were sent. `SYNOD_SEED=n` runs one seed. `SYNOD_SEEDS=n` runs n seeds,
+//! starting at `SYNOD_FROM`.
 
 use crate::common;
 
@@ -22,23 +22,23 @@ const STEPS: usize = 110;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Value {
-    /// The bits.
+    /// The float's bits.
     Number(u64),
-    /// Which of [`histogram`].
+    /// The number of the generated histogram.
     Native(u64),
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     value: Value,
-    /// The log was synced with it.
+    /// Whether the sample was synced to the log.
     synced: bool,
     late: bool,
 }
 
 type Model = BTreeMap<Labels, BTreeMap<i64, Sent>>;
 
-/// What waits for the log, and of whom it is.
+/// A batch waiting for the log, and the series and timestamps in it.
 type Waiting = (LogBatch, Vec<(Labels, i64)>);
 
 fn number(name: &str) -> Option<u64> {
@@ -49,7 +49,7 @@ fn labels(n: u64) -> Labels {
     Labels::new([("__name__", "m"), ("job", &format!("j{}", n % 3)), ("n", &n.to_string())])
 }
 
-/// Some hundred that differ, of few layouts.
+/// Generates one of several hundred distinct histograms with a few layouts.
 fn histogram(n: u64) -> Histogram {
     let buckets = (0..1 + n % 5).map(|i| (i as i32 * 2 - 3, (n + i) as f64)).collect();
     Histogram {
@@ -60,7 +60,7 @@ fn histogram(n: u64) -> Histogram {
     }
 }
 
-/// What a series has: its samples of both kinds by their times.
+/// Returns a series' floats and histograms by timestamp.
 fn of(series: &Series) -> BTreeMap<i64, Value> {
     let (numbers, natives) = (&series.samples, &series.histograms);
     assert!(numbers.is_sorted_by(|a, b| a.at < b.at), "{}", series.labels);
@@ -69,7 +69,7 @@ fn of(series: &Series) -> BTreeMap<i64, Value> {
         numbers.iter().map(|s| (s.at, Value::Number(s.value.to_bits()))).collect();
     for h in natives {
         let n = h.value.sum as u64;
-        // Buckets without counts, and what is known of resets, may differ.
+        // Empty buckets and reset hints may differ.
         let same = h.value.same_data(&histogram(n));
         assert!(same, "a histogram that was never sent: {:?}", h.value);
         let twice = all.insert(h.at, Value::Native(n));
@@ -82,7 +82,7 @@ fn options() -> JournalOptions {
     JournalOptions { segment_bytes: 64 << 10, spares_max: 1 }
 }
 
-/// What one process has.
+/// The state of one process.
 struct Life {
     head: RwLock<Head>,
     blocks: BlockSet,
@@ -91,7 +91,7 @@ struct Life {
     gather: LogBuffer,
     noted: Vec<(Labels, i64)>,
     waiting: Vec<Waiting>,
-    /// What is older is in blocks, as the log is told.
+    /// Older samples are in blocks, as far as the log knows.
     in_blocks: i64,
 }
 
@@ -127,7 +127,7 @@ impl Life {
     }
 }
 
-/// See the file's header.
+/// The simulation state: the store and the model that it is checked against.
 struct World {
     rng: Rng,
     dir: tempfile::TempDir,
@@ -135,7 +135,7 @@ struct World {
     limits: Limits,
     model: Model,
     life: Option<Life>,
-    /// The newest time that anything was sent with.
+    /// The newest timestamp sent so far.
     clock: i64,
     every: i64,
     blocks_made: usize,
@@ -147,7 +147,7 @@ impl World {
         let mut rng = Rng::new(seed);
         let block_range = [60_000, 200_000, 700_000][rng.below(3) as usize];
         let out_of_order = [0, 0, block_range / 3, block_range * 3][rng.below(4) as usize];
-        // Nothing is to end by age.
+        // Long enough that nothing expires.
         let retention = 100 * 86_400_000;
         let limits = Limits {
             block_range,
@@ -172,7 +172,7 @@ impl World {
         self.rng.below(one_in) == 0
     }
 
-    /// Some series get some samples.
+    /// Appends random samples to a few series.
     fn append(&mut self) {
         let (first, count) = (self.rng.below(SERIES), 1 + self.rng.below(6));
         let rounds = 1 + self.rng.below(90);
@@ -213,7 +213,7 @@ impl World {
                     taken.push((id, value));
                 }
                 Ok(AppendOutcome::OutOfOrder) => {
-                    // Of two of one time the first counts.
+                    // The first sample for a timestamp wins.
                     times.entry(at).or_insert(Sent { late: true, ..sent });
                     late.push((id, value));
                 }
@@ -248,7 +248,7 @@ impl World {
         life.gather.add_histograms(life.head.get_mut().expect("no panic"), at, &taken);
     }
 
-    /// What was taken waits for the log.
+    /// Queues the accepted samples for the log.
     fn gather(&mut self) {
         let life = self.life();
         let batch = life.gather.take();
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// Some or all of what waits is synced, and segments are dropped.
+    /// Syncs some or all queued batches and drops old segments.
     fn sync(&mut self, all: bool) {
         self.gather();
         let most = if all { u64::MAX } else { self.rng.below(3) };
@@ -282,7 +282,7 @@ impl World {
         }
     }
 
-    /// Bytes that there is room for: a block or two, or none.
+    /// Sometimes limits free disk space to at most a block or two.
     fn narrow(&mut self) {
         let room = if self.chance(3) { self.rng.below(6_000) as i64 } else { i64::MAX };
         self.room.store(room, Ordering::Relaxed);
@@ -297,7 +297,7 @@ impl World {
             match life.blocks.cut(&life.head, now) {
                 Ok(None) => break "all that was due",
                 Ok(Some(until)) => {
-                    // The log may hear of it later, or never.
+                    // The log may learn of the new block later, or never.
                     if tells {
                         life.in_blocks = until;
                     }
@@ -318,14 +318,14 @@ impl World {
         let limits = Limits { pack_after: limits.block_range * 2, ..limits };
         let life = self.life();
         while life.blocks.compact(&limits, now).unwrap_or(false) {}
-        // Not by chance, so that seeds stay what they were.
+        // Avoid the random generator here, so that existing seeds keep their behaviour.
         if now % 2 == 0 {
             while life.blocks.pack(&limits, now).unwrap_or(false) {}
         }
         self.story.push("compacted".into());
     }
 
-    /// Ends this life, cleanly or not, and begins another.
+    /// Restarts the store after a clean shutdown or a crash.
     fn again(&mut self) {
         let clean = self.chance(2);
         if clean {
@@ -340,10 +340,12 @@ impl World {
         }
         self.room.store(i64::MAX, Ordering::Relaxed);
         let spills = !self.chance(6);
-        // Blocks' names say when they were made: no two lives make some at one moment.
+        // Block IDs contain the creation time, so two processes must not create blocks at the same
+        // instant.
         self.clock += 1;
         if !spills {
-            // Who goes without them lets no later life find them.
+            // A process that does not spill removes the chunk files, so that no later process finds
+            // them.
             let _ = std::fs::remove_dir_all(self.dir.path().join("head"));
         }
         self.story.push(format!("clean: {clean}; spills: {spills}"));
@@ -355,13 +357,13 @@ impl World {
         let none = BTreeMap::new();
         for (labels, times) in &mut self.model {
             let there = there.get(labels).unwrap_or(&none);
-            // What was not synced may be gone.
+            // Unsynced samples may be lost.
             times.retain(|at, sent| sent.synced || there.contains_key(at));
         }
         self.check(&[], i64::MIN, i64::MAX);
     }
 
-    /// Something befalls the files of full chunks.
+    /// Randomly corrupts or deletes the spilled chunk files.
     fn damage(&mut self) {
         let Ok(folder) = std::fs::read_dir(self.dir.path().join("head")) else { return };
         let mut files: Vec<_> = folder.map(|entry| entry.expect("an entry").path()).collect();
@@ -387,7 +389,7 @@ impl World {
         }
     }
 
-    /// What the store says is what was sent.
+    /// Checks that the store's contents match the model.
     fn check(&mut self, matchers: &[Matcher], from: i64, to: i64) {
         let found = self.life().select(matchers, from, to);
         let mut found: BTreeMap<_, _> = found.iter().map(|s| (s.labels.clone(), of(s))).collect();
@@ -449,7 +451,7 @@ fn run(seed: u64) -> usize {
     world.blocks_made
 }
 
-/// Runs a seed; a failure says which.
+/// Runs one seed and prints it on failure.
 fn check(seed: u64) -> usize {
     let done = std::panic::catch_unwind(|| run(seed));
     done.unwrap_or_else(|panic| {
@@ -460,13 +462,13 @@ fn check(seed: u64) -> usize {
 
 /// Seeds that found bugs.
 #[test]
-fn regressions() {
-    // Two late samples of one time: another life took the other for the first.
+fn regression_seeds_pass() {
+    // Two late samples share a timestamp. The first must still win after a restart.
     check(172);
 }
 
 #[test]
-fn what_was_acknowledged_stays_over_many_lives() {
+fn acknowledged_samples_survive_restarts_and_crashes() {
     if let Some(seed) = number("SYNOD_SEED") {
         check(seed);
         return;

@@ -1,5 +1,6 @@
-//! Transfers between accounts in three cells, whose calls are late or lost and whose drivers die:
-//! no money is made or lost, whoever is answered finds it so, and no lock stays.
+//! Transfers between accounts in three shards, with delayed or lost calls and crashing
+//! coordinators. The total must be conserved, every read must see that total, and no lock may
+//! remain.
 
 mod simulation;
 
@@ -13,7 +14,7 @@ fn play(seed: u64) -> Result<World, String> {
 
 #[cfg(not(feature = "planted"))]
 #[test]
-fn money_is_neither_made_nor_lost() {
+fn transfers_conserve_total_balance() {
     let (mut done, mut unknown) = (0, 0);
     for seed in 0..200 {
         let world = play(seed).unwrap_or_else(|broken| panic!("{broken}"));

@@ -1,4 +1,4 @@
-//! Three cells that always agree, a network that does not deliver, and clients.
+//! A simulation of three shards with perfect consensus, an unreliable network, and clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::{Rng, planted};
@@ -11,33 +11,33 @@ type Ms = u64;
 const ACCOUNTS: [&str; 6] = ["a/0", "a/1", "b/0", "b/1", "c/0", "c/1"];
 const EACH: i64 = 100;
 const CLIENTS: usize = 5;
-/// How long a transaction may be decided, and how long clients begin new ones.
+/// The deadline for deciding a transaction, and how long clients start new ones.
 const UNTIL: Ms = 1_000;
 const BUSY: Ms = 6_000;
-/// A lease of the second cell, to which transfers bind a receipt; it is never renewed.
+/// A lease in the second shard, to which transfers attach a receipt. It is never renewed.
 const LEASE: i64 = 7;
 const RECEIPT: &str = "b/receipt";
 const LEASE_TTL: i64 = 1;
 /// Time enough for everything to settle.
 const END: Ms = 20_000;
 
-/// Who waits for a cell's answer.
+/// The recipient of a shard's response.
 #[derive(Clone, Debug)]
 enum Asker {
-    /// This client, in this life of its driver; and the place of the answer.
+    /// The client, its coordinator's incarnation, and the response's position.
     Client(usize, u64, usize),
-    /// The leader of the part's cell, for the part's home.
+    /// The leader of a participant shard, waiting for the transaction's home shard.
     Leader(u32, TxnPart),
     Nobody,
 }
 
 enum Event {
-    /// A command comes to a cell. The answer goes to the asker unless it gave up.
+    /// A command arrives at a shard. The response goes to the requester unless it timed out.
     Apply(u32, Command, Asker),
     Answer(Asker, ProposalResult),
-    /// The client goes on.
+    /// The client takes its next step.
     Go(usize),
-    /// The leaders look for parts that were left, and for decisions nobody needs.
+    /// The leaders scan for orphaned transactions and obsolete decisions.
     Look,
 }
 
@@ -46,7 +46,7 @@ struct Client {
     life: u64,
     driver: Option<TwoPhaseDriver>,
     answers: Vec<Option<ProposalResult>>,
-    /// The keys it writes; none if it only adds up.
+    /// The keys being written. Empty for a read-only sum.
     writes: Vec<&'static str>,
     given_up: Ms,
 }
@@ -57,11 +57,11 @@ pub struct World {
     events: BTreeMap<(Ms, u64), Event>,
     count: u64,
     cells: BTreeMap<u32, (StateMachine<MemStore>, u64)>,
-    /// By how much each cell's lease clock is ahead of the time.
+    /// The offset of each shard's lease clock from virtual time.
     ahead: BTreeMap<u32, i64>,
     orphans: BTreeMap<u32, OrphanTracker>,
     clients: Vec<Client>,
-    /// How often each key was written by transactions whose client knows it.
+    /// The number of acknowledged writes to each key.
     versions: BTreeMap<&'static str, i64>,
     pub committed: u64,
     pub unknown: u64,
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Runs to the end, or to the first broken promise.
+    /// Runs to the end, or to the first violated invariant.
     pub fn run(&mut self) -> Result<(), String> {
         while let Some(((at, _), event)) = self.events.pop_first() {
             self.now = at;
@@ -187,7 +187,7 @@ impl World {
         found.kvs[0].clone()
     }
 
-    /// A linearizable read; none if it has to wait.
+    /// A linearizable read. Returns `None` if it would block.
     fn read_newest(&mut self, key: &'static str) -> Option<KeyValue> {
         let state = &self.cells[&self.cell_of(key)].0;
         if state.reader().published().prepared_txns().blocks_read(&get(key).range) {
@@ -230,8 +230,8 @@ impl World {
         }
     }
 
-    /// Sends a command on its way: most arrive soon, some late, some never, and then the asker
-    /// hears that nobody knows.
+    /// Sends a command. Most arrive quickly, some late and some never. On a timeout, the requester
+    /// gets an unknown outcome.
     fn propose(&mut self, cell: u32, command: Command, asker: Asker) {
         match self.rng.below(40) {
             0 => self.after(100, 100, Event::Answer(asker, ProposalResult::Unknown)),
@@ -268,7 +268,7 @@ impl World {
         self.drive(client, Vec::new());
     }
 
-    /// A transfer that fails if either account changed, or a sum over all.
+    /// Generates a transfer that fails if either account changed, or a sum of all accounts.
     fn wish(&mut self) -> Option<(TxnRequest, Vec<&'static str>)> {
         if self.rng.one_in(4) {
             let all = ACCOUNTS.map(|key| Op::Range(get(key)));
@@ -298,7 +298,7 @@ impl World {
     }
 
     fn drive(&mut self, client: usize, answers: Vec<ProposalResult>) {
-        // Its node dies.
+        // The coordinator's node crashes.
         if self.rng.one_in(60) {
             self.clients[client].driver = None;
             self.clients[client].answers.clear();
@@ -352,7 +352,7 @@ impl World {
         }
     }
 
-    /// The second cell's lease ends when its time is up, and is granted anew while there are transfers.
+    /// Expires the second shard's lease when it is due, and grants it again while transfers run.
     fn look_at_lease(&mut self) {
         let clock = self.clock(2);
         let known = !self.cells[&2].0.expired_leases(u64::MAX, 1).is_empty();
@@ -371,7 +371,7 @@ impl World {
         }
     }
 
-    /// What the leader of each cell does from time to time.
+    /// Runs each shard leader's periodic work.
     fn look(&mut self) {
         self.look_at_lease();
         for cell in [1, 2, 3] {
@@ -382,7 +382,7 @@ impl World {
                 self.propose(part.coordinator, resolve_command(&part), Asker::Leader(cell, part.clone()));
             }
             if self.rng.one_in(40) {
-                // All members start anew: time goes on from the last stamp.
+                // All members restart, and the clock resumes from the last timestamp.
                 let stamp = self.cells[&cell].0.lease_clock();
                 self.ahead.insert(cell, stamp as i64 - self.now as i64);
                 self.orphans.insert(cell, OrphanTracker::default());

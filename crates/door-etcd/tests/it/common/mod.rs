@@ -1,4 +1,4 @@
-//! Members with their doors, in this process, on free ports.
+//! In-process members that serve the etcd API on free ports.
 
 #![allow(dead_code)] // each test uses a part
 
@@ -17,8 +17,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tonic::transport::Channel;
 
-/// A port that nobody had a moment ago, below those that the kernel gives to
-/// outgoing connections.
+/// Returns a port that was just free, below the kernel's ephemeral range.
 pub fn free() -> SocketAddr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let own = std::process::id().wrapping_mul(101);
@@ -31,7 +30,7 @@ pub fn free() -> SocketAddr {
     }
 }
 
-/// What a member is started with; starting it again takes up its data.
+/// A member's configuration. Starting it again reuses its data.
 pub struct Plan {
     pub dir: TempDir,
     pub name: String,
@@ -83,7 +82,7 @@ impl Plan {
             rebuild: false,
         };
         let handle = synod_host::start(config).await.expect("the member starts");
-        // Passwords are no secrets here.
+        // A low bcrypt cost is fine for test passwords.
         let config = EtcdConfig {
             login: LoginConfig { bcrypt_cost: 4, ..LoginConfig::default() },
             ..EtcdConfig::default()
@@ -99,7 +98,7 @@ impl Plan {
     }
 }
 
-/// A member that runs.
+/// A running member.
 pub struct Node {
     pub handle: MemberHandle,
     serving: ServerHandle,
@@ -122,7 +121,7 @@ impl Node {
         endpoint.expect("an endpoint").connect().await.expect("the door answers")
     }
 
-    /// Until it knows a leader and the cluster knows its addresses.
+    /// Waits until the member knows a leader and has published its client URLs.
     pub async fn ready(&self) {
         let known = || {
             let published = self.handle.published();
@@ -137,12 +136,12 @@ impl Node {
         self.send(method, path, "", body).await
     }
 
-    /// A POST with more header lines.
+    /// Sends a POST with extra headers.
     pub async fn post(&self, path: &str, headers: &str, body: &str) -> (u16, String) {
         self.send("POST", path, headers, body).await
     }
 
-    /// A page, with more header lines.
+    /// Sends a GET with extra headers and returns the body.
     pub async fn get_as(&self, path: &str, headers: &str) -> String {
         self.send("GET", path, headers, "").await.1
     }
@@ -162,7 +161,7 @@ impl Node {
     }
 }
 
-/// Waits until it is so.
+/// Polls until the condition holds.
 pub async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() -> F) {
     let begun = Instant::now();
     while !is().await {
@@ -171,7 +170,7 @@ pub async fn until<F: Future<Output = bool>>(what: &str, mut is: impl FnMut() ->
     }
 }
 
-/// Three members that start together, and what they were started with.
+/// Starts a three-member cluster. Returns the configurations and the members.
 pub async fn three() -> (Vec<Plan>, Vec<Node>) {
     let all: Vec<_> = ["n1", "n2", "n3"].into_iter().map(|name| (name, free())).collect();
     let plans: Vec<Plan> = all

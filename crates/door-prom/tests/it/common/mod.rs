@@ -1,4 +1,4 @@
-//! A monitor without a cluster, and servers for it to talk to.
+//! Fixtures: a standalone monitor and mock HTTP servers.
 #![allow(dead_code)]
 
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use synod_testkit::scaled;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 
-/// How long anything may take on a busy machine.
+/// Timeout for any wait, long enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub struct Fixture {
@@ -25,7 +25,7 @@ pub struct Fixture {
 }
 
 impl Fixture {
-    /// A monitor; with this configuration, if it is not empty.
+    /// Starts a monitor, with this configuration unless it is empty.
     pub fn open(config: &str) -> Fixture {
         let dir = tempfile::tempdir().expect("a folder");
         if !config.is_empty() {
@@ -34,21 +34,21 @@ impl Fixture {
         Fixture { monitor: start(dir.path(), ClusterContext::standalone()), dir }
     }
 
-    /// A monitor with such surroundings.
+    /// Starts a monitor with this configuration and environment.
     pub fn within(config: &str, around: ClusterContext) -> Fixture {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(dir.path().join("prometheus.yml"), config).expect("written");
         Fixture { monitor: start(dir.path(), around), dir }
     }
 
-    /// The page of metrics.
+    /// Returns the monitor's own metrics page.
     pub fn page(&self) -> String {
         let mut page = synod_metrics::MetricsPage::new(synod_metrics::Format::Text);
         self.monitor.write_metrics(&mut page);
         page.into_text()
     }
 
-    /// What the monitor shows of itself under this name, with or without labels.
+    /// Returns the value of one of the monitor's own metrics. The name may include labels.
     pub fn shows(&self, name: &str) -> f64 {
         let page = self.page();
         let line = page.lines().find(|l| l.starts_with(name) && !l.starts_with('#'));
@@ -56,7 +56,7 @@ impl Fixture {
         value.unwrap_or_else(|| panic!("{name} is not shown"))
     }
 
-    /// Ends it and begins anew in the same folder.
+    /// Restarts the monitor in the same directory.
     pub fn restart(&mut self) {
         self.monitor.close();
         self.monitor = start(self.dir.path(), ClusterContext::standalone());
@@ -82,7 +82,7 @@ impl Fixture {
         (answer.status(), value)
     }
 
-    /// What an instant query finds: each series' labels as JSON with its value.
+    /// Runs an instant query and returns each series' labels (as JSON) and value.
     pub async fn query(&self, query: &str) -> Vec<(String, String)> {
         let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
         let (status, body) = self.get(&format!("/api/v1/query?query={query}")).await;
@@ -94,7 +94,7 @@ impl Fixture {
         found.iter().map(one).collect()
     }
 
-    /// Asks until the answer is this.
+    /// Polls until the query returns the expected result.
     pub async fn sees(&self, query: &str, wanted: &[(&str, &str)]) {
         let begun = Instant::now();
         loop {
@@ -115,12 +115,12 @@ impl Drop for Fixture {
     }
 }
 
-/// A monitor in this folder, with the `prometheus.yml` there, if there is one.
+/// Starts a monitor in this directory, using its `prometheus.yml` if there is one.
 pub fn start(dir: &Path, around: ClusterContext) -> Monitor {
     start_with(dir, around, |_| {})
 }
 
-/// The same with other settings.
+/// Starts a monitor in this directory with modified settings.
 pub fn start_with(dir: &Path, around: ClusterContext, change: impl FnOnce(&mut Settings)) -> Monitor {
     let mut settings = Settings::in_dir(&dir.join("series"));
     change(&mut settings);
@@ -140,7 +140,7 @@ pub fn now_ms() -> i64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as i64
 }
 
-/// Answers every request so; gives where.
+/// Starts an HTTP server with this handler and returns its address.
 pub async fn serve(
     answer: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
 ) -> SocketAddr {
@@ -155,7 +155,7 @@ pub async fn serve(
     address
 }
 
-/// Answers the requests of a connection.
+/// Serves the requests of one connection.
 async fn serve_stream<S, A>(stream: S, answer: Arc<A>)
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin + Send + 'static,
@@ -171,23 +171,23 @@ where
         }
     });
     let serving = hyper::server::conn::http1::Builder::new();
-    // Whoever asked may go at any time.
+    // The client may disconnect at any time.
     let _ = serving.serve_connection(TokioIo::new(stream), service).await;
 }
 
-/// The certificates and keys of these tests.
+/// Returns the directory with the test certificates and keys.
 pub fn tls_dir() -> std::path::PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/it/tls")
 }
 
-/// Answers with this page by TLS, to those whose certificate our authority signed if
-/// `known` says so; gives where.
+/// Serves this page over TLS and returns the address. Optionally requires a client certificate
+/// signed by the test CA.
 pub async fn serve_tls(text: &'static str, known: bool) -> SocketAddr {
     serve_tls_with(known, move |_| page(text)).await
 }
 
-/// Answers every request so by TLS, to those whose certificate our authority signed if
-/// `known` says so; gives where.
+/// Starts a TLS server with this handler and returns its address. Optionally requires a client
+/// certificate signed by the test CA.
 pub async fn serve_tls_with(
     known: bool,
     answer: impl Fn(Request<Bytes>) -> Response<Bytes> + Send + Sync + 'static,
@@ -228,7 +228,7 @@ pub async fn serve_tls_with(
     address
 }
 
-/// A page of metrics.
+/// Builds a response in the text exposition format.
 pub fn page(text: impl Into<Bytes>) -> Response<Bytes> {
     let page = Response::builder().header("content-type", "text/plain; version=0.0.4");
     page.body(text.into()).expect("a response")

@@ -1,4 +1,4 @@
-//! The histograms that both sides get, and a real Prometheus that gets them.
+//! Histogram test data, and a real Prometheus to send it to.
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode};
@@ -12,9 +12,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_door_prom::{Monitor, Settings, ClusterContext};
 use synod_testkit::{require_peer, scaled};
 
-/// Between two samples, ms.
+/// Sample interval in milliseconds.
 const BASE_STEP: i64 = 15_000;
-/// Blocks of ten minutes: nobody waits two hours.
+/// Ten-minute blocks, so that tests need not wait two hours.
 const RANGE: i64 = 600_000;
 
 /// Messages of remote-write 1.0, from its specification.
@@ -90,7 +90,7 @@ pub struct Span {
     pub length: u32,
 }
 
-/// `io.prometheus.client.MetricFamily` and what is in it.
+/// `io.prometheus.client.MetricFamily` and its nested messages.
 #[derive(Clone, Message)]
 pub struct Family {
     #[prost(string, tag = "1")]
@@ -138,11 +138,12 @@ fn series(labels: &[(&str, &str)]) -> OneSeries {
     OneSeries { labels: labels.iter().map(label).collect(), ..OneSeries::default() }
 }
 
-/// A counter's histogram at a turn: it grows, gets further buckets, and is reset once.
+/// Returns a counter histogram at the given step. It grows, gains buckets and optionally resets
+/// once.
 fn counter(turn: i64, seed: i64, schema: i32, reset: bool) -> Histogram {
     let full = turn + 400 + if reset && turn > 130 { -230 } else { 0 };
     let count = |bucket: i64| full * (3 + (bucket * 7 + seed) % 11) + bucket;
-    // Two spans; the second begins later.
+    // Two spans. The second appears later.
     let mut counts: Vec<i64> = (0..4).map(count).collect();
     let mut spans = vec![Span { offset: -2, length: 4 }];
     if turn > 60 {
@@ -163,7 +164,7 @@ fn counter(turn: i64, seed: i64, schema: i32, reset: bool) -> Histogram {
     }
 }
 
-/// One hour in requests of a minute.
+/// Returns one hour of data, one request per minute.
 pub fn data(base: i64) -> Vec<Written> {
     (0..60).map(|minute| Written { series: minute_of(base, minute) }).collect()
 }
@@ -195,7 +196,7 @@ fn minute_of(base: i64, minute: i64) -> Vec<OneSeries> {
         h.negative_deltas = deltas(&negative);
         h
     });
-    // A gauge, of counts that are not whole.
+    // A gauge histogram with fractional counts.
     add(&[("__name__", "level")], &|turn| {
         let count = |i: i64| ((turn * 37 + i * 11) % 50) as f64 / 4.0 + 0.3;
         let counts: Vec<f64> = (0..5).map(count).collect();
@@ -221,7 +222,7 @@ fn minute_of(base: i64, minute: i64) -> Vec<OneSeries> {
         one
     };
     all.push(numbers("flags", "a", 611));
-    // A series that is of numbers first, and of histograms then.
+    // A series that alternates between floats and histograms.
     let mut both = series(&[("__name__", "both")]);
     for turn in turns.clone() {
         let at = base + turn * BASE_STEP + 777;
@@ -274,7 +275,7 @@ pub async fn ask(monitor: &Monitor, path: &str, form: &[(&str, &str)]) -> (Statu
     (answer.status(), serde_json::from_slice(answer.body()).expect("JSON"))
 }
 
-/// Waits until what is older is in blocks alone.
+/// Waits until samples older than the given time have left the head.
 pub async fn leaves_the_head(monitor: &Monitor, until: i64) {
     let begun = Instant::now();
     loop {
@@ -300,7 +301,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// A folder with a `prometheus` of 3.x, to be asked in place of the packaged one.
+/// Returns the directory of a Prometheus 3.x binary to use instead of the packaged one.
 pub fn newer() -> Option<PathBuf> {
     std::env::var_os("SYNOD_PROMETHEUS_3").map(PathBuf::from)
 }
@@ -308,7 +309,7 @@ pub fn newer() -> Option<PathBuf> {
 const FEATURES: &str = "native-histograms";
 const NEWER_FEATURES: &str = "promql-experimental-functions,promql-extended-range-selectors";
 
-/// A real Prometheus; ended when dropped.
+/// A real Prometheus process, killed on drop.
 pub struct Prometheus {
     process: Child,
     port: u16,
@@ -316,7 +317,7 @@ pub struct Prometheus {
 }
 
 impl Prometheus {
-    /// Begins empty, or with copies of these blocks.
+    /// Starts empty, or with copies of these blocks.
     pub fn start(blocks: Option<&Path>) -> Prometheus {
         let dir = tempfile::tempdir().expect("a folder");
         std::fs::write(dir.path().join("prometheus.yml"), "global: {}\n").expect("the settings");
@@ -362,7 +363,6 @@ impl Prometheus {
         }
     }
 
-    /// Where it is.
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.port)
     }
@@ -375,7 +375,7 @@ impl Prometheus {
         assert!(answer.starts_with("HTTP/1.0 204"), "{answer}");
     }
 
-    /// Its JSON answer to a form.
+    /// Posts a form and returns the JSON response.
     pub fn json(&self, path: &str, form: &[(&str, &str)]) -> Value {
         let mut body = form_urlencoded::Serializer::new(String::new());
         body.extend_pairs(form);
@@ -385,14 +385,14 @@ impl Prometheus {
         serde_json::from_str(body).unwrap_or_else(|e| panic!("{e}: {answer}"))
     }
 
-    /// Writes all that it has into blocks in this folder.
+    /// Snapshots all data as blocks into this directory.
     pub fn snapshot(&self, to: &Path) {
         let answer = self.json("/api/v1/admin/tsdb/snapshot", &[]);
         let name = answer["data"]["name"].as_str().unwrap_or_else(|| panic!("{answer}"));
         copy(&self.dir.path().join("data/snapshots").join(name), to);
     }
 
-    /// HTTP/1.0: an answer ends where the connection ends.
+    /// Uses HTTP/1.0, so the response ends when the connection closes.
     fn send(&self, method: &str, path: &str, kind: &str, body: &[u8]) -> std::io::Result<String> {
         let mut connection = TcpStream::connect(("127.0.0.1", self.port))?;
         connection.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
@@ -415,7 +415,7 @@ impl Drop for Prometheus {
     }
 }
 
-/// A port that was free a moment ago, below those of outgoing connections.
+/// Returns a currently free port below the ephemeral range.
 fn free_port() -> u16 {
     let first = std::process::id().wrapping_mul(103);
     let ports = (0..22_000).map(|i| 10_240 + (first.wrapping_add(i) % 22_000) as u16);

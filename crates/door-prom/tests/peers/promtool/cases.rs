@@ -1,4 +1,4 @@
-//! Configurations of which promtool and Synod say the same: right, or wrong.
+//! Valid and invalid configurations to check with both promtool and Synod.
 
 /// Whole files.
 pub const FILES: &[&str] = &[
@@ -67,7 +67,7 @@ pub const FILES: &[&str] = &[
     "global:\n  scrape_interval: 1m\n scrape_timeout: 1s\n",
 ];
 
-/// Rules of relabelling, in a job.
+/// Relabelling rules within a job.
 pub const RULES: &[&str] = &[
     "{action: nothing}",
     "{action: Replace, target_label: a}",

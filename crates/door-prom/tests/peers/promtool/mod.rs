@@ -1,5 +1,5 @@
-//! The real promtool (2.42, from Debian's package) says the same of the same configurations:
-//! which are right, and which are not.
+//! Tests that Synod and the real promtool (2.42, from Debian's package) agree on which
+//! configurations are valid.
 
 mod cases;
 
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use synod_door_prom::config::Config;
 use synod_testkit::require_peer;
 
-/// Files that configurations name.
+/// Files that the configurations reference.
 const NAMED: &[(&str, &str)] = &[
     ("good.yml", "groups:\n- name: g\n  rules: [{record: a, expr: up}]\n"),
     ("bad.yml", "groups:\n- name: g\n  rules: [{record: a, expr: 'up('}]\n"),
@@ -20,8 +20,8 @@ const NAMED: &[(&str, &str)] = &[
     ("badl.json", "[{\"targets\":[\"a:1\"],\"labels\":{\"x-y\":\"y\"}}]"),
 ];
 
-/// What differs: why, and how the configurations end that are right by one and wrong by the
-/// other.
+/// Known differences: the reason, and the suffixes of the configurations that only one side
+/// accepts.
 const DIFFERENT: &[(&str, &[&str])] = &[
     (
         "3.x: any text is a label's name",
@@ -133,7 +133,7 @@ fn all() -> Vec<String> {
 }
 
 #[test]
-fn configurations_are_right_or_wrong_as_promtool_says() {
+fn config_validation_matches_promtool() {
     let dir = tempfile::tempdir().expect("a folder");
     for (name, text) in NAMED {
         std::fs::write(dir.path().join(name), text).expect("written");

@@ -1,4 +1,4 @@
-//! The tree by hand: what ZooKeeper's own server answered to the same requests.
+//! Tests of the znode tree. Expected results are ZooKeeper's responses to the same requests.
 
 use crate::znode::acl::*;
 use crate::znode::layout::*;
@@ -27,7 +27,7 @@ impl Tree {
         done
     }
 
-    /// A session with its record; gives the revision of that.
+    /// Creates a session and its record. Returns the record's revision.
     fn session(&mut self, id: i64) -> i64 {
         self.apply(&Command::LeaseGrant { id, ttl: 10, clock: 0 }).expect("a lease");
         self.attach(id)
@@ -94,7 +94,7 @@ fn delete(path: &'static str) -> ZnodeOp {
 }
 
 #[test]
-fn numbers_count_all_children_that_ever_were() {
+fn sequence_numbers_count_all_children_ever_created() {
     let mut tree = Tree::new();
     for op in [create("/q"), create("/q/plain"), delete("/q/plain")] {
         tree.one(op).expect("done");
@@ -113,7 +113,7 @@ fn numbers_count_all_children_that_ever_were() {
 }
 
 #[test]
-fn requests_are_refused_as_zookeeper_does() {
+fn request_errors_match_zookeeper() {
     let mut tree = Tree::new();
     tree.one(create("/a")).expect("made");
     tree.one(create("/a/b")).expect("made");
@@ -138,7 +138,7 @@ fn requests_are_refused_as_zookeeper_does() {
 }
 
 #[test]
-fn a_multi_sees_its_own_changes_and_is_done_whole_or_not_at_all() {
+fn multi_is_atomic_and_sees_its_own_changes() {
     let mut tree = Tree::new();
     let good = vec![create("/a"), create("/a/b"), delete("/a/b"), create("/a/b"), next("/a/n")];
     let bad = vec![create("/c"), delete("/a"), create("/d")];
@@ -148,13 +148,13 @@ fn a_multi_sees_its_own_changes_and_is_done_whole_or_not_at_all() {
     assert!(answers[2].result.is_ok() && answers[2].revision == answers[0].revision + 1);
     assert!(tree.stat("/c").is_none() && tree.stat("/d").is_none());
     let stat = tree.stat("/a").expect("made");
-    // Three were made, and one of them deleted.
+    // Three children were created and one was deleted.
     assert_eq!((stat.cversion, stat.children), (4, 2));
     assert!(tree.stat("/a/n0000000002").is_some());
 }
 
 #[test]
-fn a_session_that_ends_takes_its_nodes_from_their_parents() {
+fn session_expiry_deletes_ephemerals_and_updates_parents() {
     let mut tree = Tree::new();
     tree.one(create("/a")).expect("made");
     let session = (7, tree.session(7));
@@ -171,7 +171,7 @@ fn a_session_that_ends_takes_its_nodes_from_their_parents() {
 }
 
 #[test]
-fn what_is_late_from_an_earlier_connection_does_nothing() {
+fn late_write_from_earlier_connection_is_rejected() {
     let mut tree = Tree::new();
     let before = (7, tree.session(7));
     let now = (7, tree.attach(7));
@@ -181,7 +181,7 @@ fn what_is_late_from_an_earlier_connection_does_nothing() {
 }
 
 #[test]
-fn a_container_is_over_once_it_has_had_children_and_has_none() {
+fn container_is_removable_after_its_last_child_is_deleted() {
     let mut tree = Tree::new();
     tree.one(made("/c", ZnodeMode::Container)).expect("made");
     tree.one(create("/plain")).expect("made");
@@ -196,13 +196,13 @@ fn a_container_is_over_once_it_has_had_children_and_has_none() {
     assert_eq!(tree.one(clear("/plain")), Err(ZnodeError::NotEmptiedContainer));
     assert_eq!(tree.one(clear("/c")), Ok(ZnodeOpResult::Done));
     assert!(tree.stat("/c").is_none() && tree.stat("/plain").is_some());
-    // A node of the same name is none.
+    // A new node with the same name is not a container.
     tree.one(create("/c")).expect("made");
     assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmptiedContainer));
 }
 
 #[test]
-fn an_acl_says_which_session_may_do_what() {
+fn acl_controls_each_sessions_operations() {
     let mut tree = Tree::new();
     let id = |name: &'static str| AuthId { scheme: "digest".into(), id: name.into() };
     let (ann, bob) = ((7, tree.session(7)), (8, tree.session(8)));
@@ -233,7 +233,7 @@ fn an_acl_says_which_session_may_do_what() {
     assert_eq!((stat.aversion, stat.version, stat.mzxid), (1, 0, stat.czxid));
     does(bob, create("/a/c")).expect("he may now");
     assert_eq!(does(bob, check()), Err(ZnodeError::NoAuth));
-    // An ephemeral node takes its ACL with it.
+    // An ephemeral node's ACL is deleted with it.
     does(ann, closed("/mine", ZnodeMode::Ephemeral, acl(0))).expect("made");
     tree.apply(&Command::LeaseRevoke { id: 7 }).expect("it was there");
     tree.write(bob, vec![vec![create("/mine")], vec![set()]]).expect("it lives");
@@ -242,7 +242,7 @@ fn an_acl_says_which_session_may_do_what() {
 }
 
 #[test]
-fn keys_of_children_are_one_range() {
+fn child_keys_form_one_range() {
     for path in ["/", "/a", "/a/b"] {
         let range = znode_children(path.as_bytes());
         let is_within = |path: &str| {
@@ -260,11 +260,11 @@ fn keys_of_children_are_one_range() {
     assert_eq!(znode_session_of_key(&znode_session_key(0x1f)), Some(0x1f));
 }
 
-/// What is done to the tree: by whom, what, and where.
+/// An action on the tree: a session's write, or the end of a session.
 #[derive(Clone, Debug)]
 enum Deed {
     Write(Vec<(u8, usize)>, i64),
-    /// The session ends; another of its number begins.
+    /// The session ends, and a new one starts with the same ID.
     End(i64),
 }
 
@@ -287,7 +287,7 @@ fn op_of((kind, at): (u8, usize)) -> ZnodeOp {
     }
 }
 
-/// All nodes with what they say of themselves.
+/// Returns every node's stat by path.
 fn all_nodes(tree: &Tree) -> BTreeMap<String, ZnodeStat> {
     let request = crate::RangeRequest { range: znode_range(), ..Default::default() };
     let found = tree.state.range(&request).expect("the store works").expect("the present");
@@ -303,7 +303,7 @@ fn all_nodes(tree: &Tree) -> BTreeMap<String, ZnodeStat> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
-    /// Whatever is done, by whomever, and whoever goes.
+    /// Holds for any sequence of writes and session ends.
     #[test]
     fn each_node_has_a_parent_and_each_parent_knows_its_children(deeds in deeds()) {
         let mut tree = Tree::new();
@@ -315,7 +315,7 @@ proptest! {
                     let (before, revision) = (all_nodes(&tree), tree.state.revision());
                     let answers = tree.write((session, sessions[&session]), vec![request]);
                     let refused = answers.expect("it lives")[0].result.is_err();
-                    // The first write of all makes the tree.
+                    // The very first write initializes the tree.
                     if refused && !before.is_empty() {
                         prop_assert_eq!(all_nodes(&tree), before);
                         prop_assert_eq!(tree.state.revision(), revision);
@@ -339,7 +339,7 @@ proptest! {
             for (path, stat) in &nodes {
                 let present = children.get(path).copied().unwrap_or_default();
                 prop_assert_eq!(stat.children, present, "{}", path);
-                // It is twice what was made without what is there.
+                // cversion is twice the children created, minus the children present.
                 prop_assert_eq!((stat.cversion - present) % 2, 0);
                 prop_assert!(stat.pzxid >= stat.czxid && stat.mzxid >= stat.czxid);
             }

@@ -1,4 +1,4 @@
-//! What the tests of the state share.
+//! Shared helpers for the state tests.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -15,7 +15,7 @@ pub fn run(state: &mut StateMachine<MemStore>, command: &Command) -> Result<Outc
     state.apply(state.applied() + 1, 1, command).expect("the store works")
 }
 
-/// Whether a range holds a key, said once more.
+/// Whether a range contains a key, implemented independently of the code under test.
 pub fn inside(range: &KeyRange, key: &Bytes) -> bool {
     match &range.end[..] {
         b"" => range.key == key,
@@ -54,7 +54,7 @@ pub fn snapshot(p: &Arc<PublishedState<MemView>>, chunk_bytes: usize) -> Vec<Byt
     chunks
 }
 
-/// A state that began with a snapshot of this one.
+/// Returns a new state restored from a snapshot of the given one.
 pub fn installed(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
     let bytes = snapshot(p, 50).concat();
     let mut copy = state();
@@ -71,7 +71,7 @@ pub fn installed(p: &Arc<PublishedState<MemView>>) -> StateMachine<MemStore> {
     copy
 }
 
-/// The state after a journey through a snapshot.
+/// Returns the published state after a snapshot round trip.
 pub fn snapshot_copy(p: &Arc<PublishedState<MemView>>) -> Arc<PublishedState<MemView>> {
     installed(p).reader().published()
 }

@@ -1,10 +1,10 @@
-//! `fill`, `fill_left` and `fill_right`, by what their documentation says.
+//! Tests `fill`, `fill_left` and `fill_right` against their documentation.
 
 use super::{at, memory};
 use crate::parse;
 
 #[test]
-fn what_a_side_lacks_is_filled_in() {
+fn fill_supplies_missing_operands() {
     let m = memory(&[
         "good{i=\"1\"} | 5 5",
         "good{i=\"2\"} | 7 _",
@@ -27,7 +27,8 @@ fn what_a_side_lacks_is_filled_in() {
     is("none + fill(1) none", &[]);
     is("good > fill(6) bad", &["good{i=\"1\"} 5", "good{i=\"2\"} 7", "{i=\"3\"} 6"]);
     is("good > bool fill(6) bad", &["{i=\"1\"} 1", "{i=\"2\"} 1", "{i=\"3\"} 1"]);
-    // On the side with one, and on that with many, which has no more than the matched labels.
+    // Fill the "one" side, then the "many" side, where the filled series has only the matching
+    // labels.
     is(
         "many * on (i) group_left (zone) fill_right(0) one",
         &[
@@ -44,7 +45,7 @@ fn what_a_side_lacks_is_filled_in() {
         "one + on (i) group_right fill_right(100) many",
         &["{c=\"x\", i=\"1\"} 12", "{c=\"y\", i=\"1\"} 22", "{i=\"5\"} 103"],
     );
-    // At each step by itself.
+    // Filling applies to each step independently.
     assert_eq!(at(&m, 305, "good + fill(0) bad"), ["{i=\"1\"} 6", "{i=\"3\"} 2"]);
     for (query, why) in [
         ("good and fill(0) bad", "not allowed for set operators"),
@@ -55,7 +56,7 @@ fn what_a_side_lacks_is_filled_in() {
         let told = parse(query).expect_err(query).to_string();
         assert!(told.contains(why), "{query}: {told}");
     }
-    // It is no word of its own.
+    // `fill` is not a reserved word.
     assert!(parse("good + fill").is_ok() && parse("fill * fill").is_ok());
     for (query, printed) in [
         ("a+fill(0)b", "a + fill (0) b"),

@@ -1,10 +1,10 @@
-//! `info`, by what its documentation says.
+//! Tests `info` against its documentation.
 
 use super::{Limits, QueryRange, at, evaluate, memory};
 use crate::parse;
 
 #[test]
-fn series_get_the_labels_of_their_job_and_instance() {
+fn info_joins_labels_by_job_and_instance() {
     let m = memory(&[
         "up{job=\"a\", instance=\"1\", zone=\"own\"} | 1 2 3",
         "up{job=\"b\", instance=\"1\"} | 5 5 5",
@@ -25,24 +25,25 @@ fn series_get_the_labels_of_their_job_and_instance() {
     );
     assert_eq!(at(&m, 20, "info(up, {})"), all);
     assert_eq!(at(&m, 20, "info(alone)"), ["alone 9"]);
-    // Conditions choose series and labels; what cannot be empty has to be there.
+    // Matchers select both series and labels. A label whose matcher rejects the empty string must
+    // be present.
     let some = ["up{cluster=\"x\", instance=\"1\", job=\"a\", zone=\"own\"} 3"];
     assert_eq!(at(&m, 20, "info(up, {cluster=~\".+\"})"), some);
     assert_eq!(at(&m, 20, "info(up, {cluster=\"other\"})"), [""; 0]);
     assert_eq!(at(&m, 20, "info(up, {cluster=~\".*\"})").len(), 3);
-    // Others are asked for by their names, several at a time.
+    // Other info metrics are selected by name, several at a time.
     assert_eq!(
         at(&m, 20, "info(up{job=\"a\"}, {__name__=~\"(target|build)_info\"})"),
         ["up{cluster=\"x\", instance=\"1\", job=\"a\", version=\"1.0\", zone=\"own\"} 3"]
     );
-    // It works on what is computed, too; and what is known stays as it is.
+    // It also works on computed series, and leaves info series unchanged.
     assert_eq!(at(&m, 20, "sum by (os) (info(up{job=\"b\"} * 2))"), ["{os=\"linux\"} 10"]);
     let target = "target_info{instance=\"1\", job=\"b\", os=\"linux\"} 1";
     assert_eq!(at(&m, 20, "info(target_info{job=\"b\"})"), [target]);
 }
 
 #[test]
-fn the_newest_counts_at_each_step() {
+fn info_uses_newest_series_at_each_step() {
     let m = memory(&[
         "up{job=\"a\"} | 1 2 3 4",
         "target_info{job=\"a\", version=\"1\"} | 1 1 _ _",

@@ -1,10 +1,10 @@
-//! Lengths that are computed, by what their documentation says.
+//! Tests duration expressions against their documentation.
 
 use super::{Limits, QueryRange, at, evaluate, memory};
 use crate::parse;
 
 #[test]
-fn lengths_are_computed() {
+fn duration_expressions_are_evaluated() {
     let m = memory(&["a | 1 2 3 4 5 6 7 8 9 10"]);
     let same = |query: &str, plain: &str| {
         assert_eq!(at(&m, 90, query), at(&m, 90, plain), "{query}");
@@ -22,7 +22,7 @@ fn lengths_are_computed() {
     same("a @ 40 offset -(5s * 4)", "a @ 40 offset -20s");
     // Without parentheses the offset is the first duration.
     same("a offset 10s * 2", "(a offset 10s) * 2");
-    // Of an instant query these are 0.
+    // In an instant query, `step()` and `range()` are 0.
     same("a offset step()", "a");
     same("count_over_time(a[range() + 20s])", "count_over_time(a[20s])");
     let node = parse("count_over_time(a[max(step() * 2, 5s)]) + sum_over_time(a[range()] @ end())");
@@ -30,7 +30,7 @@ fn lengths_are_computed() {
     let answer = evaluate(&node.expect("a query"), query, &m, Limits::default());
     let super::QueryValue::Vector(series) = answer.expect("an answer") else { panic!("no series") };
     let values: Vec<f64> = series[0].samples.iter().map(|s| s.value).collect();
-    // Two samples in 20 s, and those of the last 30 s at the end: 5 + 6 + 7.
+    // Two samples in 20 s, plus the sum of the last 30 s at the end: 5 + 6 + 7.
     assert_eq!(values, [20.0; 4]);
     let node = parse("vector(end() - start() - range() + step())").expect("a query");
     let answer = evaluate(&node, query, &m, Limits::default());
@@ -52,7 +52,7 @@ fn lengths_are_computed() {
 }
 
 #[test]
-fn lengths_that_are_wrong_anyway_are_told_at_once() {
+fn invalid_constant_durations_fail_at_parse_time() {
     for (query, why) in [
         ("a[1m - 1m]", "duration must be greater than 0"),
         ("a[1m / 0]", "division by zero"),

@@ -1,9 +1,10 @@
-//! Native histograms in expressions. What a histogram alone can do is tested beside it.
+//! Tests native histograms in expressions. The histogram type has its own unit tests.
 
 use super::*;
 use crate::native::{HistogramSample, read_histogram};
 
-/// `name{a="b"} | 1; {{…}}; _`: a value every ten seconds from 0 on, `_` none.
+/// Builds series from lines like `name{a="b"} | 1; {{…}}; _`, with one value every ten seconds from
+/// time 0. `_` is a missing sample.
 fn memory(lines: &[&str]) -> Memory {
     let series = |line: &&str| {
         let (selector, values) = line.split_once(" | ").expect("a bar before the values");
@@ -61,7 +62,7 @@ fn at(memory: &Memory, seconds: i64, query: &str) -> Vec<String> {
     found
 }
 
-/// Nothing is found, and this is why.
+/// Asserts that the result is empty and has this annotation.
 fn nothing(memory: &Memory, seconds: i64, query: &str, why: &str) {
     let (found, notes) = noted(memory, seconds, query);
     assert!(found.is_empty(), "{query}: {found:?}");
@@ -77,7 +78,7 @@ const FLOAT: &str = "f | 1; 2; 3";
 const BOTH: &str = "m | 1; {{count:1 sum:2 buckets:[1]}}; 3; {{count:2 sum:4 buckets:[2]}}";
 
 #[test]
-fn selectors_see_the_newest_value_of_either_kind() {
+fn selector_returns_latest_float_or_histogram() {
     let m = memory(&[BOTH, "gone | {{count:1 sum:2 buckets:[1]}}; stale"]);
     assert_eq!(at(&m, 5, "m"), ["m 1"]);
     assert_eq!(at(&m, 10, "m"), ["m {count:1, sum:2, (0.5,1]:1}"]);
@@ -98,7 +99,7 @@ fn selectors_see_the_newest_value_of_either_kind() {
 }
 
 #[test]
-fn operators_take_histograms_where_that_has_a_meaning() {
+fn binary_operators_accept_histograms_where_defined() {
     let m = memory(&[A, B, C, FLOAT]);
     assert_eq!(at(&m, 0, "h{x='a'} * 2"), ["{x=\"a\"} {count:6, sum:8, (0.5,1]:2, (1,2]:4}"]);
     assert_eq!(at(&m, 0, "2 * h{x='b'} / 4"), ["{x=\"b\"} {count:0.5, sum:0.5, (0.5,1]:0.5}"]);
@@ -123,7 +124,7 @@ fn operators_take_histograms_where_that_has_a_meaning() {
 }
 
 #[test]
-fn aggregations_add_up_or_leave_out_histograms() {
+fn aggregations_combine_or_ignore_histograms() {
     let m = memory(&[A, B, C, FLOAT, BOTH]);
     assert_eq!(at(&m, 0, "sum(h)"), ["{} {count:4, sum:5, (0.5,1]:2, (1,2]:2}"]);
     assert_eq!(at(&m, 0, "avg(h)"), ["{} {count:2, sum:2.5, (0.5,1]:1, (1,2]:1}"]);
@@ -149,7 +150,7 @@ fn aggregations_add_up_or_leave_out_histograms() {
 }
 
 #[test]
-fn range_functions_know_resets_and_layouts() {
+fn range_functions_handle_resets_and_layouts() {
     let m = memory(&[
         A,
         B,
@@ -158,7 +159,7 @@ fn range_functions_know_resets_and_layouts() {
         "g | {{count:9 sum:9 buckets:[9] counter_reset_hint:gauge}}; \
         {{count:4 sum:4 buckets:[4] counter_reset_hint:gauge}}",
     ]);
-    // 6 in 20 s, and a quarter more for the 5 s before.
+    // An increase of 6 in 20 s, extrapolated by a quarter for the preceding 5 s.
     assert_eq!(
         at(&m, 20, "increase(h{x='a'}[25s])"),
         ["{x=\"a\"} {count:7.5, sum:10, (0.5,1]:2.5, (1,2]:5}"]
@@ -205,7 +206,7 @@ fn range_functions_know_resets_and_layouts() {
 }
 
 #[test]
-fn functions_of_histograms_take_both_kinds() {
+fn histogram_functions_accept_classic_and_native() {
     let m = memory(&[A, C, FLOAT, "k_bucket{le=\"1\"} | 4", "k_bucket{le=\"+Inf\"} | 8"]);
     assert_eq!(at(&m, 0, "histogram_count(h)"), ["{x=\"a\"} 3"]);
     assert_eq!(at(&m, 0, "histogram_sum(h)"), ["{x=\"a\"} 4"]);
@@ -224,7 +225,8 @@ fn functions_of_histograms_take_both_kinds() {
         "mix of classic and native",
     );
     let of_bucket = |name: &str| at(&m, 0, &format!("{name}(h)"));
-    // In the middle of their buckets: 1 of √½, 2 of √2, and the mean is 4/3.
+    // Observations count at their bucket's geometric midpoint: one at √½ and two at √2. The mean is
+    // 4/3.
     let mean = 4.0 / 3.0;
     let variance = ((0.5f64.sqrt() - mean).powi(2) + 2.0 * (2f64.sqrt() - mean).powi(2)) / 3.0;
     assert_eq!(of_bucket("histogram_stdvar"), [format!("{{x=\"a\"}} {variance}")]);
@@ -232,10 +234,10 @@ fn functions_of_histograms_take_both_kinds() {
 }
 
 #[test]
-fn histograms_that_are_made_count_against_the_limit() {
+fn computed_histograms_count_toward_sample_limit() {
     let m = memory(&[A, B]);
     let range = QueryRange { start: 0, end: 290_000, step: 1_000 };
-    // 2 × 3 samples of some ten numbers are read; each step makes more.
+    // The query reads 2 × 3 histograms of about ten numbers each, and every step creates more.
     let limits = Limits { samples: 2_500, ..Limits::default() };
     for query in ["h * 2", "sum(h)", "rate(h[5m])", "h + h", "sum_over_time(h[5m])"] {
         let node = parse(query).expect("a query");

@@ -1,16 +1,16 @@
-//! What is newer than the Prometheus that `tests/prometheus` compares with, or differs
-//! from it: computed by hand.
+//! Tests behaviour that is missing or different in the Prometheus version that `tests/prometheus`
+//! compares with. Expected values are computed by hand.
 
 use super::{at, memory};
 use crate::parse;
 
 #[test]
-fn functions_of_windows() {
+fn newer_range_functions_are_evaluated() {
     let m = memory(&["a | 1 2 3 10", "b | 1 5 3 5 1", "c | 1 3 4"]);
-    // The median is 2.5; the distances from it 0.5, 0.5, 1.5 and 7.5.
+    // The median is 2.5, and the deviations from it are 0.5, 0.5, 1.5 and 7.5.
     assert_eq!(at(&m, 30, "mad_over_time(a[1m])"), ["{} 1"]);
     assert_eq!(at(&m, 30, "first_over_time(a[25s])"), ["a 2"]);
-    // Of equal extremes the last counts.
+    // Among equal extremes, the last one wins.
     assert_eq!(at(&m, 40, "ts_of_min_over_time(b[1m])"), ["{} 40"]);
     assert_eq!(at(&m, 40, "ts_of_max_over_time(b[1m])"), ["{} 30"]);
     assert_eq!(at(&m, 40, "ts_of_first_over_time(b[35s])"), ["{} 10"]);
@@ -20,14 +20,15 @@ fn functions_of_windows() {
 }
 
 #[test]
-fn a_counter_is_extrapolated_by_half_a_spacing_at_most_far_from_the_edge() {
+fn extrapolation_far_from_edge_is_half_an_interval() {
     let m = memory(&["c | _ _ _ _ 4 10 16"]);
-    // 12 in 20 s, and 5 s more at the old end: below zero it would be after 6.67 s.
+    // An increase of 12 in 20 s, extrapolated 5 s backwards. The counter would reach zero only
+    // after 6.67 s.
     assert_eq!(at(&m, 60, "increase(c[1m])"), ["{} 15"]);
 }
 
 #[test]
-fn series_in_the_order_of_labels_and_some_of_them() {
+fn series_are_sorted_by_label_and_limited() {
     let m = memory(&["a{i=\"x10\"} | 1", "a{i=\"x9\"} | 2", "a{i=\"x1\"} | 3", "a{i=\"y\"} | 4"]);
     let order = |query: &str| {
         let node = parse(query).expect(query);
@@ -41,7 +42,7 @@ fn series_in_the_order_of_labels_and_some_of_them() {
     assert_eq!(order("sort_by_label(a, \"none\", \"i\")"), "x1 x9 x10 y");
     assert_eq!(at(&m, 0, "limitk(3, a)").len(), 3);
     assert_eq!(at(&m, 0, "limitk(0, a)").len(), 0);
-    // All of 200 series: a ratio takes about its part, and always the same ones.
+    // With 200 series, a ratio selects about that fraction, and always the same series.
     let lines: Vec<String> = (0..200).map(|i| format!("s{{i=\"{i}\"}} | 1 1")).collect();
     let many = memory(&lines.iter().map(|l| &**l).collect::<Vec<_>>());
     let kept = at(&many, 0, "limit_ratio(0.3, s)");
@@ -51,13 +52,13 @@ fn series_in_the_order_of_labels_and_some_of_them() {
     assert_eq!(at(&many, 0, "limit_ratio(1, s)").len(), 200);
     assert_eq!(at(&many, 0, "limit_ratio(-1, s)").len(), 200);
     assert_eq!(at(&many, 0, "limit_ratio(0, s)").len(), 0);
-    // A ratio and its complement share nothing and leave nothing out.
+    // A ratio and its complement partition the series.
     assert_eq!(at(&m, 0, "limit_ratio(0.25, a) or limit_ratio(-0.75, a)").len(), 4);
     assert!(at(&m, 0, "limit_ratio(0.25, a) and limit_ratio(-0.75, a)").is_empty());
 }
 
 #[test]
-fn fractions_of_histograms() {
+fn histogram_fraction_handles_classic_buckets() {
     let m = memory(&[
         "h_bucket{le=\"0.1\"} | 50",
         "h_bucket{le=\"0.2\"} | 90",
@@ -66,7 +67,7 @@ fn fractions_of_histograms() {
         "low_bucket{le=\"-1\"} | 50",
         "low_bucket{le=\"+Inf\"} | 100",
     ]);
-    // A bucket without a lower end cannot be divided.
+    // A bucket without a lower bound cannot be interpolated.
     assert_eq!(at(&m, 0, "histogram_fraction(-Inf, -5, low_bucket)"), ["{} 0.5"]);
     assert_eq!(at(&m, 0, "histogram_fraction(0, 0.15, h_bucket)"), ["{} 0.7"]);
     assert_eq!(at(&m, 0, "histogram_fraction(0.1, Inf, h_bucket)"), ["{} 0.5"]);
@@ -77,7 +78,7 @@ fn fractions_of_histograms() {
 }
 
 #[test]
-fn quantiles_of_two_names_are_two_histograms() {
+fn histogram_quantile_keeps_metric_names_separate() {
     let m = memory(&[
         "a_bucket{le=\"1\"} | 1",
         "a_bucket{le=\"+Inf\"} | 2",
@@ -89,7 +90,7 @@ fn quantiles_of_two_names_are_two_histograms() {
 }
 
 #[test]
-fn numbers_and_names() {
+fn number_literals_and_quoted_names_are_parsed() {
     let m = memory(&["a{i=\"1\"} | 7 8"]);
     assert_eq!(at(&m, 0, "5m + 1_000 + 0x_1F"), ["1331"]);
     assert_eq!(at(&m, 0, "010 + 08"), ["16"]);
@@ -102,14 +103,14 @@ fn numbers_and_names() {
 }
 
 #[test]
-fn deviations_of_infinities_are_no_numbers() {
+fn deviation_of_non_finite_values_is_nan() {
     let m = memory(&["a | inf", "b | NaN"]);
     assert_eq!(at(&m, 0, "stddev(a)"), ["{} NaN"]);
     assert_eq!(at(&m, 0, "stdvar(b)"), ["{} NaN"]);
 }
 
 #[test]
-fn dates_of_all_times() {
+fn date_functions_handle_negative_and_huge_timestamps() {
     let m = memory(&[]);
     // The last second of 1968, a leap year.
     let second = "vector(-31536001)";
@@ -130,13 +131,13 @@ fn dates_of_all_times() {
 }
 
 #[test]
-fn chains_of_operators_have_a_bound() {
+fn expression_depth_is_bounded() {
     let m = memory(&["a | 1"]);
     let chain = |count: usize| format!("a{}", " + 1".repeat(count));
     let nested = |call: &str, end: &str, n: usize| {
         format!("{}a{}", format!("{call}(").repeat(n), end.repeat(n))
     };
-    // A test's thread has 2 MiB of stack, as a server's have.
+    // A test thread has a 2 MiB stack, like the server's threads.
     assert_eq!(at(&m, 0, &chain(399)), ["{} 400"]);
     assert_eq!(at(&m, 0, &nested("sum_over_time", "[5s:5s])", 98)), ["{} 1"]);
     assert_eq!(at(&m, 0, &nested("abs", ")", 98)), ["{} 1"]);

@@ -1,5 +1,4 @@
-//! Literals, and queries at and beyond the borders of the language: most of them neither
-//! side takes.
+//! Literals and edge cases of the language. Both sides reject most of them.
 
 use super::{add, fill};
 
@@ -46,7 +45,7 @@ pub fn literals(all: &mut Vec<String>) {
     );
 }
 
-/// What neither side takes, or the series do not allow, and what looks like it.
+/// Adds queries that fail to parse or evaluate, and valid ones that resemble them.
 pub fn errors(all: &mut Vec<String>) {
     add(all, &SYNTAX);
     add(all, &KINDS);

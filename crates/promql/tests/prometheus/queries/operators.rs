@@ -1,4 +1,4 @@
-//! Queries of two sides.
+//! Queries with binary operators.
 
 use super::add;
 
@@ -17,7 +17,7 @@ pub fn arithmetic(all: &mut Vec<String>) {
             ("heat", "-heat"),
             ("0", "0"),
         ] {
-            // 2.42 keeps the name beside atan2: see `main.rs`.
+            // 2.42 keeps the metric name with `atan2`: see `main.rs`.
             let nameless = if op == "atan2" { "0 + " } else { "" };
             all.push(format!("{nameless}({left} {op} {right})"));
         }

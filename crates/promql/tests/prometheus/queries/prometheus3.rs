@@ -1,4 +1,4 @@
-//! What 2.42 has not: only a Prometheus of 3.x is asked for it.
+//! Queries that 2.42 does not support. They run only against Prometheus 3.x.
 
 use super::{add, fill};
 
@@ -12,7 +12,7 @@ const SERIES: [&str; 7] = [
     "nothing",
 ];
 
-/// All of them, none twice.
+/// Returns all queries, without duplicates.
 pub fn all() -> Vec<String> {
     let mut all = Vec::new();
     fill(&mut all, &OF_RANGES, &SERIES);

@@ -1,14 +1,14 @@
-//! Bare HTTP/1.
+//! A minimal HTTP/1 client.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 
-/// (status, body)
+/// Sends a request, and returns the status and body.
 pub fn http(address: &str, method: &str, path: &str, body: &str) -> (u16, String) {
     http_with(address, method, path, "", body)
 }
 
-/// The same with more header lines.
+/// Sends a request with extra header lines.
 pub fn http_with(
     address: &str,
     method: &str,
@@ -19,7 +19,7 @@ pub fn http_with(
     try_http(address, method, path, headers, body.as_bytes()).expect("an answer")
 }
 
-/// The same for a server that may go away.
+/// Sends a request, and returns I/O errors instead of panicking.
 pub fn try_http(
     address: &str,
     method: &str,

@@ -1,4 +1,4 @@
-//! Clients that load a cluster and remember what they saw, and the checks of it.
+//! A load generator that records operation histories, and checks on those histories.
 
 use super::{Cluster, block_on};
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 const KEYS: u64 = 8;
 
-/// Clients that write and read a few keys, and remember what they saw.
+/// Clients that read and write a few keys and record the history.
 pub struct Load {
     stop: Arc<AtomicBool>,
     history: Arc<Mutex<BTreeMap<u64, Vec<Op>>>>,
@@ -83,7 +83,7 @@ impl Load {
         Load { threads, ..load }
     }
 
-    /// Ends the load; gives each key's history.
+    /// Stops the load and returns each key's history.
     pub fn finish(self) -> BTreeMap<u64, Vec<Op>> {
         self.stop.store(true, Ordering::Relaxed);
         for t in self.threads {
@@ -92,12 +92,12 @@ impl Load {
         std::mem::take(&mut *self.history.lock().expect("lock"))
     }
 
-    /// How many writes were acknowledged so far.
+    /// The number of writes acknowledged so far.
     pub fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    /// Waits until so many more writes were acknowledged.
+    /// Waits until this many more writes are acknowledged.
     pub fn wait_writes(&self, count: u64) {
         let (from, begun) = (self.acknowledged(), Instant::now());
         while self.acknowledged() < from + count {
@@ -134,8 +134,8 @@ pub async fn read(kv: &mut KvClient<Channel>, key: u64) -> Result<u64, bool> {
     Ok(value.map_or(0, |v| v.parse().expect("a number")))
 }
 
-/// Adds a last read of each key through each node, checks every history, and
-/// that all nodes hold the same.
+/// Adds a final read of each key through each node, then checks that every history is linearizable
+/// and that all nodes have the same hash.
 pub fn check(cluster: &Cluster, mut history: BTreeMap<u64, Vec<Op>>) {
     cluster.wait_ready();
     let writes: usize = history.values().map(Vec::len).sum();
@@ -186,7 +186,7 @@ pub fn hash(cluster: &Cluster, i: usize, revision: i64) -> u32 {
         });
         match answer {
             Ok(answer) => return answer.into_inner().hash,
-            // It may not have applied so far yet.
+            // The node may not have applied this revision yet.
             Err(e) => assert!(begun.elapsed() < scaled(Duration::from_secs(10)), "{e}"),
         }
         std::thread::sleep(Duration::from_millis(50));

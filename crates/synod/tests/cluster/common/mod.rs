@@ -1,4 +1,4 @@
-//! Real clusters of real processes on loopback, and the real clients' programs.
+//! Test harness: multi-process clusters on loopback, and third-party client binaries.
 #![allow(dead_code)]
 
 pub mod random_requests;
@@ -27,32 +27,32 @@ use netns::Wire;
 pub struct Node {
     pub name: String,
     pub client: u16,
-    /// Where it listens for peers.
+    /// The peer listen port.
     pub peer: u16,
-    /// Where peers are told to find it: there, or at a proxy.
+    /// The advertised peer port: the listen port or a proxy's.
     pub advertised: u16,
     pub dir: PathBuf,
-    /// More of its environment.
+    /// Extra environment variables.
     pub vars: Vec<(&'static str, PathBuf)>,
     pub child: Option<Child>,
 }
 
-/// Processes of a cluster; ended when dropped.
+/// A cluster's processes, which are killed on drop.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub settings: Vec<String>,
-    /// Between the nodes, if a test may break it.
+    /// Fault-injecting TCP proxies between the nodes, if any.
     pub net: Option<Net>,
-    /// The same, packet by packet.
+    /// A fault-injecting packet-level network, if any.
     pub wire: Option<Wire>,
-    /// What its nodes run, if not the program of this build.
+    /// The binary that nodes run; defaults to this build's.
     pub program: Option<PathBuf>,
-    /// How they speak with each other: `http` or `https`.
+    /// The peer URL scheme: `http` or `https`.
     pub peer_scheme: &'static str,
     dir: tempfile::TempDir,
 }
 
-/// How long a test disturbs what it tests: `SYNOD_FAULT_S` makes it longer.
+/// The duration of fault injection. `SYNOD_FAULT_S` overrides it.
 pub fn fault_time() -> Duration {
     let seconds = std::env::var("SYNOD_FAULT_S").ok().and_then(|s| s.parse().ok());
     Duration::from_secs(seconds.unwrap_or(20))
@@ -69,12 +69,12 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster whose nodes meet each other through proxies.
+    /// Starts a cluster whose peer traffic goes through proxies.
     pub fn with_net(nodes: usize) -> Cluster {
         Cluster::with_net_and(nodes, &[])
     }
 
-    /// The same with these settings.
+    /// Starts a proxied cluster with extra settings.
     pub fn with_net_and(nodes: usize, settings: &[&str]) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, settings);
         let peers: Vec<u16> = cluster.nodes.iter().map(|n| n.peer).collect();
@@ -91,7 +91,8 @@ impl Cluster {
         cluster
     }
 
-    /// A cluster whose nodes have network namespaces, prepared by `prepare` before they start.
+    /// Starts a cluster with one network namespace per node. The callback configures each node
+    /// before it starts.
     pub fn with_wire(nodes: usize, settings: &[&str], prepare: impl Fn(&mut Node)) -> Cluster {
         let mut cluster = Cluster::prepare(nodes, settings);
         cluster.wire = Some(Wire::between(nodes));
@@ -100,12 +101,12 @@ impl Cluster {
         cluster
     }
 
-    /// The breakable network.
+    /// The fault-injecting proxies.
     pub fn net(&self) -> &Net {
         self.net.as_ref().expect("made by with_net")
     }
 
-    /// The breakable network of packets.
+    /// The fault-injecting packet-level network.
     pub fn wire(&self) -> &Wire {
         self.wire.as_ref().expect("made by with_wire")
     }
@@ -115,7 +116,7 @@ impl Cluster {
         self.wait_ready();
     }
 
-    /// A cluster whose nodes are not started.
+    /// Creates a cluster without starting its nodes.
     pub fn prepare(nodes: usize, settings: &[&str]) -> Cluster {
         let dir = tempfile::tempdir().expect("a temporary folder");
         let ports = free_ports(nodes * 2);
@@ -149,7 +150,7 @@ impl Cluster {
         (0..self.nodes.len()).map(member).collect::<Vec<_>>().join(",")
     }
 
-    /// One more node, not started; gives its number.
+    /// Adds a node without starting it, and returns its index.
     pub fn add_node(&mut self) -> usize {
         let (i, ports) = (self.nodes.len(), free_ports(2));
         self.nodes.push(Node {
@@ -164,12 +165,12 @@ impl Cluster {
         i
     }
 
-    /// Starts a node that the cluster's members have added.
+    /// Starts a node that has already been added to the membership.
     pub fn spawn_joining(&mut self, i: usize) {
         self.spawn_with(i, &["--initial-cluster-state", "existing"]);
     }
 
-    /// Where a node listens.
+    /// The node's listen address.
     fn host(&self, i: usize) -> String {
         self.wire.as_ref().map_or_else(|| "127.0.0.1".into(), |wire| wire.address(i))
     }
@@ -233,7 +234,7 @@ impl Cluster {
         assert!(done.success());
     }
 
-    /// Waits for a process that is expected to end by itself.
+    /// Waits for a node to exit on its own.
     pub fn wait_end(&mut self, i: usize, within: Duration) -> bool {
         let begun = Instant::now();
         while begun.elapsed() < scaled(within) {
@@ -266,7 +267,7 @@ impl Cluster {
         KvClient::new(self.channel(i))
     }
 
-    /// What a node says of itself, if it answers.
+    /// Returns the node's status, if it responds.
     pub fn status(&self, i: usize) -> Option<pb::StatusResponse> {
         block_on(async {
             let mut client = MaintenanceClient::new(self.channel(i));
@@ -282,7 +283,7 @@ impl Cluster {
         }
     }
 
-    /// Until this node answers and knows a leader.
+    /// Waits until the node responds and has a leader.
     pub fn wait_node(&self, i: usize) {
         block_on(async {
             let begun = Instant::now();
@@ -303,7 +304,7 @@ impl Cluster {
         });
     }
 
-    /// The number of the node that leads.
+    /// Returns the leader's index.
     pub fn leader(&self) -> usize {
         let begun = Instant::now();
         loop {
@@ -345,7 +346,7 @@ impl Drop for Cluster {
     }
 }
 
-/// A node's directory on a file system of its own, which a test can make small.
+/// A resizable tmpfs mounted on a node's data directory.
 pub struct Mounted(PathBuf);
 
 impl Mounted {
@@ -378,7 +379,7 @@ impl Drop for Mounted {
     }
 }
 
-/// One node of a real etcd; ended when dropped.
+/// A single real etcd node, which is killed on drop.
 pub struct Etcd {
     pub client: u16,
     child: Child,
@@ -390,7 +391,7 @@ impl Etcd {
         Etcd::start_from(None)
     }
 
-    /// One that goes on from a file of `snapshot save`, if there is one.
+    /// Starts etcd, optionally restored from a `snapshot save` file.
     pub fn start_from(snapshot: Option<&str>) -> Etcd {
         let bin = peers().join("py/lib");
         let python = std::fs::read_dir(&bin).expect("target/peers/py/lib").flatten().next();
@@ -420,7 +421,7 @@ impl Etcd {
         Etcd { client: ports[0], child, _dir: dir }
     }
 
-    /// A connection, once it answers.
+    /// Waits until etcd responds, and returns a connection.
     pub async fn channel(&self) -> Channel {
         let begun = Instant::now();
         let url = format!("http://127.0.0.1:{}", self.client);
@@ -451,7 +452,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
         .block_on(future)
 }
 
-/// The folder of the real clients.
+/// The directory of third-party binaries.
 pub fn peers() -> PathBuf {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/peers");
     require_peer(&dir.join("py/bin/python"));
@@ -474,7 +475,7 @@ pub fn etcdctls() -> Vec<PathBuf> {
     vec![debian, pypi]
 }
 
-/// Runs a program to its end: (success, standard output, standard error).
+/// Runs a program to completion, and returns (success, stdout, stderr).
 pub fn output(program: &Path, args: &[&str]) -> (bool, String, String) {
     let out = Command::new(program)
         .env("ETCDCTL_API", "3")
@@ -486,8 +487,8 @@ pub fn output(program: &Path, args: &[&str]) -> (bool, String, String) {
     (out.status.success(), text(&out.stdout), text(&out.stderr))
 }
 
-/// Here and there in the first segment of a node's journal: a single one might hit what pads
-/// a sector, which nobody misses.
+/// Flips several bits in a node's first journal segment. A single flip might hit sector padding and
+/// go unnoticed.
 pub fn flip_bits(dir: &Path) {
     let mut segments: Vec<_> = std::fs::read_dir(dir.join("journal"))
         .expect("journal")

@@ -1,11 +1,11 @@
-//! A network of real packets between namespaces: what is lost or late there, TCP has to get over.
+//! A packet-level network between namespaces, in which TCP has to recover from real loss and delay.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::Mutex;
 use synod_testkit::{require_program, require_root};
 
-/// Namespaces with a device each, and the process that carries packets between them.
+/// Namespaces with one device each, and the process that forwards packets between them.
 pub struct Wire {
     net: u32,
     spaces: Vec<String>,
@@ -44,7 +44,7 @@ impl Wire {
         format!("198.18.{}.{}", self.net, node + 1)
     }
 
-    /// A program that runs where this node is.
+    /// Builds a command that runs in this node's namespace.
     pub fn inside(&self, node: usize, program: &str) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", &self.spaces[node], program]);
@@ -56,18 +56,18 @@ impl Wire {
         writeln!(rules, "{line}").and_then(|()| rules.flush()).expect("the network takes rules");
     }
 
-    /// So much (of 1) of what one node sends to the other is lost, and the rest comes so much later.
+    /// Drops a fraction (0 to 1) of the packets in one direction, and delays the rest.
     pub fn rule(&self, from: usize, to: usize, loss: f64, delay_ms: u32) {
         self.tell(&format!("{} {} {loss} {delay_ms}", from + 1, to + 1));
     }
 
-    /// The same in both directions.
+    /// Applies loss and delay in both directions.
     pub fn both(&self, a: usize, b: usize, loss: f64, delay_ms: u32) {
         self.rule(a, b, loss, delay_ms);
         self.rule(b, a, loss, delay_ms);
     }
 
-    /// Packets of more bytes than this vanish between the two, and nobody is told.
+    /// Silently drops packets larger than this between the two nodes (an MTU black hole).
     pub fn narrow(&self, a: usize, b: usize, bytes: usize) {
         self.tell(&format!("narrow {} {} {bytes}", a + 1, b + 1));
     }

@@ -1,10 +1,8 @@
-//! A network between the peers of a cluster that a test can break: one TCP
-//! proxy in front of each node. A connection says in its opening who dials, so
-//! that each direction between two nodes can be cut or delayed by itself.
+//! A fault-injecting peer network with one TCP proxy per node. The handshake identifies the dialer,
+//! so each direction between two nodes can be cut or delayed independently.
 //!
-//! A cut is silent: connections stay open, new ones are accepted, and what is
-//! sent is swallowed. A connection that lost bytes is closed when its direction
-//! heals, as TCP would by then have given it up.
+//! A cut is silent: connections stay open, new ones are accepted, and data is dropped. A connection
+//! that lost bytes is closed when its direction heals, as TCP would have timed out by then.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -14,12 +12,12 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Before its first frame a connection has a magic of this length.
+/// The length of the magic bytes before a connection's first frame.
 const MAGIC_LEN: usize = 8;
-/// How often a connection that lost bytes looks whether its direction healed.
+/// How often a connection that lost bytes checks whether its direction has healed.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// What happens to the bytes of one direction.
+/// The faults applied to one direction.
 #[derive(Clone, Copy, Default)]
 struct Rule {
     cut: bool,
@@ -28,22 +26,22 @@ struct Rule {
 
 #[derive(Default)]
 struct Rules {
-    /// The node of each member id.
+    /// Maps member ids to node indexes.
     nodes: BTreeMap<u64, usize>,
-    /// By (from, to).
+    /// Keyed by (from, to).
     rules: BTreeMap<(usize, usize), Rule>,
 }
 
 /// The proxies of a cluster's nodes.
 pub struct Net {
-    /// The proxy's port of each node.
+    /// Each node's proxy port.
     pub ports: Vec<u16>,
     rules: Arc<Mutex<Rules>>,
     stop: Arc<AtomicBool>,
 }
 
 impl Net {
-    /// A proxy before each of these ports.
+    /// Starts a proxy for each of these ports.
     pub fn before(peers: &[u16]) -> Net {
         let mut net = Net { ports: Vec::new(), rules: Arc::default(), stop: Arc::default() };
         for (node, target) in peers.iter().enumerate() {
@@ -64,7 +62,7 @@ impl Net {
         net
     }
 
-    /// Tells which node a member id is; until then its bytes pass.
+    /// Maps a member id to a node. Traffic from unknown members passes unchanged.
     pub fn learn(&self, member: u64, node: usize) {
         self.rules.lock().expect("lock").nodes.insert(member, node);
     }
@@ -75,29 +73,29 @@ impl Net {
         change(rules.rules.entry((from, to)).or_default());
     }
 
-    /// Nothing that `from` sends reaches `to`.
+    /// Drops all traffic in one direction.
     pub fn cut(&self, from: usize, to: usize) {
         self.change(from, to, |rule| rule.cut = true);
     }
 
-    /// Neither hears the other.
+    /// Drops traffic in both directions.
     pub fn cut_both(&self, a: usize, b: usize) {
         self.cut(a, b);
         self.cut(b, a);
     }
 
-    /// Both hear each other again.
+    /// Restores traffic in both directions.
     pub fn mend_both(&self, a: usize, b: usize) {
         self.change(a, b, |rule| rule.cut = false);
         self.change(b, a, |rule| rule.cut = false);
     }
 
-    /// What `from` sends reaches `to` so much later.
+    /// Delays traffic in one direction.
     pub fn delay(&self, from: usize, to: usize, delay: Duration) {
         self.change(from, to, |rule| rule.delay = delay);
     }
 
-    /// Everything arrives again, at once.
+    /// Removes all cuts and delays.
     pub fn heal(&self) {
         self.rules.lock().expect("lock").rules.clear();
     }
@@ -107,14 +105,14 @@ impl Drop for Net {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         for port in &self.ports {
-            // Wakes the thread that accepts.
+            // Wake the accept thread.
             drop(TcpStream::connect(("127.0.0.1", *port)));
         }
     }
 }
 
-/// The member that dials, and the bytes that said so. Questions of a node that
-/// starts name nobody.
+/// Reads the handshake, and returns the dialer's member id and the bytes read. A starting node's
+/// queries have no id.
 fn opening(stream: &mut TcpStream) -> std::io::Result<(Option<u64>, Vec<u8>)> {
     let mut bytes = vec![0; MAGIC_LEN + 4];
     stream.read_exact(&mut bytes)?;
@@ -126,7 +124,7 @@ fn opening(stream: &mut TcpStream) -> std::io::Result<(Option<u64>, Vec<u8>)> {
     Ok((value["from"].as_u64(), bytes))
 }
 
-/// Carries one connection to `node` until it ends.
+/// Proxies one connection until it closes.
 fn carry(mut dialler: TcpStream, node: usize, target: u16, rules: &Arc<Mutex<Rules>>) {
     let Ok((member, first)) = opening(&mut dialler) else { return };
     let Ok(mut server) = TcpStream::connect(("127.0.0.1", target)) else { return };
@@ -143,15 +141,15 @@ fn carry(mut dialler: TcpStream, node: usize, target: u16, rules: &Arc<Mutex<Rul
     backwards.join().expect("the way back");
 }
 
-/// One way of one connection.
+/// One direction of one connection.
 #[derive(Clone)]
 struct Direction {
     rules: Arc<Mutex<Rules>>,
-    /// Who dialled.
+    /// The dialer's member id.
     member: Option<u64>,
-    /// Who was dialled.
+    /// The dialed node.
     node: usize,
-    /// From the one who dialled, or back to it.
+    /// True from the dialer to the node, false on the way back.
     towards: bool,
 }
 
@@ -164,7 +162,7 @@ impl Direction {
         rules.rules.get(&pair).copied().unwrap_or_default()
     }
 
-    /// Moves bytes until an end closes, then closes both.
+    /// Copies bytes until either side closes, then closes both.
     fn pump(&self, first: Vec<u8>, from: &mut TcpStream, to: &mut TcpStream) {
         let (late, arrived) = channel();
         let mut out = to.try_clone().expect("a socket");
@@ -196,7 +194,7 @@ impl Direction {
         }
     }
 
-    /// Reads on and forgets, until the direction heals or the end closes.
+    /// Discards data until the direction heals or the connection closes.
     fn swallow(&self, from: &mut TcpStream, buffer: &mut [u8]) {
         from.set_read_timeout(Some(LOOK_AGAIN)).expect("a time-out");
         while self.rule().cut {
@@ -210,12 +208,12 @@ impl Direction {
     }
 }
 
-/// Whether nothing came, rather than an end.
+/// Whether the error is a read timeout rather than a closed connection.
 pub fn is_timeout(e: &std::io::Error) -> bool {
     matches!(e.kind(), std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut)
 }
 
-/// Writes each piece when its time has come, in order.
+/// Writes each chunk at its due time, in order.
 fn write_late(arrived: &Receiver<(Instant, Vec<u8>)>, to: &mut TcpStream) {
     for (due, bytes) in arrived {
         std::thread::sleep(due.saturating_duration_since(Instant::now()));

@@ -1,4 +1,4 @@
-//! Real PostgreSQL servers, with a standby if a test wants one.
+//! Real PostgreSQL servers, with an optional standby.
 
 use super::free_ports;
 use super::shell::until;
@@ -34,7 +34,7 @@ fn as_its_user(program: &Path) -> Command {
 }
 
 impl Postgres {
-    /// A new server.
+    /// Initializes and starts a server.
     pub fn start(programs: &Path, name: &'static str) -> Postgres {
         let server = Postgres::prepare(programs, name);
         let made = as_its_user(&programs.join("initdb"))
@@ -48,7 +48,7 @@ impl Postgres {
         server
     }
 
-    /// A standby of this server, which has copied all and follows.
+    /// Starts a streaming standby from a base backup of this server.
     pub fn standby(&self) -> Postgres {
         let standby = Postgres::prepare(&self.programs, self.name);
         let made = as_its_user(&self.programs.join("pg_basebackup"))
@@ -79,7 +79,7 @@ impl Postgres {
         self.dir.path().join("data")
     }
 
-    /// Starts it again. It may end at once while what it was before still ends.
+    /// Starts the process. It may exit immediately if its predecessor is still shutting down.
     pub fn spawn(&self) {
         let server = as_its_user(&self.programs.join("postgres"))
             .args(["-c", "listen_addresses=127.0.0.1", "-c", "unix_socket_directories="])
@@ -91,7 +91,7 @@ impl Postgres {
         *self.server() = Some(Process(server.expect("postgres runs")));
     }
 
-    /// Until it answers. It is started again if it has ended.
+    /// Waits until the server responds, restarting it if it has exited.
     pub fn wait(&self) {
         until("PostgreSQL", || {
             let ended = |process: &mut Process| process.0.try_wait().expect("wait").is_some();
@@ -115,12 +115,12 @@ impl Postgres {
     pub fn run(&self, statements: &str) -> Output {
         let mut psql = Command::new("psql");
         psql.args(["-X", "-A", "-t", "-q", "-v", "ON_ERROR_STOP=1", "-d", &self.at()]);
-        // What is left prepared holds its rows until it is resolved.
+        // A prepared transaction holds its row locks until it is resolved.
         psql.env("PGOPTIONS", "-c lock_timeout=20s");
         psql.args(["-c", statements]).output().expect("psql runs")
     }
 
-    /// What it answers.
+    /// Runs a query and returns its output.
     pub fn ask(&self, query: &str) -> String {
         let done = self.run(query);
         assert!(done.status.success(), "{query}: {}", String::from_utf8_lossy(&done.stderr));

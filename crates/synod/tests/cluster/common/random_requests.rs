@@ -1,5 +1,5 @@
-//! Random requests from a seed, of all kinds that an etcd and Synod must answer
-//! alike: few keys, so that they meet; now and then one that must be refused.
+//! Seeded random requests of every kind that etcd and Synod must answer identically. They use few
+//! keys, so that they collide, and some are invalid.
 
 use synod_base::Rng;
 use synod_etcd_proto::etcdserverpb as pb;
@@ -16,19 +16,18 @@ pub enum Request {
     TimeToLive(pb::LeaseTimeToLiveRequest),
     Leases(pb::LeaseLeasesRequest),
     KeepAlive(pb::LeaseKeepAliveRequest),
-    /// Its history is read, then it ends.
+    /// Closed after its history has been read.
     Watch(pb::WatchCreateRequest),
-    /// It is read at the end of all requests.
+    /// Stays open, and is read after the last request.
     StayingWatch(pb::WatchCreateRequest),
 }
 
-/// With the two odd ones of [`Requests::key`] at most six: etcd's sort leaves the
-/// order of equals to chance where there are more.
+/// Plus two special keys, at most six in total: with more, etcd's sort is unstable.
 const KEYS: u64 = 4;
 const LEASES: u64 = 5;
-/// Long enough that none ends by itself during a run.
+/// Long enough that no lease expires during a run.
 const TTL: i64 = 5_000;
-/// Operations that a transaction may have.
+/// Maximum number of operations in a transaction.
 const OPS_MAX: usize = 128;
 const DEPTH_MAX: u32 = 2;
 
@@ -43,12 +42,12 @@ impl Requests {
         Requests { rng: Rng::new(seed), revision: 1, made: 0 }
     }
 
-    /// The newest revision that an answer told of.
+    /// The highest revision seen in a response.
     pub fn revision(&self) -> i64 {
         self.revision
     }
 
-    /// Takes the revision from an answer's text.
+    /// Parses the revision from a response's text.
     pub fn learn(&mut self, answer: &str) {
         let header = answer.lines().find_map(|l| l.trim().strip_prefix("revision: "));
         let revision = header.and_then(|r| r.trim_end_matches(',').parse().ok());
@@ -91,7 +90,7 @@ impl Requests {
         }
     }
 
-    /// A key and the end of a range; mostly one key.
+    /// Returns a key and a range end; usually a single key.
     fn span(&mut self) -> (Vec<u8>, Vec<u8>) {
         let key = self.key();
         match self.rng.below(12) {
@@ -101,7 +100,7 @@ impl Requests {
             8 => (b"k/".to_vec(), b"k0".to_vec()),
             _ => {
                 let end = self.key();
-                // Turned round now and then.
+                // Occasionally reverse the range.
                 if key <= end || self.rng.one_in(6) { (key, end) } else { (end, key) }
             }
         }
@@ -111,7 +110,7 @@ impl Requests {
         1 + self.rng.below(LEASES) as i64
     }
 
-    /// 0 mostly; else near the present, on both sides of it.
+    /// Returns a revision: usually 0, otherwise slightly before or after the current one.
     fn at(&mut self) -> i64 {
         match self.rng.below(12) {
             0 => -1,
@@ -153,7 +152,8 @@ impl Requests {
         };
         request.limit = [0, 0, 0, 1, 2, 3, 100, -1][self.rng.below(8) as usize];
         request.revision = self.at();
-        // Only valid ones: 3.5.1 takes others, later etcds (and Synod) refuse them.
+        // Only valid values: etcd 3.5.1 accepts invalid ones, but later versions and Synod reject
+        // them.
         request.sort_order = self.rng.below(3) as i32;
         request.sort_target = self.rng.below(5) as i32;
         request.serializable = self.rng.one_in(3);
@@ -178,7 +178,7 @@ impl Requests {
         let revision = match self.rng.below(5) {
             0 => self.revision + 5,
             1 => 1,
-            // Not 0: etcd takes that once, before anything else was compacted.
+            // Never 0: etcd accepts that once, before any other compaction.
             _ => (self.revision - self.rng.below(25) as i64).max(1),
         };
         pb::CompactionRequest { revision, physical: self.rng.one_in(2) }
@@ -192,7 +192,7 @@ impl Requests {
     fn txn(&mut self, depth: u32) -> pb::TxnRequest {
         let compare = (0..self.rng.below(3)).map(|_| self.compare()).collect();
         let list = |r: &mut Requests| {
-            // One too many is refused, so seldom.
+            // Exceeding the limit rejects the whole transaction, so do it rarely.
             let many = depth == 0 && r.rng.one_in(80);
             let len = if many { OPS_MAX + 1 } else { r.rng.below(4) as usize };
             (0..len).map(|_| r.op(depth)).collect()
@@ -269,7 +269,7 @@ fn spare_etcd(txn: &mut pb::TxnRequest) {
     });
 }
 
-/// Every operation of a transaction and of those in it.
+/// Visits every operation of a transaction, including nested ones.
 fn visit(txn: &mut pb::TxnRequest, f: &mut dyn FnMut(&mut pb::request_op::Request)) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match op.request.as_mut() {

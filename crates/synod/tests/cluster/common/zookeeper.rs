@@ -10,7 +10,7 @@ use synod_testkit::scaled;
 pub struct Message(pub Vec<u8>);
 
 impl Message {
-    /// A request that was given this number.
+    /// Starts a request with this xid and opcode.
     pub fn request(xid: i32, kind: i32) -> Message {
         Message::default().int(xid).int(kind)
     }
@@ -38,7 +38,7 @@ pub fn create(xid: i32, path: &str, flags: i32) -> Message {
     open.text("world").text("anyone").int(flags)
 }
 
-/// What was answered, read from its front.
+/// A response, consumed from the start.
 pub struct Answer(pub Vec<u8>);
 
 impl Answer {
@@ -69,7 +69,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// Begins a session, or goes on with one.
+    /// Opens or resumes a session.
     pub fn connect(at: &str, session: i64, password: &[u8]) -> Client {
         Client::with_timeout(at, session, password, 6_000)
     }
@@ -94,7 +94,7 @@ impl Client {
         self.stream.write_all(&[&length[..], &message.0].concat()).expect("it takes it");
     }
 
-    /// The next message; `None`: the connection has ended.
+    /// Reads the next message, or returns `None` if the connection has closed.
     pub fn hear(&mut self) -> Option<Answer> {
         let mut length = [0; 4];
         self.stream.read_exact(&mut length).ok()?;
@@ -103,7 +103,7 @@ impl Client {
         Some(Answer(message))
     }
 
-    /// The next message's number, revision and error, and the rest.
+    /// Reads the next message, and returns its xid, zxid, error code and body.
     pub fn reply(&mut self) -> ((i32, i64, i32), Answer) {
         let mut answer = self.hear().expect("a message");
         ((answer.int(), answer.long(), answer.int()), answer)

@@ -1,4 +1,4 @@
-//! What the console's buttons do, who may have it done, and the way to the console.
+//! The console's actions, their authorization, and the redirect to the console.
 
 use super::told;
 use crate::common::http::{http, http_with};
@@ -13,7 +13,7 @@ const BOB: &str = "Authorization: Basic Ym9iOmJvYg==\r\n";
 const ROOT: &str = "Authorization: Basic cm9vdDpyb290\r\n";
 
 #[test]
-fn actions_are_done_for_those_who_may() {
+fn console_actions_require_authorization() {
     let cluster = Cluster::with_settings(3, &["--jobs", "--cors", "*", "--bcrypt-cost", "4"]);
     let (leader, at) = (cluster.leader(), cluster.endpoints());
     let (asked, next) = (cluster.endpoint((leader + 1) % 3), (leader + 2) % 3);
@@ -31,7 +31,7 @@ fn actions_are_done_for_those_who_may() {
         "role add jobs",
         "role grant-permission jobs readwrite synod/job/ --prefix",
         "user grant-role ann jobs",
-        // The key that stands for the right, without the keys of the jobs.
+        // Grants only the key that represents the permission, not the job keys under it.
         "role add half",
         "role grant-permission half readwrite synod/job/",
         "user grant-role bob half",
@@ -49,7 +49,7 @@ fn actions_are_done_for_those_who_may() {
         serde_json::from_str::<Value>(&all).expect(&all)
     };
     until("users at all nodes", || act("stop?name=web", &[]).0 == 401);
-    // A page of another origin can send no more than this.
+    // A cross-origin page cannot send the action header.
     assert_eq!(act("stop?name=web", &[ROOT, "Origin: http://other.example\r\n"]).0, 400);
     let (status, why) = act("stop?name=web", &[BOB, MARK]);
     assert!(status == 409 && why.contains("permission denied"), "{status} {why}");
@@ -93,11 +93,11 @@ fn actions_are_done_for_those_who_may() {
 }
 
 #[test]
-fn a_job_runs_again_whether_it_has_ended_or_not() {
+fn restart_reruns_both_running_and_finished_jobs() {
     let cluster = Cluster::with_settings(1, &["--jobs"]);
     let (at, starts) = (cluster.endpoints(), cluster.folder().join("starts"));
     let count = || std::fs::read_to_string(&starts).unwrap_or_default().lines().count();
-    // The first run is deaf to TERM, so the restart has to wait until it is killed.
+    // The first run ignores SIGTERM, so the restart has to wait until it is killed.
     let program = "echo >>$0; test $(wc -l <$0) -gt 1 || { trap '' TERM; sleep 60; }";
     let mut args = vec!["job", "run", "--name", "sum", "--detach", "--anyway", "--cores", "0.01"];
     args.extend(["--command", "sh", "-c", program, starts.to_str().expect("UTF-8")]);

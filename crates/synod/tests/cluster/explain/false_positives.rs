@@ -1,4 +1,4 @@
-//! What people do on purpose gets no verdict.
+//! Planned operations raise no incidents.
 
 use super::{stop, told};
 use crate::common::Cluster;
@@ -7,10 +7,10 @@ use crate::common::shell::until;
 use std::net::TcpListener;
 use std::time::Duration;
 
-/// Longer than an incident needs to count.
+/// Longer than the minimum duration of an incident.
 const A_WHILE: Duration = Duration::from_secs(5);
 
-/// Until each node sees all and a leader, and none doubts how it ended before.
+/// Waits until each node sees all nodes and a leader, and none warns about its previous shutdown.
 fn settle(cluster: &Cluster) {
     cluster.wait_ready();
     for i in 0..3 {
@@ -25,10 +25,10 @@ fn settle(cluster: &Cluster) {
 }
 
 #[test]
-fn restarts_in_order_are_no_incident() {
+fn graceful_restarts_raise_no_incident() {
     let mut cluster = Cluster::start(3);
     settle(&cluster);
-    // Clients that wait keep a node from ending at once.
+    // Pending client requests keep a node from exiting immediately.
     let load = Load::start(&cluster, Duration::from_millis(50));
     for i in 0..3 {
         stop(&mut cluster, i);
@@ -57,9 +57,10 @@ fn restarts_in_order_are_no_incident() {
     }
 }
 
-/// The others learn that a member runs again by asking it. This one they only hear.
+/// Nodes learn that a member has restarted by polling it. They cannot poll this one, and only
+/// receive its messages.
 #[test]
-fn a_member_whose_name_leads_elsewhere_is_not_taken_for_stopped() {
+fn member_with_wrong_client_url_is_not_reported_stopped() {
     let mut cluster = Cluster::start(3);
     settle(&cluster);
     let moved = (cluster.leader() + 1) % 3;

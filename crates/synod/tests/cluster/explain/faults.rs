@@ -1,11 +1,11 @@
-//! The catalogue: each fault, the verdict that it should get, and how it is made and mended.
+//! The fault catalogue: each fault's expected verdict, and how to inject and repair it.
 
 use super::harness::Stage;
 
 pub struct Fault {
     pub name: &'static str,
-    /// The cause that has to be named; and where: the `leader`, a `follower`, the `link` between the
-    /// followers, or something by its name.
+    /// The expected cause and location. The location is `leader`, `follower`, `link` (between the
+    /// followers), or a name.
     pub cause: &'static str,
     pub place: &'static str,
     pub make: fn(&mut Stage),
@@ -21,7 +21,7 @@ const fn fault(
     Fault { name, cause, place, make, mend }
 }
 
-/// Those that are made if nobody asks for others.
+/// The faults that run by default.
 pub const USUAL: [&str; 5] =
     ["slow disk", "killed leader", "paused follower", "cut link", "service with its database"];
 

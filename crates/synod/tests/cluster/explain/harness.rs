@@ -1,4 +1,4 @@
-//! The cluster that faults are made in, and the ways to break and to mend it.
+//! The cluster for fault injection, and the operations that break and repair it.
 
 use crate::common::shell::synod;
 use crate::common::{Cluster, Mounted, block_on, output};
@@ -13,11 +13,11 @@ use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
 use tonic::transport::Channel;
 
-/// A verdict is what is the worst for so long.
+/// An incident counts as the verdict once it has been the most severe for this long.
 const LASTS: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(40);
 
-/// A cluster of which anything can break.
+/// A cluster with injectable disk, clock, network and process faults.
 pub struct Stage {
     pub cluster: Cluster,
     pub disks: Vec<Mounted>,
@@ -25,11 +25,11 @@ pub struct Stage {
     pub follower: usize,
     pub other: usize,
     programs: Vec<Child>,
-    /// Connections that a fault needs for as long as it lasts.
+    /// Holds the connections that the current fault needs.
     runtime: Option<tokio::runtime::Runtime>,
 }
 
-/// The folder of a limit on processors for one process, in either version of Linux's control groups.
+/// Returns the directory of a cgroup that limits CPU, and whether it is cgroup v1.
 fn group() -> (PathBuf, bool) {
     let name = format!("synod-{}", std::process::id());
     let old = Path::new("/sys/fs/cgroup/cpu");
@@ -96,7 +96,7 @@ impl Stage {
         self.cluster.wait_ready();
     }
 
-    /// The followers start again, each with its own name and data on the machine of the other.
+    /// Restarts the followers, each with its own name and data but on the other's address.
     pub fn swap(&mut self) {
         [self.follower, self.other].into_iter().for_each(|i| self.cluster.kill(i));
         let [a, b] = self.cluster.nodes.get_disjoint_mut([self.follower, self.other]).expect("two");
@@ -105,7 +105,7 @@ impl Stage {
         [self.follower, self.other].into_iter().for_each(|i| self.cluster.spawn(i));
     }
 
-    /// Another program leaves empty files on a follower's disk until that takes no more.
+    /// Exhausts the inodes of a follower's disk with empty files.
     pub fn litter(&mut self) {
         self.disks[self.follower].inodes(2_000);
         let folder = self.cluster.nodes[self.follower].dir.join("litter");
@@ -138,7 +138,7 @@ impl Stage {
         std::fs::remove_dir(group).expect("removed");
     }
 
-    /// Programs and connections of the fault end.
+    /// Stops the fault's processes and connections.
     pub fn quiet(&mut self) {
         for mut program in self.programs.drain(..) {
             let _ = Command::new("kill").args(["-TERM", &program.id().to_string()]).status();
@@ -159,7 +159,7 @@ impl Stage {
         self.programs.push(child.expect("it starts"));
     }
 
-    /// Takes one lock, and under it the other.
+    /// Acquires one lock, then the other while holding the first.
     pub fn locks(&mut self, first: &str, then: &str) {
         let program = env!("CARGO_BIN_EXE_synod");
         let inner = ["sh", "-c", "sleep 1; exec \"$@\"", "sh", program, "lock", then, "--", "true"];
@@ -175,7 +175,7 @@ impl Stage {
         self.runtime.insert(runtime)
     }
 
-    /// A watch whose answers nobody takes.
+    /// Opens a watch and never reads its responses.
     pub fn deaf(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         self.client().spawn(async move {
@@ -209,7 +209,7 @@ impl Stage {
         });
     }
 
-    /// Workers that renew their leases of two seconds after three, and then take new ones.
+    /// Starts workers that renew two-second leases after three seconds, and then request new ones.
     pub fn late(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         let runtime = self.client();
@@ -232,7 +232,7 @@ impl Stage {
         }
     }
 
-    /// Workers that read a counter, and write it if nobody else has.
+    /// Starts workers that contend on a counter with compare-and-swap.
     pub fn collide(&mut self) {
         let url = format!("http://{}", self.cluster.endpoint(self.leader));
         let runtime = self.client();
@@ -295,7 +295,7 @@ impl Stage {
         run(&["alarm", "disarm"]);
     }
 
-    /// The worst that is wrong: its cause, where, and the whole.
+    /// Returns the cause and location of the most severe incident, and the full output.
     pub fn explained(&self) -> (String, String, serde_json::Value) {
         let args = ["explain", "--output", "json", "--endpoints", &self.cluster.endpoints()];
         let (ok, out, err) = output(Path::new(env!("CARGO_BIN_EXE_synod")), &args);
@@ -305,7 +305,8 @@ impl Stage {
         (text("cause"), text("node"), found)
     }
 
-    /// The first verdict that lasts, and when it was seen first; nothing, if that is what lasts.
+    /// Returns the first stable verdict and when it first appeared. The verdict is empty if there
+    /// is no incident.
     pub fn verdict(&self, is_fault: bool) -> ((String, String), Duration) {
         let begun = Instant::now();
         let mut last = (Instant::now(), Default::default());
@@ -327,7 +328,7 @@ impl Stage {
         }
     }
 
-    /// The name that the diagnosis has for a place.
+    /// Resolves a location to the name that the diagnosis uses.
     pub fn place(&self, place: &str) -> String {
         let name = |i: usize| self.cluster.nodes[i].name.clone();
         match place {
@@ -343,7 +344,7 @@ impl Stage {
         }
     }
 
-    /// The address by which this process reaches the leader.
+    /// The source address of this process's connections to the leader.
     pub fn client_address(&self) -> String {
         let stream = std::net::TcpStream::connect(self.cluster.endpoint(self.leader));
         stream.and_then(|stream| stream.local_addr()).expect("it listens").ip().to_string()

@@ -1,5 +1,6 @@
-//! Faults from public postmortems and issue threads. Their author wrote down the place and the cause that a
-//! good verdict names before reading the rules. `docs/internals/postmortems.md` has the sources and the results.
+//! Faults from public postmortems and issue threads. The expected location and cause were chosen
+//! without knowledge of the diagnosis rules. `docs/internals/postmortems.md` has the sources and
+//! the results.
 
 use super::told;
 use crate::common::http::{http, try_http};
@@ -19,14 +20,14 @@ use tokio::runtime::Runtime;
 use tokio_stream::StreamExt;
 use tonic::transport::Channel;
 
-/// How long a fault lasts if no verdict names it.
+/// How long to wait for a correct verdict.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Where clients of these tests come from.
+/// The source address of the test clients.
 const CLIENT: &str = "127.0.0.1";
-/// Cases that are made if nobody asks for others: these put no load on the machine.
+/// The cases that run by default. They put no load on the machine.
 const USUAL: [&str; 2] =
     ["client that keeps a replaced key pair", "watch that retries a compacted revision"];
-/// Cases that no rule names. They are made only if somebody asks for them by name.
+/// Cases that no rule diagnoses. They run only when selected by name.
 const NOT_KNOWN: [&str; 4] = [
     "thousands of watchers of one busy key",
     "two machines register as one instance",
@@ -36,7 +37,7 @@ const NOT_KNOWN: [&str; 4] = [
 
 struct Case {
     name: &'static str,
-    /// The worst incident has to contain the place, and one of the words for the cause.
+    /// The most severe incident must contain the location and one of the cause keywords.
     place: &'static str,
     causes: &'static [&'static str],
     settings: &'static [&'static str],
@@ -130,7 +131,8 @@ const CASES: &[Case] = &[
     },
 ];
 
-/// Answers its check with 200, and everything else with the status that it is given.
+/// A server that responds to its health check with 200, and to everything else with the given
+/// status.
 const BACKEND: &str = "
 import http.server, sys
 class Page(http.server.BaseHTTPRequestHandler):
@@ -142,7 +144,7 @@ http.server.ThreadingHTTPServer(('127.0.0.1', int(sys.argv[1])), Page).serve_for
 
 /// A cluster with the programs and clients of one fault.
 struct Scene {
-    /// Dropped first: the runtime waits for threads that look at it.
+    /// Dropped first, because the runtime waits for the threads that poll it.
     lasts: Arc<()>,
     clients: Runtime,
     programs: Vec<Process>,
@@ -187,7 +189,7 @@ impl Scene {
         self.programs.push(Process(child.expect("it starts")));
     }
 
-    /// A server that is registered as an instance of `web`.
+    /// Starts a server and registers it as an instance of `web`.
     fn backend(&mut self, instance: &str, status: &str) {
         let port = free_ports(1)[0].to_string();
         let mut server = Command::new("python3");
@@ -200,7 +202,7 @@ impl Scene {
         self.start(synod(&self.cluster.endpoints(), &args));
     }
 
-    /// A balancer that gets twenty requests a second, once it has answered one with this status.
+    /// Starts a load balancer, waits for a matching status, then sends it 20 requests a second.
     fn traffic(&mut self, path: &'static str, status: impl Fn(u16) -> bool) {
         let ports = free_ports(3).into_iter().map(|port| format!("127.0.0.1:{port}"));
         let [listen, pages, dns] = <[String; 3]>::try_from(ports.collect::<Vec<_>>()).expect("3");
@@ -211,7 +213,7 @@ impl Scene {
         self.again(50, move || drop(ask()));
     }
 
-    /// Does this again and again, with so long a pause.
+    /// Repeats an action in the background at this interval.
     fn again(&self, ms: u64, mut what: impl FnMut() + Send + 'static) {
         let lasts = Arc::downgrade(&self.lasts);
         self.clients.spawn_blocking(move || {
@@ -294,7 +296,8 @@ impl Scene {
             self.cluster.spawn(node);
             self.cluster.wait_ready();
         }
-        // An instance outlives the restart of its node. The fault shows when it has to start again.
+        // An instance survives its node's restart. The fault appears only when it must be
+        // rescheduled.
         let id = std::fs::read_to_string(id).expect("it has started");
         assert!(Command::new("kill").arg(id.trim()).status().expect("kill runs").success());
     }
@@ -397,7 +400,7 @@ impl Scene {
         self.traffic("/pay", |status| status >= 400);
     }
 
-    /// Whether a verdict names the case, and the last explanation.
+    /// Returns whether the case was diagnosed, and the last explanation.
     fn verdict(&self, case: &Case) -> (bool, Value) {
         let begun = Instant::now();
         loop {
@@ -417,14 +420,14 @@ impl Scene {
     }
 }
 
-/// Whether a case has one of these words in its name.
+/// Whether any case's name contains one of these comma-separated strings.
 pub fn has(names: &str) -> bool {
     CASES.iter().any(|case| names.split(',').any(|name| case.name.contains(name)))
 }
 
-/// `SYNOD_FAULTS` chooses among the cases as it does in the catalogue.
+/// `SYNOD_FAULTS` selects cases as it does for the catalogue.
 #[test]
-fn faults_from_postmortems_are_named() {
+fn faults_from_postmortems_are_diagnosed() {
     let asked = std::env::var("SYNOD_FAULTS").unwrap_or_default();
     let is_asked = |case: &&Case| match &asked[..] {
         "" => USUAL.contains(&case.name),

@@ -7,7 +7,7 @@ use crate::objects::{Aws, url};
 use serde_json::Value;
 use std::path::Path;
 
-/// The worst incident, once it has this cause.
+/// Waits until the most severe incident has this cause, and returns it.
 fn headline(at: &str, cause: &str) -> Value {
     let mut found = Value::Null;
     until(cause, || {
@@ -20,7 +20,7 @@ fn headline(at: &str, cause: &str) -> Value {
     worst.clone()
 }
 
-/// Writes `node.pem`, which is good for so many days from now, with its key and its authority.
+/// Writes `node.pem`, valid for this many days, with its key and CA.
 fn certify(folder: &Path, days: &str) {
     let script = "cd $0 && new='-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
         test -e ca.pem || {
@@ -36,7 +36,7 @@ fn certify(folder: &Path, days: &str) {
 }
 
 #[test]
-fn certificates_that_ended_while_the_nodes_were_down_are_named() {
+fn certificates_that_expired_during_downtime_are_diagnosed() {
     let mut cluster = Cluster::prepare(3, &[]);
     let folder = cluster.folder().to_owned();
     let file = |name: &str| folder.join(name).display().to_string();
@@ -50,7 +50,7 @@ fn certificates_that_ended_while_the_nodes_were_down_are_named() {
     certify(&folder, "90");
     cluster.start_all();
     (0..3).for_each(|i| stop(&mut cluster, i));
-    // It ends in the second in which it is made.
+    // This certificate expires in the second in which it is issued.
     certify(&folder, "0");
     std::thread::sleep(std::time::Duration::from_secs(2));
     (0..3).for_each(|i| cluster.spawn(i));
@@ -63,7 +63,7 @@ fn certificates_that_ended_while_the_nodes_were_down_are_named() {
 }
 
 #[test]
-fn a_lost_object_is_the_headline() {
+fn lost_object_is_the_top_incident() {
     let cluster = Cluster::with_settings(3, &["--listen-s3-urls", "http://127.0.0.1:0"]);
     let (at, aws, url) = (cluster.endpoints(), Aws::of(&cluster), url(&cluster, 0));
     let file = cluster.folder().join("photo");

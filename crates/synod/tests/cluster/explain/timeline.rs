@@ -1,4 +1,4 @@
-//! Changes are noted, outlast the node, and are named with the incidents that they fit.
+//! Changes are recorded, survive restarts, and are linked to related incidents.
 
 use super::{stop, told};
 use crate::common::Cluster;
@@ -7,7 +7,7 @@ use crate::common::shell::{run, text, until};
 use serde_json::Value;
 
 #[test]
-fn an_incident_is_named_with_the_change_before_it() {
+fn incident_is_linked_to_the_preceding_change() {
     let mut cluster = Cluster::with_settings(1, &["--jobs"]);
     let at = cluster.endpoints();
     let changes = || text(&run(&at, &["explain", "--changes"]).stdout);

@@ -1,4 +1,4 @@
-//! What ends when a user is deleted or a certificate is revoked.
+//! The effects of deleting a user or revoking a certificate.
 
 use super::base64;
 use super::users::{delete_users, node_with_users};
@@ -27,7 +27,7 @@ fn can_read(node: &Node, caller: &str) -> bool {
 }
 
 #[test]
-fn a_new_user_inherits_nothing_from_a_deleted_namesake() {
+fn recreated_user_inherits_nothing_from_deleted_user() {
     let node = node_with_users();
     let opened = node.call("recreated", "/synod/v1/session/open", &json!({"ttl_s": 600})).json();
     let session = json!({"session": opened["session"]});
@@ -45,7 +45,7 @@ fn a_new_user_inherits_nothing_from_a_deleted_namesake() {
 }
 
 #[test]
-fn a_revocation_ends_open_connections_of_that_certificate() {
+fn certificate_revocation_closes_open_connections() {
     let node = node_with_users();
     let (_watch, mut zookeeper) = (watch(&node, "owner"), node.connect("owner"));
     let parse = |line: String| serde_json::from_str::<Value>(&line).expect("JSON");
@@ -65,7 +65,7 @@ fn a_revocation_ends_open_connections_of_that_certificate() {
 }
 
 #[test]
-fn a_refusal_is_audited_once_and_so_is_a_snapshot() {
+fn denied_requests_and_snapshots_are_audited() {
     let node = node_with_users();
     assert!(!can_read(&node, "other"));
     node.admin("snapshot save saved.db");

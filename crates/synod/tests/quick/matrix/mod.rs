@@ -1,5 +1,6 @@
-//! Operations on one team's keys, objects, images and znodes, by every kind of caller. `who.rs` has
-//! the first check of each gRPC method and page, before a resource is known.
+//! Operations on one team's keys, objects, images and znodes, by every kind of caller. A separate
+//! test covers the first access check of each gRPC method and HTTP endpoint, before a resource is
+//! known.
 
 mod gateway;
 mod identity;
@@ -11,11 +12,11 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::json;
 use users::node_with_users;
 
-/// The user `owner` may read and write the team's resources, and `reader` may read them. `other` has
-/// the same rights on another team's. `removed` and `recreated` had the owner's role, and use the
-/// credentials from before they were deleted; the new user `recreated` has that role too.
+/// The user `owner` may read and write the team's resources, and `reader` may read them. `other`
+/// has the same permissions on another team's. `removed` and `recreated` had the owner's role, and
+/// use the credentials from before they were deleted; the new user `recreated` has that role too.
 ///
-/// Those who may write come last, so that all others ask about resources that exist.
+/// Callers with write access come last, so that all others request resources that exist.
 const CALLERS: [&str; 8] =
     ["anonymous", "norole", "other", "removed", "recreated", "reader", "owner", "root"];
 
@@ -49,7 +50,7 @@ fn base64(text: &str) -> String {
 }
 
 #[test]
-fn a_cell_stores_foreign_keys_only_for_users_of_its_prefix() {
+fn cell_accepts_foreign_keys_only_from_its_users() {
     let node = node_with_users();
     node.admin("cell create team --prefix team/");
     node.admin("role grant-permission owner readwrite shared");

@@ -44,7 +44,7 @@ fn rows() -> Vec<(Message, Effect)> {
     ]
 }
 
-/// Returns whether the server ends the caller's connection without opening a session.
+/// Returns whether the server closes the caller's connection without opening a session.
 fn is_turned_away(node: &Node, caller: &str) -> bool {
     let stream = TcpStream::connect(node.relay(caller)).expect("the relay listens");
     let mut client = Client { stream, session: 0, password: Vec::new() };

@@ -1,4 +1,4 @@
-//! What monitoring reads: pages, queries, rules, what is written and pushed to it, and its disk.
+//! Fuzzes the monitor's inputs: scraped metrics, queries, rules, writes, pushes and on-disk data.
 
 use super::{CORNERS, MUTANTS, entries, run, run_some};
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use synod_base::Rng;
 use synod_wal::Journal;
 
 #[test]
-fn queries_and_pages() {
+fn fuzz_queries_and_scraped_metrics() {
     let queries = [
         "sum by (job) (rate(http_requests_total{code=~\"5..\"}[5m] offset 1h)) > bool 0.5",
         "a * on (x, y) group_left (z) b or -c ^ 2 unless {__name__=~\"m.*\"} @ 12.5",
@@ -23,7 +23,7 @@ fn queries_and_pages() {
     run("page", &seeds, entries::page);
 }
 
-/// The index of a block of some series, and a group of its chunks when they are packed.
+/// Returns a small block's index, and one group of its packed chunks.
 fn block_parts() -> (Vec<u8>, Vec<u8>) {
     let dir = tempfile::tempdir().expect("a folder");
     let range = 1_000;
@@ -38,7 +38,7 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
     for at in [1, 2, 500, 501, 502, 509, 515] {
         (0..90).for_each(|n| put(n, at));
     }
-    // So late that a block is due.
+    // This sample is late enough that a block is due to be cut.
     put(0, 2_900);
     let files = Arc::new(synod_tsdb::OsFileSystem);
     let blocks = synod_tsdb::BlockSet::open(dir.path(), files, 1, Box::new(|_| {}));
@@ -48,7 +48,7 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
     let limits = synod_tsdb::Limits { pack_after: 1, ..limits };
     assert!(blocks.pack(&limits, i64::MAX).expect("space"));
     let packed = std::fs::read(blocks.all()[0].dir().join("packed")).expect("chunks");
-    // Behind the group: its checksum, the table, the table's length and checksum.
+    // The group is followed by its checksum, the table, and the table's length and checksum.
     let (rest, _) = packed.split_last_chunk::<4>().expect("a checksum");
     let (rest, table) = rest.split_last_chunk::<8>().expect("a length");
     let end = rest.len() - u64::from_be_bytes(*table) as usize - 4;
@@ -56,7 +56,7 @@ fn block_parts() -> (Vec<u8>, Vec<u8>) {
 }
 
 #[test]
-fn indices_of_blocks_and_chunks() {
+fn fuzz_block_indexes_and_chunks() {
     let (index, packed) = block_parts();
     run("block_index", std::slice::from_ref(&index), entries::block_index);
     run("packed", std::slice::from_ref(&packed), entries::packed);
@@ -77,7 +77,7 @@ fn indices_of_blocks_and_chunks() {
     run("chunk", &chunks, entries::chunk);
 }
 
-/// Parts of an index that have a checksum behind them.
+/// Returns the ranges of an index that are followed by a checksum.
 fn summed_parts(index: &[u8]) -> Vec<std::ops::Range<usize>> {
     let number =
         |at: usize| u32::from_be_bytes(index[at..at + 4].try_into().expect("four")) as usize;
@@ -94,12 +94,12 @@ fn summed_parts(index: &[u8]) -> Vec<std::ops::Range<usize>> {
 }
 
 #[test]
-fn an_index_that_was_changed_beneath_its_checksums() {
+fn fuzz_block_index_with_valid_checksums() {
     let (index, _) = block_parts();
     let parts = summed_parts(&index);
     let (mut rng, mut accepted) = (Rng::new(3), 0);
     for i in 0..MUTANTS / 10 {
-        // The tables as often as all series together.
+        // Mutate the tables as often as all series combined.
         let all = if rng.below(2) == 0 { 3 } else { parts.len() as u64 };
         let part = parts[rng.below(all) as usize].clone();
         let mut mutant = index.clone();
@@ -121,7 +121,7 @@ fn an_index_that_was_changed_beneath_its_checksums() {
 }
 
 #[test]
-fn templates_and_rules() {
+fn fuzz_templates_and_rules() {
     let templates = [
         "{{ $labels.instance }} of {{ .Labels.job | toUpper }}: {{ printf \"%.2f%%\" $value }}",
         "{{ range $i, $s := query \"up\" | sortByLabel \"job\" }}{{ if $i }},{{ else }}-{{ end }}{{ .Value }}{{ end }}",
@@ -145,7 +145,7 @@ fn templates_and_rules() {
     run("rule_tests", &seeds, entries::rule_tests);
 }
 
-/// Fields of protobuf: a message or text, a whole number, a float.
+/// Encodes a protobuf message or string field. The next two helpers encode integers and floats.
 fn part(tag: u8, parts: &[&[u8]]) -> Vec<u8> {
     let (body, mut out) = (parts.concat(), vec![tag << 3 | 2]);
     prost::encoding::encode_varint(body.len() as u64, &mut out);
@@ -162,13 +162,13 @@ fn float(tag: u8, value: f64) -> Vec<u8> {
     [&[tag << 3 | 1][..], &value.to_le_bytes()].concat()
 }
 
-/// What is written to a monitor, each behind the number of its kind.
+/// Ingestion requests, each prefixed with a byte that selects its format.
 #[test]
-fn what_is_written_to_a_monitor() {
+fn fuzz_remote_write_and_otlp() {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let now = now.expect("after 1970").as_millis() as u64;
     let sample = part(2, &[&float(1, 1.5), &whole(2, now)]);
-    // Its count, sum, schema, threshold of zeros, their count, spans and deltas, and time.
+    // Count, sum, schema, zero threshold, zero count, spans, deltas and timestamp.
     let native = [
         &whole(1, 5)[..],
         &float(3, 7.5),
@@ -219,9 +219,9 @@ fn what_is_written_to_a_monitor() {
     run("written", &all.map(|(how, body)| [&[how], &body[..]].concat()), entries::written);
 }
 
-/// Groups that are pushed: as text of both formats, and as protobuf.
+/// Pushgateway groups in both text formats and in protobuf.
 #[test]
-fn pushes() {
+fn fuzz_pushgateway_bodies() {
     let metric =
         part(4, &[&part(1, &[&part(1, &[b"l"]), &part(2, &[b"v"])]), &part(3, &[&float(1, 2.5)])]);
     let family = [&part(1, &[b"c"])[..], &part(2, &[b"h"]), &whole(3, 0), &metric].concat();
@@ -234,7 +234,7 @@ fn pushes() {
 }
 
 #[test]
-fn configurations_of_a_monitor() {
+fn fuzz_monitor_configs() {
     let texts = [
         "global: {scrape_interval: 15s, external_labels: {a: b}}\nscrape_configs:\n- job_name: x\n  \
          metrics_path: /m\n  static_configs:\n  - targets: ['a:1', b]\n    labels: {c: d}\n  \
@@ -247,15 +247,15 @@ fn configurations_of_a_monitor() {
     run("config", &texts.map(|text| text.as_bytes().to_vec()), entries::config);
 }
 
-/// What a monitor finds on its disk: records of its log, and files of full chunks.
+/// The monitor's on-disk data: log records and files of full chunks.
 #[test]
-fn series_on_disk() {
+fn fuzz_series_log_and_chunk_files() {
     let records = [2, 300].map(|samples| {
         let (_, disk) = entries::monitored(samples);
         let (_, found) = Journal::open(disk, 0, entries::log_options()).expect("whole");
         found.records[0].bytes.to_vec()
     });
-    // Each of these opens a log, with threads and files.
+    // Use fewer mutations, because each opens a log with threads and files.
     run_some(MUTANTS / 10, "series_record", &records, entries::series_record);
     let (head, _) = entries::monitored(300);
     let dir = tempfile::tempdir().expect("a folder");

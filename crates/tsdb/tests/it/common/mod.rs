@@ -1,4 +1,4 @@
-//! A head and its blocks, as a node has them.
+//! A test store with a head and blocks, as on a node.
 #![allow(dead_code)]
 
 use std::collections::BTreeMap;
@@ -10,10 +10,10 @@ use synod_promql::{Labels, Matcher, Sample};
 use synod_testkit::require_peer;
 use synod_tsdb::{BlockSet, BlockError, FileSystem, Head, Limits, WritableFile, OsFileSystem, AppendError, ChunkSpiller, AppendOutcome};
 
-/// What a store should hold: the bits of values, by labels and times.
+/// The expected contents of a store: value bits by labels and timestamp.
 pub type Model = BTreeMap<Labels, BTreeMap<i64, u64>>;
 
-/// Each block is made a moment after the one before.
+/// Returns an increasing time, so that each block is newer than the previous one.
 fn now() -> i64 {
     static NOW: AtomicI64 = AtomicI64::new(1_000);
     NOW.fetch_add(1, Ordering::Relaxed)
@@ -51,13 +51,13 @@ impl Store {
         head.append(id, Sample { at, value })
     }
 
-    /// Moves chunks out of memory; gives how many.
+    /// Spills chunks to disk and returns how many.
     pub fn spill(&self) -> usize {
         let mut spill = self.spill.lock().expect("no panic");
         spill.run(&self.head).expect("space")
     }
 
-    /// Cuts blocks until none is due; gives how many were.
+    /// Cuts all due blocks and returns how many.
     pub fn cut(&self) -> Result<usize, BlockError> {
         let mut count = 0;
         while let Some(until) = self.blocks.cut(&self.head, now())? {
@@ -67,7 +67,7 @@ impl Store {
         Ok(count)
     }
 
-    /// Compacts all blocks, packed ones too; gives how often.
+    /// Compacts all blocks, including packed ones, and returns the number of compactions.
     pub fn compact(&self) -> Result<usize, BlockError> {
         let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
         while self.blocks.compact(&limits, now())? {
@@ -76,7 +76,7 @@ impl Store {
         Ok(count)
     }
 
-    /// Packs all blocks, the newest too; gives how many.
+    /// Packs all blocks, including the newest, and returns how many.
     pub fn pack(&self) -> Result<usize, BlockError> {
         let (limits, mut count) = (Limits { pack_after: 1, ..self.limits }, 0);
         while self.blocks.pack(&limits, i64::MAX)? {
@@ -106,7 +106,7 @@ impl Store {
     }
 }
 
-/// Those of a model that matchers take, within a time.
+/// Filters a model by matchers and time range.
 pub fn part(model: &Model, matchers: &[Matcher], from: i64, to: i64) -> Model {
     let taken = model.iter().filter(|(labels, _)| synod_promql::all_match(matchers, labels));
     let part = taken.map(|(l, s)| (l.clone(), s.range(from..=to).map(|(a, v)| (*a, *v)).collect()));
@@ -119,7 +119,7 @@ impl Drop for Store {
     }
 }
 
-/// A copy of a folder and what is below it.
+/// Copies a directory recursively.
 pub fn copy(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).expect("a folder");
     for entry in std::fs::read_dir(from).expect("a folder") {
@@ -133,7 +133,7 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// The files of a folder and those below it.
+/// Lists the files in a directory recursively.
 pub fn files(folder: &Path) -> Vec<PathBuf> {
     let mut all = Vec::new();
     for entry in std::fs::read_dir(folder).expect("a folder") {
@@ -144,7 +144,7 @@ pub fn files(folder: &Path) -> Vec<PathBuf> {
     all
 }
 
-/// A disk that is full after some bytes.
+/// A disk that fills up after a given number of bytes.
 pub struct SmallDisk(pub Arc<AtomicI64>);
 
 struct SmallFile(Box<dyn WritableFile>, Arc<AtomicI64>);
@@ -178,7 +178,7 @@ impl WritableFile for SmallFile {
     }
 }
 
-/// A program of Prometheus's.
+/// Returns the path of a Prometheus binary.
 pub fn program(name: &str) -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let program = root.join("target/peers/deb/prometheus/usr/bin").join(name);
