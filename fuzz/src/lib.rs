@@ -10,11 +10,11 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::OnceLock;
 use std::task::{Context, Poll, Waker};
-use synod_cell::PeerMessage;
+use synod_api_proto::etcdserverpb as pb;
 use synod_consensus::RecordView;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_host::wire;
-use synod_mvcc::{
+use synod_kv_replica::PeerMessage;
+use synod_kv_runtime::wire;
+use synod_kv_state::{
     Command, KeyRange, MemStore, REVISION_BUMP, RangeRequest, SnapshotReader, State, StateLimits,
     Store,
 };
@@ -132,14 +132,14 @@ pub fn command(data: &[u8]) -> bool {
 
 /// What a client of ZooKeeper asks.
 pub fn zookeeper(data: &[u8]) -> bool {
-    synod_door_zookeeper::is_request(Bytes::copy_from_slice(data))
+    synod_api_zookeeper::is_request(Bytes::copy_from_slice(data))
 }
 
 /// The bytes as a client's transaction, which holds all other requests of KV.
 /// One that passes the checks is a command like others.
 pub fn txn(data: &[u8]) -> bool {
     let Ok(request) = pb::TxnRequest::decode(data) else { return false };
-    let Ok(made) = synod_door_etcd::txn_request(request, TXN_OPS_MAX) else { return false };
+    let Ok(made) = synod_api_etcd::txn_request(request, TXN_OPS_MAX) else { return false };
     assert!(
         command(&Command::Txn(made).encode()),
         "a checked transaction cannot be read from the log"
@@ -150,7 +150,7 @@ pub fn txn(data: &[u8]) -> bool {
 /// The bytes as they come on a client's stream, behind one that says of which kind.
 pub fn stream(data: &[u8]) -> bool {
     fn split<M: Message + Default + PartialEq + std::fmt::Debug>(data: &[u8]) -> bool {
-        let Ok(all) = synod_door_etcd::split_messages::<M>(data.into()) else { return false };
+        let Ok(all) = synod_api_etcd::split_messages::<M>(data.into()) else { return false };
         for message in &all {
             let again = M::decode(&message.encode_to_vec()[..]);
             assert_eq!(again.as_ref(), Ok(message), "a request changed on its way");
@@ -170,7 +170,7 @@ pub fn stream(data: &[u8]) -> bool {
 pub fn json(data: &[u8]) -> bool {
     let Some(end) = data.iter().position(|b| *b == b'\n') else { return false };
     let Ok(path) = std::str::from_utf8(&data[..end]) else { return false };
-    let Some(mut framed) = synod_door_etcd::json_to_frames(path, &data[end + 1..]) else {
+    let Some(mut framed) = synod_api_etcd::json_to_frames(path, &data[end + 1..]) else {
         return false;
     };
     let mut count = 0;
@@ -214,7 +214,7 @@ pub fn query(data: &[u8]) -> bool {
 /// The bytes as a page that a target shows, by the rules of both formats.
 pub fn page(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    let reads = |openmetrics| synod_door_prom::parse(text, openmetrics, |_| Ok(()), |_, _, _| {});
+    let reads = |openmetrics| synod_monitor::parse(text, openmetrics, |_| Ok(()), |_, _, _| {});
     let (plain, open) = (reads(false), reads(true));
     plain.is_ok() || open.is_ok()
 }
@@ -263,7 +263,7 @@ impl synod_promql::Source for Nothing {
     }
 }
 
-impl synod_rules::Store for Nothing {
+impl synod_monitor_rules::Store for Nothing {
     fn append(&self, _: i64, _: &[(synod_promql::Labels, f64)]) -> usize {
         0
     }
@@ -280,9 +280,9 @@ impl synod_rules::Store for Nothing {
 /// The bytes as a template of an alert. One that is read runs within bounds.
 pub fn template(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    let Ok(template) = synod_rules::Template::new(text) else { return false };
+    let Ok(template) = synod_monitor_rules::Template::new(text) else { return false };
     let labels = synod_promql::Labels::new([("job", "a"), ("instance", "b:1")]);
-    let context = synod_rules::Context {
+    let context = synod_monitor_rules::Context {
         labels: &labels,
         value: 12.5,
         external_labels: &labels,
@@ -300,9 +300,9 @@ pub fn template(data: &[u8]) -> bool {
 /// The bytes as a file of rules. One that is read is evaluated.
 pub fn rules(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    let Ok(file) = synod_rules::RuleFile::parse(text) else { return false };
+    let Ok(file) = synod_monitor_rules::RuleFile::parse(text) else { return false };
     for spec in file.groups {
-        let mut group = synod_rules::Group::new(spec, "f", 1_000, 0, Default::default());
+        let mut group = synod_monitor_rules::Group::new(spec, "f", 1_000, 0, Default::default());
         group.eval(0, &Nothing);
         group.eval(1_000, &Nothing);
     }
@@ -311,7 +311,8 @@ pub fn rules(data: &[u8]) -> bool {
 
 /// The bytes as a file of unit tests of rules.
 pub fn rule_tests(data: &[u8]) -> bool {
-    std::str::from_utf8(data).is_ok_and(|text| synod_rules::unit::TestFile::parse(text).is_ok())
+    std::str::from_utf8(data)
+        .is_ok_and(|text| synod_monitor_rules::unit::TestFile::parse(text).is_ok())
 }
 
 /// The bytes as what opens a connection between peers, behind its magic, or as the answer.
@@ -334,7 +335,7 @@ pub fn opening(data: &[u8]) -> bool {
 /// The bytes as a `prometheus.yml`.
 pub fn config(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
-    synod_door_prom::config::Config::parse(text, Path::new("/no/such/folder")).is_ok()
+    synod_monitor::config::Config::parse(text, Path::new("/no/such/folder")).is_ok()
 }
 
 /// The bytes as a push to the gateway, behind one that says of which kind.
@@ -347,21 +348,21 @@ pub fn pushed(data: &[u8]) -> bool {
     };
     let request = Request::put("/metrics/job/a/instance@base64/Yg").header("content-type", kind);
     let request = request.body(Bytes::copy_from_slice(body)).expect("a request");
-    synod_door_prom::validate_push(&request).is_ok_and(|families| families > 0)
+    synod_monitor::validate_push(&request).is_ok_and(|families| families > 0)
 }
 
 /// A monitor that takes what is written to it, for as long as the process lives.
-fn monitor() -> &'static (tokio::runtime::Runtime, synod_door_prom::Monitor) {
-    static MONITOR: OnceLock<(tokio::runtime::Runtime, synod_door_prom::Monitor)> = OnceLock::new();
+fn monitor() -> &'static (tokio::runtime::Runtime, synod_monitor::Monitor) {
+    static MONITOR: OnceLock<(tokio::runtime::Runtime, synod_monitor::Monitor)> = OnceLock::new();
     MONITOR.get_or_init(|| {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let within = runtime.enter();
         // The folder goes at once: nothing is written there that soon.
         let dir = tempfile::tempdir().expect("a folder");
-        let mut settings = synod_door_prom::Settings::in_dir(&dir.path().join("series"));
+        let mut settings = synod_monitor::Settings::in_dir(&dir.path().join("series"));
         settings.sync_interval = std::time::Duration::from_secs(100_000);
-        let around = synod_door_prom::ClusterContext::none();
-        let monitor = synod_door_prom::Monitor::start(settings, around).expect("it starts");
+        let around = synod_monitor::ClusterContext::none();
+        let monitor = synod_monitor::Monitor::start(settings, around).expect("it starts");
         while !monitor.is_ready() {
             std::thread::sleep(std::time::Duration::from_millis(1));
         }

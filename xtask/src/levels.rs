@@ -134,7 +134,7 @@ pub fn all() -> Result<(), String> {
     let sim = ["test", "--profile", "sim", "--locked", "-p", "synod-sim"];
     let seeds = [&sim[..], &["--test", "seeds", "--test", "cells"]].concat();
     let planted = ["--features", "planted", "--test", "planted", "--test", "cells"];
-    let txn = ["test", "-p", "synod-txn", "--features", "planted", "--test", "it"];
+    let txn = ["test", "-p", "synod-kv-twophase", "--features", "planted", "--test", "it"];
     let jobs = ["test", "-p", "synod-jobs", "--features", "planted", "--lib"];
     let explorer = ["-p", "synod-consensus", "--features", "planted", "--test", "explore_planted"];
     let explorer = [&["test", "--profile", "sim", "--locked"], &explorer[..]].concat();

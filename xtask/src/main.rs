@@ -2,7 +2,6 @@
 
 mod compare;
 mod dashboards;
-mod test_selection;
 mod levels;
 mod licences;
 mod log_lint;
@@ -13,6 +12,7 @@ mod previous_release;
 mod proto;
 mod runner;
 mod scripts;
+mod test_selection;
 mod tidy;
 
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ cargo xtask <command>
   verify           the gate: format, linters, clippy, and `test`
   tidy             layers, banned calls, the map, links, sizes, licences (also a part of the tests)
   scripts          linters and type checkers of the console's pages and of Python programs
-  proto            write crates/etcd-proto/src/generated after a change of a .proto file
+  proto            write crates/api-proto/src/generated after a change of a .proto file
   package [image|deb|wheel] [--arch amd64|arm64] [--binary FILE]
                    build a static program; a container image, a Debian package and a Python wheel of it
   release [--tag vVERSION] [--arch amd64|arm64]... [--binary FILE]...

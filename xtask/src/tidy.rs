@@ -10,46 +10,46 @@ use std::process::Command;
 const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-base", 0, &[]),
     ("synod-consensus", 1, &[]),
-    ("synod-mvcc", 1, &[]),
-    ("synod-coord", 1, &["synod-mvcc"]),
+    ("synod-kv-state", 1, &[]),
+    ("synod-kv-coordination", 1, &["synod-kv-state"]),
     ("synod-promql", 1, &[]),
-    ("synod-rules", 1, &["synod-promql"]),
+    ("synod-monitor-rules", 1, &["synod-promql"]),
     ("synod-wal", 2, &[]),
     ("synod-tsdb", 2, &["synod-wal"]),
-    ("synod-store", 2, &[]),
-    ("synod-etcd-proto", 2, &[]),
-    ("synod-cell", 3, &[]),
-    ("synod-host", 3, &["synod-cell"]),
-    ("synod-services", 3, &["synod-cell", "synod-host"]),
+    ("synod-kv-store", 2, &[]),
+    ("synod-api-proto", 2, &[]),
+    ("synod-kv-replica", 3, &[]),
+    ("synod-kv-runtime", 3, &["synod-kv-replica"]),
+    ("synod-kv-services", 3, &["synod-kv-replica", "synod-kv-runtime"]),
     ("synod-diagnose", 1, &[]),
     ("synod-disk", 2, &[]),
-    ("synod-recorder", 2, &["synod-disk"]),
-    ("synod-prom-yaml", 2, &[]),
-    ("synod-net", 2, &[]),
+    ("synod-diagnose-recorder", 2, &["synod-disk"]),
+    ("synod-monitor-config", 2, &[]),
+    ("synod-tls", 2, &[]),
     ("synod-metrics", 2, &[]),
-    ("synod-keeper", 2, &[]),
+    ("synod-process", 2, &[]),
     ("synod-http", 3, &[]),
-    ("synod-door-etcd", 4, &[]),
-    ("synod-door-prom", 4, &[]),
-    ("synod-door-zookeeper", 4, &[]),
+    ("synod-api-etcd", 4, &[]),
+    ("synod-monitor", 4, &[]),
+    ("synod-api-zookeeper", 4, &[]),
     ("synod-sim", 4, &[]),
     ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),
-    ("synod-schedule", 1, &[]),
-    ("synod-containers", 4, &["synod-client", "synod-s3"]),
-    ("synod-jobs", 4, &["synod-client", "synod-agent", "synod-containers"]),
+    ("synod-jobs-placement", 1, &[]),
+    ("synod-jobs-containers", 4, &["synod-client", "synod-s3"]),
+    ("synod-jobs", 4, &["synod-client", "synod-supervisor", "synod-jobs-containers"]),
     ("synod-console", 4, &[]),
-    ("synod-balance", 1, &[]),
+    ("synod-proxy-balance", 1, &[]),
     ("synod-proxy", 4, &["synod-client"]),
-    ("synod-txn", 1, &["synod-mvcc"]),
-    ("synod-blob", 1, &[]),
-    ("synod-md5", 1, &[]),
+    ("synod-kv-twophase", 1, &["synod-kv-state"]),
+    ("synod-s3-placement", 1, &[]),
+    ("synod-s3-md5", 1, &[]),
     ("synod-oci", 1, &[]),
     ("synod-zstd", 1, &[]),
     ("synod-s3", 4, &["synod-client"]),
     ("synod-mapreduce", 1, &[]),
-    ("synod-streaming", 4, &["synod-s3"]),
-    ("synod-agent", 4, &["synod-client"]),
+    ("synod-mapreduce-runner", 4, &["synod-s3"]),
+    ("synod-supervisor", 4, &["synod-client"]),
     ("synod-server", 5, &[]),
     ("synod-cli", 5, &["synod-server"]),
     ("synod-bench", 5, &[]),
@@ -61,20 +61,20 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
 pub const PURE: &[&str] = &[
     "base",
     "consensus",
-    "mvcc",
-    "coord",
+    "kv-state",
+    "kv-coordination",
     "promql",
-    "rules",
-    "cell",
+    "monitor-rules",
+    "kv-replica",
     "sim",
-    "schedule",
-    "blob",
-    "md5",
+    "jobs-placement",
+    "s3-placement",
+    "s3-md5",
     "oci",
     "zstd",
-    "txn",
+    "kv-twophase",
     "diagnose",
-    "balance",
+    "proxy-balance",
     "mapreduce",
 ];
 
@@ -316,15 +316,15 @@ mod tests {
     #[test]
     fn banned_calls_and_long_functions_are_reported() {
         let mut findings = Vec::new();
-        super::check_banned("crates/cell/src/x.rs", "let t = Instant::now();", &mut findings);
-        super::check_banned("crates/host/src/x.rs", "let t = Instant::now();", &mut findings);
+        super::check_banned("crates/kv-replica/src/x.rs", "let t = Instant::now();", &mut findings);
+        super::check_banned("crates/kv-runtime/src/x.rs", "let t = Instant::now();", &mut findings);
         assert_eq!(findings.len(), 1, "{findings:?}");
         let behind = "#[cfg(test)]\nmod tests;\nlet t = Instant::now();";
-        super::check_banned("crates/cell/src/x.rs", behind, &mut findings);
+        super::check_banned("crates/kv-replica/src/x.rs", behind, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
         findings.pop();
         let long = format!("pub(super) fn long() {{\n{}}}\n", "    x();\n".repeat(100));
-        super::check_sizes("crates/cell/src/x.rs", &long, &mut findings);
+        super::check_sizes("crates/kv-replica/src/x.rs", &long, &mut findings);
         assert_eq!(findings.len(), 2, "{findings:?}");
     }
 }

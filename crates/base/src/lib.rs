@@ -8,17 +8,17 @@
 //!
 //! **Must not know**: any other crate of the workspace.
 
+mod checksum;
 pub mod codec;
 mod id;
 mod planted_bugs;
 mod rng;
-mod checksum;
 mod text;
 
+pub use checksum::{crc32c, crc32c_concat, hash64};
 pub use id::{CellId, NodeId, Tick};
 #[cfg(feature = "planted")]
 pub use planted_bugs::plant;
 pub use planted_bugs::planted;
 pub use rng::Rng;
-pub use checksum::{crc32c, crc32c_concat, hash64};
-pub use text::{describe_type, explain_serde_error, decode_text};
+pub use text::{decode_text, describe_type, explain_serde_error};

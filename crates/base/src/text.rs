@@ -41,7 +41,8 @@ pub fn explain_serde_error(message: &str) -> Option<String> {
     if let Some(name) = message.strip_prefix("missing field ") {
         return Some(format!("{} is missing", quoted(name)?));
     }
-    let value = message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))?;
+    let value =
+        message.strip_prefix("invalid type: ").or(message.strip_prefix("invalid value: "))?;
     let (found, expected) = value.rsplit_once(", expected ")?;
     Some(format!("{} is expected here, not {}", describe_type(expected), describe_type(found)))
 }

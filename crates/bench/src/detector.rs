@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_client::{Client, SessionOptions};
-use synod_coord::{InstanceRecord, PhiDetector, PhiOptions, report_key};
+use synod_kv_coordination::{InstanceRecord, PhiDetector, PhiOptions, report_key};
 use tokio::process::Command;
 
 /// Arguments of `synod bench detector`.
@@ -82,9 +82,9 @@ fn detectors(every: u64) -> Vec<(String, Detector)> {
 }
 
 /// Returns the number of false suspicions and the mean detection time in milliseconds.
-fn evaluate(evaluate: &Detector, arrivals: &[u64]) -> (u64, f64) {
+fn evaluate(judge: &Detector, arrivals: &[u64]) -> (u64, f64) {
     let (mut wrong, mut sum, mut count) = (0, 0, 0u64);
-    let mut phi = match evaluate {
+    let mut phi = match judge {
         Detector::Phi(options) => Some(PhiDetector::new(*options)),
         Detector::Fixed(_) => None,
     };
@@ -100,7 +100,7 @@ fn evaluate(evaluate: &Detector, arrivals: &[u64]) -> (u64, f64) {
             count += 1;
         }
     }
-    if let Detector::Fixed(ms) = evaluate {
+    if let Detector::Fixed(ms) = judge {
         wrong = arrivals.windows(2).skip(10).filter(|w| w[1] - w[0] > *ms).count() as u64;
         (sum, count) = (*ms, 1);
     }

@@ -10,7 +10,7 @@ use serde::Serialize;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 
 /// Arguments of `synod bench failover`.
 #[derive(Args, Clone)]
@@ -87,7 +87,13 @@ pub async fn run(args: FailoverArgs) -> Outcome {
     Ok(())
 }
 
-async fn client(stats: Rc<GapStats>, endpoint: String, number: u64, end: Instant, args: FailoverArgs) {
+async fn client(
+    stats: Rc<GapStats>,
+    endpoint: String,
+    number: u64,
+    end: Instant,
+    args: FailoverArgs,
+) {
     let mut conn: Option<Conn> = None;
     let put = pb::PutRequest { key: key(number), value: "x".into(), ..Default::default() };
     let message = frame(&put);

@@ -1,17 +1,17 @@
 //! Request workloads, in which each client has one request in flight.
 
 use super::conn::{Conn, frame};
-use super::{CommonArgs, BenchReport, histogram, show_progress};
+use super::{BenchReport, CommonArgs, histogram, show_progress};
 use crate::Outcome;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::synod::v1;
+use synod_api_proto::v3lockpb;
 use synod_base::Rng;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::v3lockpb;
 
 /// The operation that each request performs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,12 @@ pub async fn run(name: &'static str, args: CommonArgs, kind: KvOperation) -> Out
     Ok(())
 }
 
-async fn drive(name: &'static str, args: CommonArgs, kind: KvOperation, conns: &[Conn]) -> Outcome<BenchReport> {
+async fn drive(
+    name: &'static str,
+    args: CommonArgs,
+    kind: KvOperation,
+    conns: &[Conn],
+) -> Outcome<BenchReport> {
     let started = Instant::now();
     // Skip the warmup if the request count is fixed, or it would use up those requests.
     let counted = args.fill || args.requests > 0;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 
 /// Delay between a client's requests.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -63,8 +63,9 @@ async fn run_probes(endpoints: Vec<String>, stopping: Arc<AtomicBool>) -> Outcom
         let lease: pb::LeaseGrantResponse =
             conn.unary("/etcdserverpb.Lease/LeaseGrant", grant).await?;
         let renew = pb::LeaseKeepAliveRequest { id: lease.id };
-        let asking =
-            |path, message| tokio::spawn(max_latency(conn.clone(), path, message, stopping.clone()));
+        let asking = |path, message| {
+            tokio::spawn(max_latency(conn.clone(), path, message, stopping.clone()))
+        };
         reads.push(asking("/etcdserverpb.KV/Range", frame(&read)));
         writes.push(asking("/etcdserverpb.KV/Put", frame(&write)));
         renewals.push(asking("/etcdserverpb.Lease/LeaseKeepAlive", frame(&renew)));
@@ -90,7 +91,12 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 struct AnyMessage {}
 
 /// Repeats a request, and returns the maximum latency in milliseconds.
-async fn max_latency(conn: Conn, path: &str, message: bytes::Bytes, stopping: Arc<AtomicBool>) -> f64 {
+async fn max_latency(
+    conn: Conn,
+    path: &str,
+    message: bytes::Bytes,
+    stopping: Arc<AtomicBool>,
+) -> f64 {
     let mut longest = Duration::ZERO;
     while !stopping.load(Ordering::Relaxed) {
         let begun = Instant::now();

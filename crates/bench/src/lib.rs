@@ -8,11 +8,11 @@ mod conn;
 mod detector;
 mod failover;
 mod kv;
+mod latency_probe;
 mod noop_server;
 mod objects;
-mod latency_probe;
-mod series;
 mod process_stats;
+mod series;
 mod service;
 mod session;
 mod size;
@@ -24,7 +24,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
-use synod_agent::Outcome;
+use synod_supervisor::Outcome;
 
 /// Arguments of `synod bench`.
 #[derive(Args)]

@@ -4,9 +4,9 @@
 use crate::Outcome;
 use clap::Args;
 use std::net::SocketAddr;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_server::{Kv, KvServer};
-use synod_etcd_proto::mvccpb::KeyValue;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_server::{Kv, KvServer};
+use synod_api_proto::mvccpb::KeyValue;
 use tonic::{Request, Response, Status};
 
 /// Arguments of `synod bench nothing`.
@@ -42,7 +42,10 @@ impl Kv for NoopKv {
         Ok(Response::new(pb::PutResponse::default()))
     }
 
-    async fn range_stream(&self, _: Request<pb::RangeRequest>) -> RpcResult<Self::RangeStreamStream> {
+    async fn range_stream(
+        &self,
+        _: Request<pb::RangeRequest>,
+    ) -> RpcResult<Self::RangeStreamStream> {
         unsupported()
     }
 
@@ -57,7 +60,10 @@ impl Kv for NoopKv {
         unsupported()
     }
 
-    async fn compact(&self, _: Request<pb::CompactionRequest>) -> RpcResult<pb::CompactionResponse> {
+    async fn compact(
+        &self,
+        _: Request<pb::CompactionRequest>,
+    ) -> RpcResult<pb::CompactionResponse> {
         unsupported()
     }
 }

@@ -1,7 +1,7 @@
 //! Write, read and list workloads for any S3 store. Requests use presigned URLs and unsigned
 //! bodies, to keep the client cheap.
 
-use super::{OutputFormat, BenchReport, histogram, show_progress};
+use super::{BenchReport, OutputFormat, histogram, show_progress};
 use crate::Outcome;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
@@ -97,7 +97,15 @@ impl S3Connection {
         query: &[(&str, &str)],
         body: &Bytes,
     ) -> Outcome<u64> {
-        let path = presign(&self.access, &method, &self.host, path, query, now() / 1_000, PRESIGN_TTL_SECS);
+        let path = presign(
+            &self.access,
+            &method,
+            &self.host,
+            path,
+            query,
+            now() / 1_000,
+            PRESIGN_TTL_SECS,
+        );
         let mut sender = match self.open.take() {
             Some(open) => open,
             None => {
@@ -170,7 +178,9 @@ async fn client(shared: Rc<LoadState>, number: usize) {
             ObjectOperation::Folders => caller.call(Method::GET, &bucket, &dirs, &none).await,
         };
         let done = done.and_then(|length| match operation {
-            ObjectOperation::Get if length != args.bytes as u64 => Err(format!("{length} bytes were read")),
+            ObjectOperation::Get if length != args.bytes as u64 => {
+                Err(format!("{length} bytes were read"))
+            }
             _ => Ok(()),
         });
         match done {

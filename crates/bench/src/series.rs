@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
-use synod_agent::progress::Progress;
 use synod_base::Rng;
 use synod_promql::{Labels, parse_selector};
+use synod_supervisor::progress::Progress;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Barrier;
 
@@ -201,7 +201,7 @@ async fn push(
             let series = some.iter().map(|(host, series, labels)| {
                 (labels.clone(), vec![(at, value(*host, *series, step))])
             });
-            let body = synod_door_prom::encode_write_request(series);
+            let body = synod_monitor::encode_write_request(series);
             let path = args.url.path_and_query().map_or("/", |p| p.as_str());
             let request = Request::post(path)
                 .header("host", &address)
@@ -212,9 +212,14 @@ async fn push(
                 .map_err(|e| e.to_string())?;
             let response = sender.send_request(request).await.map_err(|e| e.to_string())?;
             let status = response.status();
-            let error_body = response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
+            let error_body =
+                response.into_body().collect().await.map_err(|e| e.to_string())?.to_bytes();
             if !status.is_success() {
-                return Err(format!("{}: {status}: {}", args.url, String::from_utf8_lossy(&error_body)));
+                return Err(format!(
+                    "{}: {status}: {}",
+                    args.url,
+                    String::from_utf8_lossy(&error_body)
+                ));
             }
             done.fetch_add(some.len() as u64, Ordering::Relaxed);
         }

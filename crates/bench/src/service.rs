@@ -237,7 +237,8 @@ pub async fn run(args: ServiceArgs) -> Outcome {
 /// Fails the active instance, and returns the microseconds until another is active.
 async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
     let log = read_log(&agents.log());
-    let (active, activations) = (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());
+    let (active, activations) =
+        (log.last().map(|b| b.instance).ok_or("nobody is active")?, log.len());
     let killed = monotonic_ms();
     match agents.listeners.get_mut(active) {
         Some(listening) => listening.stop().await,
@@ -264,7 +265,11 @@ async fn fail_over(agents: &mut Agents) -> Outcome<u64> {
     Ok(((next - killed).max(0.0) * 1e3) as u64)
 }
 
-fn report(args: &ServiceArgs, took: &hdrhistogram::Histogram<u64>, log: &[Activation]) -> FailoverReport {
+fn report(
+    args: &ServiceArgs,
+    took: &hdrhistogram::Histogram<u64>,
+    log: &[Activation],
+) -> FailoverReport {
     let at = |q: f64| took.value_at_quantile(q) as f64 / 1e3;
     let steps = [400, 500, 600, 700, 800, 900, 1_000, 1_100, 1_200, 1_300, 1_400, 1_500];
     let mut by_ms: Vec<(u64, u64)> = Vec::new();

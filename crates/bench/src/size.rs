@@ -12,11 +12,11 @@ use std::collections::BTreeSet;
 use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::v3lockpb;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::v3lockpb;
 use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
@@ -117,7 +117,10 @@ pub async fn run(args: SizeArgs) -> Outcome {
         return Err(format!("no process of this machine listens at {endpoints}"));
     }
     let load = SizeLoad::new(&args).await?;
-    if matches!(args.what, SizeWorkload::Page | SizeWorkload::Count | SizeWorkload::Read | SizeWorkload::Delete) {
+    if matches!(
+        args.what,
+        SizeWorkload::Page | SizeWorkload::Count | SizeWorkload::Read | SizeWorkload::Delete
+    ) {
         load.fill().await?;
     }
     let others = LatencyProbes::start(&args.cluster.endpoints);
@@ -237,8 +240,12 @@ impl SizeLoad {
         };
         let done = match what {
             SizeWorkload::Keys => self.fill().await.map(|()| self.size),
-            SizeWorkload::Page => self.repeat_range(pb::RangeRequest { limit: 100, ..all }, REPEATS).await,
-            SizeWorkload::Count => self.repeat_range(pb::RangeRequest { count_only: true, ..all }, REPEATS).await,
+            SizeWorkload::Page => {
+                self.repeat_range(pb::RangeRequest { limit: 100, ..all }, REPEATS).await
+            }
+            SizeWorkload::Count => {
+                self.repeat_range(pb::RangeRequest { count_only: true, ..all }, REPEATS).await
+            }
             SizeWorkload::Read => self.repeat_range(all, 1).await,
             SizeWorkload::Delete => {
                 let (key, range_end) = (all.key.clone(), all.range_end.clone());

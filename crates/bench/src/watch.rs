@@ -1,14 +1,14 @@
 //! Measures event throughput to many watchers of one key, and checks that no event is lost.
 
 use super::conn::{Conn, frame};
-use super::{OutputFormat, BenchReport, histogram};
+use super::{BenchReport, OutputFormat, histogram};
 use crate::Outcome;
 use clap::Args;
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use tonic::transport::Endpoint;
 
 /// Arguments of `synod bench watch`.

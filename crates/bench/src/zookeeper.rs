@@ -1,7 +1,7 @@
 //! ZooKeeper workloads on raw connections. Implements just enough of the protocol for reads, writes
 //! and the lock recipe (sequential create, list, watch the predecessor, delete).
 
-use super::{CommonArgs, BenchReport, histogram, show_progress};
+use super::{BenchReport, CommonArgs, histogram, show_progress};
 use crate::Outcome;
 use bytes::{Buf, BufMut, Bytes};
 use hdrhistogram::Histogram;
@@ -114,7 +114,11 @@ pub async fn run(kind: ZkOperation, args: CommonArgs) -> Outcome {
 }
 
 /// Opens a session and creates a znode for each client.
-async fn prepare(kind: ZkOperation, args: &CommonArgs, value: &[u8]) -> Outcome<Vec<(Session, String)>> {
+async fn prepare(
+    kind: ZkOperation,
+    args: &CommonArgs,
+    value: &[u8],
+) -> Outcome<Vec<(Session, String)>> {
     let endpoint = |number: usize| &args.endpoints[number % args.endpoints.len()];
     let mut first = Session::open(endpoint(0)).await?;
     first.ensure_znode("/bench").await?;
@@ -281,7 +285,8 @@ impl Session {
         let node = take_text(&mut created)?;
         let own = node.rsplit_once('/').map_or("", |(_, name)| name).to_owned();
         loop {
-            let list = self.call(GET_CHILDREN, |out| put_text_and(out, lock, |out| out.put_u8(0))).await?;
+            let list =
+                self.call(GET_CHILDREN, |out| put_text_and(out, lock, |out| out.put_u8(0))).await?;
             let queue = take_list(list)?;
             let Some(before) = queue.range(..own.clone()).next_back() else { return Ok(node) };
             let before = format!("{lock}/{before}");

@@ -142,7 +142,11 @@ impl Bbolt {
     }
 
     /// Calls `take` for each pair, in key order.
-    pub fn for_each(&self, bucket: &Bucket, mut visit: impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome {
+    pub fn for_each(
+        &self,
+        bucket: &Bucket,
+        mut visit: impl FnMut(&[u8], &[u8]) -> Outcome,
+    ) -> Outcome {
         // Stack of pages to visit.
         let mut left = match bucket {
             Bucket::Inline(page) => return visit_page(page, &mut visit).map(drop),
@@ -166,7 +170,8 @@ impl Bbolt {
 fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
     let room = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);
-    let mut room = room.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
+    let mut room =
+        room.ok_or_else(|| corrupt_error("a page declares more entries than it holds"))?;
     let mut below = Vec::new();
     for entry in (0..count).map(|n| PAGE_HEADER_BYTES + n * ENTRY_BYTES) {
         match kind {
@@ -177,7 +182,8 @@ fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> O
                 let (from, key, value) = (entry + at?, key?, value?);
                 let both = page.get(from..from + key + value);
                 let both = both.ok_or_else(|| corrupt_error("a pair lies beyond its page"))?;
-                room = room.checked_sub(both.len()).ok_or_else(|| corrupt_error("pairs overlap"))?;
+                room =
+                    room.checked_sub(both.len()).ok_or_else(|| corrupt_error("pairs overlap"))?;
                 visit(&both[..key], &both[key..])?;
             }
             _ => return Err(corrupt_error("a tree has a page of another kind")),

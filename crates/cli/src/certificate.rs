@@ -5,12 +5,12 @@ use crate::client::ConnectArgs;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use serde_json::json;
 use std::path::PathBuf;
-use synod_agent::printable;
-use synod_coord::{RECORDS_HEADER, REVOKED_PREFIX};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::auth_client::AuthClient;
-use synod_net::{MEMBER_COMMON_NAME, PeerCertificate};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::auth_client::AuthClient;
+use synod_kv_coordination::{RECORDS_HEADER, REVOKED_PREFIX};
 use synod_server::CertificateArgs;
+use synod_supervisor::printable;
+use synod_tls::{MEMBER_COMMON_NAME, PeerCertificate};
 use tonic::metadata::MetadataValue;
 
 /// Arguments of `synod certificate`. They are parsed by hand because the derived parser would

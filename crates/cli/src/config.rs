@@ -4,7 +4,7 @@ use crate::Outcome;
 use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use std::path::{Path, PathBuf};
-use synod_door_prom::config::{Config, LintReport};
+use synod_monitor::config::{Config, LintReport};
 
 /// Arguments of `synod config`.
 #[derive(Args)]

@@ -5,9 +5,10 @@ use crate::bbolt::{Bbolt, Bucket};
 use bytes::Bytes;
 use prost::Message;
 use std::collections::HashMap;
-use synod_etcd_proto::{authpb, mvccpb};
-use synod_mvcc::{
-    RangeGrant, StateImporter, KEY_BYTES_MAX, KeyRange, KeyValue, SnapshotHeader, StagedPairs, User, AuthStore,
+use synod_api_proto::{authpb, mvccpb};
+use synod_kv_state::{
+    AuthStore, KEY_BYTES_MAX, KeyRange, KeyValue, RangeGrant, SnapshotHeader, StagedPairs,
+    StateImporter, User,
 };
 
 type Outcome<T = ()> = Result<T, String>;
@@ -157,7 +158,7 @@ pub fn read_users(file: &Bbolt) -> Outcome<AuthStore> {
             range: KeyRange { key: allowed.key, end: allowed.range_end },
         });
         // The `root` role needs no permissions, and Synod does not store it.
-        if name != synod_mvcc::ROOT {
+        if name != synod_kv_state::ROOT {
             all.roles.insert(name, grants.collect());
         }
         Ok(())

@@ -83,7 +83,9 @@ fn walk(data_dir: &Path, dump: bool) -> Outcome {
             SegmentTail::Torn { offset } => {
                 bad.push(format!("{name}: a batch is missing at byte {offset}"))
             }
-            SegmentTail::Corrupt { offset, reason } => bad.push(format!("{name}: byte {offset}: {reason}")),
+            SegmentTail::Corrupt { offset, reason } => {
+                bad.push(format!("{name}: byte {offset}: {reason}"))
+            }
         }
     }
     if !dump {

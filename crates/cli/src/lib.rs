@@ -20,4 +20,4 @@ pub mod takeover;
 pub mod up;
 mod zookeeper;
 
-use synod_agent::Outcome;
+use synod_supervisor::Outcome;

@@ -16,12 +16,13 @@ use serde::de::DeserializeOwned;
 use serde_json::from_slice;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use synod_agent::{note, printable, progress::Progress};
 use synod_client::{Client, address_of};
+use synod_jobs_placement::format_bytes;
 use synod_s3::{
-    KEY_PAIR_KEY, KeyPair, ObjectReport, NODES, NodeRecord, NodeStatus, ActionDecision, ScrubProgress, StorageStatus, now, presign,
+    ActionDecision, KEY_PAIR_KEY, KeyPair, NODES, NodeRecord, NodeStatus, ObjectReport,
+    ScrubProgress, StorageStatus, now, presign,
 };
-use synod_schedule::format_bytes;
+use synod_supervisor::{note, printable, progress::Progress};
 
 /// Lifetime of a presigned request, in seconds.
 const PRESIGN_TTL_SECS: u64 = 60;
@@ -79,7 +80,7 @@ pub fn run(args: ObjectArgs) -> Outcome {
         if let ObjectCommand::Status = args.what {
             return status(&args.connect).await;
         }
-        let client = synod_agent::access::connect(&args.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&args.connect.endpoints).await?;
         let within = Duration::from_secs(args.connect.timeout);
         let access = tokio::time::timeout(within, key::credentials(&args.connect, &client)).await;
         let access = access.map_err(|_| format!("no answer within {} s", within.as_secs()))??;
@@ -89,7 +90,9 @@ pub fn run(args: ObjectArgs) -> Outcome {
             }
             ObjectCommand::Status => status(&args.connect).await,
             ObjectCommand::Scrub => scrub(&args.connect, &client, &access).await,
-            ObjectCommand::Quarantine(command) => command.run(&args.connect, &client, &access).await,
+            ObjectCommand::Quarantine(command) => {
+                command.run(&args.connect, &client, &access).await
+            }
             ObjectCommand::Explain { object, who: caller } => {
                 print_explanation(&args.connect, &client, &access, &object, caller.as_deref()).await
             }
@@ -99,10 +102,12 @@ pub fn run(args: ObjectArgs) -> Outcome {
 
 /// Runs `synod object status`.
 async fn status(connect: &ConnectArgs) -> Outcome {
-    let take = |status: u16, text: String| match status {
-        200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
-        _ => Err(rejection_message(status, &text, "synod/api/metrics").unwrap_or(text.trim_end().into())),
-    };
+    let take =
+        |status: u16, text: String| match status {
+            200 => serde_json::from_str::<Vec<NodeStatus>>(&text).map_err(|e| e.to_string()),
+            _ => Err(rejection_message(status, &text, "synod/api/metrics")
+                .unwrap_or(text.trim_end().into())),
+        };
     let found = get_hedged(connect, "/synod/objects", take).await;
     let (_, nodes) = found.map_err(|reason| reason.join("\n"))?;
     if connect.output == OutputFormat::Json {
@@ -176,11 +181,14 @@ fn unresolved_problems(node: &NodeStatus) -> Vec<String> {
 }
 
 fn row(node: &NodeStatus) -> [String; 6] {
-    let of = |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
+    let of =
+        |value: fn(&StorageStatus) -> String| node.status.as_ref().map(value).unwrap_or_default();
     let state = match &node.status {
         _ if node.lost => "lost: others make its copies".into(),
         None => format!("does not answer: {}", node.why),
-        Some(StorageStatus { unreadable: count @ 1.., .. }) => format!("{count} objects cannot be read"),
+        Some(StorageStatus { unreadable: count @ 1.., .. }) => {
+            format!("{count} objects cannot be read")
+        }
         Some(status) if status.free == 0 && status.disk > 0 => "full".into(),
         Some(StorageStatus { missing: 0, .. }) => "whole".into(),
         Some(StorageStatus { missing, lost: 0, .. }) => format!("{missing} copies are to be made"),
@@ -195,7 +203,7 @@ fn row(node: &NodeStatus) -> [String; 6] {
 
 /// Runs `synod explain object`.
 pub(crate) async fn explain(connect: &ConnectArgs, object: &str) -> Outcome {
-    let client = synod_agent::access::connect(&connect.endpoints).await?;
+    let client = synod_supervisor::access::connect(&connect.endpoints).await?;
     let access = key::credentials(connect, &client).await?;
     print_explanation(connect, &client, &access, object, None).await
 }
@@ -210,7 +218,9 @@ async fn print_explanation(
     let explained = fetch_explanation(client, access, object, user.unwrap_or_default()).await?;
     match connect.output {
         OutputFormat::Json => println!("{}", serde_json::json!(explained)),
-        OutputFormat::Text => print!("{}", format_explanation(object, user.unwrap_or("everybody"), &explained)),
+        OutputFormat::Text => {
+            print!("{}", format_explanation(object, user.unwrap_or("everybody"), &explained))
+        }
     }
     Ok(())
 }
@@ -230,7 +240,12 @@ pub fn shell_variables(access: &KeyPair) -> String {
 }
 
 /// Fetches an object's details from the first node that responds.
-async fn fetch_explanation(client: &Client, access: &KeyPair, object: &str, user: &str) -> Outcome<ObjectReport> {
+async fn fetch_explanation(
+    client: &Client,
+    access: &KeyPair,
+    object: &str,
+    user: &str,
+) -> Outcome<ObjectReport> {
     // Accept the `s3://` form that S3 clients use.
     let object = object.strip_prefix("s3://").unwrap_or(object);
     if object.split_once('/').is_none_or(|(bucket, key)| bucket.is_empty() || key.is_empty()) {
@@ -294,7 +309,7 @@ async fn call_node(
 ) -> Outcome<(u16, Vec<u8>)> {
     let host = address_of(url);
     let path = presign(access, method, host, path, &[query], now() / 1_000, PRESIGN_TTL_SECS);
-    let dialled = synod_agent::access::access().dial(url, "http/1.1").await;
+    let dialled = synod_supervisor::access::access().dial(url, "http/1.1").await;
     let stream = dialled.map_err(|e| e.to_string())?;
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
@@ -325,8 +340,10 @@ fn format_explanation(object: &str, caller: &str, found: &ObjectReport) -> Strin
         out +=
             &format!("piece {} of {}, {} bytes: {verdict}\n", number + 1, found.count, piece.size);
         for copy in &piece.copies {
-            let reason = if copy.why.is_empty() { String::new() } else { format!(": {}", copy.why) };
-            out += &format!("  {:<8} {}{}\n", printable(&copy.node), copy.state, printable(&reason));
+            let reason =
+                if copy.why.is_empty() { String::new() } else { format!(": {}", copy.why) };
+            out +=
+                &format!("  {:<8} {}{}\n", printable(&copy.node), copy.state, printable(&reason));
         }
     }
     for ActionDecision { action, allowed, rule } in &found.rights {

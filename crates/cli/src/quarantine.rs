@@ -9,13 +9,13 @@ use hyper::Method;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use std::collections::BTreeMap;
-use synod_agent::{note, printable, progress::Progress};
 use synod_client::Client;
+use synod_jobs_placement::format_bytes;
 use synod_s3::{
-    KeyPair, BlobId, MAX_DISCARD_BLOBS, IMAGES, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+    BlobId, IMAGES, KeyPair, MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
     RecoveredObject,
 };
-use synod_schedule::format_bytes;
+use synod_supervisor::{note, printable, progress::Progress};
 
 /// S3's smallest size for a part of a multipart upload, except for the last one.
 const PART_MIN: u64 = 5 << 20;
@@ -85,7 +85,8 @@ impl Cluster<'_> {
             next = page.next;
         }
         blobs.sort_by_cached_key(|blob| (name(blob), blob.blob));
-        let reason = |(node, reason)| printable(&format!("the files of {node} are not listed: {reason}"));
+        let reason =
+            |(node, reason)| printable(&format!("the files of {node} are not listed: {reason}"));
         Ok((blobs, combine_failures(&silent.into_iter().map(reason).collect::<Vec<_>>())))
     }
 }
@@ -113,7 +114,9 @@ impl QuarantineCommand {
                     |blobs| QuarantineRequest::Recover { blobs, into: into.clone(), replace };
                 recover(&cluster, selection, request, connect.output).await
             }
-            QuarantineCommand::Discard { selection } => discard(&cluster, &selection, connect.output).await,
+            QuarantineCommand::Discard { selection } => {
+                discard(&cluster, &selection, connect.output).await
+            }
         }
     }
 }
@@ -181,7 +184,8 @@ async fn recover(
     }
     progress.finish();
     if output == OutputFormat::Json {
-        let failed = failed.iter().map(|(object, reason)| json!({ "object": object, "error": reason }));
+        let failed =
+            failed.iter().map(|(object, reason)| json!({ "object": object, "error": reason }));
         println!("{}", json!({ "recovered": recovered, "failed": failed.collect::<Vec<_>>() }));
     } else {
         for RecoveredObject { bucket, key, size, parts } in &recovered {

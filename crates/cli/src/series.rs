@@ -5,7 +5,7 @@ use clap::{Args, Subcommand};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
-use synod_tsdb::{BlockId, BlockError, unpack};
+use synod_tsdb::{BlockError, BlockId, unpack};
 
 /// Arguments of `synod series`.
 #[derive(Args)]

@@ -112,7 +112,7 @@ impl SimArgs {
     }
 
     fn sweep(&self, count: u64) -> Outcome {
-        let progress = synod_agent::progress::Progress::new("seeds");
+        let progress = synod_supervisor::progress::Progress::new("seeds");
         let started = Instant::now();
         let mut sum: Option<Report> = None;
         for seed in self.seed..self.seed.saturating_add(count) {

@@ -7,7 +7,7 @@
 
 use crate::Outcome;
 use crate::bbolt::Bbolt;
-use crate::client::{ConnectArgs, OutputFormat, CellFlag};
+use crate::client::{CellFlag, ConnectArgs, OutputFormat};
 use crate::up::shell_quote;
 use clap::{Args, Subcommand};
 use sha2::{Digest, Sha256};
@@ -17,17 +17,17 @@ use std::hash::{BuildHasher, RandomState};
 use std::io::{BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use synod_agent::{note, words};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::cells_client::CellsClient;
 use synod_client::Connection;
 use synod_consensus::Protocol;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::cells_client::CellsClient;
-use synod_host::{RestoreTarget, StartError};
-use synod_mvcc::{SnapshotHeader, SnapshotReader, Space};
+use synod_kv_runtime::{RestoreTarget, StartError};
+use synod_kv_services::Error as Refusal;
+use synod_kv_state::{SnapshotHeader, SnapshotReader, Space};
 use synod_server::settings::Settings;
-use synod_services::Error as Refusal;
+use synod_supervisor::{note, words};
 
 /// Timeout for listing the other cells.
 const LIST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -87,7 +87,7 @@ struct RestoreArgs {
     cells: Vec<(String, PathBuf)>,
     /// How far the revision moves up, so that none that clients may have seen after
     /// the snapshot comes again
-    #[arg(long, default_value_t = synod_mvcc::REVISION_BUMP)]
+    #[arg(long, default_value_t = synod_kv_state::REVISION_BUMP)]
     bump_revision: i64,
     /// How to print the answer
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
@@ -170,7 +170,7 @@ fn from_zookeeper(server: &str, path: &Path, auth: &[String], map_acl: &[String]
     let io = |e: std::io::Error| format!("{}: {e}", path.display());
     let mut file = BufWriter::new(File::options().write(true).open(&temp.0).map_err(io)?);
     let mut written = Ok(());
-    let done = synod_services::snapshot::write(tree.state, |piece, _| {
+    let done = synod_kv_services::snapshot::write(tree.state, |piece, _| {
         written = file.write_all(&piece);
         written.as_ref().map(drop).map_err(|e| Refusal::Unavailable(e.to_string()))
     });
@@ -249,7 +249,7 @@ pub(crate) async fn download(
     })?;
     let mut pieces = response.into_inner();
     let mut done = 0u64;
-    let bar = synod_agent::progress::Progress::new("saving");
+    let bar = synod_supervisor::progress::Progress::new("saving");
     while let Some(piece) = pieces.message().await.map_err(|e| words(&e))? {
         file.write_all(&piece.blob).map_err(io)?;
         done += piece.blob.len() as u64;
@@ -287,7 +287,7 @@ async fn save(path: &Path, cell: &CellFlag, connect: &ConnectArgs) -> Outcome {
     Ok(())
 }
 
-type Pairs = Vec<(synod_mvcc::Space, bytes::Bytes, bytes::Bytes)>;
+type Pairs = Vec<(synod_kv_state::Space, bytes::Bytes, bytes::Bytes)>;
 
 fn with_path(path: &Path, reason: &str) -> String {
     format!("{}: {reason}", path.display())
@@ -304,7 +304,8 @@ fn read(path: &Path, mut take: impl FnMut(Pairs) -> Outcome) -> Outcome<Snapshot
     let bytes = std::fs::metadata(path).map_err(io)?.len();
     if is_etcd_snapshot(path).map_err(io)? {
         // A raw copy of the database has no trailing checksum.
-        let sha256 = if bytes % 512 == 32 { verify_checksum(path, bytes)?.1 } else { String::new() };
+        let sha256 =
+            if bytes % 512 == 32 { verify_checksum(path, bytes)?.1 } else { String::new() };
         let (head, keys) = crate::etcd_snapshot::read(&Bbolt::open(path)?, take)?;
         return Ok(SnapshotSummary { head, keys, bytes, sha256 });
     }

@@ -21,16 +21,16 @@ use crate::etcd_snapshot;
 use crate::snapshot::{NewNodeArgs, TempFile, download};
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use synod_agent::{access, note, words};
-use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb::{
+use synod_api_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, auth_client::AuthClient, kv_client::KvClient,
     lease_client::LeaseClient, maintenance_client::MaintenanceClient, watch_client::WatchClient,
 };
-use synod_etcd_proto::mvccpb;
-use synod_etcd_proto::synod::v1::{self, cells_client::CellsClient};
-use synod_host::RestoreTarget;
-use synod_mvcc::{StateImporter, AuthStore};
+use synod_api_proto::mvccpb;
+use synod_api_proto::synod::v1::{self, cells_client::CellsClient};
+use synod_client::Connection;
+use synod_kv_runtime::RestoreTarget;
+use synod_kv_state::{AuthStore, StateImporter};
+use synod_supervisor::{access, note, words};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt;
 
@@ -108,9 +108,14 @@ async fn log_in(connect: &ConnectArgs, address: &str) -> Outcome<Connection> {
 }
 
 /// Sends a request for the switch's alarm. Returns etcd's revision if the response lists it.
-async fn alarm(connect: &ConnectArgs, etcd: &Connection, action: AlarmAction) -> Outcome<Option<i64>> {
+async fn alarm(
+    connect: &ConnectArgs,
+    etcd: &Connection,
+    action: AlarmAction,
+) -> Outcome<Option<i64>> {
     let corrupt = pb::AlarmType::Corrupt.into();
-    let request = pb::AlarmRequest { action: action.into(), member_id: SWITCH_MEMBER_ID, alarm: corrupt };
+    let request =
+        pb::AlarmRequest { action: action.into(), member_id: SWITCH_MEMBER_ID, alarm: corrupt };
     let found = connect.call(MaintenanceClient::new(etcd.clone()).alarm(request)).await?;
     let is_switched = found.alarms.iter().any(|alarm| alarm.member_id == SWITCH_MEMBER_ID);
     Ok(found.header.filter(|_| is_switched).map(|header| header.revision))
@@ -150,7 +155,8 @@ struct EtcdFollower<'c> {
 async fn follow(node: &NewNodeArgs, connect: &ConnectArgs, mut etcd: Connection) -> Outcome {
     let (target, users_mark) = (node.begin()?, auth_fingerprint(connect, &etcd).await?);
     let (import, users) = Default::default();
-    let mut copy = EtcdFollower { connect, target, import, revision: 0, users, auth_fingerprint: users_mark };
+    let mut copy =
+        EtcdFollower { connect, target, import, revision: 0, users, auth_fingerprint: users_mark };
     {
         let (_part, file) = copy.snapshot(&etcd).await?;
         let put = |pairs| copy.target.put(pairs).map_err(|e| e.to_string());
@@ -196,7 +202,10 @@ impl EtcdFollower<'_> {
     }
 
     /// Applies etcd's changes up to the final revision, then returns its leases and their TTLs.
-    async fn until_switched(&mut self, etcd: &Connection) -> Result<Vec<(i64, i64)>, ReplicationError> {
+    async fn until_switched(
+        &mut self,
+        etcd: &Connection,
+    ) -> Result<Vec<(i64, i64)>, ReplicationError> {
         let lost = |e: tonic::Status| ReplicationError::Lost(words(&e));
         let (key, range_end) = ("\0".into(), "\0".into());
         let start_revision = self.revision + 1;
@@ -238,23 +247,31 @@ impl EtcdFollower<'_> {
             )));
         }
         if response.canceled {
-            return Err(ReplicationError::Lost(format!("etcd ended the watch: {}", response.cancel_reason)));
+            return Err(ReplicationError::Lost(format!(
+                "etcd ended the watch: {}",
+                response.cancel_reason
+            )));
         }
         // A watch response never splits a revision.
         let mut sub = 0;
         for event in response.events {
             let is_deleted = event.r#type() == mvccpb::event::EventType::Delete;
-            let kv = etcd_snapshot::convert_pair(event.kv.unwrap_or_default()).map_err(ReplicationError::Failed)?;
+            let kv = etcd_snapshot::convert_pair(event.kv.unwrap_or_default())
+                .map_err(ReplicationError::Failed)?;
             sub = if kv.mod_revision == self.revision { sub + 1 } else { 0 };
             self.revision = kv.mod_revision;
-            let changed = self.target.change(|view| self.import.apply_write(view, kv, sub, is_deleted));
+            let changed =
+                self.target.change(|view| self.import.apply_write(view, kv, sub, is_deleted));
             changed.map_err(|e| ReplicationError::Failed(e.to_string()))?;
         }
         Ok(())
     }
 
     /// Syncs the users. Returns the leases if etcd is switched and the copy has caught up.
-    async fn poll_switch(&mut self, etcd: &Connection) -> Result<Option<Vec<(i64, i64)>>, ReplicationError> {
+    async fn poll_switch(
+        &mut self,
+        etcd: &Connection,
+    ) -> Result<Option<Vec<(i64, i64)>>, ReplicationError> {
         let last = last_revision(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
         let mark = auth_fingerprint(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
         if mark != self.auth_fingerprint {
@@ -268,7 +285,8 @@ impl EtcdFollower<'_> {
             return Ok(None);
         }
         let leases = leases(self.connect, etcd).await.map_err(ReplicationError::Lost)?;
-        let ((revision, keys), copied) = (self.revision_and_count(etcd).await?, self.import.pairs());
+        let ((revision, keys), copied) =
+            (self.revision_and_count(etcd).await?, self.import.pairs());
         // The alarm may have been disarmed in the meantime.
         if revision != self.revision || last_revision(self.connect, etcd).await != Ok(last) {
             return Ok(None);

@@ -8,9 +8,9 @@ use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::Client;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -208,7 +208,8 @@ fn offset_address(address: &str, offset: u16) -> String {
 
 /// Chooses the proxy's addresses. A busy port is an error only if `--proxy` was given.
 fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
-    let address = wanted.map_or_else(|| offset_address(synod_server::PROXY_LISTEN, offset), str::to_owned);
+    let address =
+        wanted.map_or_else(|| offset_address(synod_server::PROXY_LISTEN, offset), str::to_owned);
     if address == "off" {
         return Ok(ProxyPlan::Disabled);
     }
@@ -224,7 +225,9 @@ fn plan_proxy(wanted: Option<&str>, offset: u16) -> Outcome<ProxyPlan> {
             dns: free(synod_server::PROXY_DNS),
         })),
         (Err(e), Some(_)) => Err(format!("--proxy {address}: cannot listen there: {e}")),
-        (Err(e), None) => Ok(ProxyPlan::Unavailable(format!("{address}: {e}; --proxy HOST:PORT moves it"))),
+        (Err(e), None) => {
+            Ok(ProxyPlan::Unavailable(format!("{address}: {e}; --proxy HOST:PORT moves it")))
+        }
     }
 }
 
@@ -382,7 +385,9 @@ async fn supervise(
         return if reason.is_empty() { Ok(()) } else { Err(reason) };
     }
     let mut proxy = match &proxy_plan {
-        ProxyPlan::Enabled(ports) => Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?),
+        ProxyPlan::Enabled(ports) => {
+            Some(spawn(&proxy_args(args, ports, nodes), &proxy_log(args))?)
+        }
         ProxyPlan::Unavailable(_) | ProxyPlan::Disabled => None,
     };
     let after = begun.elapsed();
@@ -519,7 +524,9 @@ fn print_banner(
             let more: String = pages.chain(dns).collect();
             print_line(&format!("  services      http://{listen}/NAME/{more}"));
         }
-        ProxyPlan::Unavailable(reason) => print_line(&format!("  services      no proxy at {reason}")),
+        ProxyPlan::Unavailable(reason) => {
+            print_line(&format!("  services      no proxy at {reason}"))
+        }
         ProxyPlan::Disabled => {}
     }
     for (title, line) in ["objects (S3)", ""].iter().zip(objects) {
@@ -529,7 +536,8 @@ fn print_banner(
     print_line(&format!("  data, logs    {}", args.data_dir.display()));
     let synod = this_program();
     let examples = ["put greeting hello", "watch greeting --from 1", "status"];
-    let mut hints: Vec<String> = examples.iter().map(|examples| format!("{synod} {examples}")).collect();
+    let mut hints: Vec<String> =
+        examples.iter().map(|examples| format!("{synod} {examples}")).collect();
     if nodes[0].client != CLIENT_PORT {
         // Commands would otherwise use the default ports.
         let endpoints = list(|n| n.client).replace("  ", ",");
@@ -589,7 +597,7 @@ fn terminate(id: u32) {
 
 #[cfg(test)]
 mod tests {
-    use super::{shell_quote, exit_log_lines};
+    use super::{exit_log_lines, shell_quote};
 
     #[test]
     fn arguments_are_shell_quoted() {
@@ -603,7 +611,9 @@ mod tests {
     #[test]
     fn log_excerpt_shows_the_error_line() {
         let wrong_flag = "error: unexpected argument '--x' found\n\nUsage: a\n\nFor more, try b.\n";
-        assert!(exit_log_lines(wrong_flag, 3).starts_with("  error: unexpected argument '--x' found\n"));
+        assert!(
+            exit_log_lines(wrong_flag, 3).starts_with("  error: unexpected argument '--x' found\n")
+        );
         assert_eq!(exit_log_lines("INFO a\nsynod: no room\n", 3), "  synod: no room\n");
         assert_eq!(exit_log_lines("1\n2\n3\n4\n", 3), "  2\n  3\n  4\n");
         assert_eq!(exit_log_lines("", 3), "");

@@ -9,13 +9,13 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_agent::note;
-use synod_agent::progress::Progress;
-use synod_door_zookeeper::jute::{Malformed, JuteWrite, JuteReader};
-use synod_mvcc::{
-    Acl, AclEntry, AuthId, StateImporter, MemStore, PublishedState, StateMachine, StateLimits, Store, AuthStore,
-    ZnodeStat, join_path, perms, split_path, znode_pairs,
+use synod_api_zookeeper::jute::{JuteReader, JuteWrite, Malformed};
+use synod_kv_state::{
+    Acl, AclEntry, AuthId, AuthStore, MemStore, PublishedState, StateImporter, StateLimits,
+    StateMachine, Store, ZnodeStat, join_path, perms, split_path, znode_pairs,
 };
+use synod_supervisor::note;
+use synod_supervisor::progress::Progress;
 use unwritable::AclMap;
 
 type Outcome<T = ()> = Result<T, String>;
@@ -172,8 +172,9 @@ impl SourceSession {
         };
         let (found, names) = read().map_err(malformed)?;
         // ZooKeeper masks digest hashes for clients without admin permission.
-        let is_hidden =
-            |entry: &AclEntry| entry.grantee.scheme == "digest" && entry.grantee.id.ends_with(b":x");
+        let is_hidden = |entry: &AclEntry| {
+            entry.grantee.scheme == "digest" && entry.grantee.id.ends_with(b":x")
+        };
         if found.acl.0.iter().any(is_hidden) { Err(closed()) } else { Ok(Some((found, names))) }
     }
 
@@ -252,7 +253,7 @@ pub fn read(address: &str, auth: &[String], map_acl: &[String]) -> Outcome<Impor
         }
         node.stat.owner == 0
     });
-    let store = |e: synod_mvcc::StoreError| e.to_string();
+    let store = |e: synod_kv_state::StoreError| e.to_string();
     let (mut import, mut kept) = (StateImporter::default(), MemStore::new());
     // Sub-revision counters, to distinguish writes within one revision.
     let mut written: HashMap<i64, u32> = HashMap::new();

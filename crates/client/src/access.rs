@@ -7,7 +7,7 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
-use synod_net::{ClusterCa, ClientTls, Stream};
+use synod_tls::{ClientTls, ClusterCa, Stream};
 use tokio::io::DuplexStream;
 use tokio::net::TcpStream;
 use tonic::metadata::{Ascii, MetadataValue};
@@ -48,7 +48,10 @@ fn header(text: &str) -> Option<MetadataValue<Ascii>> {
 impl fmt::Debug for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let has_credentials = self.credentials.0.is_some();
-        f.debug_struct("Access").field("tls", &self.tls.is_some()).field("user", &has_credentials).finish()
+        f.debug_struct("Access")
+            .field("tls", &self.tls.is_some())
+            .field("user", &has_credentials)
+            .finish()
     }
 }
 
@@ -236,7 +239,7 @@ mod tests {
         assert_eq!(access.header_at("http://a:1"), access.header());
         assert_eq!(access.header_at("http://b:c@a:1").as_deref(), Some("Basic Yjpj"));
         let file = tempfile::NamedTempFile::new().expect("a file");
-        let pair = synod_net::self_signed(vec!["a".into()], std::time::Duration::from_secs(60));
+        let pair = synod_tls::self_signed(vec!["a".into()], std::time::Duration::from_secs(60));
         std::fs::write(file.path(), pair.expect("a certificate").cert).expect("written");
         let access = access.with_tls(file.path(), None).expect("a certificate");
         assert_eq!(access.header_at("http://a:1"), None);

@@ -9,14 +9,14 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_etcd_proto::mvccpb::KeyValue;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
-use synod_etcd_proto::synod::v1::service_client::ServiceClient;
-use synod_etcd_proto::synod::v1::session_client::SessionClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::mvccpb::KeyValue;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::lock_client::LockClient;
+use synod_api_proto::synod::v1::service_client::ServiceClient;
+use synod_api_proto::synod::v1::session_client::SessionClient;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -177,7 +177,7 @@ impl Client {
 
     /// Returns the key-value pairs under a prefix, in key order.
     pub async fn list(&self, prefix: &str) -> Result<Vec<(Bytes, Bytes)>, Error> {
-        let range = synod_coord::prefix_range(prefix.as_bytes());
+        let range = synod_kv_coordination::prefix_range(prefix.as_bytes());
         let list = |channel| {
             let (key, range_end) = (range.key.clone(), range.end.clone());
             let get = pb::RangeRequest { key, range_end, ..Default::default() };
@@ -203,7 +203,10 @@ impl Client {
     }
 
     /// Makes an idempotent call, retrying across endpoints until one responds.
-    pub(crate) async fn call_with_retry<T, F>(&self, call: impl Fn(Connection) -> F) -> Result<T, Error>
+    pub(crate) async fn call_with_retry<T, F>(
+        &self,
+        call: impl Fn(Connection) -> F,
+    ) -> Result<T, Error>
     where
         F: Future<Output = Result<tonic::Response<T>, Status>>,
     {
@@ -286,7 +289,11 @@ impl Client {
     }
 
     /// Records the call's outcome for the endpoint, failing over if it did not respond.
-    pub(crate) fn record_outcome<T>(&self, number: usize, done: Result<T, Status>) -> Result<T, Error> {
+    pub(crate) fn record_outcome<T>(
+        &self,
+        number: usize,
+        done: Result<T, Status>,
+    ) -> Result<T, Error> {
         done.inspect(|_| self.endpoints.mark_responded(number)).map_err(|status| {
             if is_unanswered(&status) {
                 self.endpoints.mark_failed(number);
@@ -348,7 +355,8 @@ impl Follower {
                     return Ok(kv.value);
                 }
             }
-            let response = self.client.next_watch_response(open.endpoint, &mut open.responses).await?;
+            let response =
+                self.client.next_watch_response(open.endpoint, &mut open.responses).await?;
             if response.canceled {
                 return Err(Error::Unavailable("the watch ended".into()));
             }
@@ -382,7 +390,10 @@ impl Follower {
             // Read only after the watch exists, so that no write falls in between.
             Some(_) => {
                 let get = pb::RangeRequest { key, ..Default::default() };
-                let found = self.client.await_or_failover(endpoint, KvClient::new(channel).range(get)).await?;
+                let found = self
+                    .client
+                    .await_or_failover(endpoint, KvClient::new(channel).range(get))
+                    .await?;
                 pending.extend(found.into_inner().kvs);
             }
             None => self.seen = created.header.map(|h| h.revision),

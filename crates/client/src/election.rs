@@ -6,9 +6,9 @@ use crate::{Client, Error, Sequencer, Session};
 use bytes::Bytes;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
-use synod_coord::{CandidateRecord, preempting_candidate};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::election_client::ElectionClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::election_client::ElectionClient;
+use synod_kv_coordination::{CandidateRecord, preempting_candidate};
 use tokio::runtime::Handle;
 use tonic::{Code, Status, Streaming};
 
@@ -248,8 +248,8 @@ impl Leadership<'_> {
     }
 }
 
-/// Converts a candidate for [`synod_coord`]. Candidates arrive already ordered.
-fn candidate(c: v1::ElectionCandidate) -> synod_coord::Candidate {
+/// Converts a candidate for [`synod_kv_coordination`]. Candidates arrive already ordered.
+fn candidate(c: v1::ElectionCandidate) -> synod_kv_coordination::Candidate {
     let record = CandidateRecord {
         owner: c.owner,
         priority: c.priority,
@@ -257,7 +257,7 @@ fn candidate(c: v1::ElectionCandidate) -> synod_coord::Candidate {
         preempts: c.preempts,
         since_ms: c.since_ms,
     };
-    synod_coord::Candidate { session: c.session, since: 0, record }
+    synod_kv_coordination::Candidate { session: c.session, since: 0, record }
 }
 
 impl Drop for Leadership<'_> {

@@ -56,9 +56,13 @@ impl From<Status> for Error {
         let message = message.strip_prefix(SYNOD_PREFIX).unwrap_or(message).to_owned();
         match status.code() {
             _ if is_unanswered(&status) => Error::Unavailable(message),
-            Code::DeadlineExceeded if message.contains("nothing was written") => Error::Cached(message),
+            Code::DeadlineExceeded if message.contains("nothing was written") => {
+                Error::Cached(message)
+            }
             Code::Aborted | Code::DeadlineExceeded => Error::Held(message),
-            Code::FailedPrecondition if message.contains("sequencer is stale") => Error::Stale(message),
+            Code::FailedPrecondition if message.contains("sequencer is stale") => {
+                Error::Stale(message)
+            }
             Code::FailedPrecondition if message.contains("is no candidate") => {
                 Error::NoCandidate(message)
             }
@@ -67,7 +71,9 @@ impl From<Status> for Error {
             {
                 Error::Changed(message)
             }
-            Code::AlreadyExists if message.contains("cannot be registered") => Error::Taken(message),
+            Code::AlreadyExists if message.contains("cannot be registered") => {
+                Error::Taken(message)
+            }
             Code::NotFound if message.contains("there is no session") => Error::SessionOver,
             Code::NotFound if message.contains("there is no node") => Error::Changed(message),
             _ => Error::Refused(Status::new(status.code(), message)),

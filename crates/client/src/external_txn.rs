@@ -72,7 +72,8 @@ impl Session {
             let (mark, marked) = match found.get(mark_key.as_bytes()) {
                 Some(entry) => {
                     let mark = outside_mark_of(&entry.value).ok_or_else(|| {
-                        let reason = format!("{mark_key} must hold {MARK_DIGITS} hexadecimal digits");
+                        let reason =
+                            format!("{mark_key} must hold {MARK_DIGITS} hexadecimal digits");
                         Error::Refused(Status::failed_precondition(reason))
                     })?;
                     (mark.to_owned(), entry.modified)
@@ -105,7 +106,8 @@ impl Outside<'_> {
     /// match `synod txn resolve --name`: letters, digits, `_` and `-`.
     pub fn part(&mut self, database: &str) -> Result<String, Error> {
         if !is_valid_name(database) {
-            let reason = format!("{database:?} must be letters, digits, _ and -, {NAME_MAX} at most");
+            let reason =
+                format!("{database:?} must be letters, digits, _ and -, {NAME_MAX} at most");
             return Err(Error::Refused(Status::invalid_argument(reason)));
         }
         self.databases.push(database.to_owned());

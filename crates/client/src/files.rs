@@ -6,13 +6,13 @@ use crate::{Client, Error, Sequencer};
 use bytes::Bytes;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
-use synod_coord::file::{
-    FileCache, CacheLimits, CacheStats, CachedValue, Child, Expect, FilePath, FillId, CacheKeyKind, Node, CacheKey,
-    Registration,
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::file_client::FileClient;
+use synod_api_proto::synod::v1::file_event::Kind as EventKind;
+use synod_kv_coordination::file::{
+    CacheKey, CacheKeyKind, CacheLimits, CacheStats, CachedValue, Child, Expect, FileCache,
+    FilePath, FillId, Node, Registration,
 };
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::file_client::FileClient;
-use synod_etcd_proto::synod::v1::file_event::Kind as EventKind;
 use tonic::{Status, Streaming};
 
 /// Delay before reopening a stream.

@@ -10,11 +10,14 @@ pub type Page = (u16, String, Vec<u8>);
 impl Access {
     /// Sends a GET request to a node.
     pub async fn get(&self, url: &str, path: &str) -> Result<Page> {
-        let authorization = self.header_at(url).map(|authorization| format!("Authorization: {authorization}\r\n"));
+        let authorization =
+            self.header_at(url).map(|authorization| format!("Authorization: {authorization}\r\n"));
         let (authorization, address) = (authorization.unwrap_or_default(), address_of(url));
         match self.connect_in_process() {
             Some(stream) => read_page(stream, address, path, &authorization).await,
-            None => read_page(self.dial(url, "http/1.1").await?, address, path, &authorization).await,
+            None => {
+                read_page(self.dial(url, "http/1.1").await?, address, path, &authorization).await
+            }
         }
     }
 }
@@ -26,8 +29,9 @@ pub async fn read_page(
     path: &str,
     authorization: &str,
 ) -> Result<Page> {
-    let request =
-        format!("GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n");
+    let request = format!(
+        "GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n"
+    );
     stream.write_all(request.as_bytes()).await?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;

@@ -4,12 +4,14 @@ use crate::{Client, Error};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use synod_coord::{Instance, LEADER_LOCKS, SERVICES, SILENCES, prefix_range, read_instances};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_etcd_proto::mvccpb;
-use synod_mvcc::KeyValue;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::mvccpb;
+use synod_kv_coordination::{
+    Instance, LEADER_LOCKS, SERVICES, SILENCES, prefix_range, read_instances,
+};
+use synod_kv_state::KeyValue;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
@@ -59,14 +61,16 @@ impl InstanceFollower {
             return Ok(self.open.insert(open).instances());
         };
         loop {
-            let response = self.client.next_watch_response(open.endpoint, &mut open.responses).await?;
+            let response =
+                self.client.next_watch_response(open.endpoint, &mut open.responses).await?;
             if open.apply(response)? {
                 break;
             }
         }
         let until = Instant::now() + BATCH_WINDOW;
         while let Ok(more) =
-            timeout_at(until, self.client.next_watch_response(open.endpoint, &mut open.responses)).await
+            timeout_at(until, self.client.next_watch_response(open.endpoint, &mut open.responses))
+                .await
         {
             open.apply(more?)?;
         }
@@ -113,7 +117,8 @@ impl InstanceFollower {
         // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut watch = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let responses = self.client.await_or_failover(endpoint, watch.watch(request)).await?.into_inner();
+        let responses =
+            self.client.await_or_failover(endpoint, watch.watch(request)).await?.into_inner();
         Ok(WatchStream { endpoint, _requests: requests, responses, pairs })
     }
 }

@@ -3,14 +3,14 @@
 use crate::{Client, Error, Sequencer, fenced};
 use bytes::Bytes;
 use std::collections::BTreeMap;
-use synod_coord::{JOBS, JOBS_HEADER};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::request_op::Request as OneOp;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_etcd_proto::mvccpb::KeyValue;
-use synod_etcd_proto::mvccpb::event::EventType;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::request_op::Request as OneOp;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::mvccpb::KeyValue;
+use synod_api_proto::mvccpb::event::EventType;
+use synod_kv_coordination::{JOBS, JOBS_HEADER};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataValue;
@@ -62,7 +62,7 @@ pub enum Change {
 }
 
 fn range_end(prefix: &str) -> Bytes {
-    synod_coord::prefix_range(prefix.as_bytes()).end
+    synod_kv_coordination::prefix_range(prefix.as_bytes()).end
 }
 
 pub(crate) fn compare(condition: Condition) -> pb::Compare {
@@ -214,12 +214,13 @@ impl Mirror {
             return Ok(());
         }
         let Some(open) = &mut self.open else { return Ok(()) };
-        let response = match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
-            Ok(response) if response.canceled => {
-                Err(Error::Unavailable(format!("the watch ended {}", response.cancel_reason)))
-            }
-            response => response,
-        };
+        let response =
+            match self.client.next_watch_response(open.endpoint, &mut open.responses).await {
+                Ok(response) if response.canceled => {
+                    Err(Error::Unavailable(format!("the watch ended {}", response.cancel_reason)))
+                }
+                response => response,
+            };
         match response {
             Ok(response) => self.apply(response),
             Err(e) => {
@@ -257,7 +258,8 @@ impl Mirror {
         // Make a leaderless member cancel the watch instead of going silent.
         request.metadata_mut().insert("hasleader", MetadataValue::from_static("true"));
         let mut watches = WatchClient::new(channel).max_decoding_message_size(MAX_RESPONSE_BYTES);
-        let mut responses = self.client.record_outcome(endpoint, watches.watch(request).await)?.into_inner();
+        let mut responses =
+            self.client.record_outcome(endpoint, watches.watch(request).await)?.into_inner();
         let created = self.client.next_watch_response(endpoint, &mut responses).await?;
         if created.canceled {
             return Err(Error::Unavailable("the watch was refused".into()));

@@ -18,7 +18,7 @@
 //!
 //! **Invariants**
 //! - [`Session::is_safe`] is never true when the servers may have ended the session
-//!   ([`synod_coord::SessionClock`] states the clock assumption; time spent suspended counts).
+//!   ([`synod_kv_coordination::SessionClock`] states the clock assumption; time spent suspended counts).
 //! - An unanswered call is retried on another endpoint only if repeating it is harmless (a
 //!   duplicate session simply expires). A fenced write is not retried, and its error says that the
 //!   outcome is unknown.
@@ -33,13 +33,13 @@ mod client;
 mod election;
 mod endpoints;
 mod error;
+mod external_txn;
 mod files;
-mod lock_watch;
+mod http_get;
 mod instance_watch;
 mod keys;
 mod lock;
-mod external_txn;
-mod http_get;
+mod lock_watch;
 mod resources;
 mod services;
 mod session;
@@ -49,22 +49,22 @@ pub use access::{Access, Connection, Credentials, address_of};
 pub use client::{Client, Follower, fenced};
 pub use election::{Candidacy, Candidate, Leadership, Observer, Stop};
 pub use error::{Error, NO_GRPC, WENT_AWAY, reason};
+pub use external_txn::{Outside, outside_key, outside_mark, outside_mark_of, outside_part};
 pub use files::{Events, Files, SetOptions};
+pub use http_get::{Page, read_page};
 pub use instance_watch::InstanceFollower;
 pub use keys::{Change, Condition, Entry, Mirror};
 pub use lock::{Lock, LockOptions, Wait};
-pub use external_txn::{Outside, outside_key, outside_mark, outside_mark_of, outside_part};
-pub use http_get::{Page, read_page};
 pub use resources::{Grant, ResourceOptions};
 pub use services::ServiceHealth;
 pub use session::{LeftSession, Session, SessionOptions, since_boot_ms};
-pub use synod_coord::file::{CacheLimits, CacheStats, Child, Expect, Node};
-pub use synod_coord::{
-    Instance, InstanceRecord, Mode, Newest, Sequencer, ServiceMode, SessionState,
-};
-pub use synod_etcd_proto::synod::v1::file_event::Kind as FileEventKind;
-pub use synod_etcd_proto::synod::v1::{
+pub use synod_api_proto::synod::v1::file_event::Kind as FileEventKind;
+pub use synod_api_proto::synod::v1::{
     FileEvent, GpuNeeds, GpuShare, NodeConstraint, ResourceGrant, ResourceNeeds,
+};
+pub use synod_kv_coordination::file::{CacheLimits, CacheStats, Child, Expect, Node};
+pub use synod_kv_coordination::{
+    Instance, InstanceRecord, Mode, Newest, Sequencer, ServiceMode, SessionState,
 };
 
 /// Futures of this crate can be spawned.

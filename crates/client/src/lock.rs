@@ -8,8 +8,8 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::lock_client::LockClient;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -189,7 +189,8 @@ impl Acquisitions {
             let (number, channel) = client.endpoints.current();
             let cleaned = self.cleaned();
             let attempt_request = request.clone();
-            let mut call = Box::pin(async move { LockClient::new(channel).acquire(attempt_request).await });
+            let mut call =
+                Box::pin(async move { LockClient::new(channel).acquire(attempt_request).await });
             let done = tokio::select! {
                 biased;
                 done = &mut call => done,
@@ -246,7 +247,8 @@ impl Drop for AcquireGuard {
         leaving.send_modify(|l| l.pending += 1);
         self.runtime.spawn(async move {
             abandon(&client, v1::LockAcquireRequest { r#try: true, wait_ms: 0, ..request }).await;
-            leaving.send_modify(|l| *l = CleanupCounts { pending: l.pending - 1, done: l.done + 1 });
+            leaving
+                .send_modify(|l| *l = CleanupCounts { pending: l.pending - 1, done: l.done + 1 });
         });
     }
 }

@@ -4,11 +4,11 @@ use crate::backoff::jittered;
 use crate::{Client, Error, Sequencer};
 use bytes::Bytes;
 use std::time::Duration;
-use synod_coord::queue_key;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
-use synod_etcd_proto::mvccpb::KeyValue;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::mvccpb::KeyValue;
+use synod_kv_coordination::queue_key;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -47,14 +47,15 @@ impl Client {
             return Ok(false);
         }
         let get = pb::RangeRequest { key: key.clone(), ..Default::default() };
-        let found = self.record_outcome(number, KvClient::new(channel).range(get).await)?.into_inner();
+        let found =
+            self.record_outcome(number, KvClient::new(channel).range(get).await)?.into_inner();
         let holds = |kv: &KeyValue| kv.create_revision == token && kv.lease == session;
         if !found.kvs.first().is_some_and(holds) {
             return Ok(true);
         }
         loop {
             let news = self.next_watch_response(number, &mut responses).await?;
-            let gone = |e: &synod_etcd_proto::mvccpb::Event| {
+            let gone = |e: &synod_api_proto::mvccpb::Event| {
                 let kv = e.kv.as_ref();
                 // Events older than the key's creation concern a previous holder.
                 kv.is_some_and(|kv| kv.mod_revision > token && !holds(kv))

@@ -4,8 +4,8 @@ use crate::backoff::jittered;
 use crate::{Client, Error, GpuShare, ResourceGrant, ResourceNeeds, Session};
 use bytes::Bytes;
 use std::time::Duration;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::resource_client::ResourceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::resource_client::ResourceClient;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 

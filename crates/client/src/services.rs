@@ -2,9 +2,9 @@
 
 use crate::{Client, Error};
 use std::time::Duration;
-use synod_coord::{Instance, InstanceRecord, ServiceMode};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::service_client::ServiceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::service_client::ServiceClient;
+use synod_kv_coordination::{Instance, InstanceRecord, ServiceMode};
 
 /// Instance counts of a service.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -3,11 +3,11 @@
 use crate::keys::{compare, operation};
 use crate::{Change, Client, Condition, Entry, Error};
 use std::collections::BTreeMap;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::request_op::Request as OneOp;
-use synod_etcd_proto::etcdserverpb::response_op::Response;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::transaction_client::TransactionClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::request_op::Request as OneOp;
+use synod_api_proto::etcdserverpb::response_op::Response;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::transaction_client::TransactionClient;
 
 /// Retry limit. Each failure means that a competing transaction committed.
 const TRIES_MAX: usize = 1_000;

@@ -1,8 +1,8 @@
 //! The interface between a protocol and its driver.
 
-use crate::membership::{Change, Membership};
 use crate::entries::Entries;
 use crate::event::Event;
+use crate::membership::{Change, Membership};
 use crate::pledge::Pledge;
 use crate::protocol::{Message, Record};
 use bytes::Bytes;

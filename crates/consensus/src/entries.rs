@@ -45,7 +45,10 @@ impl Entries {
     /// Returns the accounted size of a range, by summing the range or its complement, whichever is
     /// shorter.
     pub(crate) fn cost_of(&self, positions: Range<usize>) -> u64 {
-        assert!(positions.start <= positions.end && positions.end <= self.len(), "a part of the row");
+        assert!(
+            positions.start <= positions.end && positions.end <= self.len(),
+            "a part of the row"
+        );
         if 2 * positions.len() <= self.len() {
             return sum(&self[positions]);
         }

@@ -17,12 +17,12 @@
 //! **Must not know**: the meaning of commands (they are opaque bytes), files, sockets, clocks or
 //! threads. The protocols do not depend on each other.
 
-mod membership;
 mod contract;
 mod entries;
 mod event;
 mod journal;
 mod member;
+mod membership;
 mod parts;
 pub mod paxos;
 mod pledge;
@@ -30,7 +30,6 @@ mod protocol;
 pub mod raft;
 pub mod zab;
 
-pub use membership::{Change, Membership};
 pub use contract::{
     Consensus, Entry, EntryKind, Input, Limits, Output, Outputs, Proposal, Recovered, Refusal,
     Role, SnapshotMeta, Status, WriteSeq,
@@ -40,5 +39,6 @@ pub use event::{
     CampaignReason, Event, SnapshotReason, StandDownReason, SyncMethod, TransferReason, VoteRefusal,
 };
 pub use journal::{LiveRecords, committed_entries};
+pub use membership::{Change, Membership};
 pub use pledge::Pledge;
 pub use protocol::{Message, Protocol, Record, RecordView};

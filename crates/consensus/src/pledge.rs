@@ -50,7 +50,9 @@ impl Message {
             Message::Raft(raft::Message { term, body }) => {
                 use raft::Body;
                 let stage = match body {
-                    Body::Vote(_) | Body::VoteAnswer(raft::VoteResponse { refused: None, .. }) => VOTED,
+                    Body::Vote(_) | Body::VoteAnswer(raft::VoteResponse { refused: None, .. }) => {
+                        VOTED
+                    }
                     Body::VoteAnswer(_)
                     | Body::Appended { .. }
                     | Body::HeartbeatAnswer { .. }

@@ -1,7 +1,7 @@
 //! Protocol selection, and protocol-independent wrappers for messages and records.
 
-use crate::membership::Membership;
 use crate::contract::{Consensus, Entry, Limits, Recovered, SnapshotMeta};
+use crate::membership::Membership;
 use crate::{paxos, raft, zab};
 use bytes::Bytes;
 use std::fmt;

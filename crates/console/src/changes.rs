@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::Path;
 use synod_diagnose::{ChangeKind, Node, ServiceSummary, Timeline};
-use synod_host::MemberHandle;
+use synod_kv_runtime::MemberHandle;
 
 /// The tracked objects of each kind, each as a name and a description of its state.
 pub type TrackedObjects = Vec<(ChangeKind, Vec<(String, String)>)>;
@@ -56,7 +56,9 @@ pub(crate) fn save_incidents(dir: &Path, mut all: Vec<Value>, now_ms: u64) -> st
 /// checksum is kept.
 pub fn encode_setting(value: &Value) -> String {
     match value.as_str() {
-        Some(text) => format!("{CHECKSUM_PREFIX}{:x}", synod_base::crc32c_concat(&[text.as_bytes()])),
+        Some(text) => {
+            format!("{CHECKSUM_PREFIX}{:x}", synod_base::crc32c_concat(&[text.as_bytes()]))
+        }
         None => value.to_string(),
     }
 }
@@ -81,14 +83,22 @@ pub(crate) fn changed_settings(dir: &Path, now: &BTreeMap<String, String>) -> Ve
 /// Returns whether this node has applied everything that the members had applied one round ago. A
 /// node that is catching up would report old changes as new. `most` holds the previous round's
 /// highest applied index and is updated.
-pub(crate) fn is_caught_up(handle: &MemberHandle, nodes: &[Node], max_applied: &mut Option<u64>) -> bool {
+pub(crate) fn is_caught_up(
+    handle: &MemberHandle,
+    nodes: &[Node],
+    max_applied: &mut Option<u64>,
+) -> bool {
     let reports = nodes.iter().filter_map(|node| node.signals.as_ref());
     let before = std::mem::replace(max_applied, reports.map(|signals| signals.applied).max());
-    handle.leader().is_some() && before.is_some_and(|max_applied| handle.published().applied() >= max_applied)
+    handle.leader().is_some()
+        && before.is_some_and(|max_applied| handle.published().applied() >= max_applied)
 }
 
 /// Describes the members, cells, users and the releases of `services`.
-pub(crate) fn tracked_objects(handle: &MemberHandle, services: &[ServiceSummary]) -> TrackedObjects {
+pub(crate) fn tracked_objects(
+    handle: &MemberHandle,
+    services: &[ServiceSummary],
+) -> TrackedObjects {
     let (published, status) = (handle.published(), handle.status());
     let members = published.members().values().filter(|member| !member.name.is_empty());
     let members = members.map(|member| {

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
-use synod_diagnose::{NodeExit, Node, Signals};
-use synod_host::MemberHandle;
+use synod_diagnose::{Node, NodeExit, Signals};
+use synod_kv_runtime::MemberHandle;
 use tokio::net::TcpStream;
 
 /// How long a member's last signals are reused while it is too busy to respond but peers still hear
@@ -122,7 +122,8 @@ impl SignalCollector {
             let (silent, others) = nodes.into_iter().partition(|n| relays.contains_key(&n.id));
             let relayed = self.poll_all(silent, |node| relays[&node.id].1.clone()).await;
             let relayed = relayed.into_iter().map(|node| {
-                let by = node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
+                let by =
+                    node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
                 let instead = direct.get(&node.id).cloned().unwrap_or_default();
                 Node { by, instead, ..node }
             });
@@ -209,7 +210,8 @@ impl SignalCollector {
         let response = (self.fetch)(url).await;
         let signals = response.and_then(|a| serde_json::from_slice::<Signals>(&a).ok());
         // After a disk loss, a different member responds at the same address.
-        let instead = signals.as_ref().map(|reported| reported.id.clone()).filter(|id| *id != node.id);
+        let instead =
+            signals.as_ref().map(|reported| reported.id.clone()).filter(|id| *id != node.id);
         let instead = instead.unwrap_or_default();
         let signals = signals.filter(|_| instead.is_empty());
         // Assume that the member read its clock halfway through the round trip.
@@ -224,9 +226,10 @@ impl SignalCollector {
             Some(_) => drop(ended.remove(&node.id)),
             None => {}
         }
-        let end = ended
-            .get(&node.id)
-            .map(|(reason, at)| NodeExit { why: reason.clone(), ago_ms: at.elapsed().as_millis() as u64 });
+        let end = ended.get(&node.id).map(|(reason, at)| NodeExit {
+            why: reason.clone(),
+            ago_ms: at.elapsed().as_millis() as u64,
+        });
         let signals = signals.filter(|_| end.is_none());
         Node { signals, ahead_ms, ended: end, instead, ..node }
     }
@@ -246,8 +249,8 @@ impl SignalCollector {
         self.sampler.set_exit_reason(reason);
         let own = format_id(Some(self.handle.id()));
         let others = self.list().into_iter().filter(|node| node.id != own);
-        let requests =
-            others.map(|node| tokio::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own}", node.url))));
+        let requests = others
+            .map(|node| tokio::spawn((self.fetch)(format!("{}{SIGNALS_PATH}?of={own}", node.url))));
         let requests: Vec<_> = requests.collect();
         let all = async {
             for one in requests {

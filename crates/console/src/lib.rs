@@ -9,24 +9,24 @@
 
 mod changes;
 mod collector;
+mod mtu_probe;
 mod pages;
 mod recording;
 mod registry;
 mod sampler;
-mod mtu_probe;
 
 use bytes::Bytes;
-pub use changes::{TrackedObjects, load_timeline, encode_setting};
-use http::{HeaderValue, Response, StatusCode, header};
+pub use changes::{TrackedObjects, encode_setting, load_timeline};
 use collector::SignalCollector;
+use http::{HeaderValue, Response, StatusCode, header};
 pub use pages::{RootRedirect, is_root};
 pub use recording::Recording;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 use synod_diagnose::{JobSignals, SeriesUsage, ZooKeeperSignals};
-use synod_host::MemberHandle;
-use synod_http::{Body, Caller, ServerStats, Router, RequiredAccess, Request, node_permission};
+use synod_http::{Body, Caller, Request, RequiredAccess, Router, ServerStats, node_permission};
+use synod_kv_runtime::MemberHandle;
 
 /// Path at which a node serves its signals.
 pub const SIGNALS_PATH: &str = "/synod/signals";
@@ -76,7 +76,12 @@ pub struct ConsoleConfig {
 
 /// Registers the console's routes and starts recording the members' signals. Must be called within
 /// a Tokio runtime, on which it spawns tasks.
-pub fn add_routes(router: &mut Router, handle: &MemberHandle, fetch: FetchFn, config: ConsoleConfig) -> Recording {
+pub fn add_routes(
+    router: &mut Router,
+    handle: &MemberHandle,
+    fetch: FetchFn,
+    config: ConsoleConfig,
+) -> Recording {
     let sampler = sampler::start_sampler(handle.clone(), config.clone());
     let members = SignalCollector::new(handle.clone(), sampler, fetch);
     let recording = Recording::start(&members, &config);
@@ -87,8 +92,13 @@ pub fn add_routes(router: &mut Router, handle: &MemberHandle, fetch: FetchFn, co
         let bytes = query_param(&request, "bytes").and_then(|bytes| bytes.parse::<usize>().ok());
         async move {
             match (of, bytes) {
-                (Some(id), _) => all.signals_of(&id).await.map_or_else(member_unreachable, |signals| json(&signals)),
-                (None, Some(bytes)) => page(TEXT, vec![b' '; bytes.min(mtu_probe::LARGE_BYTES)].into()),
+                (Some(id), _) => all
+                    .signals_of(&id)
+                    .await
+                    .map_or_else(member_unreachable, |signals| json(&signals)),
+                (None, Some(bytes)) => {
+                    page(TEXT, vec![b' '; bytes.min(mtu_probe::LARGE_BYTES)].into())
+                }
                 (None, None) => json(&all.sampler.signals()),
             }
         }
@@ -96,12 +106,18 @@ pub fn add_routes(router: &mut Router, handle: &MemberHandle, fetch: FetchFn, co
     let all = members.clone();
     let log = move |request: Request, _: Caller| {
         let (all, name) = (all.clone(), query_param(&request, "name").unwrap_or_default());
-        async move { all.fetch_page(&name, LOG_PATH).await.map_or_else(member_unreachable, |text| page(TEXT, text)) }
+        async move {
+            all.fetch_page(&name, LOG_PATH)
+                .await
+                .map_or_else(member_unreachable, |text| page(TEXT, text))
+        }
     };
     router.route("/synod/node/log", |_| RequiredAccess::Root, log);
     router.route("/synod/node/events", node_permission, move |request: Request, _: Caller| {
         let (members, name) = (members.clone(), query_param(&request, "name").unwrap_or_default());
-        async move { members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text)) }
+        async move {
+            members.events(&name).await.map_or_else(member_unreachable, |text| page(TEXT, text))
+        }
     });
     let record = recording.clone();
     router.route("/synod/diagnosis", node_permission, move |request: Request, _: Caller| {

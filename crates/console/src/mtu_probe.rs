@@ -25,8 +25,9 @@ pub(crate) async fn probe_links(members: SignalCollector) {
 }
 
 async fn drops_large(members: &SignalCollector, url: &str) -> bool {
-    let arrives =
-        async |bytes: usize| (members.fetch)(format!("{url}{SIGNALS_PATH}?bytes={bytes}")).await.is_some();
+    let arrives = async |bytes: usize| {
+        (members.fetch)(format!("{url}{SIGNALS_PATH}?bytes={bytes}")).await.is_some()
+    };
     for _ in 0..FAILURES_MIN {
         if arrives(LARGE_BYTES).await || !arrives(1).await {
             return false;

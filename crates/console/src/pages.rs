@@ -1,9 +1,9 @@
 //! The console's static files, and the redirect from `/`.
 
-use crate::{page, error_response};
+use crate::{error_response, page};
 use bytes::Bytes;
 use http::{HeaderValue, Response, StatusCode, header};
-use synod_http::{ResponseFuture, Api, Body, Caller, Rejection, Request, is_read_only};
+use synod_http::{Api, Body, Caller, Rejection, Request, ResponseFuture, is_read_only};
 
 pub(crate) const CONSOLE_PATH: &str = "/console";
 

@@ -14,12 +14,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
-    ChangeEvent, Diagnosis, IncidentHistory, NO_INODES, IncidentRecord, ClusterRecord, ServiceSummary, Timeline, diagnosis, trim_history,
-    pick_successor,
+    ChangeEvent, ClusterRecord, Diagnosis, IncidentHistory, IncidentRecord, NO_INODES,
+    ServiceSummary, Timeline, analyze, pick_successor, trim_history,
 };
-use synod_host::MemberHandle;
+use synod_diagnose_recorder::Recorder;
 use synod_http::Body;
-use synod_recorder::Recorder;
+use synod_kv_runtime::MemberHandle;
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time, in seconds, between a record and the later moment it is used for.
@@ -98,7 +98,7 @@ impl Recording {
     pub(crate) fn start(members: &SignalCollector, config: &ConsoleConfig) -> Recording {
         let handle = &members.handle;
         let dir = handle.data_dir().join("recorder");
-        let (all, free) = synod_host::machine::disk(handle.data_dir()).unwrap_or_default();
+        let (all, free) = synod_kv_runtime::machine::disk(handle.data_dir()).unwrap_or_default();
         let mut bytes = config.record_bytes.min(all / DISK_SHARE_DIVISOR);
         if !dir.exists() && free < bytes * FREE_SPACE_FACTOR {
             tracing::warn!(free_bytes = free, "nothing is recorded: the disk is too full");
@@ -109,11 +109,12 @@ impl Recording {
         let writer = (bytes > 0).then(|| {
             // The writer thread logs an error if the directory cannot be created.
             let _ = std::fs::create_dir_all(&dir);
-            let _ = members.sampler.new_settings.set(changes::changed_settings(&dir, &config.settings));
+            let _ =
+                members.sampler.new_settings.set(changes::changed_settings(&dir, &config.settings));
             let (to, records) = sync_channel(QUEUE_MAX);
             let (dir, before) = (dir.clone(), members.sampler.previous_exit.clone());
             let write = move || {
-                synod_host::contain_panics();
+                synod_kv_runtime::contain_panics();
                 write_loop(&dir, bytes, &records, |end| drop(before.set(end)));
             };
             match std::thread::Builder::new().name("recorder".into()).spawn(write) {
@@ -130,7 +131,8 @@ impl Recording {
         let timeline = Mutex::new(changes::load_timeline(&dir));
         let registry = ServiceView::new(handle.clone());
         let prior_incidents = changes::load_incidents(&dir);
-        let shared = Shared { name, members, dir, history, prior_incidents, timeline, registry, writer };
+        let shared =
+            Shared { name, members, dir, history, prior_incidents, timeline, registry, writer };
         let recording = Recording(Arc::new(shared));
         tokio::spawn(recording.clone().record_loop(config.heal, config.tracked_objects));
         recording
@@ -141,7 +143,8 @@ impl Recording {
         let mut transferred_at: Option<Instant> = None;
         let (mut since, mut saved_at) = (handle.started(), Instant::now());
         let mut all_services: Vec<ServiceSummary> = Vec::new();
-        let (mut service_scan, mut object_scan, mut applied) = (ScanPacer::new(), ScanPacer::new(), None);
+        let (mut service_scan, mut object_scan, mut applied) =
+            (ScanPacer::new(), ScanPacer::new(), None);
         loop {
             tokio::time::sleep(RECORD_INTERVAL).await;
             // A flapping check can settle without any write, so force a rescan.
@@ -171,7 +174,8 @@ impl Recording {
             self.track_changes(unix_ms(now), seen);
             let diagnosis = analyze(all, &all_services);
             let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
-            let is_due = !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
+            let is_due =
+                !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
             if is_due || !opened.is_empty() || !ended.is_empty() {
                 saved_at = Instant::now();
                 self.enqueue(|| WriterMessage::Incidents(self.incidents(), unix_ms(now)));
@@ -231,7 +235,11 @@ impl Recording {
 
     /// Transfers leadership if this node is unhealthy and another is healthy. Returns a description
     /// of the transfer.
-    async fn transfer_if_unhealthy(&self, handle: &MemberHandle, diagnosis: &Diagnosis) -> Option<String> {
+    async fn transfer_if_unhealthy(
+        &self,
+        handle: &MemberHandle,
+        diagnosis: &Diagnosis,
+    ) -> Option<String> {
         if !handle.is_leader() {
             return None;
         }
@@ -273,13 +281,14 @@ impl Recording {
     /// Records the shutdown reason and announces it to the other members.
     pub async fn record_shutdown(&self, reason: &str) {
         // The OS returns the same error for running out of space and out of inodes.
-        let inodes = synod_host::machine::inodes(self.0.members.handle.data_dir());
+        let inodes = synod_kv_runtime::machine::inodes(self.0.members.handle.data_dir());
         let lacks = reason.contains("No space left") && inodes.is_some_and(|(_, free)| free == 0);
         let reason = &if lacks { format!("{reason}; {NO_INODES}") } else { reason.to_owned() };
         self.0.members.announce_shutdown(reason).await;
         let Some(writer) = &self.0.writer else { return };
         let (at_ms, by) = (unix_ms(SystemTime::now()), self.0.name.clone());
-        let record = ClusterRecord { at_ms, by, end: reason.to_owned(), ..ClusterRecord::default() };
+        let record =
+            ClusterRecord { at_ms, by, end: reason.to_owned(), ..ClusterRecord::default() };
         let (done, written) = sync_channel(1);
         if writer.try_send(WriterMessage::Record(record, Some(done))).is_ok() {
             let _ = written.recv_timeout(FINAL_WRITE_TIMEOUT);
@@ -294,8 +303,9 @@ impl Recording {
             past.incident.change = timeline.find_suspect(&past.incident, past.from_ms);
         }
         let config = all.iter().map(|past| serde_json::json!(past));
-        let (mut all, over): (Vec<Value>, Vec<Value>) =
-            config.chain(self.0.prior_incidents.iter().cloned()).partition(|past| past["until_ms"].is_null());
+        let (mut all, over): (Vec<Value>, Vec<Value>) = config
+            .chain(self.0.prior_incidents.iter().cloned())
+            .partition(|past| past["until_ms"].is_null());
         all.extend(trim_history(over, |past| past["cause"].as_str().unwrap_or_default()));
         all.sort_by_key(|past| std::cmp::Reverse(past["from_ms"].as_u64()));
         all
@@ -310,7 +320,10 @@ impl Recording {
     pub(crate) async fn diagnose_now(&self) -> Diagnosis {
         let mut diagnosis = analyze(self.0.members.nodes().await, &self.0.registry.services());
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
-        diagnosis.incidents.iter_mut().for_each(|incident| incident.since_ms = history.since(incident));
+        diagnosis
+            .incidents
+            .iter_mut()
+            .for_each(|incident| incident.since_ms = history.since(incident));
         drop(history);
         self.timeline().attach_suspects(&mut diagnosis, now_ms);
         diagnosis
@@ -319,9 +332,11 @@ impl Recording {
     /// Diagnoses the cluster at a past time from the recording.
     pub(crate) async fn diagnose_at(&self, at_ms: u64) -> Result<Response<Body>, String> {
         let dir = self.0.dir.clone();
-        let diagnosis = tokio::task::spawn_blocking(move || synod_recorder::find(&dir, at_ms)).await;
+        let diagnosis =
+            tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
         let diagnosis = diagnosis.map_err(|e| e.to_string())?;
-        let diagnosis = diagnosis.map_err(|e| format!("the record of this node cannot be read: {e}"))?;
+        let diagnosis =
+            diagnosis.map_err(|e| format!("the record of this node cannot be read: {e}"))?;
         let record = diagnosis.ok_or("this node has no record of that time")?;
         let missing_s = at_ms.saturating_sub(record.at_ms) / 1_000;
         if missing_s > GAP_MAX_S {
@@ -329,7 +344,8 @@ impl Recording {
                 "this node noted nothing then, and last {missing_s} s before: ask another one"
             ));
         }
-        let record: ClusterRecord = serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
+        let record: ClusterRecord =
+            serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
         let (at_ms, events) = (record.at_ms, record.events);
         let mut diagnosis = analyze(record.nodes, &record.services);
         self.timeline().attach_suspects(&mut diagnosis, at_ms);
@@ -355,8 +371,10 @@ fn write_loop(
             return;
         }
     };
-    let last = synod_recorder::find(dir, u64::MAX).ok().flatten();
-    if let Some(last) = last.and_then(|last| serde_json::from_slice::<ClusterRecord>(&last.bytes).ok()) {
+    let last = synod_diagnose_recorder::find(dir, u64::MAX).ok().flatten();
+    if let Some(last) =
+        last.and_then(|last| serde_json::from_slice::<ClusterRecord>(&last.bytes).ok())
+    {
         before(match last.end.is_empty() {
             true => "without a word: it was killed, or lost power".into(),
             false => last.end,
@@ -366,7 +384,9 @@ fn write_loop(
     while let Ok(next) = records.recv() {
         let (written, done) = match next {
             WriterMessage::Timeline(timeline) => (changes::save_timeline(dir, &timeline), None),
-            WriterMessage::Incidents(all, now_ms) => (changes::save_incidents(dir, all, now_ms), None),
+            WriterMessage::Incidents(all, now_ms) => {
+                (changes::save_incidents(dir, all, now_ms), None)
+            }
             WriterMessage::Record(mut record, done) => {
                 // Recording continues while clients drain, so repeat the shutdown reason to keep it
                 // in the last record.

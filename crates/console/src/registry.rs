@@ -5,9 +5,9 @@ use crate::sampler::unix_ms;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
-use synod_diagnose::{CheckResult, CheckHistory, ReleaseSummary, ServiceSummary, HealthTransition};
-use synod_host::MemberHandle;
-use synod_services::registry;
+use synod_diagnose::{CheckHistory, CheckResult, HealthTransition, ReleaseSummary, ServiceSummary};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::registry;
 
 #[derive(Clone)]
 pub(crate) struct ServiceView {
@@ -46,13 +46,17 @@ impl ServiceView {
         let mut all: Vec<ServiceSummary> = Vec::new();
         for instance in instances {
             if all.last().is_none_or(|last| last.name != instance.service) {
-                all.push(ServiceSummary { name: instance.service.clone(), ..ServiceSummary::default() });
+                all.push(ServiceSummary {
+                    name: instance.service.clone(),
+                    ..ServiceSummary::default()
+                });
             }
             let Some(service) = all.last_mut() else { continue };
             let healthy = u32::from(instance.is_healthy());
             service.instances += 1;
             service.healthy += healthy;
-            if let Some(failures) = checks.flap_count(now_ms, &instance.service, &instance.instance) {
+            if let Some(failures) = checks.flap_count(now_ms, &instance.service, &instance.instance)
+            {
                 service.flapping.push((instance.instance.clone(), failures));
                 service.flapping_healthy += healthy;
             }

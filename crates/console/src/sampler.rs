@@ -6,11 +6,14 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_base::NodeId;
-use synod_diagnose::{ClientPattern, CellSignals, LeaderChange, EXPOSED_PROXIES, ClientErrors, PeerView, Signals, LockWait};
-use synod_host::{MemberHandle, TcpStats, DialFailure, peer::tcp_stats};
-use synod_http::{ClientLoad, ClientError};
-use synod_mvcc::KeyRange;
-use synod_services::deadlock;
+use synod_diagnose::{
+    CellSignals, ClientErrors, ClientPattern, EXPOSED_PROXIES, LeaderChange, LockWait, PeerView,
+    Signals,
+};
+use synod_http::{ClientError, ClientLoad};
+use synod_kv_runtime::{DialFailure, MemberHandle, TcpStats, tcp_stats};
+use synod_kv_services::deadlock;
+use synod_kv_state::KeyRange;
 
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval of the leader's deadlock detection, which runs only after a write.
@@ -94,7 +97,15 @@ pub(crate) fn format_id(of: Option<NodeId>) -> String {
 /// Starts sampling, which continues until every clone of the result is dropped.
 pub(crate) fn start_sampler(handle: MemberHandle, config: ConsoleConfig) -> SignalSampler {
     let (history, previous_exit, new_settings, exit_reason) = Default::default();
-    let sampler = SignalSampler { handle, config, history, previous_exit, new_settings, exit_reason, started: Instant::now() };
+    let sampler = SignalSampler {
+        handle,
+        config,
+        history,
+        previous_exit,
+        new_settings,
+        exit_reason,
+        started: Instant::now(),
+    };
     let (handle, history) = (sampler.handle.clone(), Arc::downgrade(&sampler.history));
     tokio::spawn(async move {
         while let Some(history) = history.upgrade() {
@@ -138,7 +149,7 @@ fn cpu_time_s() -> Option<f64> {
 
 fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let (_, writes, write_s) = handle.metrics().journal_sync.snapshot();
-    let machine = synod_host::machine::read(handle.data_dir());
+    let machine = synod_kv_runtime::machine::read(handle.data_dir());
     let waited = |resource: &str| {
         let of = machine.pressures.iter().find(|p| p.resource == resource && p.kind == "some");
         of.map_or(0.0, |p| p.seconds)
@@ -150,7 +161,8 @@ fn take_sample(handle: &MemberHandle, history: &Mutex<SampleHistory>) {
     let sums = known.into_iter().map(|(id, peer)| {
         let (_, trips, trips_s) = peer.round_trip.snapshot();
         let ends = *peer.endpoints.lock().unwrap_or_else(|e| e.into_inner());
-        let segments = ends.and_then(|(config, other)| tcp_stats(config, other)).unwrap_or_default();
+        let segments =
+            ends.and_then(|(config, other)| tcp_stats(config, other)).unwrap_or_default();
         (id, PeerCounters { trips, trips_s, segments })
     });
     let peers = sums.collect();
@@ -195,8 +207,8 @@ pub(crate) fn unix_ms(at: SystemTime) -> u64 {
     at.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
 }
 
-fn alarm_name(kind: synod_mvcc::AlarmKind) -> &'static str {
-    use synod_mvcc::AlarmKind;
+fn alarm_name(kind: synod_kv_state::AlarmKind) -> &'static str {
+    use synod_kv_state::AlarmKind;
     match kind {
         AlarmKind::NoSpace => "NOSPACE",
         AlarmKind::Corrupt => "CORRUPT",
@@ -269,9 +281,18 @@ impl SignalSampler {
 
     fn mistakes(&self) -> ClientErrors {
         let clients = &self.config.clients;
-        let of = |which| clients.client_errors(which).heaviest(TOP_REQUESTS).0.into_iter().map(to_pattern).collect();
+        let of = |which| {
+            clients
+                .client_errors(which)
+                .heaviest(TOP_REQUESTS)
+                .0
+                .into_iter()
+                .map(to_pattern)
+                .collect()
+        };
         // Every node records this each second, so omit it while it is far below the limit.
-        let greediest = clients.busiest_address().filter(|(_, open)| open * 2 > clients.max_per_address());
+        let greediest =
+            clients.busiest_address().filter(|(_, open)| open * 2 > clients.max_per_address());
         ClientErrors {
             credentials: of(ClientError::Credentials),
             compacted: of(ClientError::Compacted),
@@ -337,7 +358,7 @@ impl SignalSampler {
         let (clock, up) = (SystemTime::now(), self.started.elapsed());
         let mut signals = Signals {
             id: format_id(Some(handle.id())),
-            files: synod_host::machine::file_descriptors(),
+            files: synod_kv_runtime::machine::file_descriptors(),
             leader: format_id(handle.leader()),
             term: handle.term(),
             votes: !handle.is_learner(),
@@ -346,8 +367,9 @@ impl SignalSampler {
             applied: published.applied(),
             revision: published.revision(),
             writing_ms: handle.metrics().journal_writing.age().as_millis() as u64,
-            disk: synod_host::machine::disk(handle.data_dir()).map(|(all, free)| (free, all)),
-            inodes: synod_host::machine::inodes(handle.data_dir()).map(|(all, free)| (free, all)),
+            disk: synod_kv_runtime::machine::disk(handle.data_dir()).map(|(all, free)| (free, all)),
+            inodes: synod_kv_runtime::machine::inodes(handle.data_dir())
+                .map(|(all, free)| (free, all)),
             alarms: alarms_of(handle),
             cells: self.cells(&history),
             peers: self.peers(&history),
@@ -366,7 +388,10 @@ impl SignalSampler {
             open,
             asks: patterns.into_iter().map(to_pattern).collect(),
             vain: futile.into_iter().map(to_pattern).collect(),
-            deaf: slow_watchers.into_iter().map(|(from, streams)| (from.to_string(), streams)).collect(),
+            deaf: slow_watchers
+                .into_iter()
+                .map(|(from, streams)| (from.to_string(), streams))
+                .collect(),
             mistakes: self.mistakes(),
             series: (self.config.series)(),
             election_ms: self.config.election_ms,

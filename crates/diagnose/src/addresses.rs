@@ -2,7 +2,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, reporting};
-use crate::links::{peer_view, is_rejoining};
+use crate::links::{is_rejoining, peer_view};
 use crate::signals::Node;
 
 /// Collects the evidence for one member.

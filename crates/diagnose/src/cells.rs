@@ -82,8 +82,10 @@ fn alarms(nodes: &[Node], cell: Option<&str>) -> Vec<Incident> {
 /// Reports a leaderless cell, unless the first cell has no leader either, which is reported
 /// separately.
 fn leaderless(nodes: &[Node], name: &str) -> Option<Incident> {
-    let members =
-        || reporting(nodes).filter_map(|(node, signals)| Some((node, signals, find_cell(signals, name)?)));
+    let members = || {
+        reporting(nodes)
+            .filter_map(|(node, signals)| Some((node, signals, find_cell(signals, name)?)))
+    };
     let alone = |(_, signals, cell): (&Node, &Signals, &CellSignals)| {
         cell.leaderless_ms >= LEADERLESS_MS && !signals.leader.is_empty()
     };

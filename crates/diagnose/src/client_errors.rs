@@ -2,7 +2,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, reporting};
-use crate::signals::{ClientPattern, ClientErrors, Node, SeriesUsage, Signals};
+use crate::signals::{ClientErrors, ClientPattern, Node, SeriesUsage, Signals};
 use std::collections::BTreeMap;
 
 /// The threshold for requests with bad credentials, per second. A mistyped password causes fewer.
@@ -21,11 +21,15 @@ const CONNECTIONS_MIN: u64 = 20;
 /// Returns all client mistakes, starting with those that affect other clients.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
     let reads = top_pattern(nodes, |all| &all.large_reads);
-    let reads = reads.filter(|pattern| pattern.rate >= LARGE_RATE && pattern.open >= LARGE_IN_FLIGHT);
-    let credentials = top_pattern(nodes, |all| &all.credentials).filter(|a| a.rate >= CREDENTIALS_RATE);
+    let reads =
+        reads.filter(|pattern| pattern.rate >= LARGE_RATE && pattern.open >= LARGE_IN_FLIGHT);
+    let credentials =
+        top_pattern(nodes, |all| &all.credentials).filter(|a| a.rate >= CREDENTIALS_RATE);
     let compacted = top_pattern(nodes, |all| &all.compacted).filter(|a| a.rate >= COMPACTED_RATE);
     let mut found = Vec::from_iter(reads.map(large_reads));
-    found.extend(reporting(nodes).filter_map(|(node, s)| Some(series_limit(&node.name, s.series.as_ref()?))));
+    found.extend(
+        reporting(nodes).filter_map(|(node, s)| Some(series_limit(&node.name, s.series.as_ref()?))),
+    );
     found.extend(reporting(nodes).filter_map(connections));
     found.extend(credentials.map(bad_credentials));
     found.extend(compacted.map(stale_watch));
@@ -33,7 +37,10 @@ pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
 }
 
 /// Returns the most frequent request pattern with a mistake, summed over all nodes.
-fn top_pattern(nodes: &[Node], of: fn(&ClientErrors) -> &Vec<ClientPattern>) -> Option<ClientPattern> {
+fn top_pattern(
+    nodes: &[Node],
+    of: fn(&ClientErrors) -> &Vec<ClientPattern>,
+) -> Option<ClientPattern> {
     let mut sums: BTreeMap<_, ClientPattern> = BTreeMap::new();
     for pattern in reporting(nodes).flat_map(|(_, signals)| of(&signals.mistakes)) {
         let sum = sums.entry((&pattern.client, &pattern.call, &pattern.keys));
@@ -149,7 +156,12 @@ mod tests {
     #[test]
     fn client_error_rates_are_summed_across_nodes() {
         let at = |rate: f64| {
-            let pattern = vec![ClientPattern { client: "a".into(), rate, open: 1.0, ..ClientPattern::default() }];
+            let pattern = vec![ClientPattern {
+                client: "a".into(),
+                rate,
+                open: 1.0,
+                ..ClientPattern::default()
+            }];
             let (credentials, compacted) = (pattern.clone(), pattern.clone());
             with(ClientErrors { credentials, compacted, large_reads: pattern, connections: None })
         };
@@ -161,7 +173,10 @@ mod tests {
     #[test]
     fn connection_count_near_the_limit_is_reported() {
         let of = |open, allowed| {
-            with(ClientErrors { connections: Some(("a".into(), open, allowed)), ..ClientErrors::default() })
+            with(ClientErrors {
+                connections: Some(("a".into(), open, allowed)),
+                ..ClientErrors::default()
+            })
         };
         assert_eq!((of(100, 200), of(4, 4)), (vec![], vec![]));
         assert_eq!(of(190, 200)[0], (Cause::TooManyConnections, "a".into()));

@@ -2,8 +2,8 @@
 //! change whose kind and location fit the incident.
 
 use crate::cause::Cause;
-use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
 use crate::diagnosis::{Diagnosis, Incident};
+use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
 
 /// The time a change remains a suspect, ms.
 const SUSPECT_WINDOW_MS: u64 = 15 * 60_000;
@@ -64,8 +64,10 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
 /// whole cluster.
 fn is_at(location: &str, change: &ChangeEvent) -> bool {
     let object = &change.thing;
-    let is_of_node = !matches!(change.kind, ChangeKind::Service | ChangeKind::Deployment | ChangeKind::Load);
-    let is_end = location.starts_with(&format!("{object}-")) || location.ends_with(&format!("-{object}"));
+    let is_of_node =
+        !matches!(change.kind, ChangeKind::Service | ChangeKind::Deployment | ChangeKind::Load);
+    let is_end =
+        location.starts_with(&format!("{object}-")) || location.ends_with(&format!("-{object}"));
     location.is_empty() || location == object || is_of_node && is_end
 }
 
@@ -83,8 +85,10 @@ impl Timeline {
         let fits = |change: &&ChangeEvent| {
             // Nodes report exact times, so a restart made in response to the incident is not
             // blamed.
-            let is_exact =
-                matches!(change.kind, ChangeKind::Start | ChangeKind::Stop | ChangeKind::Setting | ChangeKind::Version);
+            let is_exact = matches!(
+                change.kind,
+                ChangeKind::Start | ChangeKind::Stop | ChangeKind::Setting | ChangeKind::Version
+            );
             let until_ms = began_ms + if is_exact { 0 } else { DETECTION_LAG_MS };
             (began_ms.saturating_sub(SUSPECT_WINDOW_MS)..=until_ms).contains(&change.at_ms)
                 && (anywhere.contains(&change.kind)
@@ -149,7 +153,8 @@ mod tests {
         [1_000, 100_000].into_iter().for_each(|at_ms| timeline.observe_nodes(at_ms, &nodes));
         let overload =
             Incident { cause: Cause::Overload, ..inode_incident("", String::new(), String::new()) };
-        let named = |began_ms| timeline.find_suspect(&overload, began_ms).map(|change| change.at_ms);
+        let named =
+            |began_ms| timeline.find_suspect(&overload, began_ms).map(|change| change.at_ms);
         assert_eq!([named(99_000), named(200_000)], [Some(1_000), None]);
     }
 }

@@ -1,11 +1,11 @@
 //! Derives incidents and warnings from signals.
 
 use crate::cause::Cause;
-use crate::timeline::ChangeEvent;
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
+use crate::timeline::ChangeEvent;
 use crate::{
-    addresses, cells, lost_state, jobs, links, load, machine, client_errors, restarts, exhaustion, services,
-    zookeeper,
+    addresses, cells, client_errors, exhaustion, jobs, links, load, lost_state, machine, restarts,
+    services, zookeeper,
 };
 use serde::Serialize;
 
@@ -132,7 +132,9 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
         None if leader.is_none() => format!("No fault is known yet: {count}."),
         None => format!("All is well: {count}."),
         Some(worst) => match incidents.iter().filter(|one| one.cause == worst.cause).count() {
-            alike @ SUMMARY_COUNT_MIN.. => format!("{}, and {} more like it ({count}).", worst.what, alike - 1),
+            alike @ SUMMARY_COUNT_MIN.. => {
+                format!("{}, and {} more like it ({count}).", worst.what, alike - 1)
+            }
             _ => format!("{} ({count}).", worst.what),
         },
     };
@@ -158,7 +160,8 @@ fn warnings(nodes: &[Node]) -> Vec<Warning> {
     let mut warn = |what: String, remedy: &str| {
         all.push(Warning { what, remedy: remedy.into() });
     };
-    let mut versions: Vec<&str> = reporting(nodes).map(|(_, signals)| &signals.version[..]).collect();
+    let mut versions: Vec<&str> =
+        reporting(nodes).map(|(_, signals)| &signals.version[..]).collect();
     versions.sort_unstable();
     versions.dedup();
     if versions.len() > 1 {
@@ -325,7 +328,8 @@ fn slow_disk(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let others: Vec<(&Node, &Signals)> = reporting(nodes)
         .filter(|(other, signals)| other.id != node.id && signals.writes >= WRITES_MIN)
         .collect();
-    let slower = |signals: &Signals| signals.write_ms * SLOW_FACTOR < own.write_ms.max(SLOW_WRITE_MS);
+    let slower =
+        |signals: &Signals| signals.write_ms * SLOW_FACTOR < own.write_ms.max(SLOW_WRITE_MS);
     let alone = !others.is_empty() && others.iter().all(|(_, signals)| slower(signals));
     let mut evidence = Vec::new();
     if hangs {
@@ -376,7 +380,8 @@ pub(crate) mod tests {
         let names = ["n1", "n2", "n3"];
         let node = |name: &&str| {
             let others = names.iter().filter(|other| *other != name);
-            let peer = |id: &&str| PeerView { id: (*id).into(), connected: true, ..PeerView::default() };
+            let peer =
+                |id: &&str| PeerView { id: (*id).into(), connected: true, ..PeerView::default() };
             let signals = Signals {
                 leader: "n1".into(),
                 votes: true,
@@ -410,7 +415,8 @@ pub(crate) mod tests {
 
     #[test]
     fn summary_counts_similar_incidents() {
-        let down = |i| ServiceSummary { name: format!("s{i}"), instances: 1, ..ServiceSummary::default() };
+        let down =
+            |i| ServiceSummary { name: format!("s{i}"), instances: 1, ..ServiceSummary::default() };
         let summary = analyze(cluster(), &(0..300).map(down).collect::<Vec<_>>()).summary;
         assert!(
             summary.starts_with("The service s0 has no healthy instance, and 299 more like it")
@@ -529,7 +535,8 @@ pub(crate) mod tests {
 
     #[test]
     fn quorum_remedy_excludes_member_that_lost_its_data() {
-        let mut nodes = without_n2(PeerView { suspected: true, returns: true, ..PeerView::default() });
+        let mut nodes =
+            without_n2(PeerView { suspected: true, returns: true, ..PeerView::default() });
         nodes[1].ended = Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms: 5_000 });
         nodes[0].signals.as_mut().expect("it answers").leader.clear();
         nodes[2].signals = None;

@@ -47,7 +47,8 @@ pub(crate) fn certificates(nodes: &[Node]) -> Option<Incident> {
         let now_s = (signals.clock_ms / 1_000) as i64;
         signals.certificate_ends_s > 0 && now_s > 0 && signals.certificate_ends_s <= now_s
     };
-    let ended: Vec<&str> = reporting(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
+    let ended: Vec<&str> =
+        reporting(nodes).filter(has_ended).map(|(node, _)| &*node.name).collect();
     (!ended.is_empty()).then(|| Incident {
         cause: Cause::CertificateEnded,
         node: if ended.len() == 1 { ended[0].to_owned() } else { String::new() },

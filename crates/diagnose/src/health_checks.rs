@@ -43,9 +43,18 @@ pub struct HealthTransition {
 #[derive(Default)]
 pub struct CheckHistory(BTreeMap<String, BTreeMap<String, VecDeque<HealthTransition>>>);
 
-fn push_transition(transitions: &mut VecDeque<HealthTransition>, at_ms: u64, state: &'static str, why: &str) {
+fn push_transition(
+    transitions: &mut VecDeque<HealthTransition>,
+    at_ms: u64,
+    state: &'static str,
+    why: &str,
+) {
     if transitions.back().is_none_or(|last| last.state != state) {
-        transitions.push_back(HealthTransition { at_ms, state, why: why[..why.floor_char_boundary(MESSAGE_BYTES_MAX)].into() });
+        transitions.push_back(HealthTransition {
+            at_ms,
+            state,
+            why: why[..why.floor_char_boundary(MESSAGE_BYTES_MAX)].into(),
+        });
         transitions.drain(..transitions.len().saturating_sub(TRANSITIONS_MAX));
     }
 }
@@ -56,7 +65,8 @@ impl CheckHistory {
         let now: BTreeMap<_, _> =
             all.iter().map(|one| ((one.service, one.instance), one)).collect();
         for ((service, instance), one) in &now {
-            let transitions = self.0.entry((*service).into()).or_default().entry((*instance).into());
+            let transitions =
+                self.0.entry((*service).into()).or_default().entry((*instance).into());
             push_transition(transitions.or_default(), at_ms, one.state, one.message);
         }
         let mut gone = Vec::new();
@@ -89,8 +99,9 @@ impl CheckHistory {
         let transitions = self.0.get(service)?.get(instance)?;
         let pairs = transitions.iter().zip(transitions.iter().skip(1));
         let failures = pairs.filter(|(from, to)| (from.state, to.state) == ("healthy", "failing"));
-        let failures =
-            failures.map(|(_, to)| to.at_ms).filter(|at| at_ms.saturating_sub(*at) < FLAP_WINDOW_MS);
+        let failures = failures
+            .map(|(_, to)| to.at_ms)
+            .filter(|at| at_ms.saturating_sub(*at) < FLAP_WINDOW_MS);
         let failures: Vec<u64> = failures.collect();
         let first = failures[failures.len().checked_sub(FLAP_FAILURES)?];
         let round_ms = failures.last()?.saturating_sub(first) / (FLAP_FAILURES as u64 - 1);
@@ -118,13 +129,18 @@ mod tests {
         assert_eq!(seen, [None, None, None, None, None, Some(3)]);
         assert_eq!(checks.flap_count(50_000, "web", "w2"), None);
         assert_eq!(checks.flap_count(89_000, "web", "w1"), Some(3));
-        assert_eq!(checks.flap_count(90_000, "web", "w1"), None, "it stays down: that is another fault");
+        assert_eq!(
+            checks.flap_count(90_000, "web", "w1"),
+            None,
+            "it stays down: that is another fault"
+        );
     }
 
     #[test]
     fn history_of_removed_instances_is_bounded() {
         let mut checks = CheckHistory::default();
-        let many: Vec<CheckResult> = (0..REMOVED_MAX).map(|n| web(&n.to_string(), "healthy")).collect();
+        let many: Vec<CheckResult> =
+            (0..REMOVED_MAX).map(|n| web(&n.to_string(), "healthy")).collect();
         checks.observe(1, &many);
         checks.observe(2, &[web("last", "healthy")]);
         checks.observe(3, &[]);

@@ -41,7 +41,8 @@ fn key(incident: &Incident) -> Key {
 /// hundreds of failed services cannot displace the failure of their node.
 pub fn trim_history<T>(all: Vec<T>, cause: impl Fn(&T) -> &str) -> Vec<T> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut turn = |record| *counts.entry(cause(record)).and_modify(|count| *count += 1).or_default();
+    let mut turn =
+        |record| *counts.entry(cause(record)).and_modify(|count| *count += 1).or_default();
     let mut ranks: Vec<(usize, usize)> = all.iter().map(&mut turn).zip(0..).collect();
     ranks.sort_unstable();
     let kept: BTreeSet<usize> = ranks.into_iter().take(RESOLVED_MAX).map(|(_, at)| at).collect();
@@ -58,7 +59,11 @@ pub struct IncidentHistory {
 
 impl IncidentHistory {
     /// Records a diagnosis. Returns the newly confirmed and the newly resolved incidents.
-    pub fn observe(&mut self, at_ms: u64, diagnosis: &Diagnosis) -> (Vec<IncidentRecord>, Vec<IncidentRecord>) {
+    pub fn observe(
+        &mut self,
+        at_ms: u64,
+        diagnosis: &Diagnosis,
+    ) -> (Vec<IncidentRecord>, Vec<IncidentRecord>) {
         let mut started = Vec::new();
         let mut before = std::mem::take(&mut self.open);
         for incident in &diagnosis.incidents {
@@ -124,8 +129,9 @@ mod tests {
         let mut history = IncidentHistory::default();
         let mut look = |at, nodes: &[&str]| {
             let (started, ended) = history.observe(at, &found(nodes));
-            let names =
-                |all: Vec<IncidentRecord>| all.into_iter().map(|p| p.incident.node).collect::<Vec<_>>();
+            let names = |all: Vec<IncidentRecord>| {
+                all.into_iter().map(|p| p.incident.node).collect::<Vec<_>>()
+            };
             (names(started), names(ended))
         };
         let nothing = (Vec::new(), Vec::new());

@@ -78,7 +78,8 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         since_ms: None,
         change: None,
     });
-    let passes = |one: &&FailingInstance| known(&one.service).is_some_and(|service| service.healthy > 0);
+    let passes =
+        |one: &&FailingInstance| known(&one.service).is_some_and(|service| service.healthy > 0);
     let failing = jobs.failing.iter().filter(passes).map(|one| {
         let FailingInstance { service, instance, requests, failed } = one;
         Incident {
@@ -115,7 +116,11 @@ pub(crate) fn warnings(nodes: &[Node]) -> Vec<Warning> {
         remedy: format!("ask for less, or start a node that has it: `synod explain job {job}`"),
     });
     let long = (jobs.waits_s >= LONG_PENDING_S && jobs.hopeless.is_empty()).then(|| Warning {
-        what: format!("{} for room, the first for {} h", tasks_waiting(jobs.waiting), jobs.waits_s / 3_600),
+        what: format!(
+            "{} for room, the first for {} h",
+            tasks_waiting(jobs.waiting),
+            jobs.waits_s / 3_600
+        ),
         remedy: "`synod job list` shows which, and `synod explain job NAME` why".into(),
     });
     let crashing = jobs.crashing.iter().filter(|(job, _)| !jobs.down.contains(job));
@@ -142,8 +147,11 @@ mod tests {
         };
         let signals = Signals { leader: "a".into(), jobs, ..Signals::default() };
         let nodes = [Node { id: "a".into(), signals: Some(signals), ..Node::default() }];
-        let service =
-            |name: &str, healthy| ServiceSummary { name: name.into(), healthy, ..ServiceSummary::default() };
+        let service = |name: &str, healthy| ServiceSummary {
+            name: name.into(),
+            healthy,
+            ..ServiceSummary::default()
+        };
         let found = service_incidents(&nodes, &[service("web", 2)]);
         let causes: Vec<_> = found.iter().map(|one| (one.cause, &*one.node)).collect();
         assert_eq!(causes, [(Cause::ServiceDown, "db"), (Cause::InstanceFailsRequests, "web")]);
@@ -173,7 +181,12 @@ mod tests {
         (jobs.hopeless, jobs.waits_s) = (Vec::new(), 7_200);
         assert!(warnings(&node(jobs))[0].what.contains("2 tasks wait for room, the first for 2 h"));
         let crashing = vec![("web".into(), "web/0 at n1: failed with exit code 7".into())];
-        let reports = warnings(&node(JobSignals { nodes: 3, placed: true, crashing, ..JobSignals::default() }));
+        let reports = warnings(&node(JobSignals {
+            nodes: 3,
+            placed: true,
+            crashing,
+            ..JobSignals::default()
+        }));
         assert!(
             reports.len() == 1 && reports[0].what.contains("Service web has an instance"),
             "{reports:?}"

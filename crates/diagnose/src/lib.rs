@@ -8,39 +8,40 @@
 //! **Must not know**: sockets, clocks, and which fault a test injected.
 
 mod addresses;
-mod correlation;
 mod cause;
 mod cells;
-mod timeline;
+mod client_errors;
+mod correlation;
+mod diagnosis;
+mod exhaustion;
 mod health_checks;
-mod lost_state;
-mod remediation;
 mod history;
 mod jobs;
-mod diagnosis;
 mod links;
 mod load;
+mod lost_state;
 mod machine;
-mod client_errors;
 mod proxies;
+mod remediation;
 mod restarts;
-mod exhaustion;
 mod sealing;
 mod services;
 mod signals;
 mod snapshots;
+mod timeline;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
-pub use timeline::{ChangeEvent, ChangeKind, Timeline};
-pub use health_checks::{CheckResult, CheckHistory, HealthTransition};
-pub use remediation::pick_successor;
-pub use history::{IncidentHistory, IncidentRecord, trim_history};
-pub use diagnosis::{GRACEFUL_STOP, Certainty, Diagnosis, Incident, Warning, analyze};
-pub use proxies::EXPOSED_PROXIES;
+pub use diagnosis::{Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze};
 pub use exhaustion::NO_INODES;
+pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
+pub use history::{IncidentHistory, IncidentRecord, trim_history};
+pub use proxies::EXPOSED_PROXIES;
+pub use remediation::pick_successor;
 pub use sealing::SealingProblem;
 pub use signals::{
-    ClientPattern, CellSignals, LeaderChange, NodeExit, FailingInstance, JobSignals, ClientErrors, Node, PeerView, ClusterRecord, ReleaseSummary, SeriesUsage, ServiceSummary,
-    Signals, SnapshotTransfer, LockWait, ZooKeeperSignals,
+    CellSignals, ClientErrors, ClientPattern, ClusterRecord, FailingInstance, JobSignals,
+    LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
+    Signals, SnapshotTransfer, ZooKeeperSignals,
 };
+pub use timeline::{ChangeEvent, ChangeKind, Timeline};

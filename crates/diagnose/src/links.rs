@@ -2,9 +2,9 @@
 //! peers.
 
 use crate::cause::Cause;
-use crate::diagnosis::{GRACEFUL_STOP, Certainty, Incident, reporting};
+use crate::diagnosis::{Certainty, GRACEFUL_STOP, Incident, reporting};
 use crate::exhaustion::{self, NO_INODES};
-use crate::signals::{NodeExit, Node, PeerView, Signals};
+use crate::signals::{Node, NodeExit, PeerView, Signals};
 use crate::{addresses, machine, restarts};
 
 /// A connection breaks when its data goes unacknowledged for two seconds. If it stays open through
@@ -45,7 +45,8 @@ fn is_silent(peer: &PeerView) -> bool {
 /// Returns whether a member is running without its data and waiting to rejoin.
 pub(crate) fn is_rejoining(node: &Node, nodes: &[Node]) -> bool {
     node.signals.is_none()
-        && reporting(nodes).any(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.returns))
+        && reporting(nodes)
+            .any(|(_, signals)| peer_view(signals, node).is_some_and(|peer| peer.returns))
 }
 
 /// Builds the incident for a member that reported its exit reason.
@@ -114,8 +115,9 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     if let Some(end) = &node.ended {
         return Some(exit_incident(node, end, led));
     }
-    let views: Vec<(&Node, &PeerView)> =
-        reporting(nodes).filter_map(|(other, signals)| Some((other, peer_view(signals, node)?))).collect();
+    let views: Vec<(&Node, &PeerView)> = reporting(nodes)
+        .filter_map(|(other, signals)| Some((other, peer_view(signals, node)?)))
+        .collect();
     let mut evidence = vec![match node.url.is_empty() {
         true => "it has never said at which address clients reach it".into(),
         false => format!("it does not answer at {}", node.url),
@@ -125,7 +127,8 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         evidence.push(format!("{} has not heard it for {seconds:.1} s", other.name));
     }
     evidence.extend(led.clone());
-    let all = |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
+    let all =
+        |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
     let (cause, certainty, what, remedy) = if all(|peer| peer.refused && !peer.connected) {
         evidence.push("its machine answers that nobody listens there".into());
         let remedy = format!(
@@ -317,7 +320,10 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
         });
         let others: Vec<f64> = others.map(|(_, _, trip)| *trip).collect();
         let baseline = others.iter().copied().fold(0.0, f64::max);
-        if others.is_empty() || baseline * SLOW_FACTOR > *trip || loses(a, b) || is_mtu_black_hole(nodes, a, b)
+        if others.is_empty()
+            || baseline * SLOW_FACTOR > *trip
+            || loses(a, b)
+            || is_mtu_black_hole(nodes, a, b)
         {
             continue;
         }
@@ -343,7 +349,8 @@ pub(crate) fn slow(nodes: &[Node]) -> Vec<Incident> {
 fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
     let all: Vec<(&Node, &Signals)> = reporting(nodes).collect();
     let lost = |from: &Signals, to: &Node| {
-        let is_sure = |peer: &&PeerView| !is_silent(peer) && peer.lost * peer.sent as f64 >= LOST_PACKETS_MIN;
+        let is_sure =
+            |peer: &&PeerView| !is_silent(peer) && peer.lost * peer.sent as f64 >= LOST_PACKETS_MIN;
         peer_view(from, to).filter(is_sure).map_or(0.0, |peer| peer.lost)
     };
     let mut links = Vec::new();
@@ -355,7 +362,9 @@ fn losses(nodes: &[Node]) -> Vec<(&Node, &Node, f64)> {
             }
             // A retransmission means that the segment or its acknowledgement was lost.
             let part = lost(a_signals, b).max(lost(b_signals, a));
-            links.extend((part >= LOSS_RATE && !is_mtu_black_hole(nodes, a, b)).then_some((*a, *b, part)));
+            links.extend(
+                (part >= LOSS_RATE && !is_mtu_black_hole(nodes, a, b)).then_some((*a, *b, part)),
+            );
         }
     }
     links

@@ -2,7 +2,7 @@
 
 use crate::cause::Cause;
 use crate::diagnosis::{Certainty, Incident, reporting};
-use crate::signals::{ClientPattern, Node, Signals, LockWait};
+use crate::signals::{ClientPattern, LockWait, Node, Signals};
 use std::collections::BTreeMap;
 
 /// The share of all requests, or of request time, at which a client is named.
@@ -73,7 +73,8 @@ pub(crate) fn dominant_client(nodes: &[(&Node, &Signals)]) -> Option<(Vec<String
 
 /// Reports clients that do not read their watch streams.
 pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
-    let all = reporting(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
+    let all =
+        reporting(nodes).flat_map(|(node, signals)| signals.deaf.iter().map(move |d| (node, d)));
     let one = |(node, (client, streams)): (&Node, &(String, u64))| Incident {
         cause: Cause::ClientDoesNotRead,
         node: node.name.clone(),
@@ -91,7 +92,9 @@ pub(crate) fn slow_watchers(nodes: &[Node]) -> Vec<Incident> {
 /// Sums request rates over all nodes, by client and key prefix.
 fn rates<'a>(all: impl Iterator<Item = &'a ClientPattern>) -> BTreeMap<(&'a str, &'a str), f64> {
     let mut sums = BTreeMap::new();
-    all.for_each(|pattern| *sums.entry((&*pattern.client, &*pattern.keys)).or_default() += pattern.rate);
+    all.for_each(|pattern| {
+        *sums.entry((&*pattern.client, &*pattern.keys)).or_default() += pattern.rate
+    });
     sums
 }
 
@@ -143,7 +146,11 @@ pub(crate) fn expired_leases(nodes: &[Node]) -> Option<Incident> {
 /// nothing.
 pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
     let of = |list: fn(&Signals) -> &[ClientPattern]| {
-        rates(reporting(nodes).flat_map(|(_, signals)| list(signals)).filter(|pattern| pattern.call == TXN))
+        rates(
+            reporting(nodes)
+                .flat_map(|(_, signals)| list(signals))
+                .filter(|pattern| pattern.call == TXN),
+        )
     };
     let (lost, all) = (of(|signals| &signals.vain), of(|signals| &signals.asks));
     let mut by_keys: BTreeMap<&str, (f64, f64)> = BTreeMap::new();
@@ -176,7 +183,8 @@ pub(crate) fn txn_conflicts(nodes: &[Node]) -> Option<Incident> {
 
 /// Reports lock holders that wait for each other in a cycle.
 pub(crate) fn deadlock(nodes: &[Node]) -> Option<Incident> {
-    let waits = reporting(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
+    let waits =
+        reporting(nodes).map(|(_, signals)| &signals.deadlock).find(|all| !all.is_empty())?;
     let why = waits.iter().map(|LockWait { who, lock, whom }| match lock {
         Some(lock) => format!("{who} waits for the lock {lock}, which {whom} holds"),
         None => format!("{who} waits until {whom} is over"),
@@ -210,7 +218,8 @@ mod tests {
 
     fn found(signals: Signals) -> Option<String> {
         let nodes = [node(signals)];
-        dominant_client(&reporting(&nodes).collect::<Vec<_>>()).map(|(evidence, _)| evidence.join("; "))
+        dominant_client(&reporting(&nodes).collect::<Vec<_>>())
+            .map(|(evidence, _)| evidence.join("; "))
     }
 
     #[test]
@@ -278,7 +287,8 @@ mod tests {
                 vain: vec![asks(client, "KV/Txn", lost, 0.0)],
                 ..Signals::default()
             };
-            txn_conflicts(&[node(at("10.0.0.7")), node(at("10.0.0.8"))]).map(|i| i.evidence[0].clone())
+            txn_conflicts(&[node(at("10.0.0.7")), node(at("10.0.0.8"))])
+                .map(|i| i.evidence[0].clone())
         };
         assert_eq!(with(490.0, 500.0).as_deref(), Some("980 of 1000 a second do (98 %)"));
         assert_eq!((with(200.0, 500.0), with(10.0, 10.0)), (None, None));
@@ -291,7 +301,9 @@ mod tests {
         signals.leases_ended = 4_100;
         signals.deaf = vec![("10.0.0.8".into(), 2)];
         let nodes = [node(signals)];
-        assert!(expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases ended within seconds"));
+        assert!(
+            expired_leases(&nodes).is_some_and(|i| i.what == "4100 leases ended within seconds")
+        );
         assert_eq!(slow_watchers(&nodes)[0].what, "10.0.0.8 does not read what n1 sends it");
     }
 }

@@ -12,7 +12,8 @@ const REMEDY: &str = "if somebody put a copy of its data back, do not: a member 
 
 /// Reports the members that are not voters yet.
 pub(crate) fn incidents(nodes: &[Node]) -> Vec<Incident> {
-    let learners = reporting(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
+    let learners =
+        reporting(nodes).filter(|(_, signals)| !signals.forgot.is_empty() && !signals.votes);
     let incident = |(node, signals): (&Node, &crate::Signals)| Incident {
         cause: Cause::PromisesForgotten,
         node: node.name.clone(),

@@ -213,7 +213,8 @@ fn clock_skew(nodes: &[Node]) -> Vec<Incident> {
 
 /// Returns the nodes whose clocks went backwards, and by how many seconds.
 fn clocks_set_back(nodes: &[Node]) -> Vec<(&str, u64)> {
-    let back = reporting(nodes).filter(|(_, signals)| signals.clock_back_ms >= CLOCK_SKEW_MS.unsigned_abs());
+    let back = reporting(nodes)
+        .filter(|(_, signals)| signals.clock_back_ms >= CLOCK_SKEW_MS.unsigned_abs());
     back.map(|(node, signals)| (&*node.name, signals.clock_back_ms / 1_000)).collect()
 }
 

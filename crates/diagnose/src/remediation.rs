@@ -69,8 +69,9 @@ pub fn pick_successor<'a>(diagnosis: &'a Diagnosis, own: &str) -> Option<(&'a In
         let peer = signals.peers.iter().find(|peer| peer.id == other.id);
         peer.is_some_and(|peer| peer.connected && !peer.suspected)
     };
-    let others = reporting(&diagnosis.nodes)
-        .filter(|(other, theirs)| theirs.votes && unhealthy(&other.name).is_none() && is_near(other));
+    let others = reporting(&diagnosis.nodes).filter(|(other, theirs)| {
+        theirs.votes && unhealthy(&other.name).is_none() && is_near(other)
+    });
     others.max_by_key(|(_, theirs)| theirs.applied).map(|(other, _)| (incident, other))
 }
 
@@ -81,7 +82,8 @@ mod tests {
     use crate::signals::{PeerView, Signals};
 
     fn node(n: u64, leader: u64, write_ms: f64) -> Node {
-        let peer = |id: u64| PeerView { id: id.to_string(), connected: true, ..PeerView::default() };
+        let peer =
+            |id: u64| PeerView { id: id.to_string(), connected: true, ..PeerView::default() };
         let peers = (1..=3).filter(|id| *id != n).map(peer).collect();
         let signals = Signals {
             leader: leader.to_string(),

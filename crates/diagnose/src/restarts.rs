@@ -3,7 +3,7 @@
 //! **Invariant**: every grace period expires, so a failed restart becomes an incident.
 
 use crate::diagnosis::{GRACEFUL_STOP, Warning, reporting};
-use crate::links::{peer_view, is_rejoining};
+use crate::links::{is_rejoining, peer_view};
 use crate::signals::{Node, Signals};
 
 /// The grace period for a member that was stopped gracefully or is starting, ms.
@@ -50,8 +50,10 @@ pub(crate) fn is_restarting(node: &Node, nodes: &[Node]) -> bool {
 /// Returns whether a shutdown or startup in progress explains the lack of a leader.
 pub(crate) fn explain_no_leader(nodes: &[Node]) -> bool {
     let missing: Vec<&Node> = nodes.iter().filter(|node| node.signals.is_none()).collect();
-    let is_recent = |node: &&Node| planned_absence(node, nodes).is_some_and(|(_, ms)| ms < NO_QUORUM_GRACE_MS);
-    let elect = missing.len() * 2 < nodes.len() && reporting(nodes).any(|(_, s)| has_just_started(s));
+    let is_recent =
+        |node: &&Node| planned_absence(node, nodes).is_some_and(|(_, ms)| ms < NO_QUORUM_GRACE_MS);
+    let elect =
+        missing.len() * 2 < nodes.len() && reporting(nodes).any(|(_, s)| has_just_started(s));
     let stops = reporting(nodes).any(|(_, signals)| signals.ends == GRACEFUL_STOP);
     let all_away = missing.iter().all(|node| is_restarting(node, nodes));
     elect || all_away && (stops || missing.iter().any(is_recent))
@@ -92,7 +94,11 @@ mod tests {
 
     /// Returns the first cause found when only n1 responds and its peers have been silent for the
     /// given time.
-    fn alone(silence_ms: u64, change: impl Fn(&mut Signals), ended: Option<NodeExit>) -> &'static str {
+    fn alone(
+        silence_ms: u64,
+        change: impl Fn(&mut Signals),
+        ended: Option<NodeExit>,
+    ) -> &'static str {
         let mut nodes = cluster();
         let own = nodes[0].signals.as_mut().expect("it answers");
         own.leader.clear();
@@ -106,7 +112,8 @@ mod tests {
 
     #[test]
     fn full_cluster_restart_is_incident_only_if_prolonged() {
-        let stopped = |ago_ms| alone(ago_ms, |_| (), Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms }));
+        let stopped =
+            |ago_ms| alone(ago_ms, |_| (), Some(NodeExit { why: GRACEFUL_STOP.into(), ago_ms }));
         assert_eq!([stopped(4_000), stopped(NO_QUORUM_GRACE_MS)], ["", "no quorum"]);
         let started = |silence_ms, up_ms, before: &str| {
             alone(silence_ms, |own| (own.up_ms, own.before) = (up_ms, before.into()), None)

@@ -61,7 +61,8 @@ impl<'a> DependencyGraph<'a> {
         }
         for &name in own.dependents.keys() {
             if own.by_name.get(name).is_none_or(|service| service.is_down()) {
-                own.affected.extend(reachable(&own.dependents, name).difference(&reachable(&needs, name)));
+                own.affected
+                    .extend(reachable(&own.dependents, name).difference(&reachable(&needs, name)));
             }
         }
         own
@@ -100,7 +101,10 @@ fn impact(dependents: &[&str]) -> String {
     match dependents {
         [] => "requests for it are refused".into(),
         [one] => format!("requests for it are refused, and {one}, which needs it, fails too"),
-        more => format!("requests for it are refused, and {}, which need it, fail too", join_names(more)),
+        more => format!(
+            "requests for it are refused, and {}, which need it, fail too",
+            join_names(more)
+        ),
     }
 }
 
@@ -140,7 +144,11 @@ fn missing_incident(name: &str, by: &[&str]) -> Incident {
     let what = format!("The service {name} has no instance");
     Incident {
         certainty: Certainty::Likely,
-        evidence: vec![format!("{} need{} it", join_names(by), if by.len() == 1 { "s" } else { "" })],
+        evidence: vec![format!(
+            "{} need{} it",
+            join_names(by),
+            if by.len() == 1 { "s" } else { "" }
+        )],
         remedy: format!("start {name} again, with its agent `synod service register {name}`"),
         ..incident(Cause::ServiceDown, name, what, impact(by))
     }
@@ -177,11 +185,14 @@ fn flap_incident(service: &ServiceSummary) -> Incident {
 /// Reports a version whose instances all fail while all others are healthy.
 fn bad_release(service: &ServiceSummary) -> Option<Incident> {
     let is_bad = |release: &&ReleaseSummary| release.healthy == 0;
-    let (bad, good): (Vec<&ReleaseSummary>, Vec<&ReleaseSummary>) = service.releases.iter().partition(is_bad);
+    let (bad, good): (Vec<&ReleaseSummary>, Vec<&ReleaseSummary>) =
+        service.releases.iter().partition(is_bad);
     if bad.is_empty() || good.is_empty() || good.iter().any(|r| r.healthy < r.instances) {
         return None;
     }
-    let versions = |all: &[&ReleaseSummary]| join_names(&all.iter().map(|r| &r.version[..]).collect::<Vec<_>>());
+    let versions = |all: &[&ReleaseSummary]| {
+        join_names(&all.iter().map(|r| &r.version[..]).collect::<Vec<_>>())
+    };
     let failing: u32 = bad.iter().map(|release| release.instances).sum();
     let (name, left) = (&service.name, service.instances - failing);
     let counted = |release: &&ReleaseSummary| {
@@ -211,7 +222,10 @@ pub(crate) fn warnings(all: &[ServiceSummary]) -> Vec<Warning> {
         if let Some((instance, _)) = service.flapping.first().filter(|_| !service.is_down()) {
             let what = format!("The check of {instance} of {name} passes and fails in turn");
             found.push(Warning { what, remedy: FLAP_REMEDY.into() });
-        } else if needs.is_root_cause(service) && !service.is_down() && bad_release(service).is_none() {
+        } else if needs.is_root_cause(service)
+            && !service.is_down()
+            && bad_release(service).is_none()
+        {
             let failing = service.instances - service.healthy;
             let why = match service.why.is_empty() {
                 true => String::new(),
@@ -223,7 +237,8 @@ pub(crate) fn warnings(all: &[ServiceSummary]) -> Vec<Warning> {
                 remedy: format!("`synod service list {name}` shows which"),
             });
         }
-        let is_gone = |need: &&String| !service.is_failing() && !needs.by_name.contains_key(&need[..]);
+        let is_gone =
+            |need: &&String| !service.is_failing() && !needs.by_name.contains_key(&need[..]);
         for need in service.needs.iter().filter(is_gone) {
             found.push(Warning {
                 what: format!("{name} needs the service {need}, which has no instance"),
@@ -298,7 +313,10 @@ mod tests {
             assert_eq!(causes(&[with(0)]), [(Cause::CheckFlaps, "web".into())]);
             assert_eq!(causes(&[with(1)]), []);
             let reports = warnings(&[with(1)]);
-            assert!(reports.len() == 1 && reports[0].what.starts_with("The check of w1"), "{reports:?}");
+            assert!(
+                reports.len() == 1 && reports[0].what.starts_with("The check of w1"),
+                "{reports:?}"
+            );
         }
     }
 

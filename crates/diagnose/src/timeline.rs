@@ -168,10 +168,17 @@ impl Timeline {
         for node in nodes {
             match (&node.signals, &node.ended, self.nodes.get_mut(&node.name)) {
                 (Some(signals), ..) => self.observe_node(at_ms, node, signals),
-                (None, Some(end), Some(previous)) if end.why == GRACEFUL_STOP && !previous.stopped => {
+                (None, Some(end), Some(previous))
+                    if end.why == GRACEFUL_STOP && !previous.stopped =>
+                {
                     previous.stopped = true;
                     let what = format!("{} was told to stop", node.name);
-                    self.record(at_ms.saturating_sub(end.ago_ms), ChangeKind::Stop, &node.name, what);
+                    self.record(
+                        at_ms.saturating_sub(end.ago_ms),
+                        ChangeKind::Stop,
+                        &node.name,
+                        what,
+                    );
                 }
                 _ => {}
             }
@@ -181,7 +188,12 @@ impl Timeline {
         if let Some((Node { name, .. }, _)) = leads.max_by_key(|(_, signals)| signals.term) {
             let before = std::mem::replace(&mut self.leader, name.clone());
             if !before.is_empty() && before != *name {
-                self.record(at_ms, ChangeKind::Leader, name, format!("{name} leads instead of {before}"));
+                self.record(
+                    at_ms,
+                    ChangeKind::Leader,
+                    name,
+                    format!("{name} leads instead of {before}"),
+                );
             }
         }
         self.observe_clients(at_ms, nodes);
@@ -217,7 +229,10 @@ impl Timeline {
             note(ChangeKind::Clock, format!("{name}'s clock jumped {seconds} s {direction}"));
         }
         if now.version != previous.version {
-            note(ChangeKind::Version, format!("{name} runs {} instead of {}", now.version, previous.version));
+            note(
+                ChangeKind::Version,
+                format!("{name} runs {} instead of {}", now.version, previous.version),
+            );
         }
         if now.certificate_ends_s != previous.certificate_ends_s {
             let left_s = now.certificate_ends_s - (signals.clock_ms / 1_000) as i64;
@@ -235,8 +250,11 @@ impl Timeline {
         self.loads.retain(|_, seen| at_ms.abs_diff(*seen) < LOAD_TTL_MS);
         let all = reporting(nodes).flat_map(|(_, signals)| &signals.asks);
         for pattern in all.filter(|pattern| pattern.rate >= LOAD_RATE) {
-            let keys =
-                if pattern.keys.is_empty() { String::new() } else { format!(" for {}", pattern.keys) };
+            let keys = if pattern.keys.is_empty() {
+                String::new()
+            } else {
+                format!(" for {}", pattern.keys)
+            };
             let what = format!("{} began to send many {}{keys}", pattern.client, pattern.call);
             let has_room = self.loads.len() < OBJECTS_MAX || self.loads.contains_key(&what);
             if has_room && self.loads.insert(what.clone(), at_ms).is_none() {
@@ -310,7 +328,11 @@ mod tests {
     fn flood_of_one_kind_does_not_evict_others() {
         let mut timeline = Timeline::default();
         timeline.record(0, ChangeKind::Member, "n4", String::new());
-        (0..2 * CHANGES_MAX).for_each(|_| timeline.record(1, ChangeKind::Bucket, "b", String::new()));
-        assert_eq!((timeline.changes.len(), timeline.changes[0].kind), (CHANGES_MAX, ChangeKind::Member));
+        (0..2 * CHANGES_MAX)
+            .for_each(|_| timeline.record(1, ChangeKind::Bucket, "b", String::new()));
+        assert_eq!(
+            (timeline.changes.len(), timeline.changes[0].kind),
+            (CHANGES_MAX, ChangeKind::Member)
+        );
     }
 }

@@ -140,7 +140,11 @@ pub fn keep_headroom(dir: &Path) -> io::Result<()> {
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.
-fn make_room(dir: &Path, class: WriteClass, wanted: impl Fn(DiskSpace) -> u64) -> io::Result<DiskSpace> {
+fn make_room(
+    dir: &Path,
+    class: WriteClass,
+    wanted: impl Fn(DiskSpace) -> u64,
+) -> io::Result<DiskSpace> {
     let shortfall = |space: DiskSpace| space.shortfall(class, wanted(space));
     let space = DiskSpace::measure(dir)?;
     if shortfall(space) == 0 {
@@ -164,7 +168,11 @@ fn make_room(dir: &Path, class: WriteClass, wanted: impl Fn(DiskSpace) -> u64) -
 }
 
 /// Returns the number of entries that were evicted.
-fn evict_oldest(caches: &[Arc<dyn EvictableCache>], class: WriteClass, shortfall: impl Fn() -> u64) -> usize {
+fn evict_oldest(
+    caches: &[Arc<dyn EvictableCache>],
+    class: WriteClass,
+    shortfall: impl Fn() -> u64,
+) -> usize {
     let mut entries = Vec::new();
     for cache in caches {
         entries.extend(cache.entries().into_iter().map(|entry| (entry, cache)));
@@ -207,15 +215,17 @@ mod tests {
     #[test]
     fn bulk_writes_stop_before_logs_do() {
         let space = |free| DiskSpace { total: 250 * MIB, free: free * MIB };
-        let fits =
-            |free| [WriteClass::Bulk, WriteClass::Logs].map(|class| space(free).shortfall(class, MIB) == 0);
+        let fits = |free| {
+            [WriteClass::Bulk, WriteClass::Logs].map(|class| space(free).shortfall(class, MIB) == 0)
+        };
         assert_eq!([fits(121), fits(120), fits(96)], [[true, true], [false, true], [false, false]]);
         assert_eq!(DiskSpace { total: 0, free: 0 }.shortfall(WriteClass::Bulk, MIB), 0);
     }
 
     #[test]
     fn write_larger_than_free_space_is_rejected() {
-        let refused = claim(Path::new("."), WriteClass::Bulk, 1 << 60).expect_err("no disk is so large");
+        let refused =
+            claim(Path::new("."), WriteClass::Bulk, 1 << 60).expect_err("no disk is so large");
         assert_eq!(refused.kind(), io::ErrorKind::StorageFull);
         assert_eq!(CLAIMED.load(Relaxed), 0);
     }

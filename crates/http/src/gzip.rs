@@ -16,9 +16,13 @@ const COMPRESSIBLE_TYPES: [&str; 4] =
     ["text/", "application/json", "application/xml", "application/openmetrics-text"];
 
 /// Compresses a response if the client accepts gzip and the body benefits.
-pub(crate) async fn compress_response(takes_gzip: bool, response: Response<Body>) -> Response<Body> {
+pub(crate) async fn compress_response(
+    takes_gzip: bool,
+    response: Response<Body>,
+) -> Response<Body> {
     let kind = response.headers().get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-    let is_text = kind.is_none_or(|kind| COMPRESSIBLE_TYPES.iter().any(|text| kind.starts_with(text)));
+    let is_text =
+        kind.is_none_or(|kind| COMPRESSIBLE_TYPES.iter().any(|text| kind.starts_with(text)));
     let is_encoded = response.headers().contains_key(header::CONTENT_ENCODING);
     let (mut head, body) = response.into_parts();
     let text = match body {
@@ -35,7 +39,9 @@ pub(crate) async fn compress_response(takes_gzip: bool, response: Response<Body>
         encoder.write_all(&text).and_then(|()| encoder.finish())
     };
     let compressed = match original.len() {
-        BLOCKING_BYTES.. => tokio::task::spawn_blocking(compress).await.map_err(std::io::Error::other),
+        BLOCKING_BYTES.. => {
+            tokio::task::spawn_blocking(compress).await.map_err(std::io::Error::other)
+        }
         _ => Ok(compress()),
     };
     // Writing to memory cannot fail, but fall back to the uncompressed body anyway.

@@ -14,25 +14,30 @@
 //! **Must not know**: the meaning of requests, and where state is stored.
 
 mod authority;
-mod preface;
 mod body;
 mod cors;
-mod stats;
-mod load;
-mod router;
-mod listen;
 mod gzip;
+mod listen;
+mod load;
 mod metrics;
+mod preface;
+mod router;
 mod slow;
+mod stats;
 
-pub use body::{BodyProgress, Body, BoxError, BodyError, drain_body, respond, read_body};
-pub use stats::{BadCredentials, RequestTotals, ServerStats, ClientError, WRITE_TIMEOUT, EventFuture};
-pub use load::{ClientLoad, StallGuard, LoadTracker, LoadKey};
-pub use router::{
-    Admission, ResponseFuture, Api, Caller, Router, Guard, AllowAll, Rejection, Request, ServedPaths, MetricSources,
-    node_permission, is_grpc, is_read_only,
+pub use body::{Body, BodyError, BodyProgress, BoxError, drain_body, read_body, respond};
+pub use listen::{
+    BODY_IDLE_TIMEOUT, ConnectionLimits, HEADER_TIMEOUT, InProcess, ListenConfig, ServerHandle,
+    reserve_descriptors,
 };
-pub use listen::{HEADER_TIMEOUT, InProcess, ConnectionLimits, ListenConfig, BODY_IDLE_TIMEOUT, ServerHandle, reserve_descriptors};
+pub use load::{ClientLoad, LoadKey, LoadTracker, StallGuard};
 pub use metrics::METRICS;
-pub use slow::{RequestId, SlowLog, SlowRequest, RequestTarget, TRACE_HEADER};
-pub use synod_coord::{RequiredAccess, Principal};
+pub use router::{
+    Admission, AllowAll, Api, Caller, Guard, MetricSources, Rejection, Request, ResponseFuture,
+    Router, ServedPaths, is_grpc, is_read_only, node_permission,
+};
+pub use slow::{RequestId, RequestTarget, SlowLog, SlowRequest, TRACE_HEADER};
+pub use stats::{
+    BadCredentials, ClientError, EventFuture, RequestTotals, ServerStats, WRITE_TIMEOUT,
+};
+pub use synod_kv_coordination::{Principal, RequiredAccess};

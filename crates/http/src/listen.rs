@@ -1,8 +1,8 @@
 //! Listeners: connection limits, timeouts, and HTTP/1 and HTTP/2 on one port.
 
 use crate::preface::{SniffedStream, sniff_protocol};
-use crate::stats::{ServerStats, Metered, ConnectionGuard};
 use crate::router::{Caller, Router, ServedPaths};
+use crate::stats::{ConnectionGuard, Metered, ServerStats};
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -14,8 +14,8 @@ use std::path::Path;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coord::{ClientCertificate, Principal};
-use synod_net::{HANDSHAKE_BYTE, PeerCertificate, Stream, Tls};
+use synod_kv_coordination::{ClientCertificate, Principal};
+use synod_tls::{HANDSHAKE_BYTE, PeerCertificate, Stream, Tls};
 use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::task::JoinHandle;
@@ -99,7 +99,12 @@ pub struct InProcess(Arc<Router>);
 impl InProcess {
     /// Opens a connection that accepts HTTP/2 or HTTP/1.1, and returns the client's end.
     pub fn connect(&self) -> DuplexStream {
-        self.open(Caller { address: LOCAL_ADDRESS, certificate: None, encrypted: false, identity: Principal::Member })
+        self.open(Caller {
+            address: LOCAL_ADDRESS,
+            certificate: None,
+            encrypted: false,
+            identity: Principal::Member,
+        })
     }
 
     /// Opens a connection with the permissions of a caller that the guard has already admitted.
@@ -196,11 +201,16 @@ impl ServerHandle {
 
 impl Router {
     /// Serves all APIs on these addresses, on the current runtime.
-    pub async fn serve(self, addresses: &[ListenConfig], limits: ConnectionLimits) -> io::Result<ServerHandle> {
+    pub async fn serve(
+        self,
+        addresses: &[ListenConfig],
+        limits: ConnectionLimits,
+    ) -> io::Result<ServerHandle> {
         self.stats.set_limits(limits.connections, limits.connections_per_address);
         let router = Arc::new(self);
         let (stats, own) = (router.stats.clone(), router.clone());
-        let mut serving = ServerHandle { tasks: Vec::new(), stats, router: own, addresses: Vec::new() };
+        let mut serving =
+            ServerHandle { tasks: Vec::new(), stats, router: own, addresses: Vec::new() };
         for listen @ ListenConfig { address, tls, setting, serves } in addresses {
             // An address listed both with and without TLS gets one listener that accepts both.
             let is_twin = |other: &ListenConfig| {
@@ -256,7 +266,9 @@ impl Socket {
     async fn accept(&self) -> io::Result<(Stream, SocketAddr)> {
         let (stream, address) = match self {
             Socket::Tcp(socket) => socket.accept().await?,
-            Socket::Unix(socket) => return Ok((Stream::Local(socket.accept().await?.0), LOCAL_ADDRESS)),
+            Socket::Unix(socket) => {
+                return Ok((Stream::Local(socket.accept().await?.0), LOCAL_ADDRESS));
+            }
         };
         let _ = stream.set_nodelay(true);
         // TCP keepalive detects dead peers for every protocol.
@@ -334,7 +346,12 @@ async fn accept_tls(
     tls.accept(stream).await.inspect_err(failed).ok()
 }
 
-async fn serve_connection(stream: Stream, address: SocketAddr, open: ConnectionGuard, mut listener: Listener) {
+async fn serve_connection(
+    stream: Stream,
+    address: SocketAddr,
+    open: ConnectionGuard,
+    mut listener: Listener,
+) {
     let stats = listener.router.stats.clone();
     let too_late = async {
         stats.on_drain().await;
@@ -349,7 +366,8 @@ async fn serve_connection(stream: Stream, address: SocketAddr, open: ConnectionG
     let certificate = peer
         .serial()
         .map(|serial| Arc::new(ClientCertificate::new(peer.name.clone(), &serial, peer.issued_ms)));
-    let caller = Caller { address, certificate, encrypted: tls.is_some(), identity: Principal::Anonymous };
+    let caller =
+        Caller { address, certificate, encrypted: tls.is_some(), identity: Principal::Anonymous };
     let service = service_fn(move |request| {
         let (router, caller) = (router.clone(), caller.clone());
         async move { Ok::<_, Infallible>(router.dispatch(serves, request, caller).await) }

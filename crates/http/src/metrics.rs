@@ -3,7 +3,7 @@
 use crate::stats::{RequestTotals, ServerStats};
 use std::sync::Arc;
 use synod_metrics::{Family, MetricsPage, counter, gauge};
-use synod_net::Tls;
+use synod_tls::Tls;
 
 /// The metric families.
 pub const METRICS: &[Family] = &[

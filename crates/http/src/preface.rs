@@ -62,7 +62,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for SniffedStream<S> {
             let mut chunk = ReadBuf::new(&mut more);
             ready!(Pin::new(&mut this.stream).poll_read(cx, &mut chunk))?;
             if chunk.filled().is_empty() {
-                this.buffered = this.filter.take().map(AuthorityFilter::into_buffered).unwrap_or_default();
+                this.buffered =
+                    this.filter.take().map(AuthorityFilter::into_buffered).unwrap_or_default();
             } else if filter.feed(chunk.filled(), &mut this.buffered) {
                 this.filter = None;
             }

@@ -2,9 +2,9 @@
 
 use crate::body::{Body, drain_body};
 use crate::cors;
-use crate::stats::{BadCredentials, ServerStats, ClientError};
+use crate::gzip::{accepts_gzip, compress_response};
 use crate::load;
-use crate::gzip::{compress_response, accepts_gzip};
+use crate::stats::{BadCredentials, ClientError, ServerStats};
 use http::header::{CONTENT_TYPE, DATE, HOST, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version};
 use hyper::body::Incoming;
@@ -12,8 +12,8 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Instant, SystemTime};
-use synod_coord::{ClientCertificate, ErrorCode, RequiredAccess, Principal};
-use synod_metrics::{MetricsPage, Collector};
+use synod_kv_coordination::{ClientCertificate, ErrorCode, Principal, RequiredAccess};
+use synod_metrics::{Collector, MetricsPage};
 
 /// The threshold for logging a non-gRPC request as slow, in microseconds to the response headers.
 const SLOW_US: u64 = 1_000_000;
@@ -212,7 +212,12 @@ impl Router {
 
     /// Routes the paths under `prefix` to `api`. The longest prefix wins. `needs` returns the
     /// permission that a request requires.
-    pub fn route(&mut self, prefix: &str, permission: fn(&Request) -> RequiredAccess, api: impl Api) {
+    pub fn route(
+        &mut self,
+        prefix: &str,
+        permission: fn(&Request) -> RequiredAccess,
+        api: impl Api,
+    ) {
         tracing::debug!(api = prefix, "added a route");
         self.routes.push(Route { prefix: prefix.to_owned(), permission, api: Arc::new(api) });
         self.routes.sort_by_key(|route| std::cmp::Reverse(route.prefix.len()));
@@ -278,7 +283,8 @@ impl Router {
         };
         let (from, api) = (caller.address.ip(), route.map_or("", |route| &route.prefix));
         // Browsers first try without credentials, which does not count as a failed login.
-        let has_credentials = !is_grpc && request.headers().contains_key(http::header::AUTHORIZATION);
+        let has_credentials =
+            !is_grpc && request.headers().contains_key(http::header::AUTHORIZATION);
         let mut response = match (rejected, route) {
             (Some(why), route) => {
                 let rejection = match route {

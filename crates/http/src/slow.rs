@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
 use synod_metrics::{Counter, Exemplar, Histogram};
-use synod_net::LogLimiter;
+use synod_tls::LogLimiter;
 
 /// The W3C Trace Context header that carries the caller's trace ID.
 pub const TRACE_HEADER: &str = "traceparent";

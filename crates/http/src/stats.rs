@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use synod_net::Tls;
+use synod_tls::Tls;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Sleep, sleep};
@@ -128,7 +128,12 @@ impl ServerStats {
     /// `other`.
     pub fn sharing_with(other: &ServerStats) -> ServerStats {
         let (load, request_totals) = (other.load.clone(), other.request_totals.clone());
-        ServerStats { load, request_totals, client_errors: other.client_errors.clone(), ..ServerStats::default() }
+        ServerStats {
+            load,
+            request_totals,
+            client_errors: other.client_errors.clone(),
+            ..ServerStats::default()
+        }
     }
 
     /// Returns the request totals by API and status.

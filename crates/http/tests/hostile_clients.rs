@@ -4,8 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_http::{Body, Caller, ServerStats, Router, ConnectionLimits, ListenConfig, RequiredAccess, AllowAll, Request};
-use synod_net::{ClusterCa, ClientTls, MEMBER_COMMON_NAME, CertPair, Stream, Tls, TlsOptions};
+use synod_http::{
+    AllowAll, Body, Caller, ConnectionLimits, ListenConfig, Request, RequiredAccess, Router,
+    ServerStats,
+};
+use synod_tls::{CertPair, ClientTls, ClusterCa, MEMBER_COMMON_NAME, Stream, Tls, TlsOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 
@@ -81,7 +84,8 @@ async fn bad_handshakes_do_not_block_other_clients() {
     );
     let free = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let listen = ListenConfig { tls: Some(tls.clone()), ..free.into() };
-    let limits = ConnectionLimits { connections: 2 * OF_ONE, connections_per_address: OF_ONE, streams: 100 };
+    let limits =
+        ConnectionLimits { connections: 2 * OF_ONE, connections_per_address: OF_ONE, streams: 100 };
     let at = front.serve(&[listen], limits).await.expect("the front opens").addresses[0];
 
     let mut endless = Vec::new();

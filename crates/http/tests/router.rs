@@ -6,7 +6,10 @@ use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_http::{Body, Caller, ServerStats, Router, ConnectionLimits, RequiredAccess, AllowAll, Request, ServerHandle, read_body};
+use synod_http::{
+    AllowAll, Body, Caller, ConnectionLimits, Request, RequiredAccess, Router, ServerHandle,
+    ServerStats, read_body,
+};
 use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -19,7 +22,8 @@ fn streamed() -> u64 {
 
 async fn open(front: Router, connections: usize) -> ServerHandle {
     let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-    let limits = ConnectionLimits { connections, connections_per_address: connections, streams: 100 };
+    let limits =
+        ConnectionLimits { connections, connections_per_address: connections, streams: 100 };
     front.serve(&[any.into()], limits).await.expect("the front opens")
 }
 

@@ -2,11 +2,11 @@
 
 use crate::agent::container::pin_image;
 use crate::model::records::encode;
-use crate::{Job, JobRecord, Stored, LicencePool, JobSnapshot, model::keys, now_ms};
+use crate::{Job, JobRecord, JobSnapshot, LicencePool, Stored, model::keys, now_ms};
 use std::fmt;
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error, Mirror};
-use synod_schedule::{QueueShare, RunningTask, Explanation, validate_name, plan, explain};
+use synod_jobs_placement::{Explanation, QueueShare, RunningTask, explain, plan, validate_name};
 
 /// Maximum attempts at a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 10;
@@ -131,11 +131,14 @@ impl JobClient {
             let active = before.filter(|stored| !view.has_ended(&stored.record));
             match active.map(|stored| &stored.record) {
                 Some(record) if record.stopped => return Err(JobError::Stopping(name.into())),
-                Some(record) if !record.job.stays => return Err(JobError::StillActive(name.into())),
+                Some(record) if !record.job.stays => {
+                    return Err(JobError::StillActive(name.into()));
+                }
                 _ => {}
             }
             // Retry a failed version, since the cause may have been external.
-            let fails = |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
+            let fails =
+                |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
             let force_restart = force_restart || active.is_some_and(fails);
             let previous = before.map(|stored| &stored.record).filter(|record| record.job.stays);
             let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;

@@ -1,4 +1,4 @@
-//! The job scheduler and the node agents. Placement decisions come from `crates/schedule`.
+//! The job scheduler and the node agents. Placement decisions come from `crates/jobs-placement`.
 //!
 //! All state lives in keys under [`model::keys::ROOT`]: node offers, jobs, task records, and grants, which
 //! assign a task to a node. The leading scheduler issues grants, and each node's agent runs the
@@ -17,30 +17,35 @@
 //!
 //! **Must not know**: consensus, the keyspace.
 
-mod scheduler;
-pub mod model;
 pub mod agent;
 mod client;
+pub mod model;
 mod node;
+mod scheduler;
 
-pub use model::canary::RequestCounts;
+pub use agent::machine_settings::MachineSettings;
 pub use client::{DryRun, JobClient, JobError};
-pub use model::detail::{JobDetail, FinishedRun, TaskDetail};
+pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+pub use model::autoscale_latency::Latency;
+pub use model::backoff::RestartBackoff;
+pub use model::canary::RequestCounts;
+pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
 pub use model::event::{JobEvent, ScalingSignal};
-pub use model::spec::{Job, JobConstraint, ExtraResources, Port, TASKS_MAX, GANG_MAX};
-pub use model::autoscale_latency::Latency;
-pub use agent::machine_settings::MachineSettings;
-pub use scheduler::custom_metrics::CustomMetric;
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
-pub use node::{NodeSettings, AgentStop, run_node};
 pub use model::records::{
-    Attempt, RunEnd, Grant, JobRecord, StopReason, LicencePool, ExtraAllocation, NodeOffer, TaskRecord, TaskState,
+    Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
+    TaskRecord, TaskState,
 };
-pub use model::report::{JobReport, JobTotals, NodeReport, QueueReport, ClusterReport, ServiceStatus};
-pub use model::backoff::RestartBackoff;
-pub use model::rollout::{RolloutFailure, Rollout, ServiceVersion};
-pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
-pub use synod_containers::PinnedImage;
-pub use synod_schedule::{Gpu, GpuRequest, GpuAllocation, NAME_MAX, QueueShare, Strategy, Preferences};
-pub use model::snapshot::{Stored, JobSnapshot, now_ms};
+pub use model::report::{
+    ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
+};
+pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
+pub use model::snapshot::{JobSnapshot, Stored, now_ms};
+pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use node::{AgentStop, NodeSettings, run_node};
+pub use scheduler::custom_metrics::CustomMetric;
+pub use synod_jobs_containers::PinnedImage;
+pub use synod_jobs_placement::{
+    Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,
+};

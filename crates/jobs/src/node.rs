@@ -1,17 +1,20 @@
 //! Runs a node's agent, and its scheduler while the node is the leader.
 
-use crate::agent::reconciler::Agent;
+use crate::agent::cgroups::{Enforcement, ParentCgroup};
 use crate::agent::container::ContainerSupport;
-use crate::agent::cgroups::{ParentCgroup, Enforcement};
+use crate::agent::reconciler::Agent;
 use crate::agent::shim::ShimCommand;
 use crate::agent::task_runner::{AgentContext, Handover};
-use crate::{MachineSettings, NodeOffer, agent::adopt, agent::fingerprint, scheduler::leader, agent::registration};
+use crate::{
+    MachineSettings, NodeOffer, agent::adopt, agent::fingerprint, agent::registration,
+    scheduler::leader,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client, Error, Session, SessionOptions};
-use synod_schedule::IMAGES_ATTRIBUTE;
+use synod_jobs_placement::IMAGES_ATTRIBUTE;
 use tokio::task::JoinSet;
 
 /// The TTL of a node's session, and thus of its grants. Batch tasks are killed before it expires
@@ -198,7 +201,12 @@ async fn close_old_session(client: Client, session: i64) -> Result<(), Error> {
 
 /// Releases the node's offer, leadership and grants. The grants of tasks in `stay` move to an
 /// unrenewed session, where they wait for the next agent.
-async fn release_session(client: &Client, node: &str, own: Session, handovers: Vec<Handover>) -> Result<(), Error> {
+async fn release_session(
+    client: &Client,
+    node: &str,
+    own: Session,
+    handovers: Vec<Handover>,
+) -> Result<(), Error> {
     if !handovers.is_empty() {
         let runs = handovers.iter().map(|handover| handover.run.clone()).collect();
         open_session(client, node, &runs, HANDOVER_TTL).await?;
@@ -207,7 +215,9 @@ async fn release_session(client: &Client, node: &str, own: Session, handovers: V
     let mut renewals = JoinSet::new();
     for id in handovers.iter().filter_map(|handover| Some(handover.registered.as_ref()?.id())) {
         let client = client.clone();
-        renewals.spawn(async move { registration::resume_session(&client, id, SessionOptions::default()).await });
+        renewals.spawn(async move {
+            registration::resume_session(&client, id, SessionOptions::default()).await
+        });
     }
     tokio::join!(own.close(), renewals.join_all()).0
 }

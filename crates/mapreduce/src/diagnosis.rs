@@ -1,6 +1,6 @@
 //! Explains a slow job by applying heuristics to its task reports.
 
-use crate::{Phase, Compression, Plan, TaskReport, TaskId};
+use crate::{Compression, Phase, Plan, TaskId, TaskReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -133,11 +133,16 @@ fn percent(part: u64, of: u64) -> u64 {
 
 impl JobSummary {
     /// Summarizes a job from the reports of its completed tasks.
-    pub fn from_reports(plan: &Plan, reports: &BTreeMap<TaskId, TaskReport>, took_ms: u64) -> JobSummary {
+    pub fn from_reports(
+        plan: &Plan,
+        reports: &BTreeMap<TaskId, TaskReport>,
+        took_ms: u64,
+    ) -> JobSummary {
         let completed = |(task, report): (&TaskId, &TaskReport)| {
             let split = plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map);
-            let input =
-                split.and_then(|split| Some(split.single_range()?.path.clone())).unwrap_or_default();
+            let input = split
+                .and_then(|split| Some(split.single_range()?.path.clone()))
+                .unwrap_or_default();
             let report = TaskReport { left: Default::default(), ..report.clone() };
             CompletedTask { task: *task, input, report }
         };
@@ -172,17 +177,21 @@ impl JobSummary {
         if full > 0 {
             found.push(SlowCause::Memory { maps: full, memory: self.memory });
         }
-        let median_ms = median_of(maps.iter().map(|completed| completed.report.times.all_ms).collect());
+        let median_ms =
+            median_of(maps.iter().map(|completed| completed.report.times.all_ms).collect());
         if maps.len() >= MANY_MAPS && median_ms < TINY_MAP_MS {
             found.push(SlowCause::Tiny { maps: maps.len(), usual_ms: median_ms });
         }
-        found.extend([(Phase::Map, &maps), (Phase::Reduce, &reduces)].into_iter().filter_map(dominant_cost));
+        found.extend(
+            [(Phase::Map, &maps), (Phase::Reduce, &reduces)].into_iter().filter_map(dominant_cost),
+        );
         found
     }
 
     /// Finds stragglers among tasks of one kind, and their causes.
     fn find_stragglers(&self, all: &[&CompletedTask], found: &mut Vec<SlowCause>) {
-        let median_ms = median_of(all.iter().map(|completed| completed.report.times.all_ms).collect());
+        let median_ms =
+            median_of(all.iter().map(|completed| completed.report.times.all_ms).collect());
         let alone = all.len() == 1;
         for completed in all {
             let (task, times) = (completed.task, &completed.report.times);
@@ -190,13 +199,19 @@ impl JobSummary {
             if ms < MIN_REPORTED_MS || (!alone && ms < STRAGGLER_FACTOR * median_ms) {
                 continue;
             }
-            let hot = times.hot.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
+            let hot =
+                times.hot.as_ref().map(|hot| (hot, percent(hot.bytes, completed.report.read)));
             if let Some((hot, percent)) = hot.filter(|(_, percent)| *percent >= HOT_KEY_PERCENT) {
                 found.push(SlowCause::HotKey { task, key: hot.key.clone(), percent, ms });
             } else if alone {
                 // A single task has no baseline.
             } else if Compression::from_path(&completed.input).is_some() {
-                found.push(SlowCause::Packed { task, file: completed.input.clone(), ms, usual_ms: median_ms });
+                found.push(SlowCause::Packed {
+                    task,
+                    file: completed.input.clone(),
+                    ms,
+                    usual_ms: median_ms,
+                });
             } else {
                 found.push(SlowCause::Late { task, ms, usual_ms: median_ms });
             }
@@ -216,14 +231,20 @@ fn slow_nodes(maps: &[&CompletedTask]) -> Vec<SlowCause> {
     let slow = rates.iter().filter_map(|(node, own)| {
         let others = rates.iter().filter(|(other, _)| *other != node).flat_map(|(_, rates)| rates);
         let (rate, median) = (median_of(own.clone()), median_of(others.copied().collect()));
-        (rate < median / STRAGGLER_FACTOR).then(|| SlowCause::SlowNode { node: (*node).into(), rate, usual: median })
+        (rate < median / STRAGGLER_FACTOR).then(|| SlowCause::SlowNode {
+            node: (*node).into(),
+            rate,
+            usual: median,
+        })
     });
     slow.collect()
 }
 
 /// Reports whether input or the user's programs dominate a phase's time.
 fn dominant_cost((of, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCause> {
-    let sum = |part: fn(&TaskReport) -> u64| all.iter().map(|completed| part(&completed.report)).sum::<u64>();
+    let sum = |part: fn(&TaskReport) -> u64| {
+        all.iter().map(|completed| part(&completed.report)).sum::<u64>()
+    };
     let (time, input) = (sum(|r| r.times.all_ms), sum(|r| r.times.input_ms));
     let output = sum(|r| r.times.output_ms);
     if time < MIN_REPORTED_MS || input + output == 0 {
@@ -231,7 +252,9 @@ fn dominant_cost((of, all): (Phase, &Vec<&CompletedTask>)) -> Option<SlowCause> 
     }
     let programs = percent(time.saturating_sub(input + output), time);
     match percent(input, time) {
-        percent if percent >= DOMINANT_PERCENT && of == Phase::Map => Some(SlowCause::Input { percent }),
+        percent if percent >= DOMINANT_PERCENT && of == Phase::Map => {
+            Some(SlowCause::Input { percent })
+        }
         _ if programs >= DOMINANT_PERCENT => Some(SlowCause::Programs { of, percent: programs }),
         _ => None,
     }
@@ -314,8 +337,15 @@ mod tests {
     }
 
     fn summary(done: Vec<CompletedTask>) -> JobSummary {
-        let reduces = done.iter().filter(|completed| completed.task.kind == Phase::Reduce).count() as u32;
-        JobSummary { id: "job_1".into(), took_ms: 60_000, tasks: (3, reduces), memory: 1 << 30, done }
+        let reduces =
+            done.iter().filter(|completed| completed.task.kind == Phase::Reduce).count() as u32;
+        JobSummary {
+            id: "job_1".into(),
+            took_ms: 60_000,
+            tasks: (3, reduces),
+            memory: 1 << 30,
+            done,
+        }
     }
 
     fn on(node: &str, all_ms: u64) -> TaskTimings {
@@ -341,13 +371,15 @@ mod tests {
         assert!(said.contains("its input is harder"), "{said}");
         let slow = [on("a", 500), on("b", 600), on("c", 3_000)];
         let said = summary(three(slow, ["x", "y", "z"])).diagnose();
-        let rate = |found: &SlowCause| matches!(found, SlowCause::SlowNode { node, .. } if node == "c");
+        let rate =
+            |found: &SlowCause| matches!(found, SlowCause::SlowNode { node, .. } if node == "c");
         assert!(said.iter().any(rate), "{said:?}");
         let full = [TaskTimings { runs: 3, ..on("a", 900) }, on("a", 900), on("a", 900)];
         let said = first(three(full, ["x", "y", "z"])).expect("a cause");
         assert!(said.starts_with("1 of the maps had too little memory"), "{said}");
         let hot = Some(HotKey { key: "the".into(), bytes: 60 << 20 });
-        let said = first(vec![ran("r-0", "", TaskTimings { hot, ..on("a", 50_000) })]).expect("a cause");
+        let said =
+            first(vec![ran("r-0", "", TaskTimings { hot, ..on("a", 50_000) })]).expect("a cause");
         assert!(said.contains("60 % of its lines have the key \"the\""), "{said}");
         let said = first(vec![ran("r-0", "", on("a", 50_000))]).expect("a cause");
         assert!(said.starts_with("the only reducer took 83 %"), "{said}");

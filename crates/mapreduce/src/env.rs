@@ -1,6 +1,6 @@
 //! A task's environment variables, under the names that Hadoop scripts expect.
 
-use crate::{Attempt, Phase, FileRange, Plan};
+use crate::{Attempt, FileRange, Phase, Plan};
 use memchr::memmem;
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! The job spec, and the plan that every backend executes.
 
-use crate::{KeyFormat, InputSplit};
+use crate::{InputSplit, KeyFormat};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 

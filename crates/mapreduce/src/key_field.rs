@@ -72,7 +72,8 @@ fn encode_number(text: &[u8], out: &mut Vec<u8>) {
     let whole = &whole[whole.iter().take_while(|byte| **byte == b'0').count()..];
     let fraction = rest.strip_prefix(b".").unwrap_or_default();
     let fraction = &fraction[..digits(fraction)];
-    let fraction = &fraction[..fraction.iter().rposition(|byte| *byte != b'0').map_or(0, |last| last + 1)];
+    let fraction =
+        &fraction[..fraction.iter().rposition(|byte| *byte != b'0').map_or(0, |last| last + 1)];
     if whole.is_empty() && fraction.is_empty() {
         return out.push(2);
     }

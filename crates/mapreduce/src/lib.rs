@@ -8,25 +8,25 @@
 //! - Only one attempt of each task counts.
 
 mod command;
+mod diagnosis;
 mod env;
 mod failure;
-mod key_field;
 mod job;
 mod key;
+mod key_field;
 mod lines;
 mod report;
-mod diagnosis;
 mod split;
 mod tasks;
 
 pub use command::split_command;
-pub use env::{uses_input_file_vars, task_environment};
-pub use failure::{ProgramFailure, FailureCause, TaskFailure, BadRecord};
-pub use key_field::KeyField;
+pub use diagnosis::{CompletedTask, JobSummary, SlowCause};
+pub use env::{task_environment, uses_input_file_vars};
+pub use failure::{BadRecord, FailureCause, ProgramFailure, TaskFailure};
 pub use job::{InvalidJob, Job, Plan, REDUCES_MAX};
 pub use key::KeyFormat;
-pub use lines::{SplitReader, LineSplitter, KeyValueConverter, OutputFormatter};
-pub use report::{Counters, HotKey, TaskOutputs, TaskReport, TaskTimings, JobTotals, OutputUpload};
-pub use diagnosis::{SlowCause, CompletedTask, JobSummary};
-pub use split::{MAPS_MAX, Compression, FileRange, InputFile, InputSplit, plan_splits};
-pub use tasks::{Attempt, Phase, TaskId, TaskTracker, JobStatus};
+pub use key_field::KeyField;
+pub use lines::{KeyValueConverter, LineSplitter, OutputFormatter, SplitReader};
+pub use report::{Counters, HotKey, JobTotals, OutputUpload, TaskOutputs, TaskReport, TaskTimings};
+pub use split::{Compression, FileRange, InputFile, InputSplit, MAPS_MAX, plan_splits};
+pub use tasks::{Attempt, JobStatus, Phase, TaskId, TaskTracker};

@@ -136,7 +136,14 @@ impl SplitReader {
     pub fn new(start: u64, end: u64) -> SplitReader {
         // Read the preceding byte to learn whether a line starts at `start`.
         let state = if start == 0 { ReaderState::Within } else { ReaderState::Before };
-        SplitReader { offset: start.saturating_sub(1), end, state, after_cr: false, in_line: false, has_bom: false }
+        SplitReader {
+            offset: start.saturating_sub(1),
+            end,
+            state,
+            after_cr: false,
+            in_line: false,
+            has_bom: false,
+        }
     }
 
     /// Returns the file offset of the next byte to supply.
@@ -193,7 +200,8 @@ impl SplitReader {
             ReaderState::Between => {
                 let second = std::mem::take(&mut self.after_cr) && bytes[0] == b'\n';
                 let bytes = self.skip(bytes, usize::from(second));
-                self.state = if self.offset < self.end { ReaderState::Within } else { ReaderState::Done };
+                self.state =
+                    if self.offset < self.end { ReaderState::Within } else { ReaderState::Done };
                 bytes
             }
             ReaderState::Within => {
@@ -291,7 +299,8 @@ impl OutputFormatter {
         }
         if !rest.is_empty() {
             out.extend_from_slice(rest);
-            self.partial_has_tab = Some(self.partial_has_tab == Some(true) || memchr(b'\t', rest).is_some());
+            self.partial_has_tab =
+                Some(self.partial_has_tab == Some(true) || memchr(b'\t', rest).is_some());
         }
         self.buffer = buffer;
     }

@@ -34,7 +34,9 @@ impl Compression {
             "gz" => Some(Compression::Gzip),
             "bz2" => Some(Compression::Bzip2),
             "zst" => Some(Compression::Zstd),
-            "xz" | "lz4" | "snappy" | "deflate" | "lzo" | "lzma" | "br" => Some(Compression::Unknown),
+            "xz" | "lz4" | "snappy" | "deflate" | "lzo" | "lzma" | "br" => {
+                Some(Compression::Unknown)
+            }
             _ => None,
         }
     }
@@ -152,7 +154,11 @@ impl PackLimits {
 /// Cuts large files and packs small ones into splits of `size` bytes (0 for the default). The size
 /// grows as needed to stay within [`MAPS_MAX`]. `per_file` means that the mapper restarts for each
 /// file.
-pub fn plan_splits(sources: &[InputFile], size: u64, per_file: bool) -> Result<Vec<InputSplit>, String> {
+pub fn plan_splits(
+    sources: &[InputFile],
+    size: u64,
+    per_file: bool,
+) -> Result<Vec<InputSplit>, String> {
     if sources.len() > FILES_MAX {
         return Err(format!(
             "the input has {} files; a job reads at most {FILES_MAX}: put them together, for \

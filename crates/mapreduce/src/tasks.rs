@@ -2,7 +2,7 @@
 
 mod speculation;
 
-use crate::{FailureCause, TaskFailure, Plan, TaskReport, InputSplit, JobTotals};
+use crate::{FailureCause, InputSplit, JobTotals, Plan, TaskFailure, TaskReport};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -234,7 +234,10 @@ impl TaskTracker {
     }
 
     /// Returns a task's running attempts.
-    fn running_attempts(&self, task: TaskId) -> impl Iterator<Item = (&(TaskId, u32), &AttemptProgress)> {
+    fn running_attempts(
+        &self,
+        task: TaskId,
+    ) -> impl Iterator<Item = (&(TaskId, u32), &AttemptProgress)> {
         self.running.range((task, 0)..=(task, u32::MAX))
     }
 
@@ -272,7 +275,8 @@ impl TaskTracker {
 
     /// Returns the totals so far.
     pub fn totals(&self) -> JobTotals {
-        let failed = self.history.values().map(|history| history.failures.len()).sum::<usize>() as u32;
+        let failed =
+            self.history.values().map(|history| history.failures.len()).sum::<usize>() as u32;
         let mut totals = JobTotals { failed, ..JobTotals::default() };
         self.done.iter().for_each(|(task, report)| totals.add(*task, report));
         totals
@@ -282,7 +286,7 @@ impl TaskTracker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{ProgramFailure, BadRecord};
+    use crate::{BadRecord, ProgramFailure};
 
     fn failure(task: TaskId, cause: FailureCause) -> Result<TaskReport, TaskFailure> {
         Err(TaskFailure { task, attempt: 0, cause })
@@ -308,7 +312,11 @@ mod tests {
     }
 
     /// Ends the latest attempt of a task.
-    fn record_outcome(tasks: &mut TaskTracker, task: TaskId, outcome: Result<TaskReport, TaskFailure>) {
+    fn record_outcome(
+        tasks: &mut TaskTracker,
+        task: TaskId,
+        outcome: Result<TaskReport, TaskFailure>,
+    ) {
         let number = tasks.history[&task].started - 1;
         let attempt = Attempt { task, number, careful: None, skip: Vec::new() };
         tasks.record_outcome(&attempt, outcome);
@@ -325,7 +333,11 @@ mod tests {
         record_outcome(&mut tasks, m1, Ok(TaskReport { lines: 4, ..TaskReport::default() }));
         assert_eq!(begun(&mut tasks), ["r-00000.0"]);
         // One of the reducer's inputs is lost, so that map reruns first.
-        record_outcome(&mut tasks, r0, failure(r0, FailureCause::Lost { map: 0, error: "gone".into() }));
+        record_outcome(
+            &mut tasks,
+            r0,
+            failure(r0, FailureCause::Lost { map: 0, error: "gone".into() }),
+        );
         assert_eq!(begun(&mut tasks), ["m-00000.1"]);
         record_outcome(&mut tasks, m0, Ok(TaskReport { lines: 3, ..TaskReport::default() }));
         assert_eq!(begun(&mut tasks), ["r-00000.1"]);

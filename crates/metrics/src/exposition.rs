@@ -99,7 +99,8 @@ impl MetricsPage {
         rows: impl IntoIterator<Item = (L, V)>,
     ) {
         self.write_header(name);
-        rows.into_iter().for_each(|(labels, value)| self.write_sample(name, labels.as_ref(), value));
+        rows.into_iter()
+            .for_each(|(labels, value)| self.write_sample(name, labels.as_ref(), value));
     }
 
     /// Writes a family with one histogram per label set. OpenMetrics output includes the exemplars.

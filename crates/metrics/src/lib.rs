@@ -7,7 +7,7 @@
 
 mod exposition;
 
-pub use exposition::{Family, Format, MetricsPage, Collector, counter, gauge, histogram};
+pub use exposition::{Collector, Family, Format, MetricsPage, counter, gauge, histogram};
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::Relaxed};

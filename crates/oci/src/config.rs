@@ -66,7 +66,11 @@ impl ImageConfig {
     }
 
     /// Returns the image's environment, overridden by `said`.
-    pub fn env(&self, overrides: &BTreeMap<String, String>, home: &str) -> BTreeMap<String, String> {
+    pub fn env(
+        &self,
+        overrides: &BTreeMap<String, String>,
+        home: &str,
+    ) -> BTreeMap<String, String> {
         let own = self.exec_config().env.unwrap_or_default();
         let own = own.iter().filter_map(|pair| pair.split_once('='));
         let defaults = [("PATH", DEFAULT_PATH), ("HOME", home)].into_iter();

@@ -12,7 +12,7 @@ mod spec;
 mod user;
 
 pub use config::ImageConfig;
-pub use manifest::{Descriptor, MEDIA_TYPES, MANIFEST_MAX, Manifest, Platform};
+pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform};
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
 pub use spec::RuntimeSpec;
 pub use user::User;

@@ -83,7 +83,9 @@ impl Manifest {
             return Err(format!("the manifest has schema {}, not 2", document.schema_version));
         }
         if let Some(own) = document.media_type.filter(|own| own != media_type) {
-            return Err(format!("the manifest says that it is {own:?}, and was sent as {media_type:?}"));
+            return Err(format!(
+                "the manifest says that it is {own:?}, and was sent as {media_type:?}"
+            ));
         }
         match (document.config, document.manifests) {
             (Some(config), None) if MEDIA_TYPES[..2].contains(&media_type) => {

@@ -1,8 +1,8 @@
 //! The PromQL syntax tree.
 
+use crate::duration_expr::DurationExpr;
 use crate::functions::Function;
 use crate::labels::Matcher;
-use crate::duration_expr::DurationExpr;
 use std::ops::Range;
 
 /// An expression with its source position.

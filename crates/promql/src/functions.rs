@@ -17,7 +17,11 @@ pub struct Function {
     pub return_type: ValueType,
 }
 
-const fn f(name: &'static str, arg_types: &'static [ValueType], return_type: ValueType) -> Function {
+const fn f(
+    name: &'static str,
+    arg_types: &'static [ValueType],
+    return_type: ValueType,
+) -> Function {
     Function { name, arg_types, optional: 0, variadic: false, return_type }
 }
 

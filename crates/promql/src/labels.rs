@@ -277,14 +277,16 @@ mod tests {
             for value in values {
                 assert_eq!(matcher.is_match(value), search.is_match(value), "{pattern} {value:?}");
                 assert_eq!(not.is_match(value), !search.is_match(value), "{pattern} {value:?}");
-                let listed = matcher
-                    .literals()
-                    .is_none_or(|all| all.iter().any(|text| text == value) == matcher.is_match(value));
+                let listed = matcher.literals().is_none_or(|all| {
+                    all.iter().any(|text| text == value) == matcher.is_match(value)
+                });
                 assert!(listed, "{pattern} {value:?}");
             }
         }
         let of = |pattern: &str| Matcher::new("l", "=~", pattern).expect("a matcher");
         assert_eq!(of("b|a\\.b").literals(), Some(&["a.b".to_owned(), "b".to_owned()][..]));
-        assert!(of(".*").matches_all() && !of(".+").matches_all() && of("a.*").literals().is_none());
+        assert!(
+            of(".*").matches_all() && !of(".+").matches_all() && of("a.*").literals().is_none()
+        );
     }
 }

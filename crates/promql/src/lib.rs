@@ -15,10 +15,10 @@
 //! Language reference: "Querying Prometheus" in the Prometheus documentation.
 
 pub mod ast;
+pub mod duration_expr;
 mod eval;
 pub mod functions;
 mod labels;
-pub mod duration_expr;
 mod lexer;
 mod native;
 mod parse;
@@ -26,16 +26,16 @@ pub mod pattern;
 mod print;
 mod wildcard;
 
-pub use ast::{ValueType, Node};
+pub use ast::{Node, ValueType};
 pub use eval::{
-    ABSENT, QueryValue, SampleStats, Limits, Annotation, QueryRange, STALE, Sample, Series, SeriesSource, Value, evaluate,
-    evaluate_with_stats, evaluate_annotated, is_stale,
+    ABSENT, Annotation, Limits, QueryRange, QueryValue, STALE, Sample, SampleStats, Series,
+    SeriesSource, Value, evaluate, evaluate_annotated, evaluate_with_stats, is_stale,
 };
 pub use labels::{Labels, Matcher, NAME, all_match, quoted};
 pub use lexer::parse_duration;
 pub use native::{
-    BUCKETS_MAX, Bucket, CUSTOM_SCHEMA, Histogram, HistogramSample, InvalidHistogram, ResetHint, SCHEMAS, BucketSpan,
-    read_histogram,
+    BUCKETS_MAX, Bucket, BucketSpan, CUSTOM_SCHEMA, Histogram, HistogramSample, InvalidHistogram,
+    ResetHint, SCHEMAS, read_histogram,
 };
 pub use parse::{parse, parse_selector};
 pub use print::format_duration;

@@ -5,7 +5,8 @@ mod modifiers;
 
 use crate::Error;
 use crate::ast::{
-    Aggregation, AtModifier, BinaryOp, RangeModifier, Expr, Grouping, ValueType, Cardinality, VectorMatching, Node, Selector, TimeModifiers,
+    Aggregation, AtModifier, BinaryOp, Cardinality, Expr, Grouping, Node, RangeModifier, Selector,
+    TimeModifiers, ValueType, VectorMatching,
 };
 use crate::functions;
 use crate::labels::{Matcher, NAME, is_valid_name};
@@ -187,7 +188,8 @@ impl Parser {
                 if op.is_set_op() {
                     return self.fail("no grouping allowed for set operations");
                 }
-                matching.cardinality = if left { Cardinality::ManyToOne } else { Cardinality::OneToMany };
+                matching.cardinality =
+                    if left { Cardinality::ManyToOne } else { Cardinality::OneToMany };
                 if matches!(self.peek(), Token::Symbol("(")) {
                     matching.include = self.label_list()?;
                 }
@@ -363,7 +365,8 @@ impl Parser {
         expect_type(&inner, ValueType::Vector, "aggregation expression")?;
         let param = args.pop().map(Box::new);
         if let Some(param) = &param {
-            let kind = if op == Aggregation::CountValues { ValueType::Text } else { ValueType::Scalar };
+            let kind =
+                if op == Aggregation::CountValues { ValueType::Text } else { ValueType::Scalar };
             expect_type(param, kind, "aggregation parameter")?;
         }
         Ok(Expr::Aggregate { op, param, inner, grouping: grouping.unwrap_or_default() })
@@ -489,7 +492,9 @@ impl Parser {
             let (step, of_step) = step.unzip();
             let duration_expr = (duration_expr, of_step.flatten());
             self.expect("]", "subquery selector")?;
-            if !matches!(node.kind(), ValueType::Vector | ValueType::Scalar) || node.kind() == ValueType::Scalar {
+            if !matches!(node.kind(), ValueType::Vector | ValueType::Scalar)
+                || node.kind() == ValueType::Scalar
+            {
                 let reason = format!(
                     "subquery is only allowed on instant vector, got {} instead",
                     node.kind().name()
@@ -497,14 +502,21 @@ impl Parser {
                 return Err(Error::parse(node.span, reason));
             }
             let inner = Box::new(node);
-            let expr = Expr::Subquery { inner, range, step, time: TimeModifiers::default(), duration_expr };
+            let expr = Expr::Subquery {
+                inner,
+                range,
+                step,
+                time: TimeModifiers::default(),
+                duration_expr,
+            };
             return Ok(Node { expr, span: from..self.end() });
         }
         self.expect("]", "matrix selector")?;
         match node.expr {
-            Expr::Vector(selector) if selector.is_plain() => {
-                Ok(Node { expr: Expr::Matrix { selector, range, duration_expr }, span: from..self.end() })
-            }
+            Expr::Vector(selector) if selector.is_plain() => Ok(Node {
+                expr: Expr::Matrix { selector, range, duration_expr },
+                span: from..self.end(),
+            }),
             Expr::Vector(_) => {
                 Err(Error::parse(node.span, "no offset or @ modifiers allowed before range"))
             }
@@ -528,7 +540,8 @@ impl Parser {
             Token::Number(n) => *n,
             Token::Duration(ms) => *ms as f64 / 1_000.0,
             other => {
-                return self.fail(format!("unexpected {} in @, expected timestamp", describe(other)));
+                return self
+                    .fail(format!("unexpected {} in @, expected timestamp", describe(other)));
             }
         };
         let ms = (seconds * 1_000.0).round() * if minus { -1.0 } else { 1.0 };

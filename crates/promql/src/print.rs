@@ -1,8 +1,11 @@
 //! Formats expressions as PromQL.
 
-use crate::ast::{AtModifier, RangeModifier, Expr, Grouping, Cardinality, VectorMatching, Node, Selector, TimeModifiers};
-use crate::labels::{NAME, quoted};
+use crate::ast::{
+    AtModifier, Cardinality, Expr, Grouping, Node, RangeModifier, Selector, TimeModifiers,
+    VectorMatching,
+};
 use crate::duration_expr::DurationExpr;
+use crate::labels::{NAME, quoted};
 use crate::lexer::UNITS;
 use crate::parse::is_bare_name;
 use std::fmt::{self, Display, Formatter};
@@ -22,7 +25,8 @@ impl Display for Node {
                 write!(f, "{selector}[{}]{edges}{time}", format_length(*range, duration_expr))
             }
             Expr::Subquery { inner, range, step, time, duration_expr } => {
-                let step = step.map(|step| format_length(step, &duration_expr.1)).unwrap_or_default();
+                let step =
+                    step.map(|step| format_length(step, &duration_expr.1)).unwrap_or_default();
                 write!(f, "{inner}[{}:{step}]{time}", format_length(*range, &duration_expr.0))
             }
             Expr::Call { function, args } => {

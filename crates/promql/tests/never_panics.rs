@@ -2,8 +2,8 @@
 
 use proptest::prelude::*;
 use synod_promql::{
-    HistogramSample, Labels, Limits, Matcher, QueryRange, STALE, Sample, Series, SeriesSource, all_match,
-    evaluate, parse, read_histogram,
+    HistogramSample, Labels, Limits, Matcher, QueryRange, STALE, Sample, Series, SeriesSource,
+    all_match, evaluate, parse, read_histogram,
 };
 
 struct Tiny(Vec<Series>);

@@ -3,10 +3,10 @@
 use crate::catalog::Catalog;
 use crate::headers::GRPC_UNAVAILABLE;
 use crate::http1::server;
-use crate::upstream::connection::Http1Connection;
-use crate::upstream::service::{PickedInstance, InFlight};
-use crate::upstream::pool::GrpcCall;
 use crate::tunnel::UpgradedConnection;
+use crate::upstream::connection::Http1Connection;
+use crate::upstream::pool::GrpcCall;
+use crate::upstream::service::{InFlight, PickedInstance};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;
@@ -46,8 +46,9 @@ impl RequestBody {
         // During shutdown, requests may be dropped outside a runtime.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
-            let all =
-                async { while let Ok(Some(Ok(_))) = timeout(DRAIN_READ_TIMEOUT, body.frame()).await {} };
+            let all = async {
+                while let Ok(Some(Ok(_))) = timeout(DRAIN_READ_TIMEOUT, body.frame()).await {}
+            };
             let _ = timeout(DRAIN_TIMEOUT, all).await;
         });
     }
@@ -162,7 +163,8 @@ impl Drop for ResponseStream {
     fn drop(&mut self) {
         // Reuse the connection only after a complete response: otherwise the instance may still be
         // sending.
-        if let UpstreamBody::Http1(connection) = std::mem::replace(&mut self.body, UpstreamBody::Finished)
+        if let UpstreamBody::Http1(connection) =
+            std::mem::replace(&mut self.body, UpstreamBody::Finished)
             && connection.is_reusable()
         {
             self.pick.target().put_back(connection);
@@ -186,7 +188,9 @@ impl Body for ResponseBody {
 
     fn is_end_stream(&self) -> bool {
         match self {
-            ResponseBody::Stream(ResponseStream { body: UpstreamBody::Grpc(call), .. }) => call.0.is_end_stream(),
+            ResponseBody::Stream(ResponseStream { body: UpstreamBody::Grpc(call), .. }) => {
+                call.0.is_end_stream()
+            }
             _ => self.size_hint().exact() == Some(0),
         }
     }

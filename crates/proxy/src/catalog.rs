@@ -1,21 +1,21 @@
 //! The service table, as last read from the registry.
 
-use crate::trace::TraceStore;
 use crate::dns::host_cache::HostCache;
-use crate::metrics::FrontendCounters;
 use crate::error::ProxyError;
+use crate::metrics::FrontendCounters;
 use crate::route::{RouteMatch, route, without_port};
 use crate::route_table::{ROUTES, RouteTable};
-use crate::upstream::service::Service;
 use crate::settings::{Clock, Settings};
+use crate::trace::TraceStore;
 use crate::traffic::Traffic;
+use crate::upstream::service::Service;
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use synod_client::{Client, Error, Instance};
-use synod_coord::{SERVICES, ServiceMode};
+use synod_kv_coordination::{SERVICES, ServiceMode};
 use tokio::sync::watch;
 
 /// Retry delay after a registry error.
@@ -397,7 +397,8 @@ impl Catalog {
         }
         let rules = self.rules();
         let by_route = rules.find(without_port(host.unwrap_or_default()), path);
-        if let (None, Some((pattern, _)), Some(service)) = (&self.settings.service, by_route, &named)
+        if let (None, Some((pattern, _)), Some(service)) =
+            (&self.settings.service, by_route, &named)
         {
             return Err(ProxyError::dangling_route(&pattern, service));
         }

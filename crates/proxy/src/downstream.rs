@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use synod_base::Tick;
-use synod_net::Stream;
+use synod_tls::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// The state of a client connection.

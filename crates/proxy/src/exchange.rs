@@ -1,23 +1,23 @@
 //! Forwards one request to a service and returns the response.
 
-use crate::trace::RequestTrace;
-use crate::body::{ResponseBody, UpstreamBody, ResponseStream, RequestBody};
-use crate::downstream::ClientConnection;
+use crate::body::{RequestBody, ResponseBody, ResponseStream, UpstreamBody};
 use crate::catalog::{Catalog, RegistryState};
+use crate::downstream::ClientConnection;
+use crate::error::ProxyError;
 use crate::fields::Name;
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
 use crate::message::{Request, Response};
-use crate::error::ProxyError;
+use crate::settings::HashBy;
+use crate::trace::RequestTrace;
+use crate::tunnel::{TunnelGuards, UpgradedConnection};
 use crate::upstream::dispatch::Dispatcher;
 use crate::upstream::service::Service;
-use crate::settings::HashBy;
-use crate::tunnel::{TunnelGuards, UpgradedConnection};
 use http::StatusCode;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_balance::{Policy, PickError};
+use synod_proxy_balance::{PickError, Policy};
 use tokio::time::timeout;
 
 /// Passes through this proxy after which a request counts as a loop. A few are legitimate, because
@@ -68,7 +68,11 @@ pub(crate) async fn exchange(
 }
 
 /// Builds a proxy-generated response.
-pub(crate) fn error_response(catalog: &Catalog, error: &ProxyError, grpc: bool) -> (Response, ResponseBody) {
+pub(crate) fn error_response(
+    catalog: &Catalog,
+    error: &ProxyError,
+    grpc: bool,
+) -> (Response, ResponseBody) {
     if matches!(error.status.as_u16(), 400 | 431) {
         catalog.frontend.malformed.inc();
     }
@@ -127,7 +131,12 @@ impl Destination<'_> {
             return Err(ProxyError::looped(&service.name, PASSES_MAX));
         }
         request.fields.add(Name::CdnLoop, &catalog.loop_token);
-        headers::rewrite_request(request, (&client.name, client.scheme), prefix, interim_to.is_some());
+        headers::rewrite_request(
+            request,
+            (&client.name, client.scheme),
+            prefix,
+            interim_to.is_some(),
+        );
         if request.fields.has(Name::Upgrade) && request.has_body() {
             // The boundary between body and tunnel would be ambiguous.
             return Err(ProxyError::malformed("it has a body, and asks for an upgrade"));
@@ -186,8 +195,10 @@ fn hash_key(by: &HashBy, client: &ClientConnection, request: &Request) -> u64 {
 pub(crate) fn pick_error(service: &Service, refusal: PickError) -> ProxyError {
     match refusal {
         PickError::Full(limit) => ProxyError::overloaded(&service.name, limit),
-        PickError::NoneAvailable(_) | PickError::AllTried => {
-            ProxyError::no_instance_available(&service.name, &service.unavailable_reasons(), Duration::ZERO)
-        }
+        PickError::NoneAvailable(_) | PickError::AllTried => ProxyError::no_instance_available(
+            &service.name,
+            &service.unavailable_reasons(),
+            Duration::ZERO,
+        ),
     }
 }

@@ -240,7 +240,8 @@ impl Fields {
     /// Removes the headers named in header `list`, except those in `stay`.
     pub fn remove_listed(&mut self, list: Name, keep: NameSet) {
         let is_standard = |token: &&[u8]| matches!(*token, b"keep-alive" | b"close");
-        let listed = self.tokens(list).filter(|token| !is_standard(token)).map(<[u8]>::to_ascii_lowercase);
+        let listed =
+            self.tokens(list).filter(|token| !is_standard(token)).map(<[u8]>::to_ascii_lowercase);
         let mut listed: Vec<Vec<u8>> = listed.collect();
         if listed.is_empty() {
             return;
@@ -249,7 +250,8 @@ impl Fields {
         let mut lines = std::mem::take(&mut self.lines);
         lines.retain(|line| {
             let name = self.name_of(line);
-            line.name.intersects(keep) || listed.binary_search_by(|token| token[..].cmp(name)).is_err()
+            line.name.intersects(keep)
+                || listed.binary_search_by(|token| token[..].cmp(name)).is_err()
         });
         self.present = lines.iter().fold(NameSet::default(), |all, line| all.union(line.name));
         self.lines = lines;

@@ -1,8 +1,8 @@
 //! Header validation and rewriting.
 
+use crate::error::ProxyError;
 use crate::fields::{Fields, Name, NameSet};
 use crate::message::{Request, Response};
-use crate::error::ProxyError;
 use http::{Method, StatusCode, Version};
 
 /// Hop-by-hop headers (RFC 9110, section 7.6.1) and proxy credentials.

@@ -1,8 +1,8 @@
 //! HTTP/2 through hyper: client connections, and gRPC calls to instances.
 
-use crate::body::{ResponseBody, RequestBody};
-use crate::downstream::{RequestGuard, ClientConnection, ClientStream};
+use crate::body::{RequestBody, ResponseBody};
 use crate::catalog::Catalog;
+use crate::downstream::{ClientConnection, ClientStream, RequestGuard};
 use crate::exchange::exchange;
 use crate::fields::{Fields, Name};
 use crate::http1::HEAD_MAX;
@@ -126,7 +126,11 @@ pub(crate) fn uri(request: &Request) -> http::Result<Uri> {
 }
 
 /// Builds the gRPC request to an instance.
-pub(crate) fn grpc_request(request: &Request, uri: Uri, body: RequestBody) -> http::Request<RequestBody> {
+pub(crate) fn grpc_request(
+    request: &Request,
+    uri: Uri,
+    body: RequestBody,
+) -> http::Request<RequestBody> {
     let mut call = http::Request::new(body);
     (*call.method_mut(), *call.uri_mut()) = (request.method.clone(), uri);
     (*call.version_mut(), *call.headers_mut()) = (request.version, request.fields.to_map());

@@ -1,4 +1,4 @@
-//! The load balancer for registered services. `synod-balance` makes its decisions.
+//! The load balancer for registered services. `synod-proxy-balance` makes its decisions.
 //!
 //! **Why a crate**: it runs in its own process, so that a flood of requests does not delay a node's
 //! heartbeats.
@@ -14,14 +14,13 @@
 //!
 //! **Must not know**: consensus, the keyspace.
 
-mod dns;
 mod admin;
-mod consul;
-mod upstream;
-mod trace;
 mod body;
-mod downstream;
 mod catalog;
+mod consul;
+mod dns;
+mod downstream;
+mod error;
 mod exchange;
 mod fields;
 mod headers;
@@ -32,18 +31,19 @@ mod listing;
 mod message;
 mod metrics;
 mod proxy_protocol;
-mod error;
 mod route;
 mod route_table;
 mod settings;
+mod trace;
 mod traffic;
 mod tunnel;
+mod upstream;
 
 pub use catalog::Catalog;
+pub use consul::registration::{Registrar, RegistrarFuture, Registration};
+pub use dns::server::DnsServer;
 pub use http1::reserialize;
 pub use listen::{AdminServer, Proxy};
-pub use consul::registration::{Registrar, Registration, RegistrarFuture};
-pub use dns::server::DnsServer;
-pub use route_table::{RouteTarget, ROUTES, route_key};
+pub use route_table::{ROUTES, RouteTarget, route_key};
 pub use settings::{HashBy, Settings, Timeouts};
 pub use traffic::Traffic;

@@ -1,12 +1,12 @@
 //! Listeners for client traffic and for the admin pages.
 
-use crate::downstream::{ClientConnection, ClientStream};
+use crate::admin::status;
 use crate::catalog::Catalog;
 use crate::consul::discovery;
-use crate::headers::check_hosts;
-use crate::admin::status;
-use crate::proxy_protocol;
 use crate::consul::registration::{self, Registrar};
+use crate::downstream::{ClientConnection, ClientStream};
+use crate::headers::check_hosts;
+use crate::proxy_protocol;
 use crate::settings::Timeouts;
 use crate::tunnel::proxy_tcp;
 use http::{Request, StatusCode, header};
@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_net::Stream;
+use synod_tls::Stream;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
@@ -104,11 +104,7 @@ impl Proxy {
         Proxy::listen(address, catalog, Audience::Public).await
     }
 
-    async fn listen(
-        address: &str,
-        catalog: Arc<Catalog>,
-        audience: Audience,
-    ) -> io::Result<Proxy> {
+    async fn listen(address: &str, catalog: Arc<Catalog>, audience: Audience) -> io::Result<Proxy> {
         let (listener, address) = bind(address).await?;
         let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
         let stopping = watch::Sender::new(false);

@@ -2,7 +2,7 @@
 
 use crate::catalog::{Catalog, RegistryState};
 use crate::upstream::pool::host_port;
-use synod_coord::{Instance, ServiceMode};
+use synod_kv_coordination::{Instance, ServiceMode};
 
 /// An instance with an address.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -34,7 +34,9 @@ pub(crate) async fn read(stream: &mut TcpStream, direct: SocketAddr) -> io::Resu
             // Read byte by byte so as not to consume the data after the header.
             line.push(stream.read_u8().await?);
         }
-        return Ok(parse_v1(&line).ok_or_else(|| invalid("its line cannot be read"))?.unwrap_or(direct));
+        return Ok(parse_v1(&line)
+            .ok_or_else(|| invalid("its line cannot be read"))?
+            .unwrap_or(direct));
     }
     let mut head = [0; V2_HEADER_BYTES - SIGNATURE.len()];
     stream.read_exact(&mut head).await?;

@@ -64,7 +64,9 @@ pub(crate) struct RouteTable(BTreeMap<String, RouteTarget>);
 
 impl RouteTable {
     /// Parses routes from key-value pairs, and also returns the invalid keys.
-    pub fn parse<'a>(pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> (RouteTable, Vec<String>) {
+    pub fn parse<'a>(
+        pairs: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    ) -> (RouteTable, Vec<String>) {
         let (mut rules, mut bad) = (BTreeMap::new(), Vec::new());
         for (key, value) in pairs {
             let key = String::from_utf8_lossy(key).into_owned();

@@ -4,9 +4,9 @@ use http::HeaderName;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_balance::BalancerOptions;
 use synod_base::Tick;
-use synod_net::Tls;
+use synod_proxy_balance::BalancerOptions;
+use synod_tls::Tls;
 
 /// Settings of a proxy.
 #[derive(Clone, Debug)]

@@ -4,9 +4,9 @@
 //! Traces cannot be listed, only looked up by the ID that clients and instances receive in
 //! `X-Request-Id`.
 
+use crate::admin::status::describe_availability;
 use crate::catalog::Catalog;
 use crate::fields::{Fields, Name};
-use crate::admin::status::describe_availability;
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::VecDeque;
@@ -109,7 +109,8 @@ fn truncate(text: &str) -> String {
 impl RequestTrace {
     /// Starts the trace of an incoming request.
     pub fn new(id: String, method: &Method, host: Option<&str>, path: &str) -> RequestTrace {
-        let (method, host, path) = (method.clone(), truncate(host.unwrap_or_default()), truncate(path));
+        let (method, host, path) =
+            (method.clone(), truncate(host.unwrap_or_default()), truncate(path));
         RequestTrace { id, method, host, path, ..RequestTrace::empty(Instant::now()) }
     }
 

@@ -1,13 +1,13 @@
 //! Bidirectional byte tunnels for TCP proxying and protocol upgrades.
 
-use crate::downstream::{ClientConnection, ClientStream};
 use crate::catalog::Catalog;
+use crate::downstream::{ClientConnection, ClientStream};
+use crate::error::ProxyError;
 use crate::exchange::{find_service, pick_error};
 use crate::http1::MessageReader;
 use crate::upstream::connection::Http1Connection;
-use crate::error::ProxyError;
 use crate::upstream::dispatch::Dispatcher;
-use crate::upstream::service::{PickedInstance, InFlight};
+use crate::upstream::service::{InFlight, PickedInstance};
 use std::cell::RefCell;
 use std::future::poll_fn;
 use std::io;
@@ -64,8 +64,8 @@ impl UpgradedConnection {
     /// early.
     pub async fn tunnel(self, client: ClientStream, from_client: MessageReader) {
         let (from_instance, instance) = self.instance.into_parts();
-        let directions =
-            [from_client, from_instance].map(|first| Direction { pending: first.buffered().to_vec(), ..Direction::default() });
+        let directions = [from_client, from_instance]
+            .map(|first| Direction { pending: first.buffered().to_vec(), ..Direction::default() });
         let side = client.client.clone();
         tunnel(client, instance, directions, &side, self.idle, self.guards).await;
     }

@@ -33,7 +33,12 @@ impl StreamBody {
         produce: impl FnOnce(Sender<S3Result<Bytes>>) -> F,
     ) -> StreamBody {
         let (sender, chunks) = mpsc::channel(1);
-        StreamBody { producer: Some(Box::pin(produce(sender))), first: None, chunks, remaining: length }
+        StreamBody {
+            producer: Some(Box::pin(produce(sender))),
+            first: None,
+            chunks,
+            remaining: length,
+        }
     }
 
     /// Prefetches the first chunk, so that an early failure can still become an error response.

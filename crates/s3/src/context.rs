@@ -1,16 +1,18 @@
 //! Shared state of a node's object store.
 
 use crate::disk::blob_id::{BlobId, hex, random};
-use crate::replicas::connector::PeerConnector;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::keyspace::{self as keys, KeyPair, WriteBatch, KeyspaceError, Keyspace, NodeRecord, ClusterSecret};
-use crate::replicas::peer_client::PeerClient;
 use crate::disk::store::BlobStore;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{
+    self as keys, ClusterSecret, KeyPair, Keyspace, KeyspaceError, NodeRecord, WriteBatch,
+};
 use crate::repair::status::RepairState;
+use crate::replicas::connector::PeerConnector;
+use crate::replicas::peer_client::PeerClient;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_blob::Redundancy;
-use synod_coord::txn::written_at;
+use synod_kv_coordination::txn::written_at;
+use synod_s3_placement::Redundancy;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// The maximum number of concurrent client transfers. Each uses up to 1 MiB of memory.
@@ -55,8 +57,18 @@ impl StoreContext {
         let transfers = Arc::new(Semaphore::new(TRANSFERS_MAX));
         let repair = Arc::default();
         let (erasure_code, state_created_ms, upload) = (None, 0, None);
-        let ctx =
-            StoreContext { name, keys, store, peers, erasure_code, repair, state_created_ms, upload, transfers, corrupt_blobs };
+        let ctx = StoreContext {
+            name,
+            keys,
+            store,
+            peers,
+            erasure_code,
+            repair,
+            state_created_ms,
+            upload,
+            transfers,
+            corrupt_blobs,
+        };
         (ctx, receiver)
     }
 
@@ -74,7 +86,9 @@ impl StoreContext {
     pub fn acquire_transfer(&self) -> S3Result<OwnedSemaphorePermit> {
         self.transfers.clone().try_acquire_owned().map_err(|_| S3Error {
             code: "SlowDown",
-            ..S3Error::unavailable(format!("{TRANSFERS_MAX} objects are being transferred; try again."))
+            ..S3Error::unavailable(format!(
+                "{TRANSFERS_MAX} objects are being transferred; try again."
+            ))
         })
     }
 
@@ -105,7 +119,8 @@ impl StoreContext {
         let secret_key = hex(&random::<20>());
         let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());
         self.put_if_absent(keys::KEY_PAIR_KEY, &KeyPair { access_key, secret_key }).await?;
-        self.put_if_absent(keys::SECRET_KEY, &ClusterSecret { secret: hex(&random::<32>()) }).await?;
+        self.put_if_absent(keys::SECRET_KEY, &ClusterSecret { secret: hex(&random::<32>()) })
+            .await?;
         let node = NodeRecord { url: url.to_owned(), lost: false };
         let known = self.keys.get(keys::node(&self.name)).await?;
         if known.and_then(|pair| keys::decode(&pair).ok()) != Some(node.clone()) {
@@ -117,7 +132,11 @@ impl StoreContext {
     }
 
     /// Writes a record unless it exists.
-    async fn put_if_absent(&self, key: &str, record: &impl serde::Serialize) -> Result<(), KeyspaceError> {
+    async fn put_if_absent(
+        &self,
+        key: &str,
+        record: &impl serde::Serialize,
+    ) -> Result<(), KeyspaceError> {
         if self.keys.get(key.into()).await?.is_none() {
             let mut change = WriteBatch::default();
             change.conditions.push(written_at(key.to_owned(), 0));

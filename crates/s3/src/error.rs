@@ -1,7 +1,7 @@
 //! S3 error responses.
 
-use crate::metadata::keyspace::KeyspaceError;
 use crate::api::xml::XmlWriter;
+use crate::metadata::keyspace::KeyspaceError;
 use http::header::CONTENT_TYPE;
 use http::{HeaderValue, Response, StatusCode};
 use synod_http::{BadCredentials, Body};
@@ -80,7 +80,12 @@ impl S3Error {
     }
 
     /// Builds the HTTP response. `HEAD` and 304 responses have no body.
-    pub fn into_response(self, resource: &str, request_id: &str, with_body: bool) -> Response<Body> {
+    pub fn into_response(
+        self,
+        resource: &str,
+        request_id: &str,
+        with_body: bool,
+    ) -> Response<Body> {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = self.status;
         if matches!(self.code, "InvalidAccessKeyId" | "SignatureDoesNotMatch") {
@@ -114,7 +119,9 @@ impl std::error::Error for S3Error {}
 impl From<KeyspaceError> for S3Error {
     fn from(fault: KeyspaceError) -> S3Error {
         match fault {
-            KeyspaceError::Unavailable(reason) => S3Error::unavailable(format!("The keyspace says: {reason}.")),
+            KeyspaceError::Unavailable(reason) => {
+                S3Error::unavailable(format!("The keyspace says: {reason}."))
+            }
             KeyspaceError::QuotaExceeded => S3Error::new(
                 StatusCode::INSUFFICIENT_STORAGE,
                 "InsufficientStorage",
@@ -124,7 +131,9 @@ impl From<KeyspaceError> for S3Error {
                 let message = "The right to do this was withdrawn meanwhile.";
                 S3Error::denied("AccessDenied", message)
             }
-            KeyspaceError::Corrupt(reason) => S3Error::internal(format!("The keyspace is damaged: {reason}.")),
+            KeyspaceError::Corrupt(reason) => {
+                S3Error::internal(format!("The keyspace is damaged: {reason}."))
+            }
         }
     }
 }

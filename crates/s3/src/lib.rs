@@ -1,4 +1,4 @@
-//! A replicated object store with an S3 API. `synod-blob` makes the placement decisions.
+//! A replicated object store with an S3 API. `synod-s3-placement` makes the placement decisions.
 //!
 //! **Why a crate**: it depends on the cluster only through [`Keyspace`], so tests can run it
 //! without one.
@@ -12,41 +12,44 @@
 //!
 //! **Must not know**: consensus, how the keyspace is stored.
 
-mod metadata;
-mod replicas;
-mod repair;
-mod disk;
-mod auth;
-mod api;
 mod access;
-pub mod client;
-mod error;
-mod context;
+mod api;
+mod auth;
 mod body;
+pub mod client;
+mod context;
+mod disk;
+mod error;
+mod metadata;
 mod registry;
+mod repair;
+mod replicas;
 mod server;
 #[cfg(test)]
 mod test_nodes;
 mod time;
 
 pub use access::ActionDecision;
-pub use disk::blob_id::BlobId;
-pub use auth::credentials::new_secrets;
-pub use api::explain::{ObjectReport, ReplicaReport, PieceReport};
+pub use api::explain::{ObjectReport, PieceReport, ReplicaReport};
 pub use api::locality::ObjectHolders;
-pub use metadata::keyspace::{
-    KEY_PAIR_KEY, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, NodeRecord, KvPair, ROOT, Snapshot, bucket_grant_prefix,
-};
-pub use repair::quarantine::{MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob};
 pub use api::query::encode as encode_name;
-pub use repair::recover::RecoveredObject;
-pub use registry::BUCKET as IMAGES;
-pub use repair::scrub::ScrubProgress;
-pub use auth::sigv4::presign;
-pub use server::{ObjectStore, ObjectStoreConfig, start};
-pub use synod_blob::Redundancy;
+pub use auth::credentials::new_secrets;
 pub use auth::identity::{may_write, user_key_pair};
+pub use auth::sigv4::presign;
+pub use disk::blob_id::BlobId;
+pub use metadata::keyspace::{
+    KEY_PAIR_KEY, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, NodeRecord, ROOT,
+    Snapshot, WriteBatch, bucket_grant_prefix,
+};
+pub use registry::BUCKET as IMAGES;
+pub use repair::quarantine::{
+    MAX_DISCARD_BLOBS, QuarantinePage, QuarantineRequest, QuarantinedBlob,
+};
+pub use repair::recover::RecoveredObject;
+pub use repair::scrub::ScrubProgress;
 pub use repair::status::{NodeStatus, StorageStatus};
+pub use server::{ObjectStore, ObjectStoreConfig, start};
+pub use synod_s3_placement::Redundancy;
 
 /// The key prefix of the node addresses: `synod/s3/node/NAME`.
 pub const NODES: &str = "synod/s3/node/";

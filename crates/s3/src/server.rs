@@ -1,20 +1,23 @@
 //! Starting a node's object store.
 
-use crate::replicas::connector::PeerConnector;
+use crate::api::router::handle;
 use crate::api::virtual_host::rewrite_to_path_style;
 use crate::context::StoreContext;
-use crate::metadata::keyspace::Keyspace;
-use crate::replicas::peer_client::PEER_PATH_PREFIX;
-use crate::api::router::handle;
 use crate::disk::store::BlobStore;
+use crate::metadata::keyspace::Keyspace;
 use crate::repair::status::{NodeStatus, StorageStatus};
-use crate::{repair::expiration, repair::lost_nodes, registry, repair::repairer};
+use crate::replicas::connector::PeerConnector;
+use crate::replicas::peer_client::PEER_PATH_PREFIX;
+use crate::{registry, repair::expiration, repair::lost_nodes, repair::repairer};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_blob::Redundancy;
-use synod_http::{Caller, ServerStats, Router, ConnectionLimits, ListenConfig, RequiredAccess, AllowAll, Request, ServerHandle};
-use synod_net::Tls;
+use synod_http::{
+    AllowAll, Caller, ConnectionLimits, ListenConfig, Request, RequiredAccess, Router,
+    ServerHandle, ServerStats,
+};
+use synod_s3_placement::Redundancy;
+use synod_tls::Tls;
 
 /// The connection limit, shared by clients and other nodes.
 const CONNECTIONS_MAX: usize = 1_024;
@@ -74,15 +77,19 @@ impl ObjectStore {
         let (ctx, jobs) = (self.ctx.clone(), self.jobs_prefix.clone());
         async move {
             let images = registry::gc::run(ctx.clone(), jobs);
-            let others =
-                async { tokio::join!(repairer::run_trash_gc(ctx.clone()), lost_nodes::watch(ctx.clone())) };
+            let others = async {
+                tokio::join!(repairer::run_trash_gc(ctx.clone()), lost_nodes::watch(ctx.clone()))
+            };
             tokio::join!(expiration::run(ctx.clone()), images, others);
         }
     }
 }
 
 /// Starts the object store on the current runtime, which should be dedicated to bulk traffic.
-pub async fn start(settings: ObjectStoreConfig, keys: Arc<dyn Keyspace>) -> Result<ObjectStore, String> {
+pub async fn start(
+    settings: ObjectStoreConfig,
+    keys: Arc<dyn Keyspace>,
+) -> Result<ObjectStore, String> {
     let (name, dir) = (settings.name, settings.dir);
     let store = BlobStore::open(&dir).map_err(|e| format!("cannot open {}: {e}", dir.display()))?;
     let (mut ctx, corrupt) = StoreContext::new(&name, keys, PeerConnector(settings.tls), store);

@@ -1,9 +1,11 @@
 //! An in-process test cluster with an in-memory keyspace.
 
-use crate::metadata::keyspace::{KEY_PAIR_KEY, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair};
+use crate::metadata::keyspace::{
+    KEY_PAIR_KEY, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, WriteBatch,
+};
 use crate::metadata::keyspace::{Snapshot, bucket_grant_prefix};
 use crate::server::{ObjectStoreConfig, start};
-use crate::{metadata::keyspace as keys, auth::sigv4, time};
+use crate::{auth::sigv4, metadata::keyspace as keys, time};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full};
@@ -14,8 +16,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use synod_http::{ServerStats, ServerHandle};
-use synod_mvcc::{Compare, CompareResult, CompareTarget, RangeGrant, KeyRange, AuthStore};
+use synod_http::{ServerHandle, ServerStats};
+use synod_kv_state::{AuthStore, Compare, CompareResult, CompareTarget, KeyRange, RangeGrant};
 
 /// Values with their revisions, by key.
 type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, i64)>;
@@ -119,7 +121,7 @@ impl Keyspace for MemoryKeyspace {
                 continue;
             }
             user.roles.insert(role.clone());
-            let range = synod_coord::prefix_range(bucket_grant_prefix(bucket).as_bytes());
+            let range = synod_kv_coordination::prefix_range(bucket_grant_prefix(bucket).as_bytes());
             let grant = RangeGrant { range, read: permissions.read, write: permissions.write };
             users.roles.entry(role).or_default().push(grant);
         }
@@ -144,12 +146,16 @@ impl TestCluster {
     }
 
     pub async fn named(names: &[&str]) -> TestCluster {
-        let (keys, dir) = (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a folder"));
+        let (keys, dir) =
+            (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a folder"));
         let client = Client::builder(TokioExecutor::new()).build_http();
         let access = KeyPair { access_key: "key".into(), secret_key: "secret".into() };
         let mut change = WriteBatch::default();
         change.put(KEY_PAIR_KEY.into(), &access);
-        change.put(keys::bucket("b"), &keys::BucketRecord { created: 1, ..keys::BucketRecord::default() });
+        change.put(
+            keys::bucket("b"),
+            &keys::BucketRecord { created: 1, ..keys::BucketRecord::default() },
+        );
         assert!(keys.apply(change));
         let mut nodes = TestCluster { keys, dir, serving: Vec::new(), access, client };
         for name in names {
@@ -209,7 +215,8 @@ impl TestCluster {
         body: &[u8],
     ) -> Response<Incoming> {
         let host = self.serving[node].addresses[0].to_string();
-        let signed = sigv4::signed_headers(&self.access, &method, &host, path, headers, time::now() / 1_000);
+        let signed =
+            sigv4::signed_headers(&self.access, &method, &host, path, headers, time::now() / 1_000);
         self.send(method, &format!("http://{host}{path}"), signed, body).await
     }
 

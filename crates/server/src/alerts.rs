@@ -6,14 +6,15 @@ use http::{Response, header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use synod_console::FetchFn;
-use synod_door_prom::Peer;
+use synod_monitor::Peer;
 
 /// Prometheus's alerts endpoint. With [`ALL_NODES`] in the query, it includes the other members' alerts.
 const ALERTS_PATH: &str = "/api/v1/alerts";
 const ALL_NODES: &str = "nodes=all";
 
 pub(crate) fn wants_all_nodes(uri: &http::Uri) -> bool {
-    uri.path() == ALERTS_PATH && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL_NODES))
+    uri.path() == ALERTS_PATH
+        && uri.query().is_some_and(|query| query.split('&').any(|pair| pair == ALL_NODES))
 }
 
 /// Adds the other members' alerts to this node's response.
@@ -24,7 +25,8 @@ pub(crate) async fn with_peer_alerts(
 ) -> Response<Bytes> {
     let (name, mut response) = own;
     if response.status().is_success() {
-        let fetched = join_all(others.iter().map(|peer| fetch(format!("{}{ALERTS_PATH}", peer.url)))).await;
+        let fetched =
+            join_all(others.iter().map(|peer| fetch(format!("{}{ALERTS_PATH}", peer.url)))).await;
         let theirs = others.iter().map(|peer| &*peer.name).zip(fetched);
         let all = [(name, Some(response.body().clone()))].into_iter().chain(theirs);
         *response.body_mut() = merge(all).to_string().into();

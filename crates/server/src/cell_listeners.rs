@@ -3,9 +3,9 @@
 use crate::security::guard::guard;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
-use synod_door_etcd::{EtcdApi, cell_service, required_permission};
-use synod_host::MemberHandle;
-use synod_http::{Router, ConnectionLimits, ListenConfig, ServerHandle};
+use synod_api_etcd::{EtcdApi, cell_service, required_permission};
+use synod_http::{ConnectionLimits, ListenConfig, Router, ServerHandle};
+use synod_kv_runtime::MemberHandle;
 
 /// Interval for polling the cell directory without a change notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

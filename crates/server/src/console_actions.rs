@@ -15,11 +15,11 @@ use serde_json::json;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client};
-use synod_coord::{JOBS, RequiredAccess};
-use synod_host::MemberHandle;
-use synod_http::{Caller, Router, InProcess, Request, respond};
+use synod_http::{Caller, InProcess, Request, Router, respond};
 use synod_jobs::{Drain, JobClient};
-use synod_mvcc::KeyPermission;
+use synod_kv_coordination::{JOBS, RequiredAccess};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::KeyPermission;
 
 const PATH_PREFIX: &str = "/synod/action/";
 const CSRF_HEADER: &str = "synod-action";
@@ -44,12 +44,20 @@ fn action_name(request: &Request) -> &str {
 }
 
 fn permission(request: &Request) -> RequiredAccess {
-    if JOB_ACTIONS.contains(&action_name(request)) { RequiredAccess::Api(JOBS, KeyPermission::Write) } else { RequiredAccess::Root }
+    if JOB_ACTIONS.contains(&action_name(request)) {
+        RequiredAccess::Api(JOBS, KeyPermission::Write)
+    } else {
+        RequiredAccess::Root
+    }
 }
 
 impl ConsoleActions {
     /// Registers the action routes.
-    pub fn route(router: &mut Router, handle: &MemberHandle, settings: &Settings) -> ConsoleActions {
+    pub fn route(
+        router: &mut Router,
+        handle: &MemberHandle,
+        settings: &Settings,
+    ) -> ConsoleActions {
         let (handle, settings) = (handle.clone(), Arc::new(settings.clone()));
         let actions = ConsoleActions { handle, settings, in_process: Arc::default() };
         let shared = actions.clone();
@@ -78,7 +86,10 @@ impl ConsoleActions {
             return Err((StatusCode::NOT_FOUND, why));
         }
         if request.method() != Method::POST || !request.headers().contains_key(CSRF_HEADER) {
-            return Err((StatusCode::BAD_REQUEST, format!("send a POST with the header {CSRF_HEADER}")));
+            return Err((
+                StatusCode::BAD_REQUEST,
+                format!("send a POST with the header {CSRF_HEADER}"),
+            ));
         }
         let name = synod_console::query_param(&request, "name");
         let name = name.ok_or((StatusCode::BAD_REQUEST, "say ?name= of the job or node".into()))?;

@@ -8,12 +8,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
-use synod_agent::health_check::{Check, CheckFlags, CheckRules};
-use synod_agent::heartbeats::PhiFlags;
-use synod_agent::service::{InstanceConfig, run_until};
 use synod_client::Client;
-use synod_coord::{HealthReport, ServiceMode, check_service_name};
-use synod_proxy::{Registrar, Registration, RegistrarFuture};
+use synod_kv_coordination::{HealthReport, ServiceMode, check_service_name};
+use synod_proxy::{Registrar, RegistrarFuture, Registration};
+use synod_supervisor::health_check::{Check, CheckFlags, CheckRules};
+use synod_supervisor::heartbeats::PhiFlags;
+use synod_supervisor::service::{InstanceConfig, run_until};
 use tokio::sync::{mpsc, watch};
 use tokio::task::LocalSet;
 
@@ -135,8 +135,11 @@ impl ConsulRegistrar {
         let instance = self.instance(&registration.id);
         check_service_name("service", &registration.service)?;
         check_service_name("instance", &instance)?;
-        let checks =
-            registration.checks.iter().map(|check| check.parse()).collect::<Outcome<Vec<Check>>>()?;
+        let checks = registration
+            .checks
+            .iter()
+            .map(|check| check.parse())
+            .collect::<Outcome<Vec<Check>>>()?;
         // Anyone who reaches the admin port may register, and must not be able to run programs
         // here.
         if checks.iter().any(|check| matches!(check, Check::Command(_))) {
@@ -145,7 +148,11 @@ impl ConsulRegistrar {
         let mut state = self.lock();
         match state.all.get(&registration.id) {
             // Programs often repeat their registration as a precaution.
-            Some(known) if known.registration == registration && known.rejection.get().is_none() => return Ok(()),
+            Some(known)
+                if known.registration == registration && known.rejection.get().is_none() =>
+            {
+                return Ok(());
+            }
             None if state.all.len() == REGISTRATIONS_MAX => {
                 return Err(format!("a proxy registers at most {REGISTRATIONS_MAX} instances"));
             }
@@ -156,8 +163,8 @@ impl ConsulRegistrar {
         if state.all.contains_key(&registration.id) {
             remove(&reports)?;
         }
-        let checks =
-            CheckFlags::new(checks, registration.every).with_rules(CheckRules::Consul { follow_redirects: !registration.no_redirects });
+        let checks = CheckFlags::new(checks, registration.every)
+            .with_rules(CheckRules::Consul { follow_redirects: !registration.no_redirects });
         let config = InstanceConfig {
             service: registration.service.clone(),
             instance,
@@ -179,7 +186,8 @@ impl ConsulRegistrar {
         let (stop, stopped) = watch::channel(false);
         // The previous agent stops first, and the new one waits for it.
         let agents = state.agents.clone().ok_or("the proxy is stopping")?;
-        let permit = agents.try_reserve().map_err(|e| format!("nothing more can begin now: {e}"))?;
+        let permit =
+            agents.try_reserve().map_err(|e| format!("nothing more can begin now: {e}"))?;
         state.all.remove(&registration.id);
         let rejection = RejectionSlot::default();
         permit.send((config, stopped, rejection.clone()));
@@ -191,12 +199,14 @@ impl ConsulRegistrar {
     async fn until_listed(&self, registration: &Registration) -> Outcome {
         let name = self.instance(&registration.id);
         loop {
-            let entry = self.lock().all.get(&registration.id).map(|entry| entry.rejection.get().cloned());
+            let entry =
+                self.lock().all.get(&registration.id).map(|entry| entry.rejection.get().cloned());
             if let Some(why) = entry.ok_or("it was deregistered meanwhile")? {
                 self.deregister(&registration.id)?;
                 return Err(format!("the cluster refuses it: {why}"));
             }
-            let listed = self.client.instances(Some(&registration.service)).await.unwrap_or_default();
+            let listed =
+                self.client.instances(Some(&registration.service)).await.unwrap_or_default();
             let is_listed = listed.iter().any(|found| {
                 found.instance == name
                     && found.record.address == registration.address
@@ -260,14 +270,15 @@ impl Registrar for ConsulRegistrar {
         let text = serde_json::to_vec(&registration).map_err(|e| e.to_string())?;
         let path = registration_file(&self.dir, &registration.id);
         self.start_agent(registration)?;
-        synod_host::write_atomically(&path, &text).map_err(|e| {
+        synod_kv_runtime::write_atomically(&path, &text).map_err(|e| {
             format!("it is registered, but not kept for the next start: {}: {e}", path.display())
         })
     }
 
     fn confirm(self: Arc<Self>, registration: Registration) -> RegistrarFuture {
         Box::pin(async move {
-            let listed = tokio::time::timeout(CONFIRM_TIMEOUT, self.until_listed(&registration)).await;
+            let listed =
+                tokio::time::timeout(CONFIRM_TIMEOUT, self.until_listed(&registration)).await;
             listed.unwrap_or_else(|_| {
                 Err(format!(
                     "the cluster has not accepted it within {} s; the proxy keeps trying, and its \
@@ -280,8 +291,10 @@ impl Registrar for ConsulRegistrar {
 
     fn deregister(&self, id: &str) -> Result<bool, String> {
         // Otherwise the next start would restore it.
-        remove(&report_file(&self.dir, id)).and_then(|()| remove(&registration_file(&self.dir, id)))?;
-        synod_host::sync_dir(&self.dir).map_err(|e| format!("{}: {e}", self.dir.display()))?;
+        remove(&report_file(&self.dir, id))
+            .and_then(|()| remove(&registration_file(&self.dir, id)))?;
+        synod_kv_runtime::sync_dir(&self.dir)
+            .map_err(|e| format!("{}: {e}", self.dir.display()))?;
         Ok(self.lock().all.remove(id).is_some())
     }
 
@@ -320,7 +333,7 @@ fn run_agents(mut starts: mpsc::Receiver<AgentStart>, endpoints: Vec<String>) {
     };
     let agents = LocalSet::new();
     agents.block_on(&runtime, async {
-        let client = match synod_agent::access::connect(&endpoints).await {
+        let client = match synod_supervisor::access::connect(&endpoints).await {
             Ok(client) => client,
             Err(e) => return tracing::error!(error = e, "nothing can be registered"),
         };

@@ -8,10 +8,10 @@ use crate::config::etcd_file::EtcdFile;
 use crate::config::etcd_flags::FLAGS;
 use crate::config::etcd_flags::FlagHandling::{self, Applied, Ignored, Rejected};
 use crate::settings::{LogFormat, Parsed, PartialSettings, Settings};
-use crate::{node, config::env_vars};
+use crate::{config::env_vars, node};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
-use synod_door_etcd::ETCD_VERSION;
+use synod_api_etcd::ETCD_VERSION;
 
 /// etcd's default quota, also selected by 0.
 const DEFAULT_QUOTA_BYTES: u64 = 2 << 30;
@@ -373,7 +373,10 @@ mod tests {
         assert_eq!(ignored.iter().map(|n| n.0).collect::<Vec<_>>(), ["max-wals", "pre-vote"]);
         // Ignoring these is safe.
         let (_, ignored) = of(&["--pre-vote=false", "--unsafe-no-fsync"]).expect("ok");
-        assert_eq!(ignored.iter().map(|n| n.0).collect::<Vec<_>>(), ["pre-vote", "unsafe-no-fsync"]);
+        assert_eq!(
+            ignored.iter().map(|n| n.0).collect::<Vec<_>>(),
+            ["pre-vote", "unsafe-no-fsync"]
+        );
         let (s, _) = of(&["--auto-tls", "--self-signed-cert-validity=2"]).expect("ok");
         assert_eq!(s.cert_file.to_str(), Some("default.etcd/tls/clients.pem"));
         assert!(s.auto_tls && !s.peer_auto_tls && s.self_signed_cert_validity == 2);

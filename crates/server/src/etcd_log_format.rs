@@ -70,7 +70,8 @@ where
         let level = metadata.level().min(&tracing::Level::DEBUG).as_str().to_lowercase();
         write!(out, r#"{{"level":"{level}","ts":""#)?;
         SystemTime.format_time(&mut out)?;
-        let (file, line) = (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
+        let (file, line) =
+            (metadata.file().unwrap_or_default(), metadata.line().unwrap_or_default());
         let caller = Value::from(format!("{}:{line}", file.trim_start_matches("crates/")));
         let (logger, message) = (Value::from(metadata.target()), Value::from(fields.message));
         writeln!(out, r#"","logger":{logger},"caller":{caller},"msg":{message}{}}}"#, fields.others)

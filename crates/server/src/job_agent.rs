@@ -11,11 +11,11 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use synod_client::Access;
-use synod_coord::RequiredAccess;
-use synod_host::MemberHandle;
-use synod_http::{Body, Caller, Router, InProcess, ListenConfig, Request};
+use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
 use synod_jobs::agent::output::{OutputStream, length, read};
-use synod_jobs::{MachineSettings, NodeSettings, AgentStop, run_node};
+use synod_jobs::{AgentStop, MachineSettings, NodeSettings, run_node};
+use synod_kv_coordination::RequiredAccess;
+use synod_kv_runtime::MemberHandle;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
@@ -70,10 +70,15 @@ pub fn start(
     }
     let own = own_address(settings, own);
     let access = Access::default().with_inside(move || in_process.connect());
-    let address = split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
+    let address =
+        split_list(&settings.advertise_client_urls).into_iter().next().unwrap_or_default();
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
     let (name, own) = (settings.name.clone(), vec![own]);
-    spawn_agent(AgentConfig { name, endpoints: own, access, address, overrides }, &settings.data_dir).map(Some)
+    spawn_agent(
+        AgentConfig { name, endpoints: own, access, address, overrides },
+        &settings.data_dir,
+    )
+    .map(Some)
 }
 
 /// Parameters for starting a job agent.
@@ -93,8 +98,7 @@ pub struct AgentConfig {
 /// Starts a job agent.
 pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
     let dir = jobs_dir(data_dir);
-    std::fs::create_dir_all(&dir)
-        .map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     // Paths passed to a task's shim must not depend on its working directory.
     let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
     let AgentConfig { name, endpoints, access, address, overrides } = node;

@@ -1,54 +1,55 @@
 //! The node process: its settings, APIs and background services. Also the non-member processes
 //! `synod proxy` and `synod worker`.
 
-pub mod job_api;
-pub mod security;
+mod alerts;
+mod cell_listeners;
 pub mod config;
 mod console_actions;
-pub mod listeners;
-mod alerts;
-mod proxy_load;
-mod cell_listeners;
-mod timeline;
+mod consul_registrar;
 mod etcd_command;
+mod etcd_log_format;
 pub mod job_agent;
+pub mod job_api;
+pub mod listeners;
 mod log_tail;
 mod monitor;
 mod node;
-pub mod sd_notify;
 mod object_store;
 mod proxy;
-mod consul_registrar;
+mod proxy_load;
+pub mod sd_notify;
+pub mod security;
 mod series_limit;
 mod setting_value;
 pub mod settings;
+mod timeline;
 mod worker;
-mod etcd_log_format;
 mod zookeeper;
 
+pub use config::env_vars::known_variables as variables_of;
 pub use etcd_command::run as run_etcd;
-pub use security::guard::guard;
 pub use monitor::BUILTIN_ALERTS;
 pub use node::run as run_server;
 pub use proxy::{
-    DEFAULT_DNS as PROXY_DNS, DEFAULT_LISTEN as PROXY_LISTEN, DEFAULT_ADMIN as PROXY_PAGES, ProxyArgs, run as run_proxy,
+    DEFAULT_ADMIN as PROXY_PAGES, DEFAULT_DNS as PROXY_DNS, DEFAULT_LISTEN as PROXY_LISTEN,
+    ProxyArgs, run as run_proxy,
 };
 pub use security::certificates::{CertificateArgs, ClusterFileArgs};
+pub use security::guard::guard;
 pub use synod_console::load_timeline;
-pub use config::env_vars::known_variables as variables_of;
 pub use worker::{WorkerArgs, run as run_worker};
 
-use synod_agent::Outcome;
 use synod_metrics::Family;
+use synod_supervisor::Outcome;
 
 /// All of a node's metric families, grouped by component.
 pub const METRICS: [&[Family]; 8] = [
-    synod_door_etcd::METRICS,
-    synod_host::METRICS,
-    synod_services::METRICS,
+    synod_api_etcd::METRICS,
+    synod_kv_runtime::METRICS,
+    synod_kv_services::METRICS,
     synod_http::METRICS,
-    synod_door_prom::METRICS,
+    synod_monitor::METRICS,
     job_api::status::METRICS,
     object_store::METRICS,
-    synod_door_zookeeper::METRICS,
+    synod_api_zookeeper::METRICS,
 ];

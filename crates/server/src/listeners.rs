@@ -7,7 +7,7 @@ use crate::settings::Settings;
 use std::path::PathBuf;
 use std::sync::Arc;
 use synod_http::{ListenConfig, ServedPaths};
-use synod_net::{Tls, TlsOptions};
+use synod_tls::{Tls, TlsOptions};
 
 /// A kind of listen address.
 pub struct ListenerKind {
@@ -145,7 +145,8 @@ pub fn log_listeners(settings: &Settings, listening: &[ListenConfig], auth_enabl
         log_listener(listen.setting, &listen.address.to_string(), whom.description());
     }
     for file in settings.socket_files() {
-        let whom = if auth_enabled { Audience::Users.description() } else { "who may open the file" };
+        let whom =
+            if auth_enabled { Audience::Users.description() } else { "who may open the file" };
         log_listener(CLIENT_URLS, &file.to_string_lossy(), whom);
     }
     let whom = if is_peer_open(settings) { Audience::Everybody.description() } else { "members" };
@@ -167,7 +168,8 @@ fn log_listener(setting: &str, address: &str, whom: &str) {
 
 /// Returns whether anyone who reaches a peer address can impersonate a member.
 fn is_peer_open(settings: &Settings) -> bool {
-    let is_plain = split_list(&settings.listen_peer_urls).iter().any(|url| url.starts_with("http://"));
+    let is_plain =
+        split_list(&settings.listen_peer_urls).iter().any(|url| url.starts_with("http://"));
     is_plain || settings.peer_auto_tls || settings.allow_plain
 }
 
@@ -182,7 +184,8 @@ pub fn exposed_addresses(
         return Vec::new();
     }
     let all = || listening.iter().filter(|listen| listen.serves == ServedPaths::All);
-    let is_open = |listen: &&ListenConfig| Audience::of(listen, auth_enabled) == Audience::Everybody;
+    let is_open =
+        |listen: &&ListenConfig| Audience::of(listen, auth_enabled) == Audience::Everybody;
     let some_authenticate = all().any(|listen| !is_open(&listen));
     let open = all().filter(is_open);
     let open = open.filter(|listen| some_authenticate || !listen.address.ip().is_loopback());
@@ -190,8 +193,9 @@ pub fn exposed_addresses(
         open.map(|listen| format!("{} ({})", listen.address, listen.setting)).collect();
     let peers = resolve_urls(PEER_URLS, &settings.listen_peer_urls).unwrap_or_default();
     if is_peer_open(settings) {
-        let reached =
-            peers.iter().filter(|address| auth_enabled || some_authenticate || !address.ip().is_loopback());
+        let reached = peers
+            .iter()
+            .filter(|address| auth_enabled || some_authenticate || !address.ip().is_loopback());
         found.extend(reached.map(|address| format!("{address} ({PEER_URLS})")));
     }
     found
@@ -201,9 +205,9 @@ pub fn exposed_addresses(
 fn load_tls(setting: &str, options: TlsOptions) -> Outcome<Option<Arc<Tls>>> {
     let given = |path: &PathBuf| !path.as_os_str().is_empty();
     match (given(&options.cert), given(&options.key)) {
-        (false, false) if given(&options.ca) => {
-            Err(format!("{setting}trusted-ca-file needs {setting}cert-file and {setting}key-file beside it"))
-        }
+        (false, false) if given(&options.ca) => Err(format!(
+            "{setting}trusted-ca-file needs {setting}cert-file and {setting}key-file beside it"
+        )),
         (false, false) => Ok(None),
         (true, true) => Tls::open(options).map(Some),
         _ => Err(format!("{setting}cert-file and {setting}key-file go together")),
@@ -243,7 +247,10 @@ impl Settings {
         self.listen_on(&[(ZOOKEEPER_URLS, &self.listen_zookeeper_urls, ServedPaths::All)])
     }
 
-    fn listen_on(&self, lists: &[(&'static str, &String, ServedPaths)]) -> Outcome<Vec<ListenConfig>> {
+    fn listen_on(
+        &self,
+        lists: &[(&'static str, &String, ServedPaths)],
+    ) -> Outcome<Vec<ListenConfig>> {
         let options = TlsOptions {
             cert: self.cert_file.clone(),
             key: self.key_file.clone(),
@@ -278,7 +285,8 @@ impl Settings {
 
     /// Returns the TLS configuration for peer connections.
     pub(crate) fn peer_tls(&self) -> Outcome<Option<Arc<Tls>>> {
-        let secure = split_list(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
+        let secure =
+            split_list(&self.listen_peer_urls).iter().any(|url| url.starts_with("https://"));
         let (cert, key) = (&self.peer_client_cert_file, &self.peer_client_key_file);
         let outgoing = match (cert.as_os_str().is_empty(), key.as_os_str().is_empty()) {
             (true, true) => None,

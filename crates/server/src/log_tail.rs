@@ -7,8 +7,8 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use synod_console::LOG_PATH;
-use synod_coord::RequiredAccess;
-use synod_http::{Caller, Router, Request, respond};
+use synod_http::{Caller, Request, Router, respond};
+use synod_kv_coordination::RequiredAccess;
 
 const LINES_MAX: usize = 200;
 const LINE_BYTES_MAX: usize = 2 << 10;

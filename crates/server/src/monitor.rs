@@ -7,15 +7,15 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use synod_console::FetchFn;
-use synod_coord::{Instance, RequiredAccess};
-use synod_door_prom::config::Job;
-use synod_door_prom::{
-    INTERVAL, Monitor, NODE, Peer, RuleSettings, Settings as MonitorSettings, ClusterContext,
+use synod_http::{Body, Caller, Request, Router, read_body};
+use synod_kv_coordination::{Instance, RequiredAccess};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::registry;
+use synod_monitor::config::Job;
+use synod_monitor::{
+    ClusterContext, INTERVAL, Monitor, NODE, Peer, RuleSettings, Settings as MonitorSettings,
 };
-use synod_host::MemberHandle;
-use synod_http::{Body, Caller, Router, Request, read_body};
 use synod_promql::{Labels, format_duration};
-use synod_services::registry;
 
 /// Factor by which peers are scraped less often than the node itself.
 const PEER_INTERVAL_FACTOR: u32 = 5;
@@ -63,7 +63,9 @@ pub fn route(router: &mut Router, monitor: &Monitor, own: (&str, &MemberHandle, 
                     Ok(body) if alerts::wants_all_nodes(&head.uri) => {
                         let (name, handle, fetch) = &*own;
                         let response = monitor.handle(http::Request::from_parts(head, body)).await;
-                        alerts::with_peer_alerts((name, response), peers(handle), fetch).await.map(Body::from)
+                        alerts::with_peer_alerts((name, response), peers(handle), fetch)
+                            .await
+                            .map(Body::from)
                     }
                     Ok(body) => {
                         monitor.handle(http::Request::from_parts(head, body)).await.map(Body::from)
@@ -101,7 +103,7 @@ pub fn start(settings: &Settings, handle: &MemberHandle) -> Outcome<Option<Monit
         members: Arc::new(move || members(&looks, interval)),
         registry: Arc::new(move |service| instances(&registered, service)),
         peers: Arc::new(move || peers(&others)),
-        disk: Arc::new(move || synod_host::machine::disk(&data)),
+        disk: Arc::new(move || synod_kv_runtime::machine::disk(&data)),
     };
     Monitor::start(own, environment).map(Some).map_err(|e| e.to_string())
 }
@@ -113,7 +115,8 @@ pub fn members_job(settings: &Settings, interval: Duration) -> Job {
     let authority = authorities.into_iter().find(|path| !path.as_os_str().is_empty());
     let authority = authority.map_or(Path::new(""), |path| path);
     let certificates = [&settings.cert_file, &settings.key_file, authority];
-    let job = Job::new(SCRAPE_JOB, interval).with_credentials(&settings.data_dir.join(MEMBER_TOKEN), certificates);
+    let job = Job::new(SCRAPE_JOB, interval)
+        .with_credentials(&settings.data_dir.join(MEMBER_TOKEN), certificates);
     // Skipping verification loses nothing where peers do not verify each other either.
     let verified = !settings.auto_tls || !settings.peer_trusted_ca_file.as_os_str().is_empty();
     if verified { job } else { job.skip_tls_verify() }
@@ -186,7 +189,7 @@ pub fn reload(monitor: Option<&Monitor>) {
 /// Returns the cluster's members as scrape targets.
 fn members(handle: &MemberHandle, interval: Duration) -> Vec<Labels> {
     let published = handle.published();
-    let labels = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
+    let labels = |(id, member): (&_, &synod_kv_state::MemberInfo)| {
         let url = member.client_urls.first()?;
         let (scheme, address) = url.split_once("://")?;
         let address = address.trim_end_matches('/');
@@ -205,7 +208,7 @@ fn members(handle: &MemberHandle, interval: Duration) -> Vec<Labels> {
 /// Returns the other members with their client URLs.
 fn peers(handle: &MemberHandle) -> Vec<Peer> {
     let published = handle.published();
-    let peer = |(id, member): (&_, &synod_mvcc::MemberInfo)| {
+    let peer = |(id, member): (&_, &synod_kv_state::MemberInfo)| {
         let url = member.client_urls.first().filter(|_| *id != handle.id())?;
         Some(Peer { name: member.name.clone(), url: url.trim_end_matches('/').to_owned() })
     };

@@ -1,25 +1,27 @@
 //! A node's lifecycle: starting its member and APIs, and shutting down.
 
 use crate::console_actions::ConsoleActions;
-use crate::security::guard::guard;
 use crate::job_api::status::{self, JobScanner};
+use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    Outcome, listeners, cell_listeners, timeline, job_agent, monitor, sd_notify, object_store, security::certificates, config::env_vars,
-    zookeeper,
+    Outcome, cell_listeners, config::env_vars, job_agent, listeners, monitor, object_store,
+    sd_notify, security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_api_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
 use synod_console::{ConsoleConfig, Recording, RootRedirect};
-use synod_coord::RequiredAccess;
-use synod_door_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
-use synod_door_prom::Monitor;
-use synod_host::{MemberHandle, contain_panics, panics_are_contained};
-use synod_http::{Router, ConnectionLimits, ListenConfig, Request, ServerHandle, reserve_descriptors};
-use synod_services::cells::NodeDiskSpace;
-use synod_services::{AutoCompaction, Keyspace};
+use synod_http::{
+    ConnectionLimits, ListenConfig, Request, Router, ServerHandle, reserve_descriptors,
+};
+use synod_kv_coordination::RequiredAccess;
+use synod_kv_runtime::{MemberHandle, contain_panics, panics_are_contained};
+use synod_kv_services::cells::NodeDiskSpace;
+use synod_kv_services::{AutoCompaction, Keyspace};
+use synod_monitor::Monitor;
 use tokio::signal::unix::{SignalKind, signal};
 use tracing_subscriber::EnvFilter;
 
@@ -61,8 +63,9 @@ pub fn die_with_parent() {
 /// Initializes logging to stderr.
 pub fn start_logging(settings: &Settings) -> Outcome {
     let filter = log_filter(&settings.log_level)?;
-    let builder =
-        tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| crate::log_tail::TeeStderr);
+    let builder = tracing_subscriber::fmt()
+        .with_env_filter(filter)
+        .with_writer(|| crate::log_tail::TeeStderr);
     match settings.log_format.value() {
         LogFormat::Json => builder.json().init(),
         LogFormat::Etcd => builder.event_format(crate::etcd_log_format::ZapFormat).init(),
@@ -71,7 +74,7 @@ pub fn start_logging(settings: &Settings) -> Outcome {
     Ok(())
 }
 
-/// Parses a log filter: a level, or per-module directives such as `synod_host=debug`.
+/// Parses a log filter: a level, or per-module directives such as `synod_kv_runtime=debug`.
 fn log_filter(text: &str) -> Outcome<EnvFilter> {
     let levels = ["error", "warn", "info", "debug", "trace", "off"];
     // Any other word would be taken as a module name and silence everything else.
@@ -133,7 +136,7 @@ async fn serve(settings: &Settings) -> Outcome {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
     let mut hangup = signal(SignalKind::hangup()).map_err(|e| e.to_string())?;
     let handle = tokio::select! {
-        started = synod_host::start(config) => started.map_err(|e| e.to_string())?,
+        started = synod_kv_runtime::start(config) => started.map_err(|e| e.to_string())?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
@@ -234,7 +237,10 @@ async fn start_apis(
     if let Some(compaction) = AutoCompaction::new(history.0, history.1) {
         etcd.keyspace().jobs().add(compaction);
     }
-    tokio::spawn(refresh_member_token(etcd.keyspace().clone(), settings.data_dir.join(MEMBER_TOKEN)));
+    tokio::spawn(refresh_member_token(
+        etcd.keyspace().clone(),
+        settings.data_dir.join(MEMBER_TOKEN),
+    ));
     let guard = guard(&etcd, settings.open_metrics);
     let mut router = Router::new(guard, settings.cors.value().clone(), etcd.connections().clone());
     let fetch = monitor::peer_fetcher(settings)?;
@@ -292,7 +298,11 @@ async fn start_apis(
     if let Some(zookeeper) = zookeeper {
         router.register_metrics(move |page| zookeeper.write_metrics(page));
     }
-    router.route("/", fallback_permission, RootRedirect(synod_door_etcd::service(etcd.clone(), router.sources())));
+    router.route(
+        "/",
+        fallback_permission,
+        RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
+    );
     let connections = match settings.max_connections {
         0 => reserve_descriptors(raise_descriptors()),
         max => max,
@@ -301,8 +311,11 @@ async fn start_apis(
         0 => connections.div_ceil(2),
         max => max,
     };
-    let limits =
-        ConnectionLimits { connections, connections_per_address, streams: settings.max_concurrent_streams };
+    let limits = ConnectionLimits {
+        connections,
+        connections_per_address,
+        streams: settings.max_concurrent_streams,
+    };
     let of_pages = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
@@ -329,7 +342,7 @@ async fn listen(
 
 /// Returns the permission for etcd's paths, and for monitor paths on a node without a monitor.
 fn fallback_permission(request: &Request) -> RequiredAccess {
-    match synod_door_etcd::required_permission(request) {
+    match synod_api_etcd::required_permission(request) {
         _ if synod_console::is_root(request) => RequiredAccess::Public,
         RequiredAccess::Root => monitor::permission(request),
         need => need,
@@ -356,7 +369,7 @@ async fn refresh_member_token(keyspace: Keyspace, path: PathBuf) {
             .as_ref()
             .is_some_and(|(used, at)| *used == secret && at.elapsed() < TOKEN_RENEWAL_INTERVAL);
         if !is_current {
-            let token = secret.as_deref().map(synod_services::login::member_token);
+            let token = secret.as_deref().map(synod_kv_services::login::member_token);
             written = Some((secret, Instant::now()));
             if let Err(e) = write_secret(&path, &token.unwrap_or_default()) {
                 tracing::warn!(file = %path.display(), error = %e, "this node cannot ask the others");
@@ -386,7 +399,9 @@ pub fn raise_descriptors() -> u64 {
 
 /// Transfers the leadership of all cells before shutdown, to avoid waiting for elections.
 async fn transfer_leadership(handle: &MemberHandle) {
-    let leads = |cell: &MemberHandle| cell.is_leader() && cell.status().consensus.membership.voters.len() > 1;
+    let leads = |cell: &MemberHandle| {
+        cell.is_leader() && cell.status().consensus.membership.voters.len() > 1
+    };
     let cells: Vec<MemberHandle> = handle.all_cells().into_iter().filter(leads).collect();
     let all = futures_util::future::join_all(cells.iter().map(|cell| cell.transfer(None)));
     let _ = tokio::time::timeout(TRANSFER_TIMEOUT, all).await;
@@ -394,13 +409,13 @@ async fn transfer_leadership(handle: &MemberHandle) {
 
 #[cfg(test)]
 mod tests {
-    use super::{contain_panics, abort_on_panic, log_filter};
+    use super::{abort_on_panic, contain_panics, log_filter};
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
 
     #[test]
     fn invalid_log_level_is_refused() {
-        for level in ["info", "WARN", "info,synod_host=trace", "synod_cell"] {
+        for level in ["info", "WARN", "info,synod_kv_runtime=trace", "synod_cell"] {
             assert!(log_filter(level).is_ok(), "{level}");
         }
         for wrong in ["inof", "", "info,verbose", "a=b=c"] {

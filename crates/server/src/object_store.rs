@@ -5,16 +5,18 @@ use crate::Outcome;
 use crate::settings::Settings;
 use http::{Response, StatusCode};
 use std::sync::{Arc, OnceLock};
-use synod_cell::RequestFailure;
-use synod_coord::txn::between;
-use synod_door_etcd::EtcdApi;
-use synod_host::{MemberHandle, RequestError};
-use synod_http::{Body, Caller, ServerStats, Router, Request, node_permission, respond};
+use synod_api_etcd::EtcdApi;
+use synod_http::{Body, Caller, Request, Router, ServerStats, node_permission, respond};
+use synod_kv_coordination::txn::between;
+use synod_kv_replica::RequestFailure;
+use synod_kv_runtime::{MemberHandle, RequestError};
+use synod_kv_services::{Error as Refusal, Keyspace as Keys, LeaderJob};
+use synod_kv_state::{
+    AuthStore, Command, Error, KeyValue, Outcome as Done, PublishedState, StoreView,
+};
 use synod_metrics::{Family, MetricsPage, counter, gauge};
-use synod_mvcc::{Command, Error, KeyValue, Outcome as Done, PublishedState, AuthStore, StoreView};
-use synod_net::{Tls, TlsOptions};
-use synod_s3::{WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair, Snapshot};
-use synod_services::{Error as Refusal, Keyspace as Keys, LeaderJob};
+use synod_s3::{Keyspace, KeyspaceError, KeyspaceFuture, KvPair, Snapshot, WriteBatch};
+use synod_tls::{Tls, TlsOptions};
 use tokio::task::JoinSet;
 
 /// Nice increment of the object store's threads.
@@ -177,7 +179,7 @@ pub async fn start(
         .worker_threads(threads)
         .thread_name("tokio-objects")
         .on_thread_start(|| {
-            synod_host::contain_panics();
+            synod_kv_runtime::contain_panics();
             let _ = rustix::process::nice(NICE);
         })
         .enable_all()
@@ -192,7 +194,7 @@ pub async fn start(
         tls: peer_tls(settings)?,
         domain: settings.s3_domain.trim_matches('.').to_owned(),
         erasure_code: *settings.s3_parts.value(),
-        jobs_prefix: synod_coord::JOBS.into(),
+        jobs_prefix: synod_kv_coordination::JOBS.into(),
         metrics: ServerStats::sharing_with(etcd.connections()),
     };
     let keys = Arc::new(MemberKeyspace(etcd.keyspace().clone()));
@@ -223,7 +225,11 @@ impl<V: StoreView + 'static> Snapshot for MemberSnapshot<V> {
     fn page(&self, from: &[u8], to: &[u8], max: usize) -> Result<Vec<KvPair>, KeyspaceError> {
         let range = between(from.to_vec(), to.to_vec());
         let found = self.0.page(&range, max, PAGE_BYTES);
-        Ok(found.map_err(|e| KeyspaceError::Corrupt(e.to_string()))?.into_iter().map(to_pair).collect())
+        Ok(found
+            .map_err(|e| KeyspaceError::Corrupt(e.to_string()))?
+            .into_iter()
+            .map(to_pair)
+            .collect())
     }
 }
 
@@ -239,7 +245,7 @@ impl Keyspace for MemberKeyspace {
         // A range without an end is a single key.
         Box::pin(async move {
             let mut found = MemberSnapshot(self.0.handle().published()).page(&key, &[], 1)?.pop();
-            if let Some(pair) = found.as_mut().filter(|_| synod_coord::is_secret(&key)) {
+            if let Some(pair) = found.as_mut().filter(|_| synod_kv_coordination::is_secret(&key)) {
                 pair.value = self.0.sealer().open(&key, &pair.value).map_err(to_fault)?;
             }
             Ok(found)
@@ -253,7 +259,8 @@ impl Keyspace for MemberKeyspace {
     fn commit(&self, mut change: WriteBatch) -> KeyspaceFuture<'_, bool> {
         Box::pin(async move {
             let by = change.author.take();
-            for (key, value) in change.puts.iter_mut().filter(|put| synod_coord::is_secret(&put.0))
+            for (key, value) in
+                change.puts.iter_mut().filter(|put| synod_kv_coordination::is_secret(&put.0))
             {
                 *value = self.0.sealer().seal(key, value).map_err(to_fault)?.to_vec();
             }
@@ -266,7 +273,9 @@ impl Keyspace for MemberKeyspace {
             let command = Command::Txn(change.into_txn());
             match self.0.commit_if_permitted(&command, permit).await.map_err(to_fault)? {
                 (Done::Txn(done), _) => Ok(done.succeeded),
-                (other, _) => Err(KeyspaceError::Corrupt(format!("a transaction answered {other:?}"))),
+                (other, _) => {
+                    Err(KeyspaceError::Corrupt(format!("a transaction answered {other:?}")))
+                }
             }
         })
     }
@@ -288,7 +297,9 @@ fn to_pair(kv: KeyValue) -> KvPair {
 
 fn to_fault(e: Refusal) -> KeyspaceError {
     match e {
-        Refusal::Cell(RequestError::Failed(RequestFailure::State(Error::NoSpace))) => KeyspaceError::QuotaExceeded,
+        Refusal::Cell(RequestError::Failed(RequestFailure::State(Error::NoSpace))) => {
+            KeyspaceError::QuotaExceeded
+        }
         Refusal::Denied => KeyspaceError::Forbidden,
         why => KeyspaceError::Unavailable(why.to_string()),
     }

@@ -2,17 +2,17 @@
 
 use crate::consul_registrar::ConsulRegistrar;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
-use crate::{Outcome, proxy_load, node, sd_notify};
+use crate::{Outcome, node, proxy_load, sd_notify};
 use clap::Args;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_agent::access::MembersArgs;
-use synod_balance::{BalancerOptions, Policy};
-use synod_net::{Tls, TlsOptions};
-use synod_proxy::{Catalog, HashBy, DnsServer, AdminServer, Proxy, Registrar, Settings, Timeouts};
+use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Registrar, Settings, Timeouts};
+use synod_proxy_balance::{BalancerOptions, Policy};
+use synod_supervisor::access::MembersArgs;
+use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Default listen address for clients.
@@ -143,7 +143,7 @@ async fn serve(args: ProxyArgs) -> Outcome {
     }
     let mut terminate = signal(SignalKind::terminate()).map_err(|e| e.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
-    let client = synod_agent::access::connect(&args.members.endpoints).await?;
+    let client = synod_supervisor::access::connect(&args.members.endpoints).await?;
     let own = args.tls_cert.zip(args.tls_key).map(|(cert, key)| TlsOptions {
         cert,
         key,
@@ -167,7 +167,8 @@ async fn serve(args: ProxyArgs) -> Outcome {
         datacenters: args.datacenter.map_or(Settings::default().datacenters, |own| vec![own]),
     });
     let _names = start_dns(args.dns.as_deref(), &catalog).await?;
-    let opened = args.register.map(|dir| ConsulRegistrar::open(&dir, &client, &args.members.endpoints));
+    let opened =
+        args.register.map(|dir| ConsulRegistrar::open(&dir, &client, &args.members.endpoints));
     let (registered, agents) = opened.transpose()?.unzip();
     let sweeping = registered.clone();
     let sweep = async move {
@@ -231,8 +232,7 @@ fn exposed_address(address: SocketAddr, serves_all: bool) -> Option<SocketAddr> 
 
 async fn start_public(wanted: Option<&str>, catalog: &Arc<Catalog>) -> Outcome<Option<Proxy>> {
     let Some(address) = wanted else { return Ok(None) };
-    let public =
-        Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
+    let public = Proxy::start_public(address, catalog.clone()).await.map_err(|e| e.to_string())?;
     tracing::info!(address = %public.address(), "the public listener serves routes");
     Ok(Some(public))
 }
@@ -257,7 +257,8 @@ async fn start_admin(
     catalog: &Arc<Catalog>,
     registrar: Option<Arc<dyn Registrar>>,
 ) -> Outcome<Option<AdminServer>> {
-    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), registrar).await {
+    match AdminServer::start_with(wanted.unwrap_or(DEFAULT_ADMIN), catalog.clone(), registrar).await
+    {
         Ok(pages) => {
             tracing::info!(address = %pages.address(), "metrics and an overview are shown");
             Ok(Some(pages))

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use synod_client::{Change, Client, Error, SessionOptions};
 use synod_diagnose::EXPOSED_PROXIES;
-use synod_jobs::{RequestCounts, BalancerLoad, Latency};
+use synod_jobs::{BalancerLoad, Latency, RequestCounts};
 use synod_proxy::{Catalog, Traffic};
 
 /// Sampling interval and number of samples kept.
@@ -97,10 +97,11 @@ impl Samples {
         took.sort_unstable();
         let responses: u64 = took.iter().map(|(_, count)| **count).sum();
         let mut so_far = 0;
-        let (us, _) = took.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
-            so_far += **count;
-            so_far * 100 >= responses * 95
-        })?;
+        let (us, _) =
+            took.into_iter().filter(|_| responses >= RESPONSES_MIN).find(|(_, count)| {
+                so_far += **count;
+                so_far * 100 >= responses * 95
+            })?;
         let seconds = last().map(|(time, _)| time.as_secs_f64()).sum::<f64>();
         let (p95_ms, per_s) = (*us as f64 / 1e3, responses as f64 / seconds);
         Some(Latency { p95_ms: hundredths(p95_ms), per_s: hundredths(per_s) })
@@ -206,7 +207,8 @@ mod tests {
     use super::*;
 
     fn counts(times: usize, samples: &mut Samples, traffic: &Traffic) {
-        (0..times).for_each(|_| samples.push(SAMPLE_INTERVAL, [("web".into(), traffic.clone())].into()));
+        (0..times)
+            .for_each(|_| samples.push(SAMPLE_INTERVAL, [("web".into(), traffic.clone())].into()));
     }
 
     #[test]
@@ -225,8 +227,10 @@ mod tests {
 
     #[test]
     fn latency_is_the_95th_percentile() {
-        let took =
-            |slow| Traffic { latencies: [(1_000, 19), (80_000, slow)].into(), ..Traffic::default() };
+        let took = |slow| Traffic {
+            latencies: [(1_000, 19), (80_000, slow)].into(),
+            ..Traffic::default()
+        };
         let mut all = Samples::default();
         counts(1, &mut all, &took(0));
         assert_eq!(all.latency("web"), None, "too few answers");
@@ -259,6 +263,9 @@ mod tests {
         counts(2, &mut all, &of(0));
         assert!(all.has_errors(3) && !all.has_errors(2));
         let responses = |requests, failed| RequestCounts { requests, failed };
-        assert_eq!(all.load().answers["web"], [(1, responses(30, 0)), (2, responses(10, 3))].into());
+        assert_eq!(
+            all.load().answers["web"],
+            [(1, responses(30, 0)), (2, responses(10, 3))].into()
+        );
     }
 }

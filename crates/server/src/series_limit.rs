@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_diagnose::SeriesUsage;
-use synod_door_prom::Monitor;
+use synod_monitor::Monitor;
 
 /// Fraction of the limit that triggers a report. It is lower while new series are being rejected: a
 /// push that does not fit is rejected whole, so the limit may never be reached.
@@ -15,7 +15,9 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Polls the series count until the returned callback is dropped. Must be called within a Tokio
 /// runtime.
-pub(crate) fn watch(monitor: Option<Monitor>) -> Arc<dyn Fn() -> Option<SeriesUsage> + Send + Sync> {
+pub(crate) fn watch(
+    monitor: Option<Monitor>,
+) -> Arc<dyn Fn() -> Option<SeriesUsage> + Send + Sync> {
     let Some(monitor) = monitor else { return Arc::new(|| None) };
     let latest = Arc::<Mutex<Option<SeriesUsage>>>::default();
     let watched = Arc::downgrade(&latest);
@@ -29,7 +31,8 @@ pub(crate) fn watch(monitor: Option<Monitor>) -> Arc<dyn Fn() -> Option<SeriesUs
             if limit > 0 && count as f64 >= limit as f64 * threshold {
                 let monitor = monitor.clone();
                 let widest = tokio::task::spawn_blocking(move || monitor.top_cardinality()).await;
-                found = widest.ok().map(|[metric, label]| SeriesUsage { count, limit, metric, label });
+                found =
+                    widest.ok().map(|[metric, label]| SeriesUsage { count, limit, metric, label });
             }
             let delay = if found.is_some() { SCAN_INTERVAL } else { POLL_INTERVAL };
             *latest.lock().unwrap_or_else(PoisonError::into_inner) = found;

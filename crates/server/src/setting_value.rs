@@ -2,13 +2,13 @@
 //! is read, so a mistake is reported before the node starts.
 
 use crate::Outcome;
-use crate::etcd_command::parse_duration_ms;
 use crate::config::url_lists::split_list;
+use crate::etcd_command::parse_duration_ms;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::path::PathBuf;
 use std::str::FromStr;
 use synod_consensus::Protocol;
-use synod_host::ClusterState;
+use synod_kv_runtime::ClusterState;
 use synod_s3::Redundancy;
 
 /// The lifetime of a JSON Web Token unless `ttl=` is given, ms.
@@ -181,8 +181,8 @@ impl SettingValue for AuthToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::settings::{PartialSettings, Settings};
     use crate::config::toml_file;
+    use crate::settings::{PartialSettings, Settings};
 
     fn read(text: &str) -> Outcome<Settings> {
         Ok(toml_file::parse::<PartialSettings>(text)?.over(PartialSettings::default()))

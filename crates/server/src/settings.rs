@@ -2,24 +2,24 @@
 //! `--data-dir`, `SYNOD_DATA_DIR` and `data-dir`. Flags override variables, which override the
 //! file, which overrides the defaults.
 
-pub use crate::config::url_lists::{resolve_urls, parse_initial_cluster, split_list};
-use crate::config::url_lists::{any_unspecified, without_loopback, reaches_listener};
+use crate::config::url_lists::{any_unspecified, reaches_listener, without_loopback};
+pub use crate::config::url_lists::{parse_initial_cluster, resolve_urls, split_list};
 pub use crate::setting_value::{AuthToken, List, LogFormat, Parsed, SettingValue};
-use crate::{Outcome, security::certificates, config::toml_file};
+use crate::{Outcome, config::toml_file, security::certificates};
 use clap::Args;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_cell::CellLimits;
+use synod_api_etcd::EtcdConfig;
 use synod_consensus::{Limits, Protocol};
-use synod_door_etcd::EtcdConfig;
-use synod_host::{ClusterState, MemberConfig};
 use synod_jobs::MachineSettings;
-use synod_net::{JwtSigner, CipherPolicy};
+use synod_kv_replica::CellLimits;
+use synod_kv_runtime::{ClusterState, MemberConfig};
+use synod_kv_services::login::{Jwt, LoginConfig};
 use synod_s3::Redundancy;
-use synod_services::login::{Jwt, LoginConfig};
+use synod_tls::{CipherPolicy, JwtSigner};
 
 /// Arguments of `synod server`.
 #[derive(Args, Default)]
@@ -278,7 +278,8 @@ impl ServerArgs {
             Some(path) => toml_file::read(path)?,
             None => PartialSettings::default(),
         };
-        let is_explicit = self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
+        let is_explicit =
+            self.settings.listen_http_urls.is_some() || file.listen_http_urls.is_some();
         let mut settings = self.settings.clone().over(file);
         // The default HTTP address must not bypass the client certificates.
         let is_secure = |url: &String| url.starts_with("https://");

@@ -4,11 +4,11 @@ use crate::job_api::status;
 use crate::settings::Settings;
 use std::collections::BTreeMap;
 use synod_console::TrackedObjects;
-use synod_coord::prefix_range;
 use synod_diagnose::ChangeKind;
-use synod_host::MemberHandle;
 use synod_jobs::JobRecord;
-use synod_mvcc::RangeRequest;
+use synod_kv_coordination::prefix_range;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::RangeRequest;
 
 /// Key prefix of the object store's buckets.
 const BUCKETS: &str = "synod/s3/bucket/";
@@ -33,8 +33,10 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
         let name = |key: &[u8]| String::from_utf8_lossy(&key[prefix.len()..]).into_owned();
         Some(all.map(|kv| (name(&kv.key), format!("revision {}", kv.version))).collect())
     };
-    let kinds = [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();
-    let mut all: TrackedObjects = kinds.filter_map(|(kind, prefix)| Some((kind, below(prefix)?))).collect();
+    let kinds =
+        [(ChangeKind::Route, synod_proxy::ROUTES), (ChangeKind::Bucket, BUCKETS)].into_iter();
+    let mut all: TrackedObjects =
+        kinds.filter_map(|(kind, prefix)| Some((kind, below(prefix)?))).collect();
     if let Some((view, _)) = status::read_snapshot(handle) {
         let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.stays);
         let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));

@@ -1,17 +1,17 @@
 //! `synod worker`: runs a cluster's jobs on a machine that is not a member.
 
-use crate::settings::{LogFormat, Parsed, Settings};
 use crate::security::worker_guard::{OutputGuard, Verifier};
+use crate::settings::{LogFormat, Parsed, Settings};
 use crate::{Outcome, job_agent, node, sd_notify};
 use clap::Args;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use synod_agent::access::{MembersArgs, access};
 use synod_client::Access;
-use synod_http::{Router, ConnectionLimits, ListenConfig, reserve_descriptors};
-use synod_jobs::{MachineSettings, AgentStop};
-use synod_net::{Tls, TlsOptions};
+use synod_http::{ConnectionLimits, ListenConfig, Router, reserve_descriptors};
+use synod_jobs::{AgentStop, MachineSettings};
+use synod_supervisor::access::{MembersArgs, access};
+use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Maximum concurrent streams per connection. Clients usually need one.
@@ -106,7 +106,11 @@ async fn serve(args: WorkerArgs) -> Outcome {
     let mut router = Router::new(OutputGuard { verifier, key_header }, Vec::new(), Arc::default());
     job_agent::route(&mut router, &args.data_dir);
     let connections = reserve_descriptors(node::raise_descriptors());
-    let limits = ConnectionLimits { connections, connections_per_address: connections, streams: STREAMS_MAX };
+    let limits = ConnectionLimits {
+        connections,
+        connections_per_address: connections,
+        streams: STREAMS_MAX,
+    };
     let listen = ListenConfig { tls, setting: "--listen", ..args.listen.into() };
     let serving = router.serve(&[listen], limits).await.map_err(|e| e.to_string())?;
     let node = job_agent::AgentConfig {

@@ -4,13 +4,15 @@ use crate::Outcome;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 use std::sync::Arc;
+use synod_api_zookeeper::{ClientProblem, Limits, Server};
 use synod_diagnose::ZooKeeperSignals;
-use synod_door_zookeeper::{Limits, Server, ClientProblem};
-use synod_http::{Body, Caller, Router, ListenConfig, RequiredAccess, Request, is_read_only, respond};
-use synod_mvcc::{AclEntry, perms};
-use synod_services::access::{CallerContext, AuditMethod, run_as_caller, is_root};
-use synod_services::znode::TreeView;
-use synod_services::{Keyspace, ErrorCode};
+use synod_http::{
+    Body, Caller, ListenConfig, Request, RequiredAccess, Router, is_read_only, respond,
+};
+use synod_kv_services::access::{AuditMethod, CallerContext, is_root, run_as_caller};
+use synod_kv_services::znode::TreeView;
+use synod_kv_services::{ErrorCode, Keyspace};
+use synod_kv_state::{AclEntry, perms};
 
 /// Maximum children and data bytes shown per znode.
 const CHILDREN_MAX: usize = 500;
@@ -19,7 +21,7 @@ const DATA_MAX: usize = 16 << 10;
 /// Starts the ZooKeeper server, if any addresses are configured.
 pub async fn open(
     listening: &[ListenConfig],
-    etcd: &synod_door_etcd::EtcdApi,
+    etcd: &synod_api_etcd::EtcdApi,
 ) -> Outcome<Option<Arc<Server>>> {
     if listening.is_empty() {
         return Ok(None);
@@ -33,11 +35,18 @@ pub async fn open(
 pub fn signals(server: &Server) -> ZooKeeperSignals {
     let ((sessions, watches), troubles) = (server.counts(), server.problems());
     let no_session = troubles.session_failure().unwrap_or_default();
-    let mut report =
-        ZooKeeperSignals { listens: true, sessions, watches, no_session, ..ZooKeeperSignals::default() };
+    let mut report = ZooKeeperSignals {
+        listens: true,
+        sessions,
+        watches,
+        no_session,
+        ..ZooKeeperSignals::default()
+    };
     for (client, trouble, count) in troubles.recent() {
         match trouble {
-            ClientProblem::Unsupported(what) => report.not_built.push((client.to_string(), what.into())),
+            ClientProblem::Unsupported(what) => {
+                report.not_built.push((client.to_string(), what.into()))
+            }
             ClientProblem::Unauthenticated => report.unknown.push(client.to_string()),
             ClientProblem::Expired => report.expired.push((client.to_string(), count)),
         }
@@ -47,15 +56,19 @@ pub fn signals(server: &Server) -> ZooKeeperSignals {
 
 /// Registers the page. Every node has the tree, even without a ZooKeeper listener.
 pub fn route(router: &mut Router, keyspace: &Keyspace) {
-    let permission =
-        |request: &Request| if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root };
+    let permission = |request: &Request| {
+        if is_read_only(request.method()) { RequiredAccess::User } else { RequiredAccess::Root }
+    };
     let keyspace = keyspace.clone();
     router.route("/synod/zookeeper", permission, move |request: Request, caller: Caller| {
         let query = form_urlencoded::parse(request.uri().query().unwrap_or_default().as_bytes());
         let path = query.filter(|(name, _)| name == "path").last();
         let path = path.map_or_else(|| "/".to_owned(), |(_, path)| path.into_owned());
         let asker = CallerContext::new(caller.identity, Some(caller.address.ip()));
-        run_as_caller(asker.with_method(AuditMethod::Static("/synod/zookeeper")), page(keyspace.clone(), path))
+        run_as_caller(
+            asker.with_method(AuditMethod::Static("/synod/zookeeper")),
+            page(keyspace.clone(), path),
+        )
     });
 }
 
@@ -78,7 +91,10 @@ async fn page(keyspace: Keyspace, path: String) -> Response<Body> {
 
 /// Describes a znode from the local replica. Only `root` sees what its ACL hides from anonymous
 /// clients.
-async fn describe_znode(keyspace: &Keyspace, path: &str) -> synod_services::Result<Option<Value>> {
+async fn describe_znode(
+    keyspace: &Keyspace,
+    path: &str,
+) -> synod_kv_services::Result<Option<Value>> {
     let tree = TreeView::current(keyspace);
     let Some(node) = tree.node(path.as_bytes()).await? else { return Ok(None) };
     let (stat, users) = (node.stat, keyspace.users());
@@ -102,7 +118,8 @@ async fn describe_znode(keyspace: &Keyspace, path: &str) -> synod_services::Resu
 fn format_acl_entry(AclEntry { perms: allowed, grantee }: &AclEntry) -> String {
     let all = [perms::CREATE, perms::DELETE, perms::READ, perms::WRITE, perms::ADMIN];
     let letters = all.into_iter().zip("cdrwa".chars()).filter(|(perm, _)| allowed & perm != 0);
-    let (scheme, id) = (String::from_utf8_lossy(&grantee.scheme), String::from_utf8_lossy(&grantee.id));
+    let (scheme, id) =
+        (String::from_utf8_lossy(&grantee.scheme), String::from_utf8_lossy(&grantee.id));
     let id = if scheme == "digest" { id.split(':').next().unwrap_or_default() } else { &id };
     format!("{scheme}:{id}:{}", letters.map(|(_, letter)| letter).collect::<String>())
 }

@@ -2,11 +2,11 @@
 //! journal.
 
 use crate::machine::limits;
-use crate::trace::Tracer;
 use crate::scenario::{Faults, Scenario};
+use crate::trace::Tracer;
 use crate::world::World;
-use synod_cell::CellStatus;
 use synod_consensus::Protocol;
+use synod_kv_replica::CellStatus;
 
 /// Number of entries that the sender drops from memory during the transfer.
 const BACKLOG: u64 = 150;

@@ -124,7 +124,13 @@ impl SimDisk {
 
 impl Inner {
     /// Writes to the wrong sector.
-    fn write_misdirected(&mut self, file: &str, offset: u64, bytes: &[u8], position: u64) -> io::Result<()> {
+    fn write_misdirected(
+        &mut self,
+        file: &str,
+        offset: u64,
+        bytes: &[u8],
+        position: u64,
+    ) -> io::Result<()> {
         let mut names = self.files.list()?;
         names.retain(|n| n.ends_with(".seg"));
         names.sort();

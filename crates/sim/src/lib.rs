@@ -18,20 +18,20 @@
 //! **Caveats**: the asynchronous API layers (HTTP/2, streams) are not simulated. The state lives in
 //! the in-memory store, which a crash rolls back to its last sync.
 
-mod invariants;
-mod faults;
-mod clients;
 #[cfg(test)]
 mod catch_up;
-mod multi_cell;
 pub mod check;
+mod clients;
 mod disk;
+mod faults;
+mod invariants;
 mod machine;
+mod multi_cell;
 mod network;
-mod trace;
 mod run;
 mod scenario;
 mod shrink;
+mod trace;
 mod world;
 
 pub use multi_cell::{CellsReport, run_multi_cell};

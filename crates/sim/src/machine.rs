@@ -1,23 +1,25 @@
 //! A simulated machine: its disk and clock outlive the process that runs on it.
 
-use crate::faults::stale_copy::DataCopy;
-use crate::disk::SimDisk;
-use crate::invariants::oracle::RuleViolation;
-use crate::invariants::auth::initial_changes;
-use crate::scenario::{Scenario, uses_newer_faults};
 use crate::clients::watch::WatchHub;
+use crate::disk::SimDisk;
+use crate::faults::stale_copy::DataCopy;
+use crate::invariants::auth::initial_changes;
+use crate::invariants::oracle::RuleViolation;
+use crate::scenario::{Scenario, uses_newer_faults};
 use bytes::Bytes;
 use std::collections::VecDeque;
 use synod_base::{NodeId, Rng, Tick};
-use synod_cell::{Replica, CellInput, CellLimits, CellOutput, BackgroundApply, SnapshotChunks};
 use synod_consensus::{
     Limits, LiveRecords, Membership, Recovered, SnapshotMeta, WriteSeq, committed_entries,
 };
-use synod_mvcc::{
-    Command, HashKv, MemStore, MemberInfo, Revision, BitRot, StateMachine, StateLimits, Store, StoreError,
-    Syncer,
+use synod_kv_replica::{
+    BackgroundApply, CellInput, CellLimits, CellOutput, Replica, SnapshotChunks,
 };
-use synod_wal::{Journal, JournalError, JournalOptions, ReadPlan, SegmentRetention, SegmentIndex};
+use synod_kv_state::{
+    BitRot, Command, HashKv, MemStore, MemberInfo, Revision, StateLimits, StateMachine, Store,
+    StoreError, Syncer,
+};
+use synod_wal::{Journal, JournalError, JournalOptions, ReadPlan, SegmentIndex, SegmentRetention};
 
 /// Minimum lease TTL, in seconds.
 pub const TTL_MIN: i64 = 1;
@@ -294,9 +296,16 @@ impl Machine {
         }
         let recovered = Recovered { snapshot, records: live.into_records(), applied: 0 };
         let tick = self.clock.read(now);
-        let mut cell =
-            Replica::new(scenario.protocol, self.id, limits(scenario), state, recovered, seed, tick)
-                .map_err(|e| other(&e))?;
+        let mut cell = Replica::new(
+            scenario.protocol,
+            self.id,
+            limits(scenario),
+            state,
+            recovered,
+            seed,
+            tick,
+        )
+        .map_err(|e| other(&e))?;
         cell.observe();
         let retention = SegmentRetention::new(journal.segments(), cell.last_index());
         let hub = WatchHub::new(cell.published().revision());

@@ -4,23 +4,23 @@
 
 use crate::check::serializability;
 use crate::invariants::oracle::RuleViolation;
-use crate::trace::Tracer;
 use crate::run::Violation;
 use crate::scenario::{Fault, Faults, Scenario};
+use crate::trace::Tracer;
 use crate::world::{Waiter, World};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use synod_base::Rng;
-use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
 use synod_consensus::Protocol;
-use synod_mvcc::{
+use synod_kv_replica::{CellInput, CellReply, RequestFailure, WriteRequest};
+use synod_kv_state::{
     CellInfo, CellsChange, Command, Compare, CompareResult, CompareTarget, Error, KeyRange,
-    MemView, Op, OpResult, Outcome, TxnPart, PublishedState, PutRequest, RangeRequest, TxnId, TxnRequest,
-    TxnResult,
+    MemView, Op, OpResult, Outcome, PublishedState, PutRequest, RangeRequest, TxnId, TxnPart,
+    TxnRequest, TxnResult,
 };
-use synod_txn::{
-    ProposalResult, CommittedTxn, TwoPhaseDriver, OrphanTracker, TxnPlan, CellRead, DriverStep, TxnFailure, combine_reads, finish_command, forget_command, resolve_command,
-    split, is_consistent,
+use synod_kv_twophase::{
+    CellRead, CommittedTxn, DriverStep, OrphanTracker, ProposalResult, TwoPhaseDriver, TxnFailure,
+    TxnPlan, combine_reads, finish_command, forget_command, is_consistent, resolve_command, split,
 };
 
 const CELLS: u32 = 3;
@@ -207,7 +207,9 @@ impl MultiCellSim {
         let ticket = world.tickets;
         world.waiting.insert(ticket, Waiter::MultiCell);
         let input = match command {
-            Some(command) => CellInput::Propose { ticket, work: WriteRequest::Command(command.encode()) },
+            Some(command) => {
+                CellInput::Propose { ticket, work: WriteRequest::Command(command.encode()) }
+            }
             None => CellInput::Read { ticket },
         };
         world.input(node, input);
@@ -229,7 +231,8 @@ impl MultiCellSim {
         }
         let lists = self.lists()?;
         let history = std::mem::take(&mut self.history);
-        serializability::check(&history, &lists).map_err(|detail| ("strict serialisability", detail))
+        serializability::check(&history, &lists)
+            .map_err(|detail| ("strict serialisability", detail))
     }
 
     /// Has the first cell delegate a prefix to each of the others.
@@ -242,7 +245,12 @@ impl MultiCellSim {
                     asked = self.now;
                     let name = prefix[..1].to_owned();
                     let new = CellInfo { name, prefix: prefix.into(), ..CellInfo::default() };
-                    self.submit(1, 0, Some(Command::Cells(CellsChange::Add(new))), Requester::Nobody);
+                    self.submit(
+                        1,
+                        0,
+                        Some(Command::Cells(CellsChange::Add(new))),
+                        Requester::Nobody,
+                    );
                 }
                 self.run_slice(false)?;
             }
@@ -299,11 +307,17 @@ impl MultiCellSim {
             }
             Requester::Client(client, life, place) if self.clients[client].incarnation == life => {
                 let response = match result {
-                    Ok(CellReply::Applied { outcome, .. }) => CellResponse::Applied(ProposalResult::Applied(outcome)),
+                    Ok(CellReply::Applied { outcome, .. }) => {
+                        CellResponse::Applied(ProposalResult::Applied(outcome))
+                    }
                     Ok(CellReply::ReadReady) => self.read_keys(cell, client)?,
                     Ok(CellReply::Done) => CellResponse::Retry,
-                    Err(RequestFailure::State(why)) => CellResponse::Applied(ProposalResult::Rejected(why)),
-                    Err(RequestFailure::Rejected(_) | RequestFailure::TimedOut) => CellResponse::Applied(ProposalResult::Lost),
+                    Err(RequestFailure::State(why)) => {
+                        CellResponse::Applied(ProposalResult::Rejected(why))
+                    }
+                    Err(RequestFailure::Rejected(_) | RequestFailure::TimedOut) => {
+                        CellResponse::Applied(ProposalResult::Lost)
+                    }
                     Err(RequestFailure::Unknown) => CellResponse::Applied(ProposalResult::Unknown),
                 };
                 let responses = &mut self.clients[client].responses;
@@ -325,7 +339,9 @@ impl MultiCellSim {
         let Client { machine, state, .. } = &self.clients[client];
         let ClientState::Reading(plan, _) = state else { return Ok(CellResponse::Retry) };
         let part = &plan.parts[&cell];
-        let Some(published) = self.published(cell, *machine) else { return Ok(CellResponse::Retry) };
+        let Some(published) = self.published(cell, *machine) else {
+            return Ok(CellResponse::Retry);
+        };
         if published.prepared_txns().blocks_txn(part) {
             return Ok(CellResponse::Retry);
         }
@@ -452,10 +468,11 @@ impl MultiCellSim {
             ClientState::Reading(..) if late => {}
             ClientState::Reading(plan, first) => {
                 let cells = plan.parts.keys().copied();
-                let seen = cells.clone().zip(response).filter_map(|(cell, response)| match response {
-                    CellResponse::Read(seen) => Some((cell, seen)),
-                    _ => None,
-                });
+                let seen =
+                    cells.clone().zip(response).filter_map(|(cell, response)| match response {
+                        CellResponse::Read(seen) => Some((cell, seen)),
+                        _ => None,
+                    });
                 let seen: BTreeMap<u32, CellRead> = seen.collect();
                 let whole = seen.len() == plan.parts.len();
                 if let Some(first) = first.as_ref().filter(|_| whole)
@@ -485,7 +502,9 @@ impl MultiCellSim {
                 Some(CellResponse::Applied(ProposalResult::Rejected(why))) => {
                     self.record_outcome(client, Err(TxnFailure::Rejected(why)));
                 }
-                Some(CellResponse::Applied(ProposalResult::Lost)) => self.record_outcome(client, Err(TxnFailure::TimedOut)),
+                Some(CellResponse::Applied(ProposalResult::Lost)) => {
+                    self.record_outcome(client, Err(TxnFailure::TimedOut))
+                }
                 Some(_) => self.record_outcome(client, Err(TxnFailure::Unknown)),
             },
             ClientState::Coordinating(mut driver) => {

@@ -2,8 +2,8 @@
 
 use crate::check::linearizability;
 use crate::invariants::oracle::RuleViolation;
-use crate::trace::Tracer;
 use crate::scenario::Scenario;
+use crate::trace::Tracer;
 use crate::world::World;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -57,8 +57,10 @@ pub fn run(scenario: &Scenario) -> Report {
 /// Runs a scenario with tracing. Also returns one line per event and an SVG space-time diagram of
 /// the given interval (simulated ms, at least 1 ms long).
 pub fn run_traced(scenario: &Scenario, from_ms: u64, to_ms: u64) -> (Report, Vec<String>, String) {
-    let (report, tracer) =
-        run_with(scenario, Tracer::for_interval(from_ms.saturating_mul(1_000), to_ms.saturating_mul(1_000)));
+    let (report, tracer) = run_with(
+        scenario,
+        Tracer::for_interval(from_ms.saturating_mul(1_000), to_ms.saturating_mul(1_000)),
+    );
     let svg = tracer.svg(scenario.nodes as usize);
     (report, tracer.into_lines(), svg)
 }
@@ -122,9 +124,13 @@ fn run_phases(world: &mut World) -> Result<(), RuleViolation> {
 /// the goal is to find starved clients, and without faults the others reveal little.
 fn check_liveness(world: &mut World, what: &'static str) -> Result<(), RuleViolation> {
     let end = world.now + QUIESCE_US;
-    let clients: Vec<u64> = world.clients.iter().map(|c| c.answered + REQUESTS_AFTER_FAULTS).collect();
-    let filers: Vec<(u64, u64)> =
-        world.file_clients.iter().map(|f| (f.answered + REQUESTS_AFTER_FAULTS, f.written + REQUESTS_AFTER_FAULTS)).collect();
+    let clients: Vec<u64> =
+        world.clients.iter().map(|c| c.answered + REQUESTS_AFTER_FAULTS).collect();
+    let filers: Vec<(u64, u64)> = world
+        .file_clients
+        .iter()
+        .map(|f| (f.answered + REQUESTS_AFTER_FAULTS, f.written + REQUESTS_AFTER_FAULTS))
+        .collect();
     let short = world.scenario.is_short();
     loop {
         let mut all = true;

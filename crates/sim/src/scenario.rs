@@ -186,7 +186,9 @@ impl Scenario {
         faults.0.remove(&Fault::OldCopy);
         // Enabled only for some seeds, to keep regression seeds reproducible.
         if !matches!(seed % 11, 1 | 7 | 10) {
-            faults.0.retain(|f| !matches!(f, Fault::StateRot | Fault::MisdirectedWrite | Fault::Upgrade));
+            faults.0.retain(|f| {
+                !matches!(f, Fault::StateRot | Fault::MisdirectedWrite | Fault::Upgrade)
+            });
         }
         if !uses_newer_faults(seed) {
             faults.0.retain(|f| *f < Fault::Close);
@@ -212,7 +214,17 @@ impl Scenario {
             (clients, ms) = (rng.between(2, 4), [2_500, 4_000, 6_000][rng.below(3) as usize]);
         }
         let writers = if seed >= SHORT_FROM && seed % 16 == 5 { 3 } else { 0 };
-        Scenario { protocol, nodes, seed, faults, clients, file_clients, writers, ms, skipped_faults }
+        Scenario {
+            protocol,
+            nodes,
+            seed,
+            faults,
+            clients,
+            file_clients,
+            writers,
+            ms,
+            skipped_faults,
+        }
     }
 
     /// Returns whether this is a short run. Only short runs have the membership fault and twin

@@ -1,9 +1,9 @@
 //! Shrinks a failing scenario while it still violates the same rule: fewer machines, clients, fault
 //! kinds and scheduled faults, and less time.
 
+use crate::faults::schedule::draw;
 use crate::run::{Violation, run};
 use crate::scenario::{Faults, Scenario};
-use crate::faults::schedule::draw;
 
 /// Returns the smallest failing scenario found within `budget` runs, with its violation.
 pub fn shrink(scenario: &Scenario, budget: usize) -> Option<(Scenario, Violation)> {

@@ -1,22 +1,22 @@
 //! The event loop: processes one event at a time, in simulated time order.
 
-use crate::clients::kv::Client;
-use crate::clients::file::FileClient;
-use crate::machine::{Clock, JournalJob, Machine, StartError, READ_US_MAX, Process};
-use crate::network::Network;
-use crate::invariants::oracle::{RuleViolation, Oracle};
-use crate::trace::Tracer;
-use crate::scenario::{Fault, Scenario};
-use crate::faults::schedule::{FaultAction, draw};
-use crate::clients::watch::Watcher;
 use crate::clients::auth::Writer;
+use crate::clients::file::FileClient;
+use crate::clients::kv::Client;
+use crate::clients::watch::Watcher;
+use crate::faults::schedule::{FaultAction, draw};
+use crate::invariants::oracle::{Oracle, RuleViolation};
+use crate::machine::{Clock, JournalJob, Machine, Process, READ_US_MAX, StartError};
+use crate::network::Network;
+use crate::scenario::{Fault, Scenario};
+use crate::trace::Tracer;
 use bytes::Bytes;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap};
 use synod_base::{NodeId, Rng};
-use synod_cell::{CellEvent, CellInput, CellOutput, RequestFailure, PeerMessage, CellReply};
 use synod_consensus::Role;
-use synod_mvcc::KeyRange;
+use synod_kv_replica::{CellEvent, CellInput, CellOutput, CellReply, PeerMessage, RequestFailure};
+use synod_kv_state::KeyRange;
 
 const TICK_US: u64 = 5_000;
 /// Delay from an input's arrival to the turn that processes it, in µs.
@@ -424,7 +424,9 @@ impl World {
                 self.schedule_in(took, Event::JournalRead { node, life });
             }
             CellOutput::Send { to, message } => self.send(node, to, &message),
-            CellOutput::Respond { ticket, result } => self.dispatch_response(node, ticket, result)?,
+            CellOutput::Respond { ticket, result } => {
+                self.dispatch_response(node, ticket, result)?
+            }
             CellOutput::Revisions(revisions) => {
                 let (id, hash) = (up.id, up.milestone_hash(&revisions)?);
                 self.oracle.check_revisions(id, &revisions)?;
@@ -436,8 +438,9 @@ impl World {
             CellOutput::StateReplaced => self.reset_hub(node),
             CellOutput::SyncState { index } => {
                 let Some(state) = up.cell.state() else { return Ok(()) };
-                up.syncing = Some((index, synod_mvcc::Store::syncer(state.store())));
-                let (life, took) = (self.machines[node].incarnation, 2_000 + self.rng.below(30_000));
+                up.syncing = Some((index, synod_kv_state::Store::syncer(state.store())));
+                let (life, took) =
+                    (self.machines[node].incarnation, 2_000 + self.rng.below(30_000));
                 self.schedule_in(took, Event::Synced { node, life });
             }
             CellOutput::BackgroundApply => {
@@ -484,7 +487,10 @@ impl World {
         if self.crash_odds > 0 && is_decision(event) && self.rng.one_in(self.crash_odds) {
             // Some of its outgoing messages still leave; the rest die with the process.
             let wait = self.rng.below(1_500);
-            self.schedule_in(wait, Event::CrashOnDecision { node, life: self.machines[node].incarnation });
+            self.schedule_in(
+                wait,
+                Event::CrashOnDecision { node, life: self.machines[node].incarnation },
+            );
         }
         Ok(())
     }

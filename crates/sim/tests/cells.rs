@@ -34,7 +34,7 @@ fn cross_shard_transactions_are_strictly_serializable() {
 }
 
 /// Needs `--features planted`. Bugs in the commit protocol's own steps are covered by
-/// `crates/txn/tests`.
+/// `crates/kv-twophase/tests`.
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {

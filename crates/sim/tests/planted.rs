@@ -107,7 +107,10 @@ const UNDER: &[(&str, &[Fault])] = &[
     ("paxos: a value of a lower ballot is proposed again", LOST_WITH_THE_LEADER),
     ("paxos: a hole is not filled", LOST_WITH_THE_LEADER),
     // A member crashes just after promising an epoch, while others are electing a leader.
-    ("zab: accepted epoch is not persisted", &[Fault::CrashOnDecision, Fault::Blackout, Fault::Cut]),
+    (
+        "zab: accepted epoch is not persisted",
+        &[Fault::CrashOnDecision, Fault::Blackout, Fault::Cut],
+    ),
     (
         "member: what it forgot is not noticed",
         &[Fault::OldCopy, Fault::Cut, Fault::Crash, Fault::Blackout],

@@ -98,8 +98,7 @@ const TIPS: [(&[&str], &str); 11] = [
 pub fn with_tip(mut error: clap::Error) -> clap::Error {
     let unknown = [ContextKind::InvalidSubcommand, ContextKind::InvalidArg];
     let arg = unknown.into_iter().find_map(|kind| error.get(kind)).map(ToString::to_string);
-    let is_meant =
-        |(args, _): &(&[&str], &str)| arg.as_deref().is_some_and(|w| args.contains(&w));
+    let is_meant = |(args, _): &(&[&str], &str)| arg.as_deref().is_some_and(|w| args.contains(&w));
     let usage = error.get(ContextKind::Usage).map(ToString::to_string).unwrap_or_default();
     let is_program = arg.as_deref().is_some_and(|arg| !arg.starts_with('-'))
         && WITH_PROGRAM.iter().any(|names| usage.contains(&format!(" {} ", names.join(" "))));

@@ -36,7 +36,6 @@ fn disable_huge_pages() {
 use clap::{CommandFactory, Parser, Subcommand};
 use std::collections::BTreeSet;
 use std::process::ExitCode;
-use synod_agent::{access, note};
 use synod_bench::BenchArgs;
 use synod_cli::{
     certificate, client, config, hadoop, job, journal, manual, mapreduce, object, series, sim,
@@ -44,6 +43,7 @@ use synod_cli::{
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
+use synod_supervisor::{access, note};
 
 /// Coordination of distributed systems in one binary.
 #[derive(Parser)]
@@ -151,7 +151,8 @@ fn main() -> ExitCode {
     set_purge_delay();
     #[cfg(target_os = "linux")]
     disable_huge_pages();
-    let message = cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
+    let message =
+        cli_compat::normalize_args(hadoop::expand_alias(std::env::args_os()), Cli::command);
     let command = match access::parse::<Cli>(message, cli_compat::with_tip) {
         Ok(cli) => cli.command,
         Err(e) => {

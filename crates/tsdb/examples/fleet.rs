@@ -7,8 +7,11 @@ use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher, Sample};
-use synod_tsdb::{BlockSet, LogBuffer, Head, Limits, OsFileSystem, SeriesId, SeriesLog, ChunkSpiller, AppendOutcome};
-use synod_wal::{MemDisk, JournalOptions};
+use synod_tsdb::{
+    AppendOutcome, BlockSet, ChunkSpiller, Head, Limits, LogBuffer, OsFileSystem, SeriesId,
+    SeriesLog,
+};
+use synod_wal::{JournalOptions, MemDisk};
 
 const SERIES: usize = 100;
 const EVERY: i64 = 15_000;
@@ -248,7 +251,8 @@ fn all_busy() -> Duration {
 
 /// What a block takes.
 fn cut(head: &RwLock<Head>, dir: &Path, fleet: &Fleet, rounds: usize) {
-    let blocks = BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a folder");
+    let blocks =
+        BlockSet::open(dir, Arc::new(OsFileSystem), 1, Box::new(|_| {})).expect("a folder");
     // So late that a block is due.
     let late = Sample { at: BEGIN + rounds as i64 * EVERY + 4 * 3_600_000, value: 1.0 };
     head.write().expect("no panic").append(fleet.ids[0], late).expect("in order");

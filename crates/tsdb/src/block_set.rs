@@ -7,13 +7,13 @@ pub(crate) mod pack;
 use crate::block::Block;
 use crate::block::bytes::BlockError;
 use crate::block::meta::BlockId;
-use crate::block::write::{DELETING_SUFFIX, FileSystem, CREATING_SUFFIX, BlockDest};
+use crate::block::write::{BlockDest, CREATING_SUFFIX, DELETING_SUFFIX, FileSystem};
 use crate::compact::{self, CompactionError};
 use crate::cut::HeadCut;
 use crate::head::Head;
-use crate::out_of_order::sort_dedup;
-use crate::limits::Limits;
 use crate::head_histograms;
+use crate::limits::Limits;
+use crate::out_of_order::sort_dedup;
 use std::collections::{BTreeSet, HashMap};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -151,7 +151,9 @@ impl BlockSet {
     /// Moves a corrupt block aside. A block with a possibly transient error stays in place.
     fn handle_unreadable(&self, path: &Path, error: &BlockError) {
         match error {
-            BlockError::Io(e) if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => {
+            BlockError::Io(e)
+                if !matches!(e.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) =>
+            {
                 (self.on_event)(BlockEvent::Unreadable(path.to_owned(), error.to_string()));
             }
             _ => {
@@ -169,7 +171,9 @@ impl BlockSet {
         let known = self.all().iter().any(|b| Arc::ptr_eq(b, block));
         let lost = match error {
             BlockError::Damaged(_) => true,
-            BlockError::Io(e) => e.kind() == ErrorKind::UnexpectedEof || e.raw_os_error() == Some(EIO),
+            BlockError::Io(e) => {
+                e.kind() == ErrorKind::UnexpectedEof || e.raw_os_error() == Some(EIO)
+            }
             _ => false,
         };
         if known && lost {
@@ -321,7 +325,8 @@ impl BlockSet {
             let found = block.select(matchers, from, to, &mut max);
             parts.push(found.map_err(|error| self.query_error(block, &error))?);
             if block.has_unknown_chunks() {
-                let mut known = self.reported_unknown.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut known =
+                    self.reported_unknown.lock().unwrap_or_else(PoisonError::into_inner);
                 if known.insert(block.dir().to_owned()) {
                     (self.on_event)(BlockEvent::UnknownChunks(block.dir().to_owned()));
                 }
@@ -429,7 +434,8 @@ pub fn merge_series(parts: Vec<Vec<Series>>) -> Vec<Series> {
     for series in &mut all {
         series.samples = sort_dedup(std::mem::take(&mut series.samples));
         if !series.histograms.is_empty() {
-            series.histograms = head_histograms::sort_dedup_histograms(std::mem::take(&mut series.histograms));
+            series.histograms =
+                head_histograms::sort_dedup_histograms(std::mem::take(&mut series.histograms));
         }
     }
     all

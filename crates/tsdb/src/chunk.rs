@@ -2,7 +2,7 @@
 //! VLDB'15, section 4.1). The encoding is that of Prometheus's XOR chunks, so chunks go into blocks
 //! unchanged.
 
-use crate::bits::{BitWriter, BitReader, XorState};
+use crate::bits::{BitReader, BitWriter, XorState};
 use synod_promql::Sample;
 
 /// An open chunk. The sample count in the first two bytes is filled in only when the data is

@@ -3,8 +3,8 @@
 
 use crate::block::bytes::BlockError;
 use crate::block::index::SeriesEntry;
-use crate::block::meta::{Compaction, BlockMeta, ParentBlock};
-use crate::block::write::{BlockWriter, ChunkData, BlockDest};
+use crate::block::meta::{BlockMeta, Compaction, ParentBlock};
+use crate::block::write::{BlockDest, BlockWriter, ChunkData};
 use crate::block::{Block, SeriesCursor, merge_chunks, merge_symbols};
 use crate::limits::Limits;
 use std::path::PathBuf;
@@ -98,7 +98,9 @@ impl MergeCursor<'_> {
             Some((number, entry)) => {
                 let labels = entry.labels.iter().map(|(n, v)| Some((of(*n)?, of(*v)?)));
                 let Some(labels) = labels.collect::<Option<Vec<_>>>() else {
-                    return Err(BlockError::Damaged(format!("series {number} has unknown symbols")));
+                    return Err(BlockError::Damaged(format!(
+                        "series {number} has unknown symbols"
+                    )));
                 };
                 if *before >= *labels {
                     return Err(BlockError::Damaged(format!("series {number} is not in order")));
@@ -112,12 +114,17 @@ impl MergeCursor<'_> {
 
 /// Merges `blocks` into a new block. For duplicate timestamps the first block wins. Returns the new
 /// directory, or `None` if all samples were deleted.
-pub(crate) fn merge(blocks: &[Arc<Block>], dest: BlockDest<'_>) -> Result<Option<PathBuf>, CompactionError> {
-    let symbols = merge_symbols(blocks).map_err(|(number, error)| CompactionError::Block(number, error))?;
+pub(crate) fn merge(
+    blocks: &[Arc<Block>],
+    dest: BlockDest<'_>,
+) -> Result<Option<PathBuf>, CompactionError> {
+    let symbols =
+        merge_symbols(blocks).map_err(|(number, error)| CompactionError::Block(number, error))?;
     let mut all = Vec::new();
     for (number, (block, symbols)) in blocks.iter().zip(symbols.mappings).enumerate() {
         let broken = |error| CompactionError::Block(number, error);
-        let mut next = MergeCursor { contents: block.contents().map_err(broken)?, symbols, series: None };
+        let mut next =
+            MergeCursor { contents: block.contents().map_err(broken)?, symbols, series: None };
         next.advance(&[]).map_err(broken)?;
         all.push(next);
     }
@@ -147,8 +154,11 @@ fn merged_history(metas: &[&BlockMeta]) -> Compaction {
         metas.iter().flat_map(|m| &m.compaction.sources).cloned().collect();
     sources.sort();
     sources.dedup();
-    let parent =
-        |m: &&BlockMeta| ParentBlock { ulid: m.ulid.clone(), min_time: m.min_time, max_time: m.max_time };
+    let parent = |m: &&BlockMeta| ParentBlock {
+        ulid: m.ulid.clone(),
+        min_time: m.min_time,
+        max_time: m.max_time,
+    };
     let level = metas.iter().map(|m| m.compaction.level).max().unwrap_or(0) + 1;
     Compaction { level, sources, parents: metas.iter().map(parent).collect() }
 }

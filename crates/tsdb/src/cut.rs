@@ -4,10 +4,10 @@
 use crate::block::bytes::{BlockError, damaged};
 use crate::block::chunks::XOR;
 use crate::block::meta::Compaction;
-use crate::block::write::{BlockWriter, ChunkData, BlockDest};
-use crate::block::{merge_chunks, encode_floats};
-use crate::head::{MemSeries, Head, SeriesId};
-use crate::head_chunk::{SeriesSnapshot, HeadChunk};
+use crate::block::write::{BlockDest, BlockWriter, ChunkData};
+use crate::block::{encode_floats, merge_chunks};
+use crate::head::{Head, MemSeries, SeriesId};
+use crate::head_chunk::{HeadChunk, SeriesSnapshot};
 use crate::index::PairId;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;

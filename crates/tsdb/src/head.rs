@@ -2,11 +2,11 @@
 
 use crate::block::bytes::BlockError;
 use crate::chunk::Chunk;
-use crate::head_chunk::{SeriesSnapshot, HeadChunk};
-use crate::index::{HeadIndex, PairId};
-use crate::out_of_order::OutOfOrderSamples;
-use crate::limits::{Limits, AppendError};
+use crate::head_chunk::{HeadChunk, SeriesSnapshot};
 use crate::head_histograms::HistogramSeries;
+use crate::index::{HeadIndex, PairId};
+use crate::limits::{AppendError, Limits};
+use crate::out_of_order::OutOfOrderSamples;
 use crate::spill::ChunkPosition;
 use hashbrown::{DefaultHashBuilder, HashTable};
 use std::collections::BTreeSet;
@@ -252,8 +252,10 @@ impl Head {
     /// Appends a sample.
     pub fn append(&mut self, id: SeriesId, sample: Sample) -> Result<AppendOutcome, AppendError> {
         let bound = self.min_valid_time();
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
-        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
+        let slot =
+            self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+        let entry =
+            slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
         if entry.native.is_some() {
             self.chunk_bytes -= entry.prepare_float(sample.at)?;
         }
@@ -268,7 +270,8 @@ impl Head {
             }
             if sample.at < bound || before.is_some() {
                 let in_bounds = sample.at >= bound;
-                let reason = if in_bounds { AppendError::OutOfOrder } else { AppendError::OutOfBounds };
+                let reason =
+                    if in_bounds { AppendError::OutOfOrder } else { AppendError::OutOfBounds };
                 return self.append_late(id, sample, reason);
             }
             self.chunks += 1;
@@ -333,9 +336,15 @@ impl Head {
     }
 
     /// Appends an out-of-order sample without checking the window.
-    pub(crate) fn put_late(&mut self, id: SeriesId, sample: Sample) -> Result<AppendOutcome, AppendError> {
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
-        let entry = slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
+    pub(crate) fn put_late(
+        &mut self,
+        id: SeriesId,
+        sample: Sample,
+    ) -> Result<AppendOutcome, AppendError> {
+        let slot =
+            self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+        let entry =
+            slot.and_then(|slot| slot.entry.as_deref_mut()).ok_or(AppendError::SeriesGone)?;
         self.newest = self.newest.max(sample.at);
         let late = entry.out_of_order.get_or_insert_default();
         let before = late.bytes();
@@ -345,7 +354,8 @@ impl Head {
     }
 
     pub(crate) fn entry_mut(&mut self, id: SeriesId) -> Option<&mut MemSeries> {
-        let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+        let slot =
+            self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
         slot.and_then(|slot| slot.entry.as_deref_mut())
     }
 
@@ -391,13 +401,23 @@ impl Head {
     }
 
     /// Copies the data of a series in `from..=to`.
-    pub(crate) fn copy(&self, id: SeriesId, from: i64, to: i64) -> Result<Option<SeriesSnapshot>, BlockError> {
+    pub(crate) fn copy(
+        &self,
+        id: SeriesId,
+        from: i64,
+        to: i64,
+    ) -> Result<Option<SeriesSnapshot>, BlockError> {
         self.entry(id).map(|entry| entry.copy(from, to)).transpose()
     }
 
     /// Returns the matching series with their samples in `from..=to`. For a shared head, use
     /// [`crate::select`].
-    pub fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, BlockError> {
+    pub fn select(
+        &self,
+        matchers: &[Matcher],
+        from: i64,
+        to: i64,
+    ) -> Result<Vec<Series>, BlockError> {
         let mut found = Vec::new();
         for (_, entry) in self.matching(matchers) {
             let series = entry.copy(from, to)?.into_series(from, to, usize::MAX)?;
@@ -466,13 +486,21 @@ impl Head {
         for number in slots.start.min(end)..end {
             let slot = &mut self.slots[number];
             if let Some(entry) = slot.entry.as_deref_mut() {
-                visitor(SeriesId { slot: number as u32, generation: slot.generation }, entry, &self.index);
+                visitor(
+                    SeriesId { slot: number as u32, generation: slot.generation },
+                    entry,
+                    &self.index,
+                );
             }
         }
     }
 
     /// Calls `take` for each series in `slots`.
-    pub(crate) fn for_each_series(&self, slots: Range<usize>, mut visit: impl FnMut(SeriesId, &MemSeries)) {
+    pub(crate) fn for_each_series(
+        &self,
+        slots: Range<usize>,
+        mut visit: impl FnMut(SeriesId, &MemSeries),
+    ) {
         let end = slots.end.min(self.slots.len());
         for number in slots.start.min(end)..end {
             let slot = &self.slots[number];
@@ -485,7 +513,10 @@ impl Head {
     /// has been spilled.
     pub(crate) fn swap_spilled(&mut self, chunks: &[(SeriesId, ChunkPosition, HeadChunk)]) {
         for (id, place, chunk) in chunks {
-            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+            let slot = self
+                .slots
+                .get_mut(id.slot as usize)
+                .filter(|slot| slot.generation == id.generation);
             let Some(entry) = slot.and_then(|slot| slot.entry.as_deref_mut()) else { continue };
             let place = match *place {
                 ChunkPosition::Sealed(place) => place,
@@ -546,7 +577,10 @@ impl Head {
     pub fn release(&mut self, ids: &[SeriesId]) -> Vec<SeriesId> {
         let (mut removed, mut pairs, mut dropped) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         for id in ids {
-            let slot = self.slots.get_mut(id.slot as usize).filter(|slot| slot.generation == id.generation);
+            let slot = self
+                .slots
+                .get_mut(id.slot as usize)
+                .filter(|slot| slot.generation == id.generation);
             let Some(slot) = slot else { continue };
             let Some(entry) = slot.entry.as_deref().filter(|entry| entry.is_empty()) else {
                 continue;

@@ -2,10 +2,10 @@
 
 use crate::block::bytes::BlockError;
 use crate::chunk::{SealedChunk, for_each_sample};
-use crate::spill_format::{self, SpillRecord};
 use crate::head::Head;
-use crate::out_of_order::sort_dedup;
 use crate::head_histograms::{self, EncodedChunk};
+use crate::out_of_order::sort_dedup;
+use crate::spill_format::{self, SpillRecord};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -49,7 +49,8 @@ impl HeadChunk {
     pub fn ends_with(&self, sample: Sample) -> bool {
         let (mut buffer, mut last) = (Vec::new(), None);
         let bytes = self.bytes(&mut buffer);
-        let read = bytes.is_ok_and(|bytes| for_each_sample(bytes, |sample| last = Some(sample)).is_ok());
+        let read =
+            bytes.is_ok_and(|bytes| for_each_sample(bytes, |sample| last = Some(sample)).is_ok());
         let same = |l: Sample| l.at == sample.at && l.value.to_bits() == sample.value.to_bits();
         read && last.is_some_and(same)
     }
@@ -70,7 +71,9 @@ impl HeadChunk {
                 buffer.resize(*len as usize, 0);
                 file.read_exact_at(buffer, u64::from(*at))?;
                 match spill_format::read(buffer) {
-                    Some(SpillRecord::Chunk { data, .. } | SpillRecord::Unrecoverable { data }) => Ok(&buffer[data]),
+                    Some(SpillRecord::Chunk { data, .. } | SpillRecord::Unrecoverable { data }) => {
+                        Ok(&buffer[data])
+                    }
                     _ => Err(io::Error::new(
                         io::ErrorKind::InvalidData,
                         "a chunk of the head in a file is damaged",
@@ -155,7 +158,8 @@ pub fn select(
         let mut copies = Vec::with_capacity(some.len());
         let head = locked();
         for id in some {
-            let (Some(snapshot), Some(labels)) = (head.copy(*id, from, to)?, head.labels(*id)) else {
+            let (Some(snapshot), Some(labels)) = (head.copy(*id, from, to)?, head.labels(*id))
+            else {
                 continue;
             };
             copies.push((labels, snapshot));

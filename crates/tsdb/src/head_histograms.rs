@@ -2,7 +2,7 @@
 //! order, and their chunks stay in memory until they are in a block.
 
 use crate::chunk::{CorruptChunk, SealedChunk};
-use crate::head::{MemSeries, Head, SeriesId, AppendOutcome};
+use crate::head::{AppendOutcome, Head, MemSeries, SeriesId};
 use crate::head_chunk::HeadChunk;
 use crate::histogram_chunk::{DecodedSample, FLOAT, HistogramChunk, INTEGER, for_each_histogram};
 use crate::limits::AppendError;
@@ -149,8 +149,10 @@ impl Head {
         let last = entry.last_at();
         let native = entry.native.get_or_insert_default();
         if last == Some(at) {
-            let same =
-                native.open.as_ref().is_some_and(|c| c.last_at() == at && c.last().same_data(histogram));
+            let same = native
+                .open
+                .as_ref()
+                .is_some_and(|c| c.last_at() == at && c.last().same_data(histogram));
             return if same { Ok(AppendOutcome::Duplicate) } else { Err(AppendError::Duplicate) };
         }
         if at < bound {

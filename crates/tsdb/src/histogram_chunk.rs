@@ -2,11 +2,12 @@
 //! in a chunk share one bucket layout, stored at its start. Integer counts use delta-of-delta
 //! encoding, and float counts use XOR. A counter chunk never contains a reset.
 
-use crate::bits::{BitWriter, BitReader, XorState};
+use crate::bits::{BitReader, BitWriter, XorState};
 use crate::chunk::{CorruptChunk, SealedChunk};
 use std::sync::Arc;
 use synod_promql::{
-    BUCKETS_MAX, CUSTOM_SCHEMA, Histogram, HistogramSample, ResetHint, SCHEMAS, Sample, BucketSpan, is_stale,
+    BUCKETS_MAX, BucketSpan, CUSTOM_SCHEMA, Histogram, HistogramSample, ResetHint, SCHEMAS, Sample,
+    is_stale,
 };
 
 /// Encoding number of integer histogram chunks.
@@ -284,7 +285,8 @@ impl Layout {
             return Err(CorruptChunk);
         }
         let schema = read.signed()?;
-        if !(i64::from(*SCHEMAS.start())..=SCHEMA_MAX).contains(&schema) && schema != i64::from(CUSTOM_SCHEMA)
+        if !(i64::from(*SCHEMAS.start())..=SCHEMA_MAX).contains(&schema)
+            && schema != i64::from(CUSTOM_SCHEMA)
         {
             return Ok(None);
         }
@@ -321,7 +323,8 @@ impl Layout {
     }
 
     fn histogram(&self, kind: u8, hint: ResetHint, sum: f64, fields: &[CountEncoder]) -> Histogram {
-        let value = |field: &CountEncoder| if kind == FLOAT { field.value } else { field.last as f64 };
+        let value =
+            |field: &CountEncoder| if kind == FLOAT { field.value } else { field.last as f64 };
         let buckets = |indices: &[i32], fields: &[CountEncoder]| -> Vec<(i32, f64)> {
             let mut count = 0.0;
             let each = indices.iter().zip(fields).map(|(index, field)| {
@@ -387,7 +390,11 @@ pub(crate) enum DecodedSample {
 }
 
 /// Calls `take` with each sample of an encoded chunk. Returns whether the schema is known.
-pub(crate) fn for_each_histogram(kind: u8, data: &[u8], mut visit: impl FnMut(DecodedSample)) -> Result<bool, CorruptChunk> {
+pub(crate) fn for_each_histogram(
+    kind: u8,
+    data: &[u8],
+    mut visit: impl FnMut(DecodedSample),
+) -> Result<bool, CorruptChunk> {
     let count = crate::chunk::count(data);
     if data.len() < HEADER_LEN {
         return Err(CorruptChunk);
@@ -399,7 +406,8 @@ pub(crate) fn for_each_histogram(kind: u8, data: &[u8], mut visit: impl FnMut(De
     let mut read = BitReader::at(data, HEADER_LEN);
     let Some(layout) = Layout::get(&mut read)? else { return Ok(false) };
     let mut at = read.signed()?;
-    let mut fields = vec![CountEncoder::default(); 2 + layout.positive.len() + layout.negative.len()];
+    let mut fields =
+        vec![CountEncoder::default(); 2 + layout.positive.len() + layout.negative.len()];
     let (mut sum, mut window, mut delta) = (0.0, XorState::default(), 0i64);
     for number in 0..count {
         if number > 0 {

@@ -61,7 +61,12 @@ impl OutOfOrderSamples {
     }
 
     /// Appends the current cut's samples in `from..to` to `out`.
-    pub fn cut_samples(&self, from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
+    pub fn cut_samples(
+        &self,
+        from: i64,
+        to: i64,
+        out: &mut Vec<Sample>,
+    ) -> Result<(), CorruptChunk> {
         read_range(&self.chunks[..self.cut], from, to - 1, out)
     }
 
@@ -107,7 +112,12 @@ impl OutOfOrderSamples {
     }
 }
 
-fn read_range(chunks: &[SealedChunk], from: i64, to: i64, out: &mut Vec<Sample>) -> Result<(), CorruptChunk> {
+fn read_range(
+    chunks: &[SealedChunk],
+    from: i64,
+    to: i64,
+    out: &mut Vec<Sample>,
+) -> Result<(), CorruptChunk> {
     for chunk in chunks.iter().filter(|c| c.first <= to && c.last >= from) {
         for_each_sample(&chunk.data, |sample| {
             if (from..=to).contains(&sample.at) {

@@ -4,13 +4,13 @@
 //!
 //! **Invariants**: each series belongs to one appender, which receives its samples in order.
 
-use crate::spill_recovery::{Coverage, SpillIndex};
 use crate::head::{Head, SeriesId};
-use crate::limits::Limits;
-use crate::wal::{HISTOGRAMS, OUT_OF_ORDER, ReplayStats, SAMPLES, SERIES};
 use crate::head_histograms;
+use crate::limits::Limits;
 use crate::spill::ChunkSpiller;
+use crate::spill_recovery::{Coverage, SpillIndex};
 use crate::varint::{bits, unzigzag, varint};
+use crate::wal::{HISTOGRAMS, OUT_OF_ORDER, ReplayStats, SAMPLES, SERIES};
 use bytes::Bytes;
 use std::num::NonZero;
 use std::ops::Range;
@@ -63,7 +63,8 @@ impl Appender<'_> {
 
     fn flush(&mut self) {
         let histograms = std::mem::take(&mut self.pending.histograms);
-        let samples = std::mem::replace(&mut self.pending.samples, Vec::with_capacity(BATCH_SAMPLES));
+        let samples =
+            std::mem::replace(&mut self.pending.samples, Vec::with_capacity(BATCH_SAMPLES));
         // If the thread has exited, its panic is propagated on join.
         let _ = self.batches.send(ReplayBatch { late: self.pending.late, samples, histograms });
     }
@@ -134,9 +135,19 @@ pub(crate) fn replay<R>(
         };
         let appenders = (0..count).map(start).collect();
         let (newest, recovered) = (head.newest(), ReplayStats::default());
-        let (series_ids, definitions, text, coverage) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
-        let mut replay =
-            Replay { head, spill_index, series_ids, definitions, text, coverage, appenders, newest, recovered };
+        let (series_ids, definitions, text, coverage) =
+            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut replay = Replay {
+            head,
+            spill_index,
+            series_ids,
+            definitions,
+            text,
+            coverage,
+            appenders,
+            newest,
+            recovered,
+        };
         let done = run(&mut replay);
         (done, replay.finish())
     })

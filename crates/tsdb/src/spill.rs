@@ -7,10 +7,10 @@
 //! - Each run writes only to its own files.
 //! - The log still has everything in the files, so they may be lost or corrupted between runs.
 
-use crate::spill_format::{BODY_MAX, MAGIC, put_chunk, put_series};
-use crate::spill_recovery::{SpillIndex, PriorFile, file_name};
 use crate::head::{Head, SeriesId};
 use crate::head_chunk::HeadChunk;
+use crate::spill_format::{BODY_MAX, MAGIC, put_chunk, put_series};
+use crate::spill_recovery::{PriorFile, SpillIndex, file_name};
 use std::collections::btree_map::Entry::{Occupied, Vacant};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -129,7 +129,8 @@ impl ChunkSpiller {
         for some in spilled.chunks(SCAN_BATCH) {
             head.write().unwrap_or_else(PoisonError::into_inner).swap_spilled(some);
         }
-        let full = spilled.iter().filter(|(_, position, _)| matches!(position, ChunkPosition::Sealed(_)));
+        let full =
+            spilled.iter().filter(|(_, position, _)| matches!(position, ChunkPosition::Sealed(_)));
         done.map(|()| full.count())
     }
 
@@ -151,7 +152,11 @@ impl ChunkSpiller {
 
     /// Returns the series whose labels still need writing: those of `moving`, and those deferred
     /// earlier.
-    fn missing_labels(&mut self, head: &Head, pending: &[PendingChunk]) -> Vec<(i64, SeriesId, Labels)> {
+    fn missing_labels(
+        &mut self,
+        head: &Head,
+        pending: &[PendingChunk],
+    ) -> Vec<(i64, SeriesId, Labels)> {
         let range = head.limits().block_range;
         let waiting = self.files.iter_mut().flat_map(|(begin, file)| {
             std::mem::take(&mut file.unnamed).into_iter().map(|id| (*begin, id))
@@ -184,7 +189,12 @@ impl ChunkSpiller {
         done
     }
 
-    fn write(&mut self, pending: Vec<PendingChunk>, range: i64, spilled: &mut SpilledChunks) -> io::Result<()> {
+    fn write(
+        &mut self,
+        pending: Vec<PendingChunk>,
+        range: i64,
+        spilled: &mut SpilledChunks,
+    ) -> io::Result<()> {
         let mut by_file = BTreeMap::<i64, Vec<PendingChunk>>::new();
         for one in pending {
             by_file.entry(block_start(one.chunk.first, range)).or_default().push(one);
@@ -209,7 +219,8 @@ impl ChunkSpiller {
                 if !file.has_labels(one.id) {
                     file.unnamed.push(one.id);
                 }
-                let chunk = HeadChunk::spilled(one.chunk.first, one.chunk.last, &file.file, position);
+                let chunk =
+                    HeadChunk::spilled(one.chunk.first, one.chunk.last, &file.file, position);
                 spilled.push((one.id, one.position, chunk));
             }
         }
@@ -237,7 +248,9 @@ impl ChunkSpiller {
     pub fn delete_before(&mut self, floor: i64, range: i64) {
         let goes = |begin: i64| begin.saturating_add(range) <= floor;
         self.files.extract_if(.., |begin, _| goes(*begin)).for_each(|(_, f)| remove(&f.path));
-        self.prior_files.extract_if(.., |file| goes(file.begin)).for_each(|file| remove(&file.path));
+        self.prior_files
+            .extract_if(.., |file| goes(file.begin))
+            .for_each(|file| remove(&file.path));
     }
 
     /// Returns the total size of the spill files.
@@ -265,7 +278,9 @@ impl SpillFile {
     }
 
     fn has_labels(&self, id: SeriesId) -> bool {
-        self.named.get(id.slot_number() as usize).is_some_and(|run_number| u64::from(*run_number) == id.generation() + 1)
+        self.named
+            .get(id.slot_number() as usize)
+            .is_some_and(|run_number| u64::from(*run_number) == id.generation() + 1)
     }
 
     fn set_named(&mut self, id: SeriesId) {
@@ -299,10 +314,16 @@ fn pending_chunks(head: &Head, slots: std::ops::Range<usize>) -> Vec<PendingChun
                 pending.push(PendingChunk { id, position, chunk, recoverable });
             }
         }
-        let open = entry.open.as_ref().filter(|open| open.unspilled() >= UNSPILLED_MIN && recoverable);
+        let open =
+            entry.open.as_ref().filter(|open| open.unspilled() >= UNSPILLED_MIN && recoverable);
         if let Some(open) = open {
             let chunk = HeadChunk::new(open.first_at(), open.last().at, &open.data());
-            pending.push(PendingChunk { id, position: ChunkPosition::Open(open.len()), chunk, recoverable });
+            pending.push(PendingChunk {
+                id,
+                position: ChunkPosition::Open(open.len()),
+                chunk,
+                recoverable,
+            });
         }
     });
     pending

@@ -134,12 +134,16 @@ mod tests {
         put_labels(&mut text, &labels);
         put_series(&mut out, id, &labels);
         let name = read(&out).expect("whole");
-        assert_eq!(name, SpillRecord::Series { key: (0, 0), labels: out.len() - text.len()..out.len() });
+        assert_eq!(
+            name,
+            SpillRecord::Series { key: (0, 0), labels: out.len() - text.len()..out.len() }
+        );
         assert!(out.ends_with(&text));
         out.clear();
         assert_eq!(put_chunk(&mut out, id, (-5, 1 << 40), b"bytes", true), 0..out.len());
         let data = out.len() - 5..out.len();
-        let chunk = SpillRecord::Chunk { key: (0, 0), first: -5, last: 1 << 40, data: data.clone() };
+        let chunk =
+            SpillRecord::Chunk { key: (0, 0), first: -5, last: 1 << 40, data: data.clone() };
         assert_eq!(read(&out), Some(chunk));
         for bit in 0..out.len() * 8 {
             let mut other = out.clone();

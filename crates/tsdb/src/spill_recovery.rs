@@ -3,8 +3,8 @@
 //! first timestamp and value. After the first mismatch, the rest of the series is replayed from the
 //! log.
 
-use crate::spill_format::{BODY_MAX, SeriesKey, MAGIC, SpillRecord, record_len, read};
 use crate::head_chunk::HeadChunk;
+use crate::spill_format::{BODY_MAX, MAGIC, SeriesKey, SpillRecord, read, record_len};
 use hashbrown::{DefaultHashBuilder, HashMap, HashTable};
 use std::fs::File;
 use std::hash::BuildHasher;
@@ -173,8 +173,10 @@ impl SpillIndex {
                         break;
                     };
                     let len = len as u32;
-                    chunks
-                        .push((key, ChunkLocation { series: 0, first, last, value, file: number, at, len }));
+                    chunks.push((
+                        key,
+                        ChunkLocation { series: 0, first, last, value, file: number, at, len },
+                    ));
                 }
                 Some(SpillRecord::Unrecoverable { .. }) => {}
                 None => break,

@@ -14,12 +14,12 @@
 //! Series are defined again whenever samples enter a new block range. Earlier segments can then be
 //! deleted once their samples are in blocks, because no later record depends on them.
 
-use crate::spill_format::put_labels;
-use crate::spill_recovery::SpillIndex;
 use crate::head::{Head, SeriesId};
 use crate::head_histograms;
 use crate::replay::replay;
 use crate::spill::ChunkSpiller;
+use crate::spill_format::put_labels;
+use crate::spill_recovery::SpillIndex;
 use crate::varint::zigzag;
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -225,7 +225,11 @@ impl<D: Disk> SeriesLog<D> {
 
     /// Reopens the log for writing after a failure. Nothing is replayed, since the head already has
     /// the samples.
-    pub fn reopen(disk: D, options: JournalOptions, newest: i64) -> Result<SeriesLog<D>, JournalError> {
+    pub fn reopen(
+        disk: D,
+        options: JournalOptions,
+        newest: i64,
+    ) -> Result<SeriesLog<D>, JournalError> {
         let (journal, _) = Journal::open_each(disk, 0, options, |_, _| {})?;
         let segments = journal.segments().iter().map(|segment| (*segment, newest)).collect();
         Ok(SeriesLog { journal, segments })

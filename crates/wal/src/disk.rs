@@ -51,7 +51,8 @@ impl MemFile {
     fn persist_sector(&mut self, sector: usize) {
         let from = sector * SECTOR_BYTES;
         let to = (from + SECTOR_BYTES).min(self.cached.len());
-        if let (Some(to), Some(from)) = (self.durable.get_mut(from..to), self.cached.get(from..to)) {
+        if let (Some(to), Some(from)) = (self.durable.get_mut(from..to), self.cached.get(from..to))
+        {
             to.copy_from_slice(from);
         }
     }

@@ -86,7 +86,10 @@ impl SegmentHeader {
         let version = u32_at(b, 8);
         let writer = b[40..40 + WRITER_LEN].try_into().expect("as many bytes");
         if !(VERSION_OLDEST..=VERSION).contains(&version) {
-            return Err(UnknownVersion { version, writer: decode_release(&b[40..40 + WRITER_LEN]) });
+            return Err(UnknownVersion {
+                version,
+                writer: decode_release(&b[40..40 + WRITER_LEN]),
+            });
         }
         if version != VERSION
             && planted("journal: a segment of the older version is taken for an empty one")

@@ -127,7 +127,7 @@ impl ReadPlan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Journal, MemDisk, JournalOptions};
+    use crate::{Journal, JournalOptions, MemDisk};
 
     fn index(spans: &[(u64, u64)]) -> SegmentIndex {
         let mut index = SegmentIndex::default();

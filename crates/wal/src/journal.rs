@@ -3,12 +3,14 @@
 use crate::disk::Disk;
 use crate::error::JournalError;
 use crate::format::{
-    FOOTER_CELL, FOOTER_LEN, SegmentId, Record, SEGMENT_HEADER_LEN, SegmentHeader, VERSION,
+    FOOTER_CELL, FOOTER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader, SegmentId, VERSION,
     VERSION_OLDEST, record_size, this_release,
 };
-use crate::segment_mark::SegmentMark;
 use crate::scan::{SegmentScan, SegmentTail, scan_segment, segment_name, segment_number};
-use crate::sectors::{SECTOR_DATA_BYTES, SECTOR_BYTES, Sectors, capacity, stamp_sectors, physical_offset};
+use crate::sectors::{
+    SECTOR_BYTES, SECTOR_DATA_BYTES, Sectors, capacity, physical_offset, stamp_sectors,
+};
+use crate::segment_mark::SegmentMark;
 use std::io;
 use synod_base::planted;
 
@@ -62,7 +64,10 @@ pub struct Journal<D: Disk> {
     closed: bool,
 }
 
-pub(crate) fn io_error(operation: &'static str, file: &str) -> impl FnOnce(io::Error) -> JournalError {
+pub(crate) fn io_error(
+    operation: &'static str,
+    file: &str,
+) -> impl FnOnce(io::Error) -> JournalError {
     let file = file.to_owned();
     move |source| JournalError::Io { operation, file, source }
 }
@@ -178,7 +183,8 @@ impl<D: Disk> Journal<D> {
             SegmentTail::Torn { offset }
                 if !last && !planted("journal: damage in the middle is cut off as a torn tail") =>
             {
-                let reason = "a batch is missing at the end of a segment that is not the last".into();
+                let reason =
+                    "a batch is missing at the end of a segment that is not the last".into();
                 return Err(JournalError::Corrupt { file, offset: *offset, reason });
             }
             SegmentTail::Torn { offset } => {
@@ -204,7 +210,8 @@ impl<D: Disk> Journal<D> {
         file: String,
     ) -> Result<(), JournalError> {
         if !last || self.mark.has_reached(segment) {
-            let reason = "the header cannot be read, and something behind it was acknowledged".into();
+            let reason =
+                "the header cannot be read, and something behind it was acknowledged".into();
             return Err(JournalError::Corrupt { file, offset: 0, reason });
         }
         let bytes = self.disk.read(&file).map_err(io_error("reading", &file))?;
@@ -272,9 +279,7 @@ impl<D: Disk> Journal<D> {
         let mut at = physical_offset(end);
         if !end.is_multiple_of(SECTOR_DATA_BYTES) {
             stamp_sectors(&mut self.stamped, end, &[], last_batch);
-            self.disk
-                .write_at(file, at as u64, &self.stamped)
-                .map_err(io_error("wiping", file))?;
+            self.disk.write_at(file, at as u64, &self.stamped).map_err(io_error("wiping", file))?;
             at += self.stamped.len();
         }
         let zeros = vec![0; file_bytes.saturating_sub(at).min(1 << 20)];
@@ -388,13 +393,27 @@ impl<D: Disk> Journal<D> {
         }
         let (mut count, mut chain) = (0u32, self.chain);
         for (cell, payload) in records {
-            chain = segment_id.append_record(&mut self.buffer, base, self.next_batch, chain, cell, payload);
+            chain = segment_id.append_record(
+                &mut self.buffer,
+                base,
+                self.next_batch,
+                chain,
+                cell,
+                payload,
+            );
             count += 1;
         }
         let mut footer = [0u8; 8];
         footer[..4].copy_from_slice(&count.to_le_bytes());
         footer[4..].copy_from_slice(&self.chain.to_le_bytes());
-        chain = segment_id.append_record(&mut self.buffer, base, self.next_batch, chain, FOOTER_CELL, &footer);
+        chain = segment_id.append_record(
+            &mut self.buffer,
+            base,
+            self.next_batch,
+            chain,
+            FOOTER_CELL,
+            &footer,
+        );
         let file = segment_name(segment);
         stamp_sectors(&mut self.stamped, self.end, &self.buffer, self.next_batch);
         self.disk

@@ -23,10 +23,10 @@ mod error;
 mod format;
 mod index;
 mod journal;
-mod segment_mark;
 mod retention;
 mod scan;
 mod sectors;
+mod segment_mark;
 #[cfg(test)]
 mod tests;
 
@@ -35,7 +35,7 @@ pub use error::JournalError;
 pub use format::{Record, SEGMENT_HEADER_LEN, UnknownVersion, VERSION, VERSION_OLDEST};
 pub use index::{ReadPlan, SegmentIndex};
 pub use journal::{Journal, JournalOptions, Recovery};
-pub use segment_mark::{MARK_FILE, SegmentMark};
 pub use retention::SegmentRetention;
 pub use scan::{ScannedBatch, SegmentScan, SegmentTail, scan_segment, segment_name};
 pub use sectors::SECTOR_BYTES;
+pub use segment_mark::{MARK_FILE, SegmentMark};

@@ -6,7 +6,7 @@
 //! was not written (`sectors.rs`).
 
 use crate::format::{
-    FOOTER_CELL, SegmentId, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader,
+    FOOTER_CELL, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader, SegmentId,
     UnknownVersion, u32_at, u64_at,
 };
 use crate::sectors::{SECTOR_BYTES, Sectors, physical_offset};
@@ -103,7 +103,9 @@ pub fn scan_segment(file: &[u8]) -> Result<SegmentScan, UnknownVersion> {
     while read_batch(&sectors.data, segment_id, &mut scan) {}
     scan.tail = classify_tail(&sectors, segment_id, &scan);
     let whole = u64::from(header.sectors) * SECTOR_BYTES as u64;
-    if (file.len() as u64) < whole && matches!(scan.tail, SegmentTail::Clean | SegmentTail::Torn { .. }) {
+    if (file.len() as u64) < whole
+        && matches!(scan.tail, SegmentTail::Clean | SegmentTail::Torn { .. })
+    {
         let reason = format!("the file ends here, and was of {whole} bytes");
         scan.tail = SegmentTail::Corrupt { offset: file.len() as u64, reason };
     }
@@ -149,7 +151,10 @@ fn read_batch(bytes: &Bytes, segment_id: SegmentId, scan: &mut SegmentScan) -> b
 /// Classifies the data after the last complete batch.
 fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -> SegmentTail {
     let bytes = &sectors.data;
-    let damaged = |at: usize, reason: String| SegmentTail::Corrupt { offset: physical_offset(at) as u64, reason };
+    let damaged = |at: usize, reason: String| SegmentTail::Corrupt {
+        offset: physical_offset(at) as u64,
+        reason,
+    };
     let mut has_fragments = false;
     let mut at = scan.end;
     while at < bytes.len() {
@@ -168,7 +173,8 @@ fn classify_tail(sectors: &Sectors, segment_id: SegmentId, scan: &SegmentScan) -
         at = raw.next;
     }
     if let Some(at) = first_corruption(sectors, segment_id, scan) {
-        let reason = format!("a record of batch {} was written and cannot be read", scan.next_batch);
+        let reason =
+            format!("a record of batch {} was written and cannot be read", scan.next_batch);
         return damaged(at, reason);
     }
     // Check every sector, not just the first. A leftover sector would look like part of the next

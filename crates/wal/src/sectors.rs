@@ -60,7 +60,11 @@ impl Sectors {
         for sector in file.chunks(SECTOR_BYTES) {
             // A journal never writes a partial trailing sector.
             data.extend_from_slice(&sector[..sector.len().min(SECTOR_DATA_BYTES)]);
-            stamps.push(sector.get(SECTOR_DATA_BYTES..SECTOR_BYTES).map_or(0, |s| crate::format::u32_at(s, 0)));
+            stamps.push(
+                sector
+                    .get(SECTOR_DATA_BYTES..SECTOR_BYTES)
+                    .map_or(0, |s| crate::format::u32_at(s, 0)),
+            );
         }
         Sectors { data: data.into(), stamps }
     }
@@ -73,7 +77,8 @@ impl Sectors {
     /// Returns whether `batch` or its successor wrote every sector in the logical range `from..to`
     /// (at least one sector).
     pub fn all_written(&self, from: usize, to: usize, batch: u64) -> bool {
-        let (first, last) = (from / SECTOR_DATA_BYTES, to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES);
+        let (first, last) =
+            (from / SECTOR_DATA_BYTES, to.max(from + 1).saturating_sub(1) / SECTOR_DATA_BYTES);
         let by = |s: &u32| *s == batch as u32 || *s == (batch + 1) as u32;
         self.stamps.get(first..=last).is_some_and(|all| all.iter().all(by))
     }

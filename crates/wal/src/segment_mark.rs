@@ -40,9 +40,16 @@ impl SegmentMark {
             && bytes.starts_with(MAGIC)
             && crc32c_concat(&[&bytes[..MARK_BYTES - 4]]) == u32_at(bytes, MARK_BYTES - 4);
         if !is_valid {
-            return Err(corruption_error(MARK_FILE.into(), "it does not say what segments there are"));
+            return Err(corruption_error(
+                MARK_FILE.into(),
+                "it does not say what segments there are",
+            ));
         }
-        Ok(SegmentMark { node: u64_at(bytes, 8), first: u64_at(bytes, 16), reached: u64_at(bytes, 24) })
+        Ok(SegmentMark {
+            node: u64_at(bytes, 8),
+            first: u64_at(bytes, 16),
+            reached: u64_at(bytes, 24),
+        })
     }
 
     /// Reads the mark from `disk`, whose files are `names`, and creates it if missing.
@@ -53,12 +60,15 @@ impl SegmentMark {
     ) -> Result<SegmentMark, JournalError> {
         if !names.iter().any(|name| name == MARK_FILE) {
             let temporary = format!("{MARK_FILE}.making");
-            disk.create(&temporary, SECTOR_BYTES as u64).map_err(io_error("creating", &temporary))?;
+            disk.create(&temporary, SECTOR_BYTES as u64)
+                .map_err(io_error("creating", &temporary))?;
             disk.rename(&temporary, MARK_FILE).map_err(io_error("naming", &temporary))?;
             return Ok(SegmentMark { node, first: 0, reached: 0 });
         }
-        let mark =
-            SegmentMark::decode(&disk.read(MARK_FILE).map_err(io_error("reading", MARK_FILE))?, node)?;
+        let mark = SegmentMark::decode(
+            &disk.read(MARK_FILE).map_err(io_error("reading", MARK_FILE))?,
+            node,
+        )?;
         if mark.node != node {
             let reason = format!("the journal of node {:x}, not of {node:x}", mark.node);
             return Err(JournalError::Foreign { file: MARK_FILE.into(), reason });
@@ -89,7 +99,11 @@ impl SegmentMark {
     }
 
     /// Records that `segment` has a durable batch.
-    pub(crate) fn advance(&mut self, disk: &mut impl Disk, segment: u64) -> Result<(), JournalError> {
+    pub(crate) fn advance(
+        &mut self,
+        disk: &mut impl Disk,
+        segment: u64,
+    ) -> Result<(), JournalError> {
         let first = if self.first == 0 { segment } else { self.first };
         self.set(disk, first, self.reached.max(segment))
     }
@@ -127,5 +141,8 @@ fn corruption_error(file: String, what: &str) -> JournalError {
 }
 
 fn missing_segment_error(segment: u64) -> JournalError {
-    corruption_error(segment_name(segment), "the segment is gone, and something in it was acknowledged")
+    corruption_error(
+        segment_name(segment),
+        "the segment is gone, and something in it was acknowledged",
+    )
 }

@@ -1,7 +1,7 @@
 //! Compares server CPU time with an older Synod binary.
 
 use super::servers::Side;
-use super::{build, load, describe_machine, write_section};
+use super::{build, describe_machine, load, write_section};
 use std::path::Path;
 
 /// Pairs of runs for each load.

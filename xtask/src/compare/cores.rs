@@ -21,7 +21,8 @@ pub fn cores(root: &Path, args: &[&str]) -> Result<(), String> {
     if !out.status.success() {
         return Err("benches/cores failed".into());
     }
-    let text = format!("Machine: {}. {}\n", describe_machine(), String::from_utf8_lossy(&out.stdout));
+    let text =
+        format!("Machine: {}. {}\n", describe_machine(), String::from_utf8_lossy(&out.stdout));
     let part = if args.contains(&"--elections") { "bench elections" } else { "bench cores" };
     write_section(&root.join("docs/internals/cores.md"), part, &text)
 }

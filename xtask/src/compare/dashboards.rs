@@ -1,4 +1,4 @@
-//! Compares dashboard queries with Prometheus, using the `dashboards` example of `synod-door-prom`.
+//! Compares dashboard queries with Prometheus, using the `dashboards` example of `synod-monitor`.
 
 use super::{describe_machine, write_section};
 use crate::peers;
@@ -11,7 +11,7 @@ pub fn dashboards(root: &Path) -> Result<(), String> {
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     peers::debian(&dir, "prometheus", "2.42.")?;
     let out = Command::new("cargo")
-        .args(["run", "--profile", "dist", "--locked", "--package", "synod-door-prom"])
+        .args(["run", "--profile", "dist", "--locked", "--package", "synod-monitor"])
         .args(["--example", "dashboards", "--"])
         .arg(dir.join("deb/prometheus/usr/bin/prometheus"))
         .current_dir(root)
@@ -21,6 +21,7 @@ pub fn dashboards(root: &Path) -> Result<(), String> {
     if !out.status.success() {
         return Err("the example dashboards failed".into());
     }
-    let text = format!("Machine: {}.\n\n{}", describe_machine(), String::from_utf8_lossy(&out.stdout));
+    let text =
+        format!("Machine: {}.\n\n{}", describe_machine(), String::from_utf8_lossy(&out.stdout));
     write_section(&root.join("docs/internals/performance.md"), "compare dashboards", &text)
 }

@@ -1,7 +1,9 @@
 //! Compares Synod with etcd.
 
 use super::servers::Side;
-use super::{Sample, bench, build, failover_gap, load, describe_machine, mean, ratio, seconds, write_section};
+use super::{
+    Sample, bench, build, describe_machine, failover_gap, load, mean, ratio, seconds, write_section,
+};
 use crate::peers;
 use std::fmt::Write;
 use std::path::Path;
@@ -16,9 +18,19 @@ struct Row {
 
 const ROWS: [Row; 10] = [
     Row { nodes: 3, name: "put, 64 clients", args: &["put"], target_ratio: 3.0 },
-    Row { nodes: 3, name: "put, 256 clients", args: &["put", "--clients", "256"], target_ratio: 3.0 },
+    Row {
+        nodes: 3,
+        name: "put, 256 clients",
+        args: &["put", "--clients", "256"],
+        target_ratio: 3.0,
+    },
     Row { nodes: 3, name: "get, linearizable", args: &["get"], target_ratio: 3.0 },
-    Row { nodes: 3, name: "range of 100 keys", args: &["range", "--clients", "16"], target_ratio: 3.0 },
+    Row {
+        nodes: 3,
+        name: "range of 100 keys",
+        args: &["range", "--clients", "16"],
+        target_ratio: 3.0,
+    },
     Row { nodes: 3, name: "lease grant and revoke", args: &["lease"], target_ratio: 3.0 },
     Row { nodes: 3, name: "one put to 100 watchers", args: &["watch"], target_ratio: 2.0 },
     Row {

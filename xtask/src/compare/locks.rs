@@ -1,7 +1,7 @@
 //! Compares Synod's locks with ZooKeeper's.
 
 use super::servers::{Side, endpoints};
-use super::zookeeper::{Ensemble, WARM_UP, run_json, measure, ensemble_addresses};
+use super::zookeeper::{Ensemble, WARM_UP, ensemble_addresses, measure, run_json};
 use super::{Sample, bench, build, describe_machine, mean, ratio, seconds, write_section};
 use crate::peers;
 use std::path::Path;
@@ -58,7 +58,11 @@ pub fn locks(root: &Path, args: &[&str]) -> Result<(), String> {
 fn row(context: &RunContext, tool: Tool, names: &str) -> Result<String, String> {
     let mut samples: [Vec<Sample>; 2] = [Vec::new(), Vec::new()];
     for which in [0, 1, 1, 0] {
-        let sample = if which == 0 { run_synod(context, tool, names) } else { run_zookeeper(context, tool, names) };
+        let sample = if which == 0 {
+            run_synod(context, tool, names)
+        } else {
+            run_zookeeper(context, tool, names)
+        };
         samples[which].push(sample?);
     }
     let (a, b) = (&samples[0], &samples[1]);
@@ -109,7 +113,11 @@ fn run_zookeeper(context: &RunContext, tool: Tool, names: &str) -> Result<Sample
     )
 }
 
-fn zookeeper_bench(context: &RunContext, names: &str, seconds: &str) -> Result<serde_json::Value, String> {
+fn zookeeper_bench(
+    context: &RunContext,
+    names: &str,
+    seconds: &str,
+) -> Result<serde_json::Value, String> {
     let load = ["bench", "zookeeper-lock", "--keys", names, "--clients", CLIENTS];
     let flags = ["--warmup", "0", "--seconds", seconds, "--output", "json", "--endpoints"];
     let mut command = Command::new(context.synod);

@@ -102,7 +102,8 @@ fn write_records(path: &Path, mib: u64) -> Result<(), String> {
     let mut record = [b'\n'; RECORD_BYTES];
     record[KEY_BYTES] = b'\t';
     for _ in 0..(mib << 20) / RECORD_BYTES as u64 {
-        let (mut key, from) = (numbers.next(), numbers.next() as usize % (text.len() - RECORD_BYTES));
+        let (mut key, from) =
+            (numbers.next(), numbers.next() as usize % (text.len() - RECORD_BYTES));
         for byte in &mut record[..KEY_BYTES] {
             *byte = b'a' + (key % 26) as u8;
             key /= 26;
@@ -189,7 +190,14 @@ fn mean(all: &[f64]) -> f64 {
 }
 
 /// Formats a table row from Synod's and the peer's times.
-fn row(what: &str, mib: u64, peer: &str, ours: &[f64], theirs: &[f64], target_ratio: f64) -> String {
+fn row(
+    what: &str,
+    mib: u64,
+    peer: &str,
+    ours: &[f64],
+    theirs: &[f64],
+    target_ratio: f64,
+) -> String {
     let ratios: Vec<f64> = ours.iter().flat_map(|a| theirs.iter().map(move |b| a / b)).collect();
     let (low, high) = ratios.iter().fold((f64::MAX, 0f64), |(l, h), r| (l.min(*r), h.max(*r)));
     let (a, b) = (mean(ours), mean(theirs));
@@ -208,7 +216,8 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
         _ => return Err("usage: compare mapreduce [MIB-TO-SORT MIB-TO-COUNT]".into()),
     };
     let synod = build(root)?;
-    let sides = Sides { synod, peers: peers::batch_tools(root)?, dir: fresh_dir(root, "mapreduce")? };
+    let sides =
+        Sides { synod, peers: peers::batch_tools(root)?, dir: fresh_dir(root, "mapreduce")? };
     let mut text = format!(
         "Machine: {}. Sorting: lines of {RECORD_BYTES} bytes with random keys, without programs, and `LC_ALL=C sort \
          --parallel=2`; both sort in {SORT_MIB} MiB, and the outputs are equal. Counting words: a job with two awk \
@@ -230,7 +239,8 @@ pub fn mapreduce(root: &Path, args: &[&str]) -> Result<(), String> {
     for (name, script) in [("words.py", MRJOB), ("spark.py", SPARK)] {
         std::fs::write(sides.dir.join(name), script).map_err(io_error(&sides.dir))?;
     }
-    let programs = format!("mapper = [\"awk\", '{AWK_MAPPER}']\nreducer = [\"awk\", '{AWK_REDUCER}']\n");
+    let programs =
+        format!("mapper = [\"awk\", '{AWK_MAPPER}']\nreducer = [\"awk\", '{AWK_REDUCER}']\n");
     for (peer, mib) in [("mrjob", counted.min(MRJOB_MIB)), ("PySpark", counted)] {
         write_text(&sides.dir.join("words"), mib << 20)?;
         let first = sides.synod("words", &programs)?;
@@ -255,7 +265,10 @@ mod tests {
         let (records, words) = (dir.path().join("records"), dir.path().join("words"));
         write_records(&records, 1).expect("it is written");
         let text = std::fs::read_to_string(records).expect("text");
-        assert!(text.lines().all(|line| line.len() == RECORD_BYTES - 1 && line.find('\t') == Some(KEY_BYTES)));
+        assert!(
+            text.lines()
+                .all(|line| line.len() == RECORD_BYTES - 1 && line.find('\t') == Some(KEY_BYTES))
+        );
         assert_eq!(text.len(), (1 << 20) / RECORD_BYTES * RECORD_BYTES);
         write_text(&words, 17 << 20).expect("it is written");
         let text = std::fs::read_to_string(words).expect("text");

@@ -1,6 +1,7 @@
 //! Comparative benchmarks, interleaved in one run at equal durability. The result tables are
 //! written to pages under `docs/`.
 
+mod baseline;
 mod cores;
 mod dashboards;
 mod deploys;
@@ -9,7 +10,6 @@ mod idle;
 mod locks;
 mod mapreduce;
 mod objects;
-mod baseline;
 mod outages;
 mod protocols;
 mod proxies;
@@ -20,6 +20,7 @@ mod takeover;
 mod word_count;
 mod zookeeper;
 
+pub use baseline::older;
 pub use cores::cores;
 pub use dashboards::dashboards;
 pub use deploys::deploys;
@@ -28,7 +29,6 @@ pub use idle::idle;
 pub use locks::locks;
 pub use mapreduce::mapreduce;
 pub use objects::objects;
-pub use baseline::older;
 pub use outages::outages;
 pub use protocols::protocols;
 pub use proxies::proxies;

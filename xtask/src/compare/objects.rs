@@ -2,7 +2,9 @@
 //! before acknowledgement. Also measures listing a million objects, and the effect of large objects
 //! on journal latency.
 
-use super::servers::{ChildGuard, cpu_of, free_port, fresh_dir, fetch_metrics, spawn, status_kib, wait_until};
+use super::servers::{
+    ChildGuard, cpu_of, fetch_metrics, free_port, fresh_dir, spawn, status_kib, wait_until,
+};
 use super::{build, describe_machine, write_section};
 use crate::peers;
 use serde_json::Value;
@@ -89,7 +91,10 @@ impl Store {
             let all: Value = serde_json::from_slice(&all).unwrap_or_default();
             all.as_array().is_some_and(|all| all.len() == nodes)
         })?;
-        let pair = format!(r#"{{"access_key":"{}","secret_key":"{}"}}"#, CREDENTIALS[0].1, CREDENTIALS[1].1);
+        let pair = format!(
+            r#"{{"access_key":"{}","secret_key":"{}"}}"#,
+            CREDENTIALS[0].1, CREDENTIALS[1].1
+        );
         asked(&["put", "synod/s3/access", &pair]).ok_or("the key pair cannot be set")?;
         Ok(Store { endpoints: addresses(stores), clients: clients.to_vec(), running })
     }
@@ -254,7 +259,16 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
     let writes = || -> Result<(f64, f64), String> {
         let before = store.fsync_histogram();
         let out = Command::new(synod)
-            .args(["bench", "put", "--rate", WRITES_PER_SECOND, "--clients", "8", "--seconds", "15"])
+            .args([
+                "bench",
+                "put",
+                "--rate",
+                WRITES_PER_SECOND,
+                "--clients",
+                "8",
+                "--seconds",
+                "15",
+            ])
             .args(["--output", "json", "--endpoints", &addresses(&store.clients)])
             .output()
             .map_err(|e| e.to_string())?;

@@ -1,7 +1,7 @@
 //! Measures failed requests and latency through the load balancer when one of three instances
 //! fails.
 
-use super::servers::{PORTS, ChildGuard, Side, fresh_dir, spawn};
+use super::servers::{ChildGuard, PORTS, Side, fresh_dir, spawn};
 use super::{build, describe_machine, write_section};
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Read, Write};

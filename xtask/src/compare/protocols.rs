@@ -1,7 +1,7 @@
 //! Compares the three consensus protocols.
 
 use super::servers::Side;
-use super::{Sample, build, failover_gap, load, describe_machine, mean, seconds, write_section};
+use super::{Sample, build, describe_machine, failover_gap, load, mean, seconds, write_section};
 use std::path::Path;
 
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];

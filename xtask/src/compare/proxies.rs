@@ -1,7 +1,7 @@
 //! Compares the load balancer with HAProxy and nginx on CPU per request, latency and throughput.
 //! Each proxy has one thread on one core. The load generator and backend share the other core.
 
-use super::servers::{PORTS, ChildGuard, Side, cpu_of, free_port, fresh_dir, spawn};
+use super::servers::{ChildGuard, PORTS, Side, cpu_of, free_port, fresh_dir, spawn};
 use super::{build, describe_machine, write_section};
 use crate::peers::{self, Balancers};
 use std::collections::BTreeMap;
@@ -218,8 +218,12 @@ pub fn proxies(root: &Path) -> Result<(), String> {
         }
         for name in order {
             let (rate, per_cpu) = sides.request_rate(name)?;
-            let figures =
-                [rate, per_cpu, sides.p99_latency(name, &dir.join("times"))?, sides.throughput(name)?];
+            let figures = [
+                rate,
+                per_cpu,
+                sides.p99_latency(name, &dir.join("times"))?,
+                sides.throughput(name)?,
+            ];
             eprintln!("{name}: {figures:.1?}");
             let all = seen.entry(name).or_default();
             all.iter_mut().zip(figures).for_each(|(all, figure)| all.push(figure));

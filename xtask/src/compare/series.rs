@@ -213,7 +213,12 @@ fn measure(
 }
 
 /// Measures bytes per sample for a week of data at default settings.
-fn measure_week(root: &Path, synod: &Path, kind: ServerKind, program: &Path) -> Result<f64, String> {
+fn measure_week(
+    root: &Path,
+    synod: &Path,
+    kind: ServerKind,
+    program: &Path,
+) -> Result<f64, String> {
     let server = Server::start(root, kind, program, ScrapeTargets::Nothing)?;
     let report = server.push(synod, WEEK_HOSTS, WEEK_SAMPLES)?;
     let (begun, mut changed, mut bytes) = (Instant::now(), Instant::now(), 0);
@@ -232,7 +237,12 @@ fn measure_week(root: &Path, synod: &Path, kind: ServerKind, program: &Path) -> 
 }
 
 /// Measures samples scraped per CPU second.
-fn measure_scraping(root: &Path, synod: &Path, kind: ServerKind, program: &Path) -> Result<f64, String> {
+fn measure_scraping(
+    root: &Path,
+    synod: &Path,
+    kind: ServerKind,
+    program: &Path,
+) -> Result<f64, String> {
     let listen = format!("127.0.0.1:{PAGE_PORT}");
     let page = Command::new(synod)
         .args(["bench", "page", "--listen", &listen, "--hosts", HOSTS])
@@ -254,7 +264,12 @@ fn measure_scraping(root: &Path, synod: &Path, kind: ServerKind, program: &Path)
 }
 
 impl Server {
-    fn start(root: &Path, kind: ServerKind, program: &Path, targets: ScrapeTargets<'_>) -> Result<Server, String> {
+    fn start(
+        root: &Path,
+        kind: ServerKind,
+        program: &Path,
+        targets: ScrapeTargets<'_>,
+    ) -> Result<Server, String> {
         let dir = fresh_dir(root, "series")?;
         let program = program.to_owned();
         let mut server = Server { kind, program, dir, child: None };

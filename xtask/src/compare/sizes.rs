@@ -48,11 +48,14 @@ impl Tables {
     }
 
     fn text(&self) -> String {
+        let sizes = ROWS.iter().flat_map(|(_, default, description)| {
+            [(description, *default), (description, 10 * default)]
+        });
         let sizes =
-            ROWS.iter().flat_map(|(_, default, description)| [(description, *default), (description, 10 * default)]);
-        let sizes = sizes.filter_map(|(description, size)| self.line(&size_label(description, size)));
+            sizes.filter_map(|(description, size)| self.line(&size_label(description, size)));
         let at_once = ROWS.iter().filter(|(what, ..)| SINGLE_REQUEST.contains(what));
-        let at_once = at_once.flat_map(|(_, _, description)| PROTOCOLS.map(|p| protocol_label(description, p)));
+        let at_once = at_once
+            .flat_map(|(_, _, description)| PROTOCOLS.map(|p| protocol_label(description, p)));
         format!(
             "Machine: {}; load and all servers on it. Rows can be measured one by one: some may be of an earlier \
              commit. Three nodes a side, values of 64 bytes, a new cluster for each run. Peer: etcd 3.5.1 (PyPI \
@@ -144,12 +147,19 @@ struct Cost {
 }
 
 impl Cost {
-    fn measure(root: &Path, synod: &Path, side: &Side, what: &str, size: u64) -> Result<Cost, String> {
+    fn measure(
+        root: &Path,
+        synod: &Path,
+        side: &Side,
+        what: &str,
+        size: u64,
+    ) -> Result<Cost, String> {
         let servers = side.start(root, 3)?;
         let before = servers.elections();
         let seen = bench(synod, &["size", what, "--size", &size.to_string()], 3)?;
         let number = |of: &Value, name: &str| of[name].as_f64().unwrap_or(f64::NAN);
-        let max_latencies = ["read_ms", "write_ms", "renewal_ms"].map(|n| number(&seen["others"], n));
+        let max_latencies =
+            ["read_ms", "write_ms", "renewal_ms"].map(|n| number(&seen["others"], n));
         Ok(Cost {
             seconds: number(&seen, "seconds"),
             cpu_ms: number(&seen, "cpu_ms"),

@@ -154,7 +154,8 @@ impl Bench {
         let etcdutl = self.etcdutl(&theirs, &again)?;
         let (_, etcd_starts) = goes_on(&again, false)?;
         let restore = ["snapshot", "restore", &theirs, "--bump-revision=0"];
-        let restores = timed(Command::new(&self.synod).args(restore).args(restored.data_dir_flags()))?;
+        let restores =
+            timed(Command::new(&self.synod).args(restore).args(restored.data_dir_flags()))?;
         let (synod, starts) = goes_on(&restored, true)?;
         let saves = timed(&mut self.ctl(&restored, &format!("snapshot save {ours}")))?;
         drop(synod);

@@ -79,7 +79,11 @@ fn measure(command: &mut Command, dir: &Path) -> Result<ResourceUsage, String> {
     if !status.success() {
         return Err(format!("{command:?}: {status}; see {}", path.display()));
     }
-    Ok(ResourceUsage { seconds: begun.elapsed().as_secs_f64(), cpu_s: children_cpu_s() - before, mib })
+    Ok(ResourceUsage {
+        seconds: begun.elapsed().as_secs_f64(),
+        cpu_s: children_cpu_s() - before,
+        mib,
+    })
 }
 
 /// Returns each side's command, which counts the file `words` into the directory `out`.

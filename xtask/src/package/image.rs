@@ -13,7 +13,12 @@ const SECOND: u64 = 1_000_000_000;
 
 /// Builds the archive. `authorities` is the CA bundle for outgoing TLS, and `copyright` holds the
 /// licence notices for the binary.
-pub fn pack(program: &Program, authorities: &[u8], copyright: &str, source: &SourceRevision) -> Vec<u8> {
+pub fn pack(
+    program: &Program,
+    authorities: &[u8],
+    copyright: &str,
+    source: &SourceRevision,
+) -> Vec<u8> {
     let mut layer = Tar::new(source.time);
     layer.file(PROGRAM, 0o755, &program.bytes);
     layer.file("etc/ssl/certs/ca-certificates.crt", 0o644, authorities);

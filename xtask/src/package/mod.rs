@@ -106,8 +106,7 @@ fn sha256(bytes: &[u8]) -> String {
 /// Creates and returns the output directory.
 pub fn output_dir(root: &Path) -> Result<PathBuf, String> {
     let dir = root.join("target/package");
-    std::fs::create_dir_all(&dir)
-        .map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
+    std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     Ok(dir)
 }
 
@@ -240,10 +239,7 @@ fn read_ca_bundle() -> Result<Vec<u8>, String> {
     let paths = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
     let there = paths.into_iter().find(|place| Path::new(place).exists());
     read(Path::new(there.ok_or_else(|| {
-        format!(
-            "no certificates for outgoing TLS in {}: install ca-certificates",
-            paths.join(", ")
-        )
+        format!("no certificates for outgoing TLS in {}: install ca-certificates", paths.join(", "))
     })?))
 }
 

@@ -1,7 +1,8 @@
 //! `cargo xtask release`: builds all release assets into one directory.
 
 use super::{
-    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, output_dir, notices, pack, read, sha256, write,
+    ARCHS, Arch, PackageKinds, Program, SourceRevision, binary, notices, output_dir, pack, read,
+    sha256, write,
 };
 use std::fmt::Write;
 use std::os::unix::fs::PermissionsExt;
@@ -81,7 +82,10 @@ pub fn run(root: &Path, words: &[&str]) -> Result<(), String> {
 }
 
 /// Checks that the tag matches the version and that the checkout is clean.
-fn check_tag(tag: &str, SourceRevision { version, revision, .. }: &SourceRevision) -> Result<(), String> {
+fn check_tag(
+    tag: &str,
+    SourceRevision { version, revision, .. }: &SourceRevision,
+) -> Result<(), String> {
     if tag.strip_prefix('v') != Some(version) {
         return Err(format!("the tag is {tag}, and Cargo.toml has {version}: make them the same"));
     }
@@ -91,7 +95,11 @@ fn check_tag(tag: &str, SourceRevision { version, revision, .. }: &SourceRevisio
     Ok(())
 }
 
-fn check_program(program: &Program, before: &[Program], source: &SourceRevision) -> Result<(), String> {
+fn check_program(
+    program: &Program,
+    before: &[Program],
+    source: &SourceRevision,
+) -> Result<(), String> {
     let path = program.path.display();
     program.require_static()?;
     if before.iter().any(|other| other.arch.name == program.arch.name) {
@@ -174,8 +182,11 @@ mod tests {
 
     #[test]
     fn tag_requires_matching_version_changelog_and_clean_checkout() {
-        let source =
-            |revision: &str| SourceRevision { version: "1.2.3", revision: revision.into(), time: 0 };
+        let source = |revision: &str| SourceRevision {
+            version: "1.2.3",
+            revision: revision.into(),
+            time: 0,
+        };
         assert_eq!(check_tag("v1.2.3", &source("abc")), Ok(()));
         assert!(check_tag("v1.2.4", &source("abc")).expect_err("another").contains("Cargo.toml"));
         assert!(check_tag("v1.2.3", &source("abc-dirty")).expect_err("dirty").contains("commit"));

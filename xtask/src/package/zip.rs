@@ -28,7 +28,12 @@ impl Zip {
         let second = time % 86_400;
         let clock = (second / 3_600) << 11 | (second / 60 % 60) << 5 | (second % 60 / 2);
         let day = (year - 1980) << 9 | month << 5 | day;
-        Zip { bytes: Vec::new(), central_directory: Vec::new(), files: 0, time: [clock as u16, day as u16] }
+        Zip {
+            bytes: Vec::new(),
+            central_directory: Vec::new(),
+            files: 0,
+            time: [clock as u16, day as u16],
+        }
     }
 
     /// Adds a file with the given permissions.

@@ -1,11 +1,11 @@
 //! `synod alarm`: lists and clears the alarms that make a cluster reject requests.
 
-use super::{ConnectArgs, CellFlag, table};
+use super::{CellFlag, ConnectArgs, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::alarm_request::AlarmAction;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::alarm_request::AlarmAction;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 
 /// Arguments of `synod alarm`.
 #[derive(Args)]

@@ -1,14 +1,14 @@
 //! `synod alerts` and `synod rules`: alerts, a node's rules, and rule files.
 
-use super::query::{fetch_data, as_text};
+use super::query::{as_text, fetch_data};
 use super::{ConnectArgs, table};
 use crate::{Outcome, rules};
 use clap::{Args, Subcommand};
 use serde_json::Value;
 use std::path::PathBuf;
 use std::time::SystemTime;
-use synod_agent::{line, printable};
 use synod_promql::format_duration;
+use synod_supervisor::{line, printable};
 
 /// Indentation of an alert's description, in columns.
 const INDENT: usize = 4;

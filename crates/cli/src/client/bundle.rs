@@ -15,8 +15,8 @@ use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_agent::note;
 use synod_diagnose::{Cause, ReportedCause};
+use synod_supervisor::note;
 use tokio::task::JoinSet;
 
 /// Number of past diagnoses to include, one per minute.
@@ -132,7 +132,9 @@ pub(super) async fn write(connect: &ConnectArgs, file: &Path) -> Outcome {
     for minutes in 1..=PAST_DIAGNOSES {
         let at = now.saturating_sub(minutes * MINUTE_MS);
         let connect = connect.clone();
-        moments.spawn(async move { fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at}")).await });
+        moments.spawn(async move {
+            fetch_diagnosis(&connect, &format!("/synod/diagnosis?at={at}")).await
+        });
     }
     let mut past: Vec<Value> = Vec::new();
     while let Some(then) = moments.join_next().await {

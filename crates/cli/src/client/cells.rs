@@ -3,8 +3,8 @@
 use super::{ConnectArgs, display_inline, table, text_or_base64};
 use crate::Outcome;
 use clap::{Args, Subcommand};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::cells_client::CellsClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::cells_client::CellsClient;
 
 /// Arguments of `synod cell`.
 #[derive(Args)]

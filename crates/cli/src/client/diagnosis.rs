@@ -109,11 +109,16 @@ pub(super) struct RequestPattern {
 mod tests {
     use super::*;
     use serde_json::json;
-    use synod_diagnose::{ClientPattern, Node, Signals, diagnosis};
+    use synod_diagnose::{ClientPattern, Node, Signals, analyze};
 
     #[test]
     fn reads_what_this_release_writes() {
-        let asks = ClientPattern { client: "ann".into(), rate: 2.5, open: 1.5, ..ClientPattern::default() };
+        let asks = ClientPattern {
+            client: "ann".into(),
+            rate: 2.5,
+            open: 1.5,
+            ..ClientPattern::default()
+        };
         let node = |name: &str| Node { id: name.into(), name: name.into(), ..Node::default() };
         let mut nodes = vec![node("n1"), node("n2"), node("n3")];
         nodes[0].signals = Some(Signals { asks: vec![asks.clone()], ..Signals::default() });

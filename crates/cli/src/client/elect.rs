@@ -3,17 +3,18 @@
 use super::ConnectArgs;
 use super::etcd_locks::{EtcdCandidacy, EtcdSession};
 use super::locks::{
-    RETRY_DELAY, CLOSE_TIMEOUT, SessionFlags, wait_for_jeopardy, is_session_safe, open, reopen_session,
+    CLOSE_TIMEOUT, RETRY_DELAY, SessionFlags, is_session_safe, open, reopen_session,
+    wait_for_jeopardy,
 };
 use super::observe;
 use crate::Outcome;
 use clap::Args;
-use synod_agent::health_check::{Check, CheckFlags, CheckPass};
-use synod_agent::guarded::{CommandEnd, HeldResource, run_until};
-use synod_agent::signals::{Signals, interrupted_message};
-use synod_agent::{print, terminal};
 use synod_client::{Candidacy, Candidate, Client, Error, Leadership, Session, Stop};
-use synod_coord::HealthTracker;
+use synod_kv_coordination::HealthTracker;
+use synod_supervisor::guarded::{CommandEnd, HeldResource, run_until};
+use synod_supervisor::health_check::{Check, CheckFlags, CheckPass};
+use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::{print, terminal};
 use tokio::sync::mpsc;
 
 /// Arguments of `synod elect`.
@@ -52,7 +53,7 @@ impl ElectArgs {
 
     pub(crate) async fn run(self) -> Outcome {
         let own = (!self.command.is_empty()).then(|| self.session.owner());
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let Some(value) = self.value.clone().or(own) else {
             return observe::follow(&self.connect, &client, &self.name, self.show).await;
         };
@@ -71,7 +72,8 @@ impl ElectArgs {
             health: self.checks.health(),
         };
         loop {
-            let ended = self.run_candidate(&client, &session, &value, &mut monitor, &mut signals).await;
+            let ended =
+                self.run_candidate(&client, &session, &value, &mut monitor, &mut signals).await;
             if !matches!(ended, Err(CandidacyError::SessionOver)) {
                 // If this fails, the session expires after its TTL.
                 let _ = tokio::time::timeout(CLOSE_TIMEOUT, session.close()).await;
@@ -119,10 +121,11 @@ impl ElectArgs {
         };
         let candidate = session.stand(&self.name, candidacy).await?;
         let ended = loop {
-            let leadership = match campaign_until_elected(&candidate, session, monitor, signals).await {
-                Ok(leadership) => leadership,
-                Err(e) => break Err(e),
-            };
+            let leadership =
+                match campaign_until_elected(&candidate, session, monitor, signals).await {
+                    Ok(leadership) => leadership,
+                    Err(e) => break Err(e),
+                };
             match self.lead(client, session, &leadership, monitor, signals).await {
                 Ok(CommandEnd::Exited(code)) => {
                     resign_if_safe(leadership, session).await;
@@ -134,7 +137,9 @@ impl ElectArgs {
                 }
                 // Leadership was revoked but the session is intact, so campaign again.
                 Ok(CommandEnd::Lost(reason)) if session.is_safe() => print::note(&reason),
-                Ok(CommandEnd::Lost(reason)) | Err(reason) => break Err(CandidacyError::Other(reason)),
+                Ok(CommandEnd::Lost(reason)) | Err(reason) => {
+                    break Err(CandidacyError::Other(reason));
+                }
             }
         };
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, candidate.withdraw()).await;

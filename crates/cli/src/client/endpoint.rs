@@ -4,10 +4,10 @@ use super::{ConnectArgs, endpoint, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::{Duration, Instant};
-use synod_agent::access;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_supervisor::access;
 use tonic::Code;
 
 /// The key that `etcdctl endpoint health` reads. It need not exist.
@@ -52,7 +52,8 @@ impl EndpointArgs {
             }
         };
         let timeout = Duration::from_secs(self.connect.timeout);
-        let probes: Vec<_> = endpoints.into_iter().map(|e| tokio::spawn(probe(e, timeout))).collect();
+        let probes: Vec<_> =
+            endpoints.into_iter().map(|e| tokio::spawn(probe(e, timeout))).collect();
         let mut results = Vec::new();
         for result in probes {
             results.push(result.await.map_err(|e| format!("asking an endpoint failed: {e}"))?);

@@ -5,15 +5,15 @@ use super::leases::keep_alive;
 use super::{ConnectArgs, display_bytes};
 use crate::Outcome;
 use std::time::Duration;
-use synod_agent::guarded::{HeldResource, run_held};
-use synod_agent::signals::{Signals, interrupted_message};
-use synod_agent::words;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_api_proto::v3electionpb::election_client::ElectionClient;
+use synod_api_proto::v3lockpb::lock_client::LockClient;
+use synod_api_proto::{v3electionpb, v3lockpb};
 use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
-use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
-use synod_etcd_proto::v3lockpb::lock_client::LockClient;
-use synod_etcd_proto::{v3electionpb, v3lockpb};
+use synod_supervisor::guarded::{HeldResource, run_held};
+use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::words;
 
 /// A lease with a keep-alive task, which exits when the lease is lost.
 pub(crate) struct EtcdSession {
@@ -105,7 +105,7 @@ impl EtcdSession {
         let _ = LeaseClient::new(self.channel).lease_revoke(revoke).await;
         match ended? {
             0 => Ok(()),
-            code => synod_agent::terminal::exit(code),
+            code => synod_supervisor::terminal::exit(code),
         }
     }
 }

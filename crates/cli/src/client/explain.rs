@@ -1,7 +1,7 @@
 //! `synod explain` and `synod doctor`: print incidents with their causes and remedies.
 
 use super::diagnosis::{ChangeView, DiagnosisView};
-use super::node_http::{get_hedged, get_body, rejection_message};
+use super::node_http::{get_body, get_hedged, rejection_message};
 use super::{ConnectArgs, OutputFormat};
 use crate::Outcome;
 use clap::Args;
@@ -9,9 +9,9 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_agent::printable;
-use synod_diagnose::{ClusterRecord, ReportedCause, diagnosis};
+use synod_diagnose::{ClusterRecord, ReportedCause, analyze};
 use synod_server::load_timeline;
+use synod_supervisor::printable;
 use tokio::task::JoinSet;
 
 /// Number of preceding events to show.
@@ -98,11 +98,12 @@ pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> Outcom
 
 /// Like `ask`, but errors carry an exit code.
 async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value, (i32, String)> {
-    let take = |status, text: String| match (status, rejection_message(status, &text, PERMISSION_KEY)) {
-        (200, _) => Ok(Ok(text)),
-        (_, Some(reason)) => Ok(Err(reason)),
-        _ => Err(format!("HTTP status {status}: {}", text.trim())),
-    };
+    let take =
+        |status, text: String| match (status, rejection_message(status, &text, PERMISSION_KEY)) {
+            (200, _) => Ok(Ok(text)),
+            (_, Some(reason)) => Ok(Err(reason)),
+            _ => Err(format!("HTTP status {status}: {}", text.trim())),
+        };
     let silent = match get_hedged(connect, path, take).await {
         Ok((_, Ok(text))) => {
             let no_json = |_| (EXIT_FINDINGS, "this is no Synod: it has no diagnosis".into());
@@ -134,7 +135,9 @@ async fn widest_diagnosis(connect: &ConnectArgs, path: &str, first: Value) -> Va
         let path = path.to_owned();
         requests.spawn(async move { get_body(&endpoint, &path).await });
     }
-    let seen = |diagnosis: &Value| DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes());
+    let seen = |diagnosis: &Value| {
+        DiagnosisView::parse(diagnosis).map_or(0, |view| view.reporting_nodes())
+    };
     let mut best = first;
     while let Some(response) = requests.join_next().await {
         let diagnosis = response.ok().flatten().and_then(|text| serde_json::from_str(&text).ok());
@@ -156,7 +159,9 @@ impl ExplainArgs {
             return match kind.as_str() {
                 "job" => crate::job::explain(connect, name("NAME")?).await,
                 "object" => crate::object::explain(connect, name("BUCKET/KEY")?).await,
-                "request" => super::explain_request::explain(connect, &self.proxy, name("ID")?).await,
+                "request" => {
+                    super::explain_request::explain(connect, &self.proxy, name("ID")?).await
+                }
                 "txn" => super::txn::explain(connect, name("ID")?).await,
                 _ => Err(format!("{kind:?} cannot be explained: say job, object, request or txn")),
             };
@@ -167,13 +172,17 @@ impl ExplainArgs {
             }
             (None, _) if self.changes => fetch_diagnosis(&self.connect, "/synod/changes").await?,
             (Some(dir), at) => diagnose_records(dir, at.unwrap_or(u64::MAX))?,
-            (None, Some(at)) => fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={at}")).await?,
+            (None, Some(at)) => {
+                fetch_diagnosis(&self.connect, &format!("/synod/diagnosis?at={at}")).await?
+            }
             (None, None) => fetch_diagnosis(&self.connect, "/synod/diagnosis").await?,
         };
         match self.connect.output {
             OutputFormat::Json => println!("{diagnosis}"),
             OutputFormat::Text if self.changes => print!("{}", format_timeline(diagnosis)?),
-            OutputFormat::Text => print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE)),
+            OutputFormat::Text => {
+                print!("{}", format_diagnosis(&DiagnosisView::parse(&diagnosis)?, SHOWN_PER_CAUSE))
+            }
         }
         Ok(())
     }
@@ -188,7 +197,7 @@ impl DoctorArgs {
         let diagnosis = match fetch_with_exit_code(&self.connect, "/synod/diagnosis").await {
             Ok(diagnosis) => diagnosis,
             Err((code, reason)) => {
-                synod_agent::note(&reason);
+                synod_supervisor::note(&reason);
                 std::process::exit(code);
             }
         };
@@ -220,9 +229,11 @@ fn recorder_dir(dir: &Path) -> Outcome<PathBuf> {
 /// Diagnoses a node's records up to `until_ms`. Adds the exit reason if they are the last.
 fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
     let folder = recorder_dir(dir)?;
-    let all = synod_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
+    let all =
+        synod_diagnose_recorder::read(&folder).map_err(|e| format!("{}: {e}", folder.display()))?;
     let until = all.iter().take_while(|record| record.at_ms <= until_ms);
-    let read = |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
+    let read =
+        |bytes: &[u8]| serde_json::from_slice::<ClusterRecord>(bytes).map_err(|e| e.to_string());
     let records = until.map(|record| read(&record.bytes)).collect::<Outcome<Vec<_>>>()?;
     let Some(last) = records.last() else {
         return Err(format!("{} has no record of that time", folder.display()));
@@ -266,7 +277,8 @@ fn format_change(one: &ChangeView) -> Option<String> {
 fn format_timeline(all: Value) -> Outcome<String> {
     let all: Vec<ChangeView> =
         serde_json::from_value(all).map_err(|e| format!("cannot read the changes: {e}"))?;
-    let lines: String = all.iter().rev().filter_map(format_change).map(|line| line + "\n").collect();
+    let lines: String =
+        all.iter().rev().filter_map(format_change).map(|line| line + "\n").collect();
     Ok(if lines.is_empty() { "no change was seen\n".into() } else { lines })
 }
 
@@ -343,8 +355,13 @@ mod tests {
         all.push(serde_json::json!({"cause": "no workers", "what": "jobs wait"}));
         let diagnosis = view(serde_json::json!({"incidents": all}));
         let last_report = format_diagnosis(&diagnosis, SHOWN_PER_CAUSE);
-        assert_eq!((last_report.matches("a service").count(), last_report.matches("jobs wait").count()), (5, 1));
-        assert!(last_report.ends_with("5 of 300 incidents (service down). `--output json` has all.\n"));
+        assert_eq!(
+            (last_report.matches("a service").count(), last_report.matches("jobs wait").count()),
+            (5, 1)
+        );
+        assert!(
+            last_report.ends_with("5 of 300 incidents (service down). `--output json` has all.\n")
+        );
         assert_eq!(format_diagnosis(&diagnosis, usize::MAX).matches("a service").count(), 300);
     }
 
@@ -372,9 +389,11 @@ mod tests {
     #[test]
     fn stopped_node_is_explained_from_its_recorder_files() {
         let dir = tempfile::tempdir().expect("a folder");
-        assert!(diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory"));
+        assert!(
+            diagnose_records(dir.path(), u64::MAX).expect_err("none").contains("data directory")
+        );
         let folder = dir.path().join("recorder");
-        let mut recorder = synod_recorder::Recorder::open(&folder, 0).expect("a record");
+        let mut recorder = synod_diagnose_recorder::Recorder::open(&folder, 0).expect("a record");
         let mut note = |record: ClusterRecord| {
             let text = serde_json::to_vec(&record).expect("JSON");
             recorder.write(record.at_ms, &text).expect("written");
@@ -383,9 +402,15 @@ mod tests {
         note(ClusterRecord { at_ms: 1_000, by: "n1".into(), events, ..ClusterRecord::default() });
         let end = "its disk failed a sync".to_owned();
         note(ClusterRecord { at_ms: 2_000, by: "n1".into(), end, ..ClusterRecord::default() });
-        let all = format_diagnosis(&view(diagnose_records(dir.path(), u64::MAX).expect("a record")), SHOWN_PER_CAUSE);
+        let all = format_diagnosis(
+            &view(diagnose_records(dir.path(), u64::MAX).expect("a record")),
+            SHOWN_PER_CAUSE,
+        );
         assert!(all.contains("failed a sync") && all.contains("became leader"), "{all}");
-        let before = format_diagnosis(&view(diagnose_records(dir.path(), 1_500).expect("a record")), SHOWN_PER_CAUSE);
+        let before = format_diagnosis(
+            &view(diagnose_records(dir.path(), 1_500).expect("a record")),
+            SHOWN_PER_CAUSE,
+        );
         assert!(before.contains("as n1 noted") && !before.contains("sync"), "{before}");
     }
 }

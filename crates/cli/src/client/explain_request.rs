@@ -5,7 +5,7 @@ use super::{ConnectArgs, OutputFormat};
 use crate::Outcome;
 use serde_json::Value;
 use std::time::Duration;
-use synod_agent::printable;
+use synod_supervisor::printable;
 
 /// Fetches and prints the request's trace from the admin address `proxy`.
 pub(crate) async fn explain(connect: &ConnectArgs, proxy: &str, id: &str) -> Outcome {

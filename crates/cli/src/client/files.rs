@@ -6,10 +6,10 @@ use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::io::{Read, Write};
 use std::time::Duration;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::file_client::FileClient;
 use synod_client::{Connection, Error, FileEvent, FileEventKind, Sequencer};
-use synod_coord::file::SECRET_HEADER;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::file_client::FileClient;
+use synod_kv_coordination::file::SECRET_HEADER;
 use tonic::metadata::MetadataValue;
 
 /// Longest wait for cache invalidation that a server accepts, in milliseconds.
@@ -253,7 +253,7 @@ impl FileArgs {
 
     /// Watches a path, surviving member failures.
     async fn watch(&self, path: &str, limit: u64) -> Outcome {
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let mut events = client.file_events(path);
         let mut seen = 0;
         loop {

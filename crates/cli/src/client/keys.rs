@@ -1,15 +1,15 @@
 //! Commands that read, write, delete and watch keys.
 
-use super::{ConnectArgs, FenceFlag, key_range, kv_json, display_bytes};
+use super::{ConnectArgs, FenceFlag, display_bytes, key_range, kv_json};
 use crate::Outcome;
 use clap::Args;
 use std::io::IsTerminal;
 use std::time::Duration;
-use synod_agent::{note, words};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_supervisor::{note, words};
 use tokio_stream::StreamExt;
 
 /// Arguments of `synod get`.
@@ -98,7 +98,9 @@ impl ListArgs {
     pub(crate) async fn run(self) -> Outcome {
         let ranges = match &self.prefix {
             Some(prefix) => vec![key_range(prefix, true, None)],
-            None => vec![key_range("\0", false, Some("synod/")), key_range("synod0", false, Some("\0"))],
+            None => {
+                vec![key_range("\0", false, Some("synod/")), key_range("synod0", false, Some("\0"))]
+            }
         };
         let mut client =
             KvClient::new(self.connect.open().await?).max_decoding_message_size(usize::MAX);
@@ -248,7 +250,9 @@ impl WatchArgs {
                 Ok(()) => return Ok(()),
                 Err(WatchError::Fatal(reason)) => return Err(reason),
                 // The member may be down: resume on another, after the last printed event.
-                Err(WatchError::Lost(reason)) => eprintln!("{reason}; going on from revision {next}"),
+                Err(WatchError::Lost(reason)) => {
+                    eprintln!("{reason}; going on from revision {next}")
+                }
             }
             tokio::time::sleep(RESUME_DELAY).await;
         }
@@ -273,7 +277,8 @@ impl WatchArgs {
         };
         let stream = tokio_stream::once(request).chain(tokio_stream::pending());
         let mut client = WatchClient::new(channel).max_decoding_message_size(usize::MAX);
-        let mut responses = client.watch(stream).await.map_err(WatchError::from_status)?.into_inner();
+        let mut responses =
+            client.watch(stream).await.map_err(WatchError::from_status)?.into_inner();
         while let Some(response) = responses.message().await.map_err(WatchError::from_status)? {
             if response.canceled {
                 return Err(WatchError::Fatal(match response.compact_revision {
@@ -305,13 +310,18 @@ impl WatchArgs {
         }
     }
 
-    fn print(&self, event: &synod_etcd_proto::mvccpb::Event) {
+    fn print(&self, event: &synod_api_proto::mvccpb::Event) {
         let Some(kv) = &event.kv else { return };
         let kind = if event.r#type == 1 { "delete" } else { "put" };
         if self.connect.is_json() {
             println!("{}", serde_json::json!({ "event": kind, "kv": kv_json(kv) }));
         } else {
-            println!("{} {kind} {}\t{}", kv.mod_revision, display_bytes(&kv.key), display_bytes(&kv.value));
+            println!(
+                "{} {kind} {}\t{}",
+                kv.mod_revision,
+                display_bytes(&kv.key),
+                display_bytes(&kv.value)
+            );
         }
     }
 }

@@ -1,13 +1,13 @@
 //! `synod lease`: grants, renews, inspects and revokes leases.
 
-use super::{ConnectArgs, CellFlag, display_bytes};
+use super::{CellFlag, ConnectArgs, display_bytes};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use synod_agent::{print, words};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_supervisor::{print, words};
 
 pub(crate) fn parse_id(text: &str) -> Outcome<i64> {
     let digits = text.trim_start_matches("0x");
@@ -126,7 +126,9 @@ impl LeaseArgs {
 
 fn print_lease(c: &ConnectArgs, id: i64, ttl: i64) {
     match c.is_json() {
-        true => print::out(&serde_json::json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string()),
+        true => {
+            print::out(&serde_json::json!({ "id": format!("{id:x}"), "ttl_s": ttl }).to_string())
+        }
         false => print::out(&format!("{id:x}  {ttl} s")),
     }
 }

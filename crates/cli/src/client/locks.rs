@@ -9,13 +9,13 @@ use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::convert::Infallible;
 use std::time::Duration;
-use synod_agent::guarded::{HeldResource, run_held};
-use synod_agent::signals::{Signals, interrupted_message};
-use synod_agent::{print, terminal};
+use synod_api_proto::synod::v1;
 use synod_client::{
     Client, Error, Lock, LockOptions, Mode, Session, SessionOptions, SessionState, Wait,
 };
-use synod_etcd_proto::synod::v1;
+use synod_supervisor::guarded::{HeldResource, run_held};
+use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::{print, terminal};
 use tokio::time::Instant;
 use tonic::Code;
 
@@ -72,7 +72,8 @@ impl SessionFlags {
 
     async fn open_session(&self, client: &Client) -> Result<Session, Error> {
         // This process may be the child of another holder, which waits for it.
-        let within = std::env::var(SESSION_ENV).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
+        let within =
+            std::env::var(SESSION_ENV).ok().and_then(|id| i64::from_str_radix(&id, 16).ok());
         client.open_session_within(self.options(), within.unwrap_or(0)).await
     }
 }
@@ -122,7 +123,7 @@ impl LockArgs {
             print::note(&format!("to wait for {seconds} s at most, write --wait={seconds}"));
             terminal::exit(EXIT_USAGE);
         }
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         if self.show {
             return describe(&self.connect, &client, &self.name).await;
         }
@@ -414,7 +415,7 @@ enum SessionCommand {
 impl SessionArgs {
     pub(crate) async fn run(self) -> Outcome {
         let SessionCommand::List = self.what;
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let sessions = with_timeout(&self.connect, client.sessions()).await?;
         let mut rows = Vec::new();
         for s in &sessions {

@@ -1,15 +1,15 @@
 //! `synod member` and `synod compact`.
 
-use super::{ConnectArgs, CellFlag, endpoint, table};
+use super::{CellFlag, ConnectArgs, endpoint, table};
 use crate::Outcome;
 use crate::up::shell_quote;
 use clap::{Args, Subcommand};
-use synod_agent::note;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_supervisor::note;
 
 /// Arguments of `synod member`.
 #[derive(Args)]
@@ -125,7 +125,9 @@ impl MemberArgs {
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls: vec![peer_url] };
                 c.call(client.member_update(request)).await?;
             }
-            MemberCommand::Lead { id } => transfer_leadership(c, &local_members(c, &mut client).await?, &id).await?,
+            MemberCommand::Lead { id } => {
+                transfer_leadership(c, &local_members(c, &mut client).await?, &id).await?
+            }
             MemberCommand::Remove { id } => {
                 let id = resolve_member(&local_members(c, &mut client).await?, &id)?;
                 let request = pb::MemberRemoveRequest { id };
@@ -163,7 +165,10 @@ async fn transfer_leadership(c: &ConnectArgs, members: &[pb::Member], wanted: &s
 }
 
 /// Lists members from the server's local state, so that names resolve without a quorum.
-async fn local_members(c: &ConnectArgs, client: &mut ClusterClient<Connection>) -> Outcome<Vec<pb::Member>> {
+async fn local_members(
+    c: &ConnectArgs,
+    client: &mut ClusterClient<Connection>,
+) -> Outcome<Vec<pb::Member>> {
     Ok(c.call(client.member_list(pb::MemberListRequest::default())).await?.members)
 }
 
@@ -223,14 +228,19 @@ mod tests {
     #[test]
     fn member_is_found_by_id_or_name() {
         let all = [member(0xa1, "n1"), member(0xb2, "n2"), member(0xc3, "a1"), member(4, "n2")];
-        assert_eq!((resolve_member(&all, "a1"), resolve_member(&all, "0xb2")), (Ok(0xa1), Ok(0xb2)));
+        assert_eq!(
+            (resolve_member(&all, "a1"), resolve_member(&all, "0xb2")),
+            (Ok(0xa1), Ok(0xb2))
+        );
         assert_eq!((resolve_member(&all, "n1"), resolve_member(&all, "ff")), (Ok(0xa1), Ok(0xff)));
         let none = resolve_member(&all, "n9").expect_err("there is none");
         assert!(
             none.contains("no member has the name \"n9\"; the members are a1 n1, b2"),
             "{none}"
         );
-        assert!(resolve_member(&all, "n2").is_err_and(|reason| reason.starts_with("more than one")));
+        assert!(
+            resolve_member(&all, "n2").is_err_and(|reason| reason.starts_with("more than one"))
+        );
     }
 
     #[test]

@@ -11,18 +11,17 @@ mod elect;
 mod endpoint;
 mod etcd_locks;
 mod explain;
+mod explain_request;
 mod files;
 mod keys;
 mod leases;
 pub(crate) mod locks;
 mod members;
-mod observe;
-mod txn_resolve;
 pub(crate) mod node_http;
+mod observe;
 mod password;
 mod query;
 mod ready;
-mod explain_request;
 pub(crate) mod routes;
 mod secrets;
 mod service;
@@ -31,6 +30,7 @@ pub(crate) mod table;
 mod top;
 mod txn;
 mod txn_parser;
+mod txn_resolve;
 mod users;
 
 pub use alarms::AlarmArgs;
@@ -58,15 +58,15 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
 use std::time::Duration;
-use synod_agent::watchdog::WatchdogArgs;
-use synod_agent::{access, note, process_tree, signals, terminal, words};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::cells_client::CellsClient;
+use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_client::{Connection, NO_GRPC, Sequencer};
-use synod_coord::prefix_range;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::cells_client::CellsClient;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
+use synod_kv_coordination::prefix_range;
+use synod_supervisor::watchdog::WatchdogArgs;
+use synod_supervisor::{access, note, process_tree, signals, terminal, words};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::task::JoinSet;
 use tonic::transport::Endpoint;
@@ -301,7 +301,8 @@ async fn probe_endpoint(
 /// Formats the error for when all endpoints fail. Prefers any error over "Connection refused",
 /// because another node may have rejected the client.
 pub(crate) fn unreachable_message(failed: &[String]) -> String {
-    let informative = failed.iter().find(|reason| !reason.contains("Connection refused")).or(failed.last());
+    let informative =
+        failed.iter().find(|reason| !reason.contains("Connection refused")).or(failed.last());
     let reason = informative.map_or("no endpoint was given", |reason| reason);
     format!("no endpoint answers ({reason})")
 }
@@ -393,7 +394,7 @@ impl CellFlag {
             return Err(format!("there is no cell {name:?}: there are {}", all.join(", ")));
         }
         let name = name.parse().map_err(|_| format!("{name:?} is no name of a cell"))?;
-        request.metadata_mut().insert(synod_txn::CELL_HEADER, name);
+        request.metadata_mut().insert(synod_kv_twophase::CELL_HEADER, name);
         Ok(request)
     }
 }
@@ -469,7 +470,7 @@ fn text_or_base64(bytes: &[u8]) -> serde_json::Value {
     }
 }
 
-pub(crate) fn kv_json(kv: &synod_etcd_proto::mvccpb::KeyValue) -> serde_json::Value {
+pub(crate) fn kv_json(kv: &synod_api_proto::mvccpb::KeyValue) -> serde_json::Value {
     serde_json::json!({
         "key": text_or_base64(&kv.key),
         "value": text_or_base64(&kv.value),

@@ -2,8 +2,8 @@
 
 use super::ConnectArgs;
 use std::time::Duration;
-use synod_agent::access::access;
 use synod_client::{Page, read_page};
+use synod_supervisor::access::access;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 

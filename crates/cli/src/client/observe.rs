@@ -4,12 +4,12 @@ use super::locks::unix_ms;
 use super::{ConnectArgs, display_bytes, display_inline};
 use crate::Outcome;
 use std::time::Duration;
-use synod_agent::words;
+use synod_api_proto::mvccpb::KeyValue;
+use synod_api_proto::synod::v1;
+use synod_api_proto::v3electionpb;
+use synod_api_proto::v3electionpb::election_client::ElectionClient;
 use synod_client::{Client, Error};
-use synod_etcd_proto::mvccpb::KeyValue;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::v3electionpb;
-use synod_etcd_proto::v3electionpb::election_client::ElectionClient;
+use synod_supervisor::words;
 use tonic::Code;
 
 /// Delay before resuming the observation on another member.
@@ -17,7 +17,12 @@ const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Prints each leader change, surviving member failures. With `once`, prints the leader and all
 /// candidates, and returns.
-pub(crate) async fn follow(connect: &ConnectArgs, client: &Client, name: &str, once: bool) -> Outcome {
+pub(crate) async fn follow(
+    connect: &ConnectArgs,
+    client: &Client,
+    name: &str,
+    once: bool,
+) -> Outcome {
     let mut observer = client.observe(name);
     let (mut told, mut reached) = (None, false);
     loop {

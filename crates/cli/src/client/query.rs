@@ -1,12 +1,12 @@
 //! `synod query` and `synod targets`: PromQL queries and scrape targets.
 
-use super::{ConnectArgs, node_http, unreachable_message, table};
+use super::{ConnectArgs, node_http, table, unreachable_message};
 use crate::Outcome;
 use clap::Args;
 use serde_json::Value;
 use std::time::{SystemTime, UNIX_EPOCH};
-use synod_agent::line;
-use synod_door_prom::NODE;
+use synod_monitor::NODE;
+use synod_supervisor::line;
 
 /// Default number of steps in a range query, chosen to fit one line.
 const DEFAULT_STEPS: f64 = 60.0;
@@ -55,7 +55,7 @@ pub(super) async fn fetch_data(
 ) -> Outcome<Value> {
     let (data, warnings) = fetch_with_warnings(connect, path, params).await?;
     for warning in warnings {
-        synod_agent::note(&warning);
+        synod_supervisor::note(&warning);
     }
     Ok(data)
 }
@@ -208,7 +208,12 @@ fn print_range(series: &Value, steps: &Steps) {
     // Start the scale at 0 for positive values, so bar heights are proportional.
     let bars = sparkline(&values, min.min(0.0), max);
     let what = if series["histograms"].is_array() { "counts of histograms: " } else { "" };
-    line!("  {bars}  {what}{} to {}, last {}", format_number(min), format_number(max), format_number(last));
+    line!(
+        "  {bars}  {what}{} to {}, last {}",
+        format_number(min),
+        format_number(max),
+        format_number(last)
+    );
 }
 
 /// Formats a number with about four significant digits.

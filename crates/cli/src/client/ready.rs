@@ -18,7 +18,9 @@ pub(super) async fn check(connect: &ConnectArgs) -> Outcome {
                 println!("{address} is ready");
                 return Ok(());
             }
-            Ok(Ok((_, checks))) => return Err(format!("{address} is not ready: {}", failed_checks(&checks))),
+            Ok(Ok((_, checks))) => {
+                return Err(format!("{address} is not ready: {}", failed_checks(&checks)));
+            }
             Ok(Err(e)) => failed.push(format!("{address}: {e}")),
             Err(_) => return Err(format!("{address}: no answer within {} s", connect.timeout)),
         }

@@ -4,9 +4,9 @@ use super::{ConnectArgs, table};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use std::time::Duration;
-use synod_agent::{access, note};
 use synod_client::{Client, Error};
-use synod_proxy::{RouteTarget, ROUTES, route_key};
+use synod_proxy::{ROUTES, RouteTarget, route_key};
+use synod_supervisor::{access, note};
 
 /// Arguments of `synod route`.
 #[derive(Args)]
@@ -92,7 +92,7 @@ pub(crate) async fn claim_route(client: &Client, route: &str, service: &str) -> 
 
 /// Routes a host, or a path prefix on it, to a service.
 async fn set(client: &Client, route: &str, service: &str, strip: bool) -> Outcome {
-    synod_coord::check_service_name("service", service)?;
+    synod_kv_coordination::check_service_name("service", service)?;
     let value = serde_json::to_vec(&RouteTarget { service: service.into(), strip });
     let value = value.map_err(|e| e.to_string())?;
     client.put(&route_key(route)?, value, 0).await.map(drop).map_err(|e| e.to_string())

@@ -7,9 +7,9 @@ use clap::{Args, Subcommand};
 use http_body_util::{BodyExt, Empty, Limited};
 use hyper_util::rt::TokioIo;
 use std::time::Duration;
-use synod_agent::access::access;
 use synod_client::address_of;
-use synod_server::security::sealing::{CONFIRM_HEADER, LOST_KEY, SECRETS_PATH, SEALED};
+use synod_server::security::sealing::{CONFIRM_HEADER, LOST_KEY, SEALED, SECRETS_PATH};
+use synod_supervisor::access::access;
 
 const MAX_RESPONSE_BYTES: usize = 64 << 10;
 
@@ -45,7 +45,7 @@ impl SecretsArgs {
             state =
                 done.map_err(|_| "no answer in time: the secrets may or may not be rotated")??;
             let _ = tokio::time::timeout(within, confirm(&self.connect)).await;
-            synod_agent::note(
+            synod_supervisor::note(
                 "all earlier login tokens, S3 key pairs and presigned URLs are invalid now; \
                  `synod object key` prints the new pair",
             );
@@ -87,7 +87,8 @@ async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
     let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
     let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
     tokio::spawn(connection);
-    let path = if lost_key { format!("{SECRETS_PATH}?{LOST_KEY}") } else { SECRETS_PATH.to_owned() };
+    let path =
+        if lost_key { format!("{SECRETS_PATH}?{LOST_KEY}") } else { SECRETS_PATH.to_owned() };
     let mut request =
         hyper::Request::post(path).header("host", address_of(endpoint)).header(CONFIRM_HEADER, "1");
     if let Some(credentials) = access().header_at(endpoint) {
@@ -104,6 +105,6 @@ async fn rotate(endpoint: &str, lost_key: bool) -> Outcome<String> {
 
 /// Makes the object storage nodes catch up. Fails in a cluster without object storage.
 async fn confirm(connect: &ConnectArgs) -> Outcome {
-    let client = synod_agent::access::connect(&connect.endpoints).await?;
+    let client = synod_supervisor::access::connect(&connect.endpoints).await?;
     crate::object::confirm_rotation(&client).await.map(drop)
 }

@@ -6,12 +6,12 @@ use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
 use std::io::IsTerminal;
 use std::time::Duration;
-use synod_agent::health_check::CheckFlags;
-use synod_agent::heartbeats::PhiFlags;
-use synod_agent::service::{self as agent, InstanceConfig};
-use synod_agent::{access, print};
 use synod_client::{Client, Error, Instance};
-use synod_coord::{ServiceMode, check_service_name};
+use synod_kv_coordination::{ServiceMode, check_service_name};
+use synod_supervisor::health_check::CheckFlags;
+use synod_supervisor::heartbeats::PhiFlags;
+use synod_supervisor::service::{self as agent, InstanceConfig};
+use synod_supervisor::{access, print};
 use tonic::Code;
 
 /// Exit code when the cluster does not respond (`EX_UNAVAILABLE`).
@@ -151,7 +151,7 @@ impl ServiceArgs {
     }
 
     pub(crate) async fn run(self) -> Outcome {
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         match self.what {
             ServiceCommand::Register(r) => {
                 let r = *r;
@@ -184,7 +184,8 @@ impl ServiceArgs {
             ServiceCommand::List { name } => list(&self.connect, &client, name.as_deref()).await,
             ServiceCommand::Health { name } => health(&self.connect, &client, &name).await,
             ServiceCommand::Report { name, instance, health, why: reason } => {
-                let health = if health == ReportedHealth::Healthy { Ok(()) } else { Err(reason.as_str()) };
+                let health =
+                    if health == ReportedHealth::Healthy { Ok(()) } else { Err(reason.as_str()) };
                 let report = client.report(&name, &instance, health);
                 with_timeout(&self.connect, report).await
             }
@@ -198,7 +199,10 @@ impl ServiceArgs {
 
 /// Makes a call. If the cluster does not respond, exits with `EXIT_UNAVAILABLE`, so that scripts can tell
 /// an outage from a negative result.
-async fn call_or_exit<T>(timeout: Duration, call: impl Future<Output = Result<T, Error>>) -> Outcome<T> {
+async fn call_or_exit<T>(
+    timeout: Duration,
+    call: impl Future<Output = Result<T, Error>>,
+) -> Outcome<T> {
     let reason = match tokio::time::timeout(timeout, call).await {
         Ok(Err(e @ Error::Unavailable(_))) => e.to_string(),
         Err(_) => format!("no answer within {} s; has the cluster a quorum?", timeout.as_secs()),

@@ -7,10 +7,10 @@ use crate::Outcome;
 use clap::Args;
 use serde_json::{Value, json};
 use std::time::Duration;
-use synod_agent::line;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::cluster_client::ClusterClient;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::cluster_client::ClusterClient;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_supervisor::line;
 
 /// Arguments of `synod status`.
 #[derive(Args)]
@@ -41,10 +41,13 @@ impl StatusArgs {
         let mut client = ClusterClient::new(self.connect.open().await?);
         // Not linearizable, so that it works without a quorum.
         let list = self.connect.call(client.member_list(pb::MemberListRequest::default())).await?;
-        let fetches: Vec<_> = list.members.into_iter().map(|m| tokio::spawn(fetch_status(m))).collect();
+        let fetches: Vec<_> =
+            list.members.into_iter().map(|m| tokio::spawn(fetch_status(m))).collect();
         // A plain etcd server has no diagnosis.
         let found = match self.connect.output {
-            OutputFormat::Text => explain::fetch_diagnosis(&self.connect, "/synod/diagnosis").await.ok(),
+            OutputFormat::Text => {
+                explain::fetch_diagnosis(&self.connect, "/synod/diagnosis").await.ok()
+            }
             OutputFormat::Json => None,
         };
         let found = found.and_then(|json| DiagnosisView::parse(&json).ok());
@@ -83,7 +86,13 @@ fn summary_lines(found: Option<&DiagnosisView>, lines: &[MemberStatus]) -> Vec<S
 }
 
 async fn fetch_status(member: pb::Member) -> MemberStatus {
-    let mut line = MemberStatus { member, status: None, election_reason: None, protocol: None, peers: Vec::new() };
+    let mut line = MemberStatus {
+        member,
+        status: None,
+        election_reason: None,
+        protocol: None,
+        peers: Vec::new(),
+    };
     for url in &line.member.client_ur_ls {
         let Ok(channel) = endpoint(url) else { continue };
         let mut client = MaintenanceClient::new(channel);
@@ -213,7 +222,10 @@ mod tests {
         };
         let lines = [line(1, Some(2)), line(2, Some(2)), line(3, None)];
         assert_eq!(summary_lines(None, &lines), ["2 of 3 nodes answer, n2 leads."]);
-        assert_eq!(summary_lines(None, &[line(1, Some(0))]), ["1 of 1 nodes answer, no node leads."]);
+        assert_eq!(
+            summary_lines(None, &[line(1, Some(0))]),
+            ["1 of 1 nodes answer, no node leads."]
+        );
         let found = json!({
             "summary": "The keyspace has reached its quota (3 of 3 nodes answer, n1 leads).",
             "warnings": [{"what": "n2 ended 3 min ago, killed", "remedy": "look"}],

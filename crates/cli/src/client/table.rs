@@ -1,7 +1,7 @@
 //! Table layout and word wrapping for terminal output.
 
 use std::io::IsTerminal;
-use synod_agent::printable;
+use synod_supervisor::printable;
 
 /// Default width when the terminal's is unknown.
 const DEFAULT_WIDTH: usize = 100;

@@ -4,7 +4,7 @@
 use super::alerts::severity_rank;
 use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
-use super::query::{fetch_with_warnings, sparkline, as_text};
+use super::query::{as_text, fetch_with_warnings, sparkline};
 use super::{ConnectArgs, table};
 use crate::Outcome;
 use clap::Args;
@@ -75,7 +75,10 @@ impl TopArgs {
                 _ = terminate.recv() => return Ok(()),
                 Some(()) = quit.recv() => return Ok(()),
             };
-            draw(&metrics.map_or_else(|why| format!("{why}\n"), |metrics| render_frame(&metrics, table::width())));
+            draw(&metrics.map_or_else(
+                |why| format!("{why}\n"),
+                |metrics| render_frame(&metrics, table::width()),
+            ));
         }
     }
 }
@@ -291,12 +294,15 @@ impl ClusterMetrics {
             "etcd_server_is_leader" if value == 1.0 => self.leader = Some(name),
             "etcd_server_id" => node.id = as_text(&labels["server_id"]).to_owned(),
             "synod_consensus_peer_lag_entries" => {
-                self.lags.insert(as_text(&labels["peer"]).trim_start_matches('n').to_owned(), value);
+                self.lags
+                    .insert(as_text(&labels["peer"]).trim_start_matches('n').to_owned(), value);
             }
             "etcd_server_proposals_committed_total" => node.committed = Some(value),
             "etcd_server_proposals_applied_total" => node.applied = Some(value),
             "synod_consensus_term" => self.term = self.term.max(value),
-            "synod_consensus_role" if value == 1.0 => node.role = as_text(&labels["role"]).to_owned(),
+            "synod_consensus_role" if value == 1.0 => {
+                node.role = as_text(&labels["role"]).to_owned()
+            }
             "synod_peer_connected" => {
                 node.links.push((as_text(&labels["name"]).to_owned(), value == 1.0));
             }
@@ -312,7 +318,10 @@ impl ClusterMetrics {
 type WithWarnings<T> = (T, Vec<String>);
 
 /// Runs an instant query and returns each series' labels and value.
-async fn query_instant(connect: &ConnectArgs, query: &str) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {
+async fn query_instant(
+    connect: &ConnectArgs,
+    query: &str,
+) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {
     let params = [("query", query.to_owned())];
     let (data, warnings) = fetch_with_warnings(connect, "/api/v1/query", &params).await?;
     let found = data["result"].as_array().cloned().unwrap_or_default();
@@ -354,7 +363,8 @@ const TEXT_COLUMNS: [usize; 3] = [0, 1, 9];
 /// truncated number would be misleading.
 fn render_frame(metrics: &ClusterMetrics, width: usize) -> String {
     let up = metrics.nodes.values().filter(|n| n.up == Some(1.0)).count();
-    let leader = metrics.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
+    let leader =
+        metrics.leader.as_deref().map_or("no leader".to_owned(), |l| format!("leader {l}"));
     let title = format!(
         "cluster {}: {up} of {} nodes up, {leader}, term {}, revision {}",
         metrics.cluster,
@@ -481,7 +491,8 @@ mod tests {
         metrics.warnings.insert("node n2 did not answer".into());
         let asks =
             json!({"client": "10.0.0.7", "call": "KV/Range", "keys": "/jobs/", "rate": 41.7});
-        metrics.top_clients = vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
+        metrics.top_clients =
+            vec![("n1".into(), serde_json::from_value(asks).expect("a request pattern"))];
         let text = render_frame(&metrics, 120);
         assert!(text.contains("cluster c1: 1 of 2 nodes up, leader n1"), "{text}");
         let line = |name: &str| text.lines().find(|l| l.starts_with(name)).expect("a line");

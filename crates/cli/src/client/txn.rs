@@ -1,16 +1,16 @@
 //! `synod txn`: runs, lists and explains transactions.
 
-use super::{ConnectArgs, FenceFlag, EXIT_TEMPFAIL, kv_json, display_bytes, display_inline};
-use super::{txn_resolve, txn_parser};
+use super::{ConnectArgs, EXIT_TEMPFAIL, FenceFlag, display_bytes, display_inline, kv_json};
+use super::{txn_parser, txn_resolve};
 use crate::Outcome;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use std::io::{IsTerminal, Read};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::transaction_client::TransactionClient;
-use synod_txn::CROSS_CELL_HEADER;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::transaction_client::TransactionClient;
+use synod_kv_twophase::CROSS_CELL_HEADER;
 
 /// Arguments of `synod txn`.
 ///
@@ -105,7 +105,8 @@ pub(super) async fn explain(c: &ConnectArgs, id: &str) -> Outcome {
 impl TxnArgs {
     /// Builds the request from the flags, or else from stdin.
     fn request(&self) -> Outcome<pb::TxnRequest> {
-        let ops = |list: &[String]| list.iter().map(|t| parse_operation(t)).collect::<Outcome<Vec<_>>>();
+        let ops =
+            |list: &[String]| list.iter().map(|t| parse_operation(t)).collect::<Outcome<Vec<_>>>();
         let mut request = pb::TxnRequest {
             compare: self.conditions.iter().map(|t| parse_condition(t)).collect::<Outcome<_>>()?,
             success: ops(&self.success)?,
@@ -166,7 +167,9 @@ impl TxnArgs {
             println!("{}", serde_json::json!({ "branch": branch, "kvs": kvs }));
         } else {
             println!("{branch}");
-            read.iter().for_each(|kv| println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value)));
+            read.iter().for_each(|kv| {
+                println!("{}\t{}", display_bytes(&kv.key), display_bytes(&kv.value))
+            });
         }
         if self.exit_code && !succeeded {
             std::process::exit(EXIT_TEMPFAIL);

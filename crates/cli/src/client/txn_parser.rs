@@ -6,10 +6,10 @@ use crate::Outcome;
 use clap::Parser;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use synod_etcd_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use synod_etcd_proto::etcdserverpb::request_op::Request;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use synod_api_proto::etcdserverpb::range_request::{SortOrder, SortTarget};
+use synod_api_proto::etcdserverpb::request_op::Request;
 
 /// One operation, with etcdctl's flags.
 #[derive(Parser)]
@@ -66,7 +66,7 @@ impl KeyRangeArgs {
         match (self.prefix, self.from_key) {
             (true, _) if key.is_empty() => (first, vec![0]),
             (true, _) => {
-                let range = synod_coord::prefix_range(&key);
+                let range = synod_kv_coordination::prefix_range(&key);
                 (key, range.end.to_vec())
             }
             (_, true) => (first, vec![0]),
@@ -97,7 +97,8 @@ pub(super) fn parse_txn(text: &str) -> Outcome<pb::TxnRequest> {
     if let Some(more) = lines.find(|line| !line.is_empty()) {
         return Err(format!("{more:?} stands behind the blank line that ends the transaction"));
     }
-    let operations = |lines: Vec<&str>| lines.into_iter().map(parse_operation).collect::<Outcome<_>>();
+    let operations =
+        |lines: Vec<&str>| lines.into_iter().map(parse_operation).collect::<Outcome<_>>();
     Ok(pb::TxnRequest {
         compare: conditions.into_iter().map(parse_comparison).collect::<Outcome<_>>()?,
         success: operations(success)?,

@@ -14,10 +14,10 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Stdio;
 use std::time::Duration;
-use synod_agent::access;
 use synod_client::{
     Change, Client, Condition, Entry, outside_key, outside_mark, outside_mark_of, outside_part,
 };
+use synod_supervisor::access;
 use tokio::process::Command;
 
 /// Arguments of `synod txn resolve`.
@@ -105,7 +105,9 @@ fn database(name: &str, output: &str) -> Outcome<Database> {
                 "the server that answers for {name} is a standby or recovers: it does not know what is prepared"
             ));
         }
-        _ => return Err(format!("the database {name} gave no answer that can be read: {output:?}")),
+        _ => {
+            return Err(format!("the database {name} gave no answer that can be read: {output:?}"));
+        }
     }
     let identity = lines.next().unwrap_or_default().to_owned();
     Ok(Database { identity, prepared: lines.map(str::to_owned).collect() })
@@ -120,20 +122,26 @@ impl ResolveArgs {
             let Some(seconds) = self.every else { return done };
             // The database or cluster may be down only temporarily, so keep polling.
             if let Err(reason) = done {
-                synod_agent::note(&reason);
+                synod_supervisor::note(&reason);
             }
             tokio::time::sleep(Duration::from_secs(seconds.max(1))).await;
         }
     }
 
     /// Runs one pass. `open` tracks the prepared transactions undecided at the last pass.
-    async fn resolve_once(&self, client: &Client, json: bool, undecided: &mut BTreeSet<String>) -> Outcome {
+    async fn resolve_once(
+        &self,
+        client: &Client,
+        json: bool,
+        undecided: &mut BTreeSet<String>,
+    ) -> Outcome {
         // Read decisions first: a transaction that is absent afterwards has been resolved.
         let before = self.read_snapshot(client).await?;
         let database = self.database().await?;
         let snapshot = self.read_snapshot(client).await?;
         undecided.retain(|name| database.prepared.contains(name));
-        let identity = before.keys.get(self.identity_key().as_bytes()).map(|entry| &entry.value[..]);
+        let identity =
+            before.keys.get(self.identity_key().as_bytes()).map(|entry| &entry.value[..]);
         let mut is_right = identity == Some(database.identity.as_bytes());
         for name in &database.prepared {
             let Some((id, of)) = outside_part(name) else { continue };
@@ -143,7 +151,8 @@ impl ResolveArgs {
             let decision = snapshot.decision(id, undecided.contains(name));
             if decision != Decision::Foreign && !is_right {
                 // Bind the name to this database from now on.
-                let identity = Change::Put(self.identity_key(), database.identity.clone().into(), 0);
+                let identity =
+                    Change::Put(self.identity_key(), database.identity.clone().into(), 0);
                 self.write(client, identity).await?;
                 is_right = true;
             }

@@ -1,13 +1,13 @@
 //! `synod user`, `synod role` and `synod auth`, modeled on etcdctl's commands.
 
-use super::{ConnectArgs, key_range, password, display_inline, table, text_or_base64};
+use super::{ConnectArgs, display_inline, key_range, password, table, text_or_base64};
 use crate::Outcome;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::json;
-use synod_coord::prefix_range;
-use synod_etcd_proto::authpb::{Permission, permission};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::auth_client::AuthClient;
+use synod_api_proto::authpb::{Permission, permission};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::auth_client::AuthClient;
+use synod_kv_coordination::prefix_range;
 
 /// Arguments of `synod user`.
 #[derive(Args)]
@@ -76,7 +76,11 @@ impl UserArgs {
         let mut auth = AuthClient::new(c.open().await?);
         match self.what {
             UserCommand::List => {
-                print_names(c, "user", &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users);
+                print_names(
+                    c,
+                    "user",
+                    &c.call(auth.user_list(pb::AuthUserListRequest {})).await?.users,
+                );
             }
             UserCommand::Get { name } => {
                 let user = c.call(auth.user_get(pb::AuthUserGetRequest { name })).await?;
@@ -97,7 +101,11 @@ impl UserArgs {
             }
             UserCommand::Delete { name } => {
                 let message = format!("user {name} was deleted");
-                print_result(c, c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await, &message)?;
+                print_result(
+                    c,
+                    c.call(auth.user_delete(pb::AuthUserDeleteRequest { name })).await,
+                    &message,
+                )?;
             }
             UserCommand::GrantRole { name, role } => {
                 let message = format!("user {name} has the role {role}");
@@ -212,28 +220,48 @@ impl RoleArgs {
         let mut auth = AuthClient::new(c.open().await?);
         match self.what {
             RoleCommand::List => {
-                print_names(c, "role", &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles);
+                print_names(
+                    c,
+                    "role",
+                    &c.call(auth.role_list(pb::AuthRoleListRequest {})).await?.roles,
+                );
             }
             RoleCommand::Get { role } => {
-                print_permissions(c, &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm);
+                print_permissions(
+                    c,
+                    &c.call(auth.role_get(pb::AuthRoleGetRequest { role })).await?.perm,
+                );
             }
             RoleCommand::Add { role } => {
                 let message = format!("role {role} was added");
-                print_result(c, c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await, &message)?;
+                print_result(
+                    c,
+                    c.call(auth.role_add(pb::AuthRoleAddRequest { name: role })).await,
+                    &message,
+                )?;
             }
             RoleCommand::Delete { role } => {
                 let message = format!("role {role} was deleted");
-                print_result(c, c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await, &message)?;
+                print_result(
+                    c,
+                    c.call(auth.role_delete(pb::AuthRoleDeleteRequest { role })).await,
+                    &message,
+                )?;
             }
             RoleCommand::GrantPermission { role, right: kind, keys } => {
                 let perm = keys.permission(kind);
-                let message = format!("role {role} has {} on {}", format_access(&perm), format_key_range(&perm));
+                let message = format!(
+                    "role {role} has {} on {}",
+                    format_access(&perm),
+                    format_key_range(&perm)
+                );
                 let grant = pb::AuthRoleGrantPermissionRequest { name: role, perm: Some(perm) };
                 print_result(c, c.call(auth.role_grant_permission(grant)).await, &message)?;
             }
             RoleCommand::RevokePermission { role, keys } => {
                 let perm = keys.permission(PermissionKind::Read);
-                let message = format!("role {role} no longer has its right on {}", format_key_range(&perm));
+                let message =
+                    format!("role {role} no longer has its right on {}", format_key_range(&perm));
                 let Permission { key, range_end, .. } = perm;
                 let revoke = pb::AuthRoleRevokePermissionRequest { role, key, range_end };
                 print_result(c, c.call(auth.role_revoke_permission(revoke)).await, &message)?;
@@ -273,7 +301,8 @@ impl AuthArgs {
             AuthCommand::Enable => {
                 let mut enabled = c.call(auth.auth_enable(pb::AuthEnableRequest {})).await;
                 // Like etcdctl, grant the `root` user the `root` role that it needs.
-                if enabled.as_ref().is_err_and(|reason| reason.ends_with("does not have root role")) {
+                if enabled.as_ref().is_err_and(|reason| reason.ends_with("does not have root role"))
+                {
                     let root = || "root".to_owned();
                     // The role may already exist. If it is still missing, the next call fails.
                     let _ = c.call(auth.role_add(pb::AuthRoleAddRequest { name: root() })).await;
@@ -329,7 +358,8 @@ fn print_names(connect: &ConnectArgs, kind: &str, all: &[String]) {
 
 fn print_permissions(connect: &ConnectArgs, all: &[Permission]) {
     if !connect.is_json() {
-        let rows: Vec<_> = all.iter().map(|one| [format_access(one), format_key_range(one)]).collect();
+        let rows: Vec<_> =
+            all.iter().map(|one| [format_access(one), format_key_range(one)]).collect();
         return table::print(["RIGHT", "KEYS"], &rows);
     }
     for one in all {

@@ -32,7 +32,9 @@ pub fn run(args: &[String]) -> Outcome {
         return Err(format!("hadoop fs {command}: name a path"));
     }
     match &**command {
-        "-ls" | "-lsr" => for_each_path(&typed, true, |p| list(p, has(&["-R"]) || command == "-lsr")),
+        "-ls" | "-lsr" => {
+            for_each_path(&typed, true, |p| list(p, has(&["-R"]) || command == "-lsr"))
+        }
         "-cat" | "-text" => for_each_path(&typed, true, cat),
         "-mkdir" => for_each_path(&typed, false, |place| match has(&["-p"]) {
             true => fs::create_dir_all(&place.path),
@@ -68,7 +70,11 @@ pub fn run(args: &[String]) -> Outcome {
 }
 
 /// Calls `act` for each path, expanding globs if `patterns` is set.
-fn for_each_path(places: &[FsPath], patterns: bool, act: impl Fn(&FsPath) -> io::Result<()>) -> Outcome {
+fn for_each_path(
+    places: &[FsPath],
+    patterns: bool,
+    act: impl Fn(&FsPath) -> io::Result<()>,
+) -> Outcome {
     for place in places {
         let mut found = Vec::new();
         if patterns && !place.path.exists() {

@@ -1,7 +1,7 @@
 //! `hadoop jar hadoop-streaming.jar ...`: translates Hadoop Streaming's flags and settings into a
 //! `synod mapreduce` job.
 
-use super::{resolve_path, expand_paths, hdfs_root};
+use super::{expand_paths, hdfs_root, resolve_path};
 use crate::Outcome;
 use crate::client::ConnectArgs;
 use crate::mapreduce::{Backend, OutputStyle, exit_with, job_name, log_line, run_job};
@@ -9,7 +9,7 @@ use clap::{Args, FromArgMatches};
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use synod_mapreduce::{Job, split_command};
-use synod_streaming::{JobError, JobRequest};
+use synod_mapreduce_runner::{JobError, JobRequest};
 
 /// Unsupported settings that would change a job's input or output, each with its accepted values:
 /// Hadoop's defaults.
@@ -164,11 +164,14 @@ impl StreamingArgs {
         let fixed = FIXED_SETTINGS.iter().find(|(known, _)| *known == name);
         // Like Hadoop, ignore case and padding, unless the value is a whitespace separator.
         let is_usual = |default: &&str| {
-            value == *default || !default.trim().is_empty() && value.trim().eq_ignore_ascii_case(default)
+            value == *default
+                || !default.trim().is_empty() && value.trim().eq_ignore_ascii_case(default)
         };
         if let Some((_, same)) = fixed.filter(|(_, same)| !same.iter().any(is_usual)) {
             return Err(match same.first() {
-                Some(default) => format!("-D {name}={value:?} is not built: it is {default:?} here"),
+                Some(default) => {
+                    format!("-D {name}={value:?} is not built: it is {default:?} here")
+                }
                 None => format!("-D {name} is not built"),
             });
         }
@@ -310,8 +313,8 @@ impl StreamingArgs {
     fn job(&self) -> Result<JobRequest, String> {
         let default = Job::default();
         let name = self.setting(&["mapreduce.job.name", "mapred.job.name"]).unwrap_or("streamjob");
-        let ms =
-            self.number(&["mapreduce.task.timeout", "mapred.task.timeout"], default.quiet_s * 1_000)?;
+        let ms = self
+            .number(&["mapreduce.task.timeout", "mapred.task.timeout"], default.quiet_s * 1_000)?;
         let mib = self.number(&["mapreduce.map.memory.mb"], default.memory >> 20)?;
         let mut job = Job {
             name: job_name(name),

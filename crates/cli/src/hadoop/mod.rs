@@ -32,7 +32,10 @@ pub fn run(args: &[String]) -> Outcome {
     let (command, rest) = args.split_first().map_or(("help", &[][..]), |(c, rest)| (&**c, rest));
     match command {
         "version" | "-version" | "--version" => {
-            println!("Hadoop {HADOOP_VERSION} (its streaming, by synod {})", env!("CARGO_PKG_VERSION"));
+            println!(
+                "Hadoop {HADOOP_VERSION} (its streaming, by synod {})",
+                env!("CARGO_PKG_VERSION")
+            );
             Ok(())
         }
         "help" | "-h" | "-help" | "--help" => {
@@ -142,7 +145,9 @@ mod tests {
             expand_paths("a{b{1,2},c}d,e"),
             Ok(["ab1d", "ab2d", "acd", "e"].map(String::from).into())
         );
-        assert!(resolve_path("gs://bucket/x").is_err() && resolve_path("hdfs:///a/../../x").is_err());
+        assert!(
+            resolve_path("gs://bucket/x").is_err() && resolve_path("hdfs:///a/../../x").is_err()
+        );
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! `synod deploy`: creates or updates a long-running service.
 
-use super::logs::watch_views;
 use super::jobspec_blocks::scaling_metric;
-use super::scaling::{self, ScalingTargets, InstanceCount, apply_scaling};
+use super::logs::watch_views;
+use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
 use super::spec_args::{ResourceArgs, parse_variable};
 use super::{jobspec, show, volumes, with_timeout};
 use crate::Outcome;
@@ -12,8 +12,11 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use synod_agent::{line, note};
-use synod_jobs::{RolloutFailure, Job, JobRecord, JobClient, Stored, Port, PinnedImage, TaskState, JobSnapshot, now_ms};
+use synod_jobs::{
+    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, Port, RolloutFailure, Stored, TaskState,
+    now_ms,
+};
+use synod_supervisor::{line, note};
 
 /// Default CPU request. It is small because most servers are idle most of the time.
 const DEFAULT_CORES_MILLI: u64 = 100;
@@ -114,7 +117,7 @@ impl DeployArgs {
             self.hosts.extend(file.hosts);
             file.job
         });
-        let client = synod_agent::access::connect(&self.connect.endpoints).await?;
+        let client = synod_supervisor::access::connect(&self.connect.endpoints).await?;
         let jobs = JobClient::new(client.clone());
         let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
@@ -196,7 +199,8 @@ impl DeployArgs {
         }
         if !self.command.is_empty() {
             let in_image = job.image.is_some();
-            job.command = if in_image { self.command.clone() } else { absolute_command(&self.command)? };
+            job.command =
+                if in_image { self.command.clone() } else { absolute_command(&self.command)? };
         }
         match job.command.is_empty() && job.image.is_none() {
             true => Err(format!(
@@ -221,13 +225,20 @@ fn is_file(name: &str) -> bool {
 }
 
 /// Runs `synod job scale`, which sets the instance count.
-pub(super) async fn scale(connect: &ConnectArgs, jobs: &JobClient, name: &str, count: InstanceCount) -> Outcome {
+pub(super) async fn scale(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    count: InstanceCount,
+) -> Outcome {
     if count == InstanceCount::Fixed(0) {
         return Err(format!(
             "`synod job stop {name}` ends it; `synod deploy {name}` begins it again"
         ));
     }
-    let change = |current: Option<&Job>| apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default());
+    let change = |current: Option<&Job>| {
+        apply_scaling(require_service(name, current)?, Some(count), ScalingTargets::default())
+    };
     let version = with_timeout(connect, jobs.deploy(name, false, change)).await?;
     wait_healthy(connect, jobs, name, version).await
 }
@@ -292,7 +303,8 @@ pub(super) async fn wait_healthy(
     version: u64,
 ) -> Outcome {
     let mut views = watch_views(connect, jobs).await?;
-    let mut progress = RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
+    let mut progress =
+        RolloutProgress { started: Instant::now(), reported: BTreeSet::new(), healthy: 0 };
     loop {
         let view = views.borrow_and_update().clone();
         let known = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
@@ -332,7 +344,8 @@ pub(super) async fn wait_healthy(
 
 fn format_failure(name: &str, failed: &RolloutFailure, next: &str) -> String {
     let RolloutFailure { version, stderr, .. } = failed;
-    let mut message = format!("version {version} of {name} is not well: {}\n", failed.describe(name));
+    let mut message =
+        format!("version {version} of {name} is not well: {}\n", failed.describe(name));
     if !stderr.is_empty() {
         message += &format!("  its last words:\n{}\n", show::printable_lines(stderr, "    "));
     }
@@ -368,7 +381,9 @@ impl RolloutProgress {
             return;
         }
         let mut message = Vec::new();
-        if let Some(reason) = view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms())) {
+        if let Some(reason) =
+            view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
+        {
             message.push(format!("{name} waits\n{}", show::indented(&reason.to_string(), "  ")));
         }
         for number in 0..=record.job.count {

@@ -8,8 +8,8 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use synod_agent::note;
 use synod_jobs::{Drain, JobClient, JobSnapshot, now_ms};
+use synod_supervisor::note;
 
 /// Polling interval for time-based conditions.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -100,7 +100,9 @@ fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
     let services = here.into_iter().filter_map(|job| view.jobs.get(job));
     let waiting = services.filter(|known| known.record.job.stays).filter_map(|known| {
         let name = &known.record.job.name;
-        if let Some(reason) = view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms())) {
+        if let Some(reason) =
+            view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
+        {
             let reason = show::indented(&reason.to_string(), "  ");
             return Some(format!("{name} has no place elsewhere yet\n{reason}"));
         }

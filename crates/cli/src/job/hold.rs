@@ -6,14 +6,14 @@ use crate::Outcome;
 use crate::client::{ConnectArgs, locks, table};
 use clap::Args;
 use std::time::Duration;
-use synod_agent::guarded::{HeldResource, run_held};
-use synod_agent::signals::{Signals, interrupted_message};
-use synod_agent::{note, terminal};
 use synod_client::{
     Client, GpuNeeds, Grant, NodeConstraint, ResourceGrant, ResourceNeeds, ResourceOptions,
     Session, SessionOptions,
 };
 use synod_jobs::{Job, JobClient, now_ms};
+use synod_supervisor::guarded::{HeldResource, run_held};
+use synod_supervisor::signals::{Signals, interrupted_message};
+use synod_supervisor::{note, terminal};
 
 /// Delay before explaining why the request is waiting.
 const REPORT_DELAY: Duration = Duration::from_secs(1);
@@ -153,7 +153,8 @@ async fn hold(
 ) -> Outcome {
     let environment = environment(&session, job, &grant);
     let variables = environment.iter().filter(|(name, _)| *name != "SYNOD_SESSION");
-    let message = variables.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
+    let message =
+        variables.map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(" ");
     let holding = HeldResource { environment, message };
     let doubt = async {
         tokio::select! {

@@ -1,16 +1,18 @@
 //! Parses job files, a subset of Nomad's format. Errors name any unknown field and its block.
 
 use super::deploy::default_service;
-use super::jobspec_blocks::{resolve_program_path, parse_network, parse_scaling, parse_service, parse_variables};
+use super::jobspec_blocks::{
+    parse_network, parse_scaling, parse_service, parse_variables, resolve_program_path,
+};
 use super::spec_args::{DEFAULT_WEIGHT, strategy};
 use crate::Outcome;
 use hcl::{Attribute, Block, Body, Expression, Structure};
 use std::collections::BTreeSet;
 use std::path::Path;
-use synod_agent::note;
 use synod_base::decode_text;
 use synod_jobs::{GpuRequest, Job, JobConstraint, PinnedImage, model::units};
-use synod_schedule::{Affinity, Input};
+use synod_jobs_placement::{Affinity, Input};
+use synod_supervisor::note;
 
 /// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;
@@ -57,7 +59,8 @@ pub(super) fn read(path: &Path, is_service: bool) -> Outcome<JobFile> {
         return Err(with_path(&format!("it has {size} bytes; a job file has at most {BYTES_MAX}")));
     }
     let text = std::fs::read(path).map_err(|e| with_path(&e))?;
-    let read = decode_text(&text).and_then(|text| parse(&text, is_service)).map_err(|e| with_path(&e));
+    let read =
+        decode_text(&text).and_then(|text| parse(&text, is_service)).map_err(|e| with_path(&e));
     let (mut job, notes) = read?;
     resolve_program_path(path, &mut job).map_err(|e| with_path(&e))?;
     notes.warnings().iter().for_each(|words| note(&with_path(words)));
@@ -78,7 +81,12 @@ pub(super) struct ParseNotes {
 
 impl ParseNotes {
     /// Records an ignored field, or rejects an unknown one.
-    pub fn ignore_or_reject(&mut self, field: &Structure, context: &str, known: &[&str]) -> Outcome {
+    pub fn ignore_or_reject(
+        &mut self,
+        field: &Structure,
+        context: &str,
+        known: &[&str],
+    ) -> Outcome {
         let name = match field {
             Structure::Attribute(attribute) => attribute.key(),
             Structure::Block(block) => block.identifier(),
@@ -385,7 +393,9 @@ fn parse_device(block: &Block) -> Outcome<GpuRequest> {
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) if a.key() == "count" => gpus.count = number(a)?,
-            Structure::Attribute(a) if a.key() == "share" => gpus.milli = units::parse_share(&text(a)?)?,
+            Structure::Attribute(a) if a.key() == "share" => {
+                gpus.milli = units::parse_share(&text(a)?)?
+            }
             Structure::Attribute(a) if a.key() == "memory" => gpus.memory = mib(a)?,
             other => return Err(unknown_field(other, "device", &["count", "share", "memory"])),
         }
@@ -410,8 +420,10 @@ fn parse_condition(block: &Block, extra_field: &str) -> Outcome<(JobConstraint, 
     let name = block.identifier();
     let mut like = JobConstraint { attribute: String::new(), is: true, value: String::new() };
     let mut further = None;
-    let known: Vec<&str> =
-        ["attribute", "operator", "value", extra_field].into_iter().filter(|k| !k.is_empty()).collect();
+    let known: Vec<&str> = ["attribute", "operator", "value", extra_field]
+        .into_iter()
+        .filter(|k| !k.is_empty())
+        .collect();
     for structure in block.body.iter() {
         let Structure::Attribute(a) = structure else {
             return Err(unknown_field(structure, name, &known));
@@ -465,8 +477,8 @@ pub(super) fn number<T: std::str::FromStr>(attribute: &Attribute) -> Outcome<T> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_jobs::{ExtraResources, Port, ScalingPolicy, Strategy, Preferences};
-    use synod_schedule::{Constraint, Operator};
+    use synod_jobs::{ExtraResources, Port, Preferences, ScalingPolicy, Strategy};
+    use synod_jobs_placement::{Constraint, Operator};
 
     fn is(attribute: &str, value: &str) -> Constraint {
         Constraint { attribute: attribute.into(), test: Operator::Is, value: value.into() }
@@ -539,7 +551,11 @@ job "count" {
             priority: 70,
             run_s: Some(600),
             reruns: 0,
-            constraints: vec![JobConstraint { attribute: "arch".into(), is: false, value: "arm".into() }],
+            constraints: vec![JobConstraint {
+                attribute: "arch".into(),
+                is: false,
+                value: "arm".into(),
+            }],
             more: ExtraResources {
                 disk: 100 << 20,
                 bandwidth: 10_000_000,
@@ -618,7 +634,8 @@ job "shop" {
 }
 "#;
         let (job, notes) = parse(text, true).expect("it is read");
-        let sizes = ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: Some(9), measure: None };
+        let sizes =
+            ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: Some(9), measure: None };
         let wanted = Job {
             command: vec!["web".into()],
             check_path: Some("/up".into()),

@@ -4,7 +4,7 @@ use super::jobspec::{ParseNotes, label, number, text, unknown_field};
 use crate::Outcome;
 use hcl::{Block, Structure};
 use std::path::Path;
-use synod_jobs::{Job, CustomMetric, Port, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy};
 
 /// Parses a `service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
@@ -47,8 +47,13 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
 }
 
 pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
-    let mut scaling =
-        ScalingPolicy { min: 1, max: 0, requests: DEFAULT_TARGET_REQUESTS, latency_ms: None, measure: None };
+    let mut scaling = ScalingPolicy {
+        min: 1,
+        max: 0,
+        requests: DEFAULT_TARGET_REQUESTS,
+        latency_ms: None,
+        measure: None,
+    };
     let (mut query, mut target) = (None, None);
     for structure in block.body.iter() {
         match structure {
@@ -74,7 +79,10 @@ pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
 }
 
 /// Combines an autoscaling query with its target value per instance.
-pub(super) fn scaling_metric(query: Option<String>, target: Option<f64>) -> Outcome<Option<CustomMetric>> {
+pub(super) fn scaling_metric(
+    query: Option<String>,
+    target: Option<f64>,
+) -> Outcome<Option<CustomMetric>> {
     match (query, target) {
         (Some(query), Some(target)) => Ok(Some(CustomMetric { query, target })),
         (None, None) => Ok(None),

@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io::Write;
 use std::time::{Duration, Instant};
-use synod_agent::note;
 use synod_client::{Error, address_of};
 use synod_jobs::agent::output::OutputStream;
-use synod_jobs::{RunEnd, JobRecord, JobClient, Stored, JobError, TaskState, JobSnapshot};
+use synod_jobs::{JobClient, JobError, JobRecord, JobSnapshot, RunEnd, Stored, TaskState};
 use synod_server::job_agent::OFFSET_HEADER;
+use synod_supervisor::note;
 use tokio::sync::watch;
 
 /// Polling interval for new output.
@@ -43,8 +43,22 @@ struct LogReader {
 }
 
 impl LogReader {
-    fn new((address, run): (String, String), stream: OutputStream, to: OutputStream, prefix: String) -> LogReader {
-        LogReader { address, run, stream, to, offset: 0, prefix, partial_line: Vec::new(), lost_bytes: 0 }
+    fn new(
+        (address, run): (String, String),
+        stream: OutputStream,
+        to: OutputStream,
+        prefix: String,
+    ) -> LogReader {
+        LogReader {
+            address,
+            run,
+            stream,
+            to,
+            offset: 0,
+            prefix,
+            partial_line: Vec::new(),
+            lost_bytes: 0,
+        }
     }
 
     /// Prints all available output, and returns whether there was any.
@@ -64,11 +78,16 @@ impl LogReader {
             }
             let from = head.lines().find_map(|line| {
                 let (name, value) = line.split_once(':')?;
-                name.eq_ignore_ascii_case(OFFSET_HEADER).then(|| value.trim().parse::<u64>().ok())?
+                name.eq_ignore_ascii_case(OFFSET_HEADER)
+                    .then(|| value.trim().parse::<u64>().ok())?
             });
             let from = from.ok_or("a node's answer does not say where output begins")?;
             if from > self.offset {
-                note(&format!("{} bytes of {} are not kept any more", from - self.offset, self.run));
+                note(&format!(
+                    "{} bytes of {} are not kept any more",
+                    from - self.offset,
+                    self.run
+                ));
                 self.lost_bytes += from - self.offset;
             }
             if bytes.is_empty() {
@@ -116,7 +135,10 @@ fn write_stream(stream: OutputStream, bytes: &[u8]) {
 
 /// Returns a channel with the current job state and its updates. Retries while a member is
 /// unavailable; any other error on the first read is fatal.
-pub(super) async fn watch_views(connect: &ConnectArgs, jobs: &JobClient) -> Outcome<watch::Receiver<JobSnapshot>> {
+pub(super) async fn watch_views(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+) -> Outcome<watch::Receiver<JobSnapshot>> {
     let mut mirror = jobs.follow();
     let first = async {
         loop {
@@ -214,7 +236,8 @@ impl JobFollower {
                 (_, Some(before)) => {
                     let (name, run) = (&self.name, task.before.len() + 1);
                     let node = &before.node;
-                    let message = format!("{name}/{number} runs again ({run}); at {node}: {before}");
+                    let message =
+                        format!("{name}/{number} runs again ({run}); at {node}: {before}");
                     report(Some(number), message);
                 }
             }
@@ -223,7 +246,11 @@ impl JobFollower {
 }
 
 /// Streams a job's output until all tasks have ended, and returns the exit code.
-pub(super) async fn follow_until_done(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome<i32> {
+pub(super) async fn follow_until_done(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+) -> Outcome<i32> {
     let mut views = watch_views(connect, jobs).await?;
     let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
     let mut shown = JobFollower {
@@ -244,7 +271,8 @@ pub(super) async fn follow_until_done(connect: &ConnectArgs, jobs: &JobClient, n
         shown.report(&view, known);
         if over {
             let lost: u64 = shown.readers.values().map(|reader| reader.lost_bytes).sum();
-            let code = if interrupted { EXIT_INTERRUPTED } else { job_exit_code(&view, &known.record) };
+            let code =
+                if interrupted { EXIT_INTERRUPTED } else { job_exit_code(&view, &known.record) };
             if lost > 0 && code == 0 {
                 note(
                     "the job is done, but its output came faster than it could be shown, and has gaps: have it \
@@ -326,7 +354,9 @@ pub(super) async fn print_earlier_runs(
     let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
     let job = &known.record.job;
     let (tasks, streams) = match (task, is_stderr) {
-        (None, false) if job.stays => (0..=job.count, &[OutputStream::Stdout, OutputStream::Stderr][..]),
+        (None, false) if job.stays => {
+            (0..=job.count, &[OutputStream::Stdout, OutputStream::Stderr][..])
+        }
         (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stdout][..]),
         (task, true) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stderr][..]),
     };
@@ -355,7 +385,12 @@ pub(super) async fn print_earlier_runs(
     }
 }
 
-async fn service_logs(connect: &ConnectArgs, jobs: &JobClient, name: &str, follow: bool) -> Outcome {
+async fn service_logs(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    name: &str,
+    follow: bool,
+) -> Outcome {
     let mut views = watch_views(connect, jobs).await?;
     let (readers, last_messages) = (BTreeMap::new(), BTreeMap::new());
     let mut shown = JobFollower {
@@ -368,7 +403,8 @@ async fn service_logs(connect: &ConnectArgs, jobs: &JobClient, name: &str, follo
     };
     loop {
         let view = views.borrow_and_update().clone();
-        let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
+        let known =
+            view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
         let over = !follow || view.has_ended(&known.record);
         shown.print(&view, &known.record, over).await;
         if over {
@@ -407,7 +443,12 @@ async fn task_logs(
         let over = view.has_ended(&known.record);
         if let Some((address, run)) = view.output_location(name, task) {
             if reader.as_ref().is_none_or(|reader| reader.run != run) {
-                reader = Some(LogReader::new((address, run), stream, OutputStream::Stdout, String::new()));
+                reader = Some(LogReader::new(
+                    (address, run),
+                    stream,
+                    OutputStream::Stdout,
+                    String::new(),
+                ));
             }
             if let Some(reader) = &mut reader {
                 reader.print(&outputs).await?;

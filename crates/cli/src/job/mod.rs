@@ -2,30 +2,30 @@
 
 mod deploy;
 mod drain;
-mod jobspec;
-mod logs;
 mod hold;
+mod jobspec;
+mod jobspec_blocks;
 mod locality;
+mod logs;
 mod nodes;
 pub(crate) mod output;
-mod jobspec_blocks;
-mod show;
-mod scaling;
 mod placement_bench;
-mod volumes;
+mod scaling;
+mod show;
 mod spec_args;
+mod volumes;
 
 use crate::Outcome;
 use crate::client::ConnectArgs;
 use clap::{Args, Subcommand};
-pub use deploy::{DeployArgs, service_help, run as run_deploy};
-use std::path::PathBuf;
-use std::time::Duration;
-use synod_agent::{note, terminal};
-pub(crate) use synod_jobs::model::units::parse_bytes;
-use synod_jobs::{Job, JobClient, QueueShare, JobError, agent::shim};
+pub use deploy::{DeployArgs, run as run_deploy, service_help};
 use spec_args::JobSpecArgs;
 pub(crate) use spec_args::parse_seconds;
+use std::path::PathBuf;
+use std::time::Duration;
+pub(crate) use synod_jobs::model::units::parse_bytes;
+use synod_jobs::{Job, JobClient, JobError, QueueShare, agent::shim};
+use synod_supervisor::{note, terminal};
 
 /// Arguments of `synod job`.
 #[derive(Args)]
@@ -166,7 +166,7 @@ pub fn run(args: JobArgs) -> Outcome {
     let failed = match &args.command {
         JobCommand::Enter { entrances, command } => Some(shim::exec_task(entrances, command)),
         JobCommand::Contain { image, bundle, command } => {
-            Some(synod_containers::exec_in_rootfs(image, bundle, command))
+            Some(synod_jobs_containers::exec_in_rootfs(image, bundle, command))
         }
         _ => None,
     };
@@ -192,7 +192,7 @@ impl JobArgs {
             trial.run(&connect);
             return Ok(());
         }
-        let jobs = JobClient::new(synod_agent::access::connect(&connect.endpoints).await?);
+        let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
         match self.command {
             JobCommand::Run { what: spec, detach, anyway: force } => {
                 let job = submit(&connect, &jobs, *spec, force).await?;
@@ -271,10 +271,17 @@ impl JobArgs {
 }
 
 /// Submits a job. Unless `anyway` is set, rejects a job that no node could run.
-async fn submit(connect: &ConnectArgs, jobs: &JobClient, spec: JobSpecArgs, force: bool) -> Outcome<Job> {
+async fn submit(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    spec: JobSpecArgs,
+    force: bool,
+) -> Outcome<Job> {
     let view = with_timeout(connect, jobs.view()).await?;
     let job = locality::add_hints(spec.job(&view)?).await;
-    if !force && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty) {
+    if !force
+        && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
+    {
         return Err(show::unplaceable_message(&job, &reason));
     }
     volumes::warn(connect, jobs, &job).await;
@@ -284,7 +291,7 @@ async fn submit(connect: &ConnectArgs, jobs: &JobClient, spec: JobSpecArgs, forc
 
 /// Runs `synod explain job`, which shows a job's status and why it is waiting.
 pub(crate) async fn explain(connect: &ConnectArgs, name: &str) -> Outcome {
-    let jobs = JobClient::new(synod_agent::access::connect(&connect.endpoints).await?);
+    let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
     show::print_job(connect, &with_timeout(connect, jobs.view()).await?, name)
 }
 

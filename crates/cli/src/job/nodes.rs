@@ -2,9 +2,9 @@
 
 use crate::client::{ConnectArgs, table};
 use serde_json::{Value, json};
-use synod_agent::line;
-use synod_jobs::{NodeOffer, JobSnapshot, now_ms};
-use synod_schedule::{Resources, RESOURCE_KINDS, ResourceKind, NodeCapacity, capacity};
+use synod_jobs::{JobSnapshot, NodeOffer, now_ms};
+use synod_jobs_placement::{NodeCapacity, RESOURCE_KINDS, ResourceKind, Resources, free_capacity};
+use synod_supervisor::line;
 
 /// Prints one line per node. Nodes on the same machine share resources and show equal values.
 pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
@@ -35,8 +35,8 @@ pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
 fn format_free(left: &NodeCapacity) -> String {
     let number = |kind: ResourceKind, amount: u64| match kind {
         ResourceKind::Cores | ResourceKind::Gpus => format!("{}", amount as f64 / 1_000.0),
-        ResourceKind::Memory | ResourceKind::Disk => synod_schedule::format_bytes(amount),
-        ResourceKind::Bandwidth => synod_schedule::format_bits(amount),
+        ResourceKind::Memory | ResourceKind::Disk => synod_jobs_placement::format_bytes(amount),
+        ResourceKind::Bandwidth => synod_jobs_placement::format_bits(amount),
     };
     let describe = |kind: ResourceKind| {
         let (free, whole) = (left.free.get(kind), left.total.get(kind));

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use synod_client::Page;
 use synod_jobs::agent::output::OutputStream;
-use synod_server::job_api::tickets::ISSUE_PATH;
 use synod_server::job_agent::OUTPUT_PATH;
+use synod_server::job_api::tickets::ISSUE_PATH;
 
 /// Bound on the ticket cache, because a command may follow a service for months.
 const TICKETS_MAX: usize = 20_000;
@@ -43,7 +43,8 @@ impl OutputClient {
             return Ok(response);
         }
         let accept = |status: u16, body: String| if status == 200 { Ok(body) } else { Err(body) };
-        let issued = node_http::get_hedged(&self.connect, &format!("{ISSUE_PATH}?task={run}"), accept).await;
+        let issued =
+            node_http::get_hedged(&self.connect, &format!("{ISSUE_PATH}?task={run}"), accept).await;
         let Ok((_, ticket)) = issued else { return Ok(response) };
         self.cache_ticket(run, &ticket);
         node_http::get_bytes(address, &format!("{path}{ticket}")).await

@@ -4,8 +4,8 @@ use crate::client::{ConnectArgs, table};
 use clap::Args;
 use std::time::Instant;
 use synod_base::Rng;
-use synod_schedule::benchmark::{Utilization, POLICIES, fill, nodes, task, tasks_for};
-use synod_schedule::{ClusterState, plan};
+use synod_jobs_placement::benchmark::{POLICIES, Utilization, fill, nodes, task, tasks_for};
+use synod_jobs_placement::{ClusterState, plan};
 
 /// Demand as a percentage of capacity. Oversubscribing shows how much can be allocated.
 const DEMAND_PERCENT: u64 = 130;
@@ -44,12 +44,14 @@ impl TrialArgs {
         for (rule, name) in POLICIES {
             let all = (1..=self.seeds.max(1)).map(|seed| {
                 let rng = &mut Rng::new(seed);
-                let mut state = ClusterState { offers: nodes(self.nodes, rng), ..ClusterState::default() };
+                let mut state =
+                    ClusterState { offers: nodes(self.nodes, rng), ..ClusterState::default() };
                 state.pending = tasks_for(&state, DEMAND_PERCENT, rng);
                 fill(&state, rule, rng)
             });
             let all: Vec<Utilization> = all.collect();
-            let mean = |of: fn(&Utilization) -> f64| all.iter().map(of).sum::<f64>() / all.len() as f64;
+            let mean =
+                |of: fn(&Utilization) -> f64| all.iter().map(of).sum::<f64>() / all.len() as f64;
             rows.push((name, mean(|filled| filled.gpus), mean(|filled| filled.cores)));
         }
         if connect.is_json() {

@@ -1,7 +1,7 @@
 //! Parses a service's instance count and autoscaling options.
 
 use crate::Outcome;
-use synod_jobs::{Job, CustomMetric, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
+use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, ScalingPolicy};
 
 /// An instance count: `3` or `2..10`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -15,7 +15,9 @@ pub(super) enum InstanceCount {
 pub(super) fn parse_count(text: &str) -> Outcome<InstanceCount> {
     let number = |text: &str| text.trim().parse::<u32>();
     let read = match text.split_once("..") {
-        Some((min, max)) => number(min).and_then(|min| Ok(InstanceCount::Between(min, number(max)?))),
+        Some((min, max)) => {
+            number(min).and_then(|min| Ok(InstanceCount::Between(min, number(max)?)))
+        }
         None => number(text).map(InstanceCount::Fixed),
     };
     read.map_err(|_| format!("{text:?} is no number, and not MIN..MAX such as 2..10"))
@@ -40,11 +42,18 @@ pub(super) struct ScalingTargets {
 }
 
 /// Applies a count and autoscaling targets to a job. Omitted values stay unchanged.
-pub(super) fn apply_scaling(job: Job, count: Option<InstanceCount>, targets: ScalingTargets) -> Outcome<Job> {
+pub(super) fn apply_scaling(
+    job: Job,
+    count: Option<InstanceCount>,
+    targets: ScalingTargets,
+) -> Outcome<Job> {
     let range = match (count, &job.scaling) {
         (Some(InstanceCount::Between(min, max)), _) => Some((min, max)),
         (None, Some(was)) => Some((was.min, was.max)),
-        _ if targets.requests.is_some() || targets.latency_ms.is_some() || targets.measure.is_some() => {
+        _ if targets.requests.is_some()
+            || targets.latency_ms.is_some()
+            || targets.measure.is_some() =>
+        {
             return Err(
                 "--requests, --latency and --query count when the size follows them: say --count MIN..MAX, too"
                     .into(),
@@ -54,7 +63,10 @@ pub(super) fn apply_scaling(job: Job, count: Option<InstanceCount>, targets: Sca
     };
     let scaling = range.map(|(min, max)| {
         let was = job.scaling.clone();
-        let requests = targets.requests.or(was.as_ref().map(|was| was.requests)).unwrap_or(DEFAULT_TARGET_REQUESTS);
+        let requests = targets
+            .requests
+            .or(was.as_ref().map(|was| was.requests))
+            .unwrap_or(DEFAULT_TARGET_REQUESTS);
         let latency_ms = targets.latency_ms.or(was.as_ref().and_then(|was| was.latency_ms));
         let latency_ms = latency_ms.filter(|ms| *ms > 0);
         ScalingPolicy {
@@ -82,12 +94,24 @@ mod tests {
 
     #[test]
     fn parses_and_applies_scaling_flags() {
-        assert_eq!((parse_count("3"), parse_count("2..10")), (Ok(InstanceCount::Fixed(3)), Ok(InstanceCount::Between(2, 10))));
+        assert_eq!(
+            (parse_count("3"), parse_count("2..10")),
+            (Ok(InstanceCount::Fixed(3)), Ok(InstanceCount::Between(2, 10)))
+        );
         assert!(["", "..", "2..", "x", "-1", "2...4"].iter().all(|bad| parse_count(bad).is_err()));
-        let scaled =
-            apply_scaling(Job::default(), Some(InstanceCount::Between(2, 10)), ScalingTargets::default()).expect("it scales");
-        let default =
-            ScalingPolicy { min: 2, max: 10, requests: DEFAULT_TARGET_REQUESTS, latency_ms: None, measure: None };
+        let scaled = apply_scaling(
+            Job::default(),
+            Some(InstanceCount::Between(2, 10)),
+            ScalingTargets::default(),
+        )
+        .expect("it scales");
+        let default = ScalingPolicy {
+            min: 2,
+            max: 10,
+            requests: DEFAULT_TARGET_REQUESTS,
+            latency_ms: None,
+            measure: None,
+        };
         assert_eq!((scaled.count, scaled.scaling.clone()), (2, Some(default.clone())));
         let five = || ScalingTargets { requests: Some(5), ..ScalingTargets::default() };
         // A job that has scaled up keeps its count.
@@ -95,17 +119,23 @@ mod tests {
         let scaling = grown.scaling.clone();
         assert_eq!((grown.count, scaling), (7, Some(ScalingPolicy { requests: 5, ..default })));
         let with = |job: &Job, text: Option<&str>| {
-            let targets =
-                ScalingTargets { latency_ms: text.map(|text| parse_latency(text).expect("a time")), ..ScalingTargets::default() };
+            let targets = ScalingTargets {
+                latency_ms: text.map(|text| parse_latency(text).expect("a time")),
+                ..ScalingTargets::default()
+            };
             apply_scaling(job.clone(), None, targets).expect("it scales")
         };
         let fast = with(&grown, Some("0.2s"));
         assert_eq!(fast.scaling.as_ref().and_then(|scaling| scaling.latency_ms), Some(200));
         assert_eq!((with(&fast, None), with(&fast, Some("0s"))), (fast, grown.clone()));
         assert!(["200", "fast", "-1s", "100d"].iter().all(|bad| parse_latency(bad).is_err()));
-        let fixed = apply_scaling(grown, Some(InstanceCount::Fixed(3)), ScalingTargets::default()).expect("it has three");
+        let fixed = apply_scaling(grown, Some(InstanceCount::Fixed(3)), ScalingTargets::default())
+            .expect("it has three");
         assert_eq!((fixed.count, &fixed.scaling), (3, &None));
         assert!(apply_scaling(fixed.clone(), None, five()).is_err());
-        assert!(apply_scaling(fixed, Some(InstanceCount::Between(3, 2)), ScalingTargets::default()).is_err());
+        assert!(
+            apply_scaling(fixed, Some(InstanceCount::Between(3, 2)), ScalingTargets::default())
+                .is_err()
+        );
     }
 }

@@ -3,11 +3,12 @@
 use crate::Outcome;
 use crate::client::{ConnectArgs, display_inline};
 use serde_json::{Value, json};
-use synod_agent::{line, printable};
 use synod_jobs::{
-    Attempt, Job, JobRecord, Stored, CustomMetric, Rollout, ScalingPolicy, TaskRecord, JobSnapshot, now_ms,
+    Attempt, CustomMetric, Job, JobRecord, JobSnapshot, Rollout, ScalingPolicy, Stored, TaskRecord,
+    now_ms,
 };
-use synod_schedule::Explanation;
+use synod_jobs_placement::Explanation;
+use synod_supervisor::{line, printable};
 
 /// Maximum number of tasks listed per job.
 const TASKS_SHOWN: u32 = 50;
@@ -47,11 +48,11 @@ pub(super) fn print_submitted(connect: &ConnectArgs, name: &str) {
 }
 
 pub(super) fn reason_json(why: &Explanation) -> Value {
-    let lack = |lack: &synod_schedule::Shortfall| {
+    let lack = |lack: &synod_jobs_placement::Shortfall| {
         let (of, missing) = (lack.resource.name(), lack.missing());
         json!({ "of": of, "needs": lack.needed, "has": lack.available, "missing": missing })
     };
-    let holder = |holder: &synod_schedule::Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
+    let holder = |holder: &synod_jobs_placement::Holder| json!({ "job": holder.job, "task": holder.task, "ends_ms": holder.ends_ms });
     let nearest = why.nearest.as_ref().map(|nearest| {
         json!({
             "node": nearest.node,
@@ -59,7 +60,7 @@ pub(super) fn reason_json(why: &Explanation) -> Value {
             "held_by": nearest.holders.iter().map(holder).collect::<Vec<_>>(),
         })
     });
-    let reason = |(reason, count): &(synod_schedule::RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
+    let reason = |(reason, count): &(synod_jobs_placement::RejectReason, usize)| json!({ "nodes": count, "reason": reason.to_string() });
     json!({
         "ever": why.fits_empty, "nearest": nearest, "free_ms": why.free_ms,
         "nodes": why.reasons.iter().map(reason).collect::<Vec<_>>(),
@@ -154,7 +155,11 @@ fn print_versions(name: &str, Rollout { version, open, before, failed, past }: &
         line!("  earlier versions: {}", earlier.join(", "));
     }
     if let Some(failed) = failed {
-        line!("  version {} was given up: {}", failed.version, display_inline(failed.why.as_bytes()));
+        line!(
+            "  version {} was given up: {}",
+            failed.version,
+            display_inline(failed.why.as_bytes())
+        );
     }
 }
 

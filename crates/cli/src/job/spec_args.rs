@@ -6,8 +6,11 @@ use clap::Args;
 use std::hash::{BuildHasher, RandomState};
 use std::path::PathBuf;
 use synod_jobs::model::units::{self, parse_bytes};
-use synod_jobs::{GpuRequest, Job, JobConstraint, ExtraResources, Port, PinnedImage, Strategy, JobSnapshot, Preferences};
-use synod_schedule::{Affinity, Input};
+use synod_jobs::{
+    ExtraResources, GpuRequest, Job, JobConstraint, JobSnapshot, PinnedImage, Port, Preferences,
+    Strategy,
+};
+use synod_jobs_placement::{Affinity, Input};
 
 /// A job from a file, or from the command line.
 #[derive(Args)]
@@ -264,7 +267,9 @@ impl JobSpecArgs {
     pub fn job(self, view: &JobSnapshot) -> Outcome<Job> {
         let like = self.like.as_ref().map(|name| {
             let known = view.jobs.get(name).filter(|known| known.record.job.stays);
-            known.map(|known| one_off_job(&known.record.job)).ok_or_else(|| deploy::not_a_service(name))
+            known
+                .map(|known| one_off_job(&known.record.job))
+                .ok_or_else(|| deploy::not_a_service(name))
         });
         let like = like.transpose()?;
         let job = match &self.file {
@@ -310,7 +315,10 @@ impl JobSpecArgs {
             },
             env: requested.env.clone().into_iter().chain(self.env).collect(),
             command: self.command,
-            image: self.image.map(|name| PinnedImage { name, digest: None }).or(requested.image.clone()),
+            image: self
+                .image
+                .map(|name| PinnedImage { name, digest: None })
+                .or(requested.image.clone()),
             ..requested
         }
     }

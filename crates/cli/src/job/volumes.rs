@@ -2,9 +2,9 @@
 
 use crate::client::ConnectArgs;
 use std::time::Duration;
-use synod_agent::{note, printable};
-use synod_containers::Registry;
 use synod_jobs::{Job, JobClient};
+use synod_jobs_containers::Registry;
+use synod_supervisor::{note, printable};
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;

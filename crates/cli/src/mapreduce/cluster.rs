@@ -2,20 +2,24 @@
 //! scheduler job (a round), with one task per attempt.
 
 use super::locality::StoreLayout;
-use super::task::{JOB_DIR_ENV, EXIT_CANNOT_RUN};
 use super::progress::ProgressPoller;
 use super::screen::Screen;
+use super::task::{EXIT_CANNOT_RUN, JOB_DIR_ENV};
 use super::{JobOutcome, interrupted};
 use crate::client::ConnectArgs;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_agent::note;
 use synod_client::Mirror;
-use synod_jobs::{RunEnd, JobClient, JobConstraint, TaskState, JobSnapshot};
-use synod_mapreduce::{Attempt, FailureCause, TaskFailure, Phase, TaskReport, TaskTracker, JobStatus};
+use synod_jobs::{JobClient, JobConstraint, JobSnapshot, RunEnd, TaskState};
+use synod_mapreduce::{
+    Attempt, FailureCause, JobStatus, Phase, TaskFailure, TaskReport, TaskTracker,
+};
+use synod_mapreduce_runner::{
+    AttemptBatch as Together, JobError, PreparedJob, ProgressObserver, SharedStore,
+};
 use synod_s3::client::ENV_VARIABLES;
-use synod_streaming::{PreparedJob, JobError, AttemptBatch as Together, SharedStore, ProgressObserver};
+use synod_supervisor::note;
 use tokio::task::JoinSet;
 
 /// Polling interval for task state.
@@ -57,19 +61,26 @@ struct ClusterRun<'a> {
 }
 
 /// Executes the plan.
-pub async fn run(connect: &ConnectArgs, job: &PreparedJob, screen: &Arc<Screen>) -> Result<JobOutcome, JobError> {
+pub async fn run(
+    connect: &ConnectArgs,
+    job: &PreparedJob,
+    screen: &Arc<Screen>,
+) -> Result<JobOutcome, JobError> {
     let within = Duration::from_secs(connect.timeout);
     let late = || JobError::Io(format!("no endpoint answers within {} s", connect.timeout));
-    let client = synod_agent::access::connect(&connect.endpoints).await.map_err(JobError::Io)?;
+    let client =
+        synod_supervisor::access::connect(&connect.endpoints).await.map_err(JobError::Io)?;
     let (jobs, plan) = (JobClient::new(client), &job.plan);
     // In the recommended setup, tasks run as a different user, who needs access.
     if plan.shared.is_none() {
         job.work_dir.grant_access().map_err(|e| JobError::Io(e.to_string()))?;
     }
-    let store = job.s3.as_ref().map(|buckets| StoreLayout::fetch(plan, buckets)).unwrap_or_default();
+    let store =
+        job.s3.as_ref().map(|buckets| StoreLayout::fetch(plan, buckets)).unwrap_or_default();
     let tasks = TaskTracker::from_plan(plan);
     let (progress, started) = (ProgressPoller::new(connect), Instant::now());
-    let mut run = ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
+    let mut run =
+        ClusterRun { jobs, job, store, tasks, rounds: Vec::new(), screen, progress, started };
     let view = loop {
         let view = tokio::time::timeout(within, run.jobs.view()).await.map_err(|_| late())?;
         let view = view.map_err(|e| JobError::Io(e.to_string()))?;
@@ -83,7 +94,9 @@ pub async fn run(connect: &ConnectArgs, job: &PreparedJob, screen: &Arc<Screen>)
         let reason = "no node of the cluster runs jobs: start its nodes with --jobs";
         return Err(JobError::Settings(reason.into()));
     }
-    if let Some(reason) = view.explain_unplaceable(&run.round_job(0, 1)).filter(|reason| !reason.fits_empty) {
+    if let Some(reason) =
+        view.explain_unplaceable(&run.round_job(0, 1)).filter(|reason| !reason.fits_empty)
+    {
         return Err(JobError::Settings(format!("no node can run a task of this job\n{reason}")));
     }
     let done = run.finish().await;
@@ -106,7 +119,8 @@ impl ClusterRun<'_> {
             (None, Some(place), Some(name)) => (place.display().to_string(), Some(name)),
             (shared, ..) => (shared.clone().unwrap_or_default(), None),
         };
-        let secret = secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
+        let secret =
+            secret.map(|name| (JOB_DIR_ENV.to_owned(), name.to_string_lossy().into_owned()));
         let default = synod_jobs::Job::default();
         // Tasks access buckets with the submitter's credentials.
         let own = |name: &str| std::env::var(name).ok().map(|value| (name.to_owned(), value));
@@ -196,7 +210,10 @@ impl ClusterRun<'_> {
         self.progress.poll(running);
         for round in &mut self.rounds {
             let needless = |attempt| self.tasks.is_superseded(attempt);
-            if !round.unfinished.is_empty() && !round.stopped && round.unfinished.values().all(needless) {
+            if !round.unfinished.is_empty()
+                && !round.stopped
+                && round.unfinished.values().all(needless)
+            {
                 round.stopped = true;
                 // If this fails, the round ends on its own or with the job.
                 let _ = self.jobs.stop(&round.job).await;
@@ -207,7 +224,8 @@ impl ClusterRun<'_> {
         }
         let Some(copy) = self.tasks.start_backup(now_ms) else { return Ok(()) };
         let node = nodes.remove(&copy.task).into_iter();
-        let elsewhere = node.map(|value| JobConstraint { attribute: "node".into(), is: false, value });
+        let elsewhere =
+            node.map(|value| JobConstraint { attribute: "node".into(), is: false, value });
         self.submit_round(vec![copy], elsewhere.collect()).await
     }
 
@@ -263,7 +281,9 @@ impl ClusterRun<'_> {
                 let shared = self.job.shared.clone();
                 reports.spawn_blocking(move || {
                     let outcome = match end {
-                        Some((node, end, stderr)) => attempt_result(&shared, &attempt, &node, &end, &stderr),
+                        Some((node, end, stderr)) => {
+                            attempt_result(&shared, &attempt, &node, &end, &stderr)
+                        }
                         None => Err(other_failure(&attempt, "it was stopped".into())),
                     };
                     (attempt, outcome)
@@ -298,7 +318,11 @@ async fn batch_updates(known: &mut Mirror) {
 }
 
 fn other_failure(attempt: &Attempt, error: String) -> TaskFailure {
-    TaskFailure { task: attempt.task, attempt: attempt.number, cause: FailureCause::Other { error } }
+    TaskFailure {
+        task: attempt.task,
+        attempt: attempt.number,
+        cause: FailureCause::Other { error },
+    }
 }
 
 /// Returns a finished attempt's report or failure.
@@ -319,7 +343,9 @@ fn attempt_result(
     }
     let message = stderr.trim_end();
     let cause = match end {
-        RunEnd::Exited { code: EXIT_CANNOT_RUN } => FailureCause::Final { error: format!("{node}: {message}") },
+        RunEnd::Exited { code: EXIT_CANNOT_RUN } => {
+            FailureCause::Final { error: format!("{node}: {message}") }
+        }
         RunEnd::OutOfMemory { limit } => {
             let limit = limit >> 20;
             let error = format!("{node}: it used more than {limit} MiB: give it more `memory`");

@@ -5,9 +5,9 @@ use super::{Backend, job_file};
 use crate::Outcome;
 use serde_json::json;
 use std::path::Path;
-use synod_agent::printable;
 use synod_mapreduce::SlowCause;
-use synod_streaming::load_summary;
+use synod_mapreduce_runner::load_summary;
+use synod_supervisor::printable;
 
 /// Prints what cost the most time in the job that writes to `output`.
 pub fn run(output: &str, as_json: bool) -> Outcome {

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use synod_base::decode_text;
 use synod_mapreduce::{Job, KeyFormat, split_command};
+use synod_mapreduce_runner::{JobError, JobRequest};
 use synod_server::config::toml_file;
-use synod_streaming::{JobError, JobRequest};
 
 /// Maximum file size in bytes.
 const BYTES_MAX: u64 = 1 << 20;

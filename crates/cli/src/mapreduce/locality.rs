@@ -4,7 +4,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use synod_jobs::{DataLocality, S3_URL_VARIABLE};
-use synod_mapreduce::{Attempt, Phase, MAPS_MAX, FileRange, Plan};
+use synod_mapreduce::{Attempt, FileRange, MAPS_MAX, Phase, Plan};
 use synod_s3::ObjectHolders;
 use synod_s3::client::{S3Client, S3Url};
 
@@ -32,15 +32,18 @@ impl StoreLayout {
         // The end offset of an object's last piece is its size.
         let pieces = plan.splits.iter().flat_map(|split| &split.0);
         let sizes: BTreeMap<&String, u64> = pieces.map(|piece| (&piece.path, piece.end)).collect();
-        let mut objects: Vec<(S3Url, u64)> =
-            sizes.into_iter().filter_map(|(path, size)| Some((S3Url::parse(path)?, size))).collect();
+        let mut objects: Vec<(S3Url, u64)> = sizes
+            .into_iter()
+            .filter_map(|(path, size)| Some((S3Url::parse(path)?, size)))
+            .collect();
         objects.sort_by_key(|(_, size)| Reverse(*size));
         let any = objects.first().map(|(place, _)| place.clone());
         let any = any.or_else(|| S3Url::parse(plan.shared.as_ref()?));
         let Some(nodes) = any.and_then(|place| buckets.nodes(&place)) else {
             return StoreLayout::default();
         };
-        let large = objects.into_iter().take(OBJECTS_MAX).filter(|(_, size)| *size >= MIN_LOCATE_BYTES);
+        let large =
+            objects.into_iter().take(OBJECTS_MAX).filter(|(_, size)| *size >= MIN_LOCATE_BYTES);
         let large: Vec<S3Url> = large.map(|(place, _)| place).collect();
         let holders = large.iter().map(S3Url::to_string).zip(buckets.holders(&large)).collect();
         let store = StoreLayout { nodes, holders };
@@ -61,10 +64,14 @@ impl StoreLayout {
     /// Returns locality hints for the attempts.
     pub fn locality_hints(&self, plan: &Plan, attempts: &[Attempt]) -> DataLocality {
         let mut near = DataLocality::new(&self.nodes);
-        let held = |piece: &FileRange| Some(self.holders.get(&piece.path)?.in_range(piece.start, piece.end));
+        let held = |piece: &FileRange| {
+            Some(self.holders.get(&piece.path)?.in_range(piece.start, piece.end))
+        };
         for task in attempts.iter().map(|attempt| attempt.task) {
             match plan.splits.get(task.number as usize).filter(|_| task.kind == Phase::Map) {
-                Some(split) => near.add_task(split.bytes(), split.0.iter().filter_map(held).flatten()),
+                Some(split) => {
+                    near.add_task(split.bytes(), split.0.iter().filter_map(held).flatten())
+                }
                 None => near.add_task(0, std::iter::empty()),
             }
         }
@@ -74,6 +81,7 @@ impl StoreLayout {
 
 /// Directs a task's S3 requests to its own node, which reads local replicas, with failover.
 pub fn prefer_local_node(buckets: &S3Client) {
-    let (own, others) = (std::env::var(S3_URL_VARIABLE).ok(), std::env::var(STORE_NODES_ENV).unwrap_or_default());
+    let (own, others) =
+        (std::env::var(S3_URL_VARIABLE).ok(), std::env::var(STORE_NODES_ENV).unwrap_or_default());
     buckets.set_endpoints(own.as_deref(), others.split_terminator(','));
 }

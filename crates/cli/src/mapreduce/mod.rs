@@ -1,14 +1,14 @@
 //! `synod mapreduce`: runs two programs as mapper and reducer, as Hadoop Streaming does.
 
 mod cluster;
+mod explain_slow;
 mod job_file;
 mod locality;
-mod task;
 mod progress;
 mod replay;
 mod screen;
-mod explain_slow;
 mod spark;
+mod task;
 
 use crate::Outcome;
 use crate::client::ConnectArgs;
@@ -20,9 +20,11 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::sync::Arc;
-use synod_agent::note;
-use synod_mapreduce::{TaskFailure, TaskReport, TaskId, JobTotals};
-use synod_streaming::{LocalRunner, PreparedJob, JobError, CancelHandle, JobRequest, prepare};
+use synod_mapreduce::{JobTotals, TaskFailure, TaskId, TaskReport};
+use synod_mapreduce_runner::{
+    CancelHandle, JobError, JobRequest, LocalRunner, PreparedJob, prepare,
+};
+use synod_supervisor::note;
 
 /// The Synod version recorded in plans. Nodes must run the same version.
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -188,7 +190,8 @@ async fn run_local(
     tasks: Option<usize>,
 ) -> Result<JobOutcome, JobError> {
     let slots = tasks.or_else(|| std::thread::available_parallelism().ok().map(Into::into));
-    let (stop, screen, plan) = (Arc::new(CancelHandle::default()), screen.clone(), job.plan.clone());
+    let (stop, screen, plan) =
+        (Arc::new(CancelHandle::default()), screen.clone(), job.plan.clone());
     let (stopped, s3) = (stop.clone(), job.s3.clone());
     let work = tokio::task::spawn_blocking(move || {
         let (slots, s3) = (slots.unwrap_or(1), s3.as_ref());
@@ -204,7 +207,9 @@ async fn run_local(
     };
     match done {
         _ if interrupted => Ok(JobOutcome::Interrupted),
-        Ok(Ok(tasks)) => Ok(JobOutcome::Succeeded(Box::new(tasks.totals()), tasks.reports().clone())),
+        Ok(Ok(tasks)) => {
+            Ok(JobOutcome::Succeeded(Box::new(tasks.totals()), tasks.reports().clone()))
+        }
         Ok(Err(failure)) => Ok(JobOutcome::Failed(failure)),
         Err(e) => Err(JobError::Io(format!("a task cannot be run: {e}"))),
     }

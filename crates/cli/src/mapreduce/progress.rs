@@ -49,25 +49,31 @@ impl ProgressPoller {
     /// Polls the given `(node address, run)` pairs, if a poll is due.
     pub fn poll(&mut self, running: Vec<(String, String)>) {
         while self.requests.try_join_next().is_some() {}
-        if !self.requests.is_empty() || self.last.is_some_and(|last| last.elapsed() < POLL_INTERVAL) {
+        if !self.requests.is_empty() || self.last.is_some_and(|last| last.elapsed() < POLL_INTERVAL)
+        {
             return;
         }
         self.last = Some(Instant::now());
         let mut progress = self.runs.lock().unwrap_or_else(PoisonError::into_inner);
         progress.retain(|run, _| running.iter().any(|(_, running)| running == run));
         // Poll the runs with the least fetched output first.
-        let mut running: Vec<_> = running.into_iter().filter(|(offset, _)| !offset.is_empty()).collect();
+        let mut running: Vec<_> =
+            running.into_iter().filter(|(offset, _)| !offset.is_empty()).collect();
         running.sort_by_key(|(_, run)| progress.get(run).map_or(0, |progress| progress.offset));
         drop(progress);
         for (address, run) in running.into_iter().take(CONCURRENT_POLLS) {
             let (progress, outputs) = (self.runs.clone(), self.outputs.clone());
             self.requests.spawn(async move {
-                let before = progress.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
+                let before =
+                    progress.lock().unwrap_or_else(PoisonError::into_inner).get(&run).copied();
                 let RunProgress { offset, read } = before.unwrap_or_default();
                 let request = outputs.read(&address, &run, OutputStream::Stdout, offset);
                 let pending = tokio::time::timeout(RESPONSE_TIMEOUT, request);
                 let Ok(Ok((200, _, text))) = pending.await else { return };
-                let now = RunProgress { offset: offset + text.len() as u64, read: last(&text).unwrap_or(read) };
+                let now = RunProgress {
+                    offset: offset + text.len() as u64,
+                    read: last(&text).unwrap_or(read),
+                };
                 progress.lock().unwrap_or_else(PoisonError::into_inner).insert(run, now);
             });
         }

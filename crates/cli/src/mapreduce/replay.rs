@@ -3,8 +3,10 @@
 use super::screen::format_failure;
 use crate::Outcome;
 use std::io::Write;
-use synod_mapreduce::{Attempt, FailureCause, TaskFailure, Plan, TaskId};
-use synod_streaming::{WorkDir, SharedStore, ReplayStream, TaskContext, CancelHandle, s3_client_for};
+use synod_mapreduce::{Attempt, FailureCause, Plan, TaskFailure, TaskId};
+use synod_mapreduce_runner::{
+    CancelHandle, ReplayStream, SharedStore, TaskContext, WorkDir, s3_client_for,
+};
 
 /// Returns the paths in a plan that may refer to buckets.
 pub fn plan_paths(plan: &Plan) -> impl Iterator<Item = &String> {
@@ -19,10 +21,11 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
         .read_plan()
         .map_err(|e| format!("{output} has no job that has failed, or runs: {e}"))?;
     dir.restage_files().map_err(|e| format!("the job's files: {e}"))?;
-    let careful = here.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure.cause {
-        FailureCause::Program(broken) => Some(broken.fed),
-        _ => None,
-    });
+    let careful =
+        here.read_outcome::<TaskFailure>(task, true).ok().and_then(|failure| match failure.cause {
+            FailureCause::Program(broken) => Some(broken.fed),
+            _ => None,
+        });
     let s3 = s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?;
     let s3 = s3.as_ref();
     let shared = &SharedStore::for_plan(&plan, s3);
@@ -33,8 +36,16 @@ pub fn run(output: &str, task: TaskId, input: bool) -> Outcome {
     };
     let (suffix, cancel) = (format!(".replay-{}", std::process::id()), &CancelHandle::default());
     let read = |_, _| {};
-    let site =
-        TaskContext { plan: &plan, shared, s3, map_outputs: &maps, suffix, cancel, log: &log, on_read: &read };
+    let site = TaskContext {
+        plan: &plan,
+        shared,
+        s3,
+        map_outputs: &maps,
+        suffix,
+        cancel,
+        log: &log,
+        on_read: &read,
+    };
     let mut out = std::io::stdout().lock();
     let mut print = |bytes: &[u8]| match out.write_all(bytes) {
         // The reader closed the pipe.

@@ -5,9 +5,11 @@ use serde_json::json;
 use std::io::{IsTerminal, Write};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use synod_agent::{note, printable};
-use synod_mapreduce::{FailureCause, TaskFailure, Phase, Plan, BadRecord, InputSplit, TaskId, TaskTracker, JobTotals};
-use synod_streaming::{WorkDir, StatsWriter, ProgressObserver, locate_line};
+use synod_mapreduce::{
+    BadRecord, FailureCause, InputSplit, JobTotals, Phase, Plan, TaskFailure, TaskId, TaskTracker,
+};
+use synod_mapreduce_runner::{ProgressObserver, StatsWriter, WorkDir, locate_line};
+use synod_supervisor::{note, printable};
 
 /// Refresh interval of the progress line.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
@@ -140,7 +142,10 @@ impl Screen {
         let letter = if failure.task.kind == Phase::Map { 'm' } else { 'r' };
         let (run, number) = (self.job.trim_start_matches("job_"), failure.task.number);
         let attempt = format!("attempt_{run}_{letter}_{number:06}_{}", failure.attempt);
-        log_line("mapreduce.Job", &format!("Task Id : {attempt}, Status : FAILED\nError: {reason}"));
+        log_line(
+            "mapreduce.Job",
+            &format!("Task Id : {attempt}, Status : FAILED\nError: {reason}"),
+        );
     }
 
     /// Logs the counters in Hadoop's format.
@@ -271,7 +276,12 @@ fn format_bytes(bytes: u64) -> String {
 }
 
 /// Formats a line like `map 37/120, reduce 0/8, 410 MB/s, 2 min 10 s left`.
-fn format_progress(state: &State, input: u64, (maps, reduces): (u32, u32), took: Duration) -> String {
+fn format_progress(
+    state: &State,
+    input: u64,
+    (maps, reduces): (u32, u32),
+    took: Duration,
+) -> String {
     let totals = &state.totals;
     let [mapped, reduced] = state.read;
     let mut line = format!("map {}/{maps}, reduce {}/{reduces}", totals.maps, totals.reduces);

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_mapreduce::{FailureCause, TaskFailure, TaskReport, TaskId, JobTotals};
-use synod_streaming::{PreparedJob, JobError, SharedStore};
+use synod_mapreduce::{FailureCause, JobTotals, TaskFailure, TaskId, TaskReport};
+use synod_mapreduce_runner::{JobError, PreparedJob, SharedStore};
 
 /// Reports of finished tasks.
 type Reports = BTreeMap<TaskId, TaskReport>;
@@ -46,7 +46,8 @@ pub async fn run(
 ) -> Result<JobOutcome, JobError> {
     let submit = find_spark_submit()?;
     let dir = job.work_dir.path();
-    let io_error = |path: &Path, e: std::io::Error| JobError::Io(format!("{}: {e}", path.display()));
+    let io_error =
+        |path: &Path, e: std::io::Error| JobError::Io(format!("{}: {e}", path.display()));
     let (driver, log) = (dir.join("spark.py"), dir.join("spark.log"));
     let buckets = dir.join("buckets.py");
     for (path, text) in [(&driver, DRIVER_SCRIPT), (&buckets, BUCKETS_SCRIPT)] {
@@ -129,7 +130,8 @@ fn totals(reports: &Reports) -> JobTotals {
 fn failure(shared: &SharedStore, reports: &Reports) -> Option<TaskFailure> {
     let failed = shared.list_outcomes(true).unwrap_or_default();
     let failed = failed.iter().filter(|task| !reports.contains_key(task));
-    let failures: Vec<TaskFailure> = failed.filter_map(|task| shared.read_outcome(*task, true).ok()).collect();
+    let failures: Vec<TaskFailure> =
+        failed.filter_map(|task| shared.read_outcome(*task, true).ok()).collect();
     let by_program = |f: &&TaskFailure| !matches!(f.cause, FailureCause::Other { .. });
     failures.iter().find(by_program).or(failures.first()).cloned()
 }
@@ -139,5 +141,5 @@ fn last_lines(log: &Path) -> String {
     let text = String::from_utf8_lossy(&text);
     let lines: Vec<&str> = text.lines().collect();
     let shown = &lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..];
-    shown.iter().map(|line| format!("  {}\n", synod_agent::printable(line))).collect()
+    shown.iter().map(|line| format!("  {}\n", synod_supervisor::printable(line))).collect()
 }

@@ -8,9 +8,11 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_agent::note;
 use synod_mapreduce::{Attempt, Plan};
-use synod_streaming::{WorkDir, AttemptBatch, SharedStore, TaskContext, CancelHandle, s3_client_for};
+use synod_mapreduce_runner::{
+    AttemptBatch, CancelHandle, SharedStore, TaskContext, WorkDir, s3_client_for,
+};
+use synod_supervisor::note;
 
 /// Exit code of a task whose job cannot run on its node.
 pub const EXIT_CANNOT_RUN: i32 = 78;
@@ -85,21 +87,33 @@ pub fn run(location: &str, round: u32) -> Outcome {
              folders that all nodes see, or in buckets (s3://BUCKET/PREFIX)"
         )),
     };
-    let work = std::env::current_dir().map_err(|e| format!("the task's folder: {e}"))?.join(WORK_DIR);
+    let work =
+        std::env::current_dir().map_err(|e| format!("the task's folder: {e}"))?.join(WORK_DIR);
     plan.folder = work.display().to_string();
     shared.fetch_files(&WorkDir::from_path(&work)).map_err(|e| format!("the job's files: {e}"))?;
     let s3 = match s3 {
-        None => s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?.inspect(prefer_local_node),
+        None => {
+            s3_client_for(plan_paths(&plan)).map_err(|e| e.to_string())?.inspect(prefer_local_node)
+        }
         some => some,
     };
     let log = |_, line: &[u8]| {
         let _ = std::io::stderr().write_all(&[line, b"\n"].concat());
     };
-    let (stop, told, suffix) = (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
+    let (stop, told, suffix) =
+        (CancelHandle::default(), ProgressReporter::default(), format!(".{token}"));
     let read = |_, bytes| told.add(bytes);
     let (plan, map_outputs, s3) = (&plan, &|| round.maps.clone(), s3.as_ref());
-    let site =
-        TaskContext { plan, shared: &shared, s3, map_outputs, suffix, cancel: &stop, log: &log, on_read: &read };
+    let site = TaskContext {
+        plan,
+        shared: &shared,
+        s3,
+        map_outputs,
+        suffix,
+        cancel: &stop,
+        log: &log,
+        on_read: &read,
+    };
     let told = match site.run(&attempt) {
         Ok(mut report) => {
             report.times.node = node;

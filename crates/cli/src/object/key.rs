@@ -1,6 +1,6 @@
 //! `synod object key`: prints S3 key pairs, and rotates the secrets behind them.
 
-use super::{access, call, call_node, user_key_pair, shell_variables};
+use super::{access, call, call_node, shell_variables, user_key_pair};
 use crate::Outcome;
 use crate::client::node_http::get_hedged;
 use crate::client::{ConnectArgs, OutputFormat};
@@ -59,7 +59,7 @@ fn is_pair_of(pair: &KeyPair, user: &str) -> bool {
 async fn rotate(client: &Client, caller: &KeyPair) -> Outcome<KeyPair> {
     let () = call(client, caller, &Method::POST, "/", ("synod-rotate", "")).await?;
     let new = confirm_rotation(client).await?;
-    synod_agent::note("all earlier key pairs and presigned URLs are invalid now");
+    synod_supervisor::note("all earlier key pairs and presigned URLs are invalid now");
     Ok(new)
 }
 

@@ -7,12 +7,12 @@ use super::{POLL_INTERVAL, last_revision, log_in};
 use crate::Outcome;
 use crate::client::ConnectArgs;
 use std::io::ErrorKind;
-use synod_agent::note;
-use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb::{
+use synod_api_proto::etcdserverpb::{
     self as pb, cluster_client::ClusterClient, lease_client::LeaseClient,
     maintenance_client::MaintenanceClient,
 };
+use synod_client::Connection;
+use synod_supervisor::note;
 use tokio::net::TcpStream;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
@@ -64,7 +64,10 @@ pub(super) async fn wait(
 
 /// Connects to an advertised URL at which this very member answers. A refused connection at any
 /// other address, such as `localhost` on the wrong machine, would prove nothing.
-async fn connect_member(connect: &ConnectArgs, member: &pb::Member) -> Option<(String, Connection)> {
+async fn connect_member(
+    connect: &ConnectArgs,
+    member: &pb::Member,
+) -> Option<(String, Connection)> {
     for url in &member.client_ur_ls {
         let Ok(connection) = log_in(connect, url).await else { continue };
         let mut maintenance = MaintenanceClient::new(connection.clone());

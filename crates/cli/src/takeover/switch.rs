@@ -3,11 +3,11 @@
 use super::{alarm, auth_fingerprint};
 use crate::Outcome;
 use crate::client::ConnectArgs;
-use synod_agent::note;
-use synod_client::Connection;
-use synod_etcd_proto::etcdserverpb::{
+use synod_api_proto::etcdserverpb::{
     self as pb, alarm_request::AlarmAction, maintenance_client::MaintenanceClient,
 };
+use synod_client::Connection;
+use synod_supervisor::note;
 
 /// Major and minor version of the oldest etcd that can be taken over.
 const OLDEST_ETCD: (u32, u32) = (3, 5);
@@ -45,7 +45,9 @@ fn check_version(version: &str) -> Outcome {
 }
 
 /// Raises the alarm and returns etcd's last revision. `send` behaves like [`alarm`].
-async fn raise_alarm(mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>) -> Outcome<i64> {
+async fn raise_alarm(
+    mut send: impl AsyncFnMut(AlarmAction) -> Outcome<Option<i64>>,
+) -> Outcome<i64> {
     // An earlier switch must never be undone: Synod may have taken writes since.
     if let Some(revision) = send(AlarmAction::Get).await? {
         return Ok(revision);

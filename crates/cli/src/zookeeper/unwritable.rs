@@ -1,8 +1,8 @@
 //! Finds znodes that clients could not write after a migration, and maps ACLs to fix that.
 
 use bytes::Bytes;
-use synod_door_zookeeper::Limits;
-use synod_mvcc::{Acl, AclEntry, AuthId, is_network, perms};
+use synod_api_zookeeper::Limits;
+use synod_kv_state::{Acl, AclEntry, AuthId, is_network, perms};
 
 /// Bytes of a `setData` request besides path and data: id, type, two lengths and the version.
 const SET_DATA_OVERHEAD: usize = 20;
@@ -33,7 +33,8 @@ impl AclMap {
         let mut entries = Vec::new();
         for mut entry in acl.0 {
             let rule = self.0.iter().find(|(from, _)| {
-                from.scheme == entry.grantee.scheme && (from.id == "*" || from.id == entry.grantee.id)
+                from.scheme == entry.grantee.scheme
+                    && (from.id == "*" || from.id == entry.grantee.id)
             });
             if let Some((_, to)) = rule {
                 entry.grantee = to.clone();
@@ -67,7 +68,8 @@ pub fn warnings(path: &[u8], data_bytes: usize, acl: &Acl) -> Vec<String> {
     let shown = String::from_utf8_lossy(path);
     let for_all = acl.0.iter().filter(|entry| entry.grantee == AuthId::ANYONE);
     let for_all = for_all.fold(0, |all, entry| all | entry.perms);
-    let lost = acl.0.iter().filter(|entry| !is_supported(&entry.grantee) && entry.perms & !for_all != 0);
+    let lost =
+        acl.0.iter().filter(|entry| !is_supported(&entry.grantee) && entry.perms & !for_all != 0);
     let describe = |entry: &AclEntry| {
         let id = [&entry.grantee.scheme[..], &b":"[..], &entry.grantee.id[..]].concat();
         let id = String::from_utf8_lossy(&id);
@@ -90,7 +92,8 @@ mod tests {
 
     fn acl(entries: &[(i32, &str)]) -> Acl {
         let entries = entries.iter();
-        let entries = entries.map(|&(perms, id)| AclEntry { perms, grantee: parse_id(id).expect(id) });
+        let entries =
+            entries.map(|&(perms, id)| AclEntry { perms, grantee: parse_id(id).expect(id) });
         Acl(entries.collect())
     }
 

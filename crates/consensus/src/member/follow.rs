@@ -31,7 +31,8 @@ impl<R: ProtocolRules> Member<R> {
         let extended_ms = gap_ms.min(self.limits.election_ms);
         if let Some(lead) = &mut self.lead {
             lead.quorum_since = self.now.plus(extended_ms);
-        } else if self.now >= self.detector.deadline && self.may_campaign() && !self.is_sole_voter() {
+        } else if self.now >= self.detector.deadline && self.may_campaign() && !self.is_sole_voter()
+        {
             self.detector.deadline = self.now.plus(extended_ms);
             self.event(Event::Starved { gap_ms, extended_ms });
         }
@@ -60,7 +61,8 @@ impl<R: ProtocolRules> Member<R> {
         {
             return R::campaign(self, CampaignReason::Alone, false);
         }
-        if self.now < self.detector.deadline || self.detector.is_lease_bound(self.now, &self.limits) {
+        if self.now < self.detector.deadline || self.detector.is_lease_bound(self.now, &self.limits)
+        {
             self.retry_reads();
             return R::tick_idle(self);
         }

@@ -5,10 +5,10 @@
 //! - Uncommitted bytes are bounded.
 
 use super::{Lead, Member, Peer, ProtocolRules};
-use crate::membership::Change;
 use crate::contract::{Entry, EntryKind, Output, Proposal, Refusal, Role};
 use crate::entries::Entries;
 use crate::event::{Event, StandDownReason};
+use crate::membership::Change;
 use crate::parts::log::count_fitting;
 use crate::parts::reads::LeaderReads;
 use bytes::Bytes;

@@ -23,16 +23,16 @@ mod lead;
 mod read;
 mod transfer;
 
-use crate::membership::{Change, Membership};
 use crate::contract::{
     Consensus, Input, Limits, Output, Outputs, Refusal, Role, SnapshotMeta, Status, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
+use crate::membership::{Change, Membership};
 use crate::parts::backlog::Backlogs;
+use crate::parts::failure_detector::LeaderDetector;
 use crate::parts::reads::{FollowerReads, LeaderReads};
 use crate::parts::snapshot_throttle::SnapshotThrottle;
-use crate::parts::failure_detector::LeaderDetector;
 use crate::parts::writes::WriteTracker;
 use crate::pledge::Pledge;
 use std::collections::BTreeMap;
@@ -178,7 +178,11 @@ pub(crate) trait ProtocolRules: Debug + Send + Sized {
     /// Proposes entries at the next indexes.
     fn append(m: &mut Member<Self>, entries: Entries);
     /// Returns the membership to propose for a change.
-    fn plan_change(m: &Member<Self>, change: &Change, has_context: bool) -> Result<Membership, Refusal>;
+    fn plan_change(
+        m: &Member<Self>,
+        change: &Change,
+        has_context: bool,
+    ) -> Result<Membership, Refusal>;
 
     /// Returns the leader, if known.
     fn leader(m: &Member<Self>) -> Option<NodeId> {

@@ -12,7 +12,7 @@
 use super::{Body, Member, Peer, ProtocolRules};
 use crate::contract::{Output, Refusal, WriteSeq};
 use crate::event::Event;
-use crate::parts::reads::{ReadBatch, LeaderReads};
+use crate::parts::reads::{LeaderReads, ReadBatch};
 use synod_base::{NodeId, planted};
 
 impl<R: ProtocolRules> Member<R> {
@@ -37,8 +37,8 @@ impl<R: ProtocolRules> Member<R> {
         let Some(lead) = &mut self.lead else { return };
         let confirmed = lead.reads.confirmed(|round| answered >= round);
         let batch = ready.then(|| lead.reads.take()).flatten();
-        let leased =
-            self.transfer_state.is_none() && lead.reads.lease_holds(answered, self.now, &self.limits);
+        let leased = self.transfer_state.is_none()
+            && lead.reads.lease_holds(answered, self.now, &self.limits);
         if let Some((batch, index)) = confirmed {
             self.complete_reads(batch, index);
         }

@@ -80,7 +80,9 @@ impl<R: ProtocolRules> Member<R> {
 
     /// Tells the target to take over once it has caught up.
     pub fn drive_transfer(&mut self) {
-        let Some(to) = self.transfer_state.as_ref().filter(|h| !h.notified).map(|h| h.to) else { return };
+        let Some(to) = self.transfer_state.as_ref().filter(|h| !h.notified).map(|h| h.to) else {
+            return;
+        };
         if self.role != Role::Leader || !R::is_caught_up(self, to) {
             return;
         }

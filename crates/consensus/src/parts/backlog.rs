@@ -125,7 +125,13 @@ impl Backlogs {
 
     /// Locates the entries after `prev` for `to`, starting a journal read if needed. The in-memory
     /// log starts after `start`.
-    pub fn source(&mut self, to: NodeId, prev: u64, start: u64, out: &mut Outputs) -> EntrySource<'_> {
+    pub fn source(
+        &mut self,
+        to: NodeId,
+        prev: u64,
+        start: u64,
+        out: &mut Outputs,
+    ) -> EntrySource<'_> {
         let Some(backlog) = self.peers.get_mut(&to).filter(|b| (b.floor..start).contains(&prev))
         else {
             return EntrySource::Memory;

@@ -161,7 +161,9 @@ mod tests {
         watch.on_message(Tick(980 + e));
         assert!((2 * e..4 * e).contains(&wait(&mut watch, 980 + e)));
         watch.note_silence(100 * e, Tick(1_200));
-        assert!((TIMEOUT_FACTOR_MAX * e..2 * TIMEOUT_FACTOR_MAX * e).contains(&wait(&mut watch, 1_200)));
+        assert!(
+            (TIMEOUT_FACTOR_MAX * e..2 * TIMEOUT_FACTOR_MAX * e).contains(&wait(&mut watch, 1_200))
+        );
         let later = 1_200 + 10 * SILENCE_HALF_LIFE_MS;
         assert!((e..2 * e).contains(&wait(&mut watch, later)));
     }

@@ -1,8 +1,8 @@
 //! The membership history of the retained log, and validation of membership changes.
 
-use crate::membership::{Change, Membership};
 use crate::contract::{Entry, EntryKind, Refusal};
 use crate::event::Event;
+use crate::membership::{Change, Membership};
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use synod_base::NodeId;
@@ -72,7 +72,11 @@ impl MembershipHistory {
 impl Membership {
     /// Returns the final membership after `change`. An empty change is valid only with a context,
     /// such as a new address.
-    pub(crate) fn apply_change(&self, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    pub(crate) fn apply_change(
+        &self,
+        change: &Change,
+        has_context: bool,
+    ) -> Result<Membership, Refusal> {
         self.check(change)?;
         let mut next = self.clone();
         for id in &change.remove {

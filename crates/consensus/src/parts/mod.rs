@@ -4,12 +4,12 @@
 
 pub mod backlog;
 pub mod codec;
+pub mod failure_detector;
 pub mod history;
 pub mod log;
-pub mod tally;
 pub mod progress;
 pub mod reads;
 pub mod recover;
 pub mod snapshot_throttle;
-pub mod failure_detector;
+pub mod tally;
 pub mod writes;

@@ -25,7 +25,8 @@ struct TransferState {
 impl SnapshotThrottle {
     /// Marks a transfer to `to` as started, if one is allowed now. Returns whether it is.
     pub fn begin(&mut self, to: NodeId, now: Tick) -> bool {
-        let stream = self.0.entry(to).or_insert(TransferState { quiet_until: Some(now), failed: 0 });
+        let stream =
+            self.0.entry(to).or_insert(TransferState { quiet_until: Some(now), failed: 0 });
         let may = stream.quiet_until.is_some_and(|until| now >= until);
         if may {
             stream.quiet_until = None;

@@ -1,7 +1,7 @@
 //! The vote tally of a campaign.
 
-use crate::membership::Membership;
 use crate::event::VoteRefusal;
+use crate::membership::Membership;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::NodeId;
 

@@ -12,7 +12,7 @@
 //!   quorum of the new membership.
 
 use super::lead::PaxosLeader;
-use super::message::{PrepareResponse, PrepareRequest, Body, CHOSEN, Report};
+use super::message::{Body, CHOSEN, PrepareRequest, PrepareResponse, Report};
 use super::recover::Recovery;
 use super::slots::SlotValue;
 use super::{Paxos, check};
@@ -56,7 +56,11 @@ impl Member<Paxos> {
     }
 
     /// Checks whether this node would promise `from`, ignoring promises already made.
-    fn check_candidate(&mut self, from: NodeId, request: &PrepareRequest) -> Result<(), VoteRefusal> {
+    fn check_candidate(
+        &mut self,
+        from: NodeId,
+        request: &PrepareRequest,
+    ) -> Result<(), VoteRefusal> {
         if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
         }
@@ -150,7 +154,9 @@ impl Member<Paxos> {
     }
 
     pub(super) fn on_no_promise(&mut self, from: NodeId, response: PrepareResponse) {
-        let Some(why) = response.refused.filter(|_| response.round == self.own.round) else { return };
+        let Some(why) = response.refused.filter(|_| response.round == self.own.round) else {
+            return;
+        };
         self.own.recovery.reporting.remove(&from);
         if let Some(lead) = self.lead.as_mut().filter(|l| l.own.first.is_none()) {
             // This round cannot continue without a quorum of the newly discovered members. The next
@@ -159,7 +165,11 @@ impl Member<Paxos> {
             let PaxosLeader { promised, refused, .. } = &lead.own;
             if !self.own.members.is_quorum(|id| promised.contains(&id) || !refused.contains(&id)) {
                 let refused = refused.iter().copied().collect();
-                self.become_follower(self.own.round, None, Some(StandDownReason::NoPromise { refused }));
+                self.become_follower(
+                    self.own.round,
+                    None,
+                    Some(StandDownReason::NoPromise { refused }),
+                );
             }
             return;
         }

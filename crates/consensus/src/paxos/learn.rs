@@ -9,7 +9,7 @@
 //! - At most one fetch is in progress.
 
 use super::message::Body;
-use super::slots::{SlotValue, Run};
+use super::slots::{Run, SlotValue};
 use super::{AHEAD_MAX, Paxos, check};
 use crate::contract::{Entry, Role, WriteSeq};
 use crate::entries::Entries;
@@ -82,7 +82,8 @@ impl Member<Paxos> {
     pub(super) fn learn_commit(&mut self, commit: u64) {
         self.own.fetching.leader_commit = self.own.fetching.leader_commit.max(commit);
         let any = planted("paxos: a watermark covers what an earlier ballot accepted");
-        while !self.own.eras.is_blank() && self.own.slots.commit() < self.own.fetching.leader_commit {
+        while !self.own.eras.is_blank() && self.own.slots.commit() < self.own.fetching.leader_commit
+        {
             let covers = |run: &&Run| run.chosen || run.ballot == self.own.round || any;
             let Some(run) = self.own.slots.run(self.own.slots.commit() + 1).filter(covers) else {
                 return;
@@ -141,7 +142,8 @@ impl Member<Paxos> {
         let Some(leader) = self.detector.leader.filter(|&l| l != self.id) else { return };
         let commit = self.own.slots.commit();
         let interval_ms = self.limits.heartbeat_ms;
-        let recent = self.own.fetching.requested_at.is_some_and(|at| self.now.since(at) < interval_ms);
+        let recent =
+            self.own.fetching.requested_at.is_some_and(|at| self.now.since(at) < interval_ms);
         if self.own.fetching.leader_commit <= commit || recent || self.role != Role::Follower {
             return;
         }

@@ -16,10 +16,10 @@
 
 use super::message::Body;
 use super::{Paxos, WINDOW};
-use crate::membership::{Change, Membership};
 use crate::contract::{Entry, EntryKind, Output, Refusal, SnapshotMeta, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::Member;
+use crate::membership::{Change, Membership};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use synod_base::NodeId;

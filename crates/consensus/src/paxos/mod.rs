@@ -37,10 +37,9 @@ mod snapshot;
 #[cfg(test)]
 mod tests;
 
-pub use message::{PrepareResponse, PrepareRequest, Body, CHOSEN, Message, Report};
+pub use message::{Body, CHOSEN, Message, PrepareRequest, PrepareResponse, Report};
 pub use record::Record;
 
-use crate::membership::{Change, Membership};
 use crate::contract::{
     Entry, EntryKind, Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta,
     WriteSeq,
@@ -48,9 +47,10 @@ use crate::contract::{
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
+use crate::membership::{Change, Membership};
 use crate::parts::tally::VoteTally;
 use crate::pledge;
-use lead::{Peer, PaxosLeader};
+use lead::{PaxosLeader, Peer};
 use learn::FetchState;
 use members::MembershipEras;
 use ranges::SlotRanges;
@@ -213,7 +213,8 @@ impl Member<Paxos> {
                 | Body::TimeoutNow
         );
         let known = self.own.members.contains(from);
-        if !known && !from_leader && self.detector.leader != Some(from) && self.own.tally.is_none() {
+        if !known && !from_leader && self.detector.leader != Some(from) && self.own.tally.is_none()
+        {
             return;
         }
         if let Body::CanvassAnswer(response) = body
@@ -427,7 +428,11 @@ impl ProtocolRules for Paxos {
         m.queue(entries);
     }
 
-    fn plan_change(m: &Member<Paxos>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(
+        m: &Member<Paxos>,
+        change: &Change,
+        has_context: bool,
+    ) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 

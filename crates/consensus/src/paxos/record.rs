@@ -10,9 +10,9 @@
 //! - The boundary of a [`crate::Output::Forget`] is in a record written in the same step (see
 //!   `raft/record.rs` for the driver's obligations).
 
-use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
+use crate::membership::Membership;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
 use crate::protocol::{Protocol, RecordView};
 use bytes::Bytes;

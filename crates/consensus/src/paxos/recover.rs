@@ -15,7 +15,7 @@
 //! - A stalled recovery is abandoned, because its heartbeats prevent other nodes from campaigning.
 
 use super::Paxos;
-use super::lead::{Peer, PaxosLeader};
+use super::lead::{PaxosLeader, Peer};
 use super::message::Body;
 use crate::contract::{Entry, EntryKind, Role, WriteSeq};
 use crate::event::{Event, StandDownReason};
@@ -109,7 +109,8 @@ impl Member<Paxos> {
                 voters.filter(|id| !lead.own.promised.contains(id)).collect()
             }
             (None, Some(poll)) if self.role == Role::Candidate => {
-                let responded = |id: &NodeId| poll.granted.contains(id) || poll.refused.contains_key(id);
+                let responded =
+                    |id: &NodeId| poll.granted.contains(id) || poll.refused.contains_key(id);
                 voters.filter(|id| !responded(id)).collect()
             }
             _ => return,
@@ -140,7 +141,11 @@ impl Member<Paxos> {
         };
         let voters = self.own.members.voters_except(self.id).into_iter();
         let missing = voters.filter(|id| !answered(id)).collect();
-        self.become_follower(self.own.round, None, Some(StandDownReason::RecoveryStuck { slot, missing }));
+        self.become_follower(
+            self.own.round,
+            None,
+            Some(StandDownReason::RecoveryStuck { slot, missing }),
+        );
     }
 
     /// Re-proposes as many recovered values as allowed, and becomes the leader when done.

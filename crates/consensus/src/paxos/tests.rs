@@ -1,15 +1,15 @@
 //! Tests of the codecs, recovery and Paxos-specific behavior.
 
-use super::message::{PrepareResponse, PrepareRequest, Body, Message, Report};
+use super::message::{Body, Message, PrepareRequest, PrepareResponse, Report};
 use super::record::{Record, replay};
 use super::{Paxos, WINDOW};
-use crate::membership::Membership;
 use crate::contract::{
     Consensus, Entry, EntryKind, Input, Limits, Output, Recovered, SnapshotMeta,
 };
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
 use crate::member::Member;
+use crate::membership::Membership;
 use bytes::Bytes;
 use proptest::prelude::*;
 use synod_base::{NodeId, Tick};
@@ -56,13 +56,11 @@ fn reports() -> impl Strategy<Value = Report> {
 }
 
 fn bodies() -> impl Strategy<Value = Body> {
-    let ask = || {
-        (any::<[u64; 2]>(), any::<bool>()).prop_map(|([round, commit], transfer)| PrepareRequest {
-            round,
-            commit,
-            transfer,
-        })
-    };
+    let ask =
+        || {
+            (any::<[u64; 2]>(), any::<bool>())
+                .prop_map(|([round, commit], transfer)| PrepareRequest { round, commit, transfer })
+        };
     let answer = || {
         let refused = prop_oneof![
             Just(None),

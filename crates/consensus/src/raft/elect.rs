@@ -11,13 +11,13 @@
 //! - Every node responds to vote requests regardless of its role, because its configuration may be
 //!   older than the candidate's.
 
-use super::message::{VoteResponse, VoteRequest, Body};
+use super::message::{Body, VoteRequest, VoteResponse};
 use super::{Raft, RaftLeader};
 use crate::contract::{EntryKind, Role, WriteSeq};
 use crate::event::{CampaignReason, Event, StandDownReason, VoteRefusal};
 use crate::member::{Lead, Member};
-use crate::parts::tally::VoteTally;
 use crate::parts::progress::Progress;
+use crate::parts::tally::VoteTally;
 use bytes::Bytes;
 use synod_base::{NodeId, planted};
 
@@ -58,7 +58,8 @@ impl Member<Raft> {
         if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
             return Err(VoteRefusal::LeaderAlive);
         }
-        if (request.last_term, request.last_index) < (self.own.log.last_term(), self.own.log.last()) {
+        if (request.last_term, request.last_index) < (self.own.log.last_term(), self.own.log.last())
+        {
             return Err(VoteRefusal::LogBehind);
         }
         Ok(())
@@ -85,7 +86,8 @@ impl Member<Raft> {
         let mut verdict = Ok(());
         if term < self.own.term {
             verdict = Err(VoteRefusal::OldTerm);
-        } else if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from) {
+        } else if !request.transfer && self.is_leader_alive() && self.detector.leader != Some(from)
+        {
             verdict = Err(VoteRefusal::LeaderAlive);
         } else {
             if term > self.own.term {
@@ -108,7 +110,11 @@ impl Member<Raft> {
             Ok(()) => {}
             Err(why) => self.event(Event::VoteRefused { to: from, term, pre: false, why }),
         }
-        self.send(from, Body::VoteAnswer(VoteResponse { term, refused: verdict.err() }), self.hard_seq);
+        self.send(
+            from,
+            Body::VoteAnswer(VoteResponse { term, refused: verdict.err() }),
+            self.hard_seq,
+        );
     }
 
     pub(super) fn on_pre_vote_response(&mut self, from: NodeId, response: VoteResponse) {
@@ -124,7 +130,8 @@ impl Member<Raft> {
     }
 
     fn record_vote(&mut self, role: Role, from: NodeId, response: VoteResponse) {
-        let wanted = self.own.tally.as_mut().filter(|p| p.term == response.term && self.role == role);
+        let wanted =
+            self.own.tally.as_mut().filter(|p| p.term == response.term && self.role == role);
         let Some(poll) = wanted else { return };
         poll.record(from, response.refused);
         self.count_votes();

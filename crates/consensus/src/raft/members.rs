@@ -11,10 +11,10 @@
 
 use super::Raft;
 use super::message::Body;
-use crate::membership::{Change, Membership};
 use crate::contract::{EntryKind, Output, Refusal, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::{Lead, Member};
+use crate::membership::{Change, Membership};
 use crate::parts::progress::{Phase, Progress};
 use synod_base::NodeId;
 

@@ -28,21 +28,21 @@ mod snapshot;
 mod tests;
 
 pub use crate::parts::recover::RecoverError;
-pub use message::{VoteResponse, VoteRequest, Body, Message};
+pub use message::{Body, Message, VoteRequest, VoteResponse};
 pub use record::{Boundary, HardState, Record};
 
-use crate::membership::{Change, Membership};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
+use crate::membership::{Change, Membership};
 use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
-use crate::parts::tally::VoteTally;
 use crate::parts::progress::{Phase, Progress};
 use crate::parts::recover::restore_log;
+use crate::parts::tally::VoteTally;
 use crate::pledge;
 use borrow::Loan;
 use std::sync::Arc;
@@ -374,7 +374,11 @@ impl ProtocolRules for Raft {
         m.append(entries);
     }
 
-    fn plan_change(m: &Member<Raft>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(
+        m: &Member<Raft>,
+        change: &Change,
+        has_context: bool,
+    ) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 

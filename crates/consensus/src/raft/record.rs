@@ -10,9 +10,9 @@
 //!   once the record is durable.
 //! - The stored commit index is a hint: replay caps it at the last entry found.
 
-use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
+use crate::membership::Membership;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
 use crate::parts::recover::RecoverError;
 use crate::protocol::{Protocol, RecordView};

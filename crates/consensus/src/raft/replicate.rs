@@ -11,11 +11,11 @@
 
 use super::Raft;
 use super::message::Body;
-use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Output, Outputs, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason};
 use crate::member::{Lead, Member, message_to};
+use crate::membership::Membership;
 use crate::parts::backlog::EntrySource;
 use crate::parts::progress::{Phase, Progress};
 use synod_base::{NodeId, planted};

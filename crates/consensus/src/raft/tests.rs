@@ -1,12 +1,12 @@
 //! Tests of the codecs and of recovery.
 
 use super::RecoverError;
-use super::message::{VoteResponse, VoteRequest, Body, Message};
+use super::message::{Body, Message, VoteRequest, VoteResponse};
 use super::record::{Boundary, HardState, Record, replay};
-use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
+use crate::membership::Membership;
 use bytes::Bytes;
 use proptest::prelude::*;
 use synod_base::NodeId;
@@ -41,7 +41,8 @@ fn bodies() -> impl Strategy<Value = Body> {
             VoteRequest { term, last_index, last_term, transfer }
         })
     };
-    let answer = || (any::<u64>(), refusals()).prop_map(|(term, refused)| VoteResponse { term, refused });
+    let answer =
+        || (any::<u64>(), refusals()).prop_map(|(term, refused)| VoteResponse { term, refused });
     let append = (0..u64::MAX / 2, any::<[u64; 2]>()).prop_flat_map(|(prev_index, [t, c])| {
         entries(prev_index).prop_map(move |entries| Body::Append {
             prev_index,

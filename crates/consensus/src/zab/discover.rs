@@ -304,7 +304,8 @@ impl Member<Zab> {
 
     /// Sends the prospective leader the history that it lacks.
     pub(super) fn on_fetch(&mut self, from: NodeId, index: u64, term: u64) {
-        let (prev_index, prev_term) = self.own.log.find_match_point(index.min(self.own.log.last()), term);
+        let (prev_index, prev_term) =
+            self.own.log.find_match_point(index.min(self.own.log.last()), term);
         let start = (self.own.log.start(), self.own.log.start_term());
         if index < start.0 || (index == start.0 && term != start.1) {
             // The common position has been compacted. The leader abandons the epoch, and fetches

@@ -231,13 +231,17 @@ impl Member<Zab> {
         let Some(l) = &mut self.own.looking else { return };
         let (heard, members) = (&l.notifications, &self.own.members.now);
         let reach = able
-            && members.is_quorum(|of| of == id || heard.get(&of).is_some_and(|notification| notification.hears_you));
+            && members.is_quorum(|of| {
+                of == id || heard.get(&of).is_some_and(|notification| notification.hears_you)
+            });
         let others = heard.iter().filter(|(_, notification)| notification.reach);
-        let others = others.map(|(&of, notification)| (notification.rank, Reverse(notification.joined), of));
+        let others =
+            others.map(|(&of, notification)| (notification.rank, Reverse(notification.joined), of));
         let mine = reach.then_some((own, Reverse(l.joined), id));
         let vote = others.chain(mine).max().map(|(_, _, best)| best);
         let won = vote == Some(id)
-            && members.is_quorum(|of| of == id || heard.get(&of).is_some_and(|k| k.vote == Some(id)));
+            && members
+                .is_quorum(|of| of == id || heard.get(&of).is_some_and(|k| k.vote == Some(id)));
         if won {
             return self.discover(CampaignReason::PreVoteWon);
         }

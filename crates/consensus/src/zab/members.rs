@@ -25,10 +25,10 @@
 use super::Zab;
 use super::discover::Peer;
 use super::message::Body;
-use crate::membership::{Change, Membership};
 use crate::contract::{Output, Refusal, Role, WriteSeq};
 use crate::event::StandDownReason;
 use crate::member::{Member, message_to};
+use crate::membership::{Change, Membership};
 use crate::parts::progress::Phase;
 use std::sync::Arc;
 use synod_base::NodeId;
@@ -57,7 +57,8 @@ impl Member<Zab> {
         let now = self.effective();
         self.event(now.changed_event(position.0, false));
         let active = if position.2 { position.0 } else { 0 };
-        self.own.members = EffectiveMembers { now: Arc::new(now), position, active, active_seq: WriteSeq(0) };
+        self.own.members =
+            EffectiveMembers { now: Arc::new(now), position, active, active_seq: WriteSeq(0) };
     }
 
     /// Returns the newest membership, which is joint until it is committed.

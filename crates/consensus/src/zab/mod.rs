@@ -43,19 +43,19 @@ pub use crate::parts::recover::RecoverError;
 pub use message::{Body, Look, Message, Rank};
 pub use record::{Boundary, HardState, Record};
 
-use crate::membership::{Change, Membership};
 use crate::contract::{
     Input, Limits, Output, Outputs, Recovered, Refusal, Role, SnapshotMeta, WriteSeq,
 };
 use crate::entries::Entries;
 use crate::event::{CampaignReason, Event, StandDownReason};
 use crate::member::{self, Member, ProtocolRules};
+use crate::membership::{Change, Membership};
 use crate::parts::history::MembershipHistory;
 use crate::parts::log::Log;
 use crate::parts::progress::Phase;
 use crate::parts::recover::restore_log;
 use crate::pledge;
-use discover::{Peer, ZabLeader, Stage};
+use discover::{Peer, Stage, ZabLeader};
 use elect::Looking;
 use std::sync::Arc;
 use synod_base::{NodeId, Tick, planted};
@@ -366,7 +366,11 @@ impl ProtocolRules for Zab {
         m.append(entries);
     }
 
-    fn plan_change(m: &Member<Zab>, change: &Change, has_context: bool) -> Result<Membership, Refusal> {
+    fn plan_change(
+        m: &Member<Zab>,
+        change: &Change,
+        has_context: bool,
+    ) -> Result<Membership, Refusal> {
         m.plan(change, has_context)
     }
 

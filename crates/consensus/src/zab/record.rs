@@ -14,9 +14,9 @@
 //! - The stored commit index is a hint: replay caps it at the last entry found.
 //! - The first byte's upper two bits are `10`, which identifies the protocol.
 
-use crate::membership::Membership;
 use crate::contract::{Entry, Recovered, SnapshotMeta};
 use crate::entries::Entries;
+use crate::membership::Membership;
 use crate::parts::codec::{entries_len, put_all, put_entries, read_entries};
 use crate::parts::recover::RecoverError;
 use crate::protocol::{Protocol, RecordView};

@@ -15,11 +15,11 @@
 use super::Zab;
 use super::discover::Stage;
 use super::message::{Body, Rank};
-use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Output, Role, WriteSeq};
 use crate::entries::Entries;
 use crate::event::{Event, SnapshotReason, SyncMethod};
 use crate::member::{Member, message_to};
+use crate::membership::Membership;
 use crate::parts::backlog::EntrySource;
 use crate::parts::progress::{Phase, Progress};
 use bytes::Bytes;
@@ -171,7 +171,11 @@ impl Member<Zab> {
     }
 
     /// Validates the entries and appends those that the history lacks.
-    pub(super) fn append_missing(&mut self, prev: u64, entries: Entries) -> Result<(), &'static str> {
+    pub(super) fn append_missing(
+        &mut self,
+        prev: u64,
+        entries: Entries,
+    ) -> Result<(), &'static str> {
         let mut term = self.own.log.last_term();
         for e in entries.iter().filter(|e| e.index > self.own.log.last()) {
             if e.term < term || e.term > self.own.accepted {

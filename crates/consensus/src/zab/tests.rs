@@ -3,10 +3,10 @@
 use super::RecoverError;
 use super::message::{Body, Look, Message, Rank};
 use super::record::{Boundary, HardState, Record, replay};
-use crate::membership::Membership;
 use crate::contract::{Entry, EntryKind, Recovered, SnapshotMeta};
 use crate::entries::Entries;
 use crate::event::VoteRefusal;
+use crate::membership::Membership;
 use crate::protocol::{Protocol, RecordView};
 use bytes::Bytes;
 use proptest::prelude::*;

@@ -7,8 +7,8 @@
 
 use crate::agent::shim::{FINAL_REPORT, SOCKET, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
-use crate::model::keys::{self, Key};
 use crate::agent::task_runner::run_name;
+use crate::model::keys::{self, Key};
 use crate::{Grant, Job};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,10 @@ impl RunManifest {
         let mut options = fs::File::options();
         // Owner-only, because the manifest contains the task's environment.
         let options = options.write(true).create(true).truncate(true).mode(0o600);
-        io::Write::write_all(&mut options.open(dir.join(MANIFEST_FILE))?, &serde_json::to_vec(self)?)
+        io::Write::write_all(
+            &mut options.open(dir.join(MANIFEST_FILE))?,
+            &serde_json::to_vec(self)?,
+        )
     }
 }
 
@@ -61,9 +64,14 @@ pub(crate) fn find(dir: &Path) -> AdoptableRuns {
         let dir = entry.path();
         let Ok(text) = fs::read(dir.join(MANIFEST_FILE)) else { continue };
         let manifest = serde_json::from_slice::<RunManifest>(&text).ok();
-        match manifest.and_then(|manifest| Some((ShimHandle::find(&dir, manifest.keeper)?, manifest))) {
+        match manifest
+            .and_then(|manifest| Some((ShimHandle::find(&dir, manifest.keeper)?, manifest)))
+        {
             Some((shim, manifest)) => {
-                runs.insert(run_name(&manifest.job.name, manifest.task, manifest.token), (manifest, shim));
+                runs.insert(
+                    run_name(&manifest.job.name, manifest.task, manifest.token),
+                    (manifest, shim),
+                );
             }
             // The scheduler marks the task lost when its grant expires.
             None => clean_run_dir(&dir),

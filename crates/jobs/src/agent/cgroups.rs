@@ -8,7 +8,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_base::hash64;
-use synod_schedule::memory_high;
+use synod_jobs_placement::memory_high;
 
 /// Maximum processes and threads per task.
 const PROCESSES_MAX: u64 = 4_096;
@@ -126,7 +126,11 @@ impl ParentCgroup {
         });
         let limit2 = own.as_ref().and_then(|own| read_number(&own.join("memory.max")));
         if let Some(dir) = own.and_then(|own| create_v2_parent(&own, &name).ok()) {
-            return ParentCgroup { level: Enforcement::CgroupV2, dirs: vec![dir], memory_limit: limit2 };
+            return ParentCgroup {
+                level: Enforcement::CgroupV2,
+                dirs: vec![dir],
+                memory_limit: limit2,
+            };
         }
         let own = CONTROLLERS.map(|controller| own_cgroup_dir(Some(controller)));
         let memory = own[0].as_ref().map(|own| own.join("memory.limit_in_bytes"));

@@ -1,18 +1,20 @@
 //! Tasks that run in container images.
 
-use crate::model::run_outcome::RunOutcome;
-use crate::agent::cgroups::{Cgroup, ParentCgroup, Enforcement};
+use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
-use crate::agent::task_runner::{TaskCommand, AgentContext};
-use crate::{RunEnd, Job, StopReason, JobError};
+use crate::agent::task_runner::{AgentContext, TaskCommand};
+use crate::model::run_outcome::RunOutcome;
+use crate::{Job, JobError, RunEnd, StopReason};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
-use synod_containers::{Image, ImageCache, Registry, PinnedImage, ContainerRuntime, ContainerTask};
+use synod_jobs_containers::{
+    ContainerRuntime, ContainerTask, Image, ImageCache, PinnedImage, Registry,
+};
 use tokio::sync::mpsc;
 
-/// The subcommand that launches a task's container ([`synod_containers::contain`]).
+/// The subcommand that launches a task's container ([`synod_jobs_containers::contain`]).
 const CONTAIN_COMMAND: [&str; 2] = ["job", "contain"];
 /// Subdirectories for the image cache and the container runtime.
 const IMAGES_DIR: &str = "images";
@@ -27,7 +29,8 @@ const SIGNAL_EXIT_BASE: i32 = 128;
 /// Pins the job's image to its current digest, unless it is already pinned. All tasks then run the
 /// same image even if the tag moves.
 pub(crate) async fn pin_image(client: &Client, mut job: Job) -> Result<Job, JobError> {
-    let Some(PinnedImage { name, digest: None }) = job.image.take_if(|image| image.digest.is_none())
+    let Some(PinnedImage { name, digest: None }) =
+        job.image.take_if(|image| image.digest.is_none())
     else {
         return Ok(job);
     };
@@ -131,7 +134,8 @@ impl Container {
         let name = spec.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
         let dir = spec.folder.join(WORK_DIR).join(LAYER_DIR);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
-        let is_explicit = |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
+        let is_explicit =
+            |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
         let task = ContainerTask {
             name: &name,
@@ -177,7 +181,9 @@ impl Container {
             RunEnd::Exited { code: 0 } => end,
             RunEnd::Exited { code } => match self.runtime.start_error(&self.dir) {
                 Some(why) => RunEnd::NotStarted { error: format!("image {}: {why}", self.image) },
-                None if code > SIGNAL_EXIT_BASE => RunEnd::Signalled { signal: code - SIGNAL_EXIT_BASE },
+                None if code > SIGNAL_EXIT_BASE => {
+                    RunEnd::Signalled { signal: code - SIGNAL_EXIT_BASE }
+                }
                 None => RunEnd::Exited { code },
             },
             other => other,

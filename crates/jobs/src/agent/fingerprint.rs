@@ -1,8 +1,8 @@
 //! Detects the resources this machine can offer to tasks.
 
 use crate::agent::cgroups::ParentCgroup;
-use crate::model::spec::SERVICES_ATTRIBUTE;
 use crate::agent::machine_settings::BUILTIN_ATTRIBUTES;
+use crate::model::spec::SERVICES_ATTRIBUTE;
 use crate::{Gpu, MachineSettings, NodeOffer, now_ms};
 use std::path::Path;
 use std::time::Duration;
@@ -81,7 +81,8 @@ pub(crate) async fn build_offer(
     // A container has its own limits and PID namespace, so it counts as a separate machine.
     let processes = std::fs::read_link("/proc/self/ns/pid").unwrap_or_default();
     let cores = || std::thread::available_parallelism().map_or(1, usize::from) as u64 * 1_000;
-    let memory = || total_memory().min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10 * OFFERED_TENTHS;
+    let memory =
+        || total_memory().min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10 * OFFERED_TENTHS;
     let own = [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.level().name()];
     let own = BUILTIN_ATTRIBUTES.into_iter().zip(own).chain([SERVICES_ATTRIBUTE]);
     let own = own.map(|(name, value)| (name.into(), value.into()));

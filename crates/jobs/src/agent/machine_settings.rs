@@ -3,7 +3,7 @@
 use crate::Gpu;
 use crate::model::units::{parse_bandwidth, parse_bytes, parse_cores};
 use std::collections::BTreeMap;
-use synod_schedule::{GPUS_MAX, validate_name};
+use synod_jobs_placement::{GPUS_MAX, validate_name};
 
 /// Maximum attributes per node, and maximum bytes per value.
 const ATTRIBUTES_MAX: usize = 32;
@@ -119,13 +119,19 @@ mod tests {
     fn settings_are_parsed_and_invalid_ones_named() {
         let offer = "cores=8, memory=32GiB,ports=1000-2000,gpus=2xV100:16GiB,gpus=T4";
         let settings = MachineSettings::parse(offer, "rack=r7,disk=ssd").expect("it is read");
-        assert_eq!((settings.cores_milli, settings.memory, settings.disk), (Some(8_000), Some(32 << 30), None));
+        assert_eq!(
+            (settings.cores_milli, settings.memory, settings.disk),
+            (Some(8_000), Some(32 << 30), None)
+        );
         let gpus = settings.gpus.expect("GPUs");
         let told: Vec<_> = gpus.iter().map(|g| (&*g.id, &*g.model, g.memory >> 30)).collect();
         assert_eq!(told, [("0", "V100", 16), ("1", "V100", 16), ("2", "T4", 0)]);
         assert_eq!(settings.attributes["rack"], "r7");
         assert_eq!(MachineSettings::parse("", ""), Ok(MachineSettings::default()));
-        assert_eq!(MachineSettings::parse("gpus=0", "").map(|settings| settings.gpus), Ok(Some(Vec::new())));
+        assert_eq!(
+            MachineSettings::parse("gpus=0", "").map(|settings| settings.gpus),
+            Ok(Some(Vec::new()))
+        );
         for (offer, attributes, wanted) in [
             ("cpu=8", "", "job-offer: \"cpu=8\" is not known"),
             ("memory=lots", "", "no amount"),

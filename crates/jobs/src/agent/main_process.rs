@@ -8,7 +8,7 @@ use rustix::process::{Pid, test_kill_process};
 use std::convert::Infallible;
 use std::path::Path;
 use std::time::Duration;
-use synod_keeper::{GroupGuard, Program};
+use synod_process::{GroupGuard, Program};
 use tokio::time::sleep;
 
 /// How often the main process is checked. It is the runtime's child, so its end sends us no signal.
@@ -44,7 +44,7 @@ fn read_pid(file: &Path) -> Option<Pid> {
 mod tests {
     use super::*;
     use std::process::Command;
-    use synod_keeper::Tracking;
+    use synod_process::Tracking;
 
     #[tokio::test]
     async fn leftover_child_does_not_keep_the_runtime_running() {

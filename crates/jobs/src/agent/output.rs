@@ -4,7 +4,7 @@
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
-use synod_disk::{EvictableCache, SpaceClaim, WriteClass, CacheEntry};
+use synod_disk::{CacheEntry, EvictableCache, SpaceClaim, WriteClass};
 
 /// Maximum file size, bytes.
 const FILE_BYTES: u64 = 4 << 20;
@@ -212,14 +212,17 @@ mod tests {
         let (ended, running) = (node.path().join("a.0.1"), node.path().join("b.0.2"));
         for task in [&ended, &running] {
             std::fs::create_dir(task).expect("a folder");
-            OutputWriter::with_file_size(task, OutputStream::Stdout, 10).write(&[0; 25]).expect("room");
+            OutputWriter::with_file_size(task, OutputStream::Stdout, 10)
+                .write(&[0; 25])
+                .expect("room");
         }
         std::fs::write(running.join(crate::agent::shim::SOCKET), "").expect("a file");
         let cache = OutputCache(node.path().to_owned());
         for entry in cache.entries() {
             assert!(cache.evict(&entry.path).expect("it is removed"));
         }
-        let left = [&ended, &running].map(|task| file_offsets(task, OutputStream::Stdout).expect("a folder"));
+        let left = [&ended, &running]
+            .map(|task| file_offsets(task, OutputStream::Stdout).expect("a folder"));
         assert_eq!(left, [vec![], vec![20]]);
     }
 

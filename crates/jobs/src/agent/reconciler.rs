@@ -1,11 +1,11 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
-use crate::agent::adopt::{RunManifest, AdoptableRuns};
-use crate::node::AgentStop;
+use crate::agent::adopt::{AdoptableRuns, RunManifest};
 use crate::agent::output::{OutputCache, may_be_running};
+use crate::agent::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner, run_name};
 use crate::model::records::encode;
-use crate::agent::task_runner::{TaskCommand, AgentContext, Handover, TaskRunner, run_name};
-use crate::{JobEvent, Stored, JobSnapshot, model::keys};
+use crate::node::AgentStop;
+use crate::{JobEvent, JobSnapshot, Stored, model::keys};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -52,7 +52,11 @@ pub(crate) struct Agent {
 impl Agent {
     /// Creates an agent that adopts the tasks in `left`, and stops those that are no longer
     /// `granted`.
-    pub fn new(shared: Arc<AgentContext>, adoptable: AdoptableRuns, granted: impl Fn(&str) -> bool) -> Agent {
+    pub fn new(
+        shared: Arc<AgentContext>,
+        adoptable: AdoptableRuns,
+        granted: impl Fn(&str) -> bool,
+    ) -> Agent {
         let mut agent = Agent { shared, commands: BTreeMap::new(), runners: JoinSet::new() };
         for (run, (RunManifest { job, task, token, grant, .. }, shim)) in adoptable {
             let (shared, name) = (agent.shared.clone(), job.name.clone());
@@ -130,7 +134,8 @@ impl Agent {
         self.commands.retain(|run, _| own.contains_key(run));
         for (run, (job, task, stored)) in own {
             let sender = self.commands.entry(run).or_insert_with(|| {
-                let (shared, job, grant) = (self.shared.clone(), job.clone(), stored.record.clone());
+                let (shared, job, grant) =
+                    (self.shared.clone(), job.clone(), stored.record.clone());
                 let runner = TaskRunner { shared, job, task: *task, token: stored.created, grant };
                 let (sender, receiver) = mpsc::channel(COMMANDS_MAX);
                 self.runners.spawn(runner.run(receiver));
@@ -188,8 +193,10 @@ impl Agent {
             // A slow task (one blocked on the cluster, say) must not delay the others. It may be
             // running, so it keeps its grant too.
             self.runners.shutdown().await;
-            let slow =
-                self.commands.into_keys().filter(|run| handovers.iter().all(|handover| handover.run != *run));
+            let slow = self
+                .commands
+                .into_keys()
+                .filter(|run| handovers.iter().all(|handover| handover.run != *run));
             let slow: Vec<_> = slow.map(|run| Handover { run, registered: None }).collect();
             handovers.extend(slow);
         }

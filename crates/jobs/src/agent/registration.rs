@@ -2,11 +2,11 @@
 //! connections are drained and it is deregistered.
 
 use std::time::{Duration, Instant};
-use synod_agent::health_check::{Check, CheckFlags, CheckPass};
 use synod_client::{
     Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
 };
-use synod_coord::{HealthTracker, ServiceMode};
+use synod_kv_coordination::{HealthTracker, ServiceMode};
+use synod_supervisor::health_check::{Check, CheckFlags, CheckPass};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -98,8 +98,16 @@ impl Registration {
         let (status, health) = watch::channel(None);
         let (stop, stopped) = watch::channel(Directive::Run);
         let (results, checked) = (checks.run(None, None), checks.health());
-        let agent =
-            Registrar { client, spec, resumes: served, record, results, health: checked, status, stopped };
+        let agent = Registrar {
+            client,
+            spec,
+            resumes: served,
+            record,
+            results,
+            health: checked,
+            status,
+            stopped,
+        };
         Registration { port, health, served, stop, registrar: tokio::spawn(agent.run()) }
     }
 
@@ -207,7 +215,8 @@ impl Registrar {
     async fn run(mut self) -> Option<Session> {
         let mut stopped = self.stopped.clone();
         let stop = async move {
-            let ends = |stop: &Directive| matches!(stop, Directive::Deregister | Directive::HandOver);
+            let ends =
+                |stop: &Directive| matches!(stop, Directive::Deregister | Directive::HandOver);
             let stop = stopped.wait_for(ends).await;
             stop.map_or(Directive::Deregister, |stop| *stop)
         };
@@ -289,10 +298,13 @@ impl Registrar {
             };
             let (is_healthy, why) = (result.is_ok(), explain_failure(result, self.spec.port));
             let changed = match &*self.status.borrow() {
-                Some(Err(before)) => !is_healthy && *before != why && reported_at.elapsed() > REPORT_INTERVAL,
+                Some(Err(before)) => {
+                    !is_healthy && *before != why && reported_at.elapsed() > REPORT_INTERVAL
+                }
                 _ => false,
             };
-            if let Some(healthy) = self.health.record_check(is_healthy).or(changed.then_some(false)) {
+            if let Some(healthy) = self.health.record_check(is_healthy).or(changed.then_some(false))
+            {
                 if !healthy {
                     reported_at = Instant::now();
                     self.status.send_replace(Some(Err(why.clone())));
@@ -331,7 +343,10 @@ mod tests {
             1: 0100007F:1F90 0100007F:9C40 01 00000000:00000000 00:00000000 00000000\n\
             2: 0100007F:9C40 0100007F:1F90 01 00000000:00000000 00:00000000 00000000\n\
             3: 0100007F:1F90 0100007F:9C42 06 00000000:00000000 00:00000000 00000000\n";
-        assert_eq!([8_080, 40_000, 80].map(|port| count_sockets(list, port, ESTABLISHED)), [1, 1, 0]);
+        assert_eq!(
+            [8_080, 40_000, 80].map(|port| count_sockets(list, port, ESTABLISHED)),
+            [1, 1, 0]
+        );
     }
 
     #[test]

@@ -18,7 +18,9 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
-use synod_keeper::{GroupGuard, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, Program, Tracking, exit_code_of, process_tree};
+use synod_process::{
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of, process_tree,
+};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::process::{ChildStderr, ChildStdout};
@@ -138,10 +140,11 @@ pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
             AgentEvent::Command(_) | AgentEvent::Disconnected => return Ok(()),
         }
     };
-    let report = run_task(exec_args, &spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
-        end: RunEnd::NotStarted { error: e.to_string() },
-        stderr: String::new(),
-    });
+    let report =
+        run_task(exec_args, &spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
+            end: RunEnd::NotStarted { error: e.to_string() },
+            stderr: String::new(),
+        });
     // Report both ways: the agent may be gone, or the disk full.
     let _ = std::fs::write(spec.folder.join(FINAL_REPORT), encode_line(&report));
     agent.send(&report).await;
@@ -173,7 +176,11 @@ impl AgentConnection {
         let listener = std::os::unix::net::UnixListener::from(socket);
         listener.local_addr()?;
         listener.set_nonblocking(true)?;
-        Ok(AgentConnection { listener: UnixListener::from_std(listener)?, stream: None, line: Vec::new() })
+        Ok(AgentConnection {
+            listener: UnixListener::from_std(listener)?,
+            stream: None,
+            line: Vec::new(),
+        })
     }
 
     /// Waits for the next message or connection change. Cancel safe.
@@ -208,7 +215,11 @@ impl AgentConnection {
     }
 }
 
-async fn run_task(exec_args: &[String], spec: &LaunchSpec, agent: &mut AgentConnection) -> io::Result<ShimReport> {
+async fn run_task(
+    exec_args: &[String],
+    spec: &LaunchSpec,
+    agent: &mut AgentConnection,
+) -> io::Result<ShimReport> {
     if spec.until <= since_boot_ms() {
         return Ok(ShimReport::Alone);
     }
@@ -224,7 +235,8 @@ async fn run_task(exec_args: &[String], spec: &LaunchSpec, agent: &mut AgentConn
     let _guard = program.pid().map(GroupGuard::new).transpose()?;
     let (gap, gaps) = mpsc::channel(1);
     let stdout = program.stdout.take().map(ChildStdout::from_std).transpose()?;
-    let stdout = copy_output(stdout, OutputWriter::new(&spec.folder, OutputStream::Stdout), gap.clone());
+    let stdout =
+        copy_output(stdout, OutputWriter::new(&spec.folder, OutputStream::Stdout), gap.clone());
     let stderr = program.stderr.take().map(ChildStderr::from_std).transpose()?;
     let stderr = copy_output(stderr, OutputWriter::new(&spec.folder, OutputStream::Stderr), gap);
     let copied = tokio::spawn(async { tokio::join!(stdout, stderr).1 });

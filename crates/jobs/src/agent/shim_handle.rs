@@ -1,6 +1,6 @@
 //! The agent's handle to a keeper, either newly started or adopted.
 
-use crate::agent::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimReport, ShimCommand};
+use crate::agent::shim::{FINAL_REPORT, PROCESS_NAME, SOCKET, ShimCommand, ShimReport};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::fs::{self, File, Permissions};
@@ -117,7 +117,8 @@ mod tests {
         // The path exceeds the length limit of a Unix socket address.
         let dir = all.path().join("x".repeat(200));
         fs::create_dir(&dir).expect("a folder");
-        let listener = with_socket_path(&dir, |socket| UnixListener::bind(socket)).expect("a socket");
+        let listener =
+            with_socket_path(&dir, |socket| UnixListener::bind(socket)).expect("a socket");
         let mut shim = ShimHandle::find(&dir, 0).expect("it listens");
         let (mut stream, _) = listener.accept().expect("its agent");
         stream.write_all(b"\"of_a_later_release\"\n\"began\"\n\"alo").expect("written");

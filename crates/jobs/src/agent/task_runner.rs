@@ -1,15 +1,16 @@
 //! The lifecycle of one task on this node, from its grant to the record of its end.
 
-use crate::agent::container::{Container, ContainerSupport, Prepared};
-use crate::model::run_outcome::{self, RunInfo, RestartPolicy, RunOutcome};
-use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
-use crate::agent::shim::{LaunchSpec, ShimReport, WORK_DIR, ShimCommand};
-use crate::agent::shim_handle::ShimHandle;
 use crate::agent::adopt::{self, RunManifest};
+use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
+use crate::agent::container::{Container, ContainerSupport, Prepared};
+use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
+use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
+use crate::agent::shim_handle::ShimHandle;
 use crate::model::records::{decode, encode};
-use crate::agent::registration::{CheckStatus, Registration, InstanceSpec, host_of, instance_name};
+use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::{
-    Attempt, RunEnd, JobEvent, Grant, Job, JobRecord, StopReason, NodeSettings, NodeOffer, TaskRecord, TaskState,
+    Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, NodeSettings, RunEnd, StopReason,
+    TaskRecord, TaskState,
 };
 use crate::{S3_URL_VARIABLE, model::keys, now_ms};
 use bytes::Bytes;
@@ -259,7 +260,9 @@ impl TaskRunner {
         }
         let oom_killed = cgroup.was_oom_killed();
         let done = done.map(|done| match (&container, done) {
-            (Some(container), Outcome::Finished(run)) => Outcome::Finished(container.translate_outcome(run)),
+            (Some(container), Outcome::Finished(run)) => {
+                Outcome::Finished(container.translate_outcome(run))
+            }
             (_, done) => done,
         });
         let work = self.dir().join(WORK_DIR);
@@ -297,15 +300,20 @@ impl TaskRunner {
             Err(why) => return (None, Err(why)),
         }
         let spec = self.launch_spec(job, env, cgroup);
-        match Prepared::wait_for_image(&self.shared, job, cgroup, spec, commands, stop_reason).await {
+        match Prepared::wait_for_image(&self.shared, job, cgroup, spec, commands, stop_reason).await
+        {
             Prepared::Start(container, spec) => {
                 let done = match self.start_shim(job, *spec).await {
-                    Ok(shim) => Ok(self.supervise(job, previous, shim, commands, stop_reason).await),
+                    Ok(shim) => {
+                        Ok(self.supervise(job, previous, shim, commands, stop_reason).await)
+                    }
                     Err(e) => Err(format!("no keeper can be started: {e}")),
                 };
                 (container, done)
             }
-            Prepared::Abort(done) => (None, done.map(|run| run.map_or(Outcome::Abandoned, Outcome::Finished))),
+            Prepared::Abort(done) => {
+                (None, done.map(|run| run.map_or(Outcome::Abandoned, Outcome::Finished)))
+            }
         }
     }
 
@@ -319,7 +327,8 @@ impl TaskRunner {
             return Err(e);
         }
         // Refresh the deadline, since the image pull may have been slow.
-        shim.send(&ShimCommand::Start(LaunchSpec { until: self.may_run_until_ms(job), ..spec })).await;
+        shim.send(&ShimCommand::Start(LaunchSpec { until: self.may_run_until_ms(job), ..spec }))
+            .await;
         Ok(shim)
     }
 
@@ -362,7 +371,8 @@ impl TaskRunner {
         let outcome = loop {
             if let (true, None, Some(since_ms)) = (is_dirty, &status_write, started) {
                 is_dirty = false;
-                status_write = Some(Box::pin(self.report_running(previous, since_ms, health.clone())));
+                status_write =
+                    Some(Box::pin(self.report_running(previous, since_ms, health.clone())));
             }
             let until = self.may_run_until_ms(job);
             if had_grant {
@@ -430,7 +440,9 @@ impl TaskRunner {
         match report {
             // Stopped by node shutdown, so the task is rescheduled elsewhere.
             Some(ShimReport::Ended { .. }) | None if shutting_down => Outcome::Abandoned,
-            Some(ShimReport::Ended { end, stderr }) => Outcome::Finished(RunOutcome::Ended { end, stderr }),
+            Some(ShimReport::Ended { end, stderr }) => {
+                Outcome::Finished(RunOutcome::Ended { end, stderr })
+            }
             Some(_) => Outcome::Finished(RunOutcome::Stalled { started }),
             None if self.shared.should_give_up() => Outcome::Abandoned,
             // The keeper was killed, and the task with it.
@@ -444,9 +456,10 @@ impl TaskRunner {
     /// Returns the start time and health that a previous agent recorded for this run.
     fn recorded_status(&self, record: Option<&TaskRecord>) -> (Option<u64>, TaskHealth) {
         match record.map(|record| (&record.state, record)) {
-            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => {
-                (Some(*since_ms), TaskHealth { since_ms: record.healthy_ms, error: record.unwell.clone() })
-            }
+            Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => (
+                Some(*since_ms),
+                TaskHealth { since_ms: record.healthy_ms, error: record.unwell.clone() },
+            ),
             _ => (None, TaskHealth::default()),
         }
     }
@@ -542,7 +555,12 @@ impl TaskRunner {
     }
 
     /// Records that the task is running, and its health.
-    async fn report_running(&self, previous: Option<&TaskRecord>, since_ms: u64, health: TaskHealth) {
+    async fn report_running(
+        &self,
+        previous: Option<&TaskRecord>,
+        since_ms: u64,
+        health: TaskHealth,
+    ) {
         let settings = &self.shared.settings;
         let (node, address, token) = (settings.name.clone(), settings.address.clone(), self.token);
         let running = TaskState::Running { node, address, token, since_ms };
@@ -602,9 +620,15 @@ fn survives_partition(job: &Job) -> bool {
 }
 
 /// Resolves a command, or a closed channel, into the action for this task. `None` means kill.
-fn resolve_command(command: Option<TaskCommand>, job: &Job, is_stopping: bool) -> Option<TaskCommand> {
+fn resolve_command(
+    command: Option<TaskCommand>,
+    job: &Job,
+    is_stopping: bool,
+) -> Option<TaskCommand> {
     match command {
-        Some(TaskCommand::Restart) if survives_partition(job) && !is_stopping => Some(TaskCommand::HandOver),
+        Some(TaskCommand::Restart) if survives_partition(job) && !is_stopping => {
+            Some(TaskCommand::HandOver)
+        }
         Some(TaskCommand::Restart) => Some(TaskCommand::Shutdown),
         None if survives_partition(job) => Some(TaskCommand::Shutdown),
         command => command,

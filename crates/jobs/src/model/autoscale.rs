@@ -6,11 +6,14 @@
 //! - A service never scales down while no balancer reports, nor before it has been observed for
 //!   [`STABILIZATION_MS`].
 
-use crate::model::decide::Transaction;
-use crate::model::spec::TASKS_MAX;
 use crate::model::autoscale_latency::{LatencyProbe, Recommendation};
+use crate::model::decide::Transaction;
 use crate::model::records::encode;
-use crate::{RequestCounts, JobEvent, Job, JobRecord, Stored, Latency, CustomMetric, ScalingSignal, JobSnapshot, model::keys};
+use crate::model::spec::TASKS_MAX;
+use crate::{
+    CustomMetric, Job, JobEvent, JobRecord, JobSnapshot, Latency, RequestCounts, ScalingSignal,
+    Stored, model::keys,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use synod_base::planted;
@@ -100,7 +103,12 @@ pub struct BalancerLoad {
 
 impl BalancerLoad {
     /// Publishes the report under the balancer's name, bound to its session.
-    pub async fn publish(&self, client: &Client, balancer: &str, session: i64) -> Result<(), Error> {
+    pub async fn publish(
+        &self,
+        client: &Client,
+        balancer: &str,
+        session: i64,
+    ) -> Result<(), Error> {
         let put = Change::Put(keys::load(balancer), encode(self), session);
         client.write_if(Vec::new(), vec![put], None).await.map(drop)
     }
@@ -159,13 +167,21 @@ struct ScalingHistory {
 impl ScalingHistory {
     /// Returns the latency-based recommendation and its reason, if the service has a latency
     /// target.
-    fn recommend_by_latency(&mut self, view: &JobSnapshot, job: &JobRecord, now_ms: u64) -> Option<(Recommendation, ScalingSignal)> {
+    fn recommend_by_latency(
+        &mut self,
+        view: &JobSnapshot,
+        job: &JobRecord,
+        now_ms: u64,
+    ) -> Option<(Recommendation, ScalingSignal)> {
         let (target_ms, count) = (job.job.scaling.as_ref()?.latency_ms?, job.job.count);
         if self.probe.0 != job.rollout.version {
             self.probe = (job.rollout.version, LatencyProbe::default());
         }
         let seen = view.latency(&job.job.name);
-        let by = ScalingSignal::Latency { ms: seen.unwrap_or_default().p95_ms.round() as u64, target_ms };
+        let by = ScalingSignal::Latency {
+            ms: seen.unwrap_or_default().p95_ms.round() as u64,
+            target_ms,
+        };
         let seen = seen.filter(|_| view.healthy_count(job) == count as usize);
         Some((self.probe.1.recommend(now_ms, target_ms, count, seen), by))
     }
@@ -175,7 +191,11 @@ impl ScalingHistory {
             self.window_max.pop_back();
         }
         self.window_max.push_back((now_ms, desired));
-        while self.window_max.front().is_some_and(|(at, _)| at.saturating_add(STABILIZATION_MS) < now_ms) {
+        while self
+            .window_max
+            .front()
+            .is_some_and(|(at, _)| at.saturating_add(STABILIZATION_MS) < now_ms)
+        {
             self.window_max.pop_front();
         }
     }
@@ -183,7 +203,9 @@ impl ScalingHistory {
     /// Returns the next instance count, applying the rate limit and the stabilization window.
     fn next_count(&mut self, now_ms: u64, count: u32, desired: u32) -> u32 {
         if desired > count {
-            if self.last_scale_up.0.saturating_add(DOUBLING_PERIOD_MS) <= now_ms || self.last_scale_up.1 > count {
+            if self.last_scale_up.0.saturating_add(DOUBLING_PERIOD_MS) <= now_ms
+                || self.last_scale_up.1 > count
+            {
                 self.last_scale_up = (now_ms, count);
             }
             return desired.min(self.last_scale_up.1.saturating_mul(2)).max(count);
@@ -212,7 +234,8 @@ impl Autoscaler {
             let new = || ScalingHistory { since_ms: now_ms, ..ScalingHistory::default() };
             let history = self.0.entry(name.clone()).or_insert_with(new);
             // Missing data is no reason to scale down.
-            let recommended = |exact: Option<f64>| exact.map_or(count, |n| scaling.desired(n, count));
+            let recommended =
+                |exact: Option<f64>| exact.map_or(count, |n| scaling.desired(n, count));
             let each = scaling.requests;
             let by = ScalingSignal::Requests { open: open.unwrap_or(0.0).round() as u64, each };
             let of_requests = (recommended(open.map(|open| open / f64::from(each))), by);
@@ -220,14 +243,22 @@ impl Autoscaler {
                 let exact = view.query_results.get(name).map(|value| value / measure.target);
                 (recommended(exact), ScalingSignal::Query(exact.map_or(count, |n| n.ceil() as u32)))
             });
-            let of_latency = history.recommend_by_latency(view, record, now_ms).map(|(recommended, by)| match recommended {
-                Recommendation::ScaleTo(desired) => (scaling.clamp_count(desired), by),
-                Recommendation::Ineffective => {
-                    let events = vec![JobEvent::ScaleUpIneffective { job: name.clone(), count }];
-                    txns.push(Transaction { events, conditions: Vec::new(), changes: Vec::new() });
-                    (count, by)
-                }
-            });
+            let of_latency =
+                history.recommend_by_latency(view, record, now_ms).map(|(recommended, by)| {
+                    match recommended {
+                        Recommendation::ScaleTo(desired) => (scaling.clamp_count(desired), by),
+                        Recommendation::Ineffective => {
+                            let events =
+                                vec![JobEvent::ScaleUpIneffective { job: name.clone(), count }];
+                            txns.push(Transaction {
+                                events,
+                                conditions: Vec::new(),
+                                changes: Vec::new(),
+                            });
+                            (count, by)
+                        }
+                    }
+                });
             let all = [of_requests].into_iter().chain(of_query).chain(of_latency);
             let (desired, by) = all.max_by_key(|(desired, _)| *desired).unwrap_or(of_requests);
             history.record(now_ms, desired);

@@ -35,8 +35,8 @@ impl JobSnapshot {
     pub fn latency(&self, service: &str) -> Option<Latency> {
         let reports = self.loads.values().filter_map(|load| load.record.latency.get(service));
         let reports = reports.filter(|one| one.per_s > 0.0 && one.p95_ms >= 0.0);
-        let (ms, per_s) =
-            reports.fold((0.0, 0.0), |(ms, all), one| (ms + one.p95_ms * one.per_s, all + one.per_s));
+        let (ms, per_s) = reports
+            .fold((0.0, 0.0), |(ms, all), one| (ms + one.p95_ms * one.per_s, all + one.per_s));
         let p95_ms = if per_s > 0.0 { ms / per_s } else { 0.0 };
         (!self.loads.is_empty()).then_some(Latency { p95_ms, per_s })
     }
@@ -73,7 +73,13 @@ pub(crate) struct LatencyProbe {
 impl LatencyProbe {
     /// Recommends a count. `seen` is `None` if no balancer reports or not all `count` instances are
     /// healthy.
-    pub fn recommend(&mut self, now_ms: u64, target_ms: u32, count: u32, latency: Option<Latency>) -> Recommendation {
+    pub fn recommend(
+        &mut self,
+        now_ms: u64,
+        target_ms: u32,
+        count: u32,
+        latency: Option<Latency>,
+    ) -> Recommendation {
         let Some(latency) = latency else {
             self.steady = Default::default();
             return Recommendation::ScaleTo(count);
@@ -93,7 +99,11 @@ impl LatencyProbe {
                 || planted("latency: more always helps");
             if !helped {
                 self.last_step = Some(ScaleUpStep { ineffective: true, ..last });
-                return if last.ineffective { Recommendation::ScaleTo(count) } else { Recommendation::Ineffective };
+                return if last.ineffective {
+                    Recommendation::ScaleTo(count)
+                } else {
+                    Recommendation::Ineffective
+                };
             }
             if !last.ineffective && !planted("latency: what was too much is forgotten") {
                 let per_instance = last.latency.per_s / f64::from(last.count);
@@ -106,8 +116,9 @@ impl LatencyProbe {
             return Recommendation::ScaleTo(count + step);
         }
         let overload = self.overload.filter(|(_, until_ms)| now_ms < *until_ms);
-        let least =
-            overload.map_or(0, |(per_instance, _)| (latency.per_s / (per_instance * (1.0 - TOLERANCE))).ceil() as u32);
+        let least = overload.map_or(0, |(per_instance, _)| {
+            (latency.per_s / (per_instance * (1.0 - TOLERANCE))).ceil() as u32
+        });
         Recommendation::ScaleTo(least.clamp(count - step, count))
     }
 }
@@ -115,10 +126,10 @@ impl LatencyProbe {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::model::autoscale::Autoscaler;
     use crate::model::records::encode;
     use crate::model::rollout_tests::{World, job};
-    use crate::model::autoscale::Autoscaler;
-    use crate::{BalancerLoad, JobEvent, Job, ScalingPolicy, model::keys};
+    use crate::{BalancerLoad, Job, JobEvent, ScalingPolicy, model::keys};
     use synod_base::Rng;
 
     const TARGET_MS: u32 = 200;
@@ -165,8 +176,10 @@ mod tests {
                 // Cap the latency, because clients eventually time out.
                 self.p95_ms = database_ms + own_ms / (1.0 - per_s / able).max(0.02);
                 let observed = Latency { p95_ms: self.p95_ms, per_s: per_s.min(able) };
-                let load =
-                    BalancerLoad { latency: [("web".into(), observed)].into(), ..Default::default() };
+                let load = BalancerLoad {
+                    latency: [("web".into(), observed)].into(),
+                    ..Default::default()
+                };
                 self.world.keys.put(keys::load("p"), encode(&load), 7);
                 for step in self.sizes.transactions(&self.world.keys.snapshot(), self.world.now) {
                     assert!(self.world.keys.write(&step.conditions, step.changes));
@@ -221,7 +234,8 @@ mod tests {
         let mut trials = LatencyProbe::default();
         for second in 0..600 {
             let p95_ms = if second % 60 < 15 { 900.0 } else { 100.0 };
-            let wish = trials.recommend(second * 1_000, 200, 4, Some(Latency { p95_ms, per_s: 99.0 }));
+            let wish =
+                trials.recommend(second * 1_000, 200, 4, Some(Latency { p95_ms, per_s: 99.0 }));
             assert!(matches!(wish, Recommendation::ScaleTo(..=4)), "{second}: {wish:?}");
         }
     }

@@ -41,11 +41,22 @@ fn delay_ms(ends: u32) -> u64 {
 
 impl RestartBackoff {
     /// Returns the backoff after a run of `version` that lasted `ran_ms`.
-    pub(crate) fn after_run(previous: Option<&RestartBackoff>, version: u64, ran_ms: u64, at_ms: u64) -> RestartBackoff {
-        let same = |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
+    pub(crate) fn after_run(
+        previous: Option<&RestartBackoff>,
+        version: u64,
+        ran_ms: u64,
+        at_ms: u64,
+    ) -> RestartBackoff {
+        let same =
+            |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
         let in_a_row = previous.filter(same).map_or(0, |previous| previous.ends);
         let ends = in_a_row.saturating_add(1);
-        RestartBackoff { version, ends, from_ms: at_ms.saturating_add(delay_ms(ends)), ..RestartBackoff::default() }
+        RestartBackoff {
+            version,
+            ends,
+            from_ms: at_ms.saturating_add(delay_ms(ends)),
+            ..RestartBackoff::default()
+        }
     }
 
     /// Returns the remaining delay, ms.
@@ -78,7 +89,12 @@ mod tests {
 
     #[test]
     fn clock_skew_does_not_delay_a_restart() {
-        let ahead = RestartBackoff::after_run(Some(&RestartBackoff { ends: 3, ..RestartBackoff::default() }), 0, 5, 7_200_000);
+        let ahead = RestartBackoff::after_run(
+            Some(&RestartBackoff { ends: 3, ..RestartBackoff::default() }),
+            0,
+            5,
+            7_200_000,
+        );
         assert_eq!((ahead.remaining_ms(0), ahead.remaining_ms(7_200_000)), (0, 4_000));
     }
 }

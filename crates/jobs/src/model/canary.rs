@@ -138,7 +138,8 @@ mod tests {
         world.settle();
         let failed = world.record().rollout.failed;
         assert_eq!(world.commands(), [if failed.is_some() { "v1" } else { "v2" }; 2]);
-        let returned = world.events.iter().any(|event| matches!(event, JobEvent::RollingBack { .. }));
+        let returned =
+            world.events.iter().any(|event| matches!(event, JobEvent::RollingBack { .. }));
         assert_eq!(returned, failed.is_some());
         failed
     }

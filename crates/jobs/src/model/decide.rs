@@ -3,12 +3,14 @@
 use crate::model::records::encode;
 use crate::model::snapshot::reservation_id;
 use crate::{
-    Attempt, RunEnd, JobEvent, Grant, Stored, StopReason, ExtraAllocation, TaskRecord, TaskState, JobSnapshot, model::drain, model::keys,
-    model::rollout,
+    Attempt, ExtraAllocation, Grant, JobEvent, JobSnapshot, RunEnd, StopReason, Stored, TaskRecord,
+    TaskState, model::drain, model::keys, model::rollout,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
-use synod_schedule::{GrantedReservation, Allocation, Plan, PlacementRequest, ClusterState, plan};
+use synod_jobs_placement::{
+    Allocation, ClusterState, GrantedReservation, PlacementRequest, Plan, plan,
+};
 
 /// Maximum placements per transaction. Each needs two writes and up to three conditions, and a
 /// server accepts 128 of each.
@@ -68,7 +70,9 @@ fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
         let stored = view.jobs.get(job)?;
         // Occasional node failures must not exhaust the reruns of a task that runs for years.
         let ran_long = match &task.record.state {
-            TaskState::Running { since_ms, .. } => now_ms.saturating_sub(*since_ms) >= LOSS_RESET_MS,
+            TaskState::Running { since_ms, .. } => {
+                now_ms.saturating_sub(*since_ms) >= LOSS_RESET_MS
+            }
             _ => false,
         };
         let lost = if ran_long { 0 } else { task.record.lost };
@@ -125,7 +129,8 @@ fn refund_stalled_runs(view: &JobSnapshot) -> Vec<Transaction> {
 
 /// Frees the reservations of programs that released them or lost their session.
 fn release_reservations(view: &JobSnapshot) -> Vec<Transaction> {
-    let gone = view.reservations.iter().filter(|(id, _)| !view.reservation_requests.contains_key(*id));
+    let gone =
+        view.reservations.iter().filter(|(id, _)| !view.reservation_requests.contains_key(*id));
     let txn = |(id, stored): (&String, &Stored<GrantedReservation>)| {
         let GrantedReservation { owner, node, .. } = stored.record.clone();
         let key = keys::reservation(id);
@@ -142,7 +147,11 @@ fn release_reservations(view: &JobSnapshot) -> Vec<Transaction> {
 }
 
 /// Builds the transaction that asks a task to stop.
-pub(crate) fn request_stop(placement: &(String, String, u32), grant: &Stored<Grant>, reason: StopReason) -> Transaction {
+pub(crate) fn request_stop(
+    placement: &(String, String, u32),
+    grant: &Stored<Grant>,
+    reason: StopReason,
+) -> Transaction {
     let (node, job, task) = placement.clone();
     let key = keys::grant(&node, &job, task);
     let record = Grant { leave: Some(reason.clone()), ..grant.record.clone() };
@@ -156,8 +165,10 @@ pub(crate) fn request_stop(placement: &(String, String, u32), grant: &Stored<Gra
 /// Stops the tasks of stopped or deleted jobs.
 fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
     let wanted = |job: &String| view.jobs.get(job).is_some_and(|stored| !stored.record.stopped);
-    let is_stopping = |grant: &Stored<Grant>| matches!(grant.record.leave, Some(StopReason::Stopped));
-    let over = view.grants.iter().filter(|((_, job, _), grant)| !wanted(job) && !is_stopping(grant));
+    let is_stopping =
+        |grant: &Stored<Grant>| matches!(grant.record.leave, Some(StopReason::Stopped));
+    let over =
+        view.grants.iter().filter(|((_, job, _), grant)| !wanted(job) && !is_stopping(grant));
     over.map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped)).collect()
 }
 
@@ -181,11 +192,16 @@ fn place_tasks(view: &JobSnapshot, state: &ClusterState, plan: &Plan) -> Option<
     let mut builder = PlacementBuilder::new(view, state.now_ms);
     for placement in &plan.placements {
         let request = &state.pending[placement.request];
-        let given = placement.nodes.iter().map(|node| &*state.offers[*node].node).zip(&placement.allocations);
+        let given = placement
+            .nodes
+            .iter()
+            .map(|node| &*state.offers[*node].node)
+            .zip(&placement.allocations);
         match reservation_id(request) {
             Some(id) => given.for_each(|(node, allocation)| builder.reserve(id, node, allocation)),
-            None => (request.tasks.iter().zip(given))
-                .for_each(|(number, (node, allocation))| builder.place_task(request, *number, node, allocation)),
+            None => (request.tasks.iter().zip(given)).for_each(|(number, (node, allocation))| {
+                builder.place_task(request, *number, node, allocation)
+            }),
         }
     }
     let PlacementBuilder { expected, mut changes, events, .. } = builder;
@@ -214,7 +230,13 @@ impl<'a> PlacementBuilder<'a> {
     }
 
     /// Places a task on a node.
-    fn place_task(&mut self, request: &PlacementRequest, number: u32, node: &str, allocation: &Allocation) {
+    fn place_task(
+        &mut self,
+        request: &PlacementRequest,
+        number: u32,
+        node: &str,
+        allocation: &Allocation,
+    ) {
         let PlacementRequest { job, queue, priority, run_ms, .. } = request;
         let (Some(offer), Some(stored)) = (self.view.offers.get(node), self.view.jobs.get(job))
         else {
@@ -249,7 +271,9 @@ impl<'a> PlacementBuilder<'a> {
 
     /// Reserves resources for a program that is not a job.
     fn reserve(&mut self, id: &str, node: &str, allocation: &Allocation) {
-        let (Some(offer), Some(ask)) = (self.view.offers.get(node), self.view.reservation_requests.get(id)) else {
+        let (Some(offer), Some(ask)) =
+            (self.view.offers.get(node), self.view.reservation_requests.get(id))
+        else {
             return;
         };
         self.expected.insert(keys::offer(node), offer.modified);
@@ -300,7 +324,8 @@ mod tests {
     /// Registers a node. Nodes 0 and 1 share a 4-core machine; the others have a machine each.
     fn offer(keys: &mut FakeKeyspace, node: i64, session: i64) {
         let machine = node.max(1).to_string();
-        let offer = NodeOffer { machine, cores_milli: 4_000, memory: 4 << 30, ..NodeOffer::default() };
+        let offer =
+            NodeOffer { machine, cores_milli: 4_000, memory: 4 << 30, ..NodeOffer::default() };
         keys.put(keys::offer(&node.to_string()), encode(&offer), session);
     }
 
@@ -395,8 +420,10 @@ mod tests {
                     for event in events {
                         given += u32::from(matches!(event, JobEvent::Placed { .. }));
                         lost += u32::from(matches!(event, JobEvent::Lost { .. }));
-                        let reason =
-                            matches!(event, JobEvent::StopRequested { why: StopReason::Preempted { .. }, .. });
+                        let reason = matches!(
+                            event,
+                            JobEvent::StopRequested { why: StopReason::Preempted { .. }, .. }
+                        );
                         preempted += u32::from(reason);
                     }
                     check(&keys.snapshot(), seed);
@@ -435,8 +462,12 @@ mod tests {
             for turn in 1..=20 {
                 let now = turn * 60_000;
                 let begun_ms = if expected { 1 } else { now - 1_000 };
-                let offer =
-                    NodeOffer { cores_milli: 4_000, memory: 4 << 30, begun_ms, ..NodeOffer::default() };
+                let offer = NodeOffer {
+                    cores_milli: 4_000,
+                    memory: 4 << 30,
+                    begun_ms,
+                    ..NodeOffer::default()
+                };
                 keys.put(keys::offer("n1"), encode(&offer), turn as i64);
                 for _ in 0..3 {
                     for txn in decide(&keys.snapshot(), now) {

@@ -1,7 +1,7 @@
 //! The user-facing status of one job and its tasks.
 
 use crate::agent::task_runner::run_name;
-use crate::{RunEnd, Job, JobRecord, Rollout, TaskState, JobSnapshot};
+use crate::{Job, JobRecord, JobSnapshot, Rollout, RunEnd, TaskState};
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -64,7 +64,8 @@ impl JobSnapshot {
     pub fn task_status(&self, job: &JobRecord, number: u32, now_ms: u64) -> String {
         let ago = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
         let task = self.task(&job.job.name, number);
-        let backoff_ms = task.and_then(|task| task.again.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
+        let backoff_ms =
+            task.and_then(|task| task.again.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
         match task.map(|task| &task.state) {
             None | Some(TaskState::Waiting) if job.stopped => match backoff_ms {
                 Some(_) => "stopped before it ran again".into(),

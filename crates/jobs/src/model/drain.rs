@@ -4,10 +4,12 @@
 use crate::model::decide::{Transaction, request_stop};
 use crate::model::records::encode;
 use crate::model::snapshot::GrantKey;
-use crate::{Job, JobClient, StopReason, JobError, JobSnapshot, model::keys, now_ms};
+use crate::{Job, JobClient, JobError, JobSnapshot, StopReason, model::keys, now_ms};
 use serde::{Deserialize, Serialize};
 use synod_client::Change;
-use synod_schedule::{Constraint, PlacementRequest, ClusterState, Operator, Explanation, plan, explain};
+use synod_jobs_placement::{
+    ClusterState, Constraint, Explanation, Operator, PlacementRequest, explain, plan,
+};
 
 /// The pseudo job name that marks a preemption as a drain. Older releases know no other stop
 /// reason.
@@ -63,10 +65,16 @@ impl JobSnapshot {
     }
 
     /// The scheduler's state once an instance has stopped, and the request for its replacement.
-    fn state_after_stop(&self, (_, job, task): &GrantKey, now_ms: u64) -> Option<(ClusterState, PlacementRequest)> {
+    fn state_after_stop(
+        &self,
+        (_, job, task): &GrantKey,
+        now_ms: u64,
+    ) -> Option<(ClusterState, PlacementRequest)> {
         let known = self.jobs.get(job)?;
         let mut state = self.cluster_state(now_ms);
-        state.running.retain(|other| other.is_reservation || other.job != *job || other.task != *task);
+        state
+            .running
+            .retain(|other| other.is_reservation || other.job != *job || other.task != *task);
         Some((state, self.request(&known.record.job, vec![*task], known.modified.unsigned_abs())))
     }
 

@@ -1,7 +1,7 @@
 //! Log events that record each decision and its reason.
 
 use crate::model::drain::DRAIN_PREEMPTOR;
-use crate::{RunEnd, RolloutFailure, StopReason, ExtraAllocation};
+use crate::{ExtraAllocation, RolloutFailure, RunEnd, StopReason};
 use std::fmt;
 
 /// A scheduler decision or an agent's observation.
@@ -242,7 +242,9 @@ impl JobEvent {
             | JobEvent::RollingBack { job, .. }
             | JobEvent::ScaleUpIneffective { job, .. }
             | JobEvent::Scaled { job, .. } => (Some(job), None, None),
-            JobEvent::Reserved { node, .. } | JobEvent::Released { node, .. } => (None, None, Some(node)),
+            JobEvent::Reserved { node, .. } | JobEvent::Released { node, .. } => {
+                (None, None, Some(node))
+            }
         }
     }
 
@@ -296,7 +298,9 @@ impl fmt::Display for JobEvent {
             JobEvent::StopRequested { job, task, node, why: StopReason::Stopped } => {
                 write!(f, "{job}/{task} at {node} is to end: its job was stopped")
             }
-            JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } } if by == DRAIN_PREEMPTOR => {
+            JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } }
+                if by == DRAIN_PREEMPTOR =>
+            {
                 write!(f, "{job}/{task} at {node} is to end: its node is to be empty at once")
             }
             JobEvent::StopRequested { job, task, node, why: StopReason::Preempted { by } } => {

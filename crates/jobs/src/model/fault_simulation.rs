@@ -4,21 +4,23 @@
 //! Checks that no machine resource or licence is used twice, and that no task ends permanently
 //! unless it exits.
 
-use crate::model::decide::decide;
-use crate::model::run_outcome::{self, RunInfo, RestartPolicy, RunOutcome};
-use crate::model::fake_keyspace::FakeKeyspace;
 use crate::agent::adopt;
-use crate::model::records::encode;
 use crate::agent::task_runner::run_name;
+use crate::model::decide::decide;
+use crate::model::fake_keyspace::FakeKeyspace;
+use crate::model::records::encode;
+use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::{
-    RunEnd, GpuRequest, Grant, Job, JobRecord, Stored, LicencePool, ExtraResources, NodeOffer, Port, Rollout, TaskState,
-    JobSnapshot, model::keys,
+    ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer, Port,
+    Rollout, RunEnd, Stored, TaskState, model::keys,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use synod_base::Rng;
 use synod_client::{Change, Condition};
-use synod_schedule::{Resources, ReservationRequest, Gpu, Allocation, Requirements, WHOLE_GPU};
+use synod_jobs_placement::{
+    Allocation, Gpu, Requirements, ReservationRequest, Resources, WHOLE_GPU,
+};
 
 /// The session TTL.
 const TTL: u64 = 12;
@@ -259,14 +261,16 @@ impl World {
         if agent.health != Health::Healthy || until <= self.now {
             return;
         }
-        let own = view
-            .grants
-            .iter()
-            .filter(|((at, ..), stored)| stored.session == agent.session && *at == node.to_string());
+        let own = view.grants.iter().filter(|((at, ..), stored)| {
+            stored.session == agent.session && *at == node.to_string()
+        });
         for ((_, job, task), stored) in own {
             let run = run_name(job, *task, stored.created);
             if agent.started.insert(run.clone()) {
-                let holds = stored.record.more.to_allocation(stored.record.cores_milli, stored.record.memory);
+                let holds = stored
+                    .record
+                    .more
+                    .to_allocation(stored.record.cores_milli, stored.record.memory);
                 let task = Some((job.clone(), *task));
                 agent.uses.insert(run, (Usage { machine: MACHINES[node], holds, task }, until));
             } else if !agent.uses.contains_key(&run) {
@@ -279,7 +283,8 @@ impl World {
                 self.writes.push(end_transaction(&node.to_string(), job, *task, stored, over));
             } else if rng.below(6) == 0 || stored.record.leave.is_some() {
                 agent.uses.remove(&run);
-                let done = RunOutcome::Ended { end: RunEnd::Exited { code: 0 }, stderr: String::new() };
+                let done =
+                    RunOutcome::Ended { end: RunEnd::Exited { code: 0 }, stderr: String::new() };
                 agent.finished.insert(run, done.clone());
                 self.writes.push(end_transaction(&node.to_string(), job, *task, stored, done));
             }
@@ -297,7 +302,10 @@ impl World {
             Some(_) if !program.uses.is_empty() && rng.below(8) == 0 => {
                 program.uses.clear();
                 program.started.insert(id.clone());
-                let gone = vec![Change::Delete(keys::reservation_request(&id)), Change::Delete(keys::reservation(&id))];
+                let gone = vec![
+                    Change::Delete(keys::reservation_request(&id)),
+                    Change::Delete(keys::reservation(&id)),
+                ];
                 assert!(self.keys.write(&[], gone));
             }
             // The snapshot may still show a reservation that the program released.
@@ -306,14 +314,21 @@ impl World {
                 let used = Usage { machine, holds: held.record.holds.clone(), task: None };
                 program.uses.insert(id, (used, until));
             }
-            None if !program.started.contains(&id) && !self.view.reservation_requests.contains_key(&id) => {
+            None if !program.started.contains(&id)
+                && !self.view.reservation_requests.contains_key(&id) =>
+            {
                 let needs = Requirements {
                     amounts: Resources { cores: 1_000, ..Resources::default() },
                     gpus: Some(GpuRequest::default()),
                     ports: vec![None],
                     ..Requirements::default()
                 };
-                let ask = ReservationRequest { needs, queue: "default".into(), priority: 60, ..ReservationRequest::default() };
+                let ask = ReservationRequest {
+                    needs,
+                    queue: "default".into(),
+                    priority: 60,
+                    ..ReservationRequest::default()
+                };
                 self.keys.put(keys::reservation_request(&id), encode(&ask), program.session);
             }
             _ => {}
@@ -325,8 +340,7 @@ impl World {
         let stored = if rng.below(3) == 0 { self.stale.clone() } else { self.view.clone() };
         for mut step in decide(&stored, self.now) {
             if self.bug == Some(Bug::StaleSnapshots) {
-                let turn =
-                    |c: &Condition| matches!(c, Condition::Modified(key, _) if key == keys::PLACEMENT_FENCE);
+                let turn = |c: &Condition| matches!(c, Condition::Modified(key, _) if key == keys::PLACEMENT_FENCE);
                 step.conditions.retain(|condition| !turn(condition));
             }
             self.writes.push((step.conditions, step.changes));
@@ -355,7 +369,8 @@ impl World {
     /// Deletes finished jobs to keep full scans cheap.
     fn prune_jobs(&mut self) {
         let view = self.view.clone();
-        for (name, stored) in view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record)) {
+        for (name, stored) in view.jobs.iter().filter(|(_, stored)| view.has_ended(&stored.record))
+        {
             let gone = vec![Change::Delete(keys::job(name)), Change::DeleteAll(keys::tasks(name))];
             self.keys.write(&[Condition::Modified(keys::job(name), stored.modified)], gone);
         }
@@ -417,8 +432,14 @@ fn end_transaction(
     run: RunOutcome,
 ) -> (Vec<Condition>, Vec<Change>) {
     let (key, token) = (keys::grant(node, job, task), grant.created);
-    let ran =
-        RunInfo { node: node.into(), address: String::new(), token, since_ms: 0, at_ms: 1, version: 0 };
+    let ran = RunInfo {
+        node: node.into(),
+        address: String::new(),
+        token,
+        since_ms: 0,
+        at_ms: 1,
+        version: 0,
+    };
     let reruns = RestartPolicy { max_reruns: 1_000, is_service: false };
     let (_, record) = run_outcome::task_record(run, grant.record.leave.clone(), None, reruns, ran);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);

@@ -1,10 +1,10 @@
 //! The key layout for job state.
 
 /// The scheduler's leader lock.
-pub use synod_coord::JOB_LEADER_LOCK as OFFICE;
+pub use synod_kv_coordination::JOB_LEADER_LOCK as OFFICE;
 /// The prefix of all job keys. Client locks cannot use it.
-pub use synod_coord::JOBS as ROOT;
-use synod_coord::{RESOURCE_REQUESTS, RESOURCE_GRANTS};
+pub use synod_kv_coordination::JOBS as ROOT;
+use synod_kv_coordination::{RESOURCE_GRANTS, RESOURCE_REQUESTS};
 
 /// Written with every placement and every change of cluster settings, so placements from a stale
 /// snapshot fail.
@@ -14,7 +14,7 @@ pub const PLACEMENT_FENCE: &str = "synod/job/turn";
 pub const QUERY_RESULTS: &str = "synod/job/measured";
 
 const OFFERS: &str = "synod/job/offer/";
-const JOBS: &str = synod_coord::JOB_RECORDS;
+const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
 const TASKS: &str = "synod/job/task/";
 const GRANTS: &str = "synod/job/grant/";
 const LICENCES: &str = "synod/job/licence/";

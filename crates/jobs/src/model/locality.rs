@@ -37,7 +37,8 @@ impl DataLocality {
                 *sum = sum.saturating_add(has);
             }
         }
-        let least = bytes.values().max().map_or(0, |most| most.div_ceil(2)).max(reads / SHARE_DIVISOR);
+        let least =
+            bytes.values().max().map_or(0, |most| most.div_ceil(2)).max(reads / SHARE_DIVISOR);
         let mut best: Vec<usize> = bytes.keys().copied().filter(|n| bytes[n] >= least).collect();
         best.sort_by_key(|number| Reverse(bytes[number]));
         best.truncate(NODES_MAX);
@@ -70,11 +71,15 @@ mod tests {
     #[test]
     fn task_prefers_nodes_holding_much_of_its_data() {
         let nodes = [("a", "http://a"), ("b", ""), ("c", "http://c")];
-        let mut near = DataLocality::new(&nodes.map(|(name, url)| (name.into(), url.into())).into());
+        let mut near =
+            DataLocality::new(&nodes.map(|(name, url)| (name.into(), url.into())).into());
         near.add_task(100, [("a", 60), ("b", 10), ("c", 60), ("c", 40), ("lost", 100)].into_iter());
         assert_eq!(near.preferred_nodes(7), ["c", "a"], "one list is that of all tasks");
         near.add_task(100, [("a", 5), ("b", 5)].into_iter());
         assert!(near.preferred_nodes(1).is_empty() && near.preferred_nodes(7).is_empty());
-        assert_eq!([near.s3_url("a"), near.s3_url("b"), near.s3_url("w")], [Some("http://a"), None, None]);
+        assert_eq!(
+            [near.s3_url("a"), near.s3_url("b"), near.s3_url("w")],
+            [Some("http://a"), None, None]
+        );
     }
 }

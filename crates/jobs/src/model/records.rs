@@ -1,14 +1,14 @@
 //! The JSON records stored in the keys.
 
 use crate::model::drain::DRAIN_PREEMPTOR;
-use crate::model::spec::is_zero;
 use crate::model::rollout::VERSION_SEPARATOR;
-use crate::{RestartBackoff, Job, Rollout};
+use crate::model::spec::is_zero;
+use crate::{Job, RestartBackoff, Rollout};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
-use synod_schedule::{Resources, Gpu, GpuAllocation, Allocation};
+use synod_jobs_placement::{Allocation, Gpu, GpuAllocation, Resources};
 
 /// The resources a node offers. Expires with the node's session.
 #[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
@@ -199,12 +199,14 @@ impl fmt::Display for RunEnd {
             RunEnd::Exited { code } => write!(f, "failed with exit code {code}"),
             RunEnd::Signalled { signal } => write!(f, "ended by signal {signal}"),
             RunEnd::OutOfMemory { limit } => {
-                let limit = synod_schedule::format_bytes(*limit);
+                let limit = synod_jobs_placement::format_bytes(*limit);
                 write!(f, "out of memory: it may use {limit} (--memory)")
             }
             RunEnd::TimeOver { limit_s } => write!(f, "run time over: {limit_s} s (--run-time)"),
             RunEnd::Stopped => write!(f, "stopped"),
-            RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => write!(f, "its node is to be empty"),
+            RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => {
+                write!(f, "its node is to be empty")
+            }
             RunEnd::Preempted { by } => match by.split_once(VERSION_SEPARATOR) {
                 Some((_, version)) => write!(f, "version {version} took its place"),
                 None => write!(f, "made room for job {by}"),
@@ -248,7 +250,9 @@ impl Attempt {
     /// Returns the node address and run name that locate the output, if the run started.
     pub fn output_location(&self, job: &str, task: u32) -> Option<(String, String)> {
         let started = !self.address.is_empty() && !matches!(self.end, RunEnd::NotStarted { .. });
-        started.then(|| (self.address.clone(), crate::agent::task_runner::run_name(job, task, self.token)))
+        started.then(|| {
+            (self.address.clone(), crate::agent::task_runner::run_name(job, task, self.token))
+        })
     }
 }
 
@@ -390,8 +394,13 @@ mod tests {
     fn grant_round_trips_through_its_encoding() {
         let gpus = vec![GpuAllocation { id: "GPU-7f".into(), milli: 500 }];
         let licences = [("x".to_owned(), 2)].into();
-        let more =
-            ExtraAllocation { disk: 1 << 40, bandwidth: 7, gpus, ports: vec![80, 20_000], licences };
+        let more = ExtraAllocation {
+            disk: 1 << 40,
+            bandwidth: 7,
+            gpus,
+            ports: vec![80, 20_000],
+            licences,
+        };
         let grant = Grant {
             cores_milli: 500,
             memory: u64::MAX,
@@ -405,6 +414,9 @@ mod tests {
         };
         assert_eq!(decode::<Grant>(&encode(&grant)), Some(grant.clone()));
         let allocation = grant.more.to_allocation(grant.cores_milli, grant.memory);
-        assert_eq!((allocation.amounts.gpus, ExtraAllocation::from_allocation(&allocation)), (500, grant.more));
+        assert_eq!(
+            (allocation.amounts.gpus, ExtraAllocation::from_allocation(&allocation)),
+            (500, grant.more)
+        );
     }
 }

@@ -1,9 +1,9 @@
 //! Cluster-wide job status, which any member can compute from its local replica.
 
-use crate::{RunEnd, JobRecord, TaskState, JobSnapshot};
+use crate::{JobRecord, JobSnapshot, RunEnd, TaskState};
 use serde::Serialize;
 use std::collections::BTreeSet;
-use synod_schedule::{Resources, unschedulable, capacity, explain};
+use synod_jobs_placement::{Resources, explain, free_capacity, unschedulable};
 
 /// Maximum jobs in a report; the newest are kept.
 const JOBS_MAX: usize = 200;
@@ -146,12 +146,17 @@ impl JobSnapshot {
     }
 
     /// Builds a report of the jobs that match `is_wanted`.
-    pub fn report(&self, now_ms: u64, mut is_wanted: impl FnMut(&JobRecord) -> bool) -> ClusterReport {
+    pub fn report(
+        &self,
+        now_ms: u64,
+        mut is_wanted: impl FnMut(&JobRecord) -> bool,
+    ) -> ClusterReport {
         let state = self.cluster_state(now_ms);
         let left = free_capacity(&state);
-        let node = |(offer, left): (&synod_schedule::Offer, &synod_schedule::NodeCapacity)| {
-            NodeReport { node: offer.node.clone(), whole: left.total, free: left.free }
-        };
+        let node =
+            |(offer, left): (&synod_jobs_placement::Offer, &synod_jobs_placement::NodeCapacity)| {
+                NodeReport { node: offer.node.clone(), whole: left.total, free: left.free }
+            };
         let mut all: Vec<_> = self.jobs.values().map(|stored| &stored.record).collect();
         all.retain(|job| is_wanted(job));
         all.sort_by_key(|job| std::cmp::Reverse(job.submitted_ms));
@@ -160,7 +165,9 @@ impl JobSnapshot {
             explained += 1;
             let pending = state.pending.iter().find(|request| request.job == name);
             let pending = pending.filter(|_| explained <= EXPLANATIONS_MAX);
-            pending.and_then(|pending| explain(&state, pending)).map_or(String::new(), |why| why.to_string())
+            pending
+                .and_then(|pending| explain(&state, pending))
+                .map_or(String::new(), |why| why.to_string())
         };
         let job = |job: &JobRecord| {
             let counts = self.task_counts(job);
@@ -193,7 +200,8 @@ impl JobSnapshot {
 
     fn service_statuses(&self) -> Vec<ServiceStatus> {
         let services = self.jobs.values().map(|stored| &stored.record);
-        let services = services.filter(|record| record.job.stays && !record.stopped).take(SERVICES_MAX);
+        let services =
+            services.filter(|record| record.job.stays && !record.stopped).take(SERVICES_MAX);
         let serving = self.serving_counts();
         let load = |record: &JobRecord| {
             let name = &*record.job.name;
@@ -221,15 +229,19 @@ impl JobSnapshot {
             }
         }
         let pending = |stored: &&crate::Stored<JobRecord>| self.task_counts(&stored.record)[0] > 0;
-        let jobs = self.jobs.values().filter(pending).map(|stored| self.pending_since(&stored.record));
-        let asks = self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
+        let jobs =
+            self.jobs.values().filter(pending).map(|stored| self.pending_since(&stored.record));
+        let asks =
+            self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
         let since_ms = jobs.chain(asks.map(|(_, stored)| stored.record.asked_ms)).min();
-        let mut hopeless: Vec<_> = unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
-        let is_service = |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.stays);
+        let mut hopeless: Vec<_> =
+            unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
+        let is_service =
+            |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.stays);
         hopeless.sort_by_key(|request| !is_service(&request.job));
         let names: BTreeSet<&str> = hopeless.iter().map(|request| &*request.job).collect();
         let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));
-        let lacks = |request: &&synod_schedule::PlacementRequest| {
+        let lacks = |request: &&synod_jobs_placement::PlacementRequest| {
             let why = explain(&state, request)
                 .and_then(|why| why.to_string().lines().next().map(str::to_owned));
             (request.job.clone(), why.unwrap_or_default())

@@ -7,10 +7,13 @@
 use crate::model::canary::CanaryComparison;
 use crate::model::decide::{Transaction, request_stop};
 use crate::model::drain::DRAIN_PREEMPTOR;
-use crate::model::spec::is_zero;
 use crate::model::records::encode;
 use crate::model::snapshot::GrantKey;
-use crate::{JobEvent, Grant, Job, JobRecord, Stored, StopReason, TaskRecord, TaskState, JobSnapshot, model::keys};
+use crate::model::spec::is_zero;
+use crate::{
+    Grant, Job, JobEvent, JobRecord, JobSnapshot, StopReason, Stored, TaskRecord, TaskState,
+    model::keys,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_base::planted;
@@ -117,7 +120,11 @@ impl Rollout {
 impl JobRecord {
     /// Creates the record of a new job, replacing the finished job `was`.
     pub(crate) fn submitted(job: &Job, previous: Option<&JobRecord>, now_ms: u64) -> JobRecord {
-        let version = if job.stays { previous.map_or(1, |previous| previous.rollout.next_version()) } else { 0 };
+        let version = if job.stays {
+            previous.map_or(1, |previous| previous.rollout.next_version())
+        } else {
+            0
+        };
         let rollout = Rollout { version, open: job.stays, ..Rollout::default() };
         JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout }
     }
@@ -156,7 +163,9 @@ impl JobRecord {
         if before.is_some_and(|before| to.is_none_or(|to| to == before.number)) {
             let why = "it was taken back".into();
             let failed = RolloutFailure { version: *version, why, ..RolloutFailure::default() };
-            return self.rolled_back(failed).ok_or_else(|| format!("{name} has no earlier version"));
+            return self
+                .rolled_back(failed)
+                .ok_or_else(|| format!("{name} has no earlier version"));
         }
         let stored = || before.into_iter().map(|before| &**before).chain(past);
         let found = stored().find(|stored| to.is_none_or(|to| to == stored.number));
@@ -261,7 +270,9 @@ impl JobSnapshot {
         let all = self.instances();
         let of_job = all.get(&*job.job.name).into_iter().flatten();
         let healthy = |instance: &&Instance<'_>| {
-            instance.number < job.job.count && is_current(job, instance) && instance.healthy_since().is_some()
+            instance.number < job.job.count
+                && is_current(job, instance)
+                && instance.healthy_since().is_some()
         };
         of_job.filter(healthy).count()
     }
@@ -338,7 +349,8 @@ impl JobSnapshot {
     /// Returns the time a job's tasks became pending, which for a service can be long after
     /// submission.
     pub(crate) fn pending_since(&self, job: &JobRecord) -> u64 {
-        let waits = (0..job.job.count).filter(|number| job.job.stays && self.is_pending(job, *number));
+        let waits =
+            (0..job.job.count).filter(|number| job.job.stays && self.is_pending(job, *number));
         let ended = |number: u32| {
             let record = self.task(&job.job.name, number)?;
             let due = record.again.as_ref().map_or(0, |backoff| backoff.from_ms);
@@ -358,8 +370,8 @@ impl JobSnapshot {
             all.get(&**name).filter(|instances| changes(stored, instances))
         });
         let of_job = of_job.flatten();
-        let due =
-            of_job.filter_map(|instance| match (&instance.record?.state, instance.healthy_since()) {
+        let due = of_job.filter_map(|instance| {
+            match (&instance.record?.state, instance.healthy_since()) {
                 (_, Some(since)) => [MIN_HEALTHY_MS, SUSPECT_HEALTHY_MS]
                     .into_iter()
                     .map(|duration_ms| remaining_ms(since, duration_ms, now_ms))
@@ -368,7 +380,8 @@ impl JobSnapshot {
                     Some(remaining_ms(*since_ms, HEALTHY_DEADLINE_MS, now_ms))
                 }
                 _ => None,
-            });
+            }
+        });
         due.filter(|remaining| *remaining > 0).min()
     }
 }
@@ -391,7 +404,8 @@ fn task_count(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     }
     let old = instances.iter().any(|i| i.number < count && !is_settled(job, i));
     let extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
-    let healthy = |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
+    let healthy =
+        |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
     let all_healthy = instances.iter().filter(healthy).count() == count as usize;
     count + u32::from(old || !all_healthy && instances.iter().any(extra))
 }
@@ -436,14 +450,21 @@ fn advance(
             && let Some(failed) = view.failure(record, now_ms)
             && let Some(rollback) = record.rolled_back(failed.clone())
         {
-            let event = JobEvent::RollingBack { job: name.clone(), to: rollback.rollout.version, failed };
+            let event =
+                JobEvent::RollingBack { job: name.clone(), to: rollback.rollout.version, failed };
             return vec![update_job(stored, &rollback, event)];
         }
-        let healthy = |i: &&Instance<'_>| i.number < count && is_current(record, i) && i.healthy_since().is_some();
+        let healthy = |i: &&Instance<'_>| {
+            i.number < count && is_current(record, i) && i.healthy_since().is_some()
+        };
         if instances.iter().filter(healthy).count() == count as usize {
             let mut done = record.clone();
             done.rollout.complete(&record.job);
-            return vec![update_job(stored, &done, JobEvent::Updated { job: name.clone(), version })];
+            return vec![update_job(
+                stored,
+                &done,
+                JobEvent::Updated { job: name.clone(), version },
+            )];
         }
     }
     let wanted = task_count(record, instances);
@@ -452,7 +473,10 @@ fn advance(
         .map(|instance| {
             let (node, job, task) = instance.key.clone();
             let events = vec![JobEvent::Surplus { job, task, node }];
-            Transaction { events, ..request_stop(instance.key, instance.grant, StopReason::Stopped) }
+            Transaction {
+                events,
+                ..request_stop(instance.key, instance.grant, StopReason::Stopped)
+            }
         })
         .collect();
     let beyond = view.tasks.range((name.clone(), wanted)..=(name.clone(), u32::MAX));
@@ -485,7 +509,8 @@ fn next(
     let suspicious = view.compare_canary(record).is_some_and(|compared| compared.is_suspicious());
     let steady_ms = if suspicious { SUSPECT_HEALTHY_MS } else { MIN_HEALTHY_MS };
     let proven = |i: &Instance<'_>| {
-        is_settled(record, i) && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)
+        is_settled(record, i)
+            && i.healthy_since().is_some_and(|since| remaining_ms(since, steady_ms, now_ms) == 0)
     };
     let count = record.job.count;
     let old = || instances.iter().filter(|i| !is_settled(record, i) && !i.is_stopping());
@@ -504,7 +529,9 @@ fn next(
             *moving |= found.is_some_and(|i| i.draining);
             found
         }
-        true => old().find(|i| i.healthy_since().is_none()).or_else(|| old().next().filter(|_| enough)),
+        true => {
+            old().find(|i| i.healthy_since().is_none()).or_else(|| old().next().filter(|_| enough))
+        }
         // A canary of an earlier version blocks this version's canary. An unhealthy instance on a
         // draining node can also move at once.
         false => old().find(|i| {
@@ -515,7 +542,8 @@ fn next(
     let (job, version) = (record.job.name.clone(), record.rollout.version);
     // Like any preempted task, the instance is requeued once it has stopped.
     let moved = is_current(record, next);
-    let by = if moved { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
+    let by =
+        if moved { DRAIN_PREEMPTOR.into() } else { format!("{job}{VERSION_SEPARATOR}{version}") };
     let mut step = request_stop(next.key, next.grant, StopReason::Preempted { by });
     step.conditions.push(Condition::Modified(keys::job(&job), stored.modified));
     let (node, task) = (next.key.0.clone(), next.number);

@@ -2,11 +2,12 @@
 //! never drops, bad versions roll back, and services converge.
 
 use crate::model::decide::decide;
-use crate::model::run_outcome::{self, RunInfo, RestartPolicy, RunOutcome};
 use crate::model::fake_keyspace::FakeKeyspace;
 use crate::model::records::encode;
+use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::{
-    Drain, RunEnd, JobEvent, Grant, Job, JobRecord, Stored, ExtraResources, NodeOffer, Port, TaskRecord, TaskState, model::keys,
+    Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
+    TaskRecord, TaskState, model::keys,
 };
 use std::collections::BTreeMap;
 use synod_client::{Change, Condition};
@@ -111,7 +112,14 @@ impl World {
                 let ran = RunInfo { node, address, token, since_ms, at_ms, version };
                 let reruns = RestartPolicy { max_reruns: 0, is_service: true };
                 changes.push(Change::Delete(grants.clone()));
-                run_outcome::task_record(run, grant.record.leave.clone(), before.as_ref(), reruns, ran).1
+                run_outcome::task_record(
+                    run,
+                    grant.record.leave.clone(),
+                    before.as_ref(),
+                    reruns,
+                    ran,
+                )
+                .1
             }
             None => {
                 let healthy = program == Program::Good && self.now >= since_ms + HEALTHY_AFTER_MS;
@@ -259,7 +267,12 @@ fn a_bad_version_goes_and_the_good_one_stays() {
         assert_eq!((failed.version, failed.task), (2, 3), "{failed:?}");
         assert!(failed.why.contains(if bad == "sick" { "checks" } else { "exit code 7" }));
         let stay = before.keys().filter(|(task, token)| {
-            world.keys.snapshot().grants.iter().any(|((_, _, n), g)| (*n, g.created) == (*task, *token))
+            world
+                .keys
+                .snapshot()
+                .grants
+                .iter()
+                .any(|((_, _, n), g)| (*n, g.created) == (*task, *token))
         });
         assert_eq!(stay.count(), 3, "those that were well were left alone");
         world.deploy(&job("v2", 3), false);

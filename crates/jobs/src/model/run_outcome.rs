@@ -1,6 +1,6 @@
 //! Computes a task's next state after a run ends, from what its agent observed.
 
-use crate::{RestartBackoff, Attempt, RunEnd, StopReason, TaskRecord, TaskState};
+use crate::{Attempt, RestartBackoff, RunEnd, StopReason, TaskRecord, TaskState};
 
 /// The most bytes of an error that are logged and recorded. Errors can quote an image or a command, and
 /// the cluster refuses a record that is too large.
@@ -86,13 +86,16 @@ pub(crate) fn task_record(
         (None, RunOutcome::Ended { end, stderr }) if policy.is_service => {
             let (end, mut record) = requeue(end, false);
             let last = previous.and_then(|previous| previous.again.as_ref());
-            let last = RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
+            let last =
+                RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
             record.again = Some(RestartBackoff { address, token, stderr, ..last });
             return (end, record);
         }
         (None, RunOutcome::Ended { end, stderr }) => (end, stderr),
         // With `reruns = 0`, never restart a task that has started.
-        (None, RunOutcome::Stalled { started: true }) if policy.max_reruns == 0 && !policy.is_service => {
+        (None, RunOutcome::Stalled { started: true })
+            if policy.max_reruns == 0 && !policy.is_service =>
+        {
             (RunEnd::NodeLost, String::new())
         }
         (None, RunOutcome::Stalled { .. }) => return requeue(RunEnd::NodeLost, true),
@@ -125,8 +128,10 @@ mod tests {
     #[test]
     fn service_restarts_after_any_exit() {
         let stays = RestartPolicy { max_reruns: 0, is_service: true };
-        let exited = |code| RunOutcome::Ended { end: RunEnd::Exited { code }, stderr: format!("{code}") };
-        let killed = RunOutcome::Ended { end: RunEnd::Signalled { signal: 9 }, stderr: String::new() };
+        let exited =
+            |code| RunOutcome::Ended { end: RunEnd::Exited { code }, stderr: format!("{code}") };
+        let killed =
+            RunOutcome::Ended { end: RunEnd::Signalled { signal: 9 }, stderr: String::new() };
         let mut record = None;
         for run in [exited(0), RunOutcome::Stalled { started: true }, killed, exited(3)] {
             record = Some(task_record(run, None, record.as_ref(), stays, ran()).1);
@@ -135,7 +140,8 @@ mod tests {
         }
         let requeue = record.clone().and_then(|record| record.again).expect("it has ended");
         assert_eq!((requeue.ends, requeue.from_ms, &*requeue.stderr), (3, 2_030, "3"));
-        let stopped = task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), stays, ran());
+        let stopped =
+            task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), stays, ran());
         assert!(matches!(stopped.1.state, TaskState::Ended { end: RunEnd::Stopped, .. }));
     }
 
@@ -155,15 +161,21 @@ mod tests {
     #[test]
     fn stalled_task_is_not_rerun_when_forbidden_or_stopped() {
         for (started, end) in [(true, Some(RunEnd::NodeLost)), (false, None)] {
-            let (_, record) = task_record(RunOutcome::Stalled { started }, None, None, lost(0), ran());
+            let (_, record) =
+                task_record(RunOutcome::Stalled { started }, None, None, lost(0), ran());
             let ended = match record.state {
                 TaskState::Ended { end, .. } => Some(end),
                 _ => None,
             };
             assert_eq!(ended, end, "began: {started}");
         }
-        let stopped =
-            task_record(RunOutcome::Stalled { started: true }, Some(StopReason::Stopped), None, lost(10), ran());
+        let stopped = task_record(
+            RunOutcome::Stalled { started: true },
+            Some(StopReason::Stopped),
+            None,
+            lost(10),
+            ran(),
+        );
         assert_eq!(stopped.0, RunEnd::Stopped);
         assert!(matches!(stopped.1.state, TaskState::Ended { ran_ms: 20, .. }));
     }

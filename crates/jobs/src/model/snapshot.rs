@@ -3,14 +3,18 @@
 use crate::model::keys::{self, Key};
 use crate::model::records::decode;
 use crate::{
-    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState, model::drain,
+    BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState,
+    model::drain,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
 use std::time::{SystemTime, UNIX_EPOCH};
 use synod_client::Entry;
-use synod_schedule::{Resources, ReservationRequest, Constraint, GrantedReservation, QueueShare, PlacementRequest, RunningTask, ClusterState, Preferences};
+use synod_jobs_placement::{
+    ClusterState, Constraint, GrantedReservation, PlacementRequest, Preferences, QueueShare,
+    ReservationRequest, Resources, RunningTask,
+};
 
 /// Returns the Unix time in milliseconds, as used in records.
 pub fn now_ms() -> u64 {
@@ -83,9 +87,13 @@ impl JobSnapshot {
         for (key, entry) in entries {
             match keys::parse(key) {
                 Some(Key::PlacementFence) => view.fence_revision = entry.modified,
-                Some(Key::Offer(node)) => view.offers.extend(decode_entry(entry).map(|k| (node, k))),
+                Some(Key::Offer(node)) => {
+                    view.offers.extend(decode_entry(entry).map(|k| (node, k)))
+                }
                 Some(Key::Job(name)) => view.jobs.extend(decode_entry(entry).map(|k| (name, k))),
-                Some(Key::Task(job, n)) => view.tasks.extend(decode_entry(entry).map(|k| ((job, n), k))),
+                Some(Key::Task(job, n)) => {
+                    view.tasks.extend(decode_entry(entry).map(|k| ((job, n), k)))
+                }
                 Some(Key::Grant(node, job, n)) => {
                     view.grants.extend(decode_entry(entry).map(|k| ((node, job, n), k)));
                 }
@@ -99,9 +107,15 @@ impl JobSnapshot {
                     view.drains.extend(decode(&entry.value).map(|drain| (node, drain)));
                 }
                 Some(Key::Load(name)) => view.loads.extend(decode_entry(entry).map(|k| (name, k))),
-                Some(Key::QueryResults) => view.query_results = decode(&entry.value).unwrap_or_default(),
-                Some(Key::ReservationRequest(id)) => view.reservation_requests.extend(decode_entry(entry).map(|k| (id, k))),
-                Some(Key::Reservation(id)) => view.reservations.extend(decode_entry(entry).map(|k| (id, k))),
+                Some(Key::QueryResults) => {
+                    view.query_results = decode(&entry.value).unwrap_or_default()
+                }
+                Some(Key::ReservationRequest(id)) => {
+                    view.reservation_requests.extend(decode_entry(entry).map(|k| (id, k)))
+                }
+                Some(Key::Reservation(id)) => {
+                    view.reservations.extend(decode_entry(entry).map(|k| (id, k)))
+                }
                 None => {}
             }
         }
@@ -125,12 +139,15 @@ impl JobSnapshot {
         let version = self.jobs.get(job).map_or(0, |stored| stored.record.rollout.version);
         let backoff = self.task(job, number).and_then(|task| task.again.as_ref());
         // A new version does not inherit the old one's backoff.
-        backoff.filter(|backoff| backoff.version == version).map_or(0, |backoff| backoff.remaining_ms(now_ms))
+        backoff
+            .filter(|backoff| backoff.version == version)
+            .map_or(0, |backoff| backoff.remaining_ms(now_ms))
     }
 
     /// Returns the time until the scheduler's next timer fires, ms.
     pub(crate) fn next_timer_ms(&self, now_ms: u64) -> Option<u64> {
-        let pending = self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
+        let pending =
+            self.tasks.iter().filter(|(_, stored)| stored.record.state == TaskState::Waiting);
         let pause = |((job, number), _): (&(String, u32), _)| self.backoff_ms(job, *number, now_ms);
         let pauses = pending.map(pause).filter(|pause| *pause > 0);
         pauses.chain(self.rollout_timer_ms(now_ms)).chain(self.autoscale_timer_ms()).min()
@@ -173,12 +190,17 @@ impl JobSnapshot {
             job: job.clone(),
             task: *task,
             node: node.clone(),
-            allocation: stored.record.more.to_allocation(stored.record.cores_milli, stored.record.memory),
+            allocation: stored
+                .record
+                .more
+                .to_allocation(stored.record.cores_milli, stored.record.memory),
             queue: stored.record.queue.clone(),
             priority: stored.record.priority,
             since: stored.created.unsigned_abs(),
             ends_ms: stored.record.ends_ms,
-            expected_end_ms: medians.get(&**job).map(|ms| stored.record.since_ms.saturating_add(*ms)),
+            expected_end_ms: medians
+                .get(&**job)
+                .map(|ms| stored.record.since_ms.saturating_add(*ms)),
             protected_tasks: self.jobs.get(job).map_or(0, |stored| stored.record.job.keeps),
             stopping: stored.record.leave.is_some(),
             // A rollout's extra task is temporary.
@@ -198,13 +220,15 @@ impl JobSnapshot {
             is_reservation: true,
             ..RunningTask::default()
         };
-        let asks = self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
+        let asks =
+            self.reservation_requests.iter().filter(|(id, _)| !self.reservations.contains_key(*id));
         let services = self.service_task_counts();
         let waiting = self.jobs.values().flat_map(|stored| {
             let job = &stored.record.job;
             let count = services.get(&*job.name).copied().unwrap_or(job.count);
             let numbers = (0..count).filter(|number| {
-                self.is_pending(&stored.record, *number) && self.backoff_ms(&job.name, *number, now_ms) == 0
+                self.is_pending(&stored.record, *number)
+                    && self.backoff_ms(&job.name, *number, now_ms) == 0
             });
             // A batch job's record is written only at submission and when it is stopped.
             let since = stored.modified.unsigned_abs();
@@ -223,8 +247,15 @@ impl JobSnapshot {
         });
         ClusterState {
             offers: offers.collect(),
-            running: self.grants.iter().map(running).chain(self.reservations.values().map(held)).collect(),
-            pending: waiting.chain(asks.map(|(id, stored)| self.reservation_request(id, stored))).collect(),
+            running: self
+                .grants
+                .iter()
+                .map(running)
+                .chain(self.reservations.values().map(held))
+                .collect(),
+            pending: waiting
+                .chain(asks.map(|(id, stored)| self.reservation_request(id, stored)))
+                .collect(),
             queues: self.queues.clone(),
             licences: self.licences.iter().map(|(name, l)| (name.clone(), l.count)).collect(),
             now_ms,
@@ -240,7 +271,10 @@ impl JobSnapshot {
     pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> PlacementRequest {
         PlacementRequest {
             job: job.name.clone(),
-            preferred_nodes: tasks.first().map(|task| job.near.preferred_nodes(*task)).unwrap_or_default(),
+            preferred_nodes: tasks
+                .first()
+                .map(|task| job.near.preferred_nodes(*task))
+                .unwrap_or_default(),
             tasks,
             needs: job.resources(),
             constraints: job.constraints().into_iter().chain(self.drain_constraint()).collect(),
@@ -253,7 +287,11 @@ impl JobSnapshot {
         }
     }
 
-    fn reservation_request(&self, id: &str, stored: &Stored<ReservationRequest>) -> PlacementRequest {
+    fn reservation_request(
+        &self,
+        id: &str,
+        stored: &Stored<ReservationRequest>,
+    ) -> PlacementRequest {
         let ask = &stored.record;
         PlacementRequest {
             job: format!("{RESERVATION_PREFIX}{id}"),
@@ -271,8 +309,8 @@ impl JobSnapshot {
     }
 }
 
-fn offer(node: &str, offer: &NodeOffer) -> synod_schedule::Offer {
-    synod_schedule::Offer {
+fn offer(node: &str, offer: &NodeOffer) -> synod_jobs_placement::Offer {
+    synod_jobs_placement::Offer {
         node: node.to_owned(),
         machine: offer.machine.clone(),
         total: Resources {

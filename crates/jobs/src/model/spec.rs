@@ -3,9 +3,12 @@
 use crate::{DataLocality, ScalingPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use synod_containers::PinnedImage;
+use synod_jobs_containers::PinnedImage;
+use synod_jobs_placement::{
+    Constraint, GpuRequest, IMAGES_ATTRIBUTE, Operator, Preferences, Requirements, Resources,
+    validate_name,
+};
 use synod_oci::ImageReference;
-use synod_schedule::{Resources, Constraint, GpuRequest, IMAGES_ATTRIBUTE, Requirements, Operator, Preferences, validate_name};
 
 /// Maximum tasks per job.
 pub const TASKS_MAX: u32 = 10_000;
@@ -37,14 +40,14 @@ pub struct Job {
     /// Memory per task, bytes.
     pub memory: u64,
     /// The hard memory limit in bytes, if higher than `memory`.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub memory_max: Option<u64>,
     /// The priority within the queue, 0 to 100.
     pub priority: u8,
     /// The fair-share queue.
     pub queue: String,
     /// The run time limit per task, s.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub run_s: Option<u64>,
     /// Maximum reruns of a task after node loss.
     pub reruns: u32,
@@ -72,16 +75,16 @@ pub struct Job {
     pub once: bool,
     /// The HTTP health check path of a service with a port. `None` means a TCP check of the first
     /// port.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_path: Option<String>,
     /// A service's autoscaling policy.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
     /// Environment variables read from cluster files: variable name to file path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env_from: BTreeMap<String, String>,
     /// The container image. With an image, the command may be empty.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub image: Option<PinnedImage>,
 }
 
@@ -103,7 +106,7 @@ pub struct ExtraResources {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub bandwidth: u64,
     /// GPUs.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gpus: Option<GpuRequest>,
     /// Ports to listen on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -123,7 +126,7 @@ pub struct Port {
     /// The name, which determines the port's environment variable.
     pub name: String,
     /// A static port number, or `None` for a dynamic port.
-    #[serde(default, skip_serializing_if = "Option::is_zero_count")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
     pub number: Option<u16>,
 }
 
@@ -210,7 +213,10 @@ impl Job {
         let max_tasks = if self.together { GANG_MAX } else { TASKS_MAX };
         let together = if self.together { " that begin together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
-            return Err(format!("count {}: a job has 1 to {max_tasks} tasks{together}", self.count));
+            return Err(format!(
+                "count {}: a job has 1 to {max_tasks} tasks{together}",
+                self.count
+            ));
         }
         if self.cores_milli == 0 || self.memory == 0 {
             return Err("cores and memory: a task needs more than none".into());
@@ -279,7 +285,9 @@ impl Job {
     /// services or images. An older node would run a service only once.
     pub(crate) fn to_stored(&self) -> Job {
         let mut job = self.clone();
-        for ((name, value), is_needed) in [(SERVICES_ATTRIBUTE, job.stays), (IMAGES_ATTRIBUTE, job.image.is_some())] {
+        for ((name, value), is_needed) in
+            [(SERVICES_ATTRIBUTE, job.stays), (IMAGES_ATTRIBUTE, job.image.is_some())]
+        {
             let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
@@ -325,7 +333,9 @@ mod tests {
             ("40 tasks that begin together", |job| (job.count, job.together) = (41, true)),
             ("priority", |job| job.priority = 101),
             ("memory_max", |job| job.memory_max = Some(1)),
-            ("1 to 64", |job| job.more.gpus = Some(GpuRequest { count: 65, ..GpuRequest::default() })),
+            ("1 to 64", |job| {
+                job.more.gpus = Some(GpuRequest { count: 65, ..GpuRequest::default() })
+            }),
             ("gpu share 1.5", |job| {
                 job.more.gpus = Some(GpuRequest { milli: 1_500, ..GpuRequest::default() });
             }),

@@ -54,11 +54,17 @@ mod tests {
     #[test]
     fn parses_resource_quantities() {
         assert_eq!(parse_cores("0.5"), Ok(500));
-        assert!(parse_cores("0").is_err() && parse_cores("-1").is_err() && parse_cores("NaN").is_err());
+        assert!(
+            parse_cores("0").is_err() && parse_cores("-1").is_err() && parse_cores("NaN").is_err()
+        );
         assert_eq!(parse_bytes("300MiB"), Ok(300 << 20));
         assert_eq!(parse_bytes("2G"), Ok(2 << 30));
         assert_eq!(parse_bytes("7"), Ok(7));
-        assert!(parse_bytes("99999999999T").is_err() && parse_bytes("1.5G").is_err() && parse_bytes("").is_err());
+        assert!(
+            parse_bytes("99999999999T").is_err()
+                && parse_bytes("1.5G").is_err()
+                && parse_bytes("").is_err()
+        );
         assert_eq!(parse_bandwidth("100Mbit"), Ok(100_000_000));
         assert!(parse_bandwidth("0").is_err() && parse_bandwidth("1GB").is_err());
         assert_eq!((parse_share("0.25"), parse_share("1")), (Ok(250), Ok(1_000)));

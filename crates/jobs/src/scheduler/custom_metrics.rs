@@ -2,7 +2,7 @@
 //! stores the results so that users can see why a service has its size.
 
 use crate::model::records::encode;
-use crate::{NodeSettings, JobSnapshot, model::keys};
+use crate::{JobSnapshot, NodeSettings, model::keys};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -109,7 +109,8 @@ async fn evaluate(settings: &NodeSettings, query: &str) -> Result<f64, String> {
     let path = format!("/api/v1/query?query={query}");
     let mut why = String::new();
     for endpoint in &settings.endpoints {
-        let response = tokio::time::timeout(QUERY_TIMEOUT, settings.access.get(endpoint, &path)).await;
+        let response =
+            tokio::time::timeout(QUERY_TIMEOUT, settings.access.get(endpoint, &path)).await;
         why = match response {
             Ok(Ok((_, _, body))) => match parse_value(&body) {
                 Ok(number) => return Ok(number),

@@ -1,9 +1,9 @@
 //! The scheduler loop, run by the node that holds the leader lock.
 
+use crate::model::autoscale::Autoscaler;
 use crate::model::decide::{Transaction, decide};
 use crate::scheduler::custom_metrics::{self, Queries};
-use crate::model::autoscale::Autoscaler;
-use crate::{JobEvent, NodeSettings, JobSnapshot, model::keys, now_ms};
+use crate::{JobEvent, JobSnapshot, NodeSettings, model::keys, now_ms};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use synod_client::{Client, Error, Lock, LockOptions, Session};

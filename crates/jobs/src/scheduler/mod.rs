@@ -1,5 +1,4 @@
 //! The leader's shell: feeds snapshots to the model and commits its decisions.
 
-pub(crate) mod leader;
 pub(crate) mod custom_metrics;
-
+pub(crate) mod leader;

@@ -28,7 +28,8 @@ impl TaskTracker {
         let stragglers = self.running.iter().filter_map(|((task, _), progress)| {
             let median = median[usize::from(task.kind == Phase::Reduce)]?;
             let left = self.remaining_ms(*task, progress, now_ms, median)?;
-            (left > median.max(MIN_REMAINING_MS) && self.running_attempts(*task).count() == 1).then_some((left, *task))
+            (left > median.max(MIN_REMAINING_MS) && self.running_attempts(*task).count() == 1)
+                .then_some((left, *task))
         });
         let (_, task) = stragglers.max()?;
         Some(self.start_attempt(task))
@@ -66,7 +67,13 @@ impl TaskTracker {
     }
 
     /// Estimates an attempt's remaining time.
-    fn remaining_ms(&self, task: TaskId, progress: &AttemptProgress, now_ms: u64, median: u64) -> Option<u64> {
+    fn remaining_ms(
+        &self,
+        task: TaskId,
+        progress: &AttemptProgress,
+        now_ms: u64,
+        median: u64,
+    ) -> Option<u64> {
         let ran = now_ms.saturating_sub(progress.since_ms?);
         let size = self.sizes.get(task.number as usize).filter(|_| task.kind == Phase::Map);
         // Extrapolate the read rate. This ignores any work the program does after its input ends.
@@ -85,7 +92,10 @@ mod tests {
     use crate::{TaskReport, TaskTimings};
 
     fn took(all_ms: u64) -> TaskReport {
-        TaskReport { times: TaskTimings { all_ms, ..TaskTimings::default() }, ..TaskReport::default() }
+        TaskReport {
+            times: TaskTimings { all_ms, ..TaskTimings::default() },
+            ..TaskReport::default()
+        }
     }
 
     #[test]

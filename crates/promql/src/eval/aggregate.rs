@@ -1,7 +1,7 @@
 //! Aggregation operators.
 
 use super::over_time::{KahanSum, mean, quantile, variance};
-use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Value, is_stale};
+use super::{ABSENT, Column, Evaluator, QueryRange, StepValue, Value, is_stale};
 use crate::ast::{Aggregation, Grouping, Node};
 use crate::labels::{Labels, is_valid_name};
 use crate::{Error, quoted};

@@ -1,7 +1,7 @@
 //! Binary operators.
 
-use super::{ABSENT, Column, StepValue, Evaluator, Value, is_stale, apply_op};
-use crate::ast::{BinaryOp, Cardinality, VectorMatching, Node};
+use super::{ABSENT, Column, Evaluator, StepValue, Value, apply_op, is_stale};
+use crate::ast::{BinaryOp, Cardinality, Node, VectorMatching};
 use crate::labels::Labels;
 use crate::{Error, quoted};
 use std::cell::LazyCell;
@@ -17,7 +17,12 @@ pub(super) struct BinarySpec<'a> {
 }
 
 impl Evaluator<'_> {
-    pub(super) fn binary(&self, spec: BinarySpec<'_>, left: Value, right: Value) -> Result<Value, Error> {
+    pub(super) fn binary(
+        &self,
+        spec: BinarySpec<'_>,
+        left: Value,
+        right: Value,
+    ) -> Result<Value, Error> {
         let BinarySpec { op, matching, .. } = spec;
         Ok(match (left, right) {
             (Value::Scalar(_), Value::Scalar(_)) if op.is_trim() => {
@@ -35,7 +40,9 @@ impl Evaluator<'_> {
             }
             (Value::Vector(columns), Value::Scalar(b)) => {
                 Value::Vector(
-                    self.vector_scalar(spec, columns, &b, false, |step, v| apply_op(op, v, b[step]))?,
+                    self.vector_scalar(spec, columns, &b, false, |step, v| {
+                        apply_op(op, v, b[step])
+                    })?,
                 )
             }
             (Value::Scalar(a), Value::Vector(columns)) => {
@@ -68,7 +75,9 @@ impl Evaluator<'_> {
             if c.has_histograms() || op.is_trim() {
                 let at = |(step, content)| match content {
                     StepValue::Absent => StepValue::Absent,
-                    StepValue::Float(v) if !op.is_trim() => apply_bool(of(step, v), returns_bool).into(),
+                    StepValue::Float(v) if !op.is_trim() => {
+                        apply_bool(of(step, v), returns_bool).into()
+                    }
                     histogram if swapped => self.charge_histogram(self.apply_mixed_op(
                         spec,
                         StepValue::Float(scalar[step]),
@@ -81,7 +90,10 @@ impl Evaluator<'_> {
                     )),
                 };
                 let contents: Vec<StepValue> = c.contents().enumerate().map(at).collect();
-                return Column::mixed(if named { c.labels } else { c.labels.without_name() }, contents);
+                return Column::mixed(
+                    if named { c.labels } else { c.labels.without_name() },
+                    contents,
+                );
             }
             let values = c.values.into_iter().enumerate().map(|(step, v)| {
                 if is_stale(v) {
@@ -133,7 +145,8 @@ impl Evaluator<'_> {
             if let Some(step) = twice {
                 let side = if swapped { "left" } else { "right" };
                 let there = group.iter().map(|i| &one[*i]).filter(|c| c.has(step));
-                let mut both: Vec<String> = there.take(2).map(|c| format_braced(&c.labels)).collect();
+                let mut both: Vec<String> =
+                    there.take(2).map(|c| format_braced(&c.labels)).collect();
                 both.sort();
                 return Err(Error::execution(format!(
                     "found duplicate series for the match group {signature} on the {side} hand-side \
@@ -270,7 +283,12 @@ fn by_signature(columns: &[Column], matching: &VectorMatching) -> BTreeMap<Label
 
 /// Creates filler series for `for_side` wherever a series in `of` has no match. Each has the
 /// matching labels and `value`.
-fn fill_columns(of: &[Column], for_side: &[Column], matching: &VectorMatching, value: f64) -> Vec<Column> {
+fn fill_columns(
+    of: &[Column],
+    for_side: &[Column],
+    matching: &VectorMatching,
+    value: f64,
+) -> Vec<Column> {
     let present = by_signature(for_side, matching);
     let mut all = Vec::new();
     for (labels, wanted) in by_signature(of, matching) {

@@ -1,18 +1,26 @@
 //! Function call evaluation.
 
 use super::over_time::{
-    extrapolated_rate, instant_rate, integral, simple_over_time, quantile, linear_regression, holt_smoothing,
+    extrapolated_rate, holt_smoothing, instant_rate, integral, linear_regression, quantile,
+    simple_over_time,
 };
-use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Value, range_modifiers, is_stale};
+use super::{
+    ABSENT, Column, Evaluator, QueryRange, Sample, StepValue, Value, is_stale, range_modifiers,
+};
 use crate::Error;
-use crate::ast::{RangeModifier, Expr, Node};
-use crate::labels::{Labels, Matcher, NAME};
+use crate::ast::{Expr, Node, RangeModifier};
 use crate::duration_expr::{DurationExpr, float_max, float_min};
+use crate::labels::{Labels, Matcher, NAME};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
 impl Evaluator<'_> {
-    pub(super) fn call(&self, name: &str, args: &[Node], query: QueryRange) -> Result<Value, Error> {
+    pub(super) fn call(
+        &self,
+        name: &str,
+        args: &[Node],
+        query: QueryRange,
+    ) -> Result<Value, Error> {
         let steps = query.steps();
         let column = |values| Column::new(Labels::default(), values);
         Ok(Value::Vector(match name {
@@ -37,7 +45,8 @@ impl Evaluator<'_> {
                 range_modifiers::check(name, &args[0])?;
                 let windows = self.windows(&args[0], query)?;
                 self.reserve_columns(windows.series.len(), query)?;
-                let found = windows.map_windows(true, |_, _, _| Some(1.0), |_, _| StepValue::Float(1.0));
+                let found =
+                    windows.map_windows(true, |_, _, _| Some(1.0), |_, _| StepValue::Float(1.0));
                 absent(&args[0], &found, steps)
             }
             "clamp" | "clamp_min" | "clamp_max" => self.clamp(name, args, query)?,
@@ -217,7 +226,12 @@ impl Evaluator<'_> {
         }
     }
 
-    fn range_function(&self, name: &str, args: &[Node], query: QueryRange) -> Result<Vec<Column>, Error> {
+    fn range_function(
+        &self,
+        name: &str,
+        args: &[Node],
+        query: QueryRange,
+    ) -> Result<Vec<Column>, Error> {
         let scalar = |i: usize| match args.get(i) {
             Some(node) => self.scalar(node, query),
             None => Ok(Vec::new()),
@@ -265,7 +279,9 @@ impl Evaluator<'_> {
             if self.poll_cancelled(window.histograms.len()) {
                 return StepValue::Absent;
             }
-            self.charge_histogram(self.mixed_range_function(name, matrix, labels, &window, on_floats))
+            self.charge_histogram(
+                self.mixed_range_function(name, matrix, labels, &window, on_floats),
+            )
         });
         if let Some(bad) = bad.get() {
             let reason = format!("invalid smoothing factor. Expected: 0 < sf < 1, got: {bad}");
@@ -285,7 +301,11 @@ fn seconds(ms: i64) -> f64 {
     ms as f64 / 1_000.0
 }
 
-fn string_args(eval: &Evaluator<'_>, nodes: &[Node], query: QueryRange) -> Result<Vec<String>, Error> {
+fn string_args(
+    eval: &Evaluator<'_>,
+    nodes: &[Node],
+    query: QueryRange,
+) -> Result<Vec<String>, Error> {
     let text = |node: &Node| match eval.value(node, query)? {
         Value::Text(text) => Ok(text),
         _ => Err(Error::execution("a string is expected")),
@@ -323,7 +343,9 @@ fn absent_labels(node: &Node) -> Labels {
     let mut labels: BTreeMap<&str, &str> = BTreeMap::new();
     for matcher in matchers.iter().filter(|m| m.name != NAME) {
         match matcher.equal_to() {
-            Some(value) if !has_prior_equality(matchers, matcher) => labels.insert(&matcher.name, value),
+            Some(value) if !has_prior_equality(matchers, matcher) => {
+                labels.insert(&matcher.name, value)
+            }
             _ => labels.remove(&*matcher.name),
         };
     }

@@ -12,14 +12,17 @@ const SMALL_DELTA: f64 = 1e-12;
 /// returns the metric names whose counts decreased by more than rounding error.
 pub(super) fn quantiles(q: &[f64], columns: Vec<Column>) -> (Vec<Column>, BTreeSet<String>) {
     let mut fixed = BTreeSet::new();
-    let found = map_histograms(q.len(), columns, &mut fixed, |step, buckets| quantile(q[step], buckets));
+    let found =
+        map_histograms(q.len(), columns, &mut fixed, |step, buckets| quantile(q[step], buckets));
     (found, fixed)
 }
 
 /// Returns the fraction of each histogram's observations between two values.
 pub(super) fn fractions(lower: &[f64], upper: &[f64], columns: Vec<Column>) -> Vec<Column> {
     let fixed = &mut BTreeSet::new();
-    map_histograms(lower.len(), columns, fixed, |step, buckets| fraction(lower[step], upper[step], buckets))
+    map_histograms(lower.len(), columns, fixed, |step, buckets| {
+        fraction(lower[step], upper[step], buckets)
+    })
 }
 
 /// Calls `of` for each histogram and step, with (upper bound, cumulative count) pairs sorted by
@@ -47,7 +50,11 @@ fn map_histograms(
         let at = |step: usize| {
             let present = buckets.iter().map(|(bound, values)| (*bound, values[step]));
             let present: Vec<(f64, f64)> = present.filter(|(_, count)| !is_stale(*count)).collect();
-            if present.is_empty() { ABSENT } else { of(step, normalize_buckets(present, &mut decreased)) }
+            if present.is_empty() {
+                ABSENT
+            } else {
+                of(step, normalize_buckets(present, &mut decreased))
+            }
         };
         let values = (0..steps).map(at).collect();
         if decreased {

@@ -2,7 +2,7 @@
 
 use super::{ABSENT, Column, Evaluator, QueryRange};
 use crate::Error;
-use crate::ast::{AtModifier, Expr, ValueType, Node, Selector, TimeModifiers};
+use crate::ast::{AtModifier, Expr, Node, Selector, TimeModifiers, ValueType};
 use crate::labels::{Labels, Matcher, NAME, all_match};
 use std::collections::BTreeMap;
 
@@ -31,7 +31,11 @@ impl InfoMatchers {
         };
         let (mut names, data): (Vec<_>, Vec<_>) = all.into_iter().partition(|m| m.name == NAME);
         if !names.iter().any(|m| matches!(m.op(), "=" | "=~")) {
-            let (op, meant) = if names.is_empty() { ("=", DEFAULT_INFO_METRIC) } else { ("=~", ANY_INFO_PATTERN) };
+            let (op, meant) = if names.is_empty() {
+                ("=", DEFAULT_INFO_METRIC)
+            } else {
+                ("=~", ANY_INFO_PATTERN)
+            };
             names.push(Matcher::new(NAME, op, meant).map_err(Error::execution)?);
         }
         Ok(InfoMatchers { names, data })
@@ -73,12 +77,21 @@ impl Evaluator<'_> {
         let mut all = Vec::new();
         self.collect_times(node, TimeModifiers::default(), &mut all);
         let first = all.first().cloned().flatten().unwrap_or_default();
-        if all.iter().all(|time| time.as_ref() == Some(&first)) { first } else { TimeModifiers::default() }
+        if all.iter().all(|time| time.as_ref() == Some(&first)) {
+            first
+        } else {
+            TimeModifiers::default()
+        }
     }
 
     /// Collects each selector's effective time modifiers, given the enclosing ones in `around`.
     /// Adds `None` for a vector without a selector.
-    fn collect_times(&self, node: &Node, outer: TimeModifiers, all: &mut Vec<Option<TimeModifiers>>) {
+    fn collect_times(
+        &self,
+        node: &Node,
+        outer: TimeModifiers,
+        all: &mut Vec<Option<TimeModifiers>>,
+    ) {
         if !matches!(node.kind(), ValueType::Vector | ValueType::Matrix) {
             return;
         }
@@ -102,7 +115,10 @@ impl Evaluator<'_> {
     fn combine_times(&self, time: &TimeModifiers, outer: &TimeModifiers) -> TimeModifiers {
         let offset = time.offset.saturating_add(outer.offset);
         match (time.at, outer.at) {
-            (Some(_), _) => TimeModifiers { at: Some(AtModifier::Time(self.apply_time(time, 0))), ..TimeModifiers::default() },
+            (Some(_), _) => TimeModifiers {
+                at: Some(AtModifier::Time(self.apply_time(time, 0))),
+                ..TimeModifiers::default()
+            },
             (None, Some(AtModifier::Time(at))) => {
                 let at = at.saturating_sub(time.offset);
                 TimeModifiers { at: Some(AtModifier::Time(at)), ..TimeModifiers::default() }

@@ -54,7 +54,9 @@ impl Evaluator<'_> {
         for column in &mut columns {
             let source = column.labels.get(from);
             // No capture group is longer than the source.
-            self.charge_text(source.len().saturating_mul(groups).saturating_add(replacement.len()))?;
+            self.charge_text(
+                source.len().saturating_mul(groups).saturating_add(replacement.len()),
+            )?;
             if let Some(found) = anchored.captures(source) {
                 let mut value = String::new();
                 found.expand(replacement, &mut value);
@@ -87,7 +89,11 @@ impl Evaluator<'_> {
 }
 
 /// Sorts by label values in natural order.
-pub(super) fn sort_by_labels(mut columns: Vec<Column>, names: &[String], descending: bool) -> Vec<Column> {
+pub(super) fn sort_by_labels(
+    mut columns: Vec<Column>,
+    names: &[String],
+    descending: bool,
+) -> Vec<Column> {
     columns.sort_by(|a, b| {
         let of_one = |name: &String| natural_cmp(a.labels.get(name), b.labels.get(name));
         let by_names = names.iter().map(of_one).find(|o| o.is_ne());

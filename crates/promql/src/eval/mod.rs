@@ -3,20 +3,22 @@
 mod aggregate;
 mod binary;
 mod call;
-mod column;
-mod range_modifiers;
 mod classic_histogram;
+mod column;
 mod info;
 mod label_functions;
+mod limit_ratio;
 mod native_histogram;
 mod over_time;
-mod limit_ratio;
+mod range_modifiers;
 mod resets;
 mod select;
 
-use crate::ast::{Aggregation, AtModifier, BinaryOp, RangeModifier, Expr, ValueType, Node, TimeModifiers};
-use crate::labels::{Labels, Matcher};
+use crate::ast::{
+    Aggregation, AtModifier, BinaryOp, Expr, Node, RangeModifier, TimeModifiers, ValueType,
+};
 use crate::duration_expr::resolve_durations;
+use crate::labels::{Labels, Matcher};
 use crate::native::HistogramSample;
 use crate::{Error, ErrorKind};
 use std::cell::{Cell, RefCell};
@@ -266,7 +268,18 @@ impl<'a> Evaluator<'a> {
     ) -> Evaluator<'a> {
         let (charged, since_check, cancelled) = Default::default();
         let (annotations, needs, uncounted) = Default::default();
-        Evaluator { source, limits, outer, charged, uncounted, since_check, samples_read, cancelled, annotations, needs }
+        Evaluator {
+            source,
+            limits,
+            outer,
+            charged,
+            uncounted,
+            since_check,
+            samples_read,
+            cancelled,
+            annotations,
+            needs,
+        }
     }
 }
 
@@ -357,7 +370,8 @@ impl Evaluator<'_> {
     fn charge(&self, samples: usize) -> Result<(), Error> {
         self.charged.set(self.charged.get().saturating_add(samples));
         if self.charged.get() > self.limits.samples {
-            let message = "query processing would load too many samples into memory in query execution";
+            let message =
+                "query processing would load too many samples into memory in query execution";
             return Err(Error::execution(message));
         }
         let held = self.charged.get().saturating_add(self.uncounted.get());
@@ -450,7 +464,8 @@ impl Evaluator<'_> {
             }
             Expr::Binary { op, left, right, returns_bool, matching } => {
                 let (left, right) = (self.value(left, query)?, self.value(right, query)?);
-                let by = binary::BinarySpec { op: *op, returns_bool: *returns_bool, matching, node };
+                let by =
+                    binary::BinarySpec { op: *op, returns_bool: *returns_bool, matching, node };
                 self.binary(by, left, right)
             }
             Expr::Matrix { .. } | Expr::Subquery { .. } => {

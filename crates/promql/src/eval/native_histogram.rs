@@ -3,10 +3,14 @@
 use super::aggregate::{Group, aggregate_floats};
 use super::over_time::SampleSpan;
 use super::select::Window;
-use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Value, aggregate, binary, is_stale};
+use super::{
+    ABSENT, Column, Evaluator, QueryRange, Sample, StepValue, Value, aggregate, binary, is_stale,
+};
 use crate::ast::{Aggregation, BinaryOp, Node};
 use crate::labels::{Labels, NAME};
-use crate::native::{Histogram, HistogramSample, CombineNotes, ResetHint, HistogramSum, IncompatibleLayout};
+use crate::native::{
+    CombineNotes, Histogram, HistogramSample, HistogramSum, IncompatibleLayout, ResetHint,
+};
 use crate::{Error, quoted};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -45,7 +49,9 @@ impl Evaluator<'_> {
         what: CombineOp,
     ) -> Result<(), IncompatibleLayout> {
         match what {
-            CombineOp::Subtraction => self.annotate_combine(node, to.subtract(other)?, "subtraction"),
+            CombineOp::Subtraction => {
+                self.annotate_combine(node, to.subtract(other)?, "subtraction")
+            }
             CombineOp::Addition => self.annotate_combine(node, to.add(other)?, "addition"),
         }
         Ok(())
@@ -53,7 +59,11 @@ impl Evaluator<'_> {
 
     fn annotate_combine(&self, node: &Node, notes: CombineNotes, what: &str) {
         if notes.hint_conflict {
-            self.annotate(node, true, format!("conflicting counter resets during histogram {what}"));
+            self.annotate(
+                node,
+                true,
+                format!("conflicting counter resets during histogram {what}"),
+            );
         }
         if notes.bounds_reduced {
             let text = format!("mismatched custom buckets were reconciled during {what}");
@@ -62,11 +72,16 @@ impl Evaluator<'_> {
     }
 
     fn sum(&self, node: &Node, all: &[&Arc<Histogram>]) -> Result<Histogram, IncompatibleLayout> {
-        let mut total = HistogramSum::new(all.first().map(|h| Histogram::clone(h)).unwrap_or_default());
+        let mut total =
+            HistogramSum::new(all.first().map(|h| Histogram::clone(h)).unwrap_or_default());
         // Conflicting hints need not be adjacent.
         let any = |hint| all.iter().any(|h| h.hint == hint);
         let hint_conflict = any(ResetHint::Reset) && any(ResetHint::NoReset);
-        self.annotate_combine(node, CombineNotes { hint_conflict, ..CombineNotes::default() }, "aggregation");
+        self.annotate_combine(
+            node,
+            CombineNotes { hint_conflict, ..CombineNotes::default() },
+            "aggregation",
+        );
         for other in all.iter().skip(1) {
             let notes = CombineNotes { hint_conflict: false, ..total.add(other)? };
             self.annotate_combine(node, notes, "aggregation");
@@ -75,7 +90,12 @@ impl Evaluator<'_> {
     }
 
     /// Returns the sum or the mean.
-    fn sum_or_mean(&self, node: &Node, all: &[&Arc<Histogram>], mean: bool) -> Result<Histogram, IncompatibleLayout> {
+    fn sum_or_mean(
+        &self,
+        node: &Node,
+        all: &[&Arc<Histogram>],
+        mean: bool,
+    ) -> Result<Histogram, IncompatibleLayout> {
         let (sum, count) = (self.sum(node, all)?, all.len() as f64);
         if !mean {
             return Ok(sum);
@@ -85,7 +105,8 @@ impl Evaluator<'_> {
         }
         // Scale by a power of two, which is exact, so that the sum stays finite.
         let part = 0.5_f64.powf(count.log2().ceil());
-        let parts: Vec<_> = all.iter().map(|h| Arc::new(Histogram::clone(h).scaled(part))).collect();
+        let parts: Vec<_> =
+            all.iter().map(|h| Arc::new(Histogram::clone(h).scaled(part))).collect();
         let sum = self.sum(node, &parts.iter().collect::<Vec<_>>())?;
         Ok(sum.divided(count * part))
     }
@@ -105,7 +126,9 @@ impl Evaluator<'_> {
         let numbers: Vec<f64> = numbers.collect();
         match spec.op {
             _ if histograms.is_empty() && numbers.is_empty() => StepValue::Absent,
-            _ if histograms.is_empty() => StepValue::Float(aggregate_floats(spec.op, numbers, param)),
+            _ if histograms.is_empty() => {
+                StepValue::Float(aggregate_floats(spec.op, numbers, param))
+            }
             Count => StepValue::Float((histograms.len() + numbers.len()) as f64),
             GroupOnly => StepValue::Float(1.0),
             Sum | Avg if numbers.is_empty() => {
@@ -141,7 +164,12 @@ impl Evaluator<'_> {
     }
 
     /// Applies an operator for which at least one operand is a histogram.
-    pub(super) fn apply_mixed_op(&self, spec: binary::BinarySpec<'_>, a: StepValue, b: StepValue) -> StepValue {
+    pub(super) fn apply_mixed_op(
+        &self,
+        spec: binary::BinarySpec<'_>,
+        a: StepValue,
+        b: StepValue,
+    ) -> StepValue {
         use BinaryOp::{Add, Div, Eq, Mul, Ne, Sub, TrimLower, TrimUpper};
         let kept = |holds: bool, h: Arc<Histogram>| match (spec.returns_bool, holds) {
             (true, _) => StepValue::Float(f64::from(u8::from(holds))),
@@ -163,7 +191,8 @@ impl Evaluator<'_> {
             }
             (Add | Sub, StepValue::Histogram(a), StepValue::Histogram(b)) => {
                 let mut result = Histogram::clone(&a);
-                let what = if spec.op == Sub { CombineOp::Subtraction } else { CombineOp::Addition };
+                let what =
+                    if spec.op == Sub { CombineOp::Subtraction } else { CombineOp::Addition };
                 match self.add(spec.node, &mut result, &b, what) {
                     Ok(()) => {
                         if spec.op == Sub {
@@ -228,7 +257,8 @@ impl Evaluator<'_> {
             v if v.is_nan() => Some("histogram_quantile has NaN observations, result is NaN"),
             _ => Some("histogram_quantile has NaN observations, result is skewed higher"),
         });
-        let (classic, fixed) = super::classic_histogram::quantiles(q, self.classic_buckets(node, columns));
+        let (classic, fixed) =
+            super::classic_histogram::quantiles(q, self.classic_buckets(node, columns));
         for name in fixed {
             let text = format!(
                 "input to histogram_quantile needed to be fixed for monotonicity (see \
@@ -331,7 +361,11 @@ impl Evaluator<'_> {
                             column.clear(step);
                             native[i].clear(step);
                             let text = "vector contains a mix of classic and native histograms";
-                            self.annotate(node, true, format!("{text}{}", metric_suffix(&names[i])));
+                            self.annotate(
+                                node,
+                                true,
+                                format!("{text}{}", metric_suffix(&names[i])),
+                            );
                         }
                     }
                 }
@@ -367,8 +401,12 @@ impl Evaluator<'_> {
             "first_over_time" => histogram_value(histograms.first()),
             "ts_of_last_over_time" => seconds(newest.0.max(newest.1)),
             "ts_of_first_over_time" => seconds(oldest.0.into_iter().chain(oldest.1).min()),
-            "changes" => StepValue::Float(count_pairs(window, |a, b| a != b, |a, b| !a.same_data(b))),
-            "resets" => StepValue::Float(count_pairs(window, |a, b| b < a, |a, b| b.is_reset_since(a))),
+            "changes" => {
+                StepValue::Float(count_pairs(window, |a, b| a != b, |a, b| !a.same_data(b)))
+            }
+            "resets" => {
+                StepValue::Float(count_pairs(window, |a, b| b < a, |a, b| b.is_reset_since(a)))
+            }
             "irate" | "idelta" => self.instantaneous(name == "irate", node, labels, window),
             "rate" | "increase" | "delta" | "sum_over_time" | "avg_over_time"
                 if !floats.is_empty() =>
@@ -435,8 +473,8 @@ impl Evaluator<'_> {
             return StepValue::Absent;
         };
         let initial = first.value.count;
-        let zero =
-            (counter && difference.count > 0.0 && initial >= 0.0).then(|| initial / difference.count);
+        let zero = (counter && difference.count > 0.0 && initial >= 0.0)
+            .then(|| initial / difference.count);
         let sampled = SampleSpan { first: first.at, last: last.at, count: all.len() };
         let factor = sampled.extrapolation(window.end, window.range, zero, name == "rate");
         difference.scaled(factor).into()

@@ -129,7 +129,13 @@ impl SampleSpan {
     /// Returns the factor that extrapolates the first-to-last difference to the whole window.
     /// `zero` is how long before the first sample the counter was zero, as a fraction of the
     /// sampled span.
-    pub(super) fn extrapolation(&self, end: i64, range: i64, zero: Option<f64>, per_second: bool) -> f64 {
+    pub(super) fn extrapolation(
+        &self,
+        end: i64,
+        range: i64,
+        zero: Option<f64>,
+        per_second: bool,
+    ) -> f64 {
         let seconds = |ms: i64| ms as f64 / 1_000.0;
         let sampled = seconds(self.last - self.first);
         let spacing = sampled / (self.count - 1) as f64;

@@ -4,10 +4,10 @@
 use super::native_histogram::Mismatch;
 use super::over_time::simple_over_time;
 use super::select::Window;
-use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Series, Windows};
+use super::{ABSENT, Column, Evaluator, QueryRange, Sample, Series, StepValue, Windows};
 use crate::Error;
-use crate::ast::{RangeModifier, Expr, Node, Selector};
-use crate::native::{Histogram, HistogramSample, ResetHint, IncompatibleLayout};
+use crate::ast::{Expr, Node, RangeModifier, Selector};
+use crate::native::{Histogram, HistogramSample, IncompatibleLayout, ResetHint};
 
 /// The functions that accept each modifier.
 const ANCHORED_FUNCTIONS: [&str; 5] = ["changes", "delta", "increase", "rate", "resets"];
@@ -17,7 +17,9 @@ const SMOOTHED_FUNCTIONS: [&str; 3] = ["delta", "increase", "rate"];
 pub(super) fn modified_selector(node: &Node) -> Option<&Selector> {
     match &node.expr {
         Expr::Paren(inner) => modified_selector(inner),
-        Expr::Matrix { selector, .. } if selector.modifier != RangeModifier::Plain => Some(selector),
+        Expr::Matrix { selector, .. } if selector.modifier != RangeModifier::Plain => {
+            Some(selector)
+        }
         _ => None,
     }
 }
@@ -59,7 +61,11 @@ struct SampleIndices {
 
 impl SampleIndices {
     /// Returns `None` if there are too few samples for a result.
-    fn locate<T>(samples: &[T], span: RangeBounds, at: impl Fn(&T) -> i64) -> Option<SampleIndices> {
+    fn locate<T>(
+        samples: &[T],
+        span: RangeBounds,
+        at: impl Fn(&T) -> i64,
+    ) -> Option<SampleIndices> {
         let first = samples.partition_point(|s| at(s) <= span.start);
         let end = first + samples[first..].partition_point(|s| at(s) <= span.end);
         let before = first.checked_sub(1).filter(|i| at(&samples[*i]) > span.start - span.lookback);
@@ -227,12 +233,14 @@ impl Evaluator<'_> {
             }
             let contents = ends.iter().enumerate().map(|(step, &end)| {
                 let span = self.bounds(selector, range, end);
-                let window = if pairs { changes_window(&s, span, step) } else { around(&s, span, step) };
+                let window =
+                    if pairs { changes_window(&s, span, step) } else { around(&s, span, step) };
                 match (window.floats.is_empty(), window.histograms.is_empty()) {
                     (true, true) => StepValue::Absent,
                     (false, true) if !pairs => number(&s.samples, end).into(),
                     _ if self.poll_cancelled(window.histograms.len()) => StepValue::Absent,
-                    _ => self.charge_histogram(self.modified_histograms(name, node, &s, &window, span)),
+                    _ => self
+                        .charge_histogram(self.modified_histograms(name, node, &s, &window, span)),
                 }
             });
             Column::mixed(labels, contents)
@@ -311,15 +319,21 @@ impl Evaluator<'_> {
         let windows = self.build_windows(found, near, &selector.time, query);
         let column = |s: Series| {
             let at = |at: &i64| {
-                let around =
-                    RangeBounds { start: *at - near, end: *at + near, lookback: 0, smoothed: false };
+                let around = RangeBounds {
+                    start: *at - near,
+                    end: *at + near,
+                    lookback: 0,
+                    smoothed: false,
+                };
                 let around = self::around(&s, around, 0);
                 if !around.floats.is_empty() && !around.histograms.is_empty() {
                     self.warn_mismatch(node, Mismatch::Floats, &s.labels);
                     return StepValue::Absent;
                 }
-                match (neighbors(around.floats, *at, |s| s.at), neighbors(around.histograms, *at, |h| h.at))
-                {
+                match (
+                    neighbors(around.floats, *at, |s| s.at),
+                    neighbors(around.histograms, *at, |h| h.at),
+                ) {
                     (Some((a, b)), _) => StepValue::Float(interpolate(*a, *b, *at, false)),
                     (None, Some((a, b))) => {
                         let counter = b.value.hint != ResetHint::Gauge;
@@ -382,7 +396,11 @@ fn changes_window(series: &Series, span: RangeBounds, step: usize) -> Window<'_>
 
 /// Returns the time of the latest sample before the range, and the range's samples preceded by that
 /// one.
-fn with_previous<T>(samples: &[T], span: RangeBounds, at: impl Fn(&T) -> i64) -> (Option<i64>, &[T]) {
+fn with_previous<T>(
+    samples: &[T],
+    span: RangeBounds,
+    at: impl Fn(&T) -> i64,
+) -> (Option<i64>, &[T]) {
     let first = samples.partition_point(|s| at(s) <= span.start);
     let end = samples.partition_point(|s| at(s) <= span.end);
     let before = first.checked_sub(1).filter(|i| at(&samples[*i]) > span.start - span.lookback);

@@ -1,6 +1,8 @@
 //! Selector evaluation: turns series into columns and windows.
 
-use super::{ABSENT, Column, StepValue, Evaluator, QueryRange, Sample, Series, Value, Windows, is_stale};
+use super::{
+    ABSENT, Column, Evaluator, QueryRange, Sample, Series, StepValue, Value, Windows, is_stale,
+};
 use crate::ast::{Expr, Node, Selector, TimeModifiers};
 use crate::native::HistogramSample;
 use crate::{Error, ErrorKind};
@@ -13,7 +15,8 @@ impl Evaluator<'_> {
         to: i64,
     ) -> Result<Vec<Series>, Error> {
         let found = self.source.select(&selector.matchers, from, to);
-        let mut found = found.map_err(|message| Error { kind: ErrorKind::Source, span: None, message })?;
+        let mut found =
+            found.map_err(|message| Error { kind: ErrorKind::Source, span: None, message })?;
         self.charge(found.iter().map(Series::weight).sum())?;
         found.iter_mut().for_each(|s| self.find_resets(&mut s.histograms));
         Ok(found)
@@ -26,12 +29,20 @@ impl Evaluator<'_> {
     }
 
     /// Selects the latest value within the lookback window, whose start is exclusive.
-    pub(super) fn instant(&self, selector: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
+    pub(super) fn instant(
+        &self,
+        selector: &Selector,
+        query: QueryRange,
+    ) -> Result<Vec<Column>, Error> {
         self.select_latest(selector, query, |s| s.value, |h| StepValue::Histogram(h.value.clone()))
     }
 
     /// Like [`Evaluator::timestamps`], but leaves histograms unchanged.
-    pub(super) fn sample_times(&self, s: &Selector, query: QueryRange) -> Result<Vec<Column>, Error> {
+    pub(super) fn sample_times(
+        &self,
+        s: &Selector,
+        query: QueryRange,
+    ) -> Result<Vec<Column>, Error> {
         let time = |s: &Sample| s.at as f64 / 1_000.0;
         self.select_latest(s, query, time, |h| StepValue::Histogram(h.value.clone()))
     }
@@ -171,7 +182,8 @@ impl Windows {
     /// Returns the total number of samples in all windows.
     fn sample_count(&self) -> u64 {
         let of = |s: &Series| {
-            let (mut numbers, mut histograms) = (SlidingWindow::default(), SlidingWindow::default());
+            let (mut numbers, mut histograms) =
+                (SlidingWindow::default(), SlidingWindow::default());
             let window = |end: &i64| {
                 let numbers = numbers.advance(&s.samples, *end, self.range, |s| s.at);
                 let histograms = histograms.advance(&s.histograms, *end, self.range, |h| h.at);

@@ -114,7 +114,8 @@ fn query_times_out_while_iterating_windows() {
     for query in [format!("max_over_time({inner})"), inner.to_owned()] {
         let node = parse(&query).expect("a query");
         let source = Impatient(Cell::new(100));
-        let given_up = evaluate(&node, QueryRange::instant(1_000_000_000), &source, Limits::default());
+        let given_up =
+            evaluate(&node, QueryRange::instant(1_000_000_000), &source, Limits::default());
         assert_eq!(given_up.expect_err("no answer").kind, ErrorKind::Timeout, "{query}");
     }
 }
@@ -295,8 +296,9 @@ fn annotations_include_the_position() {
     ]);
     let told = |query: &str| {
         let node = parse(query).expect(query);
-        let (_, notes) = evaluate_annotated(&node, QueryRange::instant(30_000), &m, Limits::default())
-            .unwrap_or_else(|e| panic!("{query}: {e}"));
+        let (_, notes) =
+            evaluate_annotated(&node, QueryRange::instant(30_000), &m, Limits::default())
+                .unwrap_or_else(|e| panic!("{query}: {e}"));
         let one = |n: Annotation| {
             let kind = if n.is_warning { "warning" } else { "info" };
             format!("{kind} {}: {}", crate::line_column(query, n.at), n.text)

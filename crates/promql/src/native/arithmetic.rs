@@ -81,7 +81,8 @@ impl Histogram {
         if self.schema > schema && self.schema != CUSTOM_SCHEMA && schema != CUSTOM_SCHEMA {
             let by = self.schema.abs_diff(schema);
             for buckets in [&mut self.positive, &mut self.negative] {
-                *buckets = sum_by_index(buckets.iter().map(|(i, count)| (coarser_index(*i, by), *count)));
+                *buckets =
+                    sum_by_index(buckets.iter().map(|(i, count)| (coarser_index(*i, by), *count)));
             }
             self.schema = schema;
         }
@@ -136,7 +137,11 @@ impl Histogram {
     }
 
     /// Adds `other` multiplied by `factor`.
-    fn add_scaled(&mut self, other: &Histogram, factor: f64) -> Result<CombineNotes, IncompatibleLayout> {
+    fn add_scaled(
+        &mut self,
+        other: &Histogram,
+        factor: f64,
+    ) -> Result<CombineNotes, IncompatibleLayout> {
         let (notes, other) = self.align(other)?;
         self.count += other.count * factor;
         self.sum += other.sum * factor;
@@ -152,7 +157,8 @@ impl Histogram {
         if self.is_custom() != other.is_custom() {
             return Err(IncompatibleLayout);
         }
-        let mut notes = CombineNotes { hint_conflict: self.join_hint(other.hint), ..CombineNotes::default() };
+        let mut notes =
+            CombineNotes { hint_conflict: self.join_hint(other.hint), ..CombineNotes::default() };
         if self.is_custom() && self.bounds != other.bounds {
             let bounds = common_bounds(&self.bounds, &other.bounds);
             *self = std::mem::take(self).with_bounds(&bounds);
@@ -219,7 +225,10 @@ impl Histogram {
         self.add_scaled(other, 1.0)
     }
 
-    pub(crate) fn subtract(&mut self, other: &Histogram) -> Result<CombineNotes, IncompatibleLayout> {
+    pub(crate) fn subtract(
+        &mut self,
+        other: &Histogram,
+    ) -> Result<CombineNotes, IncompatibleLayout> {
         self.add_scaled(other, -1.0)
     }
 
@@ -292,7 +301,8 @@ impl Histogram {
         }
         if self.is_custom() {
             let bounds = common_bounds(&self.bounds, &before.bounds);
-            let (now, before) = (self.clone().with_bounds(&bounds), before.clone().with_bounds(&bounds));
+            let (now, before) =
+                (self.clone().with_bounds(&bounds), before.clone().with_bounds(&bounds));
             return any_decreased(&now.positive, &before.positive);
         }
         if finer {
@@ -305,7 +315,8 @@ impl Histogram {
             return true;
         }
         let before = before.reduced(self.schema);
-        any_decreased(&self.positive, &before.positive) || any_decreased(&self.negative, &before.negative)
+        any_decreased(&self.positive, &before.positive)
+            || any_decreased(&self.negative, &before.negative)
     }
 }
 

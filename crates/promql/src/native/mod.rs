@@ -5,14 +5,14 @@
 
 mod arithmetic;
 mod estimate;
-mod text;
 mod sum;
+mod text;
 mod trim;
 
 pub(crate) use arithmetic::CombineNotes;
 pub use arithmetic::IncompatibleLayout;
-pub use text::read as read_histogram;
 pub(crate) use sum::HistogramSum;
+pub use text::read as read_histogram;
 
 use std::fmt;
 use std::sync::Arc;
@@ -263,7 +263,9 @@ impl Histogram {
     }
 
     /// Validates untrusted spans and expands them to indices.
-    pub fn indices(spans: impl IntoIterator<Item = BucketSpan>) -> Result<Vec<i32>, InvalidHistogram> {
+    pub fn indices(
+        spans: impl IntoIterator<Item = BucketSpan>,
+    ) -> Result<Vec<i32>, InvalidHistogram> {
         let (mut indices, mut next) = (Vec::new(), 0i32);
         for (i, span) in spans.into_iter().enumerate() {
             if i > 0 && span.offset < 0 {
@@ -274,7 +276,9 @@ impl Histogram {
             }
             let begin = next.checked_add(span.offset);
             let end = begin.and_then(|begin| begin.checked_add_unsigned(span.length));
-            let (Some(begin), Some(end)) = (begin, end) else { return invalid("an index overflows") };
+            let (Some(begin), Some(end)) = (begin, end) else {
+                return invalid("an index overflows");
+            };
             indices.extend(begin..end);
             next = end;
         }

@@ -20,9 +20,12 @@ fn format_general(v: f64) -> String {
 
 impl fmt::Display for Bucket {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (open, close) =
-            (if self.lower_inclusive { '[' } else { '(' }, if self.upper_inclusive { ']' } else { ')' });
-        let (lower, upper, count) = (format_general(self.lower), format_general(self.upper), format_general(self.count));
+        let (open, close) = (
+            if self.lower_inclusive { '[' } else { '(' },
+            if self.upper_inclusive { ']' } else { ')' },
+        );
+        let (lower, upper, count) =
+            (format_general(self.lower), format_general(self.upper), format_general(self.count));
         write!(f, "{open}{lower},{upper}{close}:{count}")
     }
 }
@@ -40,7 +43,8 @@ impl fmt::Display for Histogram {
 /// Parses a histogram in test file notation from the start of `text`. Also returns the remaining
 /// text.
 pub fn read(text: &str) -> Result<(Histogram, &str), InvalidHistogram> {
-    let body = text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram begins with {{".into()))?;
+    let body =
+        text.strip_prefix("{{").ok_or(InvalidHistogram("a histogram begins with {{".into()))?;
     let end = body.find("}}").ok_or(InvalidHistogram("}} is missing".into()))?;
     let (mut rest, behind) = (body[..end].trim_start(), &body[end + 2..]);
     let (mut read, mut offsets) = (Histogram::default(), [0i32; 2]);

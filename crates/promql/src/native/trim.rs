@@ -31,7 +31,8 @@ impl Histogram {
             count,
         };
         for (index, count) in &mut after.negative {
-            let (lower, upper) = (-before.upper_bound(*index), -before.upper_bound(index.saturating_sub(1)));
+            let (lower, upper) =
+                (-before.upper_bound(*index), -before.upper_bound(index.saturating_sub(1)));
             take(count, before.remainder(&bucket(lower, upper, *count), at, above));
         }
         if before.zero_count != 0.0 {
@@ -40,7 +41,8 @@ impl Histogram {
             take(&mut after.zero_count, before.remainder(&zero, at, above));
         }
         for (index, count) in &mut after.positive {
-            let (lower, upper) = (before.upper_bound(index.saturating_sub(1)), before.upper_bound(*index));
+            let (lower, upper) =
+                (before.upper_bound(index.saturating_sub(1)), before.upper_bound(*index));
             take(count, before.remainder(&bucket(lower, upper, *count), at, above));
         }
         if !changed {
@@ -78,7 +80,9 @@ fn trim_unbounded(bucket: &Bucket, at: f64, above: bool) -> Remainder {
     let Bucket { lower, upper, count, .. } = *bucket;
     let from_zero = lower.is_infinite() && upper.is_finite() && upper > 0.0;
     match above {
-        true if from_zero && at > 0.0 => Remainder { count: count * at / upper, midpoint: at / 2.0 },
+        true if from_zero && at > 0.0 => {
+            Remainder { count: count * at / upper, midpoint: at / 2.0 }
+        }
         true if upper <= 0.0 => Remainder { count, midpoint: at },
         false if from_zero && at >= 0.0 => {
             Remainder { count: count * (1.0 - at / upper), midpoint: (at + upper) / 2.0 }

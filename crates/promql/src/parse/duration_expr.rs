@@ -2,8 +2,8 @@
 
 use super::{DEPTH_MAX, Parser, describe};
 use crate::Error;
-use crate::eval::QueryRange;
 use crate::duration_expr::DurationExpr;
+use crate::eval::QueryRange;
 use crate::lexer::{DURATION_MAX, Token};
 
 /// Maximum number of operators in a duration expression.
@@ -29,14 +29,21 @@ impl Parser {
         }
         let length = self.duration_term("an offset", &mut 0)?;
         match if minus { DurationExpr::Minus(Box::new(length)) } else { length } {
-            DurationExpr::Minus(inner) if matches!(*inner, DurationExpr::Ms(_) | DurationExpr::Seconds(_)) => {
+            DurationExpr::Minus(inner)
+                if matches!(*inner, DurationExpr::Ms(_) | DurationExpr::Seconds(_)) =>
+            {
                 self.finish_duration(*inner, false, from).map(|(ms, _)| (-ms, None))
             }
             length => self.finish_duration(length, false, from),
         }
     }
 
-    fn finish_duration(&self, length: DurationExpr, positive: bool, from: usize) -> Result<ParsedDuration, Error> {
+    fn finish_duration(
+        &self,
+        length: DurationExpr,
+        positive: bool,
+        from: usize,
+    ) -> Result<ParsedDuration, Error> {
         let fail = |reason: &str| Error::parse(from..self.end(), reason);
         let bare = matches!(length, DurationExpr::Ms(_) | DurationExpr::Seconds(_));
         if !length.is_constant() {
@@ -61,7 +68,12 @@ impl Parser {
     }
 
     /// Parses terms joined by operators of precedence `lowest` or higher.
-    fn duration_expr(&mut self, context: &str, lowest: u8, op_count: &mut usize) -> Result<DurationExpr, Error> {
+    fn duration_expr(
+        &mut self,
+        context: &str,
+        lowest: u8,
+        op_count: &mut usize,
+    ) -> Result<DurationExpr, Error> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return self.fail(format!("the expression nests deeper than {DEPTH_MAX} levels"));
@@ -98,7 +110,11 @@ impl Parser {
         }
     }
 
-    fn duration_term(&mut self, context: &str, op_count: &mut usize) -> Result<DurationExpr, Error> {
+    fn duration_term(
+        &mut self,
+        context: &str,
+        op_count: &mut usize,
+    ) -> Result<DurationExpr, Error> {
         let length = match self.peek() {
             Token::Duration(ms) => DurationExpr::Ms(*ms),
             Token::Number(s) => DurationExpr::Seconds(*s),
@@ -121,7 +137,12 @@ impl Parser {
         Ok(length)
     }
 
-    fn duration_call(&mut self, context: &str, word: &str, op_count: &mut usize) -> Result<DurationExpr, Error> {
+    fn duration_call(
+        &mut self,
+        context: &str,
+        word: &str,
+        op_count: &mut usize,
+    ) -> Result<DurationExpr, Error> {
         if !matches!(word, "step" | "range" | "min" | "max" | "min_of" | "max_of") {
             let found = describe(self.peek());
             return self.fail(format!("unexpected {found} as {context}, expected duration"));

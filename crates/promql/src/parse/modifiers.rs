@@ -3,7 +3,7 @@
 
 use super::{Parser, describe};
 use crate::Error;
-use crate::ast::{BinaryOp, RangeModifier, Expr, VectorMatching, Node, Selector};
+use crate::ast::{BinaryOp, Expr, Node, RangeModifier, Selector, VectorMatching};
 use crate::lexer::Token;
 
 impl Parser {
@@ -29,7 +29,11 @@ impl Parser {
     }
 
     /// Applies an `anchored` or `smoothed` keyword that was just consumed.
-    pub(super) fn set_range_modifier(&mut self, node: &mut Node, edges: RangeModifier) -> Result<(), Error> {
+    pub(super) fn set_range_modifier(
+        &mut self,
+        node: &mut Node,
+        edges: RangeModifier,
+    ) -> Result<(), Error> {
         let (name, place) = (edges.name(), self.end());
         let selector = match &mut node.expr {
             Expr::Vector(_) if edges == RangeModifier::Anchored => Err("is for range vectors only"),
@@ -50,7 +54,11 @@ impl Parser {
 
     /// Parses `fill(0)`, `fill_left(0)` and `fill_right(0)`, which supply values for missing
     /// series.
-    pub(super) fn fill_modifiers(&mut self, op: BinaryOp, matching: &mut VectorMatching) -> Result<(), Error> {
+    pub(super) fn fill_modifiers(
+        &mut self,
+        op: BinaryOp,
+        matching: &mut VectorMatching,
+    ) -> Result<(), Error> {
         while let Some(which) = self.fill_keyword() {
             if op.is_set_op() {
                 return self.fail("filling in missing series not allowed for set operators");

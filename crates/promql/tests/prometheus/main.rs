@@ -29,7 +29,7 @@ use data::{BASE, Data};
 use peer::Prometheus;
 use serde_json::Value;
 use std::collections::BTreeMap;
-use synod_promql::{QueryValue, ValueType, Limits, QueryRange, Series, evaluate, parse};
+use synod_promql::{Limits, QueryRange, QueryValue, Series, ValueType, evaluate, parse};
 
 /// Maximum relative difference between values that count as equal.
 const TOLERANCE: f64 = 1e-9;
@@ -251,7 +251,8 @@ fn query_results_match_prometheus() {
         queries.extend(queries::prometheus3::all());
         queries.extend(random::newer());
     }
-    let instants = [613, 1_700, 2_105, 3_500, 3_807].map(|s| QueryRange::instant(BASE + s * 1_000 + 13));
+    let instants =
+        [613, 1_700, 2_105, 3_500, 3_807].map(|s| QueryRange::instant(BASE + s * 1_000 + 13));
     let ranges = [(300, 3_900, 97), (1_207, 2_300, 31)]
         .map(|(from, to, step)| (BASE + from * 1_000 + 13, BASE + to * 1_000 + 13, step * 1_000))
         .map(|(start, end, step)| QueryRange { start, end, step });

@@ -1,8 +1,8 @@
 //! Builds the test queries by filling templates with every suitable argument.
 
 mod edge_cases;
-pub mod prometheus3;
 mod operators;
+pub mod prometheus3;
 
 /// Returns all queries, without duplicates.
 pub fn all() -> Vec<String> {

@@ -5,8 +5,8 @@ use crate::metrics::StatusCounters;
 use crate::upstream::service::{InstanceStatus, Service, ServiceSnapshot};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_balance::Availability;
 use synod_metrics::{Family, Format, MetricsPage, counter, gauge, histogram};
+use synod_proxy_balance::Availability;
 
 /// Label that HAProxy dashboards read as the frontend's name.
 const FRONTEND_LABEL: &str = "proxy=\"synod\"";
@@ -160,7 +160,9 @@ fn write_servers(page: &mut MetricsPage, services: &Services) {
     let all: Vec<(String, &InstanceStatus)> = services
         .iter()
         .flat_map(|(label, _, view)| view.endpoints.iter().map(move |status| (label, status)))
-        .map(|(label, s)| (format!("{label},server=\"{}\"", escape_label(&s.endpoint.member.name)), s))
+        .map(|(label, s)| {
+            (format!("{label},server=\"{}\"", escape_label(&s.endpoint.member.name)), s)
+        })
         .collect();
     let states = all.iter().flat_map(|(label, status)| {
         let is = |name| u8::from(haproxy_state(status.endpoint.availability) == name);

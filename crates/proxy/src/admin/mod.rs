@@ -1,5 +1,4 @@
 //! The admin pages: status, metrics and request traces.
 
-pub(crate) mod status;
 pub(crate) mod exposition;
-
+pub(crate) mod status;

@@ -1,14 +1,14 @@
 //! The admin pages: status overview and request traces.
 
-use crate::catalog::{Catalog, RegistryState};
 use crate::admin::exposition;
+use crate::catalog::{Catalog, RegistryState};
 use crate::upstream::service::InstanceStatus;
 use http::header::{self, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::body::{Bytes, Incoming};
 use std::fmt::Write;
-use synod_balance::Availability;
+use synod_proxy_balance::Availability;
 
 /// Path prefix for looking up a request trace by ID.
 const TRACES_PATH: &str = "/requests/";
@@ -25,10 +25,11 @@ pub(crate) fn handle(catalog: &Catalog, request: &Request<Incoming>) -> Response
     };
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
-    let kind = HeaderValue::from_static(match path.starts_with(TRACES_PATH) && status.is_success() {
-        true => "application/json",
-        false => "text/plain; version=0.0.4; charset=utf-8",
-    });
+    let kind =
+        HeaderValue::from_static(match path.starts_with(TRACES_PATH) && status.is_success() {
+            true => "application/json",
+            false => "text/plain; version=0.0.4; charset=utf-8",
+        });
     response.headers_mut().insert(header::CONTENT_TYPE, kind);
     response
 }

@@ -137,9 +137,11 @@ pub(crate) async fn handle(
         );
     }
     let datacenter = catalog.settings.datacenter();
-    if params.datacenter.as_ref().is_some_and(|params| !catalog.settings.is_own_datacenter(params)) {
+    if params.datacenter.as_ref().is_some_and(|params| !catalog.settings.is_own_datacenter(params))
+    {
         // Clients match on Consul's status and message prefix.
-        let why = format!("No path to datacenter: this is {datacenter}, and `--datacenter` renames it");
+        let why =
+            format!("No path to datacenter: this is {datacenter}, and `--datacenter` renames it");
         return text_response(StatusCode::INTERNAL_SERVER_ERROR, &why);
     }
     block_until_changed(catalog, &params).await;
@@ -148,11 +150,16 @@ pub(crate) async fn handle(
         |name: &str| percent_encoding::percent_decode_str(name).decode_utf8_lossy().into_owned();
     let instances = |name: &str| matching_instances(catalog, &decoded(name), &params);
     let body: Value = match route {
-        Route::Agent => json!({"Config": {"Datacenter": datacenter, "NodeName": AGENT, "Server": true}}),
+        Route::Agent => {
+            json!({"Config": {"Datacenter": datacenter, "NodeName": AGENT, "Server": true}})
+        }
         Route::Datacenters => json!([datacenter]),
         Route::Leader => json!(AGENT),
         _ if !catalog.is_loaded() => {
-            return text_response(StatusCode::SERVICE_UNAVAILABLE, "the services are not known yet");
+            return text_response(
+                StatusCode::SERVICE_UNAVAILABLE,
+                "the services are not known yet",
+            );
         }
         Route::Services if params.node_meta => json!({}),
         Route::Services => service_tags(catalog),
@@ -160,7 +167,9 @@ pub(crate) async fn handle(
         Route::Catalog(name) => {
             instances(name).iter().map(|l| catalog_entry(l, datacenter, index)).collect()
         }
-        Route::Health(name) => instances(name).iter().map(|l| health_entry(l, datacenter, index)).collect(),
+        Route::Health(name) => {
+            instances(name).iter().map(|l| health_entry(l, datacenter, index)).collect()
+        }
     };
     let mut response = Response::new(Full::new(Bytes::from(body.to_string())));
     let headers = response.headers_mut();
@@ -179,15 +188,24 @@ pub(crate) fn text_response(status: StatusCode, why: &str) -> Response<Full<Byte
 /// Implements blocking queries: waits for a table newer than the requested index, if any.
 async fn block_until_changed(catalog: &Catalog, params: &QueryParams) {
     let mut changes = catalog.subscribe();
-    let later = async { while catalog.index() <= params.index && changes.changed().await.is_ok() {} };
+    let later =
+        async { while catalog.index() <= params.index && changes.changed().await.is_ok() {} };
     // An index ahead of ours predates a restart, so respond immediately.
     if params.index != 0 && params.index <= catalog.index() {
-        let _ = tokio::time::timeout(params.block_until_changed.unwrap_or(DEFAULT_WAIT).min(WAIT_MAX), later).await;
+        let _ = tokio::time::timeout(
+            params.block_until_changed.unwrap_or(DEFAULT_WAIT).min(WAIT_MAX),
+            later,
+        )
+        .await;
     }
 }
 
 /// Returns the service's instances that match the query.
-fn matching_instances(catalog: &Catalog, service: &str, params: &QueryParams) -> Vec<ListedInstance> {
+fn matching_instances(
+    catalog: &Catalog,
+    service: &str,
+    params: &QueryParams,
+) -> Vec<ListedInstance> {
     let mut all = catalog.list_instances(service).unwrap_or_default();
     let is_tagged = |l: &ListedInstance| params.tags.iter().all(|tag| l.has_tag(tag));
     let passes = |l: &ListedInstance| l.routable && l.instance.record.warning().is_none();
@@ -304,7 +322,14 @@ mod tests {
         let params = QueryParams::parse("index=7&wait=5s&passing&tag=active&dc=x").expect("good");
         let block_until_changed = Some(Duration::from_secs(5));
         let (tags, datacenter) = (vec!["active".into()], Some("x".into()));
-        let wanted = QueryParams { index: 7, block_until_changed, passing: true, tags, datacenter, ..QueryParams::default() };
+        let wanted = QueryParams {
+            index: 7,
+            block_until_changed,
+            passing: true,
+            tags,
+            datacenter,
+            ..QueryParams::default()
+        };
         assert_eq!(params, wanted);
         assert!(QueryParams::parse("index=x").is_err() && QueryParams::parse("wait=x").is_err());
     }

@@ -1,5 +1,4 @@
 //! Consul's HTTP API for service discovery and registration.
 
-pub(crate) mod registration;
 pub(crate) mod discovery;
-
+pub(crate) mod registration;

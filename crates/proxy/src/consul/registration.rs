@@ -1,6 +1,6 @@
 //! Service registration through Consul's agent API.
 
-use crate::consul::discovery::{parse_go_duration, not_implemented, text_response};
+use crate::consul::discovery::{not_implemented, parse_go_duration, text_response};
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Bytes, Incoming};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coord::HealthReport;
+use synod_kv_coordination::HealthReport;
 
 /// Maximum size of a registration in bytes.
 const BODY_MAX: usize = 64 << 10;
@@ -156,9 +156,13 @@ pub(crate) async fn handle(
         Some((_, Err(why))) => return text_response(StatusCode::BAD_REQUEST, &why),
         None => return not_implemented(),
     };
-    let found = registrar.all().into_iter().find(|registration| registration.check_ids.contains(&check));
+    let found =
+        registrar.all().into_iter().find(|registration| registration.check_ids.contains(&check));
     let Some(registration) = found else {
-        return text_response(StatusCode::NOT_FOUND, &format!("no check has the id {check:?} here"));
+        return text_response(
+            StatusCode::NOT_FOUND,
+            &format!("no check has the id {check:?} here"),
+        );
     };
     match registrar.report(&registration, report).await {
         Ok(()) => empty_ok(),
@@ -176,7 +180,10 @@ fn report(status: &str, why: String) -> Result<HealthReport, String> {
     }
 }
 
-async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) -> Response<Full<Bytes>> {
+async fn register(
+    registrar: &Arc<dyn Registrar>,
+    registration: Registration,
+) -> Response<Full<Bytes>> {
     // Repeating an identical registration keeps the current status.
     let first = report(&registration.begins, "it has begun so".into()).ok();
     let first = first.filter(|first| first.healthy && !registrar.all().contains(&registration));
@@ -198,7 +205,8 @@ async fn register(registrar: &Arc<dyn Registrar>, registration: Registration) ->
 
 fn list_response(all: &[Registration]) -> Response<Full<Bytes>> {
     let registration = |registration: &Registration| {
-        let (host, port) = registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
+        let (host, port) =
+            registration.address.rsplit_once(':').unwrap_or((&registration.address, "0"));
         let entry = json!({
             "ID": registration.id, "Service": registration.service, "Tags": registration.tags, "Address": host,
             "Port": port.parse::<u16>().unwrap_or(0), "Meta": {"version": registration.version},
@@ -231,7 +239,8 @@ fn text(object: &Value, name: &str) -> Option<String> {
 
 fn duration_field(object: &Value, name: &str) -> Result<Option<Duration>, String> {
     let read = |text: String| {
-        parse_go_duration(&text).ok_or_else(|| format!("{name} {text:?} is no duration such as 10s"))
+        parse_go_duration(&text)
+            .ok_or_else(|| format!("{name} {text:?} is no duration such as 10s"))
     };
     text(object, name).map(read).transpose()
 }
@@ -275,9 +284,12 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
             1 => format!("service:{}", registration.id),
             _ => format!("service:{}:{}", registration.id, number + 1),
         };
-        registration.check_ids.push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(default));
+        registration
+            .check_ids
+            .push(text(check, "checkid").or_else(|| text(check, "id")).unwrap_or(default));
         registration.checks.push(parse_check(check)?);
-        registration.no_redirects |= field(check, "disableredirects").is_some_and(|json| json == true);
+        registration.no_redirects |=
+            field(check, "disableredirects").is_some_and(|json| json == true);
         if let Some(status) = text(check, "status") {
             report(&status, String::new())?;
             // Other check types run immediately and need no initial status.
@@ -285,9 +297,12 @@ fn parse_registration(json: &Value) -> Result<Registration, String> {
                 registration.begins = status;
             }
         }
-        let default = if field(check, "ttl").is_some() { TTL_POLL_INTERVAL } else { DEFAULT_INTERVAL };
-        registration.every = registration.every.min(duration_field(check, "interval")?.unwrap_or(default));
-        registration.gone_after = registration.gone_after.max(duration_field(check, "deregistercriticalserviceafter")?);
+        let default =
+            if field(check, "ttl").is_some() { TTL_POLL_INTERVAL } else { DEFAULT_INTERVAL };
+        registration.every =
+            registration.every.min(duration_field(check, "interval")?.unwrap_or(default));
+        registration.gone_after =
+            registration.gone_after.max(duration_field(check, "deregistercriticalserviceafter")?);
     }
     Ok(registration)
 }

@@ -1,6 +1,5 @@
 //! Service discovery by DNS.
 
-pub(crate) mod server;
-pub(crate) mod responder;
 pub(crate) mod host_cache;
-
+pub(crate) mod responder;
+pub(crate) mod server;

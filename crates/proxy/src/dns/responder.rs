@@ -62,7 +62,11 @@ enum Lookup {
 }
 
 /// Answers a DNS message, or returns `None` if it is not a query.
-pub(crate) fn answer_query(catalog: &Catalog, query: &[u8], context: QueryContext) -> Option<Vec<u8>> {
+pub(crate) fn answer_query(
+    catalog: &Catalog,
+    query: &[u8],
+    context: QueryContext,
+) -> Option<Vec<u8>> {
     let transport = context.transport;
     let query = Message::from_vec(query).ok()?;
     if query.metadata.message_type != MessageType::Query {
@@ -128,7 +132,8 @@ fn look_up(catalog: &Catalog, name: &Name, here: IpAddr) -> Lookup {
             if service.starts_with('_') && tag.starts_with('_') =>
         {
             let tag = Some(&tag[1..]).filter(|tag| *tag != "tcp");
-            routable_instances(catalog, &service[1..], tag).map_or(Lookup::NxDomain, Lookup::SrvOnly)
+            routable_instances(catalog, &service[1..], tag)
+                .map_or(Lookup::NxDomain, Lookup::SrvOnly)
         }
         [tag @ .., service, SERVICE] => {
             // A service name may itself contain dots.
@@ -141,7 +146,11 @@ fn look_up(catalog: &Catalog, name: &Name, here: IpAddr) -> Lookup {
 }
 
 /// Returns the instances that should receive traffic, or `None` if the service or tag is unknown.
-fn routable_instances(catalog: &Catalog, service: &str, tag: Option<&str>) -> Option<Vec<ListedInstance>> {
+fn routable_instances(
+    catalog: &Catalog,
+    service: &str,
+    tag: Option<&str>,
+) -> Option<Vec<ListedInstance>> {
     let mut all = catalog.list_instances(service)?;
     if let Some(tag) = tag {
         all.retain(|listed| listed.has_tag(tag));
@@ -205,7 +214,9 @@ fn add_records(
             let record = |server| Record::from_rdata(name.clone(), TTL, RData::NS(NS(server)));
             response.answers.extend(name_server(domain).map(record));
         }
-        Lookup::Address(ip) => response.answers = address_record(name, ip, kind).into_iter().collect(),
+        Lookup::Address(ip) => {
+            response.answers = address_record(name, ip, kind).into_iter().collect()
+        }
         Lookup::NoRecords | Lookup::Zone | Lookup::SrvOnly(_) => {}
         Lookup::NxDomain => response.metadata.response_code = ResponseCode::NXDomain,
         Lookup::OutsideZone => {
@@ -226,14 +237,20 @@ fn add_records(
 
 /// Shuffles the instances for one query.
 fn shuffled(mut all: Vec<ListedInstance>, seed: u64) -> Vec<ListedInstance> {
-    let place =
-        |l: &ListedInstance| synod_base::hash64(&[&seed.to_le_bytes(), l.instance.instance.as_bytes()]);
+    let place = |l: &ListedInstance| {
+        synod_base::hash64(&[&seed.to_le_bytes(), l.instance.instance.as_bytes()])
+    };
     all.sort_by_cached_key(place);
     all.truncate(INSTANCES_MAX);
     all
 }
 
-fn address_records(name: &Name, kind: RecordType, all: &[ListedInstance], catalog: &Catalog) -> Vec<Record> {
+fn address_records(
+    name: &Name,
+    kind: RecordType,
+    all: &[ListedInstance],
+    catalog: &Catalog,
+) -> Vec<Record> {
     // Two instances may share an address.
     let mut seen = BTreeSet::new();
     let ips = all.iter().flat_map(|listed| match listed.host.parse() {
@@ -243,7 +260,10 @@ fn address_records(name: &Name, kind: RecordType, all: &[ListedInstance], catalo
     let ips = ips.filter(|ip: &IpAddr| seen.insert(*ip));
     let records = ips.filter_map(|ip| address_record(name, ip, kind)).collect();
     // Use a CNAME only if there is no address of either family: musl would follow it and fail.
-    match all.first().filter(|_| seen.is_empty()).and_then(|l| target_name(l, &catalog.settings.domain))
+    match all
+        .first()
+        .filter(|_| seen.is_empty())
+        .and_then(|l| target_name(l, &catalog.settings.domain))
     {
         Some(target) => vec![Record::from_rdata(name.clone(), TTL, RData::CNAME(CNAME(target)))],
         None => records,
@@ -300,21 +320,35 @@ mod tests {
     use super::*;
     use crate::settings::Settings;
     use hickory_proto::op::Query;
-    use synod_coord::InstanceRecord;
+    use synod_kv_coordination::InstanceRecord;
 
-    fn instance(service: &str, name: &str, address: &str, active: bool) -> synod_coord::Instance {
+    fn instance(
+        service: &str,
+        name: &str,
+        address: &str,
+        active: bool,
+    ) -> synod_kv_coordination::Instance {
         let record = InstanceRecord {
             address: address.into(),
-            mode: synod_coord::ServiceMode::ActiveActive,
+            mode: synod_kv_coordination::ServiceMode::ActiveActive,
             healthy: Some(active),
             active,
             ..InstanceRecord::default()
         };
         let (service, instance) = (service.to_owned(), name.to_owned());
-        synod_coord::Instance { service, instance, session: 1, record, ..Default::default() }
+        synod_kv_coordination::Instance {
+            service,
+            instance,
+            session: 1,
+            record,
+            ..Default::default()
+        }
     }
 
-    fn tagged(mut instance: synod_coord::Instance, tag: &str) -> synod_coord::Instance {
+    fn tagged(
+        mut instance: synod_kv_coordination::Instance,
+        tag: &str,
+    ) -> synod_kv_coordination::Instance {
         instance.record.tags.push(tag.into());
         instance
     }
@@ -323,7 +357,13 @@ mod tests {
         QueryContext { transport, local_address: Ipv4Addr::new(10, 0, 0, 53).into(), seed }
     }
 
-    fn ask(catalog: &Catalog, name: &str, kind: RecordType, transport: Transport, seed: u64) -> Message {
+    fn ask(
+        catalog: &Catalog,
+        name: &str,
+        kind: RecordType,
+        transport: Transport,
+        seed: u64,
+    ) -> Message {
         let mut question = Message::query();
         question.add_query(Query::query(Name::from_ascii(name).expect("a name"), kind));
         let question = question.to_vec().expect("a question");
@@ -394,7 +434,8 @@ mod tests {
         let all = ["10.0.0.1:80", "b.example:80"].map(|at| instance("web", at, at, true));
         catalog.set(all.into());
         for seed in 0..8 {
-            let response = ask(&catalog, "web.service.synod.", RecordType::AAAA, Transport::Udp, seed);
+            let response =
+                ask(&catalog, "web.service.synod.", RecordType::AAAA, Transport::Udp, seed);
             assert_eq!(
                 (response.metadata.response_code, response.answers),
                 (ResponseCode::NoError, vec![])
@@ -406,7 +447,8 @@ mod tests {
             edns.set_dnssec_ok(wanted);
             question.set_edns(edns);
             let question = question.to_vec().expect("a question");
-            let response = answer_query(&catalog, &question, came(Transport::Udp, 1)).expect("an answer");
+            let response =
+                answer_query(&catalog, &question, came(Transport::Udp, 1)).expect("an answer");
             let response = Message::from_vec(&response).expect("a message");
             assert_eq!(response.edns.map(|edns| edns.flags().dnssec_ok), Some(wanted));
         }
@@ -418,7 +460,8 @@ mod tests {
         let many =
             (0..200).map(|n| instance("web", &format!("i{n}"), &format!("10.0.1.{n}:80"), true));
         catalog.set(many.collect());
-        let get = |transport, seed| ask(&catalog, "web.service.synod.", RecordType::A, transport, seed);
+        let get =
+            |transport, seed| ask(&catalog, "web.service.synod.", RecordType::A, transport, seed);
         let (some, all) = (get(Transport::Udp, 1), get(Transport::Tcp, 1));
         assert!(some.metadata.truncation && some.answers.len() > 20, "{}", some.answers.len());
         assert!(!all.metadata.truncation && all.answers.len() == 200);

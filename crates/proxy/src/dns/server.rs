@@ -1,8 +1,8 @@
 //! The DNS server's UDP and TCP listeners.
 
 use crate::catalog::Catalog;
-use crate::listen::{accept, bind};
 use crate::dns::responder::{QueryContext, Transport, answer_query};
+use crate::listen::{accept, bind};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -43,8 +43,11 @@ impl DnsServer {
                     tokio::time::sleep(RETRY_DELAY).await;
                     continue;
                 };
-                let context =
-                    QueryContext { transport: Transport::Udp, local_address: address.ip(), seed: own.fetch_add(1, Relaxed) };
+                let context = QueryContext {
+                    transport: Transport::Udp,
+                    local_address: address.ip(),
+                    seed: own.fetch_add(1, Relaxed),
+                };
                 if let Some(response) = answer_query(&services, &query[..count], context) {
                     services.frontend.dns_queries.inc();
                     let _ = socket.send_to(&response, from).await;
@@ -81,7 +84,11 @@ async fn serve(mut stream: TcpStream, catalog: &Catalog, seeds: &AtomicU64) -> i
             Ok::<_, io::Error>(query)
         };
         let query = tokio::time::timeout(IDLE_TIMEOUT, question).await??;
-        let context = QueryContext { transport: Transport::Tcp, local_address, seed: seeds.fetch_add(1, Relaxed) };
+        let context = QueryContext {
+            transport: Transport::Tcp,
+            local_address,
+            seed: seeds.fetch_add(1, Relaxed),
+        };
         let Some(response) = answer_query(catalog, &query, context) else { return Ok(()) };
         catalog.frontend.dns_queries.inc();
         let length = u16::try_from(response.len()).map_err(io::Error::other)?;

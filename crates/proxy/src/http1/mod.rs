@@ -4,11 +4,11 @@
 //! **Why not hyper**: with it, a request cost twice as much as in HAProxy. Its server also cannot
 //! forward the 1xx responses by which an instance accepts an upload.
 
-mod roundtrip;
 mod reader;
-mod writer;
+mod roundtrip;
 pub(crate) mod server;
+mod writer;
 
-pub use roundtrip::reserialize;
 pub(crate) use reader::{HEAD_MAX, MessageReader, ParseError};
+pub use roundtrip::reserialize;
 pub(crate) use writer::MessageWriter;

@@ -247,7 +247,8 @@ impl MessageReader {
             let method = Method::from_bytes(head.method.unwrap_or_default().as_bytes());
             let method = method.map_err(|_| httparse::Error::Token)?;
             let (target, authority) = parse_target(&method, head.path.unwrap_or_default())?;
-            let (fields, version) = (Fields::from_parsed(head.headers, bytes), version(head.version));
+            let (fields, version) =
+                (Fields::from_parsed(head.headers, bytes), version(head.version));
             let left = framing(&fields)?.unwrap_or_default();
             let request = Request { method, target, authority, version, fields, length: None };
             Ok(Some((bytes, (request, left))))
@@ -270,13 +271,15 @@ impl MessageReader {
             let Status::Complete(bytes) = parsed else { return Ok(None) };
             let status = StatusCode::from_u16(head.code.unwrap_or_default());
             let status = status.map_err(|_| httparse::Error::Status)?;
-            let (fields, version) = (Fields::from_parsed(head.headers, bytes), version(head.version));
+            let (fields, version) =
+                (Fields::from_parsed(head.headers, bytes), version(head.version));
             let mut response = Response { status, fields };
             let left = match response.is_bodyless(to_head) {
                 true => BodyState::Done,
                 false => framing(&response.fields)?.unwrap_or(BodyState::UntilClosed),
             };
-            let keep_alive = left != BodyState::UntilClosed && is_keep_alive(&response.fields, version);
+            let keep_alive =
+                left != BodyState::UntilClosed && is_keep_alive(&response.fields, version);
             if response.fields.has(Name::TransferEncoding) {
                 response.fields.remove(Name::ContentLength);
             }
@@ -319,11 +322,13 @@ impl MessageReader {
                     };
                     let size = chunk_size(&line[..end]).ok_or(Invalid("a chunk has no size"))?;
                     self.buffer.advance(end + 1);
-                    self.state = if size == 0 { BodyState::Trailers } else { BodyState::Chunk(size) };
+                    self.state =
+                        if size == 0 { BodyState::Trailers } else { BodyState::Chunk(size) };
                 }
                 BodyState::Chunk(left) => {
                     let (frame, left) = self.take_data(left);
-                    self.state = if left == 0 { BodyState::ChunkEnd } else { BodyState::Chunk(left) };
+                    self.state =
+                        if left == 0 { BodyState::ChunkEnd } else { BodyState::Chunk(left) };
                     return Ok(Some(frame));
                 }
                 BodyState::ChunkEnd => match self.buffer[..] {
@@ -344,7 +349,9 @@ impl MessageReader {
             let mut room = [httparse::EMPTY_HEADER; FIELDS_MAX];
             Ok(match httparse::parse_headers(buffer, &mut room)? {
                 Status::Complete((bytes, [])) => Some((bytes, None)),
-                Status::Complete((bytes, all)) => Some((bytes, Some(Fields::from_parsed(all, bytes)))),
+                Status::Complete((bytes, all)) => {
+                    Some((bytes, Some(Fields::from_parsed(all, bytes))))
+                }
                 Status::Partial => None,
             })
         })?;

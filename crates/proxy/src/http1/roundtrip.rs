@@ -10,7 +10,8 @@ const FRAMING: NameSet = NameSet::of(&[Name::ContentLength, Name::TransferEncodi
 /// Re-serializes the complete requests or responses at the start of `bytes`, fed in pieces of size
 /// `piece` and followed by EOF. Each body is written as one frame.
 pub fn reserialize(bytes: &[u8], chunk: usize, are_responses: bool) -> Vec<u8> {
-    let mut source = Source { reader: MessageReader::default(), chunks: bytes.chunks(chunk.max(1)) };
+    let mut source =
+        Source { reader: MessageReader::default(), chunks: bytes.chunks(chunk.max(1)) };
     let mut written = Vec::new();
     while let Ok(mut message) = source.message(are_responses) {
         let cx = &mut Context::from_waker(Waker::noop());

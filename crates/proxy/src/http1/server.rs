@@ -8,15 +8,15 @@
 //!   discard the response.
 
 use super::{HEAD_MAX, MessageReader, MessageWriter, ParseError};
-use crate::body::{ResponseBody, DRAIN_READ_TIMEOUT, DRAIN_TIMEOUT, RequestBody};
-use crate::downstream::{RequestGuard, ClientConnection, ClientStream};
+use crate::body::{DRAIN_READ_TIMEOUT, DRAIN_TIMEOUT, RequestBody, ResponseBody};
 use crate::catalog::Catalog;
-use crate::exchange::{exchange, error_response};
+use crate::downstream::{ClientConnection, ClientStream, RequestGuard};
+use crate::error::ProxyError;
+use crate::exchange::{error_response, exchange};
 use crate::fields::Name;
 use crate::message::{Request, Response};
-use crate::error::ProxyError;
-use crate::upstream::service::SLOW_RESPONSE;
 use crate::tunnel::UpgradedConnection;
+use crate::upstream::service::SLOW_RESPONSE;
 use bytes::Bytes;
 use http::{Method, StatusCode, Version};
 use http_body::{Body, Frame};
@@ -176,7 +176,11 @@ impl Connection {
     pub fn send_interim(&self, response: &Response) {
         let wire = &mut *self.wire();
         let is_continue = response.status == StatusCode::CONTINUE;
-        if if is_continue { std::mem::take(&mut wire.expects_continue) } else { wire.writer.has_room() } {
+        if if is_continue {
+            std::mem::take(&mut wire.expects_continue)
+        } else {
+            wire.writer.has_room()
+        } {
             wire.writer.response(response, None, false);
         }
     }
@@ -191,12 +195,17 @@ impl Connection {
                 Ok(Some(request)) => request,
                 Ok(None) => return Ok(None),
                 Err(why) => {
-                    let (response, body) = error_response(catalog, &ProxyError::unreadable(why), false);
+                    let (response, body) =
+                        error_response(catalog, &ProxyError::unreadable(why), false);
                     catalog.frontend.responses.add(response.status);
-                    return self.send(response, body, ResponseOptions::default()).await.map(|_| None);
+                    return self
+                        .send(response, body, ResponseOptions::default())
+                        .await
+                        .map(|_| None);
                 }
             };
-            let (mut busy, options) = (RequestGuard::new(client), ResponseOptions::of(&request, keep_alive));
+            let (mut busy, options) =
+                (RequestGuard::new(client), ResponseOptions::of(&request, keep_alive));
             let (response, body) = self.exchange(catalog, client, request).await?;
             busy.mark_answered();
             if let ResponseBody::Upgraded(switched) = body {
@@ -232,7 +241,10 @@ impl Connection {
             if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
                 return Poll::Ready(Ok(answer));
             }
-            if continue_timer.take_if(|continue_timer| continue_timer.as_mut().poll(cx).is_ready()).is_some() {
+            if continue_timer
+                .take_if(|continue_timer| continue_timer.as_mut().poll(cx).is_ready())
+                .is_some()
+            {
                 self.send_interim(&Response::new(StatusCode::CONTINUE));
             }
             let wire = &mut *self.wire();
@@ -245,7 +257,12 @@ impl Connection {
 
     /// Writes a response head. Returns whether a body follows and whether to keep the connection
     /// alive.
-    fn write_head(&self, mut response: Response, length: Option<u64>, options: ResponseOptions) -> (bool, bool) {
+    fn write_head(
+        &self,
+        mut response: Response,
+        length: Option<u64>,
+        options: ResponseOptions,
+    ) -> (bool, bool) {
         let wire = &mut *self.wire();
         let is_bodyless = response.is_bodyless(options.is_head);
         let fields = &mut response.fields;
@@ -269,13 +286,23 @@ impl Connection {
             fields.remove(Name::ContentLength);
         }
         let chunked = !is_bodyless && length.is_none() && !options.is_http10;
-        wire.writer.response(&response, length.filter(|length| !is_bodyless || *length > 0), chunked);
+        wire.writer.response(
+            &response,
+            length.filter(|length| !is_bodyless || *length > 0),
+            chunked,
+        );
         (!is_bodyless, keep_alive)
     }
 
     /// Sends a response and returns whether to keep the connection alive.
-    async fn send(&self, response: Response, body: ResponseBody, options: ResponseOptions) -> io::Result<bool> {
-        let (has_body, mut keep_alive) = self.write_head(response, body.size_hint().exact(), options);
+    async fn send(
+        &self,
+        response: Response,
+        body: ResponseBody,
+        options: ResponseOptions,
+    ) -> io::Result<bool> {
+        let (has_body, mut keep_alive) =
+            self.write_head(response, body.size_hint().exact(), options);
         let mut body = Some(body).filter(|body| has_body && !body.is_end_stream());
         poll_fn(|cx| {
             loop {

@@ -16,8 +16,9 @@ use tokio::io::AsyncWrite;
 const COALESCE_BYTES_MAX: usize = 16 << 10;
 const COPY_BYTES_MAX: usize = 4 << 10;
 /// Fields removed from trailers, because a server might mistake them for validated headers.
-const FORBIDDEN_TRAILERS: NameSet =
-    NameSet::of(&[Name::ContentLength, Name::Host, Name::Expect]).union(HOP_BY_HOP).union(FORWARDING_HEADERS);
+const FORBIDDEN_TRAILERS: NameSet = NameSet::of(&[Name::ContentLength, Name::Host, Name::Expect])
+    .union(HOP_BY_HOP)
+    .union(FORWARDING_HEADERS);
 
 /// A connection's write buffer. The three parts are sent in order.
 #[derive(Default)]

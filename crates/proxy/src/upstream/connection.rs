@@ -1,12 +1,12 @@
 //! An HTTP/1.1 connection to an instance. It carries one request at a time and is driven by the
 //! requesting task.
 
-use crate::upstream::tcp_info::bytes_acked;
-use crate::body::{UnsentBody, RequestBody};
+use crate::body::{RequestBody, UnsentBody};
 use crate::headers;
 use crate::http1::server::Connection;
 use crate::http1::{MessageReader, MessageWriter};
 use crate::message::{Request, Response};
+use crate::upstream::tcp_info::bytes_acked;
 use bytes::Bytes;
 use http::Method;
 use http_body::{Body, Frame};
@@ -89,7 +89,8 @@ impl RequestState {
 
     fn buffer_for_replay(&mut self, frame: &Frame<Bytes>) {
         self.last_progress = Instant::now();
-        self.remaining = self.remaining.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
+        self.remaining =
+            self.remaining.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
         self.replay = self.replay.take().and_then(|(mut replay, bytes)| {
             let data = frame.data_ref()?;
             let bytes = bytes + data.len();
@@ -105,7 +106,15 @@ impl Http1Connection {
     pub fn new(stream: TcpStream) -> Box<Http1Connection> {
         let (reader, writer) = Default::default();
         let (timer, current) = (Box::pin(sleep(Duration::ZERO)), RequestState::new(0));
-        Box::new(Http1Connection { stream, reader, writer, sent: 0, was_reset: false, timer, current })
+        Box::new(Http1Connection {
+            stream,
+            reader,
+            writer,
+            sent: 0,
+            was_reset: false,
+            timer,
+            current,
+        })
     }
 
     /// Returns whether the instance has neither closed the connection nor sent unsolicited data.
@@ -161,7 +170,9 @@ impl Http1Connection {
         let before = self.current.sent_before;
         let was_not_taken = || {
             let is_silent = !self.was_reset && self.reader.buffered().is_empty();
-            before > 0 && is_silent && bytes_acked(&self.stream).is_some_and(|acked| acked <= before)
+            before > 0
+                && is_silent
+                && bytes_acked(&self.stream).is_some_and(|acked| acked <= before)
         };
         let is_unread = self.sent == before || was_not_taken();
         let (replay, _) = self.current.replay.take().filter(|_| is_unread)?;
@@ -279,7 +290,11 @@ mod tests {
         Request { method, target, authority: None, version, fields, length }
     }
 
-    async fn ask(connection: &mut Http1Connection, request: &Request, body: RequestBody) -> Result<Response> {
+    async fn ask(
+        connection: &mut Http1Connection,
+        request: &Request,
+        body: RequestBody,
+    ) -> Result<Response> {
         connection.send_request(request, body);
         connection.read_response(Duration::from_secs(60), None).await.expect("it is in time")
     }
@@ -381,13 +396,19 @@ mod tests {
             }
             Ok::<_, Error>(())
         });
-        let mut connection = Http1Connection::new(TcpStream::connect(address).await.expect("it listens"));
-        ask(&mut connection, &request(Method::POST, 0), RequestBody::Empty).await.expect("an answer");
+        let mut connection =
+            Http1Connection::new(TcpStream::connect(address).await.expect("it listens"));
+        ask(&mut connection, &request(Method::POST, 0), RequestBody::Empty)
+            .await
+            .expect("an answer");
         assert!(connection.is_reusable());
         if !reads {
             server.await.expect("no panic").expect("closed");
         }
-        let body = RequestBody::Replay([Bytes::from_static(b"hello")].into(), Box::new(RequestBody::Empty));
+        let body = RequestBody::Replay(
+            [Bytes::from_static(b"hello")].into(),
+            Box::new(RequestBody::Empty),
+        );
         match ask(&mut connection, &request(Method::POST, 5), body).await {
             Ok(_) => (Ok(()), None),
             Err(why) => {

@@ -1,20 +1,20 @@
 //! Picks an instance for a request and retries on others.
 
-use crate::trace::Attempt;
-use crate::body::{UpstreamBody, RequestBody};
+use crate::body::{RequestBody, UpstreamBody};
 use crate::catalog::Catalog;
+use crate::error::{AttemptFailure, FailureKind, ProxyError};
 use crate::fields::Name;
 use crate::http1::server::Connection;
 use crate::message::{Request, Response};
+use crate::trace::Attempt;
 use crate::upstream::connection::Http1Connection;
-use crate::error::{AttemptFailure, FailureKind, ProxyError};
-use crate::upstream::service::{SLOW_RESPONSE, PickedInstance, Service, micros};
+use crate::upstream::service::{PickedInstance, SLOW_RESPONSE, Service, micros};
 use crate::{headers, http2};
 use http::StatusCode;
 use std::io;
 use std::sync::Arc;
 use std::time::Instant;
-use synod_balance::{EndpointId, Outcome, PickError};
+use synod_proxy_balance::{EndpointId, Outcome, PickError};
 use tokio::net::TcpStream;
 use tokio::time::timeout_at;
 
@@ -55,14 +55,23 @@ impl<'a> Dispatcher<'a> {
         key: u64,
         attempts: &'a mut Vec<Attempt>,
     ) -> Dispatcher<'a> {
-        Dispatcher { catalog, service, key, tried: Vec::new(), failures: 0, last_failure: None, attempts }
+        Dispatcher {
+            catalog,
+            service,
+            key,
+            tried: Vec::new(),
+            failures: 0,
+            last_failure: None,
+            attempts,
+        }
     }
 
     /// Opens a raw TCP connection. Nothing has been sent, so every failure is retryable.
     pub async fn connect(&mut self) -> Result<(TcpStream, PickedInstance), ProxyError> {
         loop {
             let (pick, started) = (self.pick_instance().await?, Instant::now());
-            let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await {
+            let failure = match pick.target().connect(self.catalog.settings.timeouts.connect).await
+            {
                 Ok(stream) => {
                     pick.record_outcome(Outcome::Answered(micros(started)));
                     return Ok((stream, pick));
@@ -169,10 +178,14 @@ impl<'a> Dispatcher<'a> {
             if timeout_at(*until, changes.changed()).await.is_err() {
                 return Err(match (&self.last_failure, refusal) {
                     (Some(failure), _) => self.give_up(failure),
-                    (None, PickError::Full(limit)) => ProxyError::overloaded(&self.service.name, limit),
-                    (None, _) => {
-                        ProxyError::no_instance_available(&self.service.name, &self.service.unavailable_reasons(), wait)
+                    (None, PickError::Full(limit)) => {
+                        ProxyError::overloaded(&self.service.name, limit)
                     }
+                    (None, _) => ProxyError::no_instance_available(
+                        &self.service.name,
+                        &self.service.unavailable_reasons(),
+                        wait,
+                    ),
                 });
             }
             // The table changed, so failed instances may have recovered.
@@ -193,20 +206,27 @@ impl<'a> Dispatcher<'a> {
             let was_pooled = pooled.is_some();
             let mut connection = match pooled.take() {
                 Some(connection) => connection,
-                None => match Box::pin(target.connect(self.catalog.settings.timeouts.connect)).await {
-                    Ok(stream) => Http1Connection::new(stream),
-                    Err(failure) => return AttemptResult::NotDelivered(body, failure),
-                },
+                None => {
+                    match Box::pin(target.connect(self.catalog.settings.timeouts.connect)).await {
+                        Ok(stream) => Http1Connection::new(stream),
+                        Err(failure) => return AttemptResult::NotDelivered(body, failure),
+                    }
+                }
             };
             connection.send_request(request, body);
             // Most responses arrive by then, which avoids subscribing to table changes.
             let soon = self.catalog.settings.timeouts.first_byte.min(SLOW_RESPONSE);
             let result = match connection.read_response(soon, interim_to).await {
                 Some(result) => Ok(result),
-                None => Box::pin(self.await_slow_response(pick, &mut connection, retryable, interim_to)).await,
+                None => {
+                    Box::pin(self.await_slow_response(pick, &mut connection, retryable, interim_to))
+                        .await
+                }
             };
             let why = match result {
-                Ok(Ok(response)) => return AttemptResult::Answered(response, UpstreamBody::Http1(connection)),
+                Ok(Ok(response)) => {
+                    return AttemptResult::Answered(response, UpstreamBody::Http1(connection));
+                }
                 Ok(Err(why)) if connection.has_lost_client() => {
                     return AttemptResult::ClientFault(why.to_string());
                 }
@@ -250,7 +270,12 @@ impl<'a> Dispatcher<'a> {
 
     /// Forwards a gRPC call without a timeout: calls may run for hours and carry their own
     /// deadline.
-    async fn send_grpc(&self, pick: &PickedInstance, request: &Request, body: RequestBody) -> AttemptResult {
+    async fn send_grpc(
+        &self,
+        pick: &PickedInstance,
+        request: &Request,
+        body: RequestBody,
+    ) -> AttemptResult {
         let uri = match http2::uri(request) {
             Ok(uri) => uri,
             Err(e) => return AttemptResult::ClientFault(format!("its host: {e}")),

@@ -1,8 +1,7 @@
 //! The instance side: selection, retries and connection pools.
 
+pub(crate) mod connection;
+pub(crate) mod dispatch;
 pub(crate) mod pool;
 pub(crate) mod service;
-pub(crate) mod dispatch;
-pub(crate) mod connection;
 pub(crate) mod tcp_info;
-

@@ -1,10 +1,10 @@
 //! The connection pool for one instance.
 
 use crate::body::RequestBody;
-use crate::metrics::ServerCounters;
-use crate::upstream::connection::Http1Connection;
 use crate::error::{AttemptFailure, FailureKind};
+use crate::metrics::ServerCounters;
 use crate::settings::{Clock, to_millis};
+use crate::upstream::connection::Http1Connection;
 use http::{Request, Response};
 use hyper::body::Incoming;
 use hyper::client::conn::{TrySendError, http2};
@@ -67,7 +67,10 @@ impl SharedConnection {
 type SendError = TrySendError<Request<RequestBody>>;
 
 impl GrpcCall {
-    pub async fn send(&mut self, message: Request<RequestBody>) -> Result<Response<Incoming>, SendError> {
+    pub async fn send(
+        &mut self,
+        message: Request<RequestBody>,
+    ) -> Result<Response<Incoming>, SendError> {
         self.0.try_send_request(message).await
     }
 }
@@ -168,7 +171,9 @@ impl InstancePool {
             Ok(Ok(stream)) => stream,
             Ok(Err(e)) => return Err(self.unreachable(&e.to_string())),
             Err(_) => {
-                return Err(self.unreachable(&format!("no answer within {} ms", to_millis(timeout))));
+                return Err(
+                    self.unreachable(&format!("no answer within {} ms", to_millis(timeout)))
+                );
             }
         };
         let _ = stream.set_nodelay(true);
@@ -181,7 +186,8 @@ impl InstancePool {
             return Err(self.unreachable("others try, too, and have not managed it yet"));
         };
         calls.retain(|shared| !shared.sender.is_closed());
-        let room = |shared: &&SharedConnection| shared.open_calls() < shared.max_calls.load(Relaxed);
+        let room =
+            |shared: &&SharedConnection| shared.open_calls() < shared.max_calls.load(Relaxed);
         if let Some(shared) = calls.iter().find(room) {
             return Ok(shared.new_call());
         }

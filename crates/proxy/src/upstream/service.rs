@@ -1,19 +1,20 @@
 //! A service's balancer and the connection pools of its instances.
 
-use crate::metrics::{BOUNDS_US, ServiceCounters};
 use crate::error::{AttemptFailure, FailureKind};
+use crate::metrics::{BOUNDS_US, ServiceCounters};
 use crate::settings::Clock;
-use crate::upstream::pool::{InstancePool, host_port};
 use crate::traffic::{Traffic, round_latency};
+use crate::upstream::pool::{InstancePool, host_port};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use synod_balance::{
-    Balancer, Endpoint, EndpointId, BalancerEvent, Member, BalancerOptions, Outcome, PickError, PickRequest, RegistryStatus,
-};
 use synod_base::Tick;
-use synod_coord::{Instance, ServiceMode};
+use synod_kv_coordination::{Instance, ServiceMode};
 use synod_metrics::Histogram;
+use synod_proxy_balance::{
+    Balancer, BalancerEvent, BalancerOptions, Endpoint, EndpointId, Member, Outcome, PickError,
+    PickRequest, RegistryStatus,
+};
 use tokio::sync::watch;
 
 /// Balancer events kept for the status page.
@@ -112,7 +113,8 @@ impl Service {
             state.balancer.set_members(members, exclusive, now);
             let mut before = std::mem::take(&mut state.targets);
             let targets = state.balancer.endpoints(now).map(|e| {
-                let new = || Arc::new(InstancePool::new(&e.member.name, &e.member.address, self.clock));
+                let new =
+                    || Arc::new(InstancePool::new(&e.member.name, &e.member.address, self.clock));
                 let target = before.remove(&e.id).unwrap_or_else(new);
                 target.set_draining(e.member.weight == 0);
                 let name = &e.member.name;
@@ -132,7 +134,11 @@ impl Service {
     }
 
     /// Picks an instance for a request.
-    pub fn pick(self: &Arc<Service>, key: u64, tried: &[EndpointId]) -> Result<PickedInstance, PickError> {
+    pub fn pick(
+        self: &Arc<Service>,
+        key: u64,
+        tried: &[EndpointId],
+    ) -> Result<PickedInstance, PickError> {
         let now = self.clock.now();
         let (id, target) = self.update(|state| {
             let id = state.balancer.pick(now, PickRequest { key, tried })?;
@@ -153,7 +159,9 @@ impl Service {
     pub fn instances(&self) -> Vec<(Instance, bool)> {
         let state = self.lock();
         let token = state.instances.iter().map(|i| i.record.token).max().unwrap_or(0);
-        let offered = |i: &Instance| registry_status(i, token) == RegistryStatus::Active && i.record.weight != Some(0);
+        let offered = |i: &Instance| {
+            registry_status(i, token) == RegistryStatus::Active && i.record.weight != Some(0)
+        };
         state.instances.iter().map(|i| (i.clone(), offered(i))).collect()
     }
 
@@ -230,7 +238,9 @@ fn registry_status(i: &Instance, newest: i64) -> RegistryStatus {
     let silent = i.silent.is_some();
     match i.record.mode {
         _ if host_port(&i.record.address).is_err() => RegistryStatus::Out,
-        ServiceMode::ActivePassive if i.is_active() && i.record.token == newest => RegistryStatus::Active,
+        ServiceMode::ActivePassive if i.is_active() && i.record.token == newest => {
+            RegistryStatus::Active
+        }
         ServiceMode::ActivePassive => RegistryStatus::Out,
         ServiceMode::ActiveActive if i.is_active() => RegistryStatus::Active,
         ServiceMode::ActiveActive if i.record.active && silent => RegistryStatus::Silent,
@@ -322,7 +332,9 @@ impl PickedInstance {
     pub fn record_failure(&self, failure: &AttemptFailure, started: Instant) {
         match failure.kind {
             FailureKind::NotConnected => self.target.counters.connection_errors.inc(),
-            FailureKind::Broken | FailureKind::TimedOut => self.target.counters.response_errors.inc(),
+            FailureKind::Broken | FailureKind::TimedOut => {
+                self.target.counters.response_errors.inc()
+            }
         }
         self.record_outcome(Outcome::Failed(micros(started)));
     }
@@ -387,11 +399,24 @@ mod tests {
         let (one, all) = (ServiceMode::ActivePassive, ServiceMode::ActiveActive);
         assert_eq!(registry_status(&instance(one, true, 7, true, None), 7), RegistryStatus::Active);
         // Silence does not prove failure, and there is no other active instance.
-        assert_eq!(registry_status(&instance(one, true, 7, true, Some("late")), 7), RegistryStatus::Active);
-        assert_eq!(registry_status(&instance(one, true, 7, true, None), 9), RegistryStatus::Out, "another is later");
+        assert_eq!(
+            registry_status(&instance(one, true, 7, true, Some("late")), 7),
+            RegistryStatus::Active
+        );
+        assert_eq!(
+            registry_status(&instance(one, true, 7, true, None), 9),
+            RegistryStatus::Out,
+            "another is later"
+        );
         assert_eq!(registry_status(&instance(one, true, 7, false, None), 7), RegistryStatus::Out);
-        assert_eq!(registry_status(&instance(all, true, 0, false, None), 0), RegistryStatus::Active);
-        assert_eq!(registry_status(&instance(all, true, 0, false, Some("late")), 0), RegistryStatus::Silent);
+        assert_eq!(
+            registry_status(&instance(all, true, 0, false, None), 0),
+            RegistryStatus::Active
+        );
+        assert_eq!(
+            registry_status(&instance(all, true, 0, false, Some("late")), 0),
+            RegistryStatus::Silent
+        );
         assert_eq!(registry_status(&instance(all, false, 0, false, None), 0), RegistryStatus::Out);
         let mut nowhere = instance(all, true, 0, false, None);
         nowhere.record.address = "x".into();

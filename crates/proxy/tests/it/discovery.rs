@@ -3,9 +3,9 @@
 use crate::backends::{LONG, Web, get, proxy, split};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_net::{ClientTls, Tls, TlsOptions, self_signed};
-use synod_proxy::{Catalog, DnsServer, AdminServer, Settings};
+use synod_proxy::{AdminServer, Catalog, DnsServer, Settings};
 use synod_testkit::scaled;
+use synod_tls::{ClientTls, Tls, TlsOptions, self_signed};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 

@@ -2,8 +2,8 @@
 
 use crate::backends::{LONG, Reply, Web, get, message, proxy, split, wire};
 use std::time::{Duration, Instant};
-use synod_balance::BalancerOptions;
 use synod_proxy::{Settings, Timeouts};
+use synod_proxy_balance::BalancerOptions;
 use synod_testkit::scaled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

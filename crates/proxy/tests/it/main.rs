@@ -1,20 +1,20 @@
 //! The proxy with real sockets, in one process.
 
-mod grpc;
-mod failover;
-mod discovery;
-mod framing;
-mod limits;
-mod connection_loss;
-mod public;
-mod observability;
-mod tunnels;
 mod backends;
+mod connection_loss;
+mod discovery;
+mod failover;
+mod framing;
+mod grpc;
+mod limits;
+mod observability;
+mod public;
+mod tunnels;
 
-use std::sync::atomic::Ordering::SeqCst;
-use synod_balance::{BalancerOptions, Policy};
-use synod_proxy::{HashBy, Settings, route_key};
 use backends::{Reply, Web, get, proxy, split, wire};
+use std::sync::atomic::Ordering::SeqCst;
+use synod_proxy::{HashBy, Settings, route_key};
+use synod_proxy_balance::{BalancerOptions, Policy};
 
 #[tokio::test]
 async fn routes_by_host_or_path_and_rotates_instances() {

@@ -1,7 +1,7 @@
 //! The proxy's metrics, status page and request traces.
 
 use crate::backends::{Web, get, proxy, wire};
-use synod_proxy::{Catalog, AdminServer, Proxy, Settings};
+use synod_proxy::{AdminServer, Catalog, Proxy, Settings};
 
 #[tokio::test]
 async fn metrics_use_haproxy_names() {

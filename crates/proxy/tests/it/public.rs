@@ -44,7 +44,8 @@ async fn errors_name_no_service_or_instance() {
     let broken = Web::start("hidden-instance", |_| Reply::Close).await;
     let timeouts = Timeouts { wait: Duration::from_millis(10), ..Timeouts::default() };
     let instances = vec![broken.instance("hidden-broken"), broken.exclusive("hidden-passive", 0)];
-    let (internal, directory) = proxy(Settings { timeouts, ..Settings::default() }, instances).await;
+    let (internal, directory) =
+        proxy(Settings { timeouts, ..Settings::default() }, instances).await;
     let public = Proxy::start_public("127.0.0.1:0", directory.clone()).await.expect("a port");
     set_routes(
         &directory,

@@ -1,10 +1,10 @@
 //! ACLs as XML documents, grant headers and canned ACLs.
 
 use crate::api::buckets::OWNER;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::keyspace::is_default;
-use crate::auth::identity::{Identity, Requester};
 use crate::api::xml::{Element, XmlWriter};
+use crate::auth::identity::{Identity, Requester};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::is_default;
 use http::HeaderMap;
 use serde::{Deserialize, Serialize};
 
@@ -137,7 +137,9 @@ fn grantee_from_group(uri: &str) -> S3Result<Grantee> {
     match uri.strip_prefix(GROUP_URI_PREFIX) {
         Some("global/AllUsers") => Ok(Grantee::Everybody),
         Some("global/AuthenticatedUsers") => Ok(Grantee::Users),
-        Some("s3/LogDelivery") => Err(S3Error::not_implemented("logs of buckets, which this ACL is for")),
+        Some("s3/LogDelivery") => {
+            Err(S3Error::not_implemented("logs of buckets, which this ACL is for"))
+        }
         _ => Err(S3Error::bad_request("InvalidArgument", format!("{uri:?} is no group."))),
     }
 }
@@ -172,7 +174,11 @@ fn canned_grants(name: &str, owner: &Owner, is_object: bool) -> S3Result<Option<
 }
 
 /// Parses a grant header's value: `id="ann", uri="http://..."`.
-fn parse_grant_header(text: &str, permission: Permission, user_exists: UserExists<'_>) -> S3Result<Vec<Grant>> {
+fn parse_grant_header(
+    text: &str,
+    permission: Permission,
+    user_exists: UserExists<'_>,
+) -> S3Result<Vec<Grant>> {
     let one = |text: &str| {
         let (kind, value) = text.trim().split_once('=').unwrap_or_default();
         let value = value.trim().trim_matches('"');
@@ -212,7 +218,10 @@ pub fn from_headers(
     };
     let mut grants = Vec::new();
     for permission in Permission::ALL {
-        let name = format!("{GRANT_HEADER_PREFIX}{}", permission.name().to_ascii_lowercase().replace('_', "-"));
+        let name = format!(
+            "{GRANT_HEADER_PREFIX}{}",
+            permission.name().to_ascii_lowercase().replace('_', "-")
+        );
         if let Some(text) = text(&name) {
             grants.extend(parse_grant_header(&text, permission, user_exists)?);
         }
@@ -222,7 +231,9 @@ pub fn from_headers(
         (Some(name), true) => canned_grants(&name, owner, is_object).map(HeaderAcl::Acl),
         (None, false) => check_grant_count(grants).map(Some).map(HeaderAcl::Acl),
         (Some(_), false) => {
-            let message = format!("There are both {CANNED_ACL_HEADER} and {GRANT_HEADER_PREFIX}... in the headers.");
+            let message = format!(
+                "There are both {CANNED_ACL_HEADER} and {GRANT_HEADER_PREFIX}... in the headers."
+            );
             Err(S3Error::bad_request("InvalidRequest", message))
         }
     }
@@ -239,14 +250,19 @@ fn check_grant_count(grants: Vec<Grant>) -> S3Result<Vec<Grant>> {
 }
 
 /// Parses an ACL document into its grants and the owner that it names.
-pub fn from_xml(document: &Element, user_exists: UserExists<'_>) -> S3Result<(Vec<Grant>, Option<String>)> {
-    let malformed = |reason: &str| S3Error::bad_request("MalformedACLError", format!("In the ACL {reason}."));
+pub fn from_xml(
+    document: &Element,
+    user_exists: UserExists<'_>,
+) -> S3Result<(Vec<Grant>, Option<String>)> {
+    let malformed =
+        |reason: &str| S3Error::bad_request("MalformedACLError", format!("In the ACL {reason}."));
     let list = document.child("AccessControlList");
     let list = list.ok_or_else(|| malformed("there is no AccessControlList"))?;
     let grant = |element: &Element| {
         let name = element.get("Permission").unwrap_or_default();
         let permission = Permission::ALL.into_iter().find(|known| known.name() == name);
-        let permission = permission.ok_or_else(|| malformed(&format!("{name:?} is no Permission")))?;
+        let permission =
+            permission.ok_or_else(|| malformed(&format!("{name:?} is no Permission")))?;
         let who = element.child("Grantee").ok_or_else(|| malformed("a grant has no Grantee"))?;
         let to = match (who.get("ID"), who.get("URI"), who.get("EmailAddress")) {
             (Some(id), ..) => grantee_from_id(id, user_exists)?,
@@ -295,7 +311,9 @@ mod tests {
         let ann = || Grantee::User("ann".into());
         let acl = |all: &[(Grantee, Permission)]| {
             let all = all.iter().cloned();
-            Ok(HeaderAcl::Acl(Some(all.map(|(to, permission)| Grant::new(to, permission)).collect())))
+            Ok(HeaderAcl::Acl(Some(
+                all.map(|(to, permission)| Grant::new(to, permission)).collect(),
+            )))
         };
         let of_ann = Some("ann".to_owned());
         assert_eq!(given("x-amz-acl", "private", &None), Ok(HeaderAcl::Acl(None)));

@@ -70,7 +70,12 @@ const OBJECT_ACTIONS: [ActionRow; 17] = [
 pub const BYPASS_GOVERNANCE: &str = "BypassGovernanceRetention";
 
 /// Returns the action of a bucket or object request, or `None` if policies cannot name it.
-pub fn for_request(method: &Method, subresource: &str, is_object: bool, version: bool) -> Option<&'static str> {
+pub fn for_request(
+    method: &Method,
+    subresource: &str,
+    is_object: bool,
+    version: bool,
+) -> Option<&'static str> {
     let method = if method == Method::HEAD { "GET" } else { method.as_str() };
     let rows: &[ActionRow] = if is_object { &OBJECT_ACTIONS } else { &BUCKET_ACTIONS };
     let row = rows.iter().find(|(methods, operation, ..)| {
@@ -87,7 +92,10 @@ pub fn all() -> impl Iterator<Item = (&'static str, bool)> {
     let names = |row: &ActionRow| [row.2, row.3];
     let of_buckets = BUCKET_ACTIONS.iter().flat_map(names).map(|name| (name, false));
     let of_objects = OBJECT_ACTIONS.iter().flat_map(names).map(|name| (name, true));
-    of_buckets.chain(of_objects).chain([(BYPASS_GOVERNANCE, true)]).filter(|(name, _)| !name.is_empty())
+    of_buckets
+        .chain(of_objects)
+        .chain([(BYPASS_GOVERNANCE, true)])
+        .filter(|(name, _)| !name.is_empty())
 }
 
 /// Returns whether an action is read-only.

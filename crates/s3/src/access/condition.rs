@@ -2,9 +2,9 @@
 //!
 //! **Invariant**: a condition that cannot be evaluated is rejected when the policy is set.
 
-use super::pattern::{wildcard_match_for, unknown_variable};
+use super::pattern::{unknown_variable, wildcard_match_for};
 use super::policy::malformed;
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use crate::time;
 use serde_json::Value;
 use std::cmp::Ordering;
@@ -144,7 +144,8 @@ impl Condition {
         };
         let (name, if_exists) = name.strip_suffix("IfExists").map_or((name, false), |n| (n, true));
         let known = OPERATORS.iter().find(|(known, ..)| *known == name);
-        let unknown = || S3Error::not_implemented(&format!("the operator {operator:?} in a Condition"));
+        let unknown =
+            || S3Error::not_implemented(&format!("the operator {operator:?} in a Condition"));
         let (_, comparison, negated) = *known.ok_or_else(unknown)?;
         if comparison == Comparison::Missing && (if_exists || set_operator.is_some()) {
             return Err(unknown());
@@ -160,7 +161,9 @@ impl Condition {
         }
         for value in &values {
             if let Some(name) = unknown_variable(value) {
-                return Err(S3Error::not_implemented(&format!("the variable {name:?} in a policy")));
+                return Err(S3Error::not_implemented(&format!(
+                    "the variable {name:?} in a policy"
+                )));
             }
             let good = match comparison {
                 Comparison::Text | Comparison::TextIgnoreCase | Comparison::Pattern => true,
@@ -240,7 +243,10 @@ impl Condition {
 
     /// Returns whether the condition requires the key to be present with a listed value.
     pub fn requires_value(&self) -> bool {
-        !self.negated && !self.if_exists && self.set_operator != Some(SetOperator::All) && self.comparison != Comparison::Missing
+        !self.negated
+            && !self.if_exists
+            && self.set_operator != Some(SetOperator::All)
+            && self.comparison != Comparison::Missing
     }
 
     /// Returns whether the condition names a version of the copy source, which is never compared.
@@ -273,7 +279,8 @@ struct Cidr {
 
 impl Cidr {
     fn parse(text: &str) -> Option<Cidr> {
-        let (address, prefix_len) = text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
+        let (address, prefix_len) =
+            text.split_once('/').map_or((text, None), |(a, b)| (a, Some(b)));
         let first: IpAddr = address.parse().ok()?;
         let limit = if first.is_ipv4() { 32 } else { 128 };
         let prefix_len = prefix_len.map_or(Some(limit), |prefix_len| prefix_len.parse().ok())?;
@@ -364,7 +371,8 @@ mod tests {
             ("Bool", "aws:SecureTransport", json!("no"), "MalformedPolicy"),
             ("StringEquals", "s3:prefix", json!({}), "MalformedPolicy"),
         ] {
-            let error = parse_conditions(&json!({ operator: { key: &value } })).expect_err(operator);
+            let error =
+                parse_conditions(&json!({ operator: { key: &value } })).expect_err(operator);
             assert_eq!(error.code, code, "{operator} {key} {value}");
         }
     }

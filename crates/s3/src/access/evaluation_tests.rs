@@ -2,8 +2,8 @@
 
 use super::tests::{by, with_ann};
 use crate::metadata::keyspace::WriteBatch;
-use crate::test_nodes::TestCluster;
 use crate::test_nodes::Rights;
+use crate::test_nodes::TestCluster;
 use crate::{KeyPair, presign, time};
 use serde_json::{Value, json};
 
@@ -40,7 +40,13 @@ async fn pair_of(nodes: &TestCluster, user: &str) -> KeyPair {
     serde_json::from_str(&text).expect("a pair")
 }
 
-fn url(nodes: &TestCluster, access: &KeyPair, method: &str, path: &str, more: &[(&str, &str)]) -> String {
+fn url(
+    nodes: &TestCluster,
+    access: &KeyPair,
+    method: &str,
+    path: &str,
+    more: &[(&str, &str)],
+) -> String {
     let (host, method) = (nodes.serving[0].addresses[0].to_string(), method.parse());
     presign(access, &method.expect("a method"), &host, path, more, time::now() / 1_000, 600)
 }
@@ -93,7 +99,10 @@ async fn headers_need_the_actions_that_they_imply() {
         }
     }
     // Tags that a copy takes from its source count, too.
-    assert_eq!(nodes.request_text("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0, 200);
+    assert_eq!(
+        nodes.request_text("PUT", "/b/source", &[("x-amz-tagging", "a=b")], "").await.0,
+        200
+    );
     set_policy(&nodes, &[plain]).await;
     by(&mut nodes, &ann, &[("PUT", "/b/x", &copy[..1], "", 403), ("PUT", "/b/x", &copy, "", 200)])
         .await;
@@ -182,7 +191,8 @@ async fn copy_source_is_normalized_before_policy_evaluation() {
             ("b/secret/a?versionId=null", 403),
             ("/b/open", 200),
         ] {
-            let found = nodes.request_text("PUT", "/b/x", &[("x-amz-copy-source", source)], "").await.0;
+            let found =
+                nodes.request_text("PUT", "/b/x", &[("x-amz-copy-source", source)], "").await.0;
             assert_eq!(found, status, "{pattern} {source}");
         }
     }
@@ -194,7 +204,10 @@ async fn write_grant_does_not_cover_other_users_objects() {
     nodes.put("/b/x", b"data").await;
     let (_, _, begun) = nodes.request_text("POST", "/b/new?uploads=", NONE, "").await;
     let upload = format!("/b/new?uploadId={}", crate::test_nodes::element_text(&begun, "UploadId"));
-    assert_eq!(nodes.request_text("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0, 200);
+    assert_eq!(
+        nodes.request_text("PUT", "/b?acl=", &[("x-amz-grant-write", "id=ann")], "").await.0,
+        200
+    );
     let both = "<Delete><Object><Key>x</Key></Object><Object><Key>z</Key></Object></Delete>";
     let requests = [
         ("PUT", "/b/x", NONE, "mine", 403),
@@ -228,7 +241,10 @@ async fn presigned_url_headers_are_applied_and_authorized() {
     assert_eq!(status, 200);
     assert_eq!(headers["x-amz-meta-color"], "blue");
     assert_eq!(headers["x-amz-object-lock-legal-hold"], "ON");
-    assert_eq!(nodes.request_unsigned("PUT", &format!("{put}&x-amz-meta-a=b"), NONE, b"").await.0, 403);
+    assert_eq!(
+        nodes.request_unsigned("PUT", &format!("{put}&x-amz-meta-a=b"), NONE, b"").await.0,
+        403
+    );
     set_policy(&nodes, &[statement("Deny", "*", &["s3:PutObjectAcl"])]).await;
     assert_eq!(nodes.request_unsigned("PUT", &put, NONE, b"data").await.0, 403);
 }
@@ -272,7 +288,8 @@ async fn rotation_invalidates_all_key_pairs_and_presigned_urls() {
         assert_eq!(nodes.request_unsigned("GET", url, NONE, b"").await.0, 403);
     }
     let stored = crate::Keyspace::get(&*nodes.keys, crate::KEY_PAIR_KEY.into()).await;
-    nodes.access = crate::metadata::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
+    nodes.access =
+        crate::metadata::keyspace::decode(&stored.expect("read").expect("a pair")).expect("JSON");
     let ann = pair_of(&nodes, "ann").await;
     by(&mut nodes, &ann, &[("PUT", "/b/y", NONE, "new", 200), ("GET", "/b/x", NONE, "", 200)])
         .await;

@@ -3,14 +3,14 @@
 use super::acl::{Grant, Grantee, Permission};
 use super::actions::{self, AclTarget};
 use super::condition_keys::ConditionKeys;
-use super::policy::{PolicyRequest, BucketPolicy, Statement};
-use super::{BucketAccess, Ownership, ImpliedAction, AccessDecision, AccessRequest};
-use crate::error::S3Result;
-use crate::metadata::versioning::find_version;
-use crate::metadata::keyspace::{self as keys, ObjectMeta, UploadRecord};
+use super::policy::{BucketPolicy, PolicyRequest, Statement};
+use super::{AccessDecision, AccessRequest, BucketAccess, ImpliedAction, Ownership};
 use crate::api::router::S3Request;
-use crate::auth::identity::{Identity, RevisionPin, Requester};
-use synod_coord::{DenialReason, ResourcePolicy};
+use crate::auth::identity::{Identity, Requester, RevisionPin};
+use crate::error::S3Result;
+use crate::metadata::keyspace::{self as keys, ObjectMeta, UploadRecord};
+use crate::metadata::versioning::find_version;
+use synod_kv_coordination::{DenialReason, ResourcePolicy};
 
 /// Everything that the decision depends on, read beforehand.
 pub struct Evaluator<'a> {
@@ -47,7 +47,9 @@ impl<'a> Evaluator<'a> {
         request: AccessRequest<'a>,
     ) -> S3Result<Evaluator<'a>> {
         let (ctx, bucket, policy) = (&call.ctx, &access.bucket, access.policy()?);
-        let role = who.check_role(ctx, bucket, !actions::is_read_only(request.action)).map_err(|e| e.message);
+        let role = who
+            .check_role(ctx, bucket, !actions::is_read_only(request.action))
+            .map_err(|e| e.message);
         let (mut object, mut upload) = (None, None);
         let needs_tags = policy.statements().any(Statement::needs_tags);
         if !request.key.is_empty() && (role.is_err() || needs_tags) {
@@ -87,29 +89,49 @@ impl<'a> Evaluator<'a> {
         let statement = self.find_allow(action, key, |_| true);
         match statement.or_else(|| self.find_allow("PutObject", key, demands)) {
             Some(statement) => allow_by_statement(statement),
-            None if implied.allowed_by_acl && self.bucket_grants(Permission::Write).next().is_some() => {
+            None if implied.allowed_by_acl
+                && self.bucket_grants(Permission::Write).next().is_some() =>
+            {
                 allow("the bucket's ACL allows it")
             }
             None => self.implicit_deny(),
         }
     }
 
-    fn with_request<T>(&self, action: &str, key: &str, evaluate: impl FnOnce(&PolicyRequest<'_>) -> T) -> T {
+    fn with_request<T>(
+        &self,
+        action: &str,
+        key: &str,
+        evaluate: impl FnOnce(&PolicyRequest<'_>) -> T,
+    ) -> T {
         let (call, requester, bucket) = (self.call, self.caller.requester, &self.access.bucket);
         let resource = if key.is_empty() { bucket.clone() } else { format!("{bucket}/{key}") };
         let tags = self.object.as_ref().map(|(head, _)| &head.tags);
         let lookup = ConditionKeys { call, requester, version: self.request.version, tags };
         let (caller, is_root) = (self.caller, requester.is_root(&call.ctx));
         let lookup = &|key: &str| lookup.get(key);
-        evaluate(&PolicyRequest { caller, is_root, is_hypothetical: false, action, resource: &resource, lookup })
+        evaluate(&PolicyRequest {
+            caller,
+            is_root,
+            is_hypothetical: false,
+            action,
+            resource: &resource,
+            lookup,
+        })
     }
 
     /// Combines the roles with the bucket's rules. `grants` looks for a rule that allows the action.
-    fn decide(&self, action: &str, key: &str, grants: impl FnOnce() -> AccessDecision) -> AccessDecision {
+    fn decide(
+        &self,
+        action: &str,
+        key: &str,
+        grants: impl FnOnce() -> AccessDecision,
+    ) -> AccessDecision {
         let denial = self.with_request(action, key, |request| self.policy.find_deny(request));
         let (policy, verdict) = match (denial, &self.role) {
             (Some(Statement { name, .. }), _) => {
-                let reason = format!("the bucket's policy denies s3:{action} by its statement {name}");
+                let reason =
+                    format!("the bucket's policy denies s3:{action} by its statement {name}");
                 (ResourcePolicy::Denies, deny(reason))
             }
             (None, Ok(role)) => (ResourcePolicy::Abstains, allow(role)),
@@ -128,7 +150,8 @@ impl<'a> Evaluator<'a> {
         key: &str,
         filter: impl Fn(&Statement) -> bool,
     ) -> Option<&'a Statement> {
-        let restricted = self.access.block().restricts && *self.caller.requester == Requester::Anonymous;
+        let restricted =
+            self.access.block().restricts && *self.caller.requester == Requester::Anonymous;
         let filter = |one: &Statement| filter(one) && !(restricted && one.is_public());
         self.with_request(action, key, |request| self.policy.find_allow(request, filter))
     }
@@ -138,7 +161,9 @@ impl<'a> Evaluator<'a> {
             return allow_by_statement(statement);
         }
         match actions::acl_permission(action) {
-            Some((AclTarget::Bucket, permission)) if self.bucket_grants(permission).next().is_some() => {
+            Some((AclTarget::Bucket, permission))
+                if self.bucket_grants(permission).next().is_some() =>
+            {
                 match permission {
                     Permission::Write => self.by_write_grant(action),
                     _ => allow("the bucket's ACL allows it"),
@@ -171,7 +196,12 @@ impl<'a> Evaluator<'a> {
 
     /// Returns the grants in the bucket's ACL that give the caller a permission.
     fn bucket_grants(&self, permission: Permission) -> impl Iterator<Item = &Grant> {
-        self.access.rules.grants.iter().flatten().filter(move |grant| self.grant_allows(grant, permission))
+        self.access
+            .rules
+            .grants
+            .iter()
+            .flatten()
+            .filter(move |grant| self.grant_allows(grant, permission))
     }
 
     fn owns(&self, owner: Option<&str>, number: u64) -> bool {
@@ -210,7 +240,9 @@ impl<'a> Evaluator<'a> {
     /// Returns whether any rule still lets the caller write the object.
     fn may_write(&self) -> bool {
         let by_policy = |request: &PolicyRequest<'_>| {
-            self.policy.find_allow(&PolicyRequest { is_hypothetical: true, ..*request }, |_| true).is_some()
+            self.policy
+                .find_allow(&PolicyRequest { is_hypothetical: true, ..*request }, |_| true)
+                .is_some()
         };
         self.caller.requester.check_role(&self.call.ctx, &self.access.bucket, true).is_ok()
             || self.with_request("PutObject", self.request.key, by_policy)

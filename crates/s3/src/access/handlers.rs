@@ -1,25 +1,27 @@
 //! Handlers for bucket policies, ACLs, public access blocks and ownership controls.
 
-use super::acl::{self, HeaderAcl, Grant, Grantee, Owner};
+use super::acl::{self, Grant, Grantee, HeaderAcl, Owner};
 use super::policy::BucketPolicy;
-use super::{BucketAccess, PublicAccessBlock, Ownership, AccessRules, AccessRequest, rules_key, policy};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{update_version, require_version};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, WriteBatch, ObjectMeta};
+use super::{
+    AccessRequest, AccessRules, BucketAccess, Ownership, PublicAccessBlock, policy, rules_key,
+};
+use crate::api::bucket_config::{no_content, read_xml_body};
 use crate::api::payload::Payload;
-use crate::metadata::commit::require_bucket;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::{read_xml_body, no_content};
-use crate::auth::sigv4::VerifiedSignature;
-use crate::auth::identity::Requester;
 use crate::api::xml::{self, Element, XmlWriter};
+use crate::auth::identity::Requester;
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::{self as keys, ObjectMeta, WriteBatch};
+use crate::metadata::versioning::{require_version, update_version};
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
-use synod_coord::txn::{key_exists, written_at};
 use synod_http::Body;
+use synod_kv_coordination::txn::{key_exists, written_at};
 
 /// S3's size limit for a policy. An ACL with 100 grants is smaller.
 const MAX_DOCUMENT_BYTES: usize = 20 << 10;
@@ -59,10 +61,14 @@ pub async fn explain_permissions(call: &S3Request, user: &str) -> S3Result<Vec<A
 }
 
 /// Updates a bucket's access rules, retrying on conflicts.
-async fn update_rules(call: &S3Request, set: impl Fn(&mut AccessRules) -> S3Result<()>) -> S3Result<()> {
+async fn update_rules(
+    call: &S3Request,
+    set: impl Fn(&mut AccessRules) -> S3Result<()>,
+) -> S3Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         require_bucket(&call.ctx, &call.bucket).await?;
-        let BucketAccess { mut rules, revision, .. } = BucketAccess::load(&call.ctx, &call.bucket).await?;
+        let BucketAccess { mut rules, revision, .. } =
+            BucketAccess::load(&call.ctx, &call.bucket).await?;
         set(&mut rules)?;
         let mut change = WriteBatch::default();
         change.conditions.push(key_exists(keys::bucket(&call.bucket)));
@@ -173,9 +179,14 @@ pub async fn reapply_bucket_acl(call: &S3Request, new: &AccessRules) -> S3Result
 }
 
 /// Parses the ACL from the request's headers or body.
-fn requested_acl(call: &S3Request, list: Option<&Element>, owner: &Owner) -> S3Result<Option<Vec<Grant>>> {
+fn requested_acl(
+    call: &S3Request,
+    list: Option<&Element>,
+    owner: &Owner,
+) -> S3Result<Option<Vec<Grant>>> {
     let user_exists = user_lookup(&call.ctx);
-    let of_headers = acl::from_headers(&call.head.headers, owner, !call.key.is_empty(), &user_exists)?;
+    let of_headers =
+        acl::from_headers(&call.head.headers, owner, !call.key.is_empty(), &user_exists)?;
     match (of_headers, list) {
         (HeaderAcl::Acl(grants), None) => Ok(bind_grants(&call.ctx, grants)),
         (HeaderAcl::Absent, Some(list)) => {
@@ -188,17 +199,23 @@ fn requested_acl(call: &S3Request, list: Option<&Element>, owner: &Owner) -> S3R
             Ok(bind_grants(&call.ctx, Some(grants)))
         }
         (HeaderAcl::Absent, None) => {
-            let message = format!("There is no ACL, neither in {CANNED_ACL_HEADER} nor in the body.");
+            let message =
+                format!("There is no ACL, neither in {CANNED_ACL_HEADER} nor in the body.");
             Err(S3Error::bad_request("MissingSecurityHeader", message))
         }
-        (HeaderAcl::Acl(_), Some(_)) => {
-            Err(S3Error::bad_request("UnexpectedContent", "There are ACLs in the headers and in the body."))
-        }
+        (HeaderAcl::Acl(_), Some(_)) => Err(S3Error::bad_request(
+            "UnexpectedContent",
+            "There are ACLs in the headers and in the body.",
+        )),
     }
 }
 
 /// PutBucketAcl and PutObjectAcl.
-pub async fn put_acl(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_acl(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
     let list = match text.is_empty() {
@@ -236,7 +253,11 @@ pub async fn get_acl(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutBucketPolicy.
-pub async fn put_policy(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_policy(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
     let text = String::from_utf8(text.to_vec());
@@ -268,7 +289,10 @@ pub async fn get_policy(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// Unsets one of the rules.
-async fn clear_rule(call: &S3Request, unset: impl Fn(&mut AccessRules)) -> S3Result<Response<Body>> {
+async fn clear_rule(
+    call: &S3Request,
+    unset: impl Fn(&mut AccessRules),
+) -> S3Result<Response<Body>> {
     let set = |rules: &mut AccessRules| {
         unset(rules);
         Ok(())
@@ -295,7 +319,11 @@ pub async fn get_policy_status(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutPublicAccessBlock.
-pub async fn put_public_access_block(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_public_access_block(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "PublicAccessBlockConfiguration").await?;
     let is = |name: &str| match request.get(name).unwrap_or("false") {
         text if text.eq_ignore_ascii_case("true") => Ok(true),
@@ -371,10 +399,9 @@ pub async fn put_ownership(
 
 /// GetBucketOwnershipControls.
 pub async fn get_ownership(call: &S3Request) -> S3Result<Response<Body>> {
-    let ownership = load_rules(call)
-        .await?
-        .ownership
-        .ok_or_else(|| not_configured(call, "ownership controls", "OwnershipControlsNotFoundError"))?;
+    let ownership = load_rules(call).await?.ownership.ok_or_else(|| {
+        not_configured(call, "ownership controls", "OwnershipControlsNotFoundError")
+    })?;
     let mut xml = XmlWriter::new("OwnershipControls");
     xml.open("Rule").text("ObjectOwnership", &format!("{ownership:?}"));
     Ok(xml_response(xml))

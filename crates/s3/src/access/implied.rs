@@ -2,10 +2,10 @@
 
 use super::condition::REQUEST_TAG;
 use super::condition_keys::sets_tags;
-use super::{BucketAccess, AccessRequest, actions};
-use crate::error::S3Result;
+use super::{AccessRequest, BucketAccess, actions};
 use crate::api::object_lock;
 use crate::api::router::{S3Request, subresource_of};
+use crate::error::S3Result;
 
 /// A property that a request gives to the object it creates.
 pub struct ImpliedAction {
@@ -29,13 +29,23 @@ impl ImpliedAction {
 fn implied_actions(call: &S3Request) -> Vec<ImpliedAction> {
     let mut all = Vec::new();
     for name in call.head.headers.keys().map(http::HeaderName::as_str) {
-        let locks = |action| ImpliedAction { action, condition_prefix: String::new(), allowed_by_acl: false };
+        let locks = |action| ImpliedAction {
+            action,
+            condition_prefix: String::new(),
+            allowed_by_acl: false,
+        };
         match name {
-            object_lock::MODE_HEADER | object_lock::RETAIN_UNTIL_HEADER => all.push(locks("PutObjectRetention")),
+            object_lock::MODE_HEADER | object_lock::RETAIN_UNTIL_HEADER => {
+                all.push(locks("PutObjectRetention"))
+            }
             object_lock::LEGAL_HOLD_HEADER => all.push(locks("PutObjectLegalHold")),
             name if name == "x-amz-acl" || name.starts_with("x-amz-grant-") => {
                 let condition_prefix = format!("s3:{name}");
-                all.push(ImpliedAction { action: "PutObjectAcl", condition_prefix, allowed_by_acl: true });
+                all.push(ImpliedAction {
+                    action: "PutObjectAcl",
+                    condition_prefix,
+                    allowed_by_acl: true,
+                });
             }
             _ => {}
         }
@@ -45,7 +55,11 @@ fn implied_actions(call: &S3Request) -> Vec<ImpliedAction> {
 }
 
 /// Rejects a request that implies a forbidden action, even though its main action is allowed.
-pub async fn check(access: &BucketAccess, call: &S3Request, wanted: AccessRequest<'_>) -> S3Result<()> {
+pub async fn check(
+    access: &BucketAccess,
+    call: &S3Request,
+    wanted: AccessRequest<'_>,
+) -> S3Result<()> {
     let action = wanted.action;
     // The parts of an upload and its completion set no properties.
     if action == "PutObject" && subresource_of(&call.head.method, &call.query) != "uploadId" {
@@ -60,8 +74,12 @@ pub async fn check(access: &BucketAccess, call: &S3Request, wanted: AccessReques
         let version = wanted.version.filter(|_| action != "PutObject");
         access.require(call, AccessRequest::read(wanted.key, version)).await?;
     }
-    if matches!(action, "DeleteObjectVersion" | "PutObjectRetention") && object_lock::bypasses_governance(call)? {
-        access.require(call, AccessRequest { action: actions::BYPASS_GOVERNANCE, ..wanted }).await?;
+    if matches!(action, "DeleteObjectVersion" | "PutObjectRetention")
+        && object_lock::bypasses_governance(call)?
+    {
+        access
+            .require(call, AccessRequest { action: actions::BYPASS_GOVERNANCE, ..wanted })
+            .await?;
     }
     Ok(())
 }

@@ -17,7 +17,9 @@ impl MultiKeyJson {
     pub fn most_repeated(&self) -> Option<(usize, &str)> {
         match self {
             MultiKeyJson::Scalar(_) => None,
-            MultiKeyJson::Array(items) => items.iter().filter_map(MultiKeyJson::most_repeated).max(),
+            MultiKeyJson::Array(items) => {
+                items.iter().filter_map(MultiKeyJson::most_repeated).max()
+            }
             MultiKeyJson::Object(fields) => {
                 let own = fields.iter().map(|(key, values)| (values.len(), key.as_str()));
                 let inner = fields.values().flatten().filter_map(MultiKeyJson::most_repeated);
@@ -30,7 +32,9 @@ impl MultiKeyJson {
     pub fn variant(&self, occurrence: usize) -> Value {
         match self {
             MultiKeyJson::Scalar(value) => value.clone(),
-            MultiKeyJson::Array(items) => items.iter().map(|item| item.variant(occurrence)).collect(),
+            MultiKeyJson::Array(items) => {
+                items.iter().map(|item| item.variant(occurrence)).collect()
+            }
             MultiKeyJson::Object(fields) => {
                 let chosen = fields.iter().filter_map(|(key, values)| {
                     let value = values.get(occurrence).or(values.last())?;

@@ -8,32 +8,33 @@
 
 mod acl;
 mod actions;
-mod handlers;
 mod condition;
 mod condition_keys;
+mod evaluator;
+mod handlers;
 mod implied;
 mod json;
-mod evaluator;
 mod pattern;
 mod policy;
 
 pub use acl::{Grant, Owner};
 pub use actions::BYPASS_GOVERNANCE;
 pub use handlers::{
-    ActionDecision, get_acl, get_public_access_block, get_ownership, get_policy, new_bucket_rules, new_object_acl,
-    get_policy_status, delete_public_access_block, delete_ownership, delete_policy, reapply_bucket_acl, explain_permissions, put_acl,
-    put_public_access_block, put_ownership, put_policy,
+    ActionDecision, delete_ownership, delete_policy, delete_public_access_block,
+    explain_permissions, get_acl, get_ownership, get_policy, get_policy_status,
+    get_public_access_block, new_bucket_rules, new_object_acl, put_acl, put_ownership, put_policy,
+    put_public_access_block, reapply_bucket_acl,
 };
 pub use implied::ImpliedAction;
 
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace as keys;
-use crate::metadata::commit::find_bucket;
 use crate::api::router::{S3Request, subresource_of};
-use crate::auth::identity::{RevisionPin, Requester};
-use http::{Method, StatusCode};
+use crate::auth::identity::{Requester, RevisionPin};
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::find_bucket;
+use crate::metadata::keyspace as keys;
 use evaluator::Evaluator;
+use http::{Method, StatusCode};
 use policy::BucketPolicy;
 use serde::{Deserialize, Serialize};
 
@@ -144,7 +145,12 @@ impl BucketAccess {
     }
 
     /// Decides whether `who` may perform the action in the context of this request.
-    pub async fn evaluate(&self, call: &S3Request, who: &Requester, wanted: AccessRequest<'_>) -> S3Result<AccessDecision> {
+    pub async fn evaluate(
+        &self,
+        call: &S3Request,
+        who: &Requester,
+        wanted: AccessRequest<'_>,
+    ) -> S3Result<AccessDecision> {
         Ok(Evaluator::new(self, call, who, wanted).await?.evaluate())
     }
 
@@ -163,7 +169,8 @@ impl BucketAccess {
             return Ok(());
         }
         let wanted = AccessRequest { action: implied.action, key: &call.key, version: None };
-        let verdict = Evaluator::new(self, call, &call.requester, wanted).await?.evaluate_implied(implied);
+        let verdict =
+            Evaluator::new(self, call, &call.requester, wanted).await?.evaluate_implied(implied);
         if verdict.allowed {
             return Ok(());
         }
@@ -173,7 +180,11 @@ impl BucketAccess {
 
     /// Rejects an action that is denied or not allowed. Returns the object revision on which the
     /// permission depends, if any.
-    pub async fn require(&self, call: &S3Request, wanted: AccessRequest<'_>) -> S3Result<Option<RevisionPin>> {
+    pub async fn require(
+        &self,
+        call: &S3Request,
+        wanted: AccessRequest<'_>,
+    ) -> S3Result<Option<RevisionPin>> {
         let is_free = POLICY_ACTIONS.contains(&wanted.action) && call.requester.is_root(&call.ctx);
         if self.is_unrestricted(call) || is_free {
             return Ok(None);
@@ -209,7 +220,8 @@ fn capitalize(text: &str) -> String {
 fn requested_action(call: &S3Request) -> Option<AccessRequest<'_>> {
     let subresource = subresource_of(&call.head.method, &call.query);
     let (key, version) = (&*call.key, call.version());
-    let action = actions::for_request(&call.head.method, subresource, !key.is_empty(), version.is_some())?;
+    let action =
+        actions::for_request(&call.head.method, subresource, !key.is_empty(), version.is_some())?;
     Some(AccessRequest { action, key, version })
 }
 
@@ -234,7 +246,8 @@ pub async fn authorize(mut call: S3Request) -> S3Result<S3Request> {
     }
     let access = BucketAccess::load(&call.ctx, &call.bucket).await?;
     let reads = call.head.method == Method::GET || call.head.method == Method::HEAD;
-    let is_batch_delete = subresource_of(&call.head.method, &call.query) == "delete" && call.key.is_empty();
+    let is_batch_delete =
+        subresource_of(&call.head.method, &call.query) == "delete" && call.key.is_empty();
     let mut pins = Vec::new();
     match requested_action(&call) {
         Some(wanted) => {

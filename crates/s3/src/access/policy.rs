@@ -7,9 +7,9 @@
 use super::actions;
 use super::condition::{self, Condition, KeyLookup, OBJECT_TAG, REQUEST_TAG};
 use super::json::MultiKeyJson;
-use super::pattern::{wildcard_match, wildcard_match_for, unknown_variable};
-use crate::error::{S3Result, S3Error};
+use super::pattern::{unknown_variable, wildcard_match, wildcard_match_for};
 use crate::auth::identity::Identity;
+use crate::error::{S3Error, S3Result};
 use serde_json::Value;
 
 const FIELDS: [&str; 9] = [
@@ -124,7 +124,8 @@ fn expand_action(pattern: &str) -> S3Result<Vec<(&'static str, bool)>> {
         _ => pattern.to_ascii_lowercase().strip_prefix("s3:").map(str::to_owned),
     };
     let name = name.unwrap_or_default();
-    let found = actions::all().filter(|(known, _)| wildcard_match(&name, &known.to_ascii_lowercase()));
+    let found =
+        actions::all().filter(|(known, _)| wildcard_match(&name, &known.to_ascii_lowercase()));
     let found: Vec<_> = found.collect();
     match found.is_empty() {
         true => Err(S3Error::not_implemented(&format!("the action {pattern:?} in a policy"))),
@@ -144,7 +145,8 @@ fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
             return Err(S3Error::not_implemented(&format!("the variable {name:?} in a policy")));
         }
         let name = resource.strip_prefix(S3_ARN_PREFIX).or((resource == "*").then_some("*"));
-        let name = name.filter(|name| wildcard_match(name.split('/').next().unwrap_or_default(), bucket));
+        let name =
+            name.filter(|name| wildcard_match(name.split('/').next().unwrap_or_default(), bucket));
         let message = format!("{resource:?} is no resource of this bucket");
         name.map(str::to_owned).ok_or_else(|| malformed(&message))
     };
@@ -175,7 +177,8 @@ impl Statement {
         let (names_actions, what) = either("Action")?;
         let patterns = string_list(what).filter(|all| !all.is_empty());
         let patterns = patterns.ok_or_else(|| malformed("a statement has no Action"))?;
-        let found = patterns.iter().map(|pattern| expand_action(pattern)).collect::<S3Result<Vec<_>>>()?;
+        let found =
+            patterns.iter().map(|pattern| expand_action(pattern)).collect::<S3Result<Vec<_>>>()?;
         let (names_resources, on) = either("Resource")?;
         let resources = resources(bucket, on)?;
         let applies = |all: &Vec<(&str, bool)>| {
@@ -360,7 +363,8 @@ impl BucketPolicy {
         request: &PolicyRequest<'_>,
         filter: impl Fn(&Statement) -> bool,
     ) -> Option<&Statement> {
-        let allows = |one: &&Statement| one.allows && filter(one) && one.matches(request, self.number);
+        let allows =
+            |one: &&Statement| one.allows && filter(one) && one.matches(request, self.number);
         let each = self.variants.iter().map(|statements| statements.iter().find(allows));
         each.reduce(Option::and).flatten()
     }
@@ -385,7 +389,8 @@ fn check_document(document: &Value) -> S3Result<()> {
     let allowed = statements.iter().filter(|one| one["Effect"] == "Allow");
     for pattern in allowed.filter_map(|one| string_list(&one["Action"])).flatten() {
         if expand_action(&pattern)? == [(actions::BYPASS_GOVERNANCE, true)] {
-            let what = format!("policies that allow s3:{}, which needs root,", actions::BYPASS_GOVERNANCE);
+            let what =
+                format!("policies that allow s3:{}, which needs root,", actions::BYPASS_GOVERNANCE);
             return Err(S3Error::not_implemented(&what));
         }
     }

@@ -207,7 +207,10 @@ async fn policy_allows_users_and_can_deny_root() {
     assert_eq!(nodes.request_unsigned("GET", "/b/home/ann/x", &[], b"").await.0, 403);
     // Root can never be locked out permanently.
     nodes
-        .assert_responses(&[("DELETE", "/b?policy=", "", 204, ""), ("DELETE", "/b/kept/x", "", 204, "")])
+        .assert_responses(&[
+            ("DELETE", "/b?policy=", "", 204, ""),
+            ("DELETE", "/b/kept/x", "", 204, ""),
+        ])
         .await;
 }
 

@@ -1,29 +1,34 @@
 //! GetObjectAttributes: the metadata of an object and its multipart parts.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::require_version;
-use crate::metadata::keyspace::ObjectMeta;
-use crate::api::objects::set;
-use crate::metadata::commit::require_bucket;
-use crate::api::router::{S3Request, xml_response};
 use crate::api::checksum::checksum_type;
-use crate::time;
+use crate::api::objects::set;
+use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::ObjectMeta;
+use crate::metadata::versioning::require_version;
+use crate::time;
 use http::Response;
 use http::header::LAST_MODIFIED;
 use synod_http::Body;
 
 const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
-const ATTRIBUTE_NAMES: [&str; 5] = ["ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"];
+const ATTRIBUTE_NAMES: [&str; 5] =
+    ["ETag", "Checksum", "ObjectParts", "StorageClass", "ObjectSize"];
 /// The maximum number of parts per response.
 const MAX_LISTED_PARTS: usize = 1_000;
 
 /// GetObjectAttributes.
 pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
-    let requested = call.head.headers.get_all(ATTRIBUTES_HEADER).iter().filter_map(|value| value.to_str().ok());
+    let requested =
+        call.head.headers.get_all(ATTRIBUTES_HEADER).iter().filter_map(|value| value.to_str().ok());
     let requested: Vec<&str> = requested.flat_map(|list| list.split(',')).map(str::trim).collect();
     if requested.is_empty() || requested.iter().any(|name| !ATTRIBUTE_NAMES.contains(name)) {
-        let message = format!("The header {ATTRIBUTES_HEADER} does not name some of {}.", ATTRIBUTE_NAMES.join(", "));
+        let message = format!(
+            "The header {ATTRIBUTES_HEADER} does not name some of {}.",
+            ATTRIBUTE_NAMES.join(", ")
+        );
         return Err(S3Error::bad_request("InvalidArgument", message));
     }
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
@@ -106,7 +111,8 @@ mod tests {
             let headers = [(super::ATTRIBUTES_HEADER, names), ("x-amz-part-number-marker", marker)];
             nodes.request_text("GET", &format!("/b/{key}?attributes="), &headers, "").await
         };
-        let (status, headers, message) = request("x", "ETag, ObjectSize,ObjectParts,Checksum", "1").await;
+        let (status, headers, message) =
+            request("x", "ETag, ObjectSize,ObjectParts,Checksum", "1").await;
         assert!(status == 200 && headers.contains_key("last-modified"), "{message}");
         assert_eq!(element_text(&message, "ObjectSize"), (5 * 1024 * 1024 + 7).to_string());
         assert!(message.contains("<PartNumber>2</PartNumber><Size>7</Size></Part>"), "{message}");
@@ -114,7 +120,10 @@ mod tests {
             message.contains("<Part><ChecksumCRC32>") && message.contains("<PartsCount>2<"),
             "{message}"
         );
-        assert!(!message.contains("<PartNumber>1<") && !message.contains("StorageClass"), "{message}");
+        assert!(
+            !message.contains("<PartNumber>1<") && !message.contains("StorageClass"),
+            "{message}"
+        );
 
         nodes.request_text("PUT", "/b/y", &[], "data").await;
         let (_, _, message) = request("y", "ObjectParts,StorageClass", "0").await;

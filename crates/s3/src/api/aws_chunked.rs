@@ -1,8 +1,8 @@
 //! The `aws-chunked` encoding: chunks with lengths and signatures, followed by trailers.
 
-use crate::disk::blob_id::hex;
-use crate::error::{S3Result, S3Error};
 use crate::auth::sigv4::ChunkVerifier;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use ring::digest::{self, SHA256};
 use std::collections::VecDeque;
@@ -36,7 +36,10 @@ pub struct ChunkedDecoder {
 }
 
 fn malformed(reason: &str) -> S3Error {
-    S3Error::bad_request("IncompleteBody", format!("The body is not what aws-chunked is: {reason}."))
+    S3Error::bad_request(
+        "IncompleteBody",
+        format!("The body is not what aws-chunked is: {reason}."),
+    )
 }
 
 fn signature_mismatch() -> S3Error {
@@ -77,7 +80,9 @@ impl ChunkedDecoder {
         match self.state {
             State::End => Ok(self.trailers),
             // Some clients omit the final empty line.
-            State::Trailers if self.buffer.is_empty() && (self.chain.is_none() || self.trailers_signed) => {
+            State::Trailers
+                if self.buffer.is_empty() && (self.chain.is_none() || self.trailers_signed) =>
+            {
                 Ok(self.trailers)
             }
             _ => Err(malformed("it ends too early")),
@@ -179,7 +184,11 @@ impl ChunkedDecoder {
     fn check_chunk(&mut self, signature: &str) -> S3Result<()> {
         let Some(chain) = &mut self.chain else { return Ok(()) };
         let hash = std::mem::replace(&mut self.hash, digest::Context::new(&SHA256));
-        if chain.verify_chunk(&hex(hash.finish().as_ref()), signature) { Ok(()) } else { Err(signature_mismatch()) }
+        if chain.verify_chunk(&hex(hash.finish().as_ref()), signature) {
+            Ok(())
+        } else {
+            Err(signature_mismatch())
+        }
     }
 }
 

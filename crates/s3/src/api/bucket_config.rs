@@ -1,19 +1,19 @@
 //! Shared helpers for parsing and storing bucket configuration.
 
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
 use crate::api::payload::Payload;
-use crate::metadata::commit::{find_bucket, require_bucket};
 use crate::api::router::S3Request;
-use crate::auth::sigv4::VerifiedSignature;
 use crate::api::xml::{self, Element};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{find_bucket, require_bucket};
+use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use synod_coord::txn::{key_exists, single_key, written_at};
 use synod_http::Body;
+use synod_kv_coordination::txn::{key_exists, single_key, written_at};
 
 /// Enough for a thousand rules with long prefixes and tags.
 const MAX_DOCUMENT_BYTES: usize = 4 << 20;
@@ -34,7 +34,10 @@ pub async fn read_xml_body(
 }
 
 /// Updates a bucket's record, retrying on conflicts.
-pub async fn update_bucket(call: &S3Request, set: impl Fn(&mut BucketRecord) -> S3Result<()>) -> S3Result<()> {
+pub async fn update_bucket(
+    call: &S3Request,
+    set: impl Fn(&mut BucketRecord) -> S3Result<()>,
+) -> S3Result<()> {
     for _ in 0..MAX_ATTEMPTS {
         call.ctx.keys.barrier().await?;
         let (mut bucket, revision) = find_bucket(&call.ctx, &call.bucket).await?;
@@ -51,13 +54,21 @@ pub async fn update_bucket(call: &S3Request, set: impl Fn(&mut BucketRecord) -> 
 }
 
 /// Reads a setting that is stored under its own key.
-pub async fn read<T: DeserializeOwned>(ctx: &StoreContext, bucket: &str, name: &str) -> S3Result<Option<T>> {
+pub async fn read<T: DeserializeOwned>(
+    ctx: &StoreContext,
+    bucket: &str,
+    name: &str,
+) -> S3Result<Option<T>> {
     let pair = ctx.keys.get(keys::setting(bucket, name)).await?;
     Ok(pair.map(|pair| keys::decode(&pair)).transpose()?)
 }
 
 /// Reads a setting for a client, and fails with the error `code` if it is unset.
-pub async fn require<T: DeserializeOwned>(call: &S3Request, name: &str, code: &'static str) -> S3Result<T> {
+pub async fn require<T: DeserializeOwned>(
+    call: &S3Request,
+    name: &str,
+    code: &'static str,
+) -> S3Result<T> {
     require_bucket(&call.ctx, &call.bucket).await?;
     let found = read(&call.ctx, &call.bucket, name).await?;
     found.ok_or_else(|| {

@@ -1,23 +1,25 @@
 //! Creating, listing and deleting buckets.
 
 use crate::access;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch, ObjectLockConfig, VersioningState};
 use crate::api::multipart::abort_upload;
 use crate::api::payload::Payload;
-use crate::metadata::commit::{find_bucket, require_bucket};
 use crate::api::router::{S3Request, xml_response};
-use crate::auth::sigv4::VerifiedSignature;
 use crate::api::tagging::{self, Tags};
-use crate::time;
 use crate::api::xml::{self, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{find_bucket, require_bucket};
+use crate::metadata::keyspace::{
+    self as keys, BucketRecord, ObjectLockConfig, VersioningState, WriteBatch,
+};
+use crate::time;
 use http::header::{HeaderValue, LOCATION};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use std::net::Ipv4Addr;
-use synod_coord::prefix_range;
-use synod_coord::txn::{key_exists, range_is_empty, single_key, written_at};
 use synod_http::Body;
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{key_exists, range_is_empty, single_key, written_at};
 
 /// Uploads aborted per batch.
 const ABORT_BATCH_SIZE: usize = 100;
@@ -50,7 +52,11 @@ fn check_name(name: &str) -> S3Result<()> {
     }
 }
 
-pub async fn create(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn create(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let body = payload.read_all(MAX_CONFIG_BYTES).await?;
     check_name(&call.bucket)?;
@@ -128,7 +134,8 @@ pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
                 .keys
                 .page(uploads.clone(), keys::prefix_end(&uploads), ABORT_BATCH_SIZE)
                 .await?;
-            let names = batch.iter().map(|pair| String::from_utf8_lossy(&pair.key[uploads.len()..]));
+            let names =
+                batch.iter().map(|pair| String::from_utf8_lossy(&pair.key[uploads.len()..]));
             for name in names {
                 if let Some((key, id)) = name.split_once('\0') {
                     abort_upload(&call.ctx, (&call.bucket, key), id).await?;
@@ -239,7 +246,8 @@ mod tests {
             nodes.put(&format!("/{name}"), b"").await;
         }
         let names = async |query: &str| {
-            let (status, _, message) = nodes.request_text("GET", &format!("/?{query}"), &[], "").await;
+            let (status, _, message) =
+                nodes.request_text("GET", &format!("/?{query}"), &[], "").await;
             assert_eq!(status, 200, "{message}");
             let names = message.split("<Name>").skip(1).filter_map(|rest| rest.split('<').next());
             let names: Vec<_> = names.collect();

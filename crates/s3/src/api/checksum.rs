@@ -1,6 +1,6 @@
 //! S3's additional checksums (`x-amz-checksum-*`).
 
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use crc_fast::{CrcAlgorithm, Digest, checksum_combine};
 use http::HeaderMap;
@@ -23,8 +23,13 @@ const PREFIX: &str = "x-amz-checksum-";
 const NON_ALGORITHM_SUFFIXES: [&str; 3] = ["algorithm", "mode", "type"];
 
 impl ChecksumAlgorithm {
-    pub const ALL: [ChecksumAlgorithm; 5] =
-        [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme, ChecksumAlgorithm::Sha1, ChecksumAlgorithm::Sha256];
+    pub const ALL: [ChecksumAlgorithm; 5] = [
+        ChecksumAlgorithm::Crc32,
+        ChecksumAlgorithm::Crc32c,
+        ChecksumAlgorithm::Crc64Nvme,
+        ChecksumAlgorithm::Sha1,
+        ChecksumAlgorithm::Sha256,
+    ];
 
     /// Returns the algorithm's S3 name.
     pub fn name(self) -> &'static str {
@@ -38,7 +43,8 @@ impl ChecksumAlgorithm {
     }
 
     pub fn parse(name: &str) -> S3Result<ChecksumAlgorithm> {
-        let found = ChecksumAlgorithm::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(name));
+        let found =
+            ChecksumAlgorithm::ALL.into_iter().find(|kind| kind.name().eq_ignore_ascii_case(name));
         found.ok_or_else(|| S3Error::not_implemented(&format!("the checksum algorithm {name:?}")))
     }
 
@@ -154,9 +160,15 @@ pub fn declared(headers: &HeaderMap) -> S3Result<DeclaredChecksum> {
             continue;
         }
         if !matches!(claim, DeclaredChecksum::Absent) {
-            return Err(S3Error::bad_request("InvalidRequest", "There is more than one checksum header."));
+            return Err(S3Error::bad_request(
+                "InvalidRequest",
+                "There is more than one checksum header.",
+            ));
         }
-        claim = DeclaredChecksum::InHeader(ChecksumAlgorithm::parse(name)?, value.to_str().unwrap_or_default().to_owned());
+        claim = DeclaredChecksum::InHeader(
+            ChecksumAlgorithm::parse(name)?,
+            value.to_str().unwrap_or_default().to_owned(),
+        );
     }
     if let (DeclaredChecksum::Absent, Some(trailer)) = (&claim, headers.get("x-amz-trailer")) {
         let name = trailer.to_str().unwrap_or_default().trim().to_ascii_lowercase();
@@ -183,7 +195,9 @@ mod tests {
 
     #[test]
     fn crc_checksums_of_parts_combine() {
-        for kind in [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme] {
+        for kind in
+            [ChecksumAlgorithm::Crc32, ChecksumAlgorithm::Crc32c, ChecksumAlgorithm::Crc64Nvme]
+        {
             let both = kind.combine(&kind.compute(b"1234"), &kind.compute(b"56789"), 5);
             assert_eq!(both, Some(kind.compute(b"123456789")));
         }

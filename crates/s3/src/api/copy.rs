@@ -1,23 +1,25 @@
 //! Server-side copies of objects and parts.
 
-use crate::access::{self, BucketAccess, ImpliedAction, AccessRequest};
-use crate::disk::blob_id::hex;
-use crate::api::preconditions::{Preconditions, parse_range};
-use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{is_version_id, require_version};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::ObjectMeta;
+use crate::access::{self, AccessRequest, BucketAccess, ImpliedAction};
+use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
 use crate::api::etag::EtagHasher;
 use crate::api::multipart;
-use crate::api::objects::{MAX_PUT_BYTES, stored_headers, commit_blob, reject_unsupported, set_version};
+use crate::api::objects::{
+    MAX_PUT_BYTES, commit_blob, reject_unsupported, set_version, stored_headers,
+};
 use crate::api::payload::BodyChecksums;
-use crate::metadata::commit::{WriteResult, require_bucket};
+use crate::api::preconditions::{Preconditions, parse_range};
 use crate::api::query::decode;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
 use crate::api::xml::XmlWriter;
-use crate::{api::object_lock, replicas::reader, api::tagging, time};
+use crate::context::StoreContext;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{WriteResult, require_bucket};
+use crate::metadata::keyspace::ObjectMeta;
+use crate::metadata::versioning::{is_version_id, require_version};
+use crate::replicas::writer::{BlobWriter, WrittenBlob};
+use crate::{api::object_lock, api::tagging, replicas::reader, time};
 use http::{Response, StatusCode};
 use std::sync::Arc;
 use synod_http::Body;
@@ -45,7 +47,8 @@ pub fn parse_source(call: &S3Request) -> S3Result<CopySourceName<'_>> {
     // S3 reads `+` as a space here, though not in paths.
     let path = decode(&path.replace('+', " "))?;
     let name = path.strip_prefix('/').unwrap_or(&path).split_once('/');
-    let Some((bucket, key)) = name.filter(|(_, key)| !key.is_empty() && id.is_none_or(is_version_id))
+    let Some((bucket, key)) =
+        name.filter(|(_, key)| !key.is_empty() && id.is_none_or(is_version_id))
     else {
         let message = format!("x-amz-copy-source is {text:?}, not BUCKET/KEY of an object.");
         return Err(S3Error::bad_request("InvalidArgument", message));
@@ -156,7 +159,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let locked = object_lock::from_headers(headers, &bucket)?;
     let (owner, acl) = access::new_object_acl(call).await?;
-    let algorithm = call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
+    let algorithm =
+        call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
     let (written, sums) = copy_range(call, &call.ctx, &source, (0, source.size), algorithm).await?;
     let mut head = ObjectMeta {
         size: source.size,
@@ -171,7 +175,8 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
         acl,
         ..ObjectMeta::default()
     };
-    head.sums.extend(sums.checksums.iter().map(|(algorithm, sum)| (*algorithm, checksum::encode(sum))));
+    head.sums
+        .extend(sums.checksums.iter().map(|(algorithm, sum)| (*algorithm, checksum::encode(sum))));
     if head.sums.is_empty() {
         // Full-object checksums also hold for the copy.
         head.sums.extend(source.sums.into_iter().filter(|(_, sum)| !sum.contains('-')));

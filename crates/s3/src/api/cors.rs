@@ -1,11 +1,11 @@
 //! Per-bucket CORS configuration and preflight requests.
 
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::api::router::{S3Request, split_path, xml_response};
 use crate::api::bucket_config::{self, read_xml_body};
-use crate::auth::sigv4::VerifiedSignature;
+use crate::api::router::{S3Request, split_path, xml_response};
 use crate::api::xml::{Element, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
 use http::header::*;
 use http::request::Parts;
 use http::{HeaderMap, Response};
@@ -70,7 +70,10 @@ impl CorsRule {
         }
         if let Some(age) = element.get("MaxAgeSeconds") {
             let number = age.parse().map_err(|_| {
-                S3Error::bad_request("MalformedXML", format!("MaxAgeSeconds is {age:?}, no number."))
+                S3Error::bad_request(
+                    "MalformedXML",
+                    format!("MaxAgeSeconds is {age:?}, no number."),
+                )
             })?;
             rule.max_age = Some(number);
         }
@@ -114,7 +117,8 @@ impl CorsRule {
 
     /// Returns whether the rule allows this origin, method and headers.
     fn allows(&self, origin: &str, method: &str, headers: &[String]) -> bool {
-        let allowed = |header: &String| self.headers.iter().any(|known| matches_pattern(known, header));
+        let allowed =
+            |header: &String| self.headers.iter().any(|known| matches_pattern(known, header));
         self.origins.iter().any(|known| matches_pattern(known, origin))
             && self.methods.iter().any(|known| known == method)
             && headers.iter().all(allowed)
@@ -145,7 +149,11 @@ impl CorsRule {
 }
 
 /// PutBucketCors.
-pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "CORSConfiguration").await?;
     let rules = request.children.iter().filter(|child| child.name == "CORSRule");
     let rules = rules.map(CorsRule::from_xml).collect::<S3Result<Vec<_>>>()?;
@@ -162,7 +170,8 @@ pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) 
 
 /// GetBucketCors.
 pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
-    let rules: Vec<CorsRule> = bucket_config::require(call, SETTING, "NoSuchCORSConfiguration").await?;
+    let rules: Vec<CorsRule> =
+        bucket_config::require(call, SETTING, "NoSuchCORSConfiguration").await?;
     let mut xml = XmlWriter::new("CORSConfiguration");
     rules.iter().for_each(|rule| rule.write_xml(&mut xml));
     Ok(xml_response(xml))
@@ -189,7 +198,8 @@ pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Bo
     let headers: Vec<String> = headers.filter(|name| !name.is_empty()).collect();
     let (bucket, _) = split_path(head.uri.path())?;
     // Do not reveal whether the bucket exists.
-    let rules: Vec<CorsRule> = bucket_config::read(ctx, &bucket, SETTING).await?.unwrap_or_default();
+    let rules: Vec<CorsRule> =
+        bucket_config::read(ctx, &bucket, SETTING).await?.unwrap_or_default();
     let rule = rules.iter().find(|rule| rule.allows(origin, method, &headers));
     let rule = rule.ok_or_else(|| {
         let message = format!("No CORS rule of the bucket lets {origin} ask for {method} so.");
@@ -225,7 +235,8 @@ impl CorsRequest {
     pub async fn add_headers(&self, ctx: &StoreContext, out: &mut Response<Body>) {
         let Ok((bucket, _)) = split_path(&self.path) else { return };
         // Fail closed: without rules, the page cannot read the response.
-        let rules: Option<Vec<CorsRule>> = bucket_config::read(ctx, &bucket, SETTING).await.ok().flatten();
+        let rules: Option<Vec<CorsRule>> =
+            bucket_config::read(ctx, &bucket, SETTING).await.ok().flatten();
         let rules = rules.unwrap_or_default();
         if let Some(rule) = rules.iter().find(|rule| rule.allows(&self.origin, &self.method, &[])) {
             rule.set_headers(&self.origin, out.headers_mut());
@@ -311,9 +322,11 @@ mod tests {
         let (status, head, _) =
             nodes.request_text("PUT", "/b/x", &[("origin", "http://x.a")], "data").await;
         assert!(status == 200 && head["access-control-expose-headers"] == "ETag");
-        let (status, head, _) = nodes.request_text("GET", "/b/none", &[("origin", "http://y")], "").await;
+        let (status, head, _) =
+            nodes.request_text("GET", "/b/none", &[("origin", "http://y")], "").await;
         assert!(status == 404 && head["access-control-allow-origin"] == "*");
-        let (_, head, _) = nodes.request_text("DELETE", "/b/x", &[("origin", "http://x.a")], "").await;
+        let (_, head, _) =
+            nodes.request_text("DELETE", "/b/x", &[("origin", "http://x.a")], "").await;
         assert!(!head.contains_key("access-control-allow-origin"));
         nodes.assert_responses(&[("DELETE", "/b?cors=", "", 204, "")]).await;
         assert_eq!(ask("/b", "http://other", "GET", "").await.0, 403);

@@ -1,19 +1,19 @@
 //! DeleteObjects: batch deletion of up to 1,000 objects.
 
-use crate::access::{BucketAccess, BYPASS_GOVERNANCE, AccessRequest};
-use crate::auth::audit;
-use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::is_version_id;
-use crate::context::StoreContext;
-use crate::metadata::keyspace::WriteBatch;
+use crate::access::{AccessRequest, BYPASS_GOVERNANCE, BucketAccess};
 use crate::api::object_lock;
 use crate::api::payload::Payload;
-use crate::metadata::commit::{WriteResult, ObjectWrite, require_bucket, prepare, commit_write};
+use crate::api::preconditions::Preconditions;
 use crate::api::router::{S3Request, xml_response};
-use crate::auth::sigv4::VerifiedSignature;
-use crate::auth::identity::RevisionPin;
 use crate::api::xml::{self, Element, XmlWriter};
+use crate::auth::audit;
+use crate::auth::identity::RevisionPin;
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{ObjectWrite, WriteResult, commit_write, prepare, require_bucket};
+use crate::metadata::keyspace::WriteBatch;
+use crate::metadata::versioning::is_version_id;
 use http::Response;
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
@@ -42,7 +42,11 @@ fn entry_write<'a>((_, version): &ObjectRef<'a>, bypass: bool) -> ObjectWrite<'a
 }
 
 /// DeleteObjects.
-pub async fn handle(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn handle(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let body = payload.read_all(MAX_REQUEST_BYTES).await?;
     let request = xml::parse_document(&body, "Delete")?;
@@ -72,7 +76,8 @@ pub async fn handle(call: &S3Request, body: Incoming, verified: VerifiedSignatur
             }
         }
     }
-    let ctx = call.requester.restrict_pinned(call.ctx.clone(), &call.bucket, Some(access.revision), pins);
+    let ctx =
+        call.requester.restrict_pinned(call.ctx.clone(), &call.bucket, Some(access.revision), pins);
     let bucket = (&*ctx, &*call.bucket);
     all.extend(denied);
     let allowed: Vec<ObjectRef<'_>> = permitted.iter().map(|at| names[*at]).collect();
@@ -164,10 +169,22 @@ async fn delete_one(
     if let Some(id) = name.1.filter(|id| !is_version_id(id)) {
         return Err(S3Error::no_such_version(name.0, id));
     }
-    commit_write(ctx, (bucket, name.0), entry_write(name, bypass), conditions, &WriteBatch::default()).await
+    commit_write(
+        ctx,
+        (bucket, name.0),
+        entry_write(name, bypass),
+        conditions,
+        &WriteBatch::default(),
+    )
+    .await
 }
 
-fn write_result(xml: &mut XmlWriter, (key, version): &ObjectRef<'_>, done: S3Result<WriteResult>, quiet: bool) {
+fn write_result(
+    xml: &mut XmlWriter,
+    (key, version): &ObjectRef<'_>,
+    done: S3Result<WriteResult>,
+    quiet: bool,
+) {
     match done {
         Ok(_) if quiet => return,
         Ok(done) => {
@@ -247,17 +264,26 @@ mod tests {
             let object =
                 |(key, more): &(&str, &str)| format!("<Object><Key>{key}</Key>{more}</Object>");
             let all: String = objects.iter().map(object).collect();
-            nodes.request_text("POST", "/b?delete=", &[], &format!("<Delete>{all}</Delete>")).await.2
+            nodes
+                .request_text("POST", "/b?delete=", &[], &format!("<Delete>{all}</Delete>"))
+                .await
+                .2
         };
         let tag = |tag: &str| format!("<ETag>{tag}</ETag>");
         let message = request(&[("a", &tag(&old)), ("c", &tag(&same))]).await;
-        assert_eq!((element_text(&message, "Code"), element_text(&message, "Key")), ("PreconditionFailed", "a"));
+        assert_eq!(
+            (element_text(&message, "Code"), element_text(&message, "Key")),
+            ("PreconditionFailed", "a")
+        );
         assert!(message.contains("<Deleted><Key>c</Key></Deleted>"), "{message}");
         let message = request(&[("a", "<Size>4</Size>")]).await;
         assert_eq!(element_text(&message, "Code"), "PreconditionFailed");
-        let message = request(&[("a", "<LastModifiedTime>1994-11-06T08:49:37Z</LastModifiedTime>")]);
+        let message =
+            request(&[("a", "<LastModifiedTime>1994-11-06T08:49:37Z</LastModifiedTime>")]);
         assert_eq!(element_text(&message.await, "Code"), "PreconditionFailed");
-        nodes.assert_responses(&[("GET", "/b/a", "", 200, "new"), ("GET", "/b/c", "", 404, "")]).await;
+        nodes
+            .assert_responses(&[("GET", "/b/a", "", 200, "new"), ("GET", "/b/c", "", 404, "")])
+            .await;
         let size = [("x-amz-if-match-size", "4")];
         assert_eq!(nodes.request_text("DELETE", "/b/a", &size, "").await.0, 412);
 

@@ -3,12 +3,12 @@
 //! MD5 dominates the cost of a large upload and is inherently serial. A dedicated thread therefore
 //! hashes several uploads at once in SIMD lanes.
 
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use bytes::{Buf, Bytes};
 use std::collections::VecDeque;
 use std::sync::OnceLock;
 use std::sync::mpsc::{Receiver, Sender, channel};
-use synod_md5::{BLOCK_BYTES, LANES, Level, Md5State, update_lanes};
+use synod_s3_md5::{BLOCK_BYTES, LANES, Level, Md5State, update_lanes};
 use tokio::sync::oneshot;
 
 /// The minimum batch size that justifies waking the thread.
@@ -32,7 +32,12 @@ pub struct EtagHasher {
 
 impl EtagHasher {
     pub fn new() -> EtagHasher {
-        EtagHasher { sum: Some(Md5State::default()), pending: None, queued: VecDeque::new(), bytes: 0 }
+        EtagHasher {
+            sum: Some(Md5State::default()),
+            pending: None,
+            queued: VecDeque::new(),
+            bytes: 0,
+        }
     }
 
     /// Appends data, and waits if the hashing thread is behind.
@@ -43,7 +48,8 @@ impl EtagHasher {
             return Ok(());
         }
         let (done, pending) = oneshot::channel();
-        let job = HashJob { sum: self.take_state().await?, data: std::mem::take(&mut self.queued), done };
+        let job =
+            HashJob { sum: self.take_state().await?, data: std::mem::take(&mut self.queued), done };
         (self.pending, self.bytes) = (Some(pending), 0);
         // If the thread is gone, the next wait for the state reports the error.
         let _ = hash_queue().send(job);

@@ -1,17 +1,17 @@
 //! Reports the location and health of an object's replicas and shards.
 
 use crate::access::{self, ActionDecision};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::require_version;
-use crate::metadata::keyspace::{self as keys, BlobRecord};
-use crate::metadata::commit::require_bucket;
 use crate::api::router::S3Request;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::{self as keys, BlobRecord};
+use crate::metadata::versioning::require_version;
 use crate::{replicas::peer_server, time};
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use serde::{Deserialize, Serialize};
-use synod_blob::{ReplicaState, BlobHealth, assess_health};
 use synod_http::Body;
+use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
 
 /// The maximum number of pieces checked, since every holder reads each in full.
 const PIECES_MAX: usize = 100;
@@ -84,7 +84,11 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
                 },
             };
             states.push(state);
-            replicas.push(ReplicaReport { node, state: format!("{state:?}").to_lowercase(), why: reason });
+            replicas.push(ReplicaReport {
+                node,
+                state: format!("{state:?}").to_lowercase(),
+                why: reason,
+            });
         }
         let verdict = match assess_health(&states, needed) {
             BlobHealth::Healthy => format!("all {what} are whole"),
@@ -96,9 +100,18 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
         };
         pieces.push(PieceReport { blob: blob.to_string(), size, verdict, copies: replicas });
     }
-    let permissions = access::explain_permissions(call, call.query.get("synod-explain").unwrap_or_default()).await?;
-    let explained =
-        ObjectReport { size: head.size, etag: head.etag, modified, revision, count, pieces, rights: permissions };
+    let permissions =
+        access::explain_permissions(call, call.query.get("synod-explain").unwrap_or_default())
+            .await?;
+    let explained = ObjectReport {
+        size: head.size,
+        etag: head.etag,
+        modified,
+        revision,
+        count,
+        pieces,
+        rights: permissions,
+    };
     let text = serde_json::to_string(&explained).map_err(|e| S3Error::internal(e.to_string()))?;
     let mut response = Response::new(Body::from(text));
     let kind = HeaderValue::from_static("application/json");

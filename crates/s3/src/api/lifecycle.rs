@@ -1,17 +1,17 @@
 //! Bucket lifecycle rules, which `expire.rs` enforces.
 
-use crate::disk::blob_id::{hex, random};
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::ObjectMeta;
+use crate::api::bucket_config::{self, read_xml_body};
 use crate::api::objects::set as set_header;
 use crate::api::query::encode;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::{self, read_xml_body};
-use crate::auth::sigv4::VerifiedSignature;
 use crate::api::tagging::{Tags, parse_tag};
-use crate::time::{self, DAY_MS};
 use crate::api::xml::{Element, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::ObjectMeta;
+use crate::time::{self, DAY_MS};
 use http::{HeaderMap, Response};
 use hyper::body::Incoming;
 use serde::{Deserialize, Serialize};
@@ -102,7 +102,8 @@ impl Filter {
             number.transpose().map_err(|_| malformed(format!("{name} is no number of bytes.")))
         };
         let tags = element.children.iter().filter(|child| child.name == "Tag");
-        let tags = tags.map(|tag| parse_tag(tag).ok_or_else(|| malformed("A Tag needs Key and Value.")));
+        let tags =
+            tags.map(|tag| parse_tag(tag).ok_or_else(|| malformed("A Tag needs Key and Value.")));
         let tags: Vec<(String, String)> = tags.collect::<S3Result<_>>()?;
         let count = tags.len();
         let tags = Tags::from_iter(tags);
@@ -162,9 +163,9 @@ impl Expiration {
         let markers = element.get("ExpiredObjectDeleteMarker").filter(|text| *text == "true");
         let markers = markers.map(|_| Expiration::LoneMarkers);
         match (days, date, markers) {
-            (Some(expiration), None, None) | (None, Some(expiration), None) | (None, None, Some(expiration)) => {
-                Ok(expiration)
-            }
+            (Some(expiration), None, None)
+            | (None, Some(expiration), None)
+            | (None, None, Some(expiration)) => Ok(expiration),
             _ => Err(malformed("An Expiration has one of Days, Date, ExpiredObjectDeleteMarker.")),
         }
     }
@@ -174,7 +175,9 @@ impl LifecycleRule {
     fn from_xml(element: &Element) -> S3Result<LifecycleRule> {
         for name in ["Transition", "NoncurrentVersionTransition"] {
             if element.child(name).is_some() {
-                return Err(S3Error::not_implemented("other storage classes, which a Transition needs"));
+                return Err(S3Error::not_implemented(
+                    "other storage classes, which a Transition needs",
+                ));
             }
         }
         let on = match element.get("Status") {
@@ -189,7 +192,9 @@ impl LifecycleRule {
                 (Filter { prefix: Some(prefix.to_owned()), ..Filter::default() }, FilterForm::Bare)
             }
             (Some(filter), None) => match filter.child("And") {
-                Some(and) if filter.children.len() == 1 => (Filter::from_xml(and)?, FilterForm::And),
+                Some(and) if filter.children.len() == 1 => {
+                    (Filter::from_xml(and)?, FilterForm::And)
+                }
                 Some(_) => return Err(malformed("Beside And there is something in a Filter.")),
                 None => (Filter::from_xml(filter)?, FilterForm::One),
             },
@@ -214,7 +219,8 @@ impl LifecycleRule {
                 let days = days.ok_or_else(|| malformed("There are no NoncurrentDays."))?;
                 let newer = parse_positive(old, "NewerNoncurrentVersions")?.unwrap_or_default();
                 if newer > MAX_NEWER_NONCURRENT {
-                    let message = format!("NewerNoncurrentVersions is more than {MAX_NEWER_NONCURRENT}.");
+                    let message =
+                        format!("NewerNoncurrentVersions is more than {MAX_NEWER_NONCURRENT}.");
                     return Err(invalid(message));
                 }
                 Some((days, newer))
@@ -335,7 +341,14 @@ impl LifecycleRule {
 
     /// Returns whether a noncurrent version has expired, given when it was replaced and the number
     /// of newer noncurrent versions.
-    pub fn expires_noncurrent(&self, key: &str, head: &ObjectMeta, replaced: u64, newer: u32, now: u64) -> bool {
+    pub fn expires_noncurrent(
+        &self,
+        key: &str,
+        head: &ObjectMeta,
+        replaced: u64,
+        newer: u32,
+        now: u64,
+    ) -> bool {
         let due = |(days, stay)| is_past(replaced, days, now) && newer >= stay;
         self.old.is_some_and(due) && self.filter.matches(key, head)
     }
@@ -359,7 +372,11 @@ fn is_past(since: u64, days: u32, now: u64) -> bool {
 }
 
 /// Sets `x-amz-expiration` to the object's earliest expiry and its rule.
-pub async fn set_expiration_header(call: &S3Request, head: &ObjectMeta, headers: &mut HeaderMap) -> S3Result<()> {
+pub async fn set_expiration_header(
+    call: &S3Request,
+    head: &ObjectMeta,
+    headers: &mut HeaderMap,
+) -> S3Result<()> {
     let rules = load_rules(&call.ctx, &call.bucket).await?;
     let ends = rules.iter().filter(|rule| rule.on);
     let ends = ends.filter_map(|rule| Some((rule.expires_at(&call.key, head)?, rule)));
@@ -380,7 +397,11 @@ pub async fn load_rules(ctx: &StoreContext, bucket: &str) -> S3Result<Vec<Lifecy
 }
 
 /// PutBucketLifecycleConfiguration.
-pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "LifecycleConfiguration").await?;
     let rules = request.children.iter().filter(|child| child.name == "Rule");
     let count = rules.clone().count();
@@ -398,7 +419,8 @@ pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) 
 
 /// GetBucketLifecycleConfiguration.
 pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
-    let rules: Vec<LifecycleRule> = bucket_config::require(call, SETTING, "NoSuchLifecycleConfiguration").await?;
+    let rules: Vec<LifecycleRule> =
+        bucket_config::require(call, SETTING, "NoSuchLifecycleConfiguration").await?;
     let mut xml = XmlWriter::new("LifecycleConfiguration");
     rules.iter().for_each(|rule| rule.write_xml(&mut xml));
     Ok(xml_response(xml))

@@ -63,7 +63,9 @@ async fn responses_include_the_expiration_header() {
         let (_, headers, _) = nodes.request_text(method, "/b/log/x", &[], "").await;
         let end = "expiry-date=\"Sun, 01 Jan 2130 00:00:00 GMT\", rule-id=\"a%20b\"";
         assert_eq!(headers["x-amz-expiration"], end, "{method}");
-        assert!(!nodes.request_text("PUT", "/b/x", &[], "").await.1.contains_key("x-amz-expiration"));
+        assert!(
+            !nodes.request_text("PUT", "/b/x", &[], "").await.1.contains_key("x-amz-expiration")
+        );
     }
 }
 

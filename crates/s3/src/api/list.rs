@@ -3,14 +3,16 @@
 //! **Invariant**: a page's cost is proportional to its size, because the scan seeks past each
 //! common prefix.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, successor, prefix_end};
-use crate::metadata::commit::require_bucket;
+use crate::api::checksum::checksum_type;
 use crate::api::query::encode_path;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::checksum::checksum_type;
-use crate::time;
 use crate::api::xml::XmlWriter;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::{
+    self as keys, KeyspaceError, ObjectMeta, Snapshot, prefix_end, successor,
+};
+use crate::time;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use http::Response;
 use serde::de::DeserializeOwned;

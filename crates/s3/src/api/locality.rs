@@ -2,10 +2,10 @@
 //!
 //! Only the keyspace is read. `explain` checks whether the files are intact.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::require_version;
-use crate::metadata::keyspace::{self as keys, BlobRecord};
 use crate::api::router::S3Request;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, BlobRecord};
+use crate::metadata::versioning::require_version;
 use http::Response;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use serde::{Deserialize, Serialize};
@@ -69,7 +69,8 @@ async fn object_holders(call: &S3Request) -> S3Result<ObjectHolders> {
     for (blob, bytes) in found.head.pieces {
         let record = call.ctx.keys.get(keys::blob(blob)).await?;
         let record = record.map(|pair| keys::decode::<BlobRecord>(&pair)).transpose()?;
-        let (mut nodes, data_shards) = record.map_or((Vec::new(), 1), |blob| (blob.nodes, blob.data));
+        let (mut nodes, data_shards) =
+            record.map_or((Vec::new(), 1), |blob| (blob.nodes, blob.data));
         if data_shards > 1 {
             nodes.truncate(data_shards);
         }

@@ -1,30 +1,36 @@
 //! Multipart uploads. Each part is its own blob, so completion moves no data.
 
 use crate::access;
-use crate::disk::blob_id::{BlobId, hex};
-use crate::api::preconditions::Preconditions;
-use crate::replicas::writer::WrittenBlob;
-use crate::error::{S3Result, S3Error};
-use crate::api::virtual_host::original_path;
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, WriteBatch, ObjectMeta, PartRecord, Snapshot, UploadRecord};
+use crate::api::bucket_config::no_content;
+use crate::api::checksum::{self, ChecksumAlgorithm, DeclaredChecksum, checksum_type};
 use crate::api::list::{ListEntry, ListScan, wants_url_encoding};
-use crate::api::objects::{stored_headers, reject_unsupported, set, store_body, set_checksums, set_upload_version};
-use crate::api::payload::{self, Payload, BodyChecksums};
-use crate::metadata::commit::{WriteResult, ObjectWrite, trash_blobs, find_object, require_bucket, commit_write};
+use crate::api::objects::{
+    reject_unsupported, set, set_checksums, set_upload_version, store_body, stored_headers,
+};
+use crate::api::payload::{self, BodyChecksums, Payload};
+use crate::api::preconditions::Preconditions;
 use crate::api::query::encode_path;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::no_content;
-use crate::auth::sigv4::VerifiedSignature;
-use crate::api::checksum::{self, DeclaredChecksum, ChecksumAlgorithm, checksum_type};
+use crate::api::virtual_host::original_path;
 use crate::api::xml::{self, Element, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::disk::blob_id::{BlobId, hex};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{
+    ObjectWrite, WriteResult, commit_write, find_object, require_bucket, trash_blobs,
+};
+use crate::metadata::keyspace::{
+    self as keys, ObjectMeta, PartRecord, Snapshot, UploadRecord, WriteBatch,
+};
+use crate::replicas::writer::WrittenBlob;
 use crate::{api::object_lock, api::tagging, time};
 use http::Response;
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
-use synod_coord::prefix_range;
-use synod_coord::txn::{key_exists, single_key, written_at};
 use synod_http::Body;
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{key_exists, single_key, written_at};
 
 /// S3's limits: the maximum number of parts, and the minimum size of all but the last.
 pub const PARTS_MAX: u32 = 10_000;
@@ -51,12 +57,22 @@ fn upload_key(call: &S3Request) -> Vec<u8> {
 /// CreateMultipartUpload.
 pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     reject_unsupported(&call.head.headers)?;
-    let algorithm = call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
+    let algorithm =
+        call.header("x-amz-checksum-algorithm").map(ChecksumAlgorithm::parse).transpose()?;
     let sum = match (algorithm, call.header("x-amz-checksum-type")) {
         (None, None) => None,
-        (Some(ChecksumAlgorithm::Crc64Nvme), None | Some("FULL_OBJECT")) => Some((ChecksumAlgorithm::Crc64Nvme, true)),
-        (Some(algorithm @ (ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c)), Some("FULL_OBJECT")) => Some((algorithm, true)),
-        (Some(algorithm), None | Some("COMPOSITE")) if algorithm != ChecksumAlgorithm::Crc64Nvme => Some((algorithm, false)),
+        (Some(ChecksumAlgorithm::Crc64Nvme), None | Some("FULL_OBJECT")) => {
+            Some((ChecksumAlgorithm::Crc64Nvme, true))
+        }
+        (
+            Some(algorithm @ (ChecksumAlgorithm::Crc32 | ChecksumAlgorithm::Crc32c)),
+            Some("FULL_OBJECT"),
+        ) => Some((algorithm, true)),
+        (Some(algorithm), None | Some("COMPOSITE"))
+            if algorithm != ChecksumAlgorithm::Crc64Nvme =>
+        {
+            Some((algorithm, false))
+        }
         (_, other) => {
             let message = format!("x-amz-checksum-type {other:?} does not go with the algorithm.");
             return Err(S3Error::bad_request("InvalidRequest", message));
@@ -65,10 +81,12 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     let started = time::now();
     let headers = &call.head.headers;
-    let (tags, locked) = (tagging::from_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
+    let (tags, locked) =
+        (tagging::from_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
     let (owner, acl) = access::new_object_acl(call).await?;
     let (headers, owner_number) = (stored_headers(headers)?, call.requester.number());
-    let upload = UploadRecord { started, headers, sum, tags, kept: locked, owner, owner_number, acl };
+    let upload =
+        UploadRecord { started, headers, sum, tags, kept: locked, owner, owner_number, acl };
     let id = BlobId::new(started).to_string();
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(keys::bucket(&call.bucket)));
@@ -104,7 +122,11 @@ pub async fn require_upload(call: &S3Request) -> S3Result<UploadRecord> {
 }
 
 /// UploadPart.
-pub async fn upload_part(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn upload_part(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let (number, upload) = match find_upload(call).await {
         Ok(found) => found,
         Err(error) => {
@@ -141,7 +163,11 @@ pub async fn record_part(
         size: written.as_ref().map_or(0, |written| written.size),
         etag: hex(&sums.md5),
         modified: time::now(),
-        sums: sums.checksums.iter().map(|(algorithm, sum)| (*algorithm, checksum::encode(sum))).collect(),
+        sums: sums
+            .checksums
+            .iter()
+            .map(|(algorithm, sum)| (*algorithm, checksum::encode(sum)))
+            .collect(),
         blob: written.as_ref().map(|written| written.blob),
     };
     let key = keys::part(upload_id(call), number);
@@ -191,14 +217,18 @@ pub async fn all_parts(ctx: &StoreContext, id: &str) -> S3Result<BTreeMap<u32, P
 
 /// Validates the client's part list against the uploaded parts, and returns those that form the
 /// object.
-fn select_parts(request: &Element, uploaded: &mut BTreeMap<u32, PartRecord>) -> S3Result<Vec<PartRecord>> {
+fn select_parts(
+    request: &Element,
+    uploaded: &mut BTreeMap<u32, PartRecord>,
+) -> S3Result<Vec<PartRecord>> {
     let listed: Vec<_> = request.children.iter().filter(|child| child.name == "Part").collect();
     if listed.is_empty() {
         return Err(S3Error::bad_request("MalformedXML", "The list of parts is empty."));
     }
     let numbers = listed.iter().map(|part| part.get("PartNumber")?.parse::<u32>().ok());
     let numbers = numbers.collect::<Option<Vec<_>>>();
-    let numbers = numbers.ok_or_else(|| S3Error::bad_request("MalformedXML", "A part has no number."))?;
+    let numbers =
+        numbers.ok_or_else(|| S3Error::bad_request("MalformedXML", "A part has no number."))?;
     if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1]) {
         let message = format!("Part {} is listed behind part {}.", pair[1], pair[0]);
         return Err(S3Error::bad_request("InvalidPartOrder", message));
@@ -217,7 +247,8 @@ fn select_parts(request: &Element, uploaded: &mut BTreeMap<u32, PartRecord>) -> 
             return Err(S3Error::bad_request("InvalidPart", message));
         };
         if part.size < MIN_PART_BYTES && parts.len() + 1 < listed.len() {
-            let message = format!("Part {number} has {} bytes, less than {MIN_PART_BYTES}.", part.size);
+            let message =
+                format!("Part {number} has {} bytes, less than {MIN_PART_BYTES}.", part.size);
             return Err(S3Error::bad_request("EntityTooSmall", message));
         }
         parts.push(part);
@@ -226,11 +257,19 @@ fn select_parts(request: &Element, uploaded: &mut BTreeMap<u32, PartRecord>) -> 
 }
 
 /// Computes an object's checksum from those of its parts.
-fn combine_checksums(parts: &[PartRecord], algorithm: ChecksumAlgorithm, full_object: bool) -> Option<String> {
+fn combine_checksums(
+    parts: &[PartRecord],
+    algorithm: ChecksumAlgorithm,
+    full_object: bool,
+) -> Option<String> {
     let sums = parts.iter().map(|part| checksum::decode(part.sums.get(&algorithm)?));
     let sums = sums.collect::<Option<Vec<_>>>()?;
     if !full_object {
-        return Some(format!("{}-{}", checksum::encode(&algorithm.compute(&sums.concat())), parts.len()));
+        return Some(format!(
+            "{}-{}",
+            checksum::encode(&algorithm.compute(&sums.concat())),
+            parts.len()
+        ));
     }
     let mut all = sums.into_iter().zip(parts);
     let (first, _) = all.next()?;
@@ -240,7 +279,12 @@ fn combine_checksums(parts: &[PartRecord], algorithm: ChecksumAlgorithm, full_ob
 
 /// Verifies the object checksum that the client claims. An unverifiable checksum is rejected, since
 /// the client relies on the check.
-fn verify_checksum(parts: &[PartRecord], algorithm: ChecksumAlgorithm, text: &str, made: Option<(ChecksumAlgorithm, bool)>) -> S3Result<()> {
+fn verify_checksum(
+    parts: &[PartRecord],
+    algorithm: ChecksumAlgorithm,
+    text: &str,
+    made: Option<(ChecksumAlgorithm, bool)>,
+) -> S3Result<()> {
     let full_object = match made {
         Some((of, full_object)) if of == algorithm => full_object,
         _ => !text.contains('-'),
@@ -262,7 +306,11 @@ fn verify_checksum(parts: &[PartRecord], algorithm: ChecksumAlgorithm, text: &st
 }
 
 /// CompleteMultipartUpload.
-pub async fn complete(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn complete(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     // A checksum in the headers is the object's, not the body's.
     let claim = checksum::declared(&call.head.headers)?;
     let mut headers = call.head.headers.clone();
@@ -276,7 +324,11 @@ pub async fn complete(call: &S3Request, body: Incoming, verified: VerifiedSignat
                 Some((head, _)) if head.upload == upload_id(call) => {
                     let version =
                         Some(head.version().to_owned()).filter(|_| !head.place.is_empty());
-                    Ok(complete_response(call, &head, &WriteResult { version, delete_marker: false }))
+                    Ok(complete_response(
+                        call,
+                        &head,
+                        &WriteResult { version, delete_marker: false },
+                    ))
                 }
                 _ => Err(error),
             };
@@ -323,7 +375,7 @@ pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
     let digests: Vec<u8> = parts.iter().flat_map(|part| unhex(&part.etag)).collect();
     ObjectMeta {
         size: parts.iter().map(|part| part.size).sum(),
-        etag: format!("{}-{}", hex(&synod_md5::md5(&digests)), parts.len()),
+        etag: format!("{}-{}", hex(&synod_s3_md5::md5(&digests)), parts.len()),
         modified: time::now(),
         pieces: parts.iter().filter_map(|part| Some((part.blob?, part.size))).collect(),
         ..ObjectMeta::default()
@@ -331,7 +383,11 @@ pub fn meta_from_parts(parts: &[PartRecord]) -> ObjectMeta {
 }
 
 /// Returns the change that ends an upload and moves its `unused` parts to the trash.
-pub fn end_upload<'a>(upload: Vec<u8>, id: &str, unused: impl Iterator<Item = &'a PartRecord>) -> WriteBatch {
+pub fn end_upload<'a>(
+    upload: Vec<u8>,
+    id: &str,
+    unused: impl Iterator<Item = &'a PartRecord>,
+) -> WriteBatch {
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(upload.clone()));
     change.deletes.push(single_key(upload));
@@ -368,7 +424,11 @@ pub async fn abort(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// Removes an upload and its parts, and returns whether it existed.
-pub async fn abort_upload(ctx: &StoreContext, (bucket, key): (&str, &str), id: &str) -> S3Result<bool> {
+pub async fn abort_upload(
+    ctx: &StoreContext,
+    (bucket, key): (&str, &str),
+    id: &str,
+) -> S3Result<bool> {
     let uploaded = all_parts(ctx, id).await?;
     let change = end_upload(keys::upload(bucket, key, id), id, uploaded.values());
     Ok(ctx.keys.commit(change).await?)
@@ -380,7 +440,8 @@ pub async fn list_parts(call: &S3Request) -> S3Result<Response<Body>> {
     let limit = call.query.number("max-parts", PAGE_SIZE)?;
     let marker = call.query.number("part-number-marker", PARTS_MAX as usize)?;
     let marker = if call.query.has("part-number-marker") { marker } else { 0 };
-    let from = keys::successor(&keys::part(upload_id(call), u32::try_from(marker).unwrap_or(PARTS_MAX)));
+    let from =
+        keys::successor(&keys::part(upload_id(call), u32::try_from(marker).unwrap_or(PARTS_MAX)));
     let prefix = keys::parts(upload_id(call));
     let mut found = call.ctx.keys.page(from, keys::prefix_end(&prefix), limit + 1).await?;
     let truncated = found.len() > limit;
@@ -505,7 +566,8 @@ mod tests {
     async fn completion_verifies_declared_size_and_checksum() {
         let nodes = TestCluster::start().await;
         for algorithm in [None, Some(("x-amz-checksum-algorithm", "CRC64NVME"))] {
-            let created = nodes.request_text("POST", "/b/x?uploads=", algorithm.as_slice(), "").await;
+            let created =
+                nodes.request_text("POST", "/b/x?uploads=", algorithm.as_slice(), "").await;
             let id = element_text(&created.2, "UploadId");
             let (first, second) = ("x".repeat(5 << 20), "end");
             let mut list = String::new();
@@ -519,13 +581,15 @@ mod tests {
             let all = format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>");
             let path = format!("/b/x?uploadId={id}");
             let complete = async |name: &str, value: &str| {
-                let (status, _, message) = nodes.request_text("POST", &path, &[(name, value)], &all).await;
+                let (status, _, message) =
+                    nodes.request_text("POST", &path, &[(name, value)], &all).await;
                 (status, element_text(&message, "Code").to_owned())
             };
             let error = |code: &str| (400, code.to_owned());
             let size = (first.len() + second.len()).to_string();
             assert_eq!(complete("x-amz-mp-object-size", "7").await, error("InvalidRequest"));
-            let (kind, full_object) = (ChecksumAlgorithm::Crc64Nvme, [first.as_bytes(), second.as_bytes()].concat());
+            let (kind, full_object) =
+                (ChecksumAlgorithm::Crc64Nvme, [first.as_bytes(), second.as_bytes()].concat());
             let wrong = encode(&kind.compute(b"other"));
             let sha = ChecksumAlgorithm::Sha256;
             let unknown = complete(&sha.header(), &encode(&sha.compute(&full_object))).await;

@@ -3,15 +3,18 @@
 //! **Invariant**: the transaction that deletes a version also checks its lock, so a concurrently
 //! set lock is never missed.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{update_version, require_version};
-use crate::metadata::keyspace::{BucketRecord, ObjectMeta, LockState, ObjectLockConfig, RetentionMode, RetentionPeriod, Retention, VersioningState};
-use crate::metadata::commit::require_bucket;
+use crate::api::bucket_config::{read_xml_body, update_bucket};
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::{update_bucket, read_xml_body};
-use crate::auth::sigv4::VerifiedSignature;
-use crate::time::{self, DAY_MS};
 use crate::api::xml::{Element, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::{
+    BucketRecord, LockState, ObjectLockConfig, ObjectMeta, Retention, RetentionMode,
+    RetentionPeriod, VersioningState,
+};
+use crate::metadata::versioning::{require_version, update_version};
+use crate::time::{self, DAY_MS};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
@@ -25,7 +28,9 @@ pub const LEGAL_HOLD_HEADER: &str = "x-amz-object-lock-legal-hold";
 
 impl RetentionMode {
     fn parse(text: &str) -> Option<RetentionMode> {
-        [RetentionMode::Governance, RetentionMode::Compliance].into_iter().find(|mode| mode.as_str() == text)
+        [RetentionMode::Governance, RetentionMode::Compliance]
+            .into_iter()
+            .find(|mode| mode.as_str() == text)
     }
 
     fn as_str(self) -> &'static str {
@@ -63,10 +68,15 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
     let retention = match (text(MODE_HEADER), text(RETAIN_UNTIL_HEADER)) {
         (None, None) => None,
         (Some(mode), Some(until)) => Some(parse_retention(mode, until).map_err(invalid)?),
-        _ => return Err(invalid(format!("{MODE_HEADER} and {RETAIN_UNTIL_HEADER} must come together."))),
+        _ => {
+            return Err(invalid(format!(
+                "{MODE_HEADER} and {RETAIN_UNTIL_HEADER} must come together."
+            )));
+        }
     };
     let hold = text(LEGAL_HOLD_HEADER).map(|text| {
-        parse_hold(text).ok_or_else(|| invalid(format!("{LEGAL_HOLD_HEADER} is {text:?}, not ON or OFF.")))
+        parse_hold(text)
+            .ok_or_else(|| invalid(format!("{LEGAL_HOLD_HEADER} is {text:?}, not ON or OFF.")))
     });
     let lock_state = LockState { retention, hold: hold.transpose()? };
     if lock_state != LockState::default() {
@@ -76,9 +86,10 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
 }
 
 fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
-    let read =
-        RetentionMode::parse(mode).ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
-    let at = time::parse_iso(until).ok_or(format!("{until:?} is no date as 2030-01-31T00:00:00Z."))?;
+    let read = RetentionMode::parse(mode)
+        .ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
+    let at =
+        time::parse_iso(until).ok_or(format!("{until:?} is no date as 2030-01-31T00:00:00Z."))?;
     match at > time::now() {
         true => Ok(Retention { mode: read?, until: at }),
         false => Err(format!("{until} is not in the future.")),
@@ -132,7 +143,11 @@ pub fn check_deletable(head: &ObjectMeta, bypass: bool, now: u64) -> S3Result<()
 }
 
 /// PutObjectLockConfiguration.
-pub async fn put_config(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_config(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "ObjectLockConfiguration").await?;
     let malformed = |reason: &str| S3Error::bad_request("MalformedXML", reason);
     if request.get("ObjectLockEnabled") != Some("Enabled") {
@@ -142,7 +157,9 @@ pub async fn put_config(call: &S3Request, body: Incoming, verified: VerifiedSign
         None => None,
         Some(rule) => {
             let of_new = rule.child("DefaultRetention");
-            Some(parse_default_retention(of_new.ok_or_else(|| malformed("The Rule has no DefaultRetention."))?)?)
+            Some(parse_default_retention(
+                of_new.ok_or_else(|| malformed("The Rule has no DefaultRetention."))?,
+            )?)
         }
     };
     let set = |bucket: &mut BucketRecord| {
@@ -171,7 +188,11 @@ fn parse_default_retention(element: &Element) -> S3Result<(RetentionMode, Retent
     let number = number.ok_or_else(|| {
         S3Error::bad_request("InvalidRetentionPeriod", format!("{text} is not from 1 to {limit}."))
     })?;
-    let period = if limit == DAYS_MAX { RetentionPeriod::Days(number) } else { RetentionPeriod::Years(number) };
+    let period = if limit == DAYS_MAX {
+        RetentionPeriod::Days(number)
+    } else {
+        RetentionPeriod::Years(number)
+    };
     Ok((mode, period))
 }
 
@@ -241,7 +262,8 @@ async fn load_lock_state(call: &S3Request) -> S3Result<LockState> {
 
 /// GetObjectRetention.
 pub async fn get_retention(call: &S3Request) -> S3Result<Response<Body>> {
-    let retention = load_lock_state(call).await?.retention.ok_or_else(|| not_configured(call, "retention"))?;
+    let retention =
+        load_lock_state(call).await?.retention.ok_or_else(|| not_configured(call, "retention"))?;
     let mut xml = XmlWriter::new("Retention");
     xml.text("Mode", retention.mode.as_str());
     xml.text("RetainUntilDate", &time::iso(retention.until));
@@ -249,10 +271,15 @@ pub async fn get_retention(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutObjectLegalHold.
-pub async fn put_legal_hold(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_legal_hold(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "LegalHold").await?;
     let hold = request.get("Status").and_then(parse_hold);
-    let hold = hold.ok_or_else(|| S3Error::bad_request("MalformedXML", "The Status is not ON or OFF."))?;
+    let hold =
+        hold.ok_or_else(|| S3Error::bad_request("MalformedXML", "The Status is not ON or OFF."))?;
     require_lock(&require_bucket(&call.ctx, &call.bucket).await?)?;
     let set = |head: &mut ObjectMeta| {
         head.kept.hold = Some(hold);
@@ -263,7 +290,8 @@ pub async fn put_legal_hold(call: &S3Request, body: Incoming, verified: Verified
 
 /// GetObjectLegalHold.
 pub async fn get_legal_hold(call: &S3Request) -> S3Result<Response<Body>> {
-    let hold = load_lock_state(call).await?.hold.ok_or_else(|| not_configured(call, "legal hold"))?;
+    let hold =
+        load_lock_state(call).await?.hold.ok_or_else(|| not_configured(call, "legal hold"))?;
     let mut xml = XmlWriter::new("LegalHold");
     xml.text("Status", hold_status(hold));
     Ok(xml_response(xml))

@@ -68,7 +68,11 @@ async fn retention_and_legal_hold_prevent_deletion() {
         ])
         .await;
     let (_, head, _) = nodes.request_text("HEAD", &one, &[], "").await;
-    assert!(head[MODE_HEADER] == "GOVERNANCE" && head.contains_key(RETAIN_UNTIL_HEADER) && !head.contains_key(LEGAL_HOLD_HEADER));
+    assert!(
+        head[MODE_HEADER] == "GOVERNANCE"
+            && head.contains_key(RETAIN_UNTIL_HEADER)
+            && !head.contains_key(LEGAL_HOLD_HEADER)
+    );
     let object = format!("<Object><Key>x</Key><VersionId>{version}</VersionId></Object>");
     let request = format!("<Delete>{object}</Delete>");
     let (_, _, words) = nodes.request_text("POST", "/locked?delete=", &[], &request).await;
@@ -99,11 +103,17 @@ async fn retention_and_legal_hold_prevent_deletion() {
         ])
         .await;
     let date = time::iso(time::now() + HOUR);
-    let version = put(&nodes, "/locked/z", &[(MODE_HEADER, "GOVERNANCE"), (RETAIN_UNTIL_HEADER, &date)]).await;
+    let version =
+        put(&nodes, "/locked/z", &[(MODE_HEADER, "GOVERNANCE"), (RETAIN_UNTIL_HEADER, &date)])
+            .await;
     let one = format!("/locked/z?versionId={version}");
     assert_eq!(nodes.request_text("DELETE", &one, &[], "").await.0, 403);
     assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 204);
-    for headers in [&[(MODE_HEADER, "GOVERNANCE")][..], &[(MODE_HEADER, "X"), (RETAIN_UNTIL_HEADER, &date)], &[(LEGAL_HOLD_HEADER, "on")]] {
+    for headers in [
+        &[(MODE_HEADER, "GOVERNANCE")][..],
+        &[(MODE_HEADER, "X"), (RETAIN_UNTIL_HEADER, &date)],
+        &[(LEGAL_HOLD_HEADER, "on")],
+    ] {
         let (status, _, words) = nodes.request_text("PUT", "/locked/z", headers, "data").await;
         assert!(status == 400 && words.contains("InvalidArgument"), "{words}");
     }
@@ -140,7 +150,8 @@ async fn default_retention_applies_to_new_versions() {
             ("GET", "/b?object-lock=", "", 200, "<Mode>COMPLIANCE</Mode><Days>1</Days>"),
         ])
         .await;
-    let (status, _, words) = nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
+    let (status, _, words) =
+        nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
     assert_eq!(status, 200, "{words}");
     let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
     let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).expect("a time");
@@ -149,6 +160,7 @@ async fn default_retention_applies_to_new_versions() {
     let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
     assert!(!head.contains_key(MODE_HEADER));
     assert_eq!(nodes.request_text("PUT", "/other", &[], "").await.0, 200);
-    let (status, _, words) = nodes.request_text("PUT", "/other/x", &[(LEGAL_HOLD_HEADER, "ON")], "").await;
+    let (status, _, words) =
+        nodes.request_text("PUT", "/other/x", &[(LEGAL_HOLD_HEADER, "ON")], "").await;
     assert!(status == 400 && words.contains("InvalidRequest"), "{words}");
 }

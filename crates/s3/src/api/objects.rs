@@ -1,19 +1,21 @@
 //! Objects: put, get, head and delete.
 
 use crate::access;
-use crate::disk::blob_id::hex;
-use crate::api::preconditions::{Preconditions, parse_range};
-use crate::replicas::writer::{BlobWriter, WrittenBlob};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::require_version;
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{WriteBatch, ObjectMeta};
-use crate::api::payload::{Payload, BodyChecksums};
-use crate::metadata::commit::{WriteResult, ObjectWrite, find_object, require_bucket, commit_write};
-use crate::api::router::S3Request;
-use crate::auth::sigv4::VerifiedSignature;
 use crate::api::checksum;
+use crate::api::payload::{BodyChecksums, Payload};
+use crate::api::preconditions::{Preconditions, parse_range};
+use crate::api::router::S3Request;
 use crate::api::tagging::{self, Tags};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::context::StoreContext;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{
+    ObjectWrite, WriteResult, commit_write, find_object, require_bucket,
+};
+use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
+use crate::metadata::versioning::require_version;
+use crate::replicas::writer::{BlobWriter, WrittenBlob};
 use crate::{api::lifecycle, api::object_lock, replicas::reader, time};
 use http::header::*;
 use http::{HeaderMap, Response, StatusCode};
@@ -37,7 +39,9 @@ const UNSUPPORTED_HEADERS: [&str; 3] =
 /// Rejects unsupported features for a new object.
 pub fn reject_unsupported(headers: &HeaderMap) -> S3Result<()> {
     let mut names = headers.keys().map(HeaderName::as_str);
-    if let Some(name) = names.find(|name| UNSUPPORTED_HEADERS.iter().any(|known| name.starts_with(known))) {
+    if let Some(name) =
+        names.find(|name| UNSUPPORTED_HEADERS.iter().any(|known| name.starts_with(known)))
+    {
         return Err(S3Error::not_implemented(&format!("what the header {name} asks for")));
     }
     let class = headers.get("x-amz-storage-class");
@@ -84,7 +88,10 @@ pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>>
 }
 
 /// Writes a request body to a quorum of nodes. An empty body needs no blob.
-pub async fn store_body(call: &S3Request, mut payload: Payload) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
+pub async fn store_body(
+    call: &S3Request,
+    mut payload: Payload,
+) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
     let _permit = call.ctx.acquire_transfer()?;
     let received = async {
         if payload.remaining().is_some_and(|left| left > MAX_PUT_BYTES) {
@@ -148,7 +155,11 @@ pub async fn commit_blob(
 }
 
 /// PutObject.
-pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let (head, done) = put_payload(call, payload, None).await?;
     let mut response = Response::new(Body::empty());
@@ -174,7 +185,8 @@ pub async fn put_payload(
         let old = find_object(&call.ctx, &call.bucket, &call.key).await?;
         conditions.check_write(&call.key, old.as_ref().map(|(old, _)| old))?;
         let tags = tags.map_or_else(|| tagging::from_headers(headers), Ok)?;
-        let (headers, kept) = (stored_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
+        let (headers, kept) =
+            (stored_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
         let (owner, acl) = access::new_object_acl(call).await?;
         let owner_number = call.requester.number();
         Ok(ObjectMeta { headers, tags, kept, owner, owner_number, acl, ..ObjectMeta::default() })
@@ -191,7 +203,11 @@ pub async fn put_payload(
         size: written.as_ref().map_or(0, |written| written.size),
         etag: hex(&sums.md5),
         modified: time::now(),
-        sums: sums.checksums.iter().map(|(algorithm, sum)| (*algorithm, checksum::encode(sum))).collect(),
+        sums: sums
+            .checksums
+            .iter()
+            .map(|(algorithm, sum)| (*algorithm, checksum::encode(sum)))
+            .collect(),
         pieces: written.iter().map(|written| (written.blob, written.size)).collect(),
         ..known
     };

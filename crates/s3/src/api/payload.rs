@@ -1,12 +1,12 @@
 //! Decodes request bodies and verifies their declared lengths, checksums and signatures.
 
-use crate::disk::blob_id::hex;
 use crate::api::aws_chunked::ChunkedDecoder;
-use crate::error::{S3Result, S3Error};
-use crate::api::post_object::FormFileDecoder;
+use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher, DeclaredChecksum};
 use crate::api::etag::EtagHasher;
-use crate::auth::sigv4::{VerifiedSignature, PayloadMode};
-use crate::api::checksum::{self, DeclaredChecksum, ChecksumAlgorithm, ChecksumHasher};
+use crate::api::post_object::FormFileDecoder;
+use crate::auth::sigv4::{PayloadMode, VerifiedSignature};
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_LENGTH, EXPECT};
 use http::{HeaderMap, StatusCode};
@@ -77,7 +77,9 @@ impl Payload {
             Some(text) => {
                 let sum = checksum::decode(text.to_str().unwrap_or_default());
                 let sum = sum.filter(|sum| sum.len() == 16);
-                Some(sum.ok_or_else(|| S3Error::bad_request("InvalidDigest", "Content-MD5 is no MD5."))?)
+                Some(sum.ok_or_else(|| {
+                    S3Error::bad_request("InvalidDigest", "Content-MD5 is no MD5.")
+                })?)
             }
         };
         let claim = checksum::declared(headers)?;
@@ -90,16 +92,34 @@ impl Payload {
         match verified.mode {
             PayloadMode::Unsigned => {}
             PayloadMode::Hashed(sum) => sha256 = Some((digest::Context::new(&SHA256), sum)),
-            PayloadMode::Chunked { .. } => framing = Framing::Chunks(ChunkedDecoder::new(verified.verifier)),
+            PayloadMode::Chunked { .. } => {
+                framing = Framing::Chunks(ChunkedDecoder::new(verified.verifier))
+            }
         }
         let expects_continue = headers.contains_key(EXPECT);
         let (md5, hashers) = (EtagHasher::new(), kinds.map(ChecksumHasher::new).collect());
         let ended = false;
-        Ok(Payload { body, remaining, framing, sha256, md5, md5_claimed, claim, hashers, expects_continue, ended })
+        Ok(Payload {
+            body,
+            remaining,
+            framing,
+            sha256,
+            md5,
+            md5_claimed,
+            claim,
+            hashers,
+            expects_continue,
+            ended,
+        })
     }
 
     /// Wraps a body of unknown length, limited to `most` bytes.
-    pub fn with_limit(body: Incoming, headers: &HeaderMap, limit: u64, wanted: Option<ChecksumAlgorithm>) -> Payload {
+    pub fn with_limit(
+        body: Incoming,
+        headers: &HeaderMap,
+        limit: u64,
+        wanted: Option<ChecksumAlgorithm>,
+    ) -> Payload {
         Payload {
             body,
             remaining: limit,
@@ -143,7 +163,11 @@ impl Payload {
 
     /// Returns the number of bytes remaining, if known.
     pub fn remaining(&self) -> Option<u64> {
-        if matches!(self.framing, Framing::Form(..) | Framing::Unsized) { None } else { Some(self.remaining) }
+        if matches!(self.framing, Framing::Form(..) | Framing::Unsized) {
+            None
+        } else {
+            Some(self.remaining)
+        }
     }
 
     /// Returns the next decoded chunk, or `None` at the end.
@@ -199,14 +223,17 @@ impl Payload {
     async fn account(&mut self, data: Bytes) -> S3Result<Bytes> {
         let left = self.remaining.checked_sub(data.len() as u64);
         self.remaining = left.ok_or_else(|| match &self.framing {
-            Framing::Form(_, (_, limit)) => {
-                S3Error::bad_request("EntityTooLarge", format!("The file has more than {limit} bytes."))
-            }
+            Framing::Form(_, (_, limit)) => S3Error::bad_request(
+                "EntityTooLarge",
+                format!("The file has more than {limit} bytes."),
+            ),
             Framing::Unsized => {
                 let message = "The body is longer than is taken at once.";
                 S3Error::new(StatusCode::PAYLOAD_TOO_LARGE, "EntityTooLarge", message)
             }
-            _ => S3Error::bad_request("IncompleteBody", "The body is longer than the request says."),
+            _ => {
+                S3Error::bad_request("IncompleteBody", "The body is longer than the request says.")
+            }
         })?;
         self.md5.update(&data).await?;
         if let Some((context, _)) = &mut self.sha256 {
@@ -255,7 +282,8 @@ impl Payload {
                 Some((kind, sum))
             }
         };
-        let checksums: Vec<_> = self.hashers.into_iter().map(|sum| (sum.algorithm, sum.finish())).collect();
+        let checksums: Vec<_> =
+            self.hashers.into_iter().map(|sum| (sum.algorithm, sum.finish())).collect();
         if let Some((kind, claimed)) = claimed {
             let found = checksums.iter().find(|(known, _)| *known == kind).map(|(_, sum)| sum);
             if found != checksum::decode(&claimed).as_ref() {

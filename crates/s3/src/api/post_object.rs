@@ -3,16 +3,16 @@
 //! **Invariant**: buffering is independent of the file's size.
 
 use crate::access;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
 use crate::api::objects::{MAX_PUT_BYTES, put_payload, set_checksums, set_upload_version};
 use crate::api::payload::{self, Payload};
-use crate::auth::post_policy::PostPolicy;
 use crate::api::query::{Query, encode, encode_path};
 use crate::api::router::{S3Request, check_key, split_path, xml_response};
-use crate::auth::identity::Requester;
 use crate::api::xml::XmlWriter;
-use crate::{auth::audit, auth::sigv4, api::checksum, api::tagging, time};
+use crate::auth::identity::Requester;
+use crate::auth::post_policy::PostPolicy;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::{api::checksum, api::tagging, auth::audit, auth::sigv4, time};
 use bytes::{Bytes, BytesMut};
 use http::header::{CONTENT_DISPOSITION, CONTENT_TYPE, HOST, HeaderName, HeaderValue, LOCATION};
 use http::header::{REFERER, USER_AGENT};
@@ -23,7 +23,7 @@ use hyper::body::Incoming;
 use memchr::memmem::Finder;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use synod_http::{Body, BODY_IDLE_TIMEOUT};
+use synod_http::{BODY_IDLE_TIMEOUT, Body};
 
 /// S3's limit on all fields before the file.
 const MAX_FIELDS_BYTES: usize = 20 << 10;
@@ -43,7 +43,10 @@ pub fn is_form(head: &Parts) -> bool {
 }
 
 fn malformed(reason: &str) -> S3Error {
-    S3Error::bad_request("MalformedPOSTRequest", format!("The body is no form with a file: {reason}."))
+    S3Error::bad_request(
+        "MalformedPOSTRequest",
+        format!("The body is no form with a file: {reason}."),
+    )
 }
 
 /// Returns a header parameter's unquoted value.
@@ -91,9 +94,12 @@ fn parse_fields(form: &[u8], boundary: &[u8]) -> S3Result<Option<(FormFields, us
         let Some(head) = blank.find(rest) else { return Ok(None) };
         let text = std::str::from_utf8(&rest[..head]).map_err(|_| malformed("a part's head"))?;
         let mut lines = text.lines().filter_map(|line| line.split_once(':'));
-        let disposition = lines.find(|(name, _)| name.eq_ignore_ascii_case(CONTENT_DISPOSITION.as_str()));
-        let disposition = disposition.ok_or_else(|| malformed("a part has no Content-Disposition"))?.1;
-        let name = header_parameter(disposition, "name").ok_or_else(|| malformed("a field has no name"))?;
+        let disposition =
+            lines.find(|(name, _)| name.eq_ignore_ascii_case(CONTENT_DISPOSITION.as_str()));
+        let disposition =
+            disposition.ok_or_else(|| malformed("a part has no Content-Disposition"))?.1;
+        let name = header_parameter(disposition, "name")
+            .ok_or_else(|| malformed("a field has no name"))?;
         let value = head + blank.needle().len();
         if name.eq_ignore_ascii_case("file") {
             let filename = header_parameter(disposition, "filename").unwrap_or_default();
@@ -176,7 +182,8 @@ async fn read_fields(body: &mut Incoming, boundary: &[u8]) -> S3Result<(FormFiel
             return Ok((fields, buffer.split_off(length).freeze()));
         }
         let frame = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
-        let frame = frame.map_err(|_| S3Error::bad_request("RequestTimeout", "Nothing more came."))?;
+        let frame =
+            frame.map_err(|_| S3Error::bad_request("RequestTimeout", "Nothing more came."))?;
         let frame =
             frame.and_then(Result::ok).ok_or_else(|| malformed("it ends before the file"))?;
         if let Ok(data) = frame.into_data() {
@@ -207,18 +214,28 @@ fn fields_to_headers(fields: &BTreeMap<String, String>) -> S3Result<HeaderMap> {
 }
 
 /// Checks the form's signature and policy. Returns the signer and the allowed range of file sizes.
-async fn authenticate_form(ctx: &StoreContext, bucket: &str, fields: &mut FormFields) -> S3Result<(Requester, (u64, u64))> {
+async fn authenticate_form(
+    ctx: &StoreContext,
+    bucket: &str,
+    fields: &mut FormFields,
+) -> S3Result<(Requester, (u64, u64))> {
     let name = std::mem::take(&mut fields.filename);
     let signed = ["policy", "signature", "x-amz-signature"];
-    for (_, value) in fields.values.iter_mut().filter(|(field, _)| !signed.contains(&field.as_str())) {
+    for (_, value) in
+        fields.values.iter_mut().filter(|(field, _)| !signed.contains(&field.as_str()))
+    {
         *value = value.replace(FILENAME_VARIABLE, &name);
     }
     // A form without a policy is anonymous.
-    let Some(policy) = fields.values.get("policy") else { return Ok((Requester::Anonymous, (0, MAX_PUT_BYTES))) };
-    let (access, who) = ctx.resolve_signer(sigv4::claimed_form_key(&fields.values).as_deref()).await?;
+    let Some(policy) = fields.values.get("policy") else {
+        return Ok((Requester::Anonymous, (0, MAX_PUT_BYTES)));
+    };
+    let (access, who) =
+        ctx.resolve_signer(sigv4::claimed_form_key(&fields.values).as_deref()).await?;
     sigv4::verify_form(&fields.values, policy, &access)?;
     let text = checksum::decode(policy);
-    let text = text.ok_or_else(|| S3Error::bad_request("InvalidPolicyDocument", "It is not Base64."))?;
+    let text =
+        text.ok_or_else(|| S3Error::bad_request("InvalidPolicyDocument", "It is not Base64."))?;
     let policy = PostPolicy::parse(&text, time::now())?;
     // The bucket is in the path, and the policy must name it.
     fields.values.insert("bucket".into(), bucket.to_owned());
@@ -227,11 +244,16 @@ async fn authenticate_form(ctx: &StoreContext, bucket: &str, fields: &mut FormFi
 }
 
 /// PostObject.
-pub async fn post(ctx: Arc<StoreContext>, mut head: Parts, mut body: Incoming) -> S3Result<Response<Body>> {
+pub async fn post(
+    ctx: Arc<StoreContext>,
+    mut head: Parts,
+    mut body: Incoming,
+) -> S3Result<Response<Body>> {
     let parsed = async {
         let kind = head.headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-        let boundary =
-            kind.and_then(|kind| header_parameter(kind, "boundary")).filter(|boundary| !boundary.is_empty());
+        let boundary = kind
+            .and_then(|kind| header_parameter(kind, "boundary"))
+            .filter(|boundary| !boundary.is_empty());
         let boundary = boundary.ok_or_else(|| malformed("Content-Type has no boundary"))?;
         let boundary = format!("\r\n--{boundary}").into_bytes();
         let (mut fields, rest) = read_fields(&mut body, &boundary).await?;
@@ -239,11 +261,13 @@ pub async fn post(ctx: Arc<StoreContext>, mut head: Parts, mut body: Incoming) -
         audit::record_access_key(&head, sigv4::claimed_form_key(&fields.values).as_deref());
         let (requester, (min, limit)) = authenticate_form(&ctx, &bucket, &mut fields).await?;
         let key = fields.values.get("key").filter(|key| !key.is_empty()).cloned();
-        let key = key.ok_or_else(|| S3Error::bad_request("InvalidArgument", "The form has no key."))?;
+        let key =
+            key.ok_or_else(|| S3Error::bad_request("InvalidArgument", "The form has no key."))?;
         check_key(&key)?;
         let mut file = FormFileDecoder::new(&boundary);
         file.feed(&rest)?;
-        let tags = fields.values.get("tagging").map(|tags| tagging::from_form_field(tags)).transpose()?;
+        let tags =
+            fields.values.get("tagging").map(|tags| tagging::from_form_field(tags)).transpose()?;
         let mut headers = fields_to_headers(&fields.values)?;
         if let Some(tags) = &tags {
             headers.insert("x-amz-tagging", tagging::to_header(tags));

@@ -25,7 +25,10 @@ fn form_is_parsed_at_any_chunk_boundary() {
     let form = form(&[("Key", "a\r\nb"), ("x", "")], Some(file));
     let form = form.as_bytes();
     let (found, length) = parse_fields(form, MARK).expect("a form").expect("all fields");
-    assert_eq!(found.values, [("key", "a\r\nb"), ("x", "")].map(|(n, v)| (n.into(), v.into())).into());
+    assert_eq!(
+        found.values,
+        [("key", "a\r\nb"), ("x", "")].map(|(n, v)| (n.into(), v.into())).into()
+    );
     assert_eq!(found.filename, "a;b.txt");
     for cut in 0..length {
         assert!(parse_fields(&form[..cut], MARK).expect("a form so far").is_none(), "cut at {cut}");
@@ -47,7 +50,8 @@ fn form_is_parsed_at_any_chunk_boundary() {
 
 #[test]
 fn malformed_forms_are_rejected() {
-    let code = |text: &str| parse_fields(text.as_bytes(), MARK).err().map_or("", |refused| refused.code);
+    let code =
+        |text: &str| parse_fields(text.as_bytes(), MARK).err().map_or("", |refused| refused.code);
     assert_eq!(code(&form(&[("a", "b")], None)), "InvalidArgument");
     assert_eq!(code(&form(&[("a", "b"), ("A", "b")], Some(""))), "MalformedPOSTRequest");
     assert_eq!(code("--other\r\n\r\n"), "MalformedPOSTRequest");

@@ -1,9 +1,9 @@
 //! Conditional requests and byte ranges.
 
-use crate::error::{S3Result, S3Error};
+use crate::api::xml::Element;
+use crate::error::{S3Error, S3Result};
 use crate::metadata::keyspace::ObjectMeta;
 use crate::time;
-use crate::api::xml::Element;
 use http::HeaderMap;
 
 /// A request's preconditions.
@@ -54,12 +54,17 @@ impl Preconditions {
         conditions.with_size_and_time(object.get("Size"), object.get("LastModifiedTime"))
     }
 
-    fn with_size_and_time(mut self, size: Option<&str>, written: Option<&str>) -> S3Result<Preconditions> {
+    fn with_size_and_time(
+        mut self,
+        size: Option<&str>,
+        written: Option<&str>,
+    ) -> S3Result<Preconditions> {
         let bad = |text: &str| {
             let message = format!("{text:?} is no size or time of an object.");
             S3Error::bad_request("InvalidArgument", message)
         };
-        let second = |text: &str| time::parse_http(text).or(time::parse_iso(text).map(|ms| ms / 1_000));
+        let second =
+            |text: &str| time::parse_http(text).or(time::parse_iso(text).map(|ms| ms / 1_000));
         self.size = size.map(|text| text.parse().map_err(|_| bad(text))).transpose()?;
         self.modified_at = written.map(|text| second(text).ok_or_else(|| bad(text))).transpose()?;
         Ok(self)
@@ -72,7 +77,10 @@ impl Preconditions {
 
     /// Returns whether any precondition applies to writes.
     pub fn applies_to_writes(&self) -> bool {
-        self.if_match.is_some() || self.if_none_match.is_some() || self.size.is_some() || self.modified_at.is_some()
+        self.if_match.is_some()
+            || self.if_none_match.is_some()
+            || self.size.is_some()
+            || self.modified_at.is_some()
     }
 
     /// Checks the preconditions of a write against the existing object.
@@ -160,7 +168,10 @@ mod tests {
 
     fn conditions(name: &'static str, value: &str) -> Preconditions {
         let value = value.parse().expect("a value");
-        Preconditions::from_headers(&HeaderMap::from_iter([(name.parse().expect("a name"), value)]), "")
+        Preconditions::from_headers(
+            &HeaderMap::from_iter([(name.parse().expect("a name"), value)]),
+            "",
+        )
     }
 
     #[test]
@@ -186,7 +197,8 @@ mod tests {
 
     #[test]
     fn preconditions_apply_to_writes_and_reads() {
-        let head = ObjectMeta { etag: "abc".into(), modified: 784_111_777_999, ..ObjectMeta::default() };
+        let head =
+            ObjectMeta { etag: "abc".into(), modified: 784_111_777_999, ..ObjectMeta::default() };
         let write = |name, value, old: Option<&ObjectMeta>| {
             conditions(name, value).check_write("k", old).err().map_or("", |e| e.code)
         };

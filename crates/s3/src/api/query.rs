@@ -1,10 +1,11 @@
 //! Percent-encoding and query strings.
 
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// The characters to escape in signatures and listings: all but RFC 3986's unreserved ones.
-const QUERY_ESCAPES: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+const QUERY_ESCAPES: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 const PATH_ESCAPES: &AsciiSet = &QUERY_ESCAPES.remove(b'/');
 
 /// Percent-encodes a query parameter.
@@ -53,7 +54,10 @@ impl Query {
         let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(limit) };
         let number = text.parse::<u64>().ok().filter(|number| *number <= i32::MAX as u64);
         let number = number.ok_or_else(|| {
-            S3Error::bad_request("InvalidArgument", format!("{name}={text} is not a number from 0 on."))
+            S3Error::bad_request(
+                "InvalidArgument",
+                format!("{name}={text} is not a number from 0 on."),
+            )
         })?;
         Ok(usize::try_from(number).unwrap_or(limit).min(limit))
     }

@@ -1,20 +1,24 @@
 //! Routes, authenticates and authorizes S3 requests.
 
-use crate::disk::blob_id::{hex, random};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::is_version_id;
-use crate::context::StoreContext;
 use crate::api::payload;
-use crate::replicas::peer_client::PEER_PATH_PREFIX;
 use crate::api::query::{Query, decode};
-use crate::auth::sigv4::{self, VerifiedSignature};
-use crate::auth::identity::Requester;
 use crate::api::xml::XmlWriter;
+use crate::auth::identity::Requester;
+use crate::auth::sigv4::{self, VerifiedSignature};
+use crate::context::StoreContext;
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::versioning::is_version_id;
+use crate::replicas::peer_client::PEER_PATH_PREFIX;
 use crate::{
-    access, api::attributes, api::buckets, api::copy, api::cors, api::delete_objects, api::explain, api::post_object, api::lifecycle, api::list, api::object_lock,
+    access, api::attributes, api::buckets, api::copy, api::cors, api::delete_objects, api::explain,
+    api::lifecycle, api::list, api::object_lock, api::post_object,
+};
+use crate::{
+    api::multipart, api::objects, api::tagging, api::unsupported, api::versions, registry,
+    repair::scrub, replicas::peer_server, time,
 };
 use crate::{auth::audit, auth::credentials, auth::query_headers, auth::sigv2};
-use crate::{api::multipart, api::objects, registry, repair::scrub, replicas::peer_server, api::tagging, time, api::unsupported, api::versions};
 use http::header::{CONNECTION, CONTENT_TYPE, EXPECT, HeaderValue};
 use http::request::Parts;
 use http::{Method, Response, StatusCode, Version};
@@ -82,7 +86,8 @@ const SUBRESOURCES: [&str; 51] = [
 ];
 
 /// Parameters that only qualify a write, in addition to those starting with `x-`.
-const WRITE_QUALIFIERS: [&str; 5] = ["AWSAccessKeyId", "Expires", "partNumber", "Signature", "versionId"];
+const WRITE_QUALIFIERS: [&str; 5] =
+    ["AWSAccessKeyId", "Expires", "partNumber", "Signature", "versionId"];
 
 /// Returns whether a parameter selects an operation.
 pub fn is_subresource(name: &str) -> bool {
@@ -94,7 +99,8 @@ pub fn is_subresource(name: &str) -> bool {
 pub fn subresource_of<'q>(method: &Method, query: &'q Query) -> &'q str {
     let writes = method != Method::GET && method != Method::HEAD;
     let is_qualifier = |name: &str| {
-        WRITE_QUALIFIERS.contains(&name) || name.get(..2).is_some_and(|x| x.eq_ignore_ascii_case("x-"))
+        WRITE_QUALIFIERS.contains(&name)
+            || name.get(..2).is_some_and(|x| x.eq_ignore_ascii_case("x-"))
     };
     let names = query.0.iter().map(|(name, _)| name.as_str());
     let operations = names.filter(|n| SUBRESOURCES.contains(n) || writes && !is_qualifier(n));
@@ -141,7 +147,8 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
     let with_body = *request.method() != Method::HEAD;
     let waits = request.version() == Version::HTTP_11 && request.headers().contains_key(EXPECT);
     let is_empty = request.body().is_end_stream();
-    let cors_request = cors::CorsRequest::from_request(&request).filter(|_| *request.method() != Method::OPTIONS);
+    let cors_request =
+        cors::CorsRequest::from_request(&request).filter(|_| *request.method() != Method::OPTIONS);
     let is_registry = registry::is_registry_path(&path);
     let attempt = audit::AuditContext::attach(&mut request);
     let result = match is_registry {
@@ -202,7 +209,11 @@ async fn dispatch(ctx: Arc<StoreContext>, request: Request) -> S3Result<Response
     }
 }
 
-async fn route_service(call: &S3Request, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+async fn route_service(
+    call: &S3Request,
+    subresource: &str,
+    body: Incoming,
+) -> S3Result<Response<Body>> {
     match (call.head.method.as_str(), subresource) {
         ("GET", "") => buckets::list(call).await,
         ("GET", "synod-key") => credentials::get_user_key(call).await,
@@ -253,12 +264,18 @@ async fn route_bucket(
         ("GET", "ownershipControls") => access::get_ownership(call).await,
         ("PUT", "ownershipControls") => access::put_ownership(call, body, checked).await,
         ("DELETE", "ownershipControls") => access::delete_ownership(call).await,
-        ("GET", subresource) if unsupported::handles(subresource) => unsupported::get(call, subresource).await,
+        ("GET", subresource) if unsupported::handles(subresource) => {
+            unsupported::get(call, subresource).await
+        }
         _ => unsupported(call, "a bucket", subresource, body).await,
     }
 }
 
-async fn route_copy(call: &S3Request, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+async fn route_copy(
+    call: &S3Request,
+    subresource: &str,
+    body: Incoming,
+) -> S3Result<Response<Body>> {
     match (call.head.method.as_str(), subresource) {
         ("PUT", "") => copy::copy_object(call).await,
         ("PUT", "uploadId") => copy::upload_part_copy(call).await,
@@ -298,15 +315,24 @@ async fn route_object(
     }
 }
 
-async fn unsupported(call: &S3Request, what: &str, subresource: &str, body: Incoming) -> S3Result<Response<Body>> {
+async fn unsupported(
+    call: &S3Request,
+    what: &str,
+    subresource: &str,
+    body: Incoming,
+) -> S3Result<Response<Body>> {
     payload::drain_rejected(call.head.headers.contains_key(EXPECT), body).await;
-    let subresource = if subresource.is_empty() { String::new() } else { format!(" with ?{subresource}") };
+    let subresource =
+        if subresource.is_empty() { String::new() } else { format!(" with ?{subresource}") };
     let method = &call.head.method;
     Err(S3Error::not_implemented(&format!("the operation {method} on {what}{subresource}")))
 }
 
 /// Parses, authenticates and authorizes a request.
-async fn authenticate(ctx: Arc<StoreContext>, mut head: Parts) -> S3Result<(S3Request, VerifiedSignature)> {
+async fn authenticate(
+    ctx: Arc<StoreContext>,
+    mut head: Parts,
+) -> S3Result<(S3Request, VerifiedSignature)> {
     let query = Query::parse(head.uri.query().unwrap_or_default())?;
     let (bucket, key) = split_path(head.uri.path())?;
     // Version 2 signs headers in the query as headers, and version 4 as parameters.
@@ -338,7 +364,10 @@ pub fn split_path(path: &str) -> S3Result<(String, String)> {
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
     check_key(key)?;
     if bucket.contains('\0') {
-        return Err(S3Error::bad_request("InvalidBucketName", "A bucket's name cannot have a zero byte."));
+        return Err(S3Error::bad_request(
+            "InvalidBucketName",
+            "A bucket's name cannot have a zero byte.",
+        ));
     }
     Ok((bucket.to_owned(), key.to_owned()))
 }

@@ -1,14 +1,14 @@
 //! Tags of objects and buckets.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{update_version, require_version};
-use crate::metadata::keyspace::ObjectMeta;
-use crate::metadata::commit::require_bucket;
+use crate::api::bucket_config::{self, no_content, read_xml_body};
 use crate::api::query::{Query, encode};
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::{self, read_xml_body, no_content};
-use crate::auth::sigv4::VerifiedSignature;
 use crate::api::xml::{Element, XmlWriter};
+use crate::auth::sigv4::VerifiedSignature;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::ObjectMeta;
+use crate::metadata::versioning::{require_version, update_version};
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
@@ -110,7 +110,11 @@ fn tagging_response(tags: &Tags) -> Response<Body> {
 }
 
 /// PutObjectTagging and DeleteObjectTagging.
-async fn replace_tags(call: &S3Request, tags: Tags, status: StatusCode) -> S3Result<Response<Body>> {
+async fn replace_tags(
+    call: &S3Request,
+    tags: Tags,
+    status: StatusCode,
+) -> S3Result<Response<Body>> {
     let set = |head: &mut ObjectMeta| {
         head.tags.clone_from(&tags);
         Ok(())
@@ -122,7 +126,11 @@ async fn replace_tags(call: &S3Request, tags: Tags, status: StatusCode) -> S3Res
 }
 
 /// PutObjectTagging.
-pub async fn put(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let tags = from_xml(&read_xml_body(call, body, verified, "Tagging").await?, MAX_OBJECT_TAGS)?;
     replace_tags(call, tags, StatusCode::OK).await
 }
@@ -140,7 +148,11 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
 }
 
 /// PutBucketTagging.
-pub async fn put_bucket(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_bucket(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let tags = from_xml(&read_xml_body(call, body, verified, "Tagging").await?, MAX_BUCKET_TAGS)?;
     bucket_config::write(call, SETTING, &tags).await?;
     Ok(no_content())
@@ -225,7 +237,13 @@ mod tests {
             let (status, _, message) = nodes.request_text("PUT", "/b/y", headers, "").await;
             assert_eq!(status, 200, "{message}");
             nodes
-                .assert_responses(&[("GET", "/b/y?tagging=", "", 200, &format!("<Key>{tag}</Key>"))])
+                .assert_responses(&[(
+                    "GET",
+                    "/b/y?tagging=",
+                    "",
+                    200,
+                    &format!("<Key>{tag}</Key>"),
+                )])
                 .await;
         }
         let (status, _, message) = nodes.request_text("POST", "/b/z?uploads=", &[new], "").await;

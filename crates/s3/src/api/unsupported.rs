@@ -1,10 +1,10 @@
 //! Unsupported bucket configurations. Clients that probe for them get S3's "not configured"
 //! response.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::commit::require_bucket;
 use crate::api::router::{S3Request, xml_response};
 use crate::api::xml::XmlWriter;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
 use http::{Response, StatusCode};
 use synod_http::Body;
 

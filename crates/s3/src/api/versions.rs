@@ -1,23 +1,29 @@
 //! Bucket versioning configuration and version listings.
 
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{NULL_VERSION, find_version, is_version_id};
-use crate::metadata::keyspace::{BucketRecord, KeyspaceError, ObjectMeta, Snapshot, VersioningState};
+use crate::api::bucket_config::{read_xml_body, update_bucket};
 use crate::api::list::{PAGE_MAX, common_prefix, initial_batch_size, wants_url_encoding};
-use crate::metadata::commit::require_bucket;
 use crate::api::query::encode_path;
 use crate::api::router::{S3Request, xml_response};
-use crate::api::bucket_config::{update_bucket, read_xml_body};
-use crate::auth::sigv4::VerifiedSignature;
-use crate::time;
-use crate::metadata::version_cursor::{VersionEntry, VersionCursor};
 use crate::api::xml::XmlWriter;
+use crate::auth::sigv4::VerifiedSignature;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::require_bucket;
+use crate::metadata::keyspace::{
+    BucketRecord, KeyspaceError, ObjectMeta, Snapshot, VersioningState,
+};
+use crate::metadata::version_cursor::{VersionCursor, VersionEntry};
+use crate::metadata::versioning::{NULL_VERSION, find_version, is_version_id};
+use crate::time;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
 
 /// PutBucketVersioning.
-pub async fn put_versioning(call: &S3Request, body: Incoming, verified: VerifiedSignature) -> S3Result<Response<Body>> {
+pub async fn put_versioning(
+    call: &S3Request,
+    body: Incoming,
+    verified: VerifiedSignature,
+) -> S3Result<Response<Body>> {
     let request = read_xml_body(call, body, verified, "VersioningConfiguration").await?;
     let versions = match request.get("Status") {
         Some("Enabled") => VersioningState::Enabled,
@@ -76,10 +82,12 @@ async fn start_cursor(call: &S3Request, prefix: &str, delimiter: &str) -> S3Resu
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
         (key, "") => cursor.skip_key(key),
-        (key, NULL_VERSION) => match find_version(&call.ctx, &call.bucket, key, Some(NULL_VERSION)).await? {
-            Some(found) => cursor.skip_version(key, &found.head.position()),
-            None => cursor.skip_key(key),
-        },
+        (key, NULL_VERSION) => {
+            match find_version(&call.ctx, &call.bucket, key, Some(NULL_VERSION)).await? {
+                Some(found) => cursor.skip_version(key, &found.head.position()),
+                None => cursor.skip_key(key),
+            }
+        }
         (key, position) if is_version_id(position) => cursor.skip_version(key, position),
         (_, other) => {
             let message = format!("version-id-marker={other} is no version.");

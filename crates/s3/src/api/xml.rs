@@ -2,7 +2,7 @@
 
 use crate::access::Owner;
 use crate::api::buckets::OWNER;
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use std::fmt::Write;
 
 const NAMESPACE: &str = "http://s3.amazonaws.com/doc/2006-03-01/";
@@ -144,9 +144,11 @@ impl Element {
 
 /// Parses a document whose root element must be `root`.
 pub fn parse_document(text: &[u8], root: &str) -> S3Result<Element> {
-    let malformed = |reason: &str| S3Error::bad_request("MalformedXML", format!("In the request: {reason}."));
+    let malformed =
+        |reason: &str| S3Error::bad_request("MalformedXML", format!("In the request: {reason}."));
     let text = std::str::from_utf8(text).map_err(|_| malformed("it is not UTF-8"))?;
-    let element = parse(text.trim_start_matches('\u{feff}')).map_err(|reason| malformed(&reason))?;
+    let element =
+        parse(text.trim_start_matches('\u{feff}')).map_err(|reason| malformed(&reason))?;
     if element.name != root {
         return Err(malformed(&format!("<{root}> is expected, not <{}>", element.name)));
     }
@@ -269,7 +271,9 @@ mod tests {
         ] {
             assert_eq!(parse_document(bad.as_bytes(), "a").expect_err(bad).code, "MalformedXML");
         }
-        assert!(parse_document(b"<?xml version='1.0'?><!-- c --><n:a x='1'><b/></n:a>\n", "a").is_ok());
+        assert!(
+            parse_document(b"<?xml version='1.0'?><!-- c --><n:a x='1'><b/></n:a>\n", "a").is_ok()
+        );
         assert!(parse_document(b"<b/>", "a").is_err());
     }
 }

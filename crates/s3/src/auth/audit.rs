@@ -1,9 +1,9 @@
 //! Describes S3 and registry requests for the common audit log.
 
-use crate::error::S3Error;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::auth::identity;
+use crate::error::S3Error;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::AUTHORIZATION;
 use http::request::Parts;
@@ -11,7 +11,7 @@ use http::{HeaderValue, Method, StatusCode, Uri};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use synod_http::{Caller, Request};
-use synod_net::audit::Entry;
+use synod_tls::audit::Entry;
 
 /// The request details that the audit log needs after the request is consumed.
 pub struct AuditContext {
@@ -51,14 +51,8 @@ impl AuditContext {
         let user = self.access_key.get().cloned().or_else(|| self.basic_user());
         let user = user.and_then(|key| identity::user_of_key(&key));
         let (address, method) = (self.address, self.operation());
-        Entry {
-            user: user.as_deref(),
-            address,
-            method: &method,
-            key: Some(key),
-            code: error.code,
-        }
-        .refused(Some(&error.message));
+        Entry { user: user.as_deref(), address, method: &method, key: Some(key), code: error.code }
+            .refused(Some(&error.message));
     }
 
     /// Returns an operation name such as `S3/PUT?acl`. Omits the rest of the query, which may hold

@@ -1,17 +1,18 @@
 //! The requests that hand out users' key pairs and rotate the secrets behind all pairs.
 
-use crate::disk::blob_id::{hex, random};
-use crate::error::{S3Result, S3Error};
-use crate::metadata::keyspace::{self as keys, KeyPair, WriteBatch, ClusterSecret};
 use crate::api::router::S3Request;
-use crate::{auth::audit, auth::sigv4, time, auth::identity};
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, ClusterSecret, KeyPair, WriteBatch};
+use crate::{auth::audit, auth::identity, auth::sigv4, time};
 use http::{Response, StatusCode};
-use synod_coord::txn::written_at;
 use synod_http::{Body, respond};
+use synod_kv_coordination::txn::written_at;
 
 /// Rejects a request whose key pair has been replaced since its signature was checked.
 async fn reverify_signature(call: &S3Request) -> S3Result<()> {
-    let (access, _) = call.ctx.resolve_signer(sigv4::claimed_key(&call.head, &call.query).as_deref()).await?;
+    let (access, _) =
+        call.ctx.resolve_signer(sigv4::claimed_key(&call.head, &call.query).as_deref()).await?;
     sigv4::verify_request(&call.head, &call.query, &access, time::now() / 1_000).map(drop)
 }
 
@@ -25,7 +26,8 @@ pub async fn get_user_key(call: &S3Request) -> S3Result<Response<Body>> {
     call.requester.require_root(&call.ctx, "ask for another user's pair")?;
     call.ctx.keys.barrier().await?;
     let name = call.query.get("synod-key").unwrap_or_default();
-    let (access, _) = call.ctx.user_credentials(name).await?.ok_or_else(|| identity::no_such_user(name))?;
+    let (access, _) =
+        call.ctx.user_credentials(name).await?.ok_or_else(|| identity::no_such_user(name))?;
     // Checked after the secret was read, so that an old pair never obtains a new one.
     reverify_signature(call).await?;
     json_response(&access)
@@ -48,7 +50,8 @@ pub fn new_secrets() -> [(&'static str, Vec<u8>); 2] {
 pub async fn rotate(call: &S3Request) -> S3Result<Response<Body>> {
     call.requester.require_root(&call.ctx, "rotate the secrets")?;
     call.ctx.keys.barrier().await?;
-    let revision = call.ctx.keys.get(keys::KEY_PAIR_KEY.into()).await?.map_or(0, |pair| pair.revision);
+    let revision =
+        call.ctx.keys.get(keys::KEY_PAIR_KEY.into()).await?.map_or(0, |pair| pair.revision);
     reverify_signature(call).await?;
     let mut change = WriteBatch::default();
     change.conditions.push(written_at(keys::KEY_PAIR_KEY, revision));

@@ -7,18 +7,22 @@
 //! - A user's write commits only if the user still has permission at commit time.
 
 use crate::access;
-use crate::disk::blob_id::hex;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, KeyPair, WriteBatch, KeyspaceError, Keyspace, KeyspaceFuture, KvPair};
-use crate::metadata::keyspace::{ClusterSecret, Snapshot};
 use crate::api::query::{decode, encode};
+use crate::context::StoreContext;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{
+    self as keys, KeyPair, Keyspace, KeyspaceError, KeyspaceFuture, KvPair, WriteBatch,
+};
+use crate::metadata::keyspace::{ClusterSecret, Snapshot};
 use http::StatusCode;
 use ring::hmac;
 use std::sync::Arc;
-use synod_coord::txn::written_at;
-use synod_coord::{AuthAction, RequiredAccess, S3_USERS, UserId, Principal, check_roles, prefix_range};
-use synod_mvcc::{KeyPermission, AuthStore};
+use synod_kv_coordination::txn::written_at;
+use synod_kv_coordination::{
+    AuthAction, Principal, RequiredAccess, S3_USERS, UserId, check_roles, prefix_range,
+};
+use synod_kv_state::{AuthStore, KeyPermission};
 
 /// The prefix of a user's access key. The user name follows.
 const USER_KEY_PREFIX: &str = "user-";
@@ -81,7 +85,12 @@ fn derive_key_pair(secret: &ClusterSecret, user: &str, number: u64) -> KeyPair {
 
 /// Asks the common authorizer whether a principal's roles give a right on a bucket. Only root has
 /// rights on the empty bucket name, which stands for the service.
-fn roles_allow(users: &AuthStore, principal: &Principal, bucket: &str, right: KeyPermission) -> bool {
+fn roles_allow(
+    users: &AuthStore,
+    principal: &Principal,
+    bucket: &str,
+    right: KeyPermission,
+) -> bool {
     // Permissions on the store's metadata keys must not apply to a bucket of the same name.
     if bucket.is_empty() || keys::RECORD_KINDS.contains(&bucket) {
         return check_roles(users, principal, AuthAction::Call(RequiredAccess::Root)).is_ok();
@@ -117,7 +126,8 @@ impl StoreContext {
 
     async fn cluster_key_pair(&self) -> S3Result<KeyPair> {
         let pair = self.keys.get(keys::KEY_PAIR_KEY.into()).await?;
-        let pair = pair.ok_or_else(|| S3Error::unavailable("This node has just started; try again."))?;
+        let pair =
+            pair.ok_or_else(|| S3Error::unavailable("This node has just started; try again."))?;
         Ok(keys::decode(&pair)?)
     }
 
@@ -211,8 +221,10 @@ impl Requester {
                 }
             };
         };
-        let allowed = self.has(ctx, bucket, if writes { KeyPermission::Write } else { KeyPermission::Read });
-        let (right, keys) = (if writes { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
+        let allowed =
+            self.has(ctx, bucket, if writes { KeyPermission::Write } else { KeyPermission::Read });
+        let (right, keys) =
+            (if writes { "WRITE" } else { "READ" }, keys::bucket_grant_prefix(bucket));
         if allowed {
             return Ok(format!("a role of {user:?} has {right} on the keys {keys}"));
         }
@@ -222,7 +234,12 @@ impl Requester {
 
     /// Returns a hub whose commits are authorized as this caller: by roles, or by the bucket's
     /// rules if they are still at revision `rules`.
-    pub fn restrict(&self, ctx: Arc<StoreContext>, bucket: &str, rules: Option<i64>) -> Arc<StoreContext> {
+    pub fn restrict(
+        &self,
+        ctx: Arc<StoreContext>,
+        bucket: &str,
+        rules: Option<i64>,
+    ) -> Arc<StoreContext> {
         self.restrict_pinned(ctx, bucket, rules, Vec::new())
     }
 
@@ -317,7 +334,7 @@ pub fn no_such_user(name: &str) -> S3Error {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::test_nodes::{TestCluster, Rights};
+    use crate::test_nodes::{Rights, TestCluster};
 
     async fn pair_of(nodes: &TestCluster, user: &str) -> KeyPair {
         let path = format!("/?synod-key={}", encode(user));
@@ -329,8 +346,12 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn roles_control_bucket_access() {
         let mut nodes = TestCluster::start().await;
-        nodes.assert_responses(&[("PUT", "/b/x", "data", 200, ""), ("PUT", "/other", "", 200, "")]).await;
-        nodes.assert_responses(&[("PUT", "/object", "", 200, ""), ("PUT", "/b/y", "data", 200, "")]).await;
+        nodes
+            .assert_responses(&[("PUT", "/b/x", "data", 200, ""), ("PUT", "/other", "", 200, "")])
+            .await;
+        nodes
+            .assert_responses(&[("PUT", "/object", "", 200, ""), ("PUT", "/b/y", "data", 200, "")])
+            .await;
         nodes.assert_responses(&[("GET", "/?synod-key=ann", "", 404, "NoSuchEntity")]).await;
         let read = Rights { number: 5, read: true, ..Rights::default() };
         let both = Rights { write: true, ..read };
@@ -362,10 +383,13 @@ mod tests {
 
         nodes.keys.allow(user, "b", Some(both));
         nodes.keys.allow(user, "new", Some(both));
-        nodes.assert_responses(&[("PUT", "/b/x", "new", 200, ""), ("PUT", "/new", "", 200, "")]).await;
+        nodes
+            .assert_responses(&[("PUT", "/b/x", "new", 200, ""), ("PUT", "/new", "", 200, "")])
+            .await;
         // A copy needs read permission on its source.
         for (source, status) in [("b/x", 200), ("other/x", 403)] {
-            let found = nodes.request_text("PUT", "/new/x", &[("x-amz-copy-source", source)], "").await.0;
+            let found =
+                nodes.request_text("PUT", "/new/x", &[("x-amz-copy-source", source)], "").await.0;
             assert_eq!(found, status, "{source}");
         }
         // A new password, or a new user with the same name, gets a different key pair.
@@ -390,7 +414,12 @@ mod tests {
         nodes.keys.allow("ann", "b", Some(both));
         let dir = tempfile::tempdir().expect("a folder");
         let store = crate::disk::store::BlobStore::open(dir.path()).expect("a store");
-        let (ctx, _damaged) = StoreContext::new("d", nodes.keys.clone(), crate::replicas::connector::PeerConnector(None), store);
+        let (ctx, _damaged) = StoreContext::new(
+            "d",
+            nodes.keys.clone(),
+            crate::replicas::connector::PeerConnector(None),
+            store,
+        );
         let ctx = Requester::User("ann".into(), 5).restrict(Arc::new(ctx), "b", None);
         let mut change = WriteBatch::default();
         change.put(keys::object("b", "x"), &());

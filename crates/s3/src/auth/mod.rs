@@ -1,10 +1,9 @@
 //! Authentication: request signatures, key pairs, caller identities and the audit log.
 
+pub(crate) mod audit;
+pub(crate) mod credentials;
 pub(crate) mod identity;
-pub(crate) mod sigv2;
-pub(crate) mod sigv4;
 pub(crate) mod post_policy;
 pub(crate) mod query_headers;
-pub(crate) mod credentials;
-pub(crate) mod audit;
-
+pub(crate) mod sigv2;
+pub(crate) mod sigv4;

@@ -1,12 +1,13 @@
 //! POST policies, which restrict what a signed form may upload.
 
-use crate::error::{S3Result, S3Error};
+use crate::error::{S3Error, S3Result};
 use crate::time;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Fields that need no condition, in addition to those starting with `x-ignore-`.
-const EXEMPT_FIELDS: [&str; 5] = ["awsaccesskeyid", "file", "policy", "signature", "x-amz-signature"];
+const EXEMPT_FIELDS: [&str; 5] =
+    ["awsaccesskeyid", "file", "policy", "signature", "x-amz-signature"];
 
 /// One condition on a form.
 #[derive(Debug)]
@@ -24,7 +25,10 @@ pub struct PostPolicy {
 }
 
 fn malformed(reason: impl Into<String>) -> S3Error {
-    S3Error::bad_request("InvalidPolicyDocument", format!("In the form's policy: {}.", reason.into()))
+    S3Error::bad_request(
+        "InvalidPolicyDocument",
+        format!("In the form's policy: {}.", reason.into()),
+    )
 }
 
 impl PostPolicy {
@@ -50,7 +54,8 @@ impl PostPolicy {
     fn add(&mut self, condition: &Value) -> Option<()> {
         if let Some(pairs) = condition.as_object().filter(|pairs| !pairs.is_empty()) {
             for (name, value) in pairs {
-                let rule = FieldCondition::Equals(name.to_ascii_lowercase(), value.as_str()?.to_owned());
+                let rule =
+                    FieldCondition::Equals(name.to_ascii_lowercase(), value.as_str()?.to_owned());
                 self.rules.push(rule);
             }
             return Some(());
@@ -80,7 +85,9 @@ impl PostPolicy {
         for rule in &self.rules {
             let (holds, name, wanted) = match rule {
                 FieldCondition::Equals(name, value) => (field(name) == value, name, value),
-                FieldCondition::StartsWith(name, value) => (field(name).starts_with(&**value), name, value),
+                FieldCondition::StartsWith(name, value) => {
+                    (field(name).starts_with(&**value), name, value)
+                }
             };
             if !holds {
                 let message = format!("The form's policy wants {name:?} to be {wanted:?}.");
@@ -89,7 +96,9 @@ impl PostPolicy {
         }
         let named = |field: &str| {
             self.rules.iter().any(|rule| match rule {
-                FieldCondition::Equals(name, _) | FieldCondition::StartsWith(name, _) => name == field,
+                FieldCondition::Equals(name, _) | FieldCondition::StartsWith(name, _) => {
+                    name == field
+                }
             })
         };
         let free = |name: &str| EXEMPT_FIELDS.contains(&name) || name.starts_with("x-ignore-");

@@ -3,8 +3,8 @@
 //! SDKs move `x-amz-` headers into the query, so that the URL works without them. S3 treats them
 //! as headers.
 
-use crate::error::{S3Result, S3Error};
 use crate::api::query::Query;
+use crate::error::{S3Error, S3Result};
 use http::{HeaderMap, HeaderName, HeaderValue};
 
 /// Parameters that only describe the signature or the SDK.
@@ -34,8 +34,9 @@ pub fn copy_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
         if !is_header(name) || (name.as_str(), value.as_str()) == EMPTY_BODY_CHECKSUM {
             continue;
         }
-        let invalid =
-            |reason: &str| S3Error::bad_request("InvalidArgument", format!("The parameter {name:?} {reason}."));
+        let invalid = |reason: &str| {
+            S3Error::bad_request("InvalidArgument", format!("The parameter {name:?} {reason}."))
+        };
         let header = name.parse::<HeaderName>().ok();
         let header = header.zip(HeaderValue::from_bytes(value.as_bytes()).ok());
         let (header, value) = header.ok_or_else(|| invalid("cannot be a header"))?;

@@ -1,12 +1,12 @@
 //! AWS Signature Version 2, which boto3 still uses for presigned URLs by default, and which old
 //! clients require.
 
-use crate::error::{S3Result, S3Error};
-use crate::auth::query_headers;
-use crate::metadata::keyspace::KeyPair;
+use crate::api::checksum;
 use crate::api::query::Query;
 use crate::api::router::is_subresource;
-use crate::api::checksum;
+use crate::auth::query_headers;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::KeyPair;
 use crate::time;
 use http::header::{AUTHORIZATION, CONTENT_TYPE, DATE};
 use http::request::Parts;
@@ -89,7 +89,9 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     let valid = [path.to_owned(), format!("{path}/")]
         .iter()
         .take(if is_bucket(path) { 2 } else { 1 })
-        .any(|path| verify_signature(key_pair, &string_to_sign(head, path, &signed, date), signature));
+        .any(|path| {
+            verify_signature(key_pair, &string_to_sign(head, path, &signed, date), signature)
+        });
     match valid {
         true => Ok(()),
         false => {
@@ -215,7 +217,10 @@ mod tests {
         let (date, now) = ("Tue, 27 Mar 2007 19:36:42 +0000", 1_175_024_202);
         let get = "bWq2s1WEIj+Ydj0vQ697zp+IXMU=";
         assert_eq!(verified("/johnsmith/photos/puppy.jpg", date, get, now), "");
-        assert_eq!(verified("/johnsmith/photos/other.jpg", date, get, now), "SignatureDoesNotMatch");
+        assert_eq!(
+            verified("/johnsmith/photos/other.jpg", date, get, now),
+            "SignatureDoesNotMatch"
+        );
         assert_eq!(
             verified("/johnsmith/photos/puppy.jpg", date, get, now + 1_000),
             "RequestTimeTooSkewed"

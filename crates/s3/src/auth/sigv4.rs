@@ -1,11 +1,11 @@
 //! AWS Signature Version 4 for headers, presigned URLs, body chunks and trailers.
 
-use crate::disk::blob_id::hex;
-use crate::error::{S3Result, S3Error};
-use crate::api::virtual_host::original_path;
-use crate::metadata::keyspace::KeyPair;
 use crate::api::query::{Query, decode, encode, encode_path};
+use crate::api::virtual_host::original_path;
 use crate::auth::sigv2;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::KeyPair;
 use crate::time;
 use http::Method;
 use http::header::{AUTHORIZATION, DATE, HOST, HeaderValue};
@@ -172,7 +172,8 @@ pub fn claimed_form_key(fields: &BTreeMap<String, String>) -> Option<String> {
 
 /// Determines the body encoding of an unsigned request.
 pub fn unsigned(head: &Parts) -> S3Result<VerifiedSignature> {
-    let mode = PayloadMode::parse(header(head, "x-amz-content-sha256").unwrap_or(UNSIGNED_PAYLOAD))?;
+    let mode =
+        PayloadMode::parse(header(head, "x-amz-content-sha256").unwrap_or(UNSIGNED_PAYLOAD))?;
     match mode {
         PayloadMode::Chunked { signed: true } => {
             Err(S3Error::denied("AccessDenied", "The chunks are signed, and the request is not."))
@@ -182,7 +183,12 @@ pub fn unsigned(head: &Parts) -> S3Result<VerifiedSignature> {
 }
 
 /// Verifies a request's signature. `now` is in Unix seconds.
-pub fn verify_request(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) -> S3Result<VerifiedSignature> {
+pub fn verify_request(
+    head: &Parts,
+    query: &Query,
+    key_pair: &KeyPair,
+    now: u64,
+) -> S3Result<VerifiedSignature> {
     if sigv2::is_presigned(query) {
         sigv2::verify_presigned(head, query, key_pair, now)?;
         return Ok(VerifiedSignature { mode: PayloadMode::Unsigned, verifier: None });
@@ -192,7 +198,8 @@ pub fn verify_request(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64)
         return unsigned(head);
     }
     let in_url = query.has("X-Amz-Signature");
-    let claimed = if in_url { parse_query_auth(head, query, now)? } else { parse_header_auth(head, now)? };
+    let claimed =
+        if in_url { parse_query_auth(head, query, now)? } else { parse_header_auth(head, now)? };
     if claimed.access_key != key_pair.access_key {
         let message = format!(
             "The access key {:?} is not known; `synod object key` shows the one that is.",
@@ -234,7 +241,11 @@ pub fn verify_request(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64)
 }
 
 /// Verifies a form's signature, which covers its policy. Field names must be lowercase.
-pub fn verify_form(fields: &BTreeMap<String, String>, policy: &str, key_pair: &KeyPair) -> S3Result<()> {
+pub fn verify_form(
+    fields: &BTreeMap<String, String>,
+    policy: &str,
+    key_pair: &KeyPair,
+) -> S3Result<()> {
     let field = |name: &str| {
         let message = format!("The form has a policy and no field {name:?}.");
         let value = fields.get(name).map(String::as_str);
@@ -311,7 +322,8 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
     let date = match header(head, "x-amz-date") {
         Some(date) => date.to_owned(),
         None => {
-            let date = head.headers.get(DATE).and_then(|date| time::parse_http(date.to_str().ok()?));
+            let date =
+                head.headers.get(DATE).and_then(|date| time::parse_http(date.to_str().ok()?));
             time::compact(date.ok_or_else(|| malformed("There is no x-amz-date."))?)
         }
     };
@@ -337,7 +349,8 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
 }
 
 fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<SignatureFields> {
-    let wrong = |message: String| S3Error::bad_request("AuthorizationQueryParametersError", message);
+    let wrong =
+        |message: String| S3Error::bad_request("AuthorizationQueryParametersError", message);
     let field = |name: &str| {
         let value = query.get(name).map(str::to_owned);
         value.ok_or_else(|| wrong(format!("The URL has no {name}.")))
@@ -382,7 +395,13 @@ fn sha256(bytes: &[u8]) -> String {
 }
 
 /// Builds the canonical request.
-fn canonical_request(head: &Parts, path: &str, query: &Query, signed: &str, payload: &str) -> Vec<u8> {
+fn canonical_request(
+    head: &Parts,
+    path: &str,
+    query: &Query,
+    signed: &str,
+    payload: &str,
+) -> Vec<u8> {
     let pairs = query.0.iter().filter(|(name, _)| name != "X-Amz-Signature");
     let mut pairs: Vec<_> = pairs.map(|(name, value)| (encode(name), encode(value))).collect();
     pairs.sort();

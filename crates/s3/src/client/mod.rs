@@ -8,17 +8,17 @@
 mod account;
 mod nodes;
 mod objects;
-mod url;
 mod reader;
 mod transport;
 mod upload;
+mod url;
 
-pub use account::{S3Account, ENV_VARIABLES};
-pub use objects::{ObjectInfo, Listing};
-pub use url::S3Url;
+pub use account::{ENV_VARIABLES, S3Account};
+pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
 pub use transport::S3Client;
 pub use upload::PendingUpload;
+pub use url::S3Url;
 
 #[cfg(test)]
 mod tests;

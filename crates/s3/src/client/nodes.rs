@@ -1,8 +1,8 @@
 //! Synod-specific queries for node addresses and object locations.
 
 use super::S3Url;
-use super::transport::{ClientRequest, S3Client, PendingResponse, wait_for_response};
-use crate::api::locality::{HOLDERS_PARAM, ObjectHolders, HOLDERS_HEADER, NODES};
+use super::transport::{ClientRequest, PendingResponse, S3Client, wait_for_response};
+use crate::api::locality::{HOLDERS_HEADER, HOLDERS_PARAM, NODES, ObjectHolders};
 use http::Method;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
@@ -11,20 +11,27 @@ use std::collections::BTreeMap;
 const MAX_CONCURRENT_QUERIES: usize = 16;
 
 fn parse_response<T: DeserializeOwned>(pending: &PendingResponse) -> Option<T> {
-    let response = wait_for_response(pending).ok().filter(|response| response.headers().contains_key(HOLDERS_HEADER))?;
+    let response = wait_for_response(pending)
+        .ok()
+        .filter(|response| response.headers().contains_key(HOLDERS_HEADER))?;
     serde_json::from_slice(response.body()).ok()
 }
 
 impl S3Client {
     fn query_holders(&self, url: &S3Url, what: &str) -> PendingResponse {
         // Other stores return the object, so request only one byte.
-        self.spawn_request(ClientRequest::new(Method::GET, url).query(HOLDERS_PARAM, what).header("range", "bytes=0-0"))
+        self.spawn_request(
+            ClientRequest::new(Method::GET, url)
+                .query(HOLDERS_PARAM, what)
+                .header("range", "bytes=0-0"),
+        )
     }
 
     /// Returns the node addresses by name, or `None` if the store does not report them. `place` is
     /// any key in a readable bucket. If the endpoint uses TLS, plaintext addresses are blanked.
     pub fn nodes(&self, place: &S3Url) -> Option<BTreeMap<String, String>> {
-        let mut nodes: BTreeMap<String, String> = parse_response(&self.query_holders(place, NODES))?;
+        let mut nodes: BTreeMap<String, String> =
+            parse_response(&self.query_holders(place, NODES))?;
         if self.account().endpoint.starts_with("https://") {
             nodes.values_mut().filter(|url| !url.starts_with("https://")).for_each(String::clear);
         }
@@ -34,7 +41,8 @@ impl S3Client {
     /// Returns the holders of each object, which are empty if the store does not report them.
     pub fn holders(&self, objects: &[S3Url]) -> Vec<ObjectHolders> {
         let query_batch = |objects: &[S3Url]| {
-            let requests: Vec<PendingResponse> = objects.iter().map(|url| self.query_holders(url, "")).collect();
+            let requests: Vec<PendingResponse> =
+                objects.iter().map(|url| self.query_holders(url, "")).collect();
             requests.into_iter().map(|pending| parse_response(&pending).unwrap_or_default())
         };
         objects.chunks(MAX_CONCURRENT_QUERIES).flat_map(query_batch).collect()

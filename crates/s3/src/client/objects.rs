@@ -1,7 +1,7 @@
 //! Listing, reading, writing and batch-deleting objects.
 
 use super::transport::{ClientRequest, S3Client};
-use super::{S3Url, ObjectReader};
+use super::{ObjectReader, S3Url};
 use crate::api::query::decode;
 use crate::api::xml::{self, Element, XmlWriter};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -95,7 +95,13 @@ impl S3Client {
 
     /// Opens a reader at offset `from` that prefetches up to `wanted` and reads on demand after
     /// that. If `tag` is given, the ETag must match.
-    pub fn read(&self, url: &S3Url, from: u64, prefetch_end: u64, etag: Option<&str>) -> ObjectReader {
+    pub fn read(
+        &self,
+        url: &S3Url,
+        from: u64,
+        prefetch_end: u64,
+        etag: Option<&str>,
+    ) -> ObjectReader {
         ObjectReader::new(self.clone(), url.clone(), (from, prefetch_end), etag.map(str::to_owned))
     }
 
@@ -119,9 +125,10 @@ impl S3Client {
                 xml.open("Object").text("Key", key).close();
             }
             let body = xml.finish();
-            let sum = BASE64_STANDARD.encode(synod_md5::md5(body.as_bytes()));
-            let request =
-                ClientRequest::new(Method::POST, &bucket).query("delete", "").header("content-md5", sum);
+            let sum = BASE64_STANDARD.encode(synod_s3_md5::md5(body.as_bytes()));
+            let request = ClientRequest::new(Method::POST, &bucket)
+                .query("delete", "")
+                .header("content-md5", sum);
             let response = self.send(request.body(body))?;
             let response = parse_xml(response.body(), "DeleteResult", &bucket)?;
             if let Some(error) = response.child("Error") {

@@ -1,7 +1,7 @@
 //! Reads an object with range requests.
 
 use super::S3Url;
-use super::transport::{ClientRequest, S3Client, PendingResponse, wait_for_response};
+use super::transport::{ClientRequest, PendingResponse, S3Client, wait_for_response};
 use bytes::Bytes;
 use http::{Method, Response};
 use std::io::{self, ErrorKind, Read};
@@ -53,7 +53,11 @@ impl ObjectReader {
     /// Requests the next range, unless the end is reached.
     fn request_next(&mut self) {
         let (from, size) = (self.next, self.size.unwrap_or(u64::MAX));
-        let length = if from < self.prefetch_end { RANGE_BYTES.min(self.prefetch_end - from) } else { TAIL_BYTES };
+        let length = if from < self.prefetch_end {
+            RANGE_BYTES.min(self.prefetch_end - from)
+        } else {
+            TAIL_BYTES
+        };
         let to = from.saturating_add(length).min(size);
         if from >= to {
             return;
@@ -82,7 +86,8 @@ impl ObjectReader {
             response => response?,
         };
         let broken = |reason: &str| io::Error::other(format!("{}: {reason}", self.url));
-        let size = object_size(&response).ok_or_else(|| broken("the store does not give ranges"))?;
+        let size =
+            object_size(&response).ok_or_else(|| broken("the store does not give ranges"))?;
         let chunk = response.into_body();
         if chunk.is_empty() || from + chunk.len() as u64 != to.min(size) {
             return Err(broken("the store gave fewer bytes than it has"));

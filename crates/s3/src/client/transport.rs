@@ -2,7 +2,7 @@
 
 use super::{S3Account, S3Url};
 use crate::api::query::{encode, encode_path};
-use crate::{auth::sigv4, time, api::xml};
+use crate::{api::xml, auth::sigv4, time};
 use bytes::Bytes;
 use http::header::{HOST, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode};
@@ -163,7 +163,11 @@ impl S3Client {
 
     /// Sets alternative addresses: `first` is preferred over the account's endpoint, and `others`
     /// are fallbacks.
-    pub fn set_endpoints<'a>(&'a self, first: Option<&'a str>, others: impl Iterator<Item = &'a str>) {
+    pub fn set_endpoints<'a>(
+        &'a self,
+        first: Option<&'a str>,
+        others: impl Iterator<Item = &'a str>,
+    ) {
         let mut addresses = self.0.addresses();
         addresses.clear();
         for address in first.into_iter().chain([&*self.0.account.endpoint]).chain(others) {
@@ -253,7 +257,11 @@ impl Shared {
         Err(io::Error::other("nothing was asked"))
     }
 
-    async fn send_once(&self, spec: &ClientRequest, address: &str) -> Result<Response<Bytes>, String> {
+    async fn send_once(
+        &self,
+        spec: &ClientRequest,
+        address: &str,
+    ) -> Result<Response<Bytes>, String> {
         let account = &self.account;
         let pairs = spec.query.iter().map(|(name, value)| format!("{name}={}", encode(value)));
         let query = pairs.collect::<Vec<_>>().join("&");
@@ -278,7 +286,8 @@ impl Shared {
         let request = Request::from_parts(head, Full::new(spec.body.clone()));
         let response = self.http.request(request).await.map_err(|e| error_chain(&e))?;
         let (head, body) = response.into_parts();
-        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|e| error_chain(&*e))?;
+        let body =
+            Limited::new(body, MAX_RESPONSE_BYTES).collect().await.map_err(|e| error_chain(&*e))?;
         Ok(Response::from_parts(head, body.to_bytes()))
     }
 }
@@ -287,7 +296,8 @@ impl Shared {
 pub(super) fn response_error(spec: &ClientRequest, response: &Response<Bytes>) -> io::Error {
     let status = response.status();
     let document = xml::parse_document(response.body(), "Error").ok();
-    let get = |name: &str| document.as_ref().and_then(|document| document.get(name)).unwrap_or_default();
+    let get =
+        |name: &str| document.as_ref().and_then(|document| document.get(name)).unwrap_or_default();
     let (code, message) = (get("Code"), get("Message"));
     let kind = match status {
         StatusCode::NOT_FOUND => ErrorKind::NotFound,

@@ -48,8 +48,9 @@ impl S3Client {
         for number in 1..=size.div_ceil(length).max(1) {
             let mut part = Vec::new();
             (&mut file).take(length).read_to_end(&mut part)?;
-            let request =
-                ClientRequest::new(Method::PUT, url).query("partNumber", number).query("uploadId", id);
+            let request = ClientRequest::new(Method::PUT, url)
+                .query("partNumber", number)
+                .query("uploadId", id);
             let response = self.send(request.body(part))?;
             let etag = response.headers().get("etag").and_then(|etag| etag.to_str().ok());
             let etag =
@@ -65,7 +66,8 @@ impl S3Client {
         for (number, etag) in (1..).zip(&upload.etags) {
             xml.open("Part").value("PartNumber", number).text("ETag", etag).close();
         }
-        let request = ClientRequest::new(Method::POST, url).query("uploadId", &upload.id).body(xml.finish());
+        let request =
+            ClientRequest::new(Method::POST, url).query("uploadId", &upload.id).body(xml.finish());
         match self.send(request.clone()) {
             // A store that has already sent status 200 reports the failure in the body.
             Ok(response) if parse_xml(response.body(), "Error", url).is_ok() => {
@@ -93,8 +95,9 @@ impl S3Client {
             let page = self.send(request.query("uploads", ""))?;
             let page = parse_xml(page.body(), "ListMultipartUploadsResult", prefix)?;
             let uploads = page.children.iter().filter(|child| child.name == "Upload");
-            let uploads: Vec<_> =
-                uploads.filter_map(|one| Some((one.get_untrimmed("Key")?, one.get("UploadId")?))).collect();
+            let uploads: Vec<_> = uploads
+                .filter_map(|one| Some((one.get_untrimmed("Key")?, one.get("UploadId")?)))
+                .collect();
             for (key, id) in &uploads {
                 let url = S3Url { bucket: prefix.bucket.clone(), key: (*key).to_owned() };
                 self.abort(&url, id)?;

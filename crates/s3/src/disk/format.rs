@@ -49,7 +49,14 @@ pub struct BlobLabel {
 impl BlobLabel {
     /// Creates the label of a full replica written by a single request.
     pub fn new(blob: BlobId, bucket: &str, key: &str) -> BlobLabel {
-        BlobLabel { blob, bucket: bucket.into(), key: key.into(), part: None, size: None, upload: None }
+        BlobLabel {
+            blob,
+            bucket: bucket.into(),
+            key: key.into(),
+            part: None,
+            size: None,
+            upload: None,
+        }
     }
 }
 
@@ -127,8 +134,9 @@ fn encode_footer(blob: BlobId, size: u64) -> Bytes {
 /// Verifies a footer and returns the data length.
 pub fn size(blob: BlobId, footer: &[u8]) -> Result<u64, String> {
     let size = footer.get(..8).and_then(|eight| eight.try_into().ok()).map(u64::from_le_bytes);
-    let right =
-        |size: &u64| footer[8..12] == footer_checksum(blob, *size).to_le_bytes() && footer[12..] == *FOOTER_MAGIC;
+    let right = |size: &u64| {
+        footer[8..12] == footer_checksum(blob, *size).to_le_bytes() && footer[12..] == *FOOTER_MAGIC
+    };
     let whole = size.filter(|size| footer.len() == FOOTER_BYTES && right(size));
     whole.ok_or_else(|| "it does not end as a blob does: it was cut or never finished".into())
 }
@@ -240,7 +248,8 @@ impl BlobVerifier {
 
     fn verify_frames(&mut self, mut data: &[u8]) -> Result<(), String> {
         while !data.is_empty() {
-            let (index, within) = (self.frame_bytes / FRAME_BYTES as u64, self.frame_bytes as usize % FRAME_BYTES);
+            let (index, within) =
+                (self.frame_bytes / FRAME_BYTES as u64, self.frame_bytes as usize % FRAME_BYTES);
             if within == 0 {
                 self.crc.reset();
                 self.crc.update(&self.blob.0);
@@ -259,7 +268,11 @@ impl BlobVerifier {
 
     fn end_frame(&self) -> Result<(), String> {
         let is_right = self.frame_bytes == 0 || self.crc.finalize() == CRC_RESIDUE;
-        if is_right { Ok(()) } else { Err(checksum_error((self.frame_bytes - 1) / FRAME_BYTES as u64)) }
+        if is_right {
+            Ok(())
+        } else {
+            Err(checksum_error((self.frame_bytes - 1) / FRAME_BYTES as u64))
+        }
     }
 
     /// Checks that the file is complete, and returns the data length.
@@ -303,8 +316,16 @@ pub mod tests {
     #[test]
     fn blob_files_of_all_sizes_verify() {
         let blob = BlobId::new(1);
-        for size in [0, 1, 100, FRAME_DATA_BYTES - 1, FRAME_DATA_BYTES, FRAME_DATA_BYTES + 1, 3 * FRAME_DATA_BYTES, 200_001]
-        {
+        for size in [
+            0,
+            1,
+            100,
+            FRAME_DATA_BYTES - 1,
+            FRAME_DATA_BYTES,
+            FRAME_DATA_BYTES + 1,
+            3 * FRAME_DATA_BYTES,
+            200_001,
+        ] {
             let (image, _) = image(blob, size);
             for step in [7, 1_000, FRAME_BYTES, image.len()] {
                 assert_eq!(checked(blob, &image, step), Ok(size as u64));

@@ -4,9 +4,9 @@
 //! for the keyspace, which shares the disk; a file is replaced only by the same replica or shard.
 
 use crate::disk::blob_id::{BlobId, random};
-use crate::disk::write_buffer::{WriteBuffer, LARGE_BLOCK_BYTES, MAX_LARGE_BLOCKS};
+use crate::disk::format::{self, BlobLabel, FOOTER_BYTES, FRAME_BYTES, HEADER_PREFIX_BYTES};
 use crate::disk::frame_pool::FrameBuffer;
-use crate::disk::format::{self, FOOTER_BYTES, FRAME_BYTES, HEADER_PREFIX_BYTES, BlobLabel};
+use crate::disk::write_buffer::{LARGE_BLOCK_BYTES, MAX_LARGE_BLOCKS, WriteBuffer};
 use bytes::Bytes;
 use rustix::fs::{OFlags, fcntl_setfl};
 use rustix::io::{ReadWriteFlags, preadv2};
@@ -16,7 +16,7 @@ use std::io::{self, ErrorKind, IoSliceMut, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
-use synod_disk::{SpaceClaim, WriteClass, DiskSpace};
+use synod_disk::{DiskSpace, SpaceClaim, WriteClass};
 use tokio::sync::Semaphore;
 
 /// Bytes written between syncs. Files sync one at a time, because a journal sync waits for all
@@ -65,7 +65,8 @@ impl BlobStore {
     /// Opens or creates the store, and removes unfinished files.
     pub fn open(dir: &Path) -> io::Result<BlobStore> {
         let usage = Arc::new(DirUsage(std::array::from_fn(|_| Mutex::new(None))));
-        let (sync_lock, large_blocks) = (Arc::default(), Arc::new(Semaphore::new(MAX_LARGE_BLOCKS)));
+        let (sync_lock, large_blocks) =
+            (Arc::default(), Arc::new(Semaphore::new(MAX_LARGE_BLOCKS)));
         let store = BlobStore { dir: Arc::new(dir.to_owned()), usage, sync_lock, large_blocks };
         match std::fs::remove_dir_all(store.temp_dir()) {
             Err(e) if e.kind() != ErrorKind::NotFound => return Err(e),
@@ -135,7 +136,15 @@ impl BlobStore {
         let path = self.temp_dir().join(format!("{blob}-{unique:016x}"));
         let file = File::options().write(true).create_new(true).open(&path)?;
         let (store, block) = (self.clone(), WriteBuffer::new());
-        Ok(BlobFileWriter { store, blob, file: Some(file), path, block, unsynced: 0, is_direct: false })
+        Ok(BlobFileWriter {
+            store,
+            blob,
+            file: Some(file),
+            path,
+            block,
+            unsynced: 0,
+            is_direct: false,
+        })
     }
 
     /// Reads a file's label, even if its data is corrupt.
@@ -215,7 +224,8 @@ fn map_truncated(path: &Path, e: io::Error) -> io::Error {
 fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(BlobLabel, usize)> {
     let mut begin = [0; HEADER_PREFIX_BYTES];
     file.read_exact_at(&mut begin, 0).map_err(|e| map_truncated(path, e))?;
-    let mut head = vec![0; format::header_length(&begin).map_err(|reason| corrupt_error(path, reason))?];
+    let mut head =
+        vec![0; format::header_length(&begin).map_err(|reason| corrupt_error(path, reason))?];
     file.read_exact_at(&mut head, 0).map_err(|e| map_truncated(path, e))?;
     let label = format::parse_header(&head).map_err(|reason| corrupt_error(path, reason))?;
     match label.blob == blob {

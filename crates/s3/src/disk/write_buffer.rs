@@ -43,7 +43,10 @@ impl WriteBuffer {
             && self.bytes().len() + data.len() > self.capacity
             && let Ok(permit) = large.clone().try_acquire_owned()
         {
-            let small = std::mem::replace(self, WriteBuffer::with_capacity(LARGE_BLOCK_BYTES, Some(permit)));
+            let small = std::mem::replace(
+                self,
+                WriteBuffer::with_capacity(LARGE_BLOCK_BYTES, Some(permit)),
+            );
             self.memory.extend_from_slice(small.bytes());
         }
         let (chunk, rest) = data.split_at(data.len().min(self.capacity - self.bytes().len()));

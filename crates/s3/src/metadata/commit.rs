@@ -1,14 +1,14 @@
 //! Commits object writes, each in one transaction that is conditional on the previous state.
 
-use crate::disk::blob_id::BlobId;
 use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::{self, NULL_VERSION};
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch, ObjectMeta, KvPair};
+use crate::disk::blob_id::BlobId;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, BucketRecord, KvPair, ObjectMeta, WriteBatch};
+use crate::metadata::versioning::{self, NULL_VERSION};
 use crate::time;
 use http::StatusCode;
-use synod_coord::txn::{key_exists, single_key, written_at};
+use synod_kv_coordination::txn::{key_exists, single_key, written_at};
 
 /// The retry limit for conflicts. Each conflict means that another write of the object succeeded.
 const MAX_ATTEMPTS: usize = 200;
@@ -39,7 +39,11 @@ pub struct WriteResult {
 }
 
 /// Reads an object's metadata and revision, if it exists.
-pub async fn find_object(ctx: &StoreContext, bucket: &str, key: &str) -> S3Result<Option<(ObjectMeta, i64)>> {
+pub async fn find_object(
+    ctx: &StoreContext,
+    bucket: &str,
+    key: &str,
+) -> S3Result<Option<(ObjectMeta, i64)>> {
     let pair = ctx.keys.get(keys::object(bucket, key)).await?;
     let read = |pair: KvPair| Ok((keys::decode(&pair)?, pair.revision));
     pair.map(read).transpose()
@@ -90,9 +94,15 @@ pub async fn prepare(
     let name = keys::object(bucket, key);
     match write {
         ObjectWrite::Put(head) => change.put(name.clone(), head),
-        ObjectWrite::DeleteVersion { version, .. } if version != NULL_VERSION => return Ok(WriteResult::default()),
-        ObjectWrite::Delete | ObjectWrite::DeleteVersion { .. } if old.is_none() => return Ok(WriteResult::default()),
-        ObjectWrite::Delete | ObjectWrite::DeleteVersion { .. } => change.deletes.push(single_key(name.clone())),
+        ObjectWrite::DeleteVersion { version, .. } if version != NULL_VERSION => {
+            return Ok(WriteResult::default());
+        }
+        ObjectWrite::Delete | ObjectWrite::DeleteVersion { .. } if old.is_none() => {
+            return Ok(WriteResult::default());
+        }
+        ObjectWrite::Delete | ObjectWrite::DeleteVersion { .. } => {
+            change.deletes.push(single_key(name.clone()))
+        }
     }
     let revision = old.as_ref().map_or(0, |(_, revision)| *revision);
     change.conditions.push(written_at(name, revision));
@@ -122,7 +132,8 @@ pub async fn commit_write(
         // The conditions of `more` may no longer hold.
         for condition in &extra.conditions {
             let key = &condition.range.key;
-            if *condition == key_exists(key.clone()) && ctx.keys.get(key.to_vec()).await?.is_none() {
+            if *condition == key_exists(key.clone()) && ctx.keys.get(key.to_vec()).await?.is_none()
+            {
                 let message = "What this request needs was removed meanwhile.";
                 return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
             }

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `access` | the key pair that signs requests |
 //! | `secret` | the shared secret that authenticates nodes |
-//! | `_user/NAME` | when the current user got the name: see [`synod_coord::S3_USERS`] |
+//! | `_user/NAME` | when the current user got the name: see [`synod_kv_coordination::S3_USERS`] |
 //! | `node/NAME` | the address of a node's object store |
 //! | `bucket/NAME` | [`BucketRecord`] |
 //! | `setting/BUCKET/NAME` | bucket configuration: tags, CORS, lifecycle |
@@ -18,20 +18,21 @@
 //! | `trash/TIME-ID` | blobs of deleted objects |
 
 use crate::access::{Grant, Owner};
-use crate::disk::blob_id::BlobId;
 use crate::api::checksum::ChecksumAlgorithm;
+use crate::disk::blob_id::BlobId;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use synod_coord::prefix_range;
-use synod_coord::txn::{change_if, delete, put};
-use synod_mvcc::{Compare, KeyRange, TxnRequest, AuthStore};
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{change_if, delete, put};
+use synod_kv_state::{AuthStore, Compare, KeyRange, TxnRequest};
 
 /// A boxed future for a keyspace operation.
-pub type KeyspaceFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, KeyspaceError>> + Send + 'a>>;
+pub type KeyspaceFuture<'a, T> =
+    Pin<Box<dyn Future<Output = Result<T, KeyspaceError>> + Send + 'a>>;
 
 /// A key-value pair.
 #[derive(Clone, PartialEq, Eq)]
@@ -150,15 +151,16 @@ impl dyn Keyspace {
 /// Decodes a JSON record.
 pub fn decode<T: DeserializeOwned>(pair: &KvPair) -> Result<T, KeyspaceError> {
     let key = || String::from_utf8_lossy(&pair.key).into_owned();
-    serde_json::from_slice(&pair.value).map_err(|e| KeyspaceError::Corrupt(format!("{:?}: {e}", key())))
+    serde_json::from_slice(&pair.value)
+        .map_err(|e| KeyspaceError::Corrupt(format!("{:?}: {e}", key())))
 }
 
 /// The prefix of all object store keys.
 pub const ROOT: &str = "synod/s3/";
 /// The key of the [`KeyPair`] record.
-pub const KEY_PAIR_KEY: &str = synod_coord::S3_ACCESS;
+pub const KEY_PAIR_KEY: &str = synod_kv_coordination::S3_ACCESS;
 /// The key of the [`ClusterSecret`] record.
-pub const SECRET_KEY: &str = synod_coord::S3_SECRET;
+pub const SECRET_KEY: &str = synod_kv_coordination::S3_SECRET;
 
 /// The record kinds below [`ROOT`]. Buckets may have these names too.
 pub const RECORD_KINDS: [&str; 11] = [

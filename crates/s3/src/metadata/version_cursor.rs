@@ -1,8 +1,10 @@
 //! Iterates over all object versions in a bucket, by key and then newest first.
 
-use crate::error::S3Result;
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, successor, prefix_end};
+use crate::error::S3Result;
+use crate::metadata::keyspace::{
+    self as keys, KeyspaceError, ObjectMeta, Snapshot, prefix_end, successor,
+};
 
 /// One version.
 pub struct VersionEntry {
@@ -66,7 +68,11 @@ impl VersionCursor {
     }
 
     /// Runs [`Self::next`] against a current snapshot.
-    pub async fn next_page(&mut self, ctx: &StoreContext, limit: usize) -> S3Result<Vec<VersionEntry>> {
+    pub async fn next_page(
+        &mut self,
+        ctx: &StoreContext,
+        limit: usize,
+    ) -> S3Result<Vec<VersionEntry>> {
         let mut cursor = self.clone();
         let read = move |snapshot: &dyn Snapshot| Ok((cursor.next(snapshot, limit)?, cursor));
         let (entries, cursor) = ctx.keys.read(read).await?;
@@ -75,7 +81,11 @@ impl VersionCursor {
     }
 
     /// Returns up to `most` further versions. An empty result means the end.
-    pub fn next(&mut self, snapshot: &dyn Snapshot, limit: usize) -> Result<Vec<VersionEntry>, KeyspaceError> {
+    pub fn next(
+        &mut self,
+        snapshot: &dyn Snapshot,
+        limit: usize,
+    ) -> Result<Vec<VersionEntry>, KeyspaceError> {
         let objects = snapshot.page(&self.objects.0, &self.objects.1, limit)?;
         let others = snapshot.page(&self.noncurrent.0, &self.noncurrent.1, limit)?;
         let before = (keys::object(&self.bucket, "").len(), keys::versions(&self.bucket, "").len());

@@ -7,19 +7,23 @@
 //! - Each transaction is conditional on the state it was computed from, so concurrent changes
 //!   cannot interleave.
 
-use crate::disk::blob_id::{hex, random};
-use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch, KeyspaceError, ObjectMeta, KvPair, Snapshot};
-use crate::metadata::keyspace::{VersioningState, successor, prefix_end};
 use crate::api::objects::set_version;
-use crate::metadata::commit::{WriteResult, ObjectWrite, trash_object, find_object, require_bucket};
+use crate::api::preconditions::Preconditions;
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::disk::blob_id::{hex, random};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{
+    ObjectWrite, WriteResult, find_object, require_bucket, trash_object,
+};
+use crate::metadata::keyspace::{
+    self as keys, BucketRecord, KeyspaceError, KvPair, ObjectMeta, Snapshot, WriteBatch,
+};
+use crate::metadata::keyspace::{VersioningState, prefix_end, successor};
 use crate::{api::object_lock, time};
 use http::{Response, StatusCode};
-use synod_coord::txn::{between, key_exists, range_is_empty, single_key, written_at};
 use synod_http::Body;
+use synod_kv_coordination::txn::{between, key_exists, range_is_empty, single_key, written_at};
 
 /// The ID of a version written while versioning was not enabled.
 pub const NULL_VERSION: &str = "null";
@@ -111,7 +115,8 @@ pub async fn find_version(
         if let Some((head, revision)) = find_object(ctx, bucket, key).await? {
             return Ok(Some(VersionRecord { head, key: keys::object(bucket, key), revision }));
         }
-        let (object, noncurrent) = read_versions(ctx, (bucket, key), noncurrent_range(bucket, key), 1).await?;
+        let (object, noncurrent) =
+            read_versions(ctx, (bucket, key), noncurrent_range(bucket, key), 1).await?;
         return Ok(object.or(noncurrent.into_iter().next()));
     };
     for _ in 0..MAX_ATTEMPTS {
@@ -132,7 +137,12 @@ pub async fn find_version(
 }
 
 /// Returns the version `id`, or the latest one. Fails if it is missing or a delete marker.
-pub async fn require_version(ctx: &StoreContext, bucket: &str, key: &str, id: Option<&str>) -> S3Result<VersionRecord> {
+pub async fn require_version(
+    ctx: &StoreContext,
+    bucket: &str,
+    key: &str,
+    id: Option<&str>,
+) -> S3Result<VersionRecord> {
     let Some(found) = find_version(ctx, bucket, key, id).await? else {
         return Err(match id {
             Some(id) => S3Error::no_such_version(key, id),
@@ -156,7 +166,10 @@ pub async fn require_version(ctx: &StoreContext, bucket: &str, key: &str, id: Op
 }
 
 /// Updates a version's metadata without changing its data. The response carries the version ID.
-pub async fn update_version(call: &S3Request, set: impl Fn(&mut ObjectMeta) -> S3Result<()>) -> S3Result<Response<Body>> {
+pub async fn update_version(
+    call: &S3Request,
+    set: impl Fn(&mut ObjectMeta) -> S3Result<()>,
+) -> S3Result<Response<Body>> {
     let bucket = require_bucket(&call.ctx, &call.bucket).await?;
     for _ in 0..MAX_ATTEMPTS {
         let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
@@ -177,7 +190,11 @@ pub async fn update_version(call: &S3Request, set: impl Fn(&mut ObjectMeta) -> S
 }
 
 /// Returns the position of a noncurrent `null` version, and the revision of that pointer.
-async fn null_position(ctx: &StoreContext, bucket: &str, key: &str) -> S3Result<(Option<String>, i64)> {
+async fn null_position(
+    ctx: &StoreContext,
+    bucket: &str,
+    key: &str,
+) -> S3Result<(Option<String>, i64)> {
     let pair = ctx.keys.get(keys::null(bucket, key)).await?;
     Ok(match pair {
         Some(pair) => (Some(keys::decode(&pair)?), pair.revision),
@@ -194,7 +211,8 @@ pub async fn prepare(
     conditions: &Preconditions,
     change: &mut WriteBatch,
 ) -> S3Result<WriteResult> {
-    let (object, noncurrent) = read_versions(ctx, (bucket, key), noncurrent_range(bucket, key), 2).await?;
+    let (object, noncurrent) =
+        read_versions(ctx, (bucket, key), noncurrent_range(bucket, key), 2).await?;
     // When deleting a specific version, the preconditions apply to that version.
     if !matches!(write, ObjectWrite::DeleteVersion { .. }) {
         conditions.check_write(key, object.as_ref().map(|found| &found.head))?;
@@ -208,7 +226,8 @@ pub async fn prepare(
             history.add(new, record.versions, change).await
         }
         ObjectWrite::Delete => {
-            let marker = ObjectMeta { modified: time::now(), marker: true, ..ObjectMeta::default() };
+            let marker =
+                ObjectMeta { modified: time::now(), marker: true, ..ObjectMeta::default() };
             history.add(marker, record.versions, change).await
         }
         ObjectWrite::DeleteVersion { version, bypass } => {
@@ -264,7 +283,8 @@ impl VersionHistory<'_> {
                 trash_object(change, &old.head);
             } else {
                 let position = old.head.position();
-                let kept = ObjectMeta { place: position.clone(), null: is_null, ..old.head.clone() };
+                let kept =
+                    ObjectMeta { place: position.clone(), null: is_null, ..old.head.clone() };
                 change.put(self.version_key(&position), &kept);
                 if is_null {
                     change.put(self.null_key(), &position);

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::disk::blob_id::BlobId;
-use crate::replicas::connector::PeerConnector;
-use crate::metadata::commit::commit_write;
 use crate::disk::store::BlobStore;
+use crate::metadata::commit::commit_write;
+use crate::metadata::version_cursor::{VersionCursor, VersionEntry};
+use crate::replicas::connector::PeerConnector;
 use crate::test_nodes::{MemoryKeyspace, TestCluster, element_text};
-use crate::metadata::version_cursor::{VersionEntry, VersionCursor};
 use std::sync::Arc;
 use synod_base::Rng;
 
@@ -37,7 +37,9 @@ async fn all(hub: &StoreContext, page: usize) -> Vec<VersionEntry> {
 }
 
 async fn write(hub: &StoreContext, key: &str, write: ObjectWrite<'_>) -> WriteResult {
-    let done = commit_write(hub, ("b", key), write, &Preconditions::default(), &WriteBatch::default()).await;
+    let done =
+        commit_write(hub, ("b", key), write, &Preconditions::default(), &WriteBatch::default())
+            .await;
     done.expect("it is written")
 }
 
@@ -75,7 +77,9 @@ async fn random_operations_match_a_naive_versioning_model() {
         let mut model: [(&str, Vec<Known>); 2] = [("k", vec![]), ("k\u{1}", vec![])];
         for step in 0..60 {
             if rng.below(8) == 0 {
-                on = Some([VersioningState::Enabled, VersioningState::Suspended][rng.below(2) as usize]);
+                on = Some(
+                    [VersioningState::Enabled, VersioningState::Suspended][rng.below(2) as usize],
+                );
                 keep(&keys, on);
             }
             let (key, known) = &mut model[rng.below(2) as usize];
@@ -92,7 +96,11 @@ async fn random_operations_match_a_naive_versioning_model() {
                 let done = write(&hub, key, new).await;
                 written.extend(Some(blob).filter(|_| !marker));
                 let id = done.version.unwrap_or_else(|| NULL_VERSION.into());
-                assert_eq!(id == NULL_VERSION, on != Some(VersioningState::Enabled), "seed {seed}, step {step}");
+                assert_eq!(
+                    id == NULL_VERSION,
+                    on != Some(VersioningState::Enabled),
+                    "seed {seed}, step {step}"
+                );
                 if id == NULL_VERSION {
                     known.retain(|(id, ..)| id != NULL_VERSION);
                 }
@@ -119,8 +127,10 @@ async fn random_operations_match_a_naive_versioning_model() {
             let found: Vec<_> = found.iter().map(shown).collect();
             assert_eq!(found, wanted, "seed {seed}, step {step}");
             for (key, all) in &model {
-                let object =
-                    find_object(&hub, "b", key).await.expect("an answer").map(|(head, _)| head.etag);
+                let object = find_object(&hub, "b", key)
+                    .await
+                    .expect("an answer")
+                    .map(|(head, _)| head.etag);
                 let newest = all.first().filter(|(.., marker)| !marker);
                 assert_eq!(object, newest.map(|(_, content, _)| content.clone()));
                 for (id, content, marker) in all {
@@ -132,7 +142,8 @@ async fn random_operations_match_a_naive_versioning_model() {
         }
         nothing_is_lost(&hub, written).await;
         let nulls = model.iter().flat_map(|(_, all)| all.iter().enumerate());
-        let nulls = nulls.filter(|(at, (id, _, marker))| id == NULL_VERSION && (*at > 0 || *marker));
+        let nulls =
+            nulls.filter(|(at, (id, _, marker))| id == NULL_VERSION && (*at > 0 || *marker));
         assert_eq!(below(&hub, keys::null("b", "")).await.len(), nulls.count(), "seed {seed}");
     }
 }
@@ -153,7 +164,12 @@ async fn concurrent_writers_lose_no_versions() {
                     1 => own.extend(write(&hub, "k", ObjectWrite::Delete).await.version),
                     _ if !own.is_empty() => {
                         let id = own.remove(rng.below(own.len() as u64) as usize);
-                        write(&hub, "k", ObjectWrite::DeleteVersion { version: &id, bypass: false }).await;
+                        write(
+                            &hub,
+                            "k",
+                            ObjectWrite::DeleteVersion { version: &id, bypass: false },
+                        )
+                        .await;
                     }
                     _ => {}
                 }
@@ -196,7 +212,8 @@ async fn api_exposes_versions_and_delete_markers() {
     let (status, head, words) = nodes.request_text("GET", "/b/x", &[], "").await;
     assert!(status == 404 && words.contains("NoSuchKey") && version(&head) == marker, "{words}");
     assert_eq!(head["x-amz-delete-marker"], "true");
-    let (status, head, _) = nodes.request_text("HEAD", &format!("/b/x?versionId={marker}"), &[], "").await;
+    let (status, head, _) =
+        nodes.request_text("HEAD", &format!("/b/x?versionId={marker}"), &[], "").await;
     assert!(status == 405 && head["x-amz-delete-marker"] == "true");
     let (status, head, words) = nodes.request_text("GET", "/b/x?versionId=null", &[], "").await;
     assert_eq!((status, &*version(&head), &*words), (200, "null", "first"));
@@ -215,12 +232,14 @@ async fn api_exposes_versions_and_delete_markers() {
 
     // Copying an old version makes it the latest again.
     let copy = format!("b/x?versionId={second}");
-    let (status, head, _) = nodes.request_text("PUT", "/b/x", &[("x-amz-copy-source", &copy)], "").await;
+    let (status, head, _) =
+        nodes.request_text("PUT", "/b/x", &[("x-amz-copy-source", &copy)], "").await;
     assert!(status == 200 && head["x-amz-copy-source-version-id"] == *second);
     let third = version(&head);
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "second")]).await;
     let copy = format!("b/x?versionId={marker}");
-    let (status, _, words) = nodes.request_text("PUT", "/b/y", &[("x-amz-copy-source", &copy)], "").await;
+    let (status, _, words) =
+        nodes.request_text("PUT", "/b/y", &[("x-amz-copy-source", &copy)], "").await;
     assert!(status == 400 && words.contains("InvalidRequest"), "{words}");
 
     // Pages of one version each, in order.
@@ -251,7 +270,10 @@ async fn api_exposes_versions_and_delete_markers() {
 
     // With versioning suspended, new objects replace only each other.
     nodes
-        .assert_responses(&[("PUT", "/b/y", "kept", 200, ""), ("PUT", "/b?versioning=", OFF, 200, "")])
+        .assert_responses(&[
+            ("PUT", "/b/y", "kept", 200, ""),
+            ("PUT", "/b?versioning=", OFF, 200, ""),
+        ])
         .await;
     for body in ["one", "two"] {
         let (_, head, _) = nodes.request_text("PUT", "/b/y", &[], body).await;
@@ -259,7 +281,9 @@ async fn api_exposes_versions_and_delete_markers() {
     }
     let (_, _, words) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
     assert_eq!(words.matches("<Version>").count(), 2, "{words}");
-    nodes.assert_responses(&[("DELETE", "/b/y", "", 204, ""), ("GET", "/b/y", "", 404, "NoSuchKey")]).await;
+    nodes
+        .assert_responses(&[("DELETE", "/b/y", "", 204, ""), ("GET", "/b/y", "", 404, "NoSuchKey")])
+        .await;
     let (_, _, words) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
     let counts = ["<Version>", "<DeleteMarker>"].map(|kind| words.matches(kind).count());
     assert_eq!(counts, [1, 1], "{words}");
@@ -286,7 +310,11 @@ async fn version_listings_support_prefixes_and_markers() {
     let (_, _, words) = list("&delimiter=/&key-marker=d/").await;
     assert_eq!((words.matches("<Key>").count(), element_text(&words, "Key")), (1, "e"), "{words}");
     let (_, _, words) = list("&key-marker=d/1&prefix=d/").await;
-    assert_eq!((words.matches("<Key>").count(), element_text(&words, "Key")), (1, "d/2"), "{words}");
+    assert_eq!(
+        (words.matches("<Key>").count(), element_text(&words, "Key")),
+        (1, "d/2"),
+        "{words}"
+    );
     let (status, _, words) = list("&version-id-marker=null").await;
     assert!(status == 400 && words.contains("InvalidArgument"), "{words}");
     let (_, _, words) = list("&max-keys=0").await;

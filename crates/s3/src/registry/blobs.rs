@@ -1,18 +1,18 @@
 //! Content-addressed blobs, and helpers for small objects.
 
 use super::{BUCKET, blob_key, map_not_found};
-use crate::disk::blob_id::hex;
-use crate::api::preconditions::Preconditions;
-use crate::replicas::writer::BlobWriter;
-use crate::error::{S3Result, S3Error};
-use crate::metadata::versioning::update_version;
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{WriteBatch, ObjectMeta};
 use crate::api::objects::{self, commit_blob, set};
-use crate::repair::probe::{ProbeDepth, Readability};
-use crate::metadata::commit::{ObjectWrite, find_object, commit_write};
+use crate::api::preconditions::Preconditions;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::disk::blob_id::hex;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
+use crate::metadata::keyspace::{ObjectMeta, WriteBatch};
+use crate::metadata::versioning::update_version;
+use crate::repair::probe::{ProbeDepth, Readability};
+use crate::replicas::writer::BlobWriter;
 use crate::{replicas::reader, time};
 use bytes::{Bytes, BytesMut};
 use http::header::CONTENT_TYPE;
@@ -22,7 +22,11 @@ use synod_http::Body;
 use synod_oci::Digest;
 
 /// Serves a blob or a range of it.
-pub async fn get(mut call: S3Request, digest: &Digest, with_body: bool) -> S3Result<Response<Body>> {
+pub async fn get(
+    mut call: S3Request,
+    digest: &Digest,
+    with_body: bool,
+) -> S3Result<Response<Body>> {
     call.key = blob_key(digest);
     // Ignore S3 query parameters.
     call.query = Query::default();
@@ -71,7 +75,8 @@ pub async fn remove(ctx: &StoreContext, key: &str) -> S3Result<()> {
 
 /// Reads a small object into memory.
 pub async fn read(ctx: &Arc<StoreContext>, key: &str, limit: usize) -> S3Result<Bytes> {
-    let (head, _) = find_object(ctx, BUCKET, key).await?.ok_or_else(|| S3Error::no_such_key(key))?;
+    let (head, _) =
+        find_object(ctx, BUCKET, key).await?.ok_or_else(|| S3Error::no_such_key(key))?;
     if head.size > limit as u64 {
         let message = format!("{key:?} has {} bytes, more than {limit}.", head.size);
         return Err(S3Error::bad_request("SIZE_INVALID", message));
@@ -85,9 +90,14 @@ pub async fn read(ctx: &Arc<StoreContext>, key: &str, limit: usize) -> S3Result<
 }
 
 /// Writes a small object.
-pub async fn write(ctx: &Arc<StoreContext>, key: &str, bytes: Bytes, content_type: &str) -> S3Result<()> {
+pub async fn write(
+    ctx: &Arc<StoreContext>,
+    key: &str,
+    bytes: Bytes,
+    content_type: &str,
+) -> S3Result<()> {
     let size = bytes.len() as u64;
-    let etag = hex(&synod_md5::md5(&bytes));
+    let etag = hex(&synod_s3_md5::md5(&bytes));
     let mut writer = BlobWriter::begin(ctx, (BUCKET, key), Some(size)).await?;
     writer.write(bytes).await?;
     let written = writer.finish().await?;
@@ -99,7 +109,5 @@ pub async fn write(ctx: &Arc<StoreContext>, key: &str, bytes: Bytes, content_typ
         pieces: vec![(written.blob, size)],
         ..ObjectMeta::default()
     };
-    commit_blob(ctx, (BUCKET, key), &head, Some(written), &Preconditions::default())
-        .await
-        .map(drop)
+    commit_blob(ctx, (BUCKET, key), &head, Some(written), &Preconditions::default()).await.map(drop)
 }

@@ -11,17 +11,17 @@
 
 use super::{BUCKET, blobs};
 use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, WriteBatch, KeyspaceError, ObjectMeta, Snapshot};
+use crate::error::{S3Error, S3Result};
 use crate::metadata::commit::{ObjectWrite, find_object, prepare};
+use crate::metadata::keyspace::{self as keys, KeyspaceError, ObjectMeta, Snapshot, WriteBatch};
 use crate::time::{self, DAY_MS};
 use http::StatusCode;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use synod_coord::txn::written_at;
-use synod_oci::{Digest, MEDIA_TYPES, MANIFEST_MAX, Manifest};
+use synod_kv_coordination::txn::written_at;
+use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
 
 const GC_INTERVAL: Duration = Duration::from_secs(3_600);
 const PAGE_SIZE: usize = 1_000;
@@ -85,7 +85,11 @@ fn manifest_type(head: &ObjectMeta) -> Option<&str> {
     kind.filter(|kind| MEDIA_TYPES.contains(kind))
 }
 
-fn scan_registry(snapshot: &dyn Snapshot, jobs: &str, before: u64) -> Result<RegistryScan, KeyspaceError> {
+fn scan_registry(
+    snapshot: &dyn Snapshot,
+    jobs: &str,
+    before: u64,
+) -> Result<RegistryScan, KeyspaceError> {
     let mut found = RegistryScan::default();
     for_each_pair(snapshot, &keys::object(BUCKET, BLOBS), |hex, pair| {
         let Ok(digest) = format!("sha256:{hex}").parse::<Digest>() else { return Ok(()) };
@@ -112,7 +116,12 @@ fn scan_registry(snapshot: &dyn Snapshot, jobs: &str, before: u64) -> Result<Reg
 }
 
 /// Runs one collection, and returns the number of blobs deleted.
-async fn collect_garbage(ctx: &Arc<StoreContext>, jobs: &str, cache: &mut ReferenceCache, now: u64) -> S3Result<u64> {
+async fn collect_garbage(
+    ctx: &Arc<StoreContext>,
+    jobs: &str,
+    cache: &mut ReferenceCache,
+    now: u64,
+) -> S3Result<u64> {
     ctx.keys.barrier().await?;
     let (jobs, before) = (jobs.to_owned(), now.saturating_sub(DAY_MS));
     let found = ctx.keys.read(move |now| scan_registry(now, &jobs, before)).await?;
@@ -128,7 +137,8 @@ async fn collect_garbage(ctx: &Arc<StoreContext>, jobs: &str, cache: &mut Refere
     }
     let mut left = found.roots;
     for tag in &found.tags {
-        let text = none_if_missing(blobs::read(ctx, tag, Digest::LENGTH).await)?.unwrap_or_default();
+        let text =
+            none_if_missing(blobs::read(ctx, tag, Digest::LENGTH).await)?.unwrap_or_default();
         left.extend(find_digests(&text));
     }
     let mut needed = BTreeSet::new();
@@ -168,11 +178,16 @@ fn none_if_missing<T>(found: S3Result<T>) -> S3Result<Option<T>> {
 }
 
 /// Returns a manifest's references, or `None` if the blob is missing or not a manifest.
-async fn manifest_references(ctx: &Arc<StoreContext>, digest: &Digest) -> S3Result<Option<Vec<Digest>>> {
+async fn manifest_references(
+    ctx: &Arc<StoreContext>,
+    digest: &Digest,
+) -> S3Result<Option<Vec<Digest>>> {
     let key = super::blob_key(digest);
     let Some((head, _)) = find_object(ctx, BUCKET, &key).await? else { return Ok(None) };
     let Some(kind) = manifest_type(&head) else { return Ok(None) };
-    let Some(text) = none_if_missing(blobs::read(ctx, &key, MANIFEST_MAX).await)? else { return Ok(None) };
+    let Some(text) = none_if_missing(blobs::read(ctx, &key, MANIFEST_MAX).await)? else {
+        return Ok(None);
+    };
     let manifest = Manifest::parse(kind, &text).map_err(S3Error::internal)?;
     Ok(Some(manifest.required_blobs().into_iter().map(|needed| needed.digest.clone()).collect()))
 }

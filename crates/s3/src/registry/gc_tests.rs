@@ -1,9 +1,9 @@
 //! Only unreferenced blobs are collected, and only after a day.
 
 use super::*;
-use crate::replicas::connector::PeerConnector;
-use crate::registry::tests::{Docker, manifest};
 use crate::disk::store::BlobStore;
+use crate::registry::tests::{Docker, manifest};
+use crate::replicas::connector::PeerConnector;
 use serde_json::json;
 
 /// Runs a collection `hours` in the future, and returns the number of blobs deleted.
@@ -25,7 +25,8 @@ async fn unreferenced_blobs_are_collected_after_a_day() {
             docker.push("x", &format!("layer {name}")).await,
         );
         let text = manifest(&config, &[layer]);
-        let put = docker.ask("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;
+        let put =
+            docker.ask("PUT", &format!("/v2/{name}/manifests/1"), MEDIA_TYPES[0], &text).await;
         assert_eq!(put.0, 201, "{}", put.2);
         texts.push(text);
     }

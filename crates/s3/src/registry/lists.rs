@@ -1,13 +1,13 @@
 //! The catalog and tag listings.
 
 use super::{BUCKET, json_response, tag_key};
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, Snapshot};
-use crate::api::list::{ListEntry, PAGE_MAX, ListScan};
+use crate::api::list::{ListEntry, ListScan, PAGE_MAX};
 use crate::api::objects::set;
 use crate::api::query::encode;
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, Snapshot};
 use http::{Response, StatusCode};
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};

@@ -1,16 +1,16 @@
 //! Manifests and tags.
 
 use super::path::Reference;
-use super::{location_response, blob_key, blobs, ensure_bucket, resolve, tag_key};
-use crate::error::{S3Result, S3Error};
+use super::{blob_key, blobs, ensure_bucket, location_response, resolve, tag_key};
+use crate::api::checksum::ChecksumAlgorithm;
 use crate::api::payload::Payload;
 use crate::api::router::S3Request;
-use crate::api::checksum::ChecksumAlgorithm;
+use crate::error::{S3Error, S3Result};
 use http::header::CONTENT_TYPE;
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use synod_http::Body;
-use synod_oci::{Digest, MEDIA_TYPES, MANIFEST_MAX, Manifest};
+use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
 
 fn no_manifest(name: &str, digest: &Digest) -> S3Error {
     let message = format!("There is no manifest {name}@{digest}.");
@@ -38,7 +38,8 @@ pub async fn get(
         _ => error,
     };
     let response = response.map_err(absent)?;
-    let media_type = response.headers().get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok());
+    let media_type =
+        response.headers().get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok());
     match media_type.is_some_and(|media_type| MEDIA_TYPES.contains(&media_type)) {
         true => Ok(response),
         false => Err(no_manifest(name, &digest)),
@@ -65,7 +66,8 @@ pub async fn put(
     let media_type = call.header("content-type").unwrap_or_default();
     let media_type = media_type.split(';').next().unwrap_or_default().trim().to_owned();
     let manifest = Manifest::parse(&media_type, &text);
-    let manifest = manifest.map_err(|reason| S3Error::bad_request("MANIFEST_INVALID", format!("{reason}.")))?;
+    let manifest = manifest
+        .map_err(|reason| S3Error::bad_request("MANIFEST_INVALID", format!("{reason}.")))?;
     ensure_bucket(&call.ctx).await?;
     for needed in manifest.required_blobs() {
         if !blobs::touch(&mut call, &needed.digest).await? {
@@ -92,7 +94,11 @@ pub async fn put(
 
 /// Deletes a tag, or all of the repository's tags that point to a digest. Like layers, the manifest
 /// is garbage-collected once unreferenced.
-pub async fn delete(mut call: S3Request, name: &str, reference: &Reference) -> S3Result<Response<Body>> {
+pub async fn delete(
+    mut call: S3Request,
+    name: &str,
+    reference: &Reference,
+) -> S3Result<Response<Body>> {
     call.ctx.keys.barrier().await?;
     let digest = resolve(&call.ctx, name, reference).await?;
     if !blobs::touch(&mut call, &digest).await? && matches!(reference, Reference::Digest(_)) {

@@ -11,31 +11,31 @@
 //! - Everything that a manifest references existed when the manifest was accepted.
 
 mod blobs;
+pub mod gc;
 mod lists;
 mod manifests;
 mod path;
-pub mod gc;
 mod uploads;
 
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
 use crate::api::lifecycle::LifecycleRule;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
 use crate::auth::identity::Requester;
+use crate::context::StoreContext;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, BucketRecord, WriteBatch};
 use crate::{api::payload, time};
 use base64::prelude::{BASE64_STANDARD, Engine};
 use http::header::{AUTHORIZATION, CONTENT_TYPE, EXPECT, HeaderValue, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
 use hyper::body::Incoming;
-use path::{Route, Reference};
+use path::{Reference, Route};
 use ring::hmac;
 use serde_json::json;
 use std::sync::Arc;
-use synod_coord::txn::written_at;
 use synod_http::{Body, Request};
+use synod_kv_coordination::txn::written_at;
 use synod_oci::Digest;
 
 /// The bucket with all images.
@@ -120,8 +120,12 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
         ("GET" | "HEAD", Route::Manifest(name, reference)) => {
             manifests::get(call, &name, &reference, with_body).await
         }
-        ("PUT", Route::Manifest(name, reference)) => manifests::put(call, &name, &reference, body).await,
-        ("DELETE", Route::Manifest(name, reference)) => manifests::delete(call, &name, &reference).await,
+        ("PUT", Route::Manifest(name, reference)) => {
+            manifests::put(call, &name, &reference, body).await
+        }
+        ("DELETE", Route::Manifest(name, reference)) => {
+            manifests::delete(call, &name, &reference).await
+        }
         (method, _) => {
             payload::drain_rejected(call.head.headers.contains_key(EXPECT), body).await;
             let message = format!("This registry has no {method} of {}.", call.head.uri.path());
@@ -190,7 +194,11 @@ fn json_response(value: &serde_json::Value) -> Response<Body> {
 }
 
 /// Builds a response with a location and an optional digest header.
-fn location_response(status: StatusCode, location: &str, digest: Option<&Digest>) -> Response<Body> {
+fn location_response(
+    status: StatusCode,
+    location: &str,
+    digest: Option<&Digest>,
+) -> Response<Body> {
     let mut response = Response::new(Body::empty());
     *response.status_mut() = status;
     crate::api::objects::set(response.headers_mut(), "location", location);

@@ -1,7 +1,7 @@
 //! Parsing of registry request paths.
 
-use crate::error::{S3Result, S3Error};
 use crate::api::query::decode;
+use crate::error::{S3Error, S3Result};
 use http::StatusCode;
 use synod_oci::{Digest, validate_name, validate_tag};
 
@@ -34,7 +34,9 @@ pub fn parse(path: &str) -> S3Result<Route> {
     let name = |segments: &[&str]| {
         let name = segments.join("/");
         let verified = validate_name(&name);
-        verified.map_err(|reason| S3Error::bad_request("NAME_INVALID", format!("{reason}."))).map(|()| name)
+        verified
+            .map_err(|reason| S3Error::bad_request("NAME_INVALID", format!("{reason}.")))
+            .map(|()| name)
     };
     // Repository names may contain slashes, so match on the trailing segments.
     Ok(match &*segments {

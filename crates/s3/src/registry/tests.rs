@@ -1,5 +1,5 @@
-use crate::disk::blob_id::hex;
 use crate::api::checksum::ChecksumAlgorithm;
+use crate::disk::blob_id::hex;
 use crate::test_nodes::TestCluster;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
@@ -31,7 +31,8 @@ impl Docker {
         body: &str,
     ) -> (u16, String, String) {
         let headers = [("authorization", &*self.1), ("content-type", kind)];
-        let (status, headers, words) = self.0.request_unsigned(method, path, &headers, body.as_bytes()).await;
+        let (status, headers, words) =
+            self.0.request_unsigned(method, path, &headers, body.as_bytes()).await;
         let place = headers.get("location").and_then(|place| place.to_str().ok());
         (status, place.unwrap_or_default().to_owned(), words)
     }
@@ -196,7 +197,8 @@ async fn push_and_pull_require_bucket_permissions() {
     docker.0.keys.allow("bob", "other", Some(read));
     let (mut ways, blob) = (Vec::new(), format!("/v2/shop/blobs/{layer}"));
     for user in ["ann", "bob"] {
-        let (_, _, pair) = docker.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
+        let (_, _, pair) =
+            docker.0.request_text("GET", &format!("/?synod-key={user}"), &[], "").await;
         let pair: crate::KeyPair = serde_json::from_str(&pair).expect("a pair");
         ways.push(basic(&pair.access_key, &pair.secret_key));
     }

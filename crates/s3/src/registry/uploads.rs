@@ -1,28 +1,32 @@
 //! Blob pushes, stored as multipart uploads with one part per request.
 
 use super::path::{parse_digest, unknown_upload};
-use super::{BUCKET, location_response, blob_key, blobs, ensure_bucket};
-use crate::disk::blob_id::BlobId;
-use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, ObjectMeta, PartRecord, UploadRecord};
-use crate::api::multipart::{PARTS_MAX, abort_upload, all_parts, end_upload, meta_from_parts, require_upload, record_part};
+use super::{BUCKET, blob_key, blobs, ensure_bucket, location_response};
+use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
+use crate::api::multipart::{
+    PARTS_MAX, abort_upload, all_parts, end_upload, meta_from_parts, record_part, require_upload,
+};
 use crate::api::objects::{MAX_PUT_BYTES, set, store_body};
 use crate::api::payload::{self, Payload};
-use crate::repair::probe::{ProbeDepth, Readability};
-use crate::metadata::commit::{ObjectWrite, find_object, commit_write};
+use crate::api::preconditions::Preconditions;
 use crate::api::query::Query;
 use crate::api::router::S3Request;
-use crate::api::checksum::{self, ChecksumAlgorithm, ChecksumHasher};
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
+use crate::metadata::keyspace::{
+    self as keys, BlobRecord, ObjectMeta, PartRecord, UploadRecord, WriteBatch,
+};
+use crate::repair::probe::{ProbeDepth, Readability};
 use crate::{replicas::reader, time};
 use http::header::{CONTENT_TYPE, EXPECT, RANGE};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_coord::txn::{key_exists, written_at};
 use synod_http::Body;
+use synod_kv_coordination::txn::{key_exists, written_at};
 use synod_oci::Digest;
 
 /// The retry limit for conflicts with rebalancing.
@@ -69,8 +73,7 @@ impl BlobPush {
             return Ok(());
         }
         let message = format!("Content-Range is {text:?}, and {} bytes came before.", self.size());
-        let error =
-            S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
+        let error = S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
         Err(error.with_header(RANGE.as_str(), self.received_range()))
     }
 
@@ -94,7 +97,8 @@ impl BlobPush {
             payload::drain_rejected(headers.contains_key(EXPECT), body).await;
             return Err(error);
         }
-        let payload = Payload::with_limit(body, headers, MAX_PUT_BYTES, Some(ChecksumAlgorithm::Sha256));
+        let payload =
+            Payload::with_limit(body, headers, MAX_PUT_BYTES, Some(ChecksumAlgorithm::Sha256));
         self.call.ctx = self.call.ctx.for_part(&self.id, number);
         let (written, sums) = store_body(&self.call, payload).await?;
         if written.is_some() {
@@ -107,7 +111,9 @@ impl BlobPush {
     async fn digest(&self) -> S3Result<Digest> {
         let sum = match (self.uploaded.len(), self.uploaded.values().next()) {
             // A single part was hashed during upload.
-            (1, Some(part)) => part.sums.get(&ChecksumAlgorithm::Sha256).and_then(|sum| checksum::decode(sum)),
+            (1, Some(part)) => {
+                part.sums.get(&ChecksumAlgorithm::Sha256).and_then(|sum| checksum::decode(sum))
+            }
             _ => None,
         };
         let sum = match sum {
@@ -124,7 +130,8 @@ impl BlobPush {
 
 async fn sha256_of(ctx: &Arc<StoreContext>, head: &ObjectMeta) -> S3Result<Vec<u8>> {
     let mut sum = ChecksumHasher::new(ChecksumAlgorithm::Sha256);
-    let mut pieces = reader::read_range(ctx, head.pieces.clone(), 0, head.size, ctx.acquire_transfer()?);
+    let mut pieces =
+        reader::read_range(ctx, head.pieces.clone(), 0, head.size, ctx.acquire_transfer()?);
     while let Some(piece) = pieces.next().await {
         sum.update(&piece?);
     }
@@ -138,7 +145,11 @@ pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Resp
         let digest = parse_digest(digest)?;
         // All repositories share their blobs.
         if blobs::exists(&call.ctx, &digest).await? {
-            return Ok(location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest)));
+            return Ok(location_response(
+                StatusCode::CREATED,
+                &blob_location(name, &digest),
+                Some(&digest),
+            ));
         }
     }
     let started = time::now();
@@ -173,7 +184,12 @@ fn blob_location(name: &str, digest: &Digest) -> String {
 }
 
 /// Looks up a push, and drains the request body on failure.
-async fn find_or_drain(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<(BlobPush, Incoming)> {
+async fn find_or_drain(
+    call: S3Request,
+    name: &str,
+    id: &str,
+    body: Incoming,
+) -> S3Result<(BlobPush, Incoming)> {
     let expects_continue = call.head.headers.contains_key(EXPECT);
     match BlobPush::find(call, name, id).await {
         Ok(push) => Ok((push, body)),
@@ -185,7 +201,12 @@ async fn find_or_drain(call: S3Request, name: &str, id: &str, body: Incoming) ->
 }
 
 /// Appends a chunk to a push.
-pub async fn append_chunk(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<Response<Body>> {
+pub async fn append_chunk(
+    call: S3Request,
+    name: &str,
+    id: &str,
+    body: Incoming,
+) -> S3Result<Response<Body>> {
     let (mut push, body) = find_or_drain(call, name, id, body).await?;
     push.append(body).await?;
     Ok(progress_response(&push, name, StatusCode::ACCEPTED))
@@ -211,7 +232,12 @@ pub async fn cancel(call: S3Request, name: &str, id: &str) -> S3Result<Response<
 }
 
 /// Completes a push if the data matches the client's digest.
-pub async fn finish(call: S3Request, name: &str, id: &str, body: Incoming) -> S3Result<Response<Body>> {
+pub async fn finish(
+    call: S3Request,
+    name: &str,
+    id: &str,
+    body: Incoming,
+) -> S3Result<Response<Body>> {
     let claimed = call.query.get("digest").unwrap_or_default().to_owned();
     let (mut push, body) = find_or_drain(call, name, id, body).await?;
     push.append(body).await?;
@@ -223,7 +249,8 @@ pub async fn finish(call: S3Request, name: &str, id: &str, body: Incoming) -> S3
         let message = format!("What came has the digest {digest}, not {claimed:?}.");
         return Err(S3Error::bad_request("DIGEST_INVALID", message));
     }
-    let created = location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest));
+    let created =
+        location_response(StatusCode::CREATED, &blob_location(name, &digest), Some(&digest));
     let (parts, key, upload) = (push.parts(), blob_key(&digest), upload_key(name));
     let old = find_object(&ctx, BUCKET, &key).await?.map(|(old, _)| old);
     // Discard a duplicate upload only if the stored data is verified to be readable.
@@ -247,7 +274,8 @@ pub async fn finish(call: S3Request, name: &str, id: &str, body: Incoming) -> S3
     };
     let upload = keys::upload(BUCKET, &upload, id);
     let change = end_upload(upload, id, std::iter::empty());
-    commit_write(&ctx, (BUCKET, &key), ObjectWrite::Put(&head), &Preconditions::default(), &change).await?;
+    commit_write(&ctx, (BUCKET, &key), ObjectWrite::Put(&head), &Preconditions::default(), &change)
+        .await?;
     Ok(created)
 }
 

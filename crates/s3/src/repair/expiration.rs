@@ -4,19 +4,19 @@
 //! - Each batch examines a bounded number of objects, so clients hardly notice the load.
 //! - An object that was written or locked since it was examined is kept.
 
-use crate::api::preconditions::Preconditions;
-use crate::error::S3Result;
-use crate::metadata::versioning::find_version;
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, WriteBatch, UploadRecord};
 use crate::api::lifecycle::{LifecycleRule, load_rules};
 use crate::api::multipart::abort_upload;
+use crate::api::preconditions::Preconditions;
+use crate::context::StoreContext;
+use crate::error::S3Result;
 use crate::metadata::commit::{ObjectWrite, prepare};
+use crate::metadata::keyspace::{self as keys, UploadRecord, WriteBatch};
+use crate::metadata::version_cursor::{VersionCursor, VersionEntry};
+use crate::metadata::versioning::find_version;
 use crate::time;
-use crate::metadata::version_cursor::{VersionEntry, VersionCursor};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_coord::txn::{between, key_exists, range_is_empty, written_at};
+use synod_kv_coordination::txn::{between, key_exists, range_is_empty, written_at};
 
 /// Versions, uploads or buckets examined per batch.
 const BATCH_SIZE: usize = 1_000;
@@ -30,7 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 pub async fn run(ctx: Arc<StoreContext>) {
     let (mut scan, mut next) = (LifecycleScan::default(), Instant::now() + RETRY_DELAY);
     loop {
-        tokio::time::sleep(BATCH_INTERVAL.max(next.saturating_duration_since(Instant::now()))).await;
+        tokio::time::sleep(BATCH_INTERVAL.max(next.saturating_duration_since(Instant::now())))
+            .await;
         match scan.step(&ctx, time::now()).await {
             Ok(true) => continue,
             Ok(false) => next = Instant::now() + SCAN_INTERVAL,
@@ -73,8 +74,16 @@ struct BucketScan {
 impl BucketScan {
     fn new(bucket: String, rules: Vec<LifecycleRule>) -> BucketScan {
         let prefix = common_prefix(&rules).to_owned();
-        let (versions, uploads) = (VersionCursor::new(&bucket, &prefix), keys::uploads(&bucket, &prefix));
-        BucketScan { bucket, rules, versions: Some(versions), uploads, noncurrent: 0, previous_modified: 0 }
+        let (versions, uploads) =
+            (VersionCursor::new(&bucket, &prefix), keys::uploads(&bucket, &prefix));
+        BucketScan {
+            bucket,
+            rules,
+            versions: Some(versions),
+            uploads,
+            noncurrent: 0,
+            previous_modified: 0,
+        }
     }
 
     /// Returns the write that expires a version, if it is due.
@@ -92,7 +101,8 @@ impl BucketScan {
         }
         let newer = self.noncurrent;
         self.noncurrent += 1;
-        let is_due = self.rules.iter().any(|rule| rule.expires_noncurrent(key, head, replaced, newer, now));
+        let is_due =
+            self.rules.iter().any(|rule| rule.expires_noncurrent(key, head, replaced, newer, now));
         if is_due { remove(head.version()) } else { None }
     }
 }
@@ -118,7 +128,8 @@ impl LifecycleScan {
             }
             for entry in &entries {
                 if let Some(write) = work.expiry_write(entry, now) {
-                    self.removed += u64::from(expire_version(ctx, &work.bucket, entry, write).await?);
+                    self.removed +=
+                        u64::from(expire_version(ctx, &work.bucket, entry, write).await?);
                 }
             }
             self.bucket = Some(work);
@@ -161,7 +172,12 @@ impl LifecycleScan {
 }
 
 /// Expires a version unless it has changed.
-async fn expire_version(ctx: &StoreContext, bucket: &str, entry: &VersionEntry, write: ObjectWrite<'_>) -> S3Result<bool> {
+async fn expire_version(
+    ctx: &StoreContext,
+    bucket: &str,
+    entry: &VersionEntry,
+    write: ObjectWrite<'_>,
+) -> S3Result<bool> {
     let mut change = WriteBatch::default();
     change.conditions.push(written_at(entry.record_key.clone(), entry.revision));
     if entry.is_latest && entry.head.marker {

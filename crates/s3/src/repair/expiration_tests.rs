@@ -1,8 +1,8 @@
 //! Lifecycle rules expire exactly the matching objects that are due.
 
 use super::*;
-use crate::replicas::connector::PeerConnector;
 use crate::disk::store::BlobStore;
+use crate::replicas::connector::PeerConnector;
 use crate::test_nodes::{TestCluster, element_text};
 use crate::time::DAY_MS;
 
@@ -61,7 +61,10 @@ async fn objects_and_uploads_expire_when_due() {
     assert_eq!(versions(&nodes).await, ["lot", "other", "tagged"]);
     assert_eq!(after(&nodes, 6).await, 1);
     let (_, _, words) = nodes.request_text("GET", "/b?uploads=", &[], "").await;
-    assert!(words.matches("<Upload>").count() == 1 && element_text(&words, "Key") == "other", "{words}");
+    assert!(
+        words.matches("<Upload>").count() == 1 && element_text(&words, "Key") == "other",
+        "{words}"
+    );
     assert_eq!(after(&nodes, 10).await, 1);
     assert_eq!(after(&nodes, 200 * 366).await, 1);
     assert_eq!(versions(&nodes).await, ["other"]);
@@ -103,7 +106,9 @@ async fn noncurrent_versions_expire_unless_locked() {
     rules(&nodes, &[days, old]).await;
     // The old version of x is removed, and both objects get delete markers.
     assert_eq!(after(&nodes, 3).await, 3);
-    nodes.assert_responses(&[("GET", "/b/x", "", 404, "NoSuchKey"), ("GET", "/b/y", "", 404, "")]).await;
+    nodes
+        .assert_responses(&[("GET", "/b/x", "", 404, "NoSuchKey"), ("GET", "/b/y", "", 404, "")])
+        .await;
     // Next the versions behind the markers expire, and finally the lone marker.
     assert_eq!(after(&nodes, 3).await, 2);
     assert_eq!(after(&nodes, 3).await, 1);

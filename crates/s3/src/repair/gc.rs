@@ -8,17 +8,17 @@
 //! A missing record is no proof, because the keyspace may come from an older snapshot. Such a file
 //! is quarantined: it stays in place until an operator decides (see [`crate::repair::quarantine`]).
 
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, KeyspaceError};
-use crate::repair::probe::{ProbeDepth, FileReport};
-use crate::repair::repairer::MAX_UNCOMMITTED_MS;
+use crate::disk::blob_id::BlobId;
 use crate::disk::store::run_blocking;
+use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, WriteBatch};
+use crate::repair::probe::{FileReport, ProbeDepth};
+use crate::repair::repairer::MAX_UNCOMMITTED_MS;
 use crate::{registry, time};
 use std::io;
 use std::time::Duration;
-use synod_blob::{Redundancy, StrayAction, classify_stray_replica, classify_stray_shard};
-use synod_coord::txn::{single_key, written_at};
+use synod_kv_coordination::txn::{single_key, written_at};
+use synod_s3_placement::{Redundancy, StrayAction, classify_stray_replica, classify_stray_shard};
 
 /// The age in ms after which a blob can no longer get a record. Twice the upload limit, to allow
 /// for clock skew.
@@ -67,7 +67,11 @@ impl StoreContext {
     }
 
     /// Has these nodes delete blobs that the caller knows to be dead.
-    pub async fn delete_blobs(&self, blobs: &[BlobId], nodes: &[String]) -> Result<(), KeyspaceError> {
+    pub async fn delete_blobs(
+        &self,
+        blobs: &[BlobId],
+        nodes: &[String],
+    ) -> Result<(), KeyspaceError> {
         let mut change = WriteBatch::default();
         for candidate in self.peers.candidates(nodes) {
             let node = candidate.node;
@@ -102,7 +106,9 @@ impl StoreContext {
     /// Deletes the files of blobs that died while this node was unreachable.
     pub async fn apply_tombstones(&self) -> Result<(), KeyspaceError> {
         let prefix = tombstone_prefix(&self.name);
-        for tombstone in self.keys.page(prefix.clone(), keys::prefix_end(&prefix), PAGE_SIZE).await? {
+        for tombstone in
+            self.keys.page(prefix.clone(), keys::prefix_end(&prefix), PAGE_SIZE).await?
+        {
             self.delete_dead_files(&keys::decode::<Vec<BlobId>>(&tombstone)?).await?;
             let deletes = vec![single_key(tombstone.key.to_vec())];
             self.keys.commit(WriteBatch { deletes, ..WriteBatch::default() }).await?;
@@ -144,7 +150,9 @@ impl StoreContext {
                         Ok(StrayOutcome::Removed | StrayOutcome::Kept) => {}
                         Ok(StrayOutcome::Undecided) | Err(_) => decided = false,
                     },
-                    None if self.is_settled(blob) => self.count_quarantined(blob, &mut totals).await,
+                    None if self.is_settled(blob) => {
+                        self.count_quarantined(blob, &mut totals).await
+                    }
                     None => {}
                 }
             }

@@ -1,16 +1,16 @@
 //! Files are deleted only with proof; the others are adopted or quarantined.
 
 use super::*;
-use crate::replicas::connector::PeerConnector;
+use crate::disk::store::BlobStore;
 use crate::repair::quarantine::{QuarantinePage, QuarantinedBlob};
 use crate::repair::repairer::tests::copies;
-use crate::disk::store::BlobStore;
+use crate::replicas::connector::PeerConnector;
 use crate::test_nodes::Rights;
 use crate::test_nodes::{TestCluster, wait_until};
 use http::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::time::SystemTime;
-use synod_coord::prefix_range;
+use synod_kv_coordination::prefix_range;
 
 /// Opens a node's store without a listener or background work.
 fn hub(nodes: &TestCluster, name: &str) -> StoreContext {
@@ -20,7 +20,8 @@ fn hub(nodes: &TestCluster, name: &str) -> StoreContext {
 
 async fn put_everywhere(nodes: &TestCluster, path: &str, data: &[u8]) -> BlobId {
     nodes.put(path, data).await;
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
+        .await;
     let file = copies(&nodes.node_dir("a")).remove(0);
     file.file_name().expect("a name").to_string_lossy().parse().expect("an ID")
 }
@@ -57,8 +58,11 @@ async fn restored(old: &TestCluster, disks: &[&str], names: &[&str], kept: &[&st
     let mut new = TestCluster::named(&[]).await;
     for prefix in kept {
         let prefix = format!("{}{prefix}", keys::ROOT).into_bytes();
-        let pairs =
-            keys::Keyspace::snapshot(&*old.keys).page(&prefix, &keys::prefix_end(&prefix), PAGE_SIZE);
+        let pairs = keys::Keyspace::snapshot(&*old.keys).page(
+            &prefix,
+            &keys::prefix_end(&prefix),
+            PAGE_SIZE,
+        );
         let puts =
             pairs.expect("pairs").iter().map(|p| (p.key.to_vec(), p.value.to_vec())).collect();
         assert!(new.keys.apply(WriteBatch { puts, ..WriteBatch::default() }));
@@ -67,7 +71,8 @@ async fn restored(old: &TestCluster, disks: &[&str], names: &[&str], kept: &[&st
     new.keys.2.lock().expect("no panic").extend(gone);
     for (disk, name) in disks.iter().zip(names) {
         for file in copies(&old.node_dir(disk)) {
-            let to = new.node_dir(name).join(file.strip_prefix(old.node_dir(disk)).expect("inside"));
+            let to =
+                new.node_dir(name).join(file.strip_prefix(old.node_dir(disk)).expect("inside"));
             std::fs::create_dir_all(to.parent().expect("a folder")).expect("a folder");
             std::fs::copy(file, to).expect("a copy");
         }
@@ -181,8 +186,9 @@ async fn only_root_manages_quarantined_files() {
     let (_, _, pair) = nodes.request_text("GET", "/?synod-key=ann", &[], "").await;
     nodes.access = serde_json::from_str(&pair).expect("a key pair");
     for request in requests {
-        let unsigned =
-            nodes.request_unsigned("POST", "/?synod-quarantine", &[], request.to_string().as_bytes()).await;
+        let unsigned = nodes
+            .request_unsigned("POST", "/?synod-quarantine", &[], request.to_string().as_bytes())
+            .await;
         let (status, why) = ask(&nodes, request).await;
         assert!(unsigned.0 == 403 && status == 403 && why.contains("role root"), "{status}: {why}");
     }

@@ -1,11 +1,13 @@
 //! Checks that every object's data has a record, and finds the objects that cannot be read.
 
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, KeyspaceError, ObjectMeta, KvPair, PartRecord, Snapshot};
+use crate::disk::blob_id::BlobId;
+use crate::metadata::keyspace::{
+    self as keys, BlobRecord, KeyspaceError, KvPair, ObjectMeta, PartRecord, Snapshot, WriteBatch,
+};
 use crate::repair::probe::{ProbeDepth, Readability};
 use crate::repair::status::RepairState;
-use synod_coord::txn::written_at;
+use synod_kv_coordination::txn::written_at;
 
 const PAGE_SIZE: usize = 500;
 /// The maximum number of unreadable objects reported by name.
@@ -47,7 +49,9 @@ fn find_suspects(
         let mut pieces = Vec::new();
         for (blob, size) in all.unwrap_or_default() {
             let key = keys::blob(blob);
-            if repair.failing_for(blob).is_some() || snapshot.page(&key, &keys::successor(&key), 1)?.is_empty() {
+            if repair.failing_for(blob).is_some()
+                || snapshot.page(&key, &keys::successor(&key), 1)?.is_empty()
+            {
                 pieces.push((blob, size));
             }
         }
@@ -67,13 +71,16 @@ impl StoreContext {
             let mut next = Some(prefix.clone());
             while let Some(from) = next {
                 let (repair, to) = (self.repair.clone(), keys::prefix_end(&prefix));
-                let read = move |snapshot: &dyn Snapshot| find_suspects(snapshot, &repair, kind, (&from, &to));
+                let read = move |snapshot: &dyn Snapshot| {
+                    find_suspects(snapshot, &repair, kind, (&from, &to))
+                };
                 let (found, last) = self.keys.read(read).await?;
                 next = last.map(|last| keys::successor(&last));
                 for suspect in found {
                     let name = String::from_utf8_lossy(&suspect.pair.key[prefix.len()..]);
                     let name = name.split('\0').next().unwrap_or_default();
-                    self.check_suspect(&suspect, (kind != "part").then_some(name), &mut audit).await?;
+                    self.check_suspect(&suspect, (kind != "part").then_some(name), &mut audit)
+                        .await?;
                 }
             }
         }
@@ -117,7 +124,8 @@ impl StoreContext {
         name: Option<&str>,
         (blob, size): (BlobId, u64),
     ) -> Result<bool, KeyspaceError> {
-        let label = self.inspect_file(blob, ProbeDepth::Header).await.ok().and_then(|report| report.label);
+        let label =
+            self.inspect_file(blob, ProbeDepth::Header).await.ok().and_then(|report| report.label);
         let Some(label) = label else { return Ok(false) };
         let [own, data, parity] = label.part.unwrap_or([0, 1, 0]);
         // The other holders add themselves when they adopt their files.

@@ -2,12 +2,12 @@
 //! clears its own mark.
 
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, WriteBatch, KeyspaceError, NodeRecord};
+use crate::metadata::keyspace::{self as keys, KeyspaceError, NodeRecord, WriteBatch};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_coord::prefix_range;
-use synod_coord::txn::{single_key, written_at};
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{single_key, written_at};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// A node unreachable for this long is marked lost, and others rebuild its data.
@@ -42,13 +42,17 @@ pub async fn watch(ctx: Arc<StoreContext>) {
     }
 }
 
-async fn check_nodes(ctx: &StoreContext, unreachable: &mut ConditionTimers, removed: &mut ConditionTimers) -> Result<(), KeyspaceError> {
+async fn check_nodes(
+    ctx: &StoreContext,
+    unreachable: &mut ConditionTimers,
+    removed: &mut ConditionTimers,
+) -> Result<(), KeyspaceError> {
     for (name, _) in ctx.peers.registered().await?.into_iter().filter(|(name, _)| *name != ctx.name)
     {
         // An older node rejects the status request, but still counts as reachable.
         let names = [name.clone()];
-        let reachable =
-            ctx.peers.status(&name, false).await.is_ok() || ctx.peers.candidates(&names)[0].reachable;
+        let reachable = ctx.peers.status(&name, false).await.is_ok()
+            || ctx.peers.candidates(&names)[0].reachable;
         let is_lost = unreachable.has_held_for(&name, !reachable, LOST_AFTER);
         let is_removed = removed.has_held_for(&name, !ctx.keys.is_member(&name), REMOVED_AFTER);
         if !is_lost && !is_removed {

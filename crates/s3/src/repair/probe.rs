@@ -1,14 +1,14 @@
 //! Probes the files that nodes actually have on disk, regardless of the records.
 
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
 use crate::disk::format::BlobLabel;
+use crate::disk::store::{is_lost, run_blocking};
 use crate::metadata::keyspace::{self as keys, BlobRecord, KeyspaceError, ObjectMeta};
-use crate::disk::store::{run_blocking, is_lost};
 use crate::replicas::erasure::shard_size;
 use serde::{Deserialize, Serialize};
 use std::io;
-use synod_blob::{ReplicaState, BlobHealth, assess_health};
+use synod_s3_placement::{BlobHealth, ReplicaState, assess_health};
 
 /// The thoroughness of a file check.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -106,20 +106,30 @@ impl StoreContext {
     }
 
     /// Reads a blob's record and its revision from the local replica.
-    pub async fn blob_record(&self, blob: BlobId) -> Result<Option<(BlobRecord, i64)>, KeyspaceError> {
+    pub async fn blob_record(
+        &self,
+        blob: BlobId,
+    ) -> Result<Option<(BlobRecord, i64)>, KeyspaceError> {
         let pair = self.keys.get(keys::blob(blob)).await?;
         pair.map(|pair| Ok((keys::decode(&pair)?, pair.revision))).transpose()
     }
 
     /// Determines whether a blob is readable, probing only as many holders as necessary.
-    pub async fn readability(&self, blob: BlobId, depth: ProbeDepth) -> Result<Readability, KeyspaceError> {
+    pub async fn readability(
+        &self,
+        blob: BlobId,
+        depth: ProbeDepth,
+    ) -> Result<Readability, KeyspaceError> {
         let Some((record, _)) = self.blob_record(blob).await? else { return Ok(Readability::Lost) };
         let mut positions: Vec<usize> = (0..record.nodes.len()).collect();
         positions.sort_by_key(|position| record.nodes[*position] != self.name);
         let mut states = Vec::new();
         for position in positions {
             states.push(self.holder_state((blob, &record), position, depth).await);
-            if matches!(assess_health(&states, record.data), BlobHealth::Healthy | BlobHealth::Degraded(_)) {
+            if matches!(
+                assess_health(&states, record.data),
+                BlobHealth::Healthy | BlobHealth::Degraded(_)
+            ) {
                 return Ok(Readability::Readable);
             }
         }

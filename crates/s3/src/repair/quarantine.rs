@@ -4,15 +4,15 @@
 //! commit. A quarantined file stays in place, so a later restore of a newer snapshot finds it
 //! again.
 
-use crate::disk::blob_id::BlobId;
-use crate::repair::gc::{DELETE_BATCH_SIZE, unavailable};
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::disk::format::BlobLabel;
-use crate::metadata::keyspace::{self as keys, KeyspaceError};
-use crate::repair::probe::{ProbeDepth, FileReport};
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::BlobLabel;
 use crate::disk::store::run_blocking;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, KeyspaceError};
+use crate::repair::gc::{DELETE_BATCH_SIZE, unavailable};
+use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::{repair::recover, time};
 use http::{Response, StatusCode};
 use hyper::body::Incoming;
@@ -93,7 +93,9 @@ pub struct NodeQuarantinePage {
 pub async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>> {
     let body = synod_http::read_body(body, REQUEST_BYTES_MAX).await;
     call.requester.require_root(&call.ctx, "list, recover or discard quarantined files")?;
-    let invalid = |reason: String| S3Error::bad_request("InvalidRequest", format!("Invalid request: {reason}."));
+    let invalid = |reason: String| {
+        S3Error::bad_request("InvalidRequest", format!("Invalid request: {reason}."))
+    };
     let body = body.map_err(|e| invalid(e.to_string()))?;
     let ctx = &call.ctx;
     ctx.keys.barrier().await?;
@@ -189,7 +191,9 @@ impl StoreContext {
             let store = self.store.clone();
             for blob in run_blocking(move || store.list(dir)).await.map_err(unavailable)? {
                 if self.is_quarantined(blob).await? {
-                    files.push(self.inspect_file(blob, ProbeDepth::Header).await.map_err(unavailable)?);
+                    files.push(
+                        self.inspect_file(blob, ProbeDepth::Header).await.map_err(unavailable)?,
+                    );
                 }
             }
         }

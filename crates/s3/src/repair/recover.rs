@@ -2,25 +2,25 @@
 //!
 //! The files stay in place: recovery verifies every byte and then writes the records.
 
-use crate::disk::blob_id::{BlobId, hex};
-use crate::api::preconditions::Preconditions;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BlobRecord, BucketRecord, WriteBatch, ObjectMeta};
+use crate::api::checksum::{ChecksumAlgorithm, ChecksumHasher};
 use crate::api::etag::EtagHasher;
 use crate::api::multipart::PARTS_MAX;
-use crate::repair::probe::{ProbeDepth, FileReport};
-use crate::metadata::commit::{ObjectWrite, find_object, commit_write};
+use crate::api::preconditions::Preconditions;
+use crate::context::StoreContext;
+use crate::disk::blob_id::{BlobId, hex};
+use crate::error::{S3Error, S3Result};
+use crate::metadata::commit::{ObjectWrite, commit_write, find_object};
+use crate::metadata::keyspace::{self as keys, BlobRecord, BucketRecord, ObjectMeta, WriteBatch};
+use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::quarantine::first_label;
-use crate::api::checksum::{ChecksumAlgorithm, ChecksumHasher};
-use crate::{replicas::reader, registry, time};
+use crate::{registry, replicas::reader, time};
 use http::header::{CONTENT_TYPE, IF_NONE_MATCH};
 use http::{HeaderMap, HeaderValue, StatusCode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_coord::txn::written_at;
-use synod_oci::{Digest, MEDIA_TYPES, MANIFEST_MAX, Manifest};
+use synod_kv_coordination::txn::written_at;
+use synod_oci::{Digest, MANIFEST_MAX, MEDIA_TYPES, Manifest};
 
 /// An object that was recovered.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -58,7 +58,11 @@ pub fn record_from_files(files: &[FileReport]) -> Option<BlobRecord> {
 }
 
 /// Queries all nodes for a quarantined blob. Returns its record, bucket and key.
-async fn locate(ctx: &StoreContext, nodes: &[String], blob: BlobId) -> S3Result<(BlobRecord, (String, String))> {
+async fn locate(
+    ctx: &StoreContext,
+    nodes: &[String],
+    blob: BlobId,
+) -> S3Result<(BlobRecord, (String, String))> {
     let mut files = Vec::new();
     for node in nodes {
         files.extend(ctx.probe(node, blob, ProbeDepth::Header).await.ok());
@@ -137,7 +141,10 @@ async fn create_bucket(ctx: &StoreContext, name: &str) -> S3Result<()> {
     if ctx.keys.get(keys::bucket(name)).await?.is_none() {
         let mut change = WriteBatch::default();
         change.conditions.push(written_at(keys::bucket(name), 0));
-        change.put(keys::bucket(name), &BucketRecord { created: time::now(), ..BucketRecord::default() });
+        change.put(
+            keys::bucket(name),
+            &BucketRecord { created: time::now(), ..BucketRecord::default() },
+        );
         ctx.keys.commit(change).await?;
     }
     Ok(())
@@ -160,7 +167,8 @@ impl VerifiedContent {
             None => (key, None),
             Some(_) if key.starts_with("tags/") => (key, Some("text/plain")),
             Some(digest) => {
-                let kind = MEDIA_TYPES.into_iter().find(|kind| Manifest::parse(kind, &self.text).is_ok());
+                let kind =
+                    MEDIA_TYPES.into_iter().find(|kind| Manifest::parse(kind, &self.text).is_ok());
                 (registry::blob_key(digest), kind.or(Some("application/octet-stream")))
             }
         }
@@ -173,9 +181,11 @@ async fn verify(
     records: &BTreeMap<BlobId, BlobRecord>,
     is_registry: bool,
 ) -> S3Result<VerifiedContent> {
-    let (mut md5, mut sha256) = (EtagHasher::new(), is_registry.then(|| ChecksumHasher::new(ChecksumAlgorithm::Sha256)));
+    let (mut md5, mut sha256) =
+        (EtagHasher::new(), is_registry.then(|| ChecksumHasher::new(ChecksumAlgorithm::Sha256)));
     let (pieces, range, mut text) = (head.pieces.clone(), (0, head.size), Vec::new());
-    let mut data = reader::read_range_with(ctx, pieces, records.clone(), range, ctx.acquire_transfer()?);
+    let mut data =
+        reader::read_range_with(ctx, pieces, records.clone(), range, ctx.acquire_transfer()?);
     while let Some(piece) = data.next().await {
         let piece = piece.map_err(|error| conflict(error.message))?;
         md5.update(&piece).await?;

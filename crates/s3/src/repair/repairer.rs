@@ -1,19 +1,21 @@
 //! A node's background work: repair of missing replicas and shards, garbage collection and the
 //! audit.
 
-use crate::disk::blob_id::BlobId;
-use crate::repair::gc::{StrayOutcome, tombstone_prefix};
 use crate::context::StoreContext;
-use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch, KeyspaceError, NodeRecord, KvPair};
-use crate::replicas::shard_reader::rebuild_shard;
-use crate::replicas::peer_server::{RateLimiter, receive_file};
-use crate::disk::store::{run_blocking, is_lost};
+use crate::disk::blob_id::BlobId;
+use crate::disk::store::{is_lost, run_blocking};
+use crate::metadata::keyspace::{
+    self as keys, BlobRecord, KeyspaceError, KvPair, NodeRecord, WriteBatch,
+};
+use crate::repair::gc::{StrayOutcome, tombstone_prefix};
 use crate::replicas::erasure::shard_size;
+use crate::replicas::peer_server::{RateLimiter, receive_file};
+use crate::replicas::shard_reader::rebuild_shard;
 use crate::time;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_blob::{Redundancy, RebalanceStep, rebalance, read_order};
-use synod_coord::txn::{single_key, written_at};
+use synod_kv_coordination::txn::{single_key, written_at};
+use synod_s3_placement::{RebalanceStep, Redundancy, plan_rebalance, read_order};
 use tokio::sync::mpsc;
 
 /// The poll interval of the repair queue.
@@ -136,7 +138,12 @@ struct Repairer {
 
 impl Repairer {
     fn new(ctx: Arc<StoreContext>, bytes_per_sec: u64, scrubbed_until: u64) -> Repairer {
-        Repairer { ctx, limiter: RateLimiter::new(bytes_per_sec), recheck_cursor: BlobId([0; 16]), scrubbed_until }
+        Repairer {
+            ctx,
+            limiter: RateLimiter::new(bytes_per_sec),
+            recheck_cursor: BlobId([0; 16]),
+            scrubbed_until,
+        }
     }
 
     /// Repairs a file that a reader reported corrupt. Returns whether it is now intact.
@@ -171,7 +178,8 @@ impl Repairer {
     /// Processes the repair queue: replicas and shards that were late or failed at write time.
     async fn process_queue(&mut self) -> Result<(), KeyspaceError> {
         let prefix = keys::repairs(&self.ctx.name);
-        let entries = self.ctx.keys.page(prefix.clone(), tombstone_prefix(&self.ctx.name), PAGE_SIZE).await?;
+        let entries =
+            self.ctx.keys.page(prefix.clone(), tombstone_prefix(&self.ctx.name), PAGE_SIZE).await?;
         self.ctx.repair.set_missing(entries.len());
         for entry in entries {
             let name = String::from_utf8_lossy(&entry.key[prefix.len()..]).into_owned();
@@ -184,7 +192,10 @@ impl Repairer {
                     continue;
                 }
             }
-            let change = WriteBatch { deletes: vec![single_key(entry.key.to_vec())], ..WriteBatch::default() };
+            let change = WriteBatch {
+                deletes: vec![single_key(entry.key.to_vec())],
+                ..WriteBatch::default()
+            };
             self.ctx.keys.commit(change).await?;
         }
         Ok(())
@@ -240,12 +251,16 @@ impl Repairer {
                 }
                 let outcome = self.repair_blob(blob, Some(record.clone()), deep).await;
                 if scrub && own {
-                    let made = outcome.as_ref().map(|outcome| matches!(outcome, RepairOutcome::Rebuilt(_)));
+                    let made = outcome
+                        .as_ref()
+                        .map(|outcome| matches!(outcome, RepairOutcome::Rebuilt(_)));
                     self.ctx.record_scrubbed(blob, &record, made).await;
                 }
                 match outcome {
                     Ok(RepairOutcome::Intact) => {}
-                    Ok(RepairOutcome::Rebuilt(size)) => (copies, bytes) = (copies + 1, bytes + size),
+                    Ok(RepairOutcome::Rebuilt(size)) => {
+                        (copies, bytes) = (copies + 1, bytes + size)
+                    }
                     Err(e) => {
                         let lost = self.ctx.repair.failing_for(blob);
                         failed += u64::from(lost.is_none_or(|lost| lost < LOST_AFTER));
@@ -287,7 +302,8 @@ impl Repairer {
         record: BlobRecord,
         revision: i64,
     ) -> Result<BlobRecord, KeyspaceError> {
-        let copies = (record.data == 1).then(|| Redundancy::default_for(all.len(), None).total_shards());
+        let copies =
+            (record.data == 1).then(|| Redundancy::default_for(all.len(), None).total_shards());
         let live: Vec<String> =
             all.iter().filter(|(_, node)| !node.lost).map(|(name, _)| name.clone()).collect();
         let candidates = self.ctx.peers.candidates(&live);

@@ -1,19 +1,19 @@
 //! Repair of lost and corrupt replicas and shards.
 
 use super::{SCRUB_PERIOD_HOURS, is_scrub_due};
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
-use crate::metadata::keyspace::WriteBatch;
+use crate::disk::blob_id::BlobId;
 use crate::disk::store::BlobStore;
-use crate::test_nodes::{TestCluster, wait_until};
+use crate::metadata::keyspace::WriteBatch;
 use crate::repair::status::NodeStatus;
+use crate::test_nodes::{TestCluster, wait_until};
 use crate::{metadata::keyspace as keys, time};
 use bytes::Bytes;
 use http::{Method, StatusCode};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use synod_coord::txn::single_key;
+use synod_kv_coordination::txn::single_key;
 
 /// Returns all blob files of a node.
 pub fn copies(dir: &Path) -> Vec<PathBuf> {
@@ -46,7 +46,8 @@ async fn corrupt_and_missing_replicas_are_repaired() {
     let data: Vec<u8> = (0..300_000_u32).flat_map(|n| n.to_le_bytes()).collect();
     nodes.put("/b/large", &data).await;
     nodes.put("/b/none", b"").await;
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
+        .await;
     let whole = std::fs::read(&copies(&nodes.node_dir("a"))[0]).expect("a copy");
 
     // One replica is corrupt in the middle, and one is missing.
@@ -84,7 +85,10 @@ async fn corrupt_and_missing_replicas_are_repaired() {
     nodes.put("/b/large", b"new").await;
     until_lost(&nodes, 0).await;
     assert_eq!(nodes.request(1, Method::GET, "/b/large", &[], b"").await.1, "new");
-    assert_eq!(nodes.request(1, Method::DELETE, "/b/large", &[], b"").await.0, StatusCode::NO_CONTENT);
+    assert_eq!(
+        nodes.request(1, Method::DELETE, "/b/large", &[], b"").await.0,
+        StatusCode::NO_CONTENT
+    );
     assert_eq!(nodes.request(2, Method::GET, "/b/large", &[], b"").await.0, StatusCode::NOT_FOUND);
 }
 
@@ -147,12 +151,21 @@ async fn deleted_and_replaced_data_is_removed_and_nothing_else() {
     nodes.put("/b/old", b"two").await;
     nodes.put("/b/gone", b"three").await;
     nodes.put("/b/kept", b"four").await;
-    assert_eq!(nodes.request(0, Method::DELETE, "/b/gone", &[], b"").await.0, StatusCode::NO_CONTENT);
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 4)).await;
+    assert_eq!(
+        nodes.request(0, Method::DELETE, "/b/gone", &[], b"").await.0,
+        StatusCode::NO_CONTENT
+    );
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 4))
+        .await;
 
     // An extra node empties the trash now, instead of waiting for the background task.
     let store = BlobStore::open(&nodes.node_dir("d")).expect("a store");
-    let (hub, _damaged) = StoreContext::new("d", nodes.keys.clone(), crate::replicas::connector::PeerConnector(None), store);
+    let (hub, _damaged) = StoreContext::new(
+        "d",
+        nodes.keys.clone(),
+        crate::replicas::connector::PeerConnector(None),
+        store,
+    );
     hub.empty_trash(time::now() - 60_000).await.expect("nothing is so old");
     assert_eq!(nodes.count(&keys::trash_prefix()), 2);
     hub.empty_trash(time::now() + 1).await.expect("emptied");
@@ -224,7 +237,8 @@ async fn connection_closes_when_100_continue_is_never_sent() {
 async fn under_replicated_blob_gains_replicas() {
     let mut nodes = TestCluster::start().await;
     nodes.put("/b/x", b"data").await;
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
+        .await;
     // Simulate a blob written by a single-node cluster.
     let blob = copies(&nodes.node_dir("a"))[0].file_name().expect("a name").to_owned();
     let blob: BlobId = blob.to_string_lossy().parse().expect("an id");
@@ -265,7 +279,8 @@ async fn objects_are_rebalanced_when_nodes_join_and_leave() {
     nodes.serving[1].close();
     nodes.keys.2.lock().expect("no panic").insert("b".into());
     let gone = copies(&nodes.node_dir("b")).len();
-    let removed = WriteBatch { deletes: vec![single_key(keys::node("b"))], ..WriteBatch::default() };
+    let removed =
+        WriteBatch { deletes: vec![single_key(keys::node("b"))], ..WriteBatch::default() };
     assert!(gone > 0 && nodes.keys.apply(removed));
     let others = ["a", "c", "d", "e", "f", "g"];
     wait_until("others make them", || sum(&nodes, &others) >= 12 * (6 + 3)).await;

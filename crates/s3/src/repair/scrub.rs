@@ -1,13 +1,13 @@
 //! On-demand scrub: verifies every byte, and rebuilds missing or corrupt files.
 
-use crate::disk::blob_id::BlobId;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::disk::format::BlobLabel;
-use crate::repair::integrity::IntegrityAudit;
-use crate::metadata::keyspace::{self as keys, BlobRecord, ObjectMeta, KvPair, Snapshot};
 use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::BlobLabel;
 use crate::disk::store::run_blocking;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, BlobRecord, KvPair, ObjectMeta, Snapshot};
+use crate::repair::integrity::IntegrityAudit;
 use crate::time;
 use http::header::{CONTENT_TYPE, HeaderValue};
 use http::{Method, Response};
@@ -60,7 +60,12 @@ impl StoreContext {
     }
 
     /// Records one scrubbed file. `made` is whether it was rebuilt, or the repair error.
-    pub async fn record_scrubbed(&self, blob: BlobId, record: &BlobRecord, rebuilt: Result<bool, &String>) {
+    pub async fn record_scrubbed(
+        &self,
+        blob: BlobId,
+        record: &BlobRecord,
+        rebuilt: Result<bool, &String>,
+    ) {
         let reported = self.repair.scrub().why.len();
         let reason = match rebuilt {
             Err(reason) if reported < MAX_REPORTED_FAILURES => {
@@ -80,7 +85,8 @@ impl StoreContext {
         if audit.unrecorded > 0 {
             let mut scrub = self.repair.scrub();
             scrub.failed += audit.unrecorded;
-            let names = audit.names.iter().take(MAX_REPORTED_FAILURES.min(audit.unrecorded as usize));
+            let names =
+                audit.names.iter().take(MAX_REPORTED_FAILURES.min(audit.unrecorded as usize));
             scrub.why.extend(names.map(|name| format!("{name}: its data is lost")));
         }
     }
@@ -94,7 +100,9 @@ impl StoreContext {
     /// Returns whether an object may still reference the blob. Blobs of deleted or overwritten
     /// objects linger for a while.
     pub async fn is_referenced(&self, blob: BlobId, record: &BlobRecord) -> bool {
-        let Some(BlobLabel { bucket, key, .. }) = self.find_label(blob, record).await else { return true };
+        let Some(BlobLabel { bucket, key, .. }) = self.find_label(blob, record).await else {
+            return true;
+        };
         let has = move |pair: &KvPair| {
             let head = keys::decode::<ObjectMeta>(pair);
             head.map_or(true, |head| head.pieces.iter().any(|(piece, _)| *piece == blob))
@@ -104,7 +112,8 @@ impl StoreContext {
                 (keys::object(&bucket, &key), keys::version(&bucket, &key, ""));
             let uploads = keys::upload(&bucket, &key, "");
             let object = snapshot.page(&object, &keys::successor(&object), 1)?;
-            if object.iter().any(has) || !snapshot.page(&uploads, &keys::prefix_end(&uploads), 1)?.is_empty()
+            if object.iter().any(has)
+                || !snapshot.page(&uploads, &keys::prefix_end(&uploads), 1)?.is_empty()
             {
                 return Ok(true);
             }

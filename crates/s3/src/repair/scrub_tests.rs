@@ -2,8 +2,8 @@
 
 use super::ScrubProgress;
 use crate::repair::repairer::tests::copies;
-use crate::test_nodes::{TestCluster, wait_until};
 use crate::repair::status::NodeStatus;
+use crate::test_nodes::{TestCluster, wait_until};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -78,10 +78,12 @@ async fn scrub_repairs_all_recoverable_damage() {
 async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     let nodes = TestCluster::start().await;
     nodes.put("/b/lost%20%C3%A4", b"nobody has it").await;
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1)).await;
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 1))
+        .await;
     let lost: Vec<PathBuf> = ["a", "b", "c"].map(|n| copies(&nodes.node_dir(n)).remove(0)).into();
     nodes.put("/b/kept", b"two have it").await;
-    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2)).await;
+    wait_until("copies", || ["a", "b", "c"].iter().all(|n| copies(&nodes.node_dir(n)).len() == 2))
+        .await;
     for file in &lost {
         let mut bad = std::fs::read(file).expect("it is there");
         // Corrupt the data, not the label.
@@ -93,7 +95,8 @@ async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     std::fs::remove_file(kept.as_ref().expect("another")).expect("removed");
     let all = scrubbed(&nodes).await;
     for node in &all {
-        let ScrubProgress { checked, made, failed, why, .. } = node.status.clone().expect("told").scrub;
+        let ScrubProgress { checked, made, failed, why, .. } =
+            node.status.clone().expect("told").scrub;
         assert_eq!((checked, made, failed), (2, u64::from(node.name == "b"), 1), "{all:?}");
         assert!(why[0].starts_with("b/lost ä: "), "{why:?}");
     }

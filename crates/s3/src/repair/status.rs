@@ -1,8 +1,8 @@
 //! A node's storage status: file counts, disk usage and repair progress.
 
+use crate::context::StoreContext;
 use crate::disk::blob_id::BlobId;
 use crate::repair::gc::QuarantineTotals;
-use crate::context::StoreContext;
 use crate::repair::integrity::IntegrityAudit;
 use crate::repair::scrub::ScrubProgress;
 use serde::{Deserialize, Serialize};

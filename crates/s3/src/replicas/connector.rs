@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
-use synod_net::{Stream, Tls};
+use synod_tls::{Stream, Tls};
 use tokio::net::TcpStream;
 use tower_service::Service;
 

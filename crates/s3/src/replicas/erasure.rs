@@ -5,11 +5,11 @@
 //! replica. With `k` data shards, any `k` shards reconstruct the blob.
 
 use crate::disk::blob_id::BlobId;
+use crate::disk::format::{FRAME_DATA_BYTES, FrameEncoder, data_length, frames};
 use crate::disk::frame_pool::FrameBuffer;
-use crate::disk::format::{FrameEncoder, FRAME_DATA_BYTES, data_length, frames};
 use bytes::Bytes;
 use fec_rs::ReedSolomon;
-use synod_blob::Redundancy;
+use synod_s3_placement::Redundancy;
 
 /// One frame per shard, or `None` where the frame is missing.
 pub type Stripe = Vec<Option<Bytes>>;
@@ -90,7 +90,8 @@ impl StripeEncoder {
             padded.resize(longest, 0);
             *short = padded.into();
         }
-        let mut parity: Vec<FrameBuffer> = (0..self.scheme.parity).map(|_| FrameBuffer::new(longest)).collect();
+        let mut parity: Vec<FrameBuffer> =
+            (0..self.scheme.parity).map(|_| FrameBuffer::new(longest)).collect();
         codec.encode_sep(&data, &mut parity).map_err(|e| e.to_string())?;
         for (shard, parity) in (self.scheme.data..).zip(parity) {
             pieces.push((Some(shard), self.shards[shard].encode_frame(parity)));
@@ -160,7 +161,7 @@ pub fn frame_length(size: u64, data: usize, shard: usize, stripe: u64) -> usize 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::format::{BlobVerifier, FOOTER_BYTES, FRAME_BYTES, BlobLabel, encode_header};
+    use crate::disk::format::{BlobLabel, BlobVerifier, FOOTER_BYTES, FRAME_BYTES, encode_header};
 
     const LAYOUTS: [Redundancy; 4] = [
         Redundancy { data: 2, parity: 2 },
@@ -193,7 +194,8 @@ mod tests {
             checker.feed(image).expect("right");
             let size = checker.finish().expect("whole");
             assert_eq!(size, shard_size(data.len() as u64, of.data, shard), "{of:?} {shard}");
-            let inner = image[encode_header(&label).len()..image.len() - FOOTER_BYTES].chunks(FRAME_BYTES);
+            let inner =
+                image[encode_header(&label).len()..image.len() - FOOTER_BYTES].chunks(FRAME_BYTES);
             inner.map(|frame| frame[..frame.len() - 4].to_vec()).collect()
         };
         images.iter().enumerate().map(frames).collect()
@@ -208,7 +210,9 @@ mod tests {
                 let shards = parts(of, &data);
                 // Lose each shard in turn, together with its neighbors.
                 for lost in 0..of.total_shards() {
-                    let is_lost = |shard: usize| (shard + of.total_shards() - lost) % of.total_shards() < of.parity;
+                    let is_lost = |shard: usize| {
+                        (shard + of.total_shards() - lost) % of.total_shards() < of.parity
+                    };
                     let mut found = Vec::new();
                     for number in 0..(size.div_ceil(stripe)) {
                         let frame = |(shard, frames): (usize, &Vec<Vec<u8>>)| {
@@ -216,8 +220,8 @@ mod tests {
                             Some(Bytes::copy_from_slice(frame))
                         };
                         let batch: Stripe = shards.iter().enumerate().map(frame).collect();
-                        let all =
-                            reconstruct_stripe(of, size as u64, number as u64, batch, true).expect("enough");
+                        let all = reconstruct_stripe(of, size as u64, number as u64, batch, true)
+                            .expect("enough");
                         for (shard, frame) in all.iter().enumerate() {
                             let wanted = shards[shard].get(number).cloned().unwrap_or_default();
                             assert_eq!(frame.clone().unwrap_or_default(), wanted, "{of:?} {shard}");

@@ -1,10 +1,10 @@
 //! Sequential frame reads from a local or remote blob file.
 
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
 use crate::disk::format::{self, frames};
+use crate::disk::store::{BlobFileReader, READ_FRAMES, is_lost};
 use crate::replicas::peer_server::open_local;
-use crate::disk::store::{READ_FRAMES, BlobFileReader, is_lost};
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -57,7 +57,10 @@ impl FrameSource {
                     _ => ReadError::Failed(e.to_string()),
                 })?;
                 if reader.size != size {
-                    return Err(ReadError::Failed(format!("it has {} bytes, not {size}", reader.size)));
+                    return Err(ReadError::Failed(format!(
+                        "it has {} bytes, not {size}",
+                        reader.size
+                    )));
                 }
                 Origin::Local(reader, VecDeque::new())
             }
@@ -91,7 +94,8 @@ impl FrameSource {
                         ctx.peers.mark_unreachable(&self.node);
                         return Err(ReadError::Failed("it stands still".into()));
                     };
-                    let more = more.ok_or_else(|| ReadError::Failed("it ended too early".into()))?;
+                    let more =
+                        more.ok_or_else(|| ReadError::Failed("it ended too early".into()))?;
                     let more = more.map_err(|e| ReadError::Failed(e.to_string()))?;
                     if let Ok(data) = more.into_data() {
                         buffer.extend_from_slice(&data);

@@ -2,15 +2,15 @@
 //!
 //! **Invariant**: each request proves knowledge of the cluster secret without sending it.
 
-use crate::disk::blob_id::{BlobId, hex};
-use crate::replicas::connector::PeerConnector;
-use crate::disk::format::{LABEL_MAX, BlobLabel};
-use crate::metadata::keyspace::{self as keys, KeyspaceError, Keyspace, NodeRecord, ClusterSecret};
 use crate::body::StreamBody;
-use crate::repair::probe::{ProbeDepth, FileReport};
+use crate::disk::blob_id::{BlobId, hex};
+use crate::disk::format::{BlobLabel, LABEL_MAX};
+use crate::metadata::keyspace::{self as keys, ClusterSecret, Keyspace, KeyspaceError, NodeRecord};
+use crate::repair::probe::{FileReport, ProbeDepth};
 use crate::repair::quarantine::NodeQuarantinePage;
-use crate::time;
 use crate::repair::status::StorageStatus;
+use crate::replicas::connector::PeerConnector;
+use crate::time;
 use bytes::Bytes;
 use http::{Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
@@ -21,8 +21,8 @@ use ring::hmac;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_blob::Candidate;
 use synod_http::Body;
+use synod_s3_placement::Candidate;
 
 /// The path prefix of internal requests. No bucket name can match it.
 pub const PEER_PATH_PREFIX: &str = "/_synod/";
@@ -59,7 +59,8 @@ pub fn sign_request(secret: &ClusterSecret, method: &Method, path: &str, seconds
 /// Returns whether a proof is valid and recent.
 pub fn verify_proof(secret: &ClusterSecret, method: &Method, path: &str, given: &str) -> bool {
     let made = given.split_once('.').and_then(|(seconds, _)| seconds.parse::<u64>().ok());
-    let Some(made) = made.filter(|made| made.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS) else {
+    let Some(made) = made.filter(|made| made.abs_diff(time::now() / 1_000) <= MAX_PROOF_AGE_SECS)
+    else {
         return false;
     };
     // Compare HMACs of both values, so that timing reveals nothing.
@@ -103,7 +104,10 @@ impl PeerClient {
     pub fn candidates<'a>(&self, nodes: &'a [String]) -> Vec<Candidate<'a>> {
         let mut unreachable = self.unreachable.lock().unwrap_or_else(PoisonError::into_inner);
         unreachable.retain(|_, since| since.elapsed() < UNREACHABLE_TTL);
-        nodes.iter().map(|node| Candidate { node, reachable: !unreachable.contains_key(node) }).collect()
+        nodes
+            .iter()
+            .map(|node| Candidate { node, reachable: !unreachable.contains_key(node) })
+            .collect()
     }
 
     /// Marks a node as unreachable.
@@ -179,14 +183,16 @@ impl PeerClient {
     ) -> Result<Incoming, String> {
         let shard = shard.map(|shard| format!("&part={shard}")).unwrap_or_default();
         let path = format!("blob/{blob}?from={from}&to={to}{shard}");
-        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
+        let response =
+            self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
         response.map(Response::into_body)
     }
 
     /// Fetches a whole blob file.
     pub async fn fetch_file(&self, node: &str, blob: BlobId) -> Result<Incoming, String> {
         let path = format!("image/{blob}");
-        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
+        let response =
+            self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await;
         response.map(Response::into_body)
     }
 
@@ -200,14 +206,16 @@ impl PeerClient {
         let shard = shard.map(|shard| format!("?part={shard}")).unwrap_or_default();
         let path = format!("check/{blob}{shard}");
         let response = self.request(node, Method::GET, &path, Body::empty(), None).await?;
-        let text = http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
+        let text =
+            http_body_util::Limited::new(response.into_body(), MAX_MESSAGE_BYTES).collect().await;
         text.map(http_body_util::Collected::to_bytes).map_err(|e| e.to_string())
     }
 
     /// Fetches a node's status. `scrub` also starts a scrub there.
     pub async fn status(&self, node: &str, scrub: bool) -> Result<StorageStatus, String> {
         let method = if scrub { Method::POST } else { Method::GET };
-        let response = self.request(node, method, "status", Body::empty(), Some(STATUS_TIMEOUT)).await?;
+        let response =
+            self.request(node, method, "status", Body::empty(), Some(STATUS_TIMEOUT)).await?;
         let text = http_body_util::Limited::new(response.into_body(), MAX_STATUS_BYTES).collect();
         let text = tokio::time::timeout(STATUS_TIMEOUT, text).await.map_err(|e| e.to_string())?;
         let text = text.map_err(|e| e.to_string())?.to_bytes();
@@ -223,7 +231,8 @@ impl PeerClient {
     /// Fetches the label of a node's blob file.
     pub async fn label(&self, node: &str, blob: BlobId) -> Result<BlobLabel, String> {
         let path = format!("label/{blob}");
-        let response = self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await?;
+        let response =
+            self.request(node, Method::GET, &path, Body::empty(), Some(RESPONSE_TIMEOUT)).await?;
         let text = http_body_util::Limited::new(response.into_body(), LABEL_MAX).collect().await;
         let text = text.map_err(|e| e.to_string())?.to_bytes();
         serde_json::from_slice(&text).map_err(|e| e.to_string())
@@ -271,19 +280,23 @@ impl PeerClient {
 
     /// Requests an early repair round on a node.
     pub async fn request_round(&self, node: &str) -> Result<(), String> {
-        self.request(node, Method::POST, "round", Body::empty(), Some(STATUS_TIMEOUT)).await.map(drop)
+        self.request(node, Method::POST, "round", Body::empty(), Some(STATUS_TIMEOUT))
+            .await
+            .map(drop)
     }
 
     /// Has a node delete the files of dead blobs.
     pub async fn remove(&self, node: &str, blobs: &[BlobId]) -> Result<(), String> {
         let list = serde_json::to_vec(blobs).map_err(|e| e.to_string())?;
-        self.request(node, Method::POST, "remove", list.into(), Some(RESPONSE_TIMEOUT)).await.map(drop)
+        self.request(node, Method::POST, "remove", list.into(), Some(RESPONSE_TIMEOUT))
+            .await
+            .map(drop)
     }
 }
 
 /// Builds a response from a status and a text body.
-pub fn text_response(status: StatusCode, text_response: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::from(text_response));
+pub fn text_response(status: StatusCode, words: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::from(words));
     *response.status_mut() = status;
     response
 }
@@ -294,7 +307,8 @@ mod tests {
 
     #[test]
     fn peer_authentication_requires_the_secret() {
-        let (secret, other) = (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
+        let (secret, other) =
+            (ClusterSecret { secret: "a".into() }, ClusterSecret { secret: "b".into() });
         let (now, path) = (time::now() / 1_000, "/_synod/blob/1");
         let good = sign_request(&secret, &Method::GET, path, now);
         assert!(verify_proof(&secret, &Method::GET, path, &good));

@@ -1,23 +1,23 @@
 //! The server for node-to-node requests that store, read, verify and delete blob files.
 
-use crate::disk::blob_id::BlobId;
-use crate::error::S3Error;
-use crate::context::StoreContext;
-use crate::disk::format::{self, BlobVerifier};
-use crate::metadata::keyspace::{self as keys, KeyspaceError, ClusterSecret};
-use crate::replicas::peer_client::{PEER_PATH_PREFIX, PROOF_HEADER, verify_proof, text_response};
-use crate::body::StreamBody;
-use crate::repair::probe::ProbeDepth;
 use crate::api::query::Query;
-use crate::disk::store::{READ_FRAMES, BlobFileReader, run_blocking, is_lost};
+use crate::body::StreamBody;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::{self, BlobVerifier};
+use crate::disk::store::{BlobFileReader, READ_FRAMES, is_lost, run_blocking};
+use crate::error::S3Error;
+use crate::metadata::keyspace::{self as keys, ClusterSecret, KeyspaceError};
+use crate::repair::probe::ProbeDepth;
+use crate::replicas::peer_client::{PEER_PATH_PREFIX, PROOF_HEADER, text_response, verify_proof};
 use bytes::Bytes;
 use http::{Method, Response, StatusCode};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use std::io;
 use std::sync::Arc;
-use synod_blob::ReplicaState;
-use synod_http::{Body, BODY_IDLE_TIMEOUT, Request};
+use synod_http::{BODY_IDLE_TIMEOUT, Body, Request};
+use synod_s3_placement::ReplicaState;
 
 const READ_CHUNK_BYTES: usize = 256 << 10;
 /// The maximum size of a blob list, in bytes.
@@ -74,12 +74,16 @@ async fn handle_node_request(
     body: Incoming,
 ) -> io::Result<Response<Body>> {
     let fault = |fault: KeyspaceError| io::Error::other(format!("{fault:?}"));
-    let body = synod_http::read_body(body, LIST_MAX).await.map_err(|e| invalid_input(e.to_string()))?;
-    let blobs = || serde_json::from_slice::<Vec<BlobId>>(&body).map_err(|e| invalid_input(e.to_string()));
+    let body =
+        synod_http::read_body(body, LIST_MAX).await.map_err(|e| invalid_input(e.to_string()))?;
+    let blobs =
+        || serde_json::from_slice::<Vec<BlobId>>(&body).map_err(|e| invalid_input(e.to_string()));
     match (method, path) {
         (&Method::POST, "remove") => ctx.delete_dead_files(&blobs()?).await.map_err(fault)?,
         (&Method::POST, "round") => ctx.repair.request_round(),
-        (&Method::POST, "discard") => return json_response(&ctx.discard_quarantined(&blobs()?).await.map_err(fault)?),
+        (&Method::POST, "discard") => {
+            return json_response(&ctx.discard_quarantined(&blobs()?).await.map_err(fault)?);
+        }
         (&Method::GET, "quarantine") => {
             let from = query.get("from").and_then(|from| from.parse().ok());
             let from = from.ok_or_else(|| invalid_input("no folder"))?;
@@ -99,7 +103,8 @@ async fn handle_node_request(
 async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Response<Body>> {
     let (head, body) = request.into_parts();
     let path = head.uri.path().strip_prefix(PEER_PATH_PREFIX).unwrap_or_default();
-    let query = Query::parse(head.uri.query().unwrap_or_default()).map_err(|e| invalid_input(e.message))?;
+    let query =
+        Query::parse(head.uri.query().unwrap_or_default()).map_err(|e| invalid_input(e.message))?;
     let Some((what, blob)) = path.split_once('/') else {
         return handle_node_request(ctx, (&head.method, path), &query, body).await;
     };
@@ -108,8 +113,11 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
     let shard = number("part").map(|shard| shard as usize);
     match (&head.method, what) {
         (&Method::POST, "take") => {
-            let from = synod_http::read_body(body, NAME_MAX).await.map_err(|e| invalid_input(e.to_string()))?;
-            let from = String::from_utf8(from.to_vec()).map_err(|e| invalid_input(e.to_string()))?;
+            let from = synod_http::read_body(body, NAME_MAX)
+                .await
+                .map_err(|e| invalid_input(e.to_string()))?;
+            let from =
+                String::from_utf8(from.to_vec()).map_err(|e| invalid_input(e.to_string()))?;
             let mut file = ctx.peers.fetch_file(&from, blob).await.map_err(io::Error::other)?;
             receive_file(ctx, blob, &mut file, None).await?;
             Ok(Response::new(Body::empty()))
@@ -124,7 +132,8 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
             Ok(Response::new(Body::empty()))
         }
         (&Method::GET, "blob") => {
-            let (from, to) = number("from").zip(number("to")).ok_or_else(|| invalid_input("no range"))?;
+            let (from, to) =
+                number("from").zip(number("to")).ok_or_else(|| invalid_input("no range"))?;
             let reader = match shard {
                 None => open_any(ctx, blob).await?,
                 shard => open_local(ctx, blob, shard).await?,
@@ -145,7 +154,9 @@ async fn dispatch(ctx: &Arc<StoreContext>, request: Request) -> io::Result<Respo
             Ok(stream(ctx, blob, 0, length, move |at| {
                 let reader = reader.clone();
                 run_blocking(move || {
-                    reader.read_raw(at, READ_CHUNK_BYTES).map(|raw| (at + raw.len() as u64, vec![raw]))
+                    reader
+                        .read_raw(at, READ_CHUNK_BYTES)
+                        .map(|raw| (at + raw.len() as u64, vec![raw]))
                 })
             }))
         }
@@ -173,12 +184,20 @@ async fn open_any(ctx: &StoreContext, blob: BlobId) -> io::Result<BlobFileReader
 }
 
 /// Opens a replica or the given shard. Queues a repair if it is missing or corrupt.
-pub async fn open_local(ctx: &StoreContext, blob: BlobId, shard: Option<usize>) -> io::Result<BlobFileReader> {
+pub async fn open_local(
+    ctx: &StoreContext,
+    blob: BlobId,
+    shard: Option<usize>,
+) -> io::Result<BlobFileReader> {
     let store = ctx.store.clone();
     report_if_corrupt(ctx, blob, run_blocking(move || store.read_shard(blob, shard)).await)
 }
 
-fn report_if_corrupt(ctx: &StoreContext, blob: BlobId, opened: io::Result<BlobFileReader>) -> io::Result<BlobFileReader> {
+fn report_if_corrupt(
+    ctx: &StoreContext,
+    blob: BlobId,
+    opened: io::Result<BlobFileReader>,
+) -> io::Result<BlobFileReader> {
     if opened.as_ref().is_err_and(is_lost) {
         ctx.report_corrupt(blob);
     }
@@ -186,7 +205,11 @@ fn report_if_corrupt(ctx: &StoreContext, blob: BlobId, opened: io::Result<BlobFi
 }
 
 /// Verifies every byte of the local file, and returns its state and any error message.
-pub async fn verify_local(ctx: &StoreContext, blob: BlobId, shard: Option<usize>) -> (ReplicaState, String) {
+pub async fn verify_local(
+    ctx: &StoreContext,
+    blob: BlobId,
+    shard: Option<usize>,
+) -> (ReplicaState, String) {
     let store = ctx.store.clone();
     match run_blocking(move || store.verify(blob, shard)).await {
         Ok(_) => (ReplicaState::Whole, String::new()),

@@ -3,18 +3,18 @@
 //! **Invariant**: only data with valid checksums is returned. If a replica fails midway, the read
 //! resumes at the same frame on the next one. If none is left, the reader gets an error.
 
-use crate::disk::blob_id::BlobId;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::disk::format::FRAME_DATA_BYTES;
-use crate::metadata::keyspace::BlobRecord;
-use crate::replicas::shard_reader::ShardReader;
 use crate::body::StreamBody;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::FRAME_DATA_BYTES;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::BlobRecord;
 use crate::replicas::frame_source::{FrameSource, ReadError};
+use crate::replicas::shard_reader::ShardReader;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use synod_blob::read_order;
+use synod_s3_placement::read_order;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
 /// Streams bytes `from..to` of an object. Releases the transfer permit `place` at the end.
@@ -54,7 +54,8 @@ pub fn read_range_with(
                         tracing::error!(%blob, error = error, "no copy of an object's data can be read");
                         // The text after the colon names nodes and files, which clients must not
                         // see.
-                        let what = error.split(':').next().unwrap_or_default().trim_end_matches('.');
+                        let what =
+                            error.split(':').next().unwrap_or_default().trim_end_matches('.');
                         let message = format!("{what}; the log of the node has more.");
                         let _ = out.send(Err(S3Error::internal(message))).await;
                         return;
@@ -132,7 +133,8 @@ impl BlobRead<'_> {
 
     async fn read_replica(&mut self, node: &str) -> Result<(), ReadError> {
         let range = (self.next, self.end_frame());
-        let mut source = FrameSource::open(self.ctx, node, (self.blob, None), self.size, range).await?;
+        let mut source =
+            FrameSource::open(self.ctx, node, (self.blob, None), self.size, range).await?;
         while self.next < self.end_frame() {
             let frame = source.next(self.ctx).await?;
             self.send_frame(&frame).await?;

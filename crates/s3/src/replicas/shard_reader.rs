@@ -1,15 +1,15 @@
 //! Reads an erasure-coded blob from its intact shards.
 
-use crate::disk::blob_id::BlobId;
 use crate::context::StoreContext;
-use crate::disk::format::{FrameEncoder, FRAME_DATA_BYTES, BlobLabel, encode_header};
-use crate::metadata::keyspace::BlobRecord;
-use crate::replicas::peer_server::RateLimiter;
-use crate::replicas::frame_source::{FrameSource, ReadError};
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::{BlobLabel, FRAME_DATA_BYTES, FrameEncoder, encode_header};
 use crate::disk::store::run_blocking;
-use crate::replicas::erasure::{Stripe, frame_length, shard_size, reconstruct_stripe};
+use crate::metadata::keyspace::BlobRecord;
+use crate::replicas::erasure::{Stripe, frame_length, reconstruct_stripe, shard_size};
+use crate::replicas::frame_source::{FrameSource, ReadError};
+use crate::replicas::peer_server::RateLimiter;
 use std::collections::{BTreeMap, VecDeque};
-use synod_blob::Redundancy;
+use synod_s3_placement::Redundancy;
 
 /// A sequential reader of a blob's stripes. It switches to another shard if one fails midway.
 pub struct ShardReader<'a> {
@@ -52,8 +52,11 @@ impl<'a> ShardReader<'a> {
         // In the last stripe, some shards have no frame to read.
         let empty = (0..self.scheme.data).filter(|shard| length(*shard) == 0).count();
         while stripe.iter().flatten().count() + empty < self.scheme.data {
-            let missing =
-                self.open.keys().copied().find(|shard| stripe[*shard].is_none() && length(*shard) > 0);
+            let missing = self
+                .open
+                .keys()
+                .copied()
+                .find(|shard| stripe[*shard].is_none() && length(*shard) > 0);
             let shard = match missing {
                 Some(shard) => shard,
                 None => {
@@ -71,14 +74,16 @@ impl<'a> ShardReader<'a> {
                 }
             }
         }
-        let stripe = reconstruct_stripe(self.scheme, size, self.next, stripe, all).map_err(ReadError::Failed)?;
+        let stripe = reconstruct_stripe(self.scheme, size, self.next, stripe, all)
+            .map_err(ReadError::Failed)?;
         self.next += 1;
         Ok(stripe)
     }
 
     async fn open_next_shard(&mut self) -> Result<(), ReadError> {
         let Some(shard) = self.untried.pop_front() else {
-            let (needed, all, error) = (self.scheme.data, self.scheme.total_shards(), self.errors.join("; "));
+            let (needed, all, error) =
+                (self.scheme.data, self.scheme.total_shards(), self.errors.join("; "));
             let text =
                 format!("{needed} of {all} parts are needed, and too few can be read: {error}.");
             return Err(ReadError::Failed(text));
@@ -89,7 +94,9 @@ impl<'a> ShardReader<'a> {
         match FrameSource::open(self.ctx, &self.record.nodes[shard], file, size, range).await {
             Ok(source) => drop(self.open.insert(shard, source)),
             Err(ReadError::Cancelled) => return Err(ReadError::Cancelled),
-            Err(ReadError::Missing(error) | ReadError::Failed(error)) => self.record_failure(shard, error),
+            Err(ReadError::Missing(error) | ReadError::Failed(error)) => {
+                self.record_failure(shard, error)
+            }
         }
         Ok(())
     }
@@ -115,7 +122,8 @@ pub async fn rebuild_shard(
     let text = |e: std::io::Error| e.to_string();
     let mut writer = run_blocking(move || store.create(blob)).await.map_err(text)?;
     let shard = Some([own, record.data, record.nodes.len() - record.data]);
-    let mut label = BlobLabel { part: shard, size: Some(record.size), ..BlobLabel::new(blob, "", "") };
+    let mut label =
+        BlobLabel { part: shard, size: Some(record.size), ..BlobLabel::new(blob, "", "") };
     for node in record.nodes.iter().filter(|node| **node != ctx.name) {
         if let Ok(other) = ctx.peers.label(node, blob).await {
             label = BlobLabel { part: shard, ..other };

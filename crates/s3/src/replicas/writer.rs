@@ -5,20 +5,20 @@
 //! - Buffering is independent of blob size: the slowest holder sets the pace, and a stalled holder
 //!   is dropped and repaired later.
 
-use crate::disk::blob_id::BlobId;
-use crate::error::{S3Result, S3Error};
-use crate::context::StoreContext;
-use crate::disk::format::{self, BlobLabel};
-use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch};
 use crate::body::StreamBody;
-use crate::repair::repairer::MAX_UNCOMMITTED_MS;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::{self, BlobLabel};
 use crate::disk::store::run_blocking;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{self as keys, BlobRecord, WriteBatch};
+use crate::repair::repairer::MAX_UNCOMMITTED_MS;
 use crate::replicas::erasure::{ShardChunk, StripeEncoder};
 use crate::time;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
-use synod_blob::{Redundancy, choose_holders};
+use synod_s3_placement::{Redundancy, choose_holders};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -105,7 +105,8 @@ impl BlobWriter {
         if nodes.len() < quorum {
             return Err(S3Error::unavailable("No node that keeps objects is known yet."));
         }
-        let is_reachable = |node: &&String| candidates.iter().any(|p| p.node == **node && p.reachable);
+        let is_reachable =
+            |node: &&String| candidates.iter().any(|p| p.node == **node && p.reachable);
         // Skip recently unreachable nodes, which would only delay the others.
         let wanted: Vec<String> = match nodes.iter().filter(is_reachable).count() >= quorum {
             true => nodes.iter().filter(is_reachable).cloned().collect(),
@@ -127,12 +128,18 @@ impl BlobWriter {
         let encoder = StripeEncoder::new(blob, scheme).map_err(S3Error::internal)?;
         let (ctx, failed) = (ctx.clone(), Vec::new());
         let mut writer = BlobWriter { ctx, blob, encoder, scheme, nodes, active, tasks, failed };
-        let label = BlobLabel { upload: writer.ctx.upload.clone(), ..BlobLabel::new(blob, bucket, key) };
-        let of_part =
-            |shard| BlobLabel { part: Some([shard, scheme.data, scheme.parity]), size, ..label.clone() };
+        let label =
+            BlobLabel { upload: writer.ctx.upload.clone(), ..BlobLabel::new(blob, bucket, key) };
+        let of_part = |shard| BlobLabel {
+            part: Some([shard, scheme.data, scheme.parity]),
+            size,
+            ..label.clone()
+        };
         let heads: Vec<ShardChunk> = match scheme.data {
             1 => vec![(None, format::encode_header(&label))],
-            _ => (0..scheme.total_shards()).map(|shard| (Some(shard), format::encode_header(&of_part(shard)))).collect(),
+            _ => (0..scheme.total_shards())
+                .map(|shard| (Some(shard), format::encode_header(&of_part(shard))))
+                .collect(),
         };
         writer.send(heads).await?;
         Ok(writer)
@@ -177,7 +184,11 @@ impl BlobWriter {
 
     fn quorum_error(&self) -> S3Error {
         let (quorum, reason) = (self.scheme.write_quorum(), self.failed.join("; "));
-        tracing::warn!(error = reason, count = quorum, "too few nodes can keep a copy of an object");
+        tracing::warn!(
+            error = reason,
+            count = quorum,
+            "too few nodes can keep a copy of an object"
+        );
         let message = format!("{quorum} nodes must keep a copy, and too few can: {reason}.");
         S3Error::unavailable(message)
     }
@@ -209,7 +220,13 @@ impl BlobWriter {
         // Let stragglers finish. Repair will find their files already in place.
         self.tasks.detach_all();
         let missing = self.nodes.iter().filter(|node| !durable.contains(node)).cloned().collect();
-        Ok(WrittenBlob { blob: self.blob, size, data_shards: self.scheme.data, nodes: self.nodes, missing })
+        Ok(WrittenBlob {
+            blob: self.blob,
+            size,
+            data_shards: self.scheme.data,
+            nodes: self.nodes,
+            missing,
+        })
     }
 }
 

@@ -1,9 +1,9 @@
 //! Validates the settings for a node's first start.
 
 use crate::Outcome;
-use crate::settings::{Settings, resolve_urls, parse_initial_cluster, split_list};
+use crate::settings::{Settings, parse_initial_cluster, resolve_urls, split_list};
 use std::collections::BTreeSet;
-use synod_host::ClusterState;
+use synod_kv_runtime::ClusterState;
 
 /// Rejects a first start whose settings must be a mistake.
 pub(crate) fn check(settings: &Settings) -> Outcome {

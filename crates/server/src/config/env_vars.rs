@@ -1,7 +1,7 @@
 //! Warns about unknown environment variables, so that misspelled settings are not silently ignored.
 
 use std::collections::BTreeSet;
-use synod_agent::access::PASSWORD_VARIABLE;
+use synod_supervisor::access::PASSWORD_VARIABLE;
 
 /// Variables that Synod's commands pass to their child processes, which may be nodes.
 const PASSED_TO_CHILDREN: [&str; 8] = [
@@ -73,7 +73,8 @@ mod tests {
             .subcommand(WorkerArgs::augment_args(Command::new("worker")));
         let given = ["SYNOD_NAME", "SYNOD_CONFIG", "SYNOD_ENDPOINTS", "SYNOD_TOKEN", "SYNOD_NMAE"];
         let names = given.into_iter().chain(["PATH", "ETCD_X"]).map(str::to_owned);
-        let found: Vec<_> = unknown("SYNOD_", &known_variables(&commands), names).into_iter().collect();
+        let found: Vec<_> =
+            unknown("SYNOD_", &known_variables(&commands), names).into_iter().collect();
         assert_eq!(found, ["SYNOD_NMAE"]);
     }
 

@@ -34,7 +34,7 @@ impl EtcdFile {
 
     fn parse(text: &str) -> Outcome<EtcdFile> {
         let all: Option<BTreeMap<String, Value>> =
-            synod_rules::yaml(text).map_err(|e| e.to_string())?;
+            synod_monitor_rules::yaml(text).map_err(|e| e.to_string())?;
         let mut file = EtcdFile::default();
         for (name, value) in all.unwrap_or_default() {
             let section = SECTIONS.iter().find(|(section, _, _)| *section == name);

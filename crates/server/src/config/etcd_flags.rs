@@ -45,7 +45,11 @@ pub(crate) const FLAGS: &[(&str, &str, FlagHandling)] = &[
     ("grpc-keepalive-timeout", "20s", Ignored("it is 20 s")),
     ("socket-reuse-port", "false", Rejected("two servers on one port would split the clients")),
     ("socket-reuse-address", "false", Ignored("the address is reused as the system allows")),
-    ("initial-advertise-peer-urls", "http://localhost:2380", Applied("initial-advertise-peer-urls")),
+    (
+        "initial-advertise-peer-urls",
+        "http://localhost:2380",
+        Applied("initial-advertise-peer-urls"),
+    ),
     ("initial-cluster", "default=http://localhost:2380", Applied("initial-cluster")),
     ("initial-cluster-state", "new", Applied("initial-cluster-state")),
     ("initial-cluster-token", "etcd-cluster", Applied("initial-cluster-token")),

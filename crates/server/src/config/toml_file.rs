@@ -3,7 +3,7 @@
 use crate::Outcome;
 use serde::de::DeserializeOwned;
 use std::path::Path;
-use synod_base::{explain_serde_error, decode_text};
+use synod_base::{decode_text, explain_serde_error};
 
 /// Reads and parses a TOML file.
 pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> Outcome<T> {
@@ -19,7 +19,7 @@ pub fn parse<T: DeserializeOwned>(text: &str) -> Outcome<T> {
         let (before, rest) = text.split_at_checked(start).unwrap_or_default();
         let (number, line) = (before.matches('\n').count(), before.rsplit('\n').next());
         let line = line.unwrap_or_default();
-        let hidden = text.lines().nth(number).and_then(synod_rules::hidden_mistake).map(str::to_owned);
+        let hidden = text.lines().nth(number).and_then(synod_monitor_rules::hidden_mistake).map(str::to_owned);
         let why = hidden.or_else(|| explain_serde_error(e.message())).unwrap_or_else(|| {
             if e.message().starts_with("duplicate key") {
                 "this name stands there twice".into()

@@ -79,7 +79,8 @@ pub(crate) fn without_loopback(list: &str) -> String {
 /// Returns whether `url` appears to reach one of this node's listen addresses.
 pub(crate) fn reaches_listener(url: &str, listening: &[SocketAddr]) -> bool {
     let port = url.trim_end_matches('/').rsplit_once(':').and_then(|(_, port)| port.parse().ok());
-    let ips = resolve_urls("", url).map(|found| found.iter().map(SocketAddr::ip).collect::<Vec<_>>());
+    let ips =
+        resolve_urls("", url).map(|found| found.iter().map(SocketAddr::ip).collect::<Vec<_>>());
     listening.iter().any(|own| {
         let same_host = match &ips {
             // The name may resolve only on other machines.

@@ -5,19 +5,19 @@
 //! certificate or token there, only a ticket for that one run, and returns only responses marked as
 //! task output.
 
-use crate::job_api::status::{requested_job, read_snapshot};
-use crate::job_api::tickets;
 use crate::job_agent::{self, OFFSET_HEADER, OUTPUT_PATH};
+use crate::job_api::status::{read_snapshot, requested_job};
+use crate::job_api::tickets;
 use crate::settings::Settings;
 use futures_util::future::join_all;
 use http::StatusCode;
 use serde_json::{Value, json};
 use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
-use synod_http::{Caller, Router, Request, respond};
-use synod_jobs::now_ms;
+use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::agent::output::OutputStream;
-use synod_services::Keyspace;
+use synod_jobs::now_ms;
+use synod_kv_services::Keyspace;
 use tokio::io::AsyncReadExt;
 
 /// Path of the page; takes `?job=NAME`.
@@ -37,12 +37,15 @@ pub(crate) fn route(router: &mut Router, keyspace: &Keyspace, settings: &Setting
     let trusting = |file: &std::path::PathBuf| Access::default().with_tls(file, None).ok();
     let access = authorities.into_iter().find_map(trusting).unwrap_or_default();
     router.route(LOGS_PATH, job_agent::permission, move |request: Request, _: Caller| {
-        let (handle, access, job) = (keyspace.handle().clone(), access.clone(), requested_job(&request));
+        let (handle, access, job) =
+            (keyspace.handle().clone(), access.clone(), requested_job(&request));
         let signer = tickets::TicketSigner::of(&keyspace);
         let sources = move || {
             let ((view, _), job) = (read_snapshot(&handle)?, job?);
             let tasks = 0..view.shown_tasks(&view.jobs.get(&job)?.record).min(TASKS_MAX);
-            Some(Vec::from_iter(tasks.filter_map(|task| Some((task, view.output_location(&job, task)?)))))
+            Some(Vec::from_iter(
+                tasks.filter_map(|task| Some((task, view.output_location(&job, task)?))),
+            ))
         };
         async move {
             let Ok(Some(sources)) = tokio::task::spawn_blocking(sources).await else {
@@ -72,13 +75,21 @@ async fn task_logs(access: &Access, task: u32, at: &str, query: String) -> Value
     }
 }
 
-async fn fetch_tail(access: &Access, at: &str, query: &str, stream: OutputStream) -> Option<String> {
+async fn fetch_tail(
+    access: &Access,
+    at: &str,
+    query: &str,
+    stream: OutputStream,
+) -> Option<String> {
     let path = format!("{OUTPUT_PATH}?{query}&stream={}&last={BYTES_MAX}", stream.name());
     // In a cluster without tickets, a worker's address contains its key.
-    let auth_header = access.header_at(at).map_or(String::new(), |auth_header| format!("Authorization: {auth_header}\r\n"));
+    let auth_header = access
+        .header_at(at)
+        .map_or(String::new(), |auth_header| format!("Authorization: {auth_header}\r\n"));
     let (from, to) = tokio::io::split(access.dial(at, "http/1.1").await.ok()?);
     let bounded = tokio::io::join(from.take(RESPONSE_BYTES_MAX), to);
-    let (status, head, bytes) = read_page(bounded, address_of(at), &path, &auth_header).await.ok()?;
+    let (status, head, bytes) =
+        read_page(bounded, address_of(at), &path, &auth_header).await.ok()?;
     let is_output = status == 200 && head.lines().any(|line| line.starts_with(OFFSET_HEADER));
     let last = &bytes[bytes.len().saturating_sub(BYTES_MAX)..];
     is_output.then(|| String::from_utf8_lossy(last).into_owned())

@@ -1,7 +1,6 @@
 //! HTTP endpoints and status reporting for jobs.
 
-pub mod tickets;
+pub(crate) mod list;
 pub(crate) mod logs;
 pub(crate) mod status;
-pub(crate) mod list;
-
+pub mod tickets;

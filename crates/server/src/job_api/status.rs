@@ -1,6 +1,6 @@
 //! Job status from a node's local replica: metrics, the jobs page, and signals for the diagnosis.
 
-use crate::{job_api::list, job_agent};
+use crate::{job_agent, job_api::list};
 use bytes::Bytes;
 use http::StatusCode;
 use std::collections::BTreeMap;
@@ -8,14 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_console::query_param;
-use synod_coord::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_diagnose::{FailingInstance, JobSignals};
-use synod_host::MemberHandle;
-use synod_http::{Caller, Router, Request, respond};
-use synod_jobs::{RequestCounts, JobTotals, JobSnapshot, now_ms};
+use synod_http::{Caller, Request, Router, respond};
+use synod_jobs::{JobSnapshot, JobTotals, RequestCounts, now_ms};
+use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
+use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::{KeyValue, RangeRequest};
 use synod_metrics::{Family, MetricsPage, gauge};
-use synod_mvcc::{KeyValue, RangeRequest};
-use synod_schedule::{RESOURCE_KINDS, ResourceKind};
 
 /// Path of the jobs page.
 pub(crate) const JOBS_PATH: &str = "/synod/jobs";
@@ -97,7 +97,8 @@ impl JobScanner {
                         None => None,
                     };
                     let now = now.unwrap_or_default();
-                    is_degraded = now.totals.services.iter().any(|one| one.healthy < one.desired as usize);
+                    is_degraded =
+                        now.totals.services.iter().any(|one| one.healthy < one.desired as usize);
                     *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = now;
                 }
                 drop(last_scan);
@@ -116,9 +117,11 @@ impl JobScanner {
         let Scan { totals, has_scheduler } = self.last_scan();
         let is_stuck = |name: &&String| {
             totals.crashing.iter().any(|(job, _)| job == *name)
-                || totals.unschedulable.iter().any(|(job, _)| job == *name) && pending_s(&totals) >= UNSCHEDULABLE_S
+                || totals.unschedulable.iter().any(|(job, _)| job == *name)
+                    && pending_s(&totals) >= UNSCHEDULABLE_S
         };
-        let none_healthy = totals.services.iter().filter(|one| one.healthy == 0).map(|one| &one.service);
+        let none_healthy =
+            totals.services.iter().filter(|one| one.healthy == 0).map(|one| &one.service);
         let failing = |(service, instance, RequestCounts { requests, failed })| FailingInstance {
             service,
             instance,
@@ -151,12 +154,18 @@ impl JobScanner {
         page.samples("synod_job_tasks", tasks);
         page.scalar("synod_job_waits_seconds", pending_s(&totals));
         page.scalar("synod_job_hopeless_tasks", totals.unschedulable_tasks);
-        for (name, amounts) in [("synod_job_capacity", totals.total), ("synod_job_free", totals.free)] {
+        for (name, amounts) in
+            [("synod_job_capacity", totals.total), ("synod_job_free", totals.free)]
+        {
             page.samples(
                 name,
                 RESOURCE_KINDS.map(|kind| {
                     // Cores and GPUs are stored in thousandths.
-                    let unit = if matches!(kind, ResourceKind::Cores | ResourceKind::Gpus) { 1_000.0 } else { 1.0 };
+                    let unit = if matches!(kind, ResourceKind::Cores | ResourceKind::Gpus) {
+                        1_000.0
+                    } else {
+                        1.0
+                    };
                     (format!("resource=\"{}\"", kind.name()), amounts.get(kind) as f64 / unit)
                 }),
             );
@@ -168,7 +177,10 @@ impl JobScanner {
         });
         page.samples("synod_service_instances", instances);
         let open = totals.services.iter().filter_map(|service| {
-            Some((format!("service={}", synod_promql::quoted(&service.service)), service.in_flight?))
+            Some((
+                format!("service={}", synod_promql::quoted(&service.service)),
+                service.in_flight?,
+            ))
         });
         page.samples("synod_service_open_requests", open);
         let label = |queue: &str| format!("queue={}", synod_promql::quoted(queue));

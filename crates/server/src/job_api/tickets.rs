@@ -8,10 +8,10 @@ use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use bytes::Bytes;
 use http::StatusCode;
 use ring::hmac;
-use synod_coord::RequiredAccess;
-use synod_http::{Caller, Router, Request, respond};
+use synod_http::{Caller, Request, Router, respond};
 use synod_jobs::now_ms;
-use synod_services::Keyspace;
+use synod_kv_coordination::RequiredAccess;
+use synod_kv_services::Keyspace;
 
 /// Issues a ticket: `?task=JOB.NUMBER.TOKEN`.
 pub const ISSUE_PATH: &str = "/synod/job/ticket";

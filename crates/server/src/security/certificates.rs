@@ -11,10 +11,10 @@ use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_host::MemberHandle;
 use synod_http::ListenConfig;
-use synod_net::{ClusterCa, MEMBER_COMMON_NAME, CertPair, expires, self_signed};
-use synod_services::sealing::Sealer;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_services::sealing::Sealer;
+use synod_tls::{CertPair, ClusterCa, MEMBER_COMMON_NAME, expires, self_signed};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
 /// Validity period and renewal interval of a node's certificates.
@@ -87,7 +87,7 @@ impl CertificateArgs {
             write_new(Path::new(file), text, overwrite())?;
         }
         write_new(Path::new("ca.pem"), &authority.pem(), overwrite())?;
-        synod_agent::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
+        synod_supervisor::note(&format!("wrote {user}.pem, {user}.key and ca.pem"));
         Ok(())
     }
 }
@@ -186,7 +186,8 @@ fn hosts(s: &Settings) -> Vec<String> {
 fn issue_from_ca(s: &Settings) -> Outcome {
     let dir = s.data_dir.join("tls");
     std::fs::create_dir_all(&dir).map_err(|e| format!("{}: {e}", dir.display()))?;
-    let CertPair { cert, key } = ClusterCa::open(&s.cluster_file)?.issue(MEMBER_COMMON_NAME, hosts(s), CERT_LIFETIME)?;
+    let CertPair { cert, key } =
+        ClusterCa::open(&s.cluster_file)?.issue(MEMBER_COMMON_NAME, hosts(s), CERT_LIFETIME)?;
     write_new(&dir.join("node.key"), &key, overwrite())?;
     write_new(&dir.join("node.pem"), &cert, overwrite())
 }
@@ -196,7 +197,9 @@ fn issue_from_ca(s: &Settings) -> Outcome {
 fn issue_self_signed(s: &Settings) -> Outcome {
     let dir = s.data_dir.join("tls");
     let lifetime = 365 * DAY * s.self_signed_cert_validity;
-    for (wanted, (cert_file, key_file)) in [(s.auto_tls, CLIENT_FILES), (s.peer_auto_tls, PEER_FILES)] {
+    for (wanted, (cert_file, key_file)) in
+        [(s.auto_tls, CLIENT_FILES), (s.peer_auto_tls, PEER_FILES)]
+    {
         let soon = (SystemTime::now() + RENEWAL_INTERVAL + DAY).duration_since(UNIX_EPOCH);
         let soon = soon.map_or(0, |soon| soon.as_secs() as i64);
         let (cert_file, key_file) = (dir.join(cert_file), dir.join(key_file));
@@ -220,7 +223,10 @@ pub fn prepare(settings: &Settings) -> Outcome {
         false if settings.auto_tls || settings.peer_auto_tls => issue_self_signed,
         false => return Ok(()),
     };
-    if is_set(file) && !file.exists() && parse_initial_cluster(&settings.initial_cluster)?.len() == 1 {
+    if is_set(file)
+        && !file.exists()
+        && parse_initial_cluster(&settings.initial_cluster)?.len() == 1
+    {
         write_new(file, &ClusterCa::generate()?, create_new())?;
         tracing::info!(file = %file.display(), "made the cluster's file: keep a copy elsewhere");
     }
@@ -247,11 +253,11 @@ pub async fn bootstrap(settings: &Settings, handle: &MemberHandle) -> Outcome {
 }
 
 async fn bootstrap_users(settings: &Settings, handle: &MemberHandle) -> Outcome {
-    synod_services::users::ensure_token_secret(handle).await.map_err(|e| e.to_string())?;
+    synod_kv_services::users::ensure_token_secret(handle).await.map_err(|e| e.to_string())?;
     if !is_set(&settings.cluster_file) {
         return Ok(());
     }
-    synod_services::users::bootstrap_auth(handle).await.map_err(|e| e.to_string())?;
+    synod_kv_services::users::bootstrap_auth(handle).await.map_err(|e| e.to_string())?;
     if !handle.published().users().enabled {
         tracing::warn!(
             "the cluster had data before it had its cluster file, so the file gives it TLS and no \

@@ -2,11 +2,11 @@
 
 use crate::security::credentials::{Credentials, parse_credentials};
 use std::net::IpAddr;
-use synod_door_etcd::EtcdApi;
+use synod_api_etcd::EtcdApi;
 use synod_http::{Admission, Caller, Guard, Rejection, Request, is_read_only};
-use synod_services::access::{AuthAction, RequiredAccess, UserId, Principal, authorize_caller};
-use synod_services::login::{Login, WRONG_PASSWORD};
-use synod_services::{Error, Keyspace, audit};
+use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, UserId, authorize_caller};
+use synod_kv_services::login::{Login, WRONG_PASSWORD};
+use synod_kv_services::{Error, Keyspace, audit};
 
 /// A guard backed by the cluster's users and roles.
 pub struct UserGuard {
@@ -51,8 +51,17 @@ impl Guard for UserGuard {
         let who = match presented {
             Credentials::Token(token) => match self.login.verify_token(&users, &token) {
                 Ok(who) => who,
-                Err(_) if need == RequiredAccess::Public && !path.ends_with("AuthStatus") => Principal::Anonymous,
-                Err(why) => return Admission::Reject(unauthenticated(&Principal::Anonymous, from, path, why)),
+                Err(_) if need == RequiredAccess::Public && !path.ends_with("AuthStatus") => {
+                    Principal::Anonymous
+                }
+                Err(why) => {
+                    return Admission::Reject(unauthenticated(
+                        &Principal::Anonymous,
+                        from,
+                        path,
+                        why,
+                    ));
+                }
             },
             Credentials::Password(name, password) => {
                 let (login, path) = (self.login.clone(), path.to_owned());

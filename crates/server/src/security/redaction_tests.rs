@@ -7,10 +7,10 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 use synod_client::Access;
-use synod_door_prom::config::Config;
-use synod_mvcc::{Command, User, AuthStore, AuthChange};
-use synod_net::{ClusterCa, MEMBER_COMMON_NAME, CertPair, JwtSigner, Tls, TlsOptions};
-use synod_services::login::Jwt;
+use synod_kv_services::login::Jwt;
+use synod_kv_state::{AuthChange, AuthStore, Command, User};
+use synod_monitor::config::Config;
+use synod_tls::{CertPair, ClusterCa, JwtSigner, MEMBER_COMMON_NAME, Tls, TlsOptions};
 
 const SECRET: &str = "hush-hush";
 /// `ann` and the secret in Base64, as in a Basic authentication header.
@@ -43,7 +43,10 @@ fn passwords_and_tokens_are_not_printed() {
     assert_redacted(&Access::default().with_tokens(|| Some(SECRET.to_owned())));
     assert_redacted(&synod_s3::KvPair { key: "k".into(), value: SECRET.into(), revision: 1 });
     let webhooks = format!("http://ann:{SECRET}@h/");
-    assert_redacted(&Settings { monitor_webhooks: webhooks.as_str().into(), ..Settings::default() });
+    assert_redacted(&Settings {
+        monitor_webhooks: webhooks.as_str().into(),
+        ..Settings::default()
+    });
 
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("secret");

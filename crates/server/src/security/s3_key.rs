@@ -5,10 +5,10 @@
 
 use http::header::{CACHE_CONTROL, HeaderValue};
 use http::{Response, StatusCode};
-use synod_coord::txn::single_key;
-use synod_coord::{ErrorCode, RequiredAccess, S3_SECRET};
-use synod_http::{Body, Caller, Router, Request, is_read_only, respond};
-use synod_services::{Keyspace, audit};
+use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{ErrorCode, RequiredAccess, S3_SECRET};
+use synod_kv_services::{Keyspace, audit};
 
 const KEY_PATH: &str = "/synod/objects/key";
 
@@ -49,14 +49,19 @@ async fn caller_key_pair(
         return Err((StatusCode::BAD_REQUEST, why.into()));
     };
     let deny = |why: String| {
-        let (from, code) = (Some(caller.address.ip()), format!("{:?}", ErrorCode::PermissionDenied));
-        audit::log_rejected(&caller.identity, from, KEY_PATH, named.unwrap_or_default().as_bytes(), &code);
+        let (from, code) =
+            (Some(caller.address.ip()), format!("{:?}", ErrorCode::PermissionDenied));
+        audit::log_rejected(
+            &caller.identity,
+            from,
+            KEY_PATH,
+            named.unwrap_or_default().as_bytes(),
+            &code,
+        );
         (StatusCode::FORBIDDEN, why)
     };
     if let Some(other) = named.filter(|named| *named != &**user) {
-        return Err(deny(format!(
-            "{user:?} gets only their own key pair, not that of {other:?}"
-        )));
+        return Err(deny(format!("{user:?} gets only their own key pair, not that of {other:?}")));
     }
     // Read before the barrier: a password that changes meanwhile must not yield the new pair.
     let number = keyspace.users().users.get(&**user).map(|user| user.number);

@@ -9,12 +9,12 @@ use http::{Method, Response, StatusCode};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::sync::Arc;
-use synod_coord::{ErrorCode, RequiredAccess};
 use synod_diagnose::SealingProblem;
-use synod_http::{Body, Caller, Router, Request, is_read_only, respond};
-use synod_services::Keyspace;
-use synod_services::access::{CallerContext, run_as_caller};
-use synod_services::sealing::{MasterKeys, Sealer, SealState, rotate};
+use synod_http::{Body, Caller, Request, Router, is_read_only, respond};
+use synod_kv_coordination::{ErrorCode, RequiredAccess};
+use synod_kv_services::Keyspace;
+use synod_kv_services::access::{CallerContext, run_as_caller};
+use synod_kv_services::sealing::{MasterKeys, SealState, Sealer, rotate};
 
 /// The page's path.
 pub const SECRETS_PATH: &str = "/synod/secrets";
@@ -117,7 +117,9 @@ pub(crate) fn start(router: &mut Router, keyspace: &Keyspace) {
         let asker = CallerContext::new(caller.identity, Some(caller.address.ip()));
         run_as_caller(asker, async move {
             if reads {
-                to_response(keyspace.barrier().await.map(|()| state_name(keyspace.sealer().state())))
+                to_response(
+                    keyspace.barrier().await.map(|()| state_name(keyspace.sealer().state())),
+                )
             } else if rotates {
                 let secrets = synod_s3::new_secrets();
                 to_response(rotate(&keyspace, &secrets, key_is_lost).await.map(|()| SEALED))
@@ -138,7 +140,7 @@ fn state_name(state: SealState) -> &'static str {
     }
 }
 
-fn to_response(done: synod_services::Result<&str>) -> Response<Body> {
+fn to_response(done: synod_kv_services::Result<&str>) -> Response<Body> {
     match done {
         Ok(word) => text_response(StatusCode::OK, word),
         Err(e) => {
@@ -159,7 +161,7 @@ fn text_response(status: StatusCode, line: &str) -> Response<Body> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use synod_net::ClusterCa;
+    use synod_tls::ClusterCa;
 
     #[test]
     fn each_ca_yields_one_key_regardless_of_line_endings() {

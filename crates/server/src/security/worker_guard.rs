@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 use synod_client::{Access, address_of, read_page};
-use synod_coord::{ErrorCode, RequiredAccess};
 use synod_http::{Admission, Caller, Guard, Rejection, Request};
+use synod_kv_coordination::{ErrorCode, RequiredAccess};
 
 /// Timeout for one node to verify a ticket.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);

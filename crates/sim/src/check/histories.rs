@@ -1,18 +1,18 @@
 //! Known good and bad histories. Each checker must accept the good ones and reject the bad ones
 //! under its own rule.
 
+use crate::clients::watch::Watcher;
+use crate::invariants::auth::own_key;
 use crate::invariants::locks::LockChecker;
 use crate::invariants::logs::LogChecker;
 use crate::invariants::model::Model;
-use crate::invariants::oracle::{RuleViolation, Oracle};
-use crate::invariants::auth::own_key;
-use crate::clients::watch::Watcher;
+use crate::invariants::oracle::{Oracle, RuleViolation};
 use bytes::Bytes;
 use synod_base::NodeId;
-use synod_cell::ObservedEntry;
 use synod_consensus::{Entry, EntryKind, Record, RecordView, paxos, raft};
-use synod_coord::{Mode, Sequencer};
-use synod_mvcc::{Command, HashKv, KeyRange, Outcome, PutRequest, Revision, AuthChange};
+use synod_kv_coordination::{Mode, Sequencer};
+use synod_kv_replica::ObservedEntry;
+use synod_kv_state::{AuthChange, Command, HashKv, KeyRange, Outcome, PutRequest, Revision};
 
 fn rule(done: Result<(), RuleViolation>) -> &'static str {
     done.err().map_or("none", |(rule, _)| rule)

@@ -3,13 +3,13 @@
 //! state, as the API does.
 
 use crate::clients::kv::{REQUEST_TIMEOUT_US, put};
-use crate::invariants::oracle::RuleViolation;
 use crate::invariants::auth::{grant, name_of, own_key};
+use crate::invariants::oracle::RuleViolation;
 use crate::world::{Event, Waiter, World};
 use bytes::Bytes;
 use synod_base::NodeId;
-use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
-use synod_mvcc::{Command, ROOT, KeyPermission, AuthStore, AuthChange};
+use synod_kv_replica::{CellInput, CellReply, RequestFailure, WriteRequest};
+use synod_kv_state::{AuthChange, AuthStore, Command, KeyPermission, ROOT};
 
 struct PendingRequest {
     ticket: (NodeId, u64),
@@ -45,7 +45,9 @@ impl World {
         };
         self.schedule_in(think, Event::Writer { writer: number });
         let now = self.now;
-        if let Some(pending) = self.writers[number].pending.take_if(|pending| pending.deadline <= now) {
+        if let Some(pending) =
+            self.writers[number].pending.take_if(|pending| pending.deadline <= now)
+        {
             self.waiting.remove(&pending.ticket.1);
         }
         if self.writers[number].pending.is_some() || self.writers[number].stopped {
@@ -106,7 +108,9 @@ impl World {
             Err(RequestFailure::Rejected(_) | RequestFailure::TimedOut) => {
                 return self.oracle.check_rejected(pending.ticket);
             }
-            Ok(CellReply::ReadReady | CellReply::Done) | Err(RequestFailure::Unknown) => return Ok(()),
+            Ok(CellReply::ReadReady | CellReply::Done) | Err(RequestFailure::Unknown) => {
+                return Ok(());
+            }
         };
         self.oracle.check_response(pending.ticket, pending.frontier, &response)
     }

@@ -1,4 +1,4 @@
-//! A leader election among clients, built on [`synod_coord`]. Candidates have priorities and are
+//! A leader election among clients, built on [`synod_kv_coordination`]. Candidates have priorities and are
 //! healthy or failing. A service instance is active while it is the leader.
 //!
 //! **Checked here**: the winner was the best healthy candidate at that revision, by an independent
@@ -10,12 +10,15 @@ use crate::invariants::model::Model;
 use crate::invariants::oracle::RuleViolation;
 use crate::world::World;
 use std::collections::{BTreeMap, BTreeSet};
-use synod_coord::{
-    Acquisition, Candidate, CandidateRecord, LockClaim, Contender, InstanceAction, InstanceRecord, Mode, QueueEntry,
-    InstanceRole, ServiceMode, AcquireKind, candidate_key, candidates_prefix, queue_prefix, instance_key, prefix_range,
-    read_candidates, read_queue, register, without_idle_guards,
+use synod_kv_coordination::{
+    AcquireKind, Acquisition, Candidate, CandidateRecord, Contender, InstanceAction,
+    InstanceRecord, InstanceRole, LockClaim, Mode, QueueEntry, ServiceMode, candidate_key,
+    candidates_prefix, instance_key, prefix_range, queue_prefix, read_candidates, read_queue,
+    register, without_idle_guards,
 };
-use synod_mvcc::{Command, KeyValue, MemView, PublishedState, PutRequest, RangeRequest, TxnRequest};
+use synod_kv_state::{
+    Command, KeyValue, MemView, PublishedState, PutRequest, RangeRequest, TxnRequest,
+};
 
 /// The election's name.
 pub(crate) const ELECTION: &[u8] = b"office";
@@ -42,7 +45,10 @@ impl Default for ElectionClient {
 }
 
 /// Returns all key-value pairs with this prefix.
-fn with_prefix(published: &PublishedState<MemView>, prefix: &[u8]) -> Result<Vec<KeyValue>, RuleViolation> {
+fn with_prefix(
+    published: &PublishedState<MemView>,
+    prefix: &[u8],
+) -> Result<Vec<KeyValue>, RuleViolation> {
     let all = RangeRequest { range: prefix_range(prefix), ..RangeRequest::default() };
     let found = published.range(&all).map_err(|e| ("store", e.to_string()))?;
     Ok(found.map(|r| r.kvs).unwrap_or_default())
@@ -169,7 +175,8 @@ impl World {
         if let Some(taken) = &holder.acquisition {
             // A leader that must not serve resigns.
             let in_office = holder.is_leader(now) && taken.entry.name == ELECTION;
-            let rests = in_office && holder.election.role.action(now / 1_000) == InstanceAction::Idle;
+            let rests =
+                in_office && holder.election.role.action(now / 1_000) == InstanceAction::Idle;
             return rests.then_some(LockStep::Leave);
         }
         if let Some(chance) = holder.election.pending_acquisition.take() {
@@ -184,7 +191,12 @@ impl World {
     }
 
     /// Returns the command that makes a client a candidate, or `None` if it has no session.
-    pub(crate) fn campaign(&mut self, number: usize, priority: i64, failing: bool) -> Option<Command> {
+    pub(crate) fn campaign(
+        &mut self,
+        number: usize,
+        priority: i64,
+        failing: bool,
+    ) -> Option<Command> {
         let holder = &mut self.clients[number].holder;
         let session = holder.lease.as_ref()?.id;
         holder.election.healthy = !failing;
@@ -195,7 +207,11 @@ impl World {
     }
 
     /// Returns a machine's view of a queue and its candidates, or `None` if the machine is down.
-    pub(crate) fn queue_at(&self, node: usize, name: &[u8]) -> Result<Option<ElectionView>, RuleViolation> {
+    pub(crate) fn queue_at(
+        &self,
+        node: usize,
+        name: &[u8],
+    ) -> Result<Option<ElectionView>, RuleViolation> {
         let Some(up) = &self.machines[node].up else { return Ok(None) };
         let published = up.cell.reader().published();
         let mut queue = read_queue(name, with_prefix(&published, &queue_prefix(name))?);
@@ -221,7 +237,11 @@ impl World {
     }
 
     /// Polls any member to see whether the client can become leader. A healthy leader also serves.
-    pub(crate) fn poll_election(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
+    pub(crate) fn poll_election(
+        &mut self,
+        number: usize,
+        node: usize,
+    ) -> Result<(), RuleViolation> {
         if !self.has_election() {
             return Ok(());
         }
@@ -237,7 +257,8 @@ impl World {
         let place = QueueEntry { name, session, guard, claim, value };
         let mut chance = Acquisition::new(place, AcquireKind::Election);
         chance.on_queue_read(&queue, &all, seen, 1);
-        holder.election.pending_acquisition = Some(chance).filter(|c| matches!(c.step, synod_coord::AcquireStep::Run(_)));
+        holder.election.pending_acquisition =
+            Some(chance).filter(|c| matches!(c.step, synod_kv_coordination::AcquireStep::Run(_)));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Simulated file clients with caches, built on [`synod_coord::file`] like the server API and the
+//! Simulated file clients with caches, built on [`synod_kv_coordination::file`] like the server API and the
 //! real client. They read from their caches constantly, receive invalidations from any member with
 //! varying delay, and occasionally stall.
 
@@ -7,13 +7,14 @@ use crate::invariants::cache::check_cached;
 use crate::invariants::oracle::RuleViolation;
 use crate::world::{Event, Waiter, World};
 use synod_base::NodeId;
-use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
-use synod_coord::file::{
-    FileCache, CacheLimits, FileChange, Expect, FilePath, FillId, WriteStep, CacheKey, Registration, FileWrite, FileWriter,
-    parse_read, mark_range, parse_mark, register, parse_registration, release,
+use synod_kv_coordination::file::{
+    CacheKey, CacheLimits, Expect, FileCache, FileChange, FilePath, FileWrite, FileWriter, FillId,
+    Registration, WriteStep, mark_range, parse_mark, parse_read, parse_registration, register,
+    release,
 };
-use synod_coord::{SessionClock, SessionState};
-use synod_mvcc::{Command, KeyRange, KeyValue, Outcome, RangeRequest};
+use synod_kv_coordination::{SessionClock, SessionState};
+use synod_kv_replica::{CellInput, CellReply, RequestFailure, WriteRequest};
+use synod_kv_state::{Command, KeyRange, KeyValue, Outcome, RangeRequest};
 
 /// The possible paths. The first is the parent of the next two.
 const PATHS: [&str; 4] = ["d", "d/0", "d/1", "e"];
@@ -185,7 +186,8 @@ impl World {
 
     fn release_due(&mut self, number: usize) {
         let now = self.now;
-        let due = self.file_clients[number].delayed_releases.extract_if(.., |(when, ..)| *when <= now);
+        let due =
+            self.file_clients[number].delayed_releases.extract_if(.., |(when, ..)| *when <= now);
         for (_, lease, registrations) in due.collect::<Vec<_>>() {
             self.send_and_forget(Command::Txn(release(lease, &registrations)));
         }
@@ -292,7 +294,9 @@ impl World {
         let Some((writer, until)) = &self.file_clients[number].writing else { return Ok(()) };
         let late = self.now >= *until;
         match writer.next_step() {
-            WriteStep::Run(txn) => self.send_file_request(number, node, FileOp::Write, Command::Txn(txn)),
+            WriteStep::Run(txn) => {
+                self.send_file_request(number, node, FileOp::Write, Command::Txn(txn))
+            }
             WriteStep::GrantLease => {
                 let command = Command::LeaseGrant { id: unique, ttl: MARKS_TTL_S, clock: 0 };
                 self.send_file_request(number, node, FileOp::MarksLease { lease: unique }, command);
@@ -377,14 +381,19 @@ impl World {
     /// Processes the delayed response if it has arrived.
     fn deliver_response(&mut self, number: usize) -> Result<(), RuleViolation> {
         let now = self.now;
-        let there = |b: &mut PendingRequest| b.response.as_ref().is_some_and(|(when, ..)| *when <= now);
+        let there =
+            |b: &mut PendingRequest| b.response.as_ref().is_some_and(|(when, ..)| *when <= now);
         match self.file_clients[number].pending.take_if(there) {
             Some(pending) => self.apply_file_response(number, pending),
             None => Ok(()),
         }
     }
 
-    fn apply_file_response(&mut self, number: usize, pending: PendingRequest) -> Result<(), RuleViolation> {
+    fn apply_file_response(
+        &mut self,
+        number: usize,
+        pending: PendingRequest,
+    ) -> Result<(), RuleViolation> {
         let now = self.now;
         let client = &mut self.file_clients[number];
         let Some((_, outcome, revision)) = pending.response else { return Ok(()) };

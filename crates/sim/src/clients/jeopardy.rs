@@ -10,7 +10,7 @@
 use crate::clients::lock::Lease;
 use crate::invariants::oracle::RuleViolation;
 use crate::world::World;
-use synod_coord::{SessionClock, SessionState};
+use synod_kv_coordination::{SessionClock, SessionState};
 
 /// Longer than a leader election plus the timeout for a lost response.
 const GRACE_US: u64 = 5_000_000;

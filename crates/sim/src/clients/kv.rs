@@ -7,11 +7,11 @@ use crate::invariants::oracle::RuleViolation;
 use crate::world::{Event, Waiter, World};
 use bytes::Bytes;
 use synod_base::NodeId;
-use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
-use synod_coord::txn::{change_if, compare_eq, single_key};
-use synod_mvcc::{
-    Command, CompareTarget, DeleteRequest, KeyRange, MemView, Op, OpResult, Outcome, PublishedState,
-    PutRequest, RangeRequest, TxnRequest,
+use synod_kv_coordination::txn::{change_if, compare_eq, single_key};
+use synod_kv_replica::{CellInput, CellReply, RequestFailure, WriteRequest};
+use synod_kv_state::{
+    Command, CompareTarget, DeleteRequest, KeyRange, MemView, Op, OpResult, Outcome,
+    PublishedState, PutRequest, RangeRequest, TxnRequest,
 };
 
 /// Number of keys that all clients share.
@@ -163,7 +163,10 @@ impl World {
         self.check_against_model(&published)
     }
 
-    fn check_against_model(&self, published: &PublishedState<MemView>) -> Result<(), RuleViolation> {
+    fn check_against_model(
+        &self,
+        published: &PublishedState<MemView>,
+    ) -> Result<(), RuleViolation> {
         let everything = KeyRange { key: b"\0"[..].into(), end: b"\0"[..].into() };
         let request = RangeRequest { range: everything.clone(), ..Default::default() };
         let seen = published.range(&request).map_err(|e| ("store", e.to_string()))?;
@@ -200,7 +203,9 @@ impl World {
             (10, _) => ClientOp::All,
             (11, _) if self.rng.one_in(4) => ClientOp::Compact,
             // A paused process resumes, unaware that its session has expired.
-            (12..=14, None) if client.holder.has_sequencer() => ClientOp::Lock(lock::LockStep::LateWrite),
+            (12..=14, None) if client.holder.has_sequencer() => {
+                ClientOp::Lock(lock::LockStep::LateWrite)
+            }
             (_, None) => {
                 let ttl = self.rng.between(1, 3) as i64;
                 ClientOp::Grant { lease: unique as i64, ttl }
@@ -343,23 +348,36 @@ impl World {
 
     /// Ends the pending request and records it in the history. `seen` is the observed result, if
     /// any.
-    fn finish_request(&mut self, number: usize, seen: Option<linearizability::KeyAction>) -> Option<PendingRequest> {
+    fn finish_request(
+        &mut self,
+        number: usize,
+        seen: Option<linearizability::KeyAction>,
+    ) -> Option<PendingRequest> {
         let end = seen.is_some().then_some(self.now);
         let client = &mut self.clients[number];
         let pending = client.pending.take()?;
         let (key, kind) = match (&pending.op, seen) {
-            (ClientOp::Put { key, .. } | ClientOp::Delete { key } | ClientOp::Get { key }, Some(kind))
+            (
+                ClientOp::Put { key, .. } | ClientOp::Delete { key } | ClientOp::Get { key },
+                Some(kind),
+            )
             | (ClientOp::Swap { key, .. }, Some(kind)) => (*key, kind),
             // The outcome is unknown.
-            (ClientOp::Put { key, value }, None) => (*key, linearizability::KeyAction::Write(*value)),
+            (ClientOp::Put { key, value }, None) => {
+                (*key, linearizability::KeyAction::Write(*value))
+            }
             (ClientOp::Delete { key }, None) => (*key, linearizability::KeyAction::Write(0)),
-            (ClientOp::Swap { key, from, to }, None) => (*key, linearizability::KeyAction::Swap(*from, *to)),
+            (ClientOp::Swap { key, from, to }, None) => {
+                (*key, linearizability::KeyAction::Swap(*from, *to))
+            }
             _ => return Some(pending),
         };
         let parts = match (twin(key), kind) {
             (None, _) => vec![(0, kind)],
             (_, linearizability::KeyAction::Write(_)) => vec![(0, kind), (1, kind)],
-            (_, linearizability::KeyAction::Swap(_, to)) => vec![(0, kind), (1, linearizability::KeyAction::Write(to))],
+            (_, linearizability::KeyAction::Swap(_, to)) => {
+                vec![(0, kind), (1, linearizability::KeyAction::Write(to))]
+            }
             // A failed swap reads the twin. Other reads record either key.
             (_, linearizability::KeyAction::Read(_)) => {
                 let twin = matches!(pending.op, ClientOp::Swap { .. }) || pending.start % 2 == 1;
@@ -371,7 +389,11 @@ impl World {
     }
 
     /// Updates the client after its write was applied.
-    fn on_write_applied(&mut self, number: usize, response: &(Outcome, i64)) -> Result<(), RuleViolation> {
+    fn on_write_applied(
+        &mut self,
+        number: usize,
+        response: &(Outcome, i64),
+    ) -> Result<(), RuleViolation> {
         use linearizability::KeyAction;
         let op = self.clients[number].pending.as_ref().map(|p| p.op.clone());
         let seen = match (&op, &response.0) {
@@ -417,7 +439,12 @@ impl World {
     }
 
     /// Performs a linearizable read once its barrier has passed.
-    fn linearizable_read(&mut self, number: usize, node: usize, frontier: u64) -> Result<(), RuleViolation> {
+    fn linearizable_read(
+        &mut self,
+        number: usize,
+        node: usize,
+        frontier: u64,
+    ) -> Result<(), RuleViolation> {
         let Some(up) = &self.machines[node].up else { return Ok(()) };
         let published = up.cell.reader().published();
         self.oracle.check_read(published.applied(), frontier)?;

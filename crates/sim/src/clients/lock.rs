@@ -1,15 +1,17 @@
-//! A client's session and the lock that it holds or waits for. Uses [`synod_coord::Acquisition`],
+//! A client's session and the lock that it holds or waits for. Uses [`synod_kv_coordination::Acquisition`],
 //! as servers do for real clients. A client may pause at any moment and resume as if it still held
 //! its lock.
 
-use crate::clients::kv::{PendingRequest, put};
-use crate::clients::jeopardy::GraceClock;
 use crate::clients::election::{ELECTION, ElectionClient};
+use crate::clients::jeopardy::GraceClock;
+use crate::clients::kv::{PendingRequest, put};
 use crate::invariants::oracle::RuleViolation;
 use crate::world::World;
-use synod_coord as coord;
-use synod_coord::{Acquisition, LockClaim, Mode, QueueEntry, Sequencer, AcquireKind, fenced, leave, resign};
-use synod_mvcc::{Command, Op, Outcome};
+use synod_kv_coordination as coord;
+use synod_kv_coordination::{
+    AcquireKind, Acquisition, LockClaim, Mode, QueueEntry, Sequencer, fenced, leave, resign,
+};
+use synod_kv_state::{Command, Op, Outcome};
 
 const LOCKS: u64 = 2;
 
@@ -135,7 +137,9 @@ impl World {
                 let mode = if shared { Mode::Shared } else { Mode::Exclusive };
                 Some(LockStep::Enter { lock, mode })
             }
-            Some(coord::AcquireStep::Held) => Some(if leaves { LockStep::Leave } else { LockStep::Write }),
+            Some(coord::AcquireStep::Held) => {
+                Some(if leaves { LockStep::Leave } else { LockStep::Write })
+            }
             // This also retries a transaction whose outcome is unknown.
             Some(coord::AcquireStep::Run(_)) => Some(LockStep::Run),
             // Occasionally a waiter gives up.
@@ -175,8 +179,12 @@ impl World {
             (LockStep::Leave, coord::AcquireStep::Held) if acquisition.entry.value.is_some() => {
                 resign(&acquisition.entry, acquisition.token)
             }
-            (LockStep::Leave, coord::AcquireStep::Held) => leave(&acquisition.entry, acquisition.token),
-            (LockStep::Leave, _) => return acquisition.withdraw_txn().map_or_else(nothing, Command::Txn),
+            (LockStep::Leave, coord::AcquireStep::Held) => {
+                leave(&acquisition.entry, acquisition.token)
+            }
+            (LockStep::Leave, _) => {
+                return acquisition.withdraw_txn().map_or_else(nothing, Command::Txn);
+            }
             (_, coord::AcquireStep::Run(txn)) => txn.clone(),
             _ => return nothing(),
         })
@@ -204,11 +212,14 @@ impl World {
 
     /// Polls any member to see whether a waiter's turn has come.
     pub(crate) fn poll_queue(&mut self, number: usize, node: usize) -> Result<(), RuleViolation> {
-        let Some(mut acquisition) = self.clients[number].holder.acquisition.clone() else { return Ok(()) };
+        let Some(mut acquisition) = self.clients[number].holder.acquisition.clone() else {
+            return Ok(());
+        };
         if !matches!(acquisition.step, coord::AcquireStep::Read(_) | coord::AcquireStep::Wait(..)) {
             return Ok(());
         }
-        let Some((queue, candidates, revision)) = self.queue_at(node, &acquisition.entry.name)? else {
+        let Some((queue, candidates, revision)) = self.queue_at(node, &acquisition.entry.name)?
+        else {
             return Ok(());
         };
         if revision < acquisition.token {
@@ -219,8 +230,13 @@ impl World {
     }
 
     /// Stores the new state of a client's acquisition.
-    pub(crate) fn update_acquisition(&mut self, number: usize, acquisition: Acquisition) -> Result<(), RuleViolation> {
-        let (holds, over) = (acquisition.step == coord::AcquireStep::Held, acquisition.has_failed());
+    pub(crate) fn update_acquisition(
+        &mut self,
+        number: usize,
+        acquisition: Acquisition,
+    ) -> Result<(), RuleViolation> {
+        let (holds, over) =
+            (acquisition.step == coord::AcquireStep::Held, acquisition.has_failed());
         self.clients[number].holder.acquisition = (!over).then_some(acquisition);
         if holds { self.on_granted(number) } else { Ok(()) }
     }
@@ -348,7 +364,7 @@ impl World {
     }
 }
 
-fn fenced_write(s: &Sequencer) -> synod_mvcc::TxnRequest {
+fn fenced_write(s: &Sequencer) -> synod_kv_state::TxnRequest {
     let key = [b"fenced-", &s.name[..]].concat().into();
     fenced(s, Op::Put(put(key, s.token as u64, 1, 0)))
 }

@@ -9,9 +9,9 @@ use crate::invariants::model::Model;
 use crate::invariants::oracle::RuleViolation;
 use crate::world::{Event, World};
 use std::collections::{BTreeMap, VecDeque};
-use synod_mvcc::{
-    Error, Event as Change, SyncedWatcher, KeyRange, MemView, PublishedState, RecentRevisions, Revision, WatchSink,
-    WatchKey, WatchDispatcher,
+use synod_kv_state::{
+    Error, Event as Change, KeyRange, MemView, PublishedState, RecentRevisions, Revision,
+    SyncedWatcher, WatchDispatcher, WatchKey, WatchSink,
 };
 
 /// Bytes of recent revisions that a member keeps, enough for about ten.
@@ -69,7 +69,8 @@ impl WatchSink<()> for Queues {
 
 impl WatchHub {
     pub fn new(revision: i64) -> WatchHub {
-        let (recent, watches) = (RecentRevisions::new(revision, RECENT_BYTES), WatchDispatcher::new(revision));
+        let (recent, watches) =
+            (RecentRevisions::new(revision, RECENT_BYTES), WatchDispatcher::new(revision));
         WatchHub { recent, watches, queues: Queues::default(), dispatch_scheduled: false }
     }
 
@@ -160,7 +161,9 @@ impl Watcher {
     fn read(&mut self, hub: &mut WatchHub, model: &Model) -> Result<(), RuleViolation> {
         for item in hub.queues.0.remove(&self.key).into_iter().flatten() {
             match item {
-                WatchItem::Events { revision, events } => self.check_events(revision, &events, false, model)?,
+                WatchItem::Events { revision, events } => {
+                    self.check_events(revision, &events, false, model)?
+                }
                 WatchItem::Behind { next } => self.behind = Some(next),
                 WatchItem::Progress { revision } => self.check_progress(revision + 1, model)?,
             }

@@ -1,16 +1,16 @@
 //! External actions on the cluster: fault injection, and an operator who replaces lost machines.
 
-use crate::disk::FailingOp;
 use crate::clients::file::FileClient;
-use crate::machine::Machine;
-use crate::invariants::oracle::RuleViolation;
-use crate::scenario::Fault;
+use crate::disk::FailingOp;
 use crate::faults::schedule::FaultAction;
+use crate::invariants::oracle::RuleViolation;
+use crate::machine::Machine;
+use crate::scenario::Fault;
 use crate::world::{Event, Waiter, World};
 use synod_base::{NodeId, Rng};
-use synod_cell::{CellInput, RequestFailure, CellReply, WriteRequest};
 use synod_consensus::{Change, Membership};
-use synod_mvcc::{Command, MemberInfo};
+use synod_kv_replica::{CellInput, CellReply, RequestFailure, WriteRequest};
+use synod_kv_state::{Command, MemberInfo};
 
 impl World {
     pub fn inject_fault(&mut self, number: usize) {
@@ -144,11 +144,15 @@ impl World {
     /// Injects a fault that affects disks or the processes that write them.
     fn inject_disk_fault(&mut self, act: FaultAction) {
         match act {
-            FaultAction::Rot { node, place: position, down } => self.corrupt_journal(node, position, down),
+            FaultAction::Rot { node, place: position, down } => {
+                self.corrupt_journal(node, position, down)
+            }
             FaultAction::StateRot { node, odds, salt } if self.may_lose_disk(node) => {
                 self.machines[node].rot.set(odds, salt);
             }
-            FaultAction::MisdirectedWrite { node, place: position, lives, down } if self.may_lose_disk(node) => {
+            FaultAction::MisdirectedWrite { node, place: position, lives, down }
+                if self.may_lose_disk(node) =>
+            {
                 self.machines[node].journal_corrupted = true;
                 self.machines[node].disk.misdirect_next_write(position);
                 self.schedule_in(lives, Event::Restart { node, down, upgrade: false });
@@ -159,7 +163,9 @@ impl World {
                     self.schedule_in(wait, Event::Restart { node, down, upgrade: true });
                 }
             }
-            FaultAction::Replace { node, down } if self.may_lose_disk(node) => self.replace(node, down),
+            FaultAction::Replace { node, down } if self.may_lose_disk(node) => {
+                self.replace(node, down)
+            }
             FaultAction::Retire { node, leader } => self.retire(node, leader),
             FaultAction::OldCopy { node, lives, down } if self.may_lose_disk(node) => {
                 self.copy_data(node, lives, down);
@@ -231,7 +237,9 @@ impl World {
         if self.machines.len() < 3 || !(partial || minority) {
             return false;
         }
-        let sound = |m: &Machine| self.is_settled_voter(m) && !m.retiring && !m.journal_corrupted && !m.rot.is_set();
+        let sound = |m: &Machine| {
+            self.is_settled_voter(m) && !m.retiring && !m.journal_corrupted && !m.rot.is_set()
+        };
         let first = rng.below(self.machines.len() as u64) as usize;
         let order = (0..self.machines.len()).map(|n| (first + n) % self.machines.len());
         let sound: Vec<usize> = order.filter(|w| sound(&self.machines[*w])).collect();
@@ -400,7 +408,10 @@ impl World {
         self.tickets += 1;
         let ticket = self.tickets;
         self.waiting.insert(ticket, Waiter::Joiner(node));
-        self.input(via, CellInput::Propose { ticket, work: WriteRequest::Change(change, commands) });
+        self.input(
+            via,
+            CellInput::Propose { ticket, work: WriteRequest::Change(change, commands) },
+        );
         Ok(())
     }
 

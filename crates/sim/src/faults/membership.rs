@@ -1,14 +1,14 @@
 //! Simulates an operator who removes a member, possibly the leader, and re-adds the machine under a
 //! new ID. It joins as a learner and is promoted once in sync.
 
-use crate::machine::Machine;
 use crate::invariants::oracle::RuleViolation;
+use crate::machine::Machine;
 use crate::world::{Event, Waiter, World};
 use std::collections::BTreeSet;
 use synod_base::NodeId;
-use synod_cell::{CellInput, WriteRequest};
 use synod_consensus::Change;
-use synod_mvcc::Command;
+use synod_kv_replica::{CellInput, WriteRequest};
+use synod_kv_state::Command;
 
 /// The operator's retry interval, in µs.
 const RETRY_US: u64 = 500_000;
@@ -63,7 +63,8 @@ impl World {
             let state = m.up.as_ref().map(|up| up.cell.published());
             m.number != node && state.is_some_and(|s| !s.members().contains_key(&id))
         };
-        let gone = self.expected_members().filter(lacks).count() > (self.expected_members().count() - 1) / 2;
+        let gone = self.expected_members().filter(lacks).count()
+            > (self.expected_members().count() - 1) / 2;
         if gone {
             self.machines[node].retiring = false;
             if self.machines[node].temporary {
@@ -97,7 +98,8 @@ impl World {
             let members = m.up.as_ref().map(|up| up.cell.membership());
             members.is_some_and(|all| all.voters.contains(&id) && !all.is_joint())
         };
-        let joining = self.expected_members().filter(votes).count() <= self.expected_members().count() / 2;
+        let joining =
+            self.expected_members().filter(votes).count() <= self.expected_members().count() / 2;
         self.machines[node].joining = joining;
         if joining && !away {
             let change = Change { promote: BTreeSet::from([id]), ..Change::default() };
@@ -117,6 +119,9 @@ impl World {
         self.tickets += 1;
         let ticket = self.tickets;
         self.waiting.insert(ticket, Waiter::Nobody);
-        self.input(via, CellInput::Propose { ticket, work: WriteRequest::Change(change, commands) });
+        self.input(
+            via,
+            CellInput::Propose { ticket, work: WriteRequest::Change(change, commands) },
+        );
     }
 }

@@ -76,8 +76,12 @@ impl FaultAction {
             | FaultAction::Replace { node, .. } => Some(vec![*node]),
             FaultAction::Retire { node, leader: false } => Some(vec![*node]),
             FaultAction::Transfer { to } => Some(vec![*to]),
-            FaultAction::Storm { .. } | FaultAction::CrashOnDecision { .. } | FaultAction::Blackout { .. } => None,
-            FaultAction::Star { .. } | FaultAction::Chain { .. } | FaultAction::Upgrade { .. } => None,
+            FaultAction::Storm { .. }
+            | FaultAction::CrashOnDecision { .. }
+            | FaultAction::Blackout { .. } => None,
+            FaultAction::Star { .. } | FaultAction::Chain { .. } | FaultAction::Upgrade { .. } => {
+                None
+            }
             FaultAction::Retire { leader: true, .. } => None,
         }
     }
@@ -114,18 +118,26 @@ impl FaultAction {
                 let (from, to) = (name(*from), name(*to));
                 format!("slow link {from}→{to}, by {} for {}", ms(delay), ms(lasts))
             }
-            FaultAction::Isolate { node, lasts } => format!("{} is cut off for {}", name(*node), ms(lasts)),
+            FaultAction::Isolate { node, lasts } => {
+                format!("{} is cut off for {}", name(*node), ms(lasts))
+            }
             FaultAction::Cut { from, to, both, lasts } => {
                 let arrow = if *both { '↔' } else { '→' };
                 format!("cut {}{arrow}{} for {}", name(*from), name(*to), ms(lasts))
             }
-            FaultAction::Crash { node, down } => format!("{} crashes, back in {}", name(*node), ms(down)),
+            FaultAction::Crash { node, down } => {
+                format!("{} crashes, back in {}", name(*node), ms(down))
+            }
             FaultAction::CrashOnDecision { odds, lasts } => {
                 format!("ambush for {}: one decision in {odds} is the last", ms(lasts))
             }
             FaultAction::Blackout { down } => format!("blackout, back in {}", ms(down)),
-            FaultAction::Pause { node, lasts } => format!("{} is paused for {}", name(*node), ms(lasts)),
-            FaultAction::Jump { node, by } => format!("clock of {} jumps by {}", name(*node), ms(by)),
+            FaultAction::Pause { node, lasts } => {
+                format!("{} is paused for {}", name(*node), ms(lasts))
+            }
+            FaultAction::Jump { node, by } => {
+                format!("clock of {} jumps by {}", name(*node), ms(by))
+            }
             FaultAction::SlowDisk { node, each, lasts } => {
                 format!("slow disk of {}: {} a sync, for {}", name(*node), ms(each), ms(lasts))
             }
@@ -137,7 +149,9 @@ impl FaultAction {
             FaultAction::StateRot { node, odds, .. } => {
                 format!("the state of {} rots, one pair in {odds}", name(*node))
             }
-            FaultAction::MisdirectedWrite { node, .. } => format!("a write of {} goes astray", name(*node)),
+            FaultAction::MisdirectedWrite { node, .. } => {
+                format!("a write of {} goes astray", name(*node))
+            }
             FaultAction::Upgrade { gap, .. } => format!("upgrade of all, one each {}", ms(gap)),
             FaultAction::Replace { node, .. } => format!("{} is lost for good", name(*node)),
             FaultAction::OldCopy { node, lives, .. } => {
@@ -176,7 +190,9 @@ pub fn draw(scenario: &Scenario) -> Vec<(u64, FaultAction)> {
         let pick = rng.below((kinds.len() + usize::from(jumps)) as u64) as usize;
         let act = match kinds.get(pick) {
             Some(kind) => draw_fault(*kind, scenario.nodes, &mut rng),
-            None => FaultAction::Jump { node: rng.below(scenario.nodes) as usize, by: lasts(&mut rng) },
+            None => {
+                FaultAction::Jump { node: rng.below(scenario.nodes) as usize, by: lasts(&mut rng) }
+            }
         };
         acts.push((at, act));
         at += rng.between(gap / 10, gap * 2);
@@ -203,13 +219,18 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
             late: rng.between(1_000, 300_000),
             lasts: lasts(rng),
         },
-        Fault::SlowLink => {
-            FaultAction::SlowLink { from: node, to, delay: rng.between(1_000, 120_000), lasts: lasts(rng) }
-        }
+        Fault::SlowLink => FaultAction::SlowLink {
+            from: node,
+            to,
+            delay: rng.between(1_000, 120_000),
+            lasts: lasts(rng),
+        },
         Fault::Isolate => FaultAction::Isolate { node, lasts: lasts(rng) },
         Fault::Cut => FaultAction::Cut { from: node, to, both: rng.one_in(2), lasts: lasts(rng) },
         Fault::Crash => FaultAction::Crash { node, down: lasts(rng) },
-        Fault::CrashOnDecision => FaultAction::CrashOnDecision { odds: rng.between(1, 6), lasts: lasts(rng) },
+        Fault::CrashOnDecision => {
+            FaultAction::CrashOnDecision { odds: rng.between(1, 6), lasts: lasts(rng) }
+        }
         Fault::Blackout => FaultAction::Blackout { down: rng.between(10_000, 500_000) },
         Fault::Pause => FaultAction::Pause { node, lasts: lasts(rng) },
         Fault::Clock => FaultAction::Jump { node, by: lasts(rng) },
@@ -218,19 +239,24 @@ fn draw_fault(kind: Fault, nodes: u64, rng: &mut Rng) -> FaultAction {
         }
         Fault::BadDisk => FaultAction::BadDisk { node },
         Fault::FullDisk => FaultAction::FullDisk { node, lasts: lasts(rng) },
-        Fault::Rot => FaultAction::Rot { node, place: rng.next_u64(), down: rng.between(10_000, 300_000) },
-        Fault::StateRot => {
-            FaultAction::StateRot { node, odds: [2, 10, 100][rng.below(3) as usize], salt: rng.next_u64() }
+        Fault::Rot => {
+            FaultAction::Rot { node, place: rng.next_u64(), down: rng.between(10_000, 300_000) }
         }
+        Fault::StateRot => FaultAction::StateRot {
+            node,
+            odds: [2, 10, 100][rng.below(3) as usize],
+            salt: rng.next_u64(),
+        },
         Fault::MisdirectedWrite => FaultAction::MisdirectedWrite {
             node,
             place: rng.next_u64(),
             lives: rng.between(500, 300_000),
             down: rng.between(10_000, 300_000),
         },
-        Fault::Upgrade => {
-            FaultAction::Upgrade { gap: rng.between(100_000, 900_000), down: rng.between(1_000, 200_000) }
-        }
+        Fault::Upgrade => FaultAction::Upgrade {
+            gap: rng.between(100_000, 900_000),
+            down: rng.between(1_000, 200_000),
+        },
         Fault::Replace => FaultAction::Replace { node, down: lasts(rng) },
         Fault::Transfer => FaultAction::Transfer { to },
         Fault::Close => FaultAction::Close { from: node, to },

@@ -3,11 +3,11 @@
 //! first.
 
 use crate::disk::SimDisk;
-use crate::machine::Machine;
 use crate::invariants::oracle::RuleViolation;
+use crate::machine::Machine;
 use crate::world::{Event, World};
 use synod_base::NodeId;
-use synod_mvcc::MemStore;
+use synod_kv_state::MemStore;
 
 /// A copy of a machine's data, taken while its process was stopped.
 pub struct DataCopy {
@@ -57,9 +57,10 @@ impl World {
     /// Returns whether all peers are reachable and healthy and have not restarted since the copy.
     fn peers_remember(&self, node: usize, copy: &DataCopy) -> bool {
         let sound = |m: &&Machine| {
-            let runs =
-                m.up.as_ref().is_some_and(|up| !up.paused) && m.incarnation == copy.incarnations[m.number];
-            let whole = !m.wiped && !m.retiring && !m.joining && !m.journal_corrupted && !m.rot.is_set();
+            let runs = m.up.as_ref().is_some_and(|up| !up.paused)
+                && m.incarnation == copy.incarnations[m.number];
+            let whole =
+                !m.wiped && !m.retiring && !m.joining && !m.journal_corrupted && !m.rot.is_set();
             runs && whole && self.can_reach(node, m.number)
         };
         let mut others = self.expected_members().filter(|m| m.number != node);
@@ -75,7 +76,8 @@ impl World {
         let machine = &self.machines[node];
         let Some(up) = &machine.up else { return Ok(false) };
         let own = up.cell.pledge();
-        let others = self.machines.iter().filter(|m| m.number != node && self.can_reach(node, m.number));
+        let others =
+            self.machines.iter().filter(|m| m.number != node && self.can_reach(node, m.number));
         let peers = others.filter_map(|m| m.up.as_ref().filter(|up| !up.paused));
         let known = peers.filter_map(|up| up.cell.pledge_of(machine.id));
         let Some(more) = known.into_iter().find(|known| own.is_behind(known)) else {

@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
-use synod_mvcc::{Command, RangeGrant, KeyRange, PutRequest, ROOT, AuthChange, AuthError};
+use synod_kv_state::{AuthChange, AuthError, Command, KeyRange, PutRequest, ROOT, RangeGrant};
 
 /// The access control model.
 pub struct AuthModel {

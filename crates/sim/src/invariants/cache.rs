@@ -6,11 +6,15 @@
 
 use crate::invariants::model::Model;
 use crate::invariants::oracle::RuleViolation;
-use synod_coord::file::{CachedValue, CacheKey, read_request, parse_read};
-use synod_mvcc::RangeResult;
+use synod_kv_coordination::file::{CacheKey, CachedValue, parse_read, read_request};
+use synod_kv_state::RangeResult;
 
 /// Compares a cached value with the model's current state.
-pub fn check_cached(object: &CacheKey, cached: &CachedValue, model: &Model) -> Result<(), RuleViolation> {
+pub fn check_cached(
+    object: &CacheKey,
+    cached: &CachedValue,
+    model: &Model,
+) -> Result<(), RuleViolation> {
     let kvs = model.range(&read_request(object).range, i64::MAX);
     let found = RangeResult { count: kvs.len() as i64, more: false, kvs };
     let now = parse_read(object, &found).map_err(|e| ("cache coherence", e.to_string()))?;

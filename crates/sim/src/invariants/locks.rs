@@ -6,7 +6,7 @@
 
 use crate::invariants::oracle::RuleViolation;
 use std::collections::BTreeMap;
-use synod_coord::{Mode, Sequencer};
+use synod_kv_coordination::{Mode, Sequencer};
 
 struct Holder {
     token: i64,
@@ -61,7 +61,10 @@ impl LockChecker {
             }
             if held.delay_until > now {
                 let more = (held.delay_until - now) / 1_000;
-                return Err(("lock-delay", format!("{holders}, which was lost {more} ms too late")));
+                return Err((
+                    "lock-delay",
+                    format!("{holders}, which was lost {more} ms too late"),
+                ));
             }
             if held.token >= s.token {
                 return Err(("fencing token", format!("{holders} before")));

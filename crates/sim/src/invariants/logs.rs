@@ -51,7 +51,12 @@ impl LogChecker {
     }
 
     /// Records a process start with these journal records and this applied index.
-    pub fn on_start(&mut self, node: NodeId, applied: u64, records: &[Bytes]) -> Result<(), RuleViolation> {
+    pub fn on_start(
+        &mut self,
+        node: NodeId,
+        applied: u64,
+        records: &[Bytes],
+    ) -> Result<(), RuleViolation> {
         self.held.remove(&node);
         for record in records {
             let record = RecordView::decode(record.clone());
@@ -76,11 +81,18 @@ impl LogChecker {
                 held.push(entry.term);
             }
             self.written.resize_with(self.written.len().max(entry.index as usize + 1), Vec::new);
-            check_log_matching(&mut self.written[entry.index as usize], node, *ballot, entry, before)?;
+            check_log_matching(
+                &mut self.written[entry.index as usize],
+                node,
+                *ballot,
+                entry,
+                before,
+            )?;
             let other = |c: &&ChosenEntry| c.by < *ballot && c.term != entry.term;
             if let Some(ChosenEntry { term, by }) = at(&self.chosen, entry.index).filter(other) {
                 let position = (entry.index, entry.term);
-                let detail = format!("{node} has {position:?} of ballot {ballot}, {by} agreed on {term}");
+                let detail =
+                    format!("{node} has {position:?} of ballot {ballot}, {by} agreed on {term}");
                 return Err(("leader completeness", detail));
             }
         }
@@ -88,10 +100,17 @@ impl LogChecker {
     }
 
     /// Checks a new leader, given its first own entry's index and its applied index.
-    pub fn on_elected(&self, node: NodeId, term: u64, first: u64, applied: u64) -> Result<(), RuleViolation> {
+    pub fn on_elected(
+        &self,
+        node: NodeId,
+        term: u64,
+        first: u64,
+        applied: u64,
+    ) -> Result<(), RuleViolation> {
         let earlier = self.chosen.partition_point(|c| c.by < term) as u64 + FIRST_INDEX;
         if first < earlier {
-            let detail = format!("{node} leads {term} from {first} on, {} is agreed on", earlier - 1);
+            let detail =
+                format!("{node} leads {term} from {first} on, {} is agreed on", earlier - 1);
             return Err(("leader completeness", detail));
         }
         let held = self.held.get(&node).map_or(&[][..], |held| held);
@@ -132,7 +151,10 @@ fn check_log_matching(
         known.prev_ballot = prev_ballot;
     }
     if prev_ballot != 0 && known.prev_ballot != prev_ballot {
-        let detail = format!("at {node} {position:?} follows {prev_ballot}, elsewhere {}", known.prev_ballot);
+        let detail = format!(
+            "at {node} {position:?} follows {prev_ballot}, elsewhere {}",
+            known.prev_ballot
+        );
         return Err(("log matching", detail));
     }
     Ok(())

@@ -5,7 +5,7 @@ use crate::invariants::auth::AuthModel;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
-use synod_mvcc::{
+use synod_kv_state::{
     Command, Compare, CompareResult, CompareTarget, DeleteRequest, Error, Event, KeyRange,
     KeyValue, Op, OpResult, Outcome, PutRequest, RangeRequest, RangeResult, Revision, TxnRequest,
     TxnResult,

@@ -7,15 +7,15 @@
 //! revoked permission; leases do not expire early. [`crate::invariants::logs`] checks logs, [`crate::locks`]
 //! checks locks, and [`crate::clients::election`] checks elections and services.
 
+use crate::clients::election::{ActiveChecker, check_best_elected, check_instances};
 use crate::invariants::locks::LockChecker;
 use crate::invariants::logs::LogChecker;
 use crate::invariants::model::Model;
-use crate::clients::election::{ActiveChecker, check_instances, check_best_elected};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use synod_base::NodeId;
-use synod_cell::ObservedEntry;
-use synod_mvcc::{Command, Error, Event, HashKv, Outcome, Revision, AuthError};
+use synod_kv_replica::ObservedEntry;
+use synod_kv_state::{AuthError, Command, Error, Event, HashKv, Outcome, Revision};
 
 /// A violated rule and the details.
 pub type RuleViolation = (&'static str, String);
@@ -107,7 +107,12 @@ impl Oracle {
     }
 
     /// Checks an entry that a member applied.
-    pub fn check_applied(&mut self, at: NodeId, entry: ObservedEntry, now: u64) -> Result<(), RuleViolation> {
+    pub fn check_applied(
+        &mut self,
+        at: NodeId,
+        entry: ObservedEntry,
+        now: u64,
+    ) -> Result<(), RuleViolation> {
         let position = (entry.index - FIRST_INDEX) as usize;
         if let Some(known) = self.log.get(position) {
             if *known != entry {
@@ -117,7 +122,8 @@ impl Oracle {
             return Ok(());
         }
         if position != self.log.len() {
-            let detail = format!("{at} applied {} first, {} is next", entry.index, self.committed() + 1);
+            let detail =
+                format!("{at} applied {} first, {} is next", entry.index, self.committed() + 1);
             return Err(("state machine safety", detail));
         }
         if self.log.last().is_some_and(|last| last.term > entry.term) {
@@ -137,7 +143,8 @@ impl Oracle {
             self.unauthorized.extend(self.model.auth.unauthorized_value(&command).cloned());
             let before = self.model.revision();
             result = self.model.apply(&command);
-            self.stale_auth = is_stale_auth(&result) || self.stale_auth && self.model.revision() == before;
+            self.stale_auth =
+                is_stale_auth(&result) || self.stale_auth && self.model.revision() == before;
             if self.model.revision() > before {
                 check_best_elected(&self.model)?;
                 check_instances(&self.model)?;
@@ -155,7 +162,8 @@ impl Oracle {
         }
         let ticket = (entry.origin, entry.ticket);
         if self.refused.contains(&ticket) {
-            let detail = format!("request {ticket:?} was refused and took effect at {}", entry.index);
+            let detail =
+                format!("request {ticket:?} was refused and took effect at {}", entry.index);
             return Err(("refused means nothing changed", detail));
         }
         if let Some(told) = self.renewed_early.remove(&ticket)
@@ -239,7 +247,11 @@ impl Oracle {
     }
 
     /// Checks the revisions that a member produced.
-    pub fn check_revisions(&mut self, at: NodeId, revisions: &[Revision]) -> Result<(), RuleViolation> {
+    pub fn check_revisions(
+        &mut self,
+        at: NodeId,
+        revisions: &[Revision],
+    ) -> Result<(), RuleViolation> {
         if let Some(made) = &mut self.cross_cell_revisions {
             for revision in revisions {
                 let first = made.entry(revision.revision).or_insert_with(|| revision.clone());
@@ -253,7 +265,8 @@ impl Oracle {
         for revision in revisions {
             let unlawful = |event: &&Event| self.unauthorized.contains(&event.kv.value);
             if let Some(event) = revision.events.iter().find(unlawful) {
-                let detail = format!("{at} wrote {:?}, and the right to it was withdrawn", event.kv);
+                let detail =
+                    format!("{at} wrote {:?}, and the right to it was withdrawn", event.kv);
                 return Err(("rights", detail));
             }
             let expected = self.model.at(revision.revision);

@@ -1,7 +1,7 @@
 //! Protocol-independent message categories.
 
-use synod_cell::PeerMessage;
 use synod_consensus::{Message, paxos, raft, zab};
+use synod_kv_replica::PeerMessage;
 
 /// The category of a peer message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,7 +36,9 @@ impl MessageKind {
             PeerMessage::Consensus(Message::Paxos(m)) => of_paxos(&m.body),
             PeerMessage::Consensus(Message::Zab(m)) => of_zab(&m.body),
             PeerMessage::Forward { .. } | PeerMessage::ForwardResponse(_) => MessageKind::Request,
-            PeerMessage::SnapshotChunk { .. } | PeerMessage::SnapshotAck { .. } => MessageKind::Snapshot,
+            PeerMessage::SnapshotChunk { .. } | PeerMessage::SnapshotAck { .. } => {
+                MessageKind::Snapshot
+            }
             PeerMessage::HashRequest { .. } | PeerMessage::HashResponse { .. } => MessageKind::Read,
         }
     }
@@ -96,7 +98,9 @@ fn of_zab(body: &zab::Body) -> MessageKind {
     use zab::Body as B;
     match body {
         B::Propose { .. } | B::Sync { .. } | B::History { .. } => MessageKind::Entries,
-        B::Ack { .. } | B::SyncAck { .. } | B::Fetch { .. } | B::Diverged { .. } => MessageKind::Response,
+        B::Ack { .. } | B::SyncAck { .. } | B::Fetch { .. } | B::Diverged { .. } => {
+            MessageKind::Response
+        }
         B::Commit { .. } => MessageKind::Commit,
         B::ReadAsk { .. } | B::ReadAnswer { .. } => MessageKind::Read,
         _ => MessageKind::Election,

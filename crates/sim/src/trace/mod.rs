@@ -5,7 +5,7 @@ mod svg;
 
 use kinds::MessageKind;
 use synod_base::NodeId;
-use synod_cell::PeerMessage;
+use synod_kv_replica::PeerMessage;
 
 /// Maximum number of arrows in a diagram. More would be unreadable.
 const ARROWS_MAX: usize = 4_000;
@@ -155,7 +155,9 @@ impl Tracer {
     }
 
     pub fn down(&mut self, now: u64, node: usize) {
-        self.end(now, |s| s.lanes == [node] && matches!(s.kind, SpanKind::Running | SpanKind::Leading));
+        self.end(now, |s| {
+            s.lanes == [node] && matches!(s.kind, SpanKind::Running | SpanKind::Leading)
+        });
     }
 
     pub fn leads(&mut self, now: u64, node: usize) {

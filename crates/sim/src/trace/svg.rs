@@ -5,7 +5,7 @@
 //! overlap, the later one moves down and a thin line connects it to its time.
 
 use super::kinds::MessageKind;
-use super::{Tracer, Span, SpanKind, name};
+use super::{Span, SpanKind, Tracer, name};
 use std::fmt::Write as _;
 
 /// Lane spacing, left margin and row height.
@@ -206,7 +206,8 @@ impl Tracer {
                     "<line x1=\"{x}\" x2=\"{x}\" y1=\"{a:.1}\" y2=\"{:.1}\" {style}/>",
                     b.max(a + 2.0)
                 );
-                if matches!(&stretch.kind, SpanKind::Fault(_, text) if text.contains(" is paused")) {
+                if matches!(&stretch.kind, SpanKind::Fault(_, text) if text.contains(" is paused"))
+                {
                     // Dash the lane of a paused process.
                     let _ = writeln!(
                         s,

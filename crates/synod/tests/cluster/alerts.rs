@@ -9,9 +9,9 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::time::{Duration, Instant};
+use synod_monitor_rules::RuleFile;
 use synod_promql::ast::Expr;
 use synod_promql::{NAME, Node};
-use synod_rules::RuleFile;
 use synod_testkit::{require_peer, scaled};
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -3,7 +3,7 @@
 use crate::common::http::http;
 use crate::common::{Cluster, block_on, shell};
 use std::time::Duration;
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 use synod_testkit::{wait_for, wait_until};
 
 const VALUE_BYTES: usize = 128 << 10;

@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::transaction_client::TransactionClient;
 use synod_base::Rng;
 use synod_client::{Change, Client};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::transaction_client::TransactionClient;
 use tonic::transport::{Channel, Endpoint};
 
 const ACCOUNTS: [&str; 6] =

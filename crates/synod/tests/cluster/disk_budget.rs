@@ -15,7 +15,7 @@ const CHATTY: &str = "yes | head -c 20000000; yes | head -c 20000000 >&2";
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn free_mib(dir: &Path) -> u64 {
-    synod_host::machine::disk(dir).expect("a disk").1 >> 20
+    synod_kv_runtime::machine::disk(dir).expect("a disk").1 >> 20
 }
 
 /// Runs a chatty task on each node.

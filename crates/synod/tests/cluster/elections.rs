@@ -10,9 +10,9 @@ use common::{Cluster, block_on};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::election_client::ElectionClient;
 use synod_client::{Candidacy, Client, Error, SessionOptions, Stop};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::election_client::ElectionClient;
 use synod_testkit::scaled;
 
 /// A script that logs its start and its SIGTERM.

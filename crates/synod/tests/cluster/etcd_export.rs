@@ -3,7 +3,7 @@
 use crate::common::{Cluster, Etcd, block_on};
 use crate::snapshots::{ctl, pairs};
 use serde_json::Value;
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 
 const PAGE: usize = 4 << 10;
 /// Children of a full branch page in etcd's history.

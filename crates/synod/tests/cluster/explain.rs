@@ -3,19 +3,19 @@
 //! faults; other values select faults by name.
 
 mod actions;
-mod faults;
-mod postmortems;
 mod false_positives;
-mod reported;
+mod faults;
 mod harness;
+mod postmortems;
+mod reported;
 mod timeline;
 
 use crate::common::load::Load;
 use crate::common::shell::{run, text, until};
 use crate::common::{Cluster, output};
 use faults::{FAULTS, Fault, USUAL};
-use serde_json::Value;
 use harness::Stage;
+use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use synod_testkit::skip;

@@ -6,9 +6,9 @@ use common::{Cluster, block_on, output};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_client::{Client, InstanceRecord, ServiceMode};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_testkit::scaled;
 
 fn synod(at: &str, args: &[&str]) -> (bool, String, String) {

@@ -6,7 +6,7 @@ use crate::common;
 use common::load::{Load, check};
 use common::{Cluster, Mounted, block_on, flip_bits};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 use synod_testkit::{scaled, wait_until};
 
 /// Waits for three voters. A member that lost its data is promoted again once it has caught up.

@@ -2,11 +2,11 @@
 
 use crate::common::{Cluster, block_on};
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::etcdserverpb::request_op::Request;
 use synod_client::{Client, SessionOptions};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use synod_etcd_proto::etcdserverpb::request_op::Request;
 use tokio::task::JoinSet;
 
 /// For a benchmark, use more: `SYNOD_LONG_KEYS=1000000 … long --nocapture`.

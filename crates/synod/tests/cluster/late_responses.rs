@@ -8,10 +8,10 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::lock_server::{Lock, LockServer};
+use synod_api_proto::synod::v1::session_server::{Session, SessionServer};
 use synod_client::{Client, SessionOptions};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::lock_server::{Lock, LockServer};
-use synod_etcd_proto::synod::v1::session_server::{Session, SessionServer};
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Request, Response, Status, Streaming};
 

@@ -11,11 +11,11 @@ use common::{Cluster, Etcd, block_on, etcdctls};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_client::{
     Client, Error, LockOptions, Newest, Session, SessionOptions, SessionState, Wait,
 };
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
 use synod_testkit::scaled;
 
 /// Signals a process group: the command and all that it started.

@@ -10,10 +10,10 @@ use std::io::{BufRead, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_client::{Change, Client, SessionOptions};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
 use synod_testkit::{Process, require_peer, scaled};
 
 fn ctl(program: &Path, endpoints: &str, args: &[&str]) -> (bool, String) {

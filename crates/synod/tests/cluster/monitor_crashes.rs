@@ -25,7 +25,7 @@ fn now_ms() -> i64 {
 
 /// Sends samples by remote write, and returns whether they were accepted.
 fn push(address: &str, series: Vec<(Labels, Vec<(i64, f64)>)>) -> std::io::Result<bool> {
-    let body = synod_door_prom::encode_write_request(series);
+    let body = synod_monitor::encode_write_request(series);
     let (status, _) = try_http(address, "POST", "/api/v1/write", WRITE, &body)?;
     Ok((200..300).contains(&status))
 }

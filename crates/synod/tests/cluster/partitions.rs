@@ -10,10 +10,10 @@ use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::v3lockpb;
 use synod_base::Rng;
 use synod_client::{Candidacy, Client, SessionOptions};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::v3lockpb;
 use synod_testkit::scaled;
 
 /// Much longer than an election, and much shorter than a kernel TCP timeout.

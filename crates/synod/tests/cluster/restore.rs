@@ -242,7 +242,7 @@ fn cells_are_saved_without_a_quorum_and_restored() {
     let listed = synod(&new, &["cell", "list", "--output", "json"]).expect("the cells");
     let cell = |line: &str| {
         let cell: Value = serde_json::from_str(line).expect("a cell");
-        assert!(cell["revision"].as_i64() >= Some(synod_mvcc::REVISION_BUMP), "{cell}");
+        assert!(cell["revision"].as_i64() >= Some(synod_kv_state::REVISION_BUMP), "{cell}");
         format!("{} {} {}", cell["number"], cell["name"], cell["protocol"]).replace('"', "")
     };
     let cells: Vec<String> = listed.lines().map(cell).collect();

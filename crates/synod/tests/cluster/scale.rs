@@ -11,8 +11,8 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use synod_api_proto::etcdserverpb as pb;
 use synod_client::{Client, Error, Lock, LockOptions, Session, SessionOptions, Wait};
-use synod_etcd_proto::etcdserverpb as pb;
 use synod_testkit::scaled;
 use tokio::task::JoinSet;
 

@@ -12,8 +12,8 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::lock_client::LockClient;
 use synod_testkit::scaled;
 
 /// An agent whose instance is healthy while its file exists. It records its transitions in a log

@@ -7,8 +7,8 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
 use synod_testkit::scaled;
 use tonic::transport::Channel;
 

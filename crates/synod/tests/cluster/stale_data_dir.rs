@@ -6,7 +6,7 @@ use common::{Cluster, block_on, output};
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb as pb;
 use synod_testkit::scaled;
 
 fn put(cluster: &Cluster, at: usize, key: &str) -> bool {

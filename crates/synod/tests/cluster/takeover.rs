@@ -5,7 +5,7 @@ use crate::common::{Cluster, Etcd, block_on, etcdctls};
 use crate::snapshots::{Process, ctl, fill, pairs};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
-use synod_etcd_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
+use synod_api_proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use tonic::Request;
 use tonic::transport::Channel;
 

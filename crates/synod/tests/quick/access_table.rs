@@ -152,10 +152,9 @@ fn everything() -> Vec<Asked> {
         let how = if *method == "GET" { How::Get } else { How::Post };
         Asked { how, path: (*path).to_owned() }
     });
-    let json =
-        synod_door_etcd::json_paths().map(|path| Asked { how: How::Json, path: path.into() });
+    let json = synod_api_etcd::json_paths().map(|path| Asked { how: How::Json, path: path.into() });
     let mut all: Vec<Asked> = pages.chain(json).collect();
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../etcd-proto/proto");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api-proto/proto");
     for file in std::fs::read_dir(dir).expect("the folder").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("a file");
         let (mut package, mut service) = ("", "");

@@ -3,13 +3,13 @@
 
 use crate::common::{Cluster, block_on};
 use std::fmt::Debug;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::election_client::ElectionClient;
+use synod_api_proto::synod::v1::file_client::FileClient;
+use synod_api_proto::synod::v1::lock_client::LockClient;
+use synod_api_proto::synod::v1::service_client::ServiceClient;
+use synod_api_proto::synod::v1::session_client::SessionClient;
 use synod_client::Error;
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::election_client::ElectionClient;
-use synod_etcd_proto::synod::v1::file_client::FileClient;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
-use synod_etcd_proto::synod::v1::service_client::ServiceClient;
-use synod_etcd_proto::synod::v1::session_client::SessionClient;
 use tonic::Status;
 use tonic::transport::Channel;
 

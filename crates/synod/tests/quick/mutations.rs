@@ -14,17 +14,17 @@ use common::random_requests::{Request, Requests};
 use prost::Message;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use synod_api_etcd::txn_request;
+use synod_api_proto::etcdserverpb as pb;
 use synod_base::{NodeId, Rng, Tick};
-use synod_cell::{PeerMessage, WriteRequest};
 use synod_consensus::{
     Change, Input, Limits, Membership, Output, Proposal, Protocol, Recovered, Refusal, SnapshotMeta,
 };
-use synod_door_etcd::txn_request;
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_mvcc::{
+use synod_kv_replica::{PeerMessage, WriteRequest};
+use synod_kv_state::{
     Acl, AclEntry, AlarmKind, AuthId, Command, DeleteRequest, KeyRange, MemStore, MemberInfo,
-    NewZnode, PutRequest, SnapshotCursor, SnapshotWriter, StateMachine, StateLimits, ZnodeMode, ZnodeOp,
-    ZnodeWrites,
+    NewZnode, PutRequest, SnapshotCursor, SnapshotWriter, StateLimits, StateMachine, ZnodeMode,
+    ZnodeOp, ZnodeWrites,
 };
 use synod_wal::{Disk, Journal, MemDisk, segment_name};
 
@@ -170,7 +170,7 @@ fn traffic() -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
     let items = commands().into_iter().map(|c| (1 << 33, WriteRequest::Command(c.encode())));
     let mut items: Vec<_> = items.collect();
     items.push((5, WriteRequest::Change(change, vec![commands()[0].encode()])));
-    let id = synod_cell::ForwardId { incarnation: 1 << 60, number: 2 };
+    let id = synod_kv_replica::ForwardId { incarnation: 1 << 60, number: 2 };
     messages.push(PeerMessage::Forward { term: 7, id, items });
     let verdicts = vec![(id, 5, Ok((9, 7))), (id, 6, Err(Refusal::Overloaded))];
     messages.push(PeerMessage::ForwardResponse(verdicts));
@@ -269,7 +269,7 @@ fn fuzz_records_and_peer_messages() {
     for (i, message) in messages.iter().enumerate() {
         let out = &mut frames[i % 8];
         if out.len() < 2_000 {
-            synod_host::wire::put_frame(out, 0, |out| out.extend_from_slice(message));
+            synod_kv_runtime::wire::put_frame(out, 0, |out| out.extend_from_slice(message));
         }
     }
     run("frames", &frames, entries::frames);

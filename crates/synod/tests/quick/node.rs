@@ -6,8 +6,8 @@ use serde_json::Value;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::rc::Rc;
-use synod_net::{Tls, TlsOptions};
 use synod_testkit::{Process, wait_until};
+use synod_tls::{Tls, TlsOptions};
 
 const SYNOD: &str = env!("CARGO_BIN_EXE_synod");
 
@@ -195,7 +195,7 @@ impl Node {
         let (cert, key) = (file(&format!("{caller}.pem")), file(&format!("{caller}.key")));
         let options = TlsOptions { cert, key, ca: file("ca.pem"), ..TlsOptions::default() };
         let tls = (caller != "anonymous").then(|| Tls::open(options).expect("a certificate"));
-        let anonymous = synod_net::ClientTls::open(&file("ca.pem"), None).expect("the authority");
+        let anonymous = synod_tls::ClientTls::open(&file("ca.pem"), None).expect("the authority");
         let relay = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         relay.set_nonblocking(true).expect("set");
         let address = relay.local_addr().expect("an address").to_string();

@@ -30,7 +30,7 @@ impl Drop for Secure {
 }
 
 fn pem(name: &str) -> String {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../door-prom/tests/it/tls");
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../monitor/tests/it/tls");
     dir.join(name).display().to_string()
 }
 
@@ -54,7 +54,7 @@ impl Secure {
                 .args(["--listen-client-urls", &url(ports[n + 3])])
                 .args(["--advertise-client-urls", &url(ports[n + 3])])
                 // Log everything except peer messages.
-                .args(["--log-level", "trace,synod_host=debug,synod_cell=debug"])
+                .args(["--log-level", "trace,synod_kv_runtime=debug,synod_kv_replica=debug"])
                 .args(tls)
                 .stdin(Stdio::null())
                 .stderr(log)

@@ -121,7 +121,12 @@ impl ReadAhead {
     const SIZE_MAX: usize = 256 << 10;
 
     /// Returns at least `len` bytes at `offset`, or fewer at the end of the source.
-    pub fn get(&mut self, source: &impl ReadAt, offset: u64, len: usize) -> Result<&[u8], BlockError> {
+    pub fn get(
+        &mut self,
+        source: &impl ReadAt,
+        offset: u64,
+        len: usize,
+    ) -> Result<&[u8], BlockError> {
         if offset > source.len() {
             return damaged(format!("{offset} is beyond the file's end"));
         }

@@ -1,6 +1,6 @@
 //! A block's chunk segment files.
 
-use super::bytes::{Cursor, BlockError, FileReader, ReadAt, ReadAhead, damaged};
+use super::bytes::{BlockError, Cursor, FileReader, ReadAhead, ReadAt, damaged};
 use std::path::Path;
 use synod_base::crc32c;
 

@@ -7,7 +7,7 @@
 //! slopes). Residuals use Exp-Golomb codes, so small ones take few bits and an outlier costs at
 //! most twice its own length.
 
-use crate::bits::{BitWriter, BitReader};
+use crate::bits::{BitReader, BitWriter};
 use crate::chunk::{self, Chunk, CorruptChunk};
 use crate::varint::{unzigzag, zigzag};
 use synod_promql::Sample;
@@ -55,7 +55,8 @@ fn scale_all(samples: &[Sample]) -> Option<(usize, Vec<i64>)> {
         }
     }
     // A large value may overflow at the scale that another value needs.
-    let all = samples.iter().map(|s| scale_to_int(s.value, POWERS[decimals])).collect::<Option<_>>()?;
+    let all =
+        samples.iter().map(|s| scale_to_int(s.value, POWERS[decimals])).collect::<Option<_>>()?;
     Some((decimals, all))
 }
 
@@ -134,7 +135,11 @@ fn put_column(out: &mut BitWriter, numbers: &[i64]) -> Option<()> {
 }
 
 /// Reads a column of `count` numbers.
-fn read_column(read: &mut BitReader<'_>, count: usize, out: &mut Vec<i64>) -> Result<(), CorruptChunk> {
+fn read_column(
+    read: &mut BitReader<'_>,
+    count: usize,
+    out: &mut Vec<i64>,
+) -> Result<(), CorruptChunk> {
     let (bends, width) = (read.get(1)? == 1, read.get(6)? as u32);
     let (mut at, mut step) = (read.varint()?, read.varint()?);
     out.clear();

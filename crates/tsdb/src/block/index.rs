@@ -1,8 +1,8 @@
 //! Reader for a block's index (Prometheus format version 2): symbols, series and postings. Only a
 //! sample of the table entries is kept in memory; the rest is read on demand.
 
-use super::bytes::{Cursor, BlockError, ReadAt, ReadAhead, damaged, read};
-use crate::index::{SELECTIVITY, Postings, intersection};
+use super::bytes::{BlockError, Cursor, ReadAhead, ReadAt, damaged, read};
+use crate::index::{Postings, SELECTIVITY, intersection};
 use hashbrown::HashMap;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -13,8 +13,8 @@ pub(crate) mod write;
 
 use crate::chunk;
 use crate::head_chunk::weight_of;
-use crate::out_of_order::sort_dedup;
 use crate::head_histograms::{self, is_histogram};
+use crate::out_of_order::sort_dedup;
 use bytes::{BlockError, FileReader, ReadAt, damaged};
 use chunks::{ChunkReader, XOR};
 use hashbrown::HashMap;
@@ -124,15 +124,7 @@ impl Block {
             Err(e) => return Err(e.into()),
         };
         let unknown_chunks = AtomicBool::new(false);
-        Ok(Block {
-            dir: dir.to_owned(),
-            meta,
-            bytes,
-            index,
-            chunks,
-            tombstones,
-            unknown_chunks,
-        })
+        Ok(Block { dir: dir.to_owned(), meta, bytes, index, chunks, tombstones, unknown_chunks })
     }
 
     /// Returns the block's metadata.
@@ -204,7 +196,8 @@ impl Block {
         mut visit: impl FnMut(u32, Labels, SeriesEntry) -> Result<(), BlockError>,
     ) -> Result<(), BlockError> {
         let (numbers, pending) = self.index.select(matchers)?;
-        let mut pending: Vec<CachedMatcher<'_>> = pending.into_iter().map(CachedMatcher::new).collect();
+        let mut pending: Vec<CachedMatcher<'_>> =
+            pending.into_iter().map(CachedMatcher::new).collect();
         let mut symbols = SymbolCache::new(&self.index);
         let mut reader = SeriesReader::new(&self.index);
         'series: for number in numbers {
@@ -248,12 +241,16 @@ impl Block {
                     return Err(BlockError::TooManySamples);
                 }
             }
-            let deleted =
-                |at: &i64| self.tombstones.ranges(number).iter().any(|(a, b)| (a..=b).contains(&at));
+            let deleted = |at: &i64| {
+                self.tombstones.ranges(number).iter().any(|(a, b)| (a..=b).contains(&at))
+            };
             samples.retain(|s| !deleted(&s.at));
             histograms.retain(|h| !deleted(&h.at));
-            let series =
-                Series { labels, samples: sort_dedup(samples), histograms: head_histograms::sort_dedup_histograms(histograms) };
+            let series = Series {
+                labels,
+                samples: sort_dedup(samples),
+                histograms: head_histograms::sort_dedup_histograms(histograms),
+            };
             *budget = budget.checked_sub(series.weight()).ok_or(BlockError::TooManySamples)?;
             if !series.is_empty() {
                 found.push(series);
@@ -414,7 +411,11 @@ impl SeriesCursor<'_> {
     }
 
     /// Returns the chunks of a series with tombstones applied.
-    pub fn chunks(&mut self, number: u32, entry: &SeriesEntry) -> Result<Vec<ChunkData>, BlockError> {
+    pub fn chunks(
+        &mut self,
+        number: u32,
+        entry: &SeriesEntry,
+    ) -> Result<Vec<ChunkData>, BlockError> {
         let deleted = self.block.tombstones.ranges(number);
         let mut all = Vec::with_capacity(entry.chunks.len());
         for chunk in &entry.chunks {
@@ -449,7 +450,8 @@ pub(crate) fn encode_floats(samples: Vec<Sample>, range: i64) -> impl Iterator<I
 /// Encodes unsorted floats and histograms into chunks, starting a new chunk whenever the sample
 /// type changes.
 fn encode_mixed(samples: Vec<Sample>, histograms: Vec<HistogramSample>) -> Vec<ChunkData> {
-    let (samples, histograms) = (sort_dedup(samples), head_histograms::sort_dedup_histograms(histograms));
+    let (samples, histograms) =
+        (sort_dedup(samples), head_histograms::sort_dedup_histograms(histograms));
     let (mut numbers, mut natives, mut all) = (&samples[..], &histograms[..], Vec::new());
     while !numbers.is_empty() || !natives.is_empty() {
         let next = natives.first().map_or(i64::MAX, |h| h.at);

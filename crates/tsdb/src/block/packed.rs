@@ -13,7 +13,7 @@
 //! follows it. Integers are big-endian. Chunk references match the index, so the index is
 //! unchanged.
 
-use super::bytes::{Cursor, BlockError, FileReader, ReadAt, damaged, put_uvarint, read};
+use super::bytes::{BlockError, Cursor, FileReader, ReadAt, damaged, put_uvarint, read};
 use super::chunks::{CHUNK_BYTES_MAX, ChunkReader, HEADER_LEN, XOR, size_of_chunk};
 use super::columns::{self, ColumnDecoder};
 use super::write::{FileSystem, OffsetWriter};
@@ -77,7 +77,10 @@ fn restore<'a>(
 
 /// Calls `take` for each chunk in a group's bytes (without the checksum), passing whether it is
 /// stored unpacked, its encoding and its data.
-pub fn decode_group(bytes: &[u8], mut visit: impl FnMut(bool, u8, &[u8])) -> Result<(), BlockError> {
+pub fn decode_group(
+    bytes: &[u8],
+    mut visit: impl FnMut(bool, u8, &[u8]),
+) -> Result<(), BlockError> {
     let (mut cursor, mut columns) = (Cursor(bytes), ColumnDecoder::default());
     while !cursor.0.is_empty() {
         let (stored, _) = next_chunk(&mut cursor)?;
@@ -253,7 +256,8 @@ pub(crate) struct PackedReader<'a, R> {
 
 impl<'a, R: ReadAt> PackedReader<'a, R> {
     pub fn new(packed: &'a PackedFile<R>) -> PackedReader<'a, R> {
-        let locator = ChunkLocator { packed, number: usize::MAX, bytes: Vec::new(), at: 0, offset: 0 };
+        let locator =
+            ChunkLocator { packed, number: usize::MAX, bytes: Vec::new(), at: 0, offset: 0 };
         PackedReader { locator, columns: ColumnDecoder::default(), buffer: Box::default() }
     }
 
@@ -282,17 +286,18 @@ pub(crate) fn write(
     header[4] = VERSION;
     out.put(&header)?;
     let (mut table, mut group, mut first, mut before) = (Vec::new(), Vec::new(), 0, 0);
-    let mut end_group = |group: &mut Vec<u8>, first: u64, out: &mut OffsetWriter| -> Result<(), BlockError> {
-        if !group.is_empty() {
-            group.extend_from_slice(&crc32c(group).to_be_bytes());
-            put_uvarint(&mut table, first - before);
-            put_uvarint(&mut table, group.len() as u64);
-            out.put(group)?;
-            group.clear();
-            before = first;
-        }
-        Ok(())
-    };
+    let mut end_group =
+        |group: &mut Vec<u8>, first: u64, out: &mut OffsetWriter| -> Result<(), BlockError> {
+            if !group.is_empty() {
+                group.extend_from_slice(&crc32c(group).to_be_bytes());
+                put_uvarint(&mut table, first - before);
+                put_uvarint(&mut table, group.len() as u64);
+                out.put(group)?;
+                group.clear();
+                before = first;
+            }
+            Ok(())
+        };
     let mut walk = ChunkReader::new(chunks);
     for (number, file) in chunks.iter().enumerate() {
         let (mut at, end) = (HEADER_LEN as u64, file.len());

@@ -1,6 +1,6 @@
 //! Tombstones: time ranges that are deleted but still stored in a block.
 
-use super::bytes::{Cursor, BlockError, damaged};
+use super::bytes::{BlockError, Cursor, damaged};
 use std::collections::HashMap;
 use synod_base::crc32c;
 

@@ -3,7 +3,7 @@
 use super::bytes::{BlockError, put_text, put_uvarint, put_varint};
 use super::chunks;
 use super::index::{self, ChunkRef};
-use super::meta::{BlockId, BlockStats, Compaction, BlockMeta, PACKED_SUFFIX};
+use super::meta::{BlockId, BlockMeta, BlockStats, Compaction, PACKED_SUFFIX};
 use super::packed;
 use super::tombstones::Tombstones;
 use crate::chunk;
@@ -83,7 +83,10 @@ pub(crate) struct OffsetWriter {
 
 impl OffsetWriter {
     pub fn create(files: &dyn FileSystem, path: &Path) -> io::Result<OffsetWriter> {
-        Ok(OffsetWriter { file: BufWriter::with_capacity(BUFFER_BYTES, files.create(path)?), at: 0 })
+        Ok(OffsetWriter {
+            file: BufWriter::with_capacity(BUFFER_BYTES, files.create(path)?),
+            at: 0,
+        })
     }
 
     pub fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -325,7 +328,9 @@ impl<'a> BlockWriter<'a> {
         match written {
             Ok(()) => std::fs::remove_dir_all(dir)?,
             // A chunk cannot be packed, so keep Prometheus's format.
-            Err(BlockError::Damaged(_)) => std::fs::remove_file(self.temp_dir.join(packed::FILE_NAME))?,
+            Err(BlockError::Damaged(_)) => {
+                std::fs::remove_file(self.temp_dir.join(packed::FILE_NAME))?
+            }
             Err(error) => return Err(error),
         }
         Ok(written.is_ok())

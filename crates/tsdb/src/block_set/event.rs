@@ -56,7 +56,11 @@ impl BlockEvent {
     pub fn is_error(&self) -> bool {
         use BlockEvent::*;
         let packing = matches!(self, PackFailed(..) | RevertedToPlain(..));
-        packing || matches!(self, Quarantined { .. } | Unreadable(..) | DeleteFailed(..) | UnknownChunks(_))
+        packing
+            || matches!(
+                self,
+                Quarantined { .. } | Unreadable(..) | DeleteFailed(..) | UnknownChunks(_)
+            )
     }
 }
 
@@ -89,7 +93,11 @@ impl fmt::Display for BlockEvent {
                 write!(f, "packed {before} bytes into {after}: {}", path.display())
             }
             BlockEvent::Unpackable(path, reason) => {
-                write!(f, "the block {} stays as it is, it cannot be packed: {reason}", path.display())
+                write!(
+                    f,
+                    "the block {} stays as it is, it cannot be packed: {reason}",
+                    path.display()
+                )
             }
             BlockEvent::PackFailed(path, reason) => {
                 write!(f, "the block {} cannot be packed, look at it: {reason}", path.display())

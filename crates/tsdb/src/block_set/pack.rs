@@ -7,7 +7,7 @@ use crate::block::bytes::{BlockError, FileReader, damaged};
 use crate::block::chunks;
 use crate::block::meta::PACKED_SUFFIX;
 use crate::block::packed::{self, PackedFile};
-use crate::block::write::{FileSystem, CREATING_SUFFIX, OffsetWriter, OsFileSystem};
+use crate::block::write::{CREATING_SUFFIX, FileSystem, OffsetWriter, OsFileSystem};
 use crate::block::{Block, is_packed_dir};
 use crate::limits::Limits;
 use std::fs;
@@ -74,7 +74,9 @@ impl BlockSet {
     fn handle_pack_error(&self, block: &Block, error: BlockError) -> Result<(), BlockError> {
         let dir = block.dir().to_owned();
         let event = match error {
-            BlockError::Io(e) if is_block_specific(&e) => BlockEvent::PackFailed(dir, e.to_string()),
+            BlockError::Io(e) if is_block_specific(&e) => {
+                BlockEvent::PackFailed(dir, e.to_string())
+            }
             // If all indexed chunks are intact, only the layout is unsupported.
             BlockError::Damaged(reason) => match block.verify() {
                 Ok(()) => BlockEvent::Unpackable(dir, reason),
@@ -156,7 +158,8 @@ pub fn unpack(block: &Path, to: &Path) -> Result<PathBuf, BlockError> {
     }
     // Remove the leftovers of an interrupted unpack.
     let _ = fs::remove_dir_all(&temp_dir);
-    let written = write_plain(&block, &temp_dir).and_then(|()| Ok(OsFileSystem.rename(&temp_dir, &output)?));
+    let written =
+        write_plain(&block, &temp_dir).and_then(|()| Ok(OsFileSystem.rename(&temp_dir, &output)?));
     if written.is_err() {
         let _ = fs::remove_dir_all(&temp_dir);
     }

@@ -150,8 +150,9 @@ fn old_samples_are_rejected_without_window() {
 fn head_memory_is_bounded() {
     let mut head = Head::new(Limits { head_bytes: 10_000, ..Limits::default() });
     let id = head.series(&Labels::new([("a", "b")])).expect("room");
-    let refused = (0..)
-        .find(|n| head.append(id, sample(*n, (*n as f64).sqrt())) == Err(AppendError::HeadFull(10_000)));
+    let refused = (0..).find(|n| {
+        head.append(id, sample(*n, (*n as f64).sqrt())) == Err(AppendError::HeadFull(10_000))
+    });
     let refused = refused.expect("it ends");
     let held = head.stats().chunk_bytes;
     assert!((10_000..16_000).contains(&held), "{held} bytes");

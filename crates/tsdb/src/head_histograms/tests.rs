@@ -3,7 +3,7 @@ use crate::limits::Limits;
 use crate::wal::{LogBuffer, SeriesLog};
 use proptest::prelude::*;
 use synod_promql::{CUSTOM_SCHEMA, Labels, Series, read_histogram};
-use synod_wal::{MemDisk, JournalOptions};
+use synod_wal::{JournalOptions, MemDisk};
 
 fn histogram(text: &str) -> Arc<Histogram> {
     Arc::new(read_histogram(text).expect(text).0)
@@ -35,7 +35,13 @@ fn steps() -> impl Strategy<Value = Vec<(i64, Histogram)>> {
             all.sort_by_key(|b| b.0);
             all.dedup_by_key(|b| b.0);
             let bounds = vec![-0.25, 1.0 / 3.0, 40_000.0];
-            h = Histogram { schema: CUSTOM_SCHEMA, positive: all, bounds, sum, ..Histogram::default() };
+            h = Histogram {
+                schema: CUSTOM_SCHEMA,
+                positive: all,
+                bounds,
+                sum,
+                ..Histogram::default()
+            };
         }
         h.count = h.positive.iter().chain(&h.negative).map(|b| b.1).sum::<f64>() + h.zero_count;
         (step, h)

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 use synod_base::Rng;
 use synod_promql::{Labels, Matcher};
-use synod_tsdb::{Block, Limits, AppendError, AppendOutcome};
+use synod_tsdb::{AppendError, AppendOutcome, Block, Limits};
 
 /// Blocks of a hundred seconds.
 const RANGE: i64 = 100_000;
@@ -295,10 +295,7 @@ fn what_a_crash_left_is_cleared_up() {
     let before: Vec<(PathBuf, PathBuf)> = all
         .iter()
         .map(|b| {
-            (
-                b.dir().to_owned(),
-                dir.path().join("kept").join(b.dir().file_name().expect("a name")),
-            )
+            (b.dir().to_owned(), dir.path().join("kept").join(b.dir().file_name().expect("a name")))
         })
         .collect();
     before.iter().for_each(|(from, to)| copy(from, to));

@@ -2,5 +2,5 @@
 
 mod block_set;
 mod common;
-mod restarts;
 mod packed;
+mod restarts;

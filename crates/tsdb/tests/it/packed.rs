@@ -287,7 +287,8 @@ fn corruption_with_valid_checksums_never_panics() {
             let sum = crc32c(&mutant[part.start..part.end - 4]).to_be_bytes();
             mutant[part.end - 4..part.end].copy_from_slice(&sum);
         }
-        let read = PackedFile::open(mutant).and_then(|packed| packed.for_each_chunk(|_, _, _| Ok(())));
+        let read =
+            PackedFile::open(mutant).and_then(|packed| packed.for_each_chunk(|_, _, _| Ok(())));
         *(if read.is_ok() { &mut whole } else { &mut refused }) += 1;
     }
     assert!(whole > 100 && refused > 100, "{whole} read, {refused} refused");

@@ -12,8 +12,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, RwLock};
 use synod_base::Rng;
 use synod_promql::{Histogram, Labels, Matcher, STALE, Sample, Series};
-use synod_tsdb::{LogBatch, BlockSet, LogBuffer, Head, Limits, SeriesLog, ChunkSpiller, AppendOutcome, select_all};
-use synod_wal::{MemDisk, JournalOptions};
+use synod_tsdb::{
+    AppendOutcome, BlockSet, ChunkSpiller, Head, Limits, LogBatch, LogBuffer, SeriesLog, select_all,
+};
+use synod_wal::{JournalOptions, MemDisk};
 
 const BEGIN: i64 = 1_700_000_000_000;
 const SERIES: u64 = 20;
@@ -217,7 +219,9 @@ impl World {
                     times.entry(at).or_insert(Sent { late: true, ..sent });
                     late.push((id, value));
                 }
-                Ok(AppendOutcome::Duplicate) => assert!(times.contains_key(&at), "never sent: {labels}"),
+                Ok(AppendOutcome::Duplicate) => {
+                    assert!(times.contains_key(&at), "never sent: {labels}")
+                }
                 Err(_) => continue,
             }
             life.noted.push((labels, at));

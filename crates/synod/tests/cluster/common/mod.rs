@@ -1,28 +1,28 @@
 //! Test harness: multi-process clusters on loopback, and third-party client binaries.
 #![allow(dead_code)]
 
-pub mod random_requests;
 pub mod http;
 pub mod load;
+pub mod netns;
 pub mod peer_proxy;
 pub mod postgres;
+pub mod random_requests;
 pub mod shell;
-pub mod netns;
 pub mod zookeeper;
 
 pub use synod_testkit::free_ports;
 
+use netns::Wire;
 use peer_proxy::Net;
 use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use synod_testkit::{require_peer, require_root, scaled};
 use tonic::transport::{Channel, Endpoint};
-use netns::Wire;
 
 pub struct Node {
     pub name: String,

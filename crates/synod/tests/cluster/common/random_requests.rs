@@ -1,8 +1,8 @@
 //! Seeded random requests of every kind that etcd and Synod must answer identically. They use few
 //! keys, so that they collide, and some are invalid.
 
+use synod_api_proto::etcdserverpb as pb;
 use synod_base::Rng;
-use synod_etcd_proto::etcdserverpb as pb;
 
 #[derive(Clone, Debug)]
 pub enum Request {

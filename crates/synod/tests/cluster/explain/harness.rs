@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::kv_client::KvClient;
-use synod_etcd_proto::etcdserverpb::lease_client::LeaseClient;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::kv_client::KvClient;
+use synod_api_proto::etcdserverpb::lease_client::LeaseClient;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use tonic::transport::Channel;
 
 /// An incident counts as the verdict once it has been the most severe for this long.

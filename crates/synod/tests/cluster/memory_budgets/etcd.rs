@@ -2,9 +2,9 @@
 
 use super::{MEMORY, MIB, Outcome, check, post};
 use crate::common::{Cluster, block_on};
-use synod_etcd_proto::etcdserverpb as pb;
-use synod_etcd_proto::etcdserverpb::request_op::Request;
-use synod_etcd_proto::etcdserverpb::watch_client::WatchClient;
+use synod_api_proto::etcdserverpb as pb;
+use synod_api_proto::etcdserverpb::request_op::Request;
+use synod_api_proto::etcdserverpb::watch_client::WatchClient;
 use tokio_stream::StreamExt;
 
 const REQUEST_BYTES: usize = 3 * MIB / 2;

@@ -2,11 +2,11 @@
 
 use super::{Outcome, check};
 use crate::common::{Cluster, block_on};
-use synod_etcd_proto::synod::v1;
-use synod_etcd_proto::synod::v1::file_client::FileClient;
-use synod_etcd_proto::synod::v1::lock_client::LockClient;
-use synod_etcd_proto::synod::v1::service_client::ServiceClient;
-use synod_etcd_proto::synod::v1::session_client::SessionClient;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::file_client::FileClient;
+use synod_api_proto::synod::v1::lock_client::LockClient;
+use synod_api_proto::synod::v1::service_client::ServiceClient;
+use synod_api_proto::synod::v1::session_client::SessionClient;
 
 fn outcome<T>(response: Result<T, tonic::Status>) -> Outcome {
     response.map(drop).map_err(|status| status.message().to_owned())

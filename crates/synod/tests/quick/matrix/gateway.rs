@@ -142,7 +142,7 @@ fn open(node: &Node, caller: &str, path: &str, request: &Value, field: &str) -> 
 #[test]
 fn every_gateway_call_has_a_row() {
     let rows = [etcd_rows("root", 1), synod_rows("root", 1, 1)].concat();
-    for path in synod_door_etcd::json_paths() {
+    for path in synod_api_etcd::json_paths() {
         let has_row = rows.iter().any(|(row, ..)| *row == path);
         assert_ne!(has_row, OF_THE_CLUSTER.iter().any(|start| path.starts_with(start)), "{path}");
     }

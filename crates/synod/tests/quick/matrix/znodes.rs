@@ -59,7 +59,7 @@ fn every_opcode_with_arguments_has_a_row() {
         // The parser reads no arguments of an opcode that it does not know.
         let bare = Message::request(1, opcode).0;
         let has_row = rows.iter().any(|(row, _)| row.0.starts_with(&bare));
-        let has_arguments = !synod_door_zookeeper::is_request(bare.into());
+        let has_arguments = !synod_api_zookeeper::is_request(bare.into());
         assert_eq!(has_row, has_arguments, "{opcode}");
     }
 }

@@ -197,7 +197,7 @@ fn fuzz_remote_write_and_otlp() {
     let series = part(5, &[&part(1, &[&[1, 2, 3, 4]]), &sample, &exemplar, &about]);
     let natives = part(5, &[&part(1, &[&[1, 3]]), &part(3, &[&native])]);
     let second = [symbols.concat(), series, natives].concat();
-    let packed = synod_door_prom::encode_write_request([(
+    let packed = synod_monitor::encode_write_request([(
         synod_promql::Labels::new([("__name__", "m3"), ("a", "b")]),
         vec![(now as i64, 1.0), (now as i64 + 1, 2.0)],
     )]);

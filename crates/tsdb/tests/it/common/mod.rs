@@ -8,7 +8,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, RwLock};
 use synod_promql::{Labels, Matcher, Sample};
 use synod_testkit::require_peer;
-use synod_tsdb::{BlockSet, BlockError, FileSystem, Head, Limits, WritableFile, OsFileSystem, AppendError, ChunkSpiller, AppendOutcome};
+use synod_tsdb::{
+    AppendError, AppendOutcome, BlockError, BlockSet, ChunkSpiller, FileSystem, Head, Limits,
+    OsFileSystem, WritableFile,
+};
 
 /// The expected contents of a store: value bits by labels and timestamp.
 pub type Model = BTreeMap<Labels, BTreeMap<i64, u64>>;
@@ -45,7 +48,12 @@ impl Store {
         Store::open(dir, limits, Arc::new(OsFileSystem))
     }
 
-    pub fn append(&self, labels: &Labels, at: i64, value: f64) -> Result<AppendOutcome, AppendError> {
+    pub fn append(
+        &self,
+        labels: &Labels,
+        at: i64,
+        value: f64,
+    ) -> Result<AppendOutcome, AppendError> {
         let mut head = self.head.write().expect("no panic");
         let id = head.series(labels)?;
         head.append(id, Sample { at, value })

@@ -1,0 +1,100 @@
+//! The Cells service, and routing of requests to the cell that owns their keys.
+
+use crate::error;
+use crate::handler::EtcdApi;
+use crate::maintenance::alarm_name;
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::cells_server::Cells;
+use synod_kv_services::cells::{self, CellStatus, CreateCellRequest};
+use synod_kv_state::{KeyRange, TxnRequest};
+use tonic::{Request, Response, Status};
+
+impl EtcdApi {
+    /// Returns the handler of the cell that owns the whole range, or `None` for this cell.
+    pub(crate) fn route_range(&self, range: &KeyRange) -> Result<Option<EtcdApi>, Status> {
+        let number = cells::route_range(self.keyspace(), range).map_err(error::to_status)?;
+        number.map(|number| self.for_cell(number)).transpose()
+    }
+
+    /// Like `route_range`, for one key.
+    pub(crate) fn route_key(&self, key: &bytes::Bytes) -> Result<Option<EtcdApi>, Status> {
+        self.route_range(&KeyRange { key: key.clone(), end: Default::default() })
+    }
+
+    /// Like `route_range`, for all keys that a transaction may touch.
+    pub(crate) fn route_txn(&self, txn: &TxnRequest) -> Result<Option<EtcdApi>, Status> {
+        let number = cells::route_txn(self.keyspace(), txn).map_err(error::to_status)?;
+        number.map(|number| self.for_cell(number)).transpose()
+    }
+}
+
+fn cell_to_proto(cell: CellStatus) -> v1::Cell {
+    v1::Cell {
+        number: cell.number,
+        name: cell.name,
+        prefix: cell.prefix,
+        protocol: cell.protocol,
+        leader: cell.leader,
+        revision: cell.revision,
+        size: cell.size,
+        port_offset: cell.port_offset.into(),
+        quota_bytes: cell.quota_bytes,
+        alarms: cell.alarms.into_iter().map(|kind| alarm_name(kind).into()).collect(),
+    }
+}
+
+#[tonic::async_trait]
+impl Cells for EtcdApi {
+    async fn create(
+        &self,
+        request: Request<v1::CellCreateRequest>,
+    ) -> Result<Response<v1::CellCreateResponse>, Status> {
+        let r = request.into_inner();
+        let protocol = match &r.protocol[..] {
+            "" => None,
+            name => Some(name.parse().map_err(|why: String| Status::invalid_argument(why))?),
+        };
+        let create = CreateCellRequest {
+            name: r.name,
+            prefix: r.prefix,
+            protocol,
+            quota_bytes: if r.quota_bytes > 0 { r.quota_bytes } else { self.config().quota_bytes },
+            port_offset: r.port_offset,
+        };
+        let cell = cells::create(self.keyspace(), create, &self.free_space().await)
+            .await
+            .map_err(error::to_status)?;
+        Ok(Response::new(v1::CellCreateResponse { cell: Some(cell_to_proto(cell)) }))
+    }
+
+    async fn change(
+        &self,
+        request: Request<v1::CellChangeRequest>,
+    ) -> Result<Response<v1::CellChangeResponse>, Status> {
+        let v1::CellChangeRequest { name, quota_bytes, port_offset } = request.into_inner();
+        let changed = cells::change(self.keyspace(), &name, quota_bytes, port_offset).await;
+        let cell = Some(cell_to_proto(changed.map_err(error::to_status)?));
+        Ok(Response::new(v1::CellChangeResponse { cell }))
+    }
+
+    async fn list(
+        &self,
+        _: Request<v1::CellListRequest>,
+    ) -> Result<Response<v1::CellListResponse>, Status> {
+        let cells = cells::list(self.keyspace()).await.map_err(error::to_status)?;
+        let mut cells: Vec<v1::Cell> = cells.into_iter().map(cell_to_proto).collect();
+        if let Some(main) = cells.first_mut() {
+            main.quota_bytes = self.config().quota_bytes;
+        }
+        Ok(Response::new(v1::CellListResponse { cells }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<v1::CellRemoveRequest>,
+    ) -> Result<Response<v1::CellRemoveResponse>, Status> {
+        let v1::CellRemoveRequest { name, with_keys } = request.into_inner();
+        cells::remove(self.keyspace(), name, with_keys).await.map_err(error::to_status)?;
+        Ok(Response::new(v1::CellRemoveResponse {}))
+    }
+}

@@ -1,0 +1,78 @@
+//! Charges reads of many pairs to the node's memory budget.
+
+use crate::access::permit_txn;
+use crate::error;
+use crate::handler::EtcdApi;
+use std::sync::Arc;
+use synod_kv_runtime::HostView;
+use synod_kv_runtime::memory::{Exhausted, Reservation};
+use synod_kv_services::ResponseMeta;
+use synod_kv_services::access::permit_range;
+use synod_kv_state::{PublishedState, RangeRequest, RangeResult, TxnRequest};
+use tonic::Status;
+
+/// A pair is in memory as it was read, as protobuf, and possibly as JSON.
+const COPIES: usize = 3;
+/// A range within these numbers of pairs and bytes is read on the calling thread.
+const INLINE_PAIRS_MAX: usize = 1_000;
+const INLINE_BYTES_MAX: usize = 256 << 10;
+
+fn refused(why: Exhausted) -> Status {
+    let message = format!("synod: {why}; a range with a limit needs less memory");
+    match why.retryable {
+        true => Status::unavailable(message),
+        false => Status::resource_exhausted(message),
+    }
+}
+
+impl EtcdApi {
+    /// Authorizes and reads a range, and applies `make`. Stops when the budget is exhausted.
+    pub(crate) async fn read_in_budget<T: Send + 'static>(
+        &self,
+        published: Arc<PublishedState<HostView>>,
+        request: RangeRequest,
+        make: impl FnOnce(RangeResult, ResponseMeta) -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        permit_range(&self.users(), &request).map_err(error::to_status)?;
+        let at = self.keyspace().response_meta(published.revision(), self.handle().term());
+        let few = published.range_if_cheap(&request, INLINE_PAIRS_MAX, INLINE_BYTES_MAX);
+        if let Some(found) = few.map_err(error::to_status)? {
+            return Ok(make(found.map_err(error::to_status)?, at));
+        }
+        let read = move || -> Result<T, Status> {
+            let mut memory = Reservation::default();
+            let mut fits = |bytes: usize| memory.grow_to(bytes.saturating_mul(COPIES)).is_ok();
+            match published.range_within(&request, &mut fits).map_err(error::to_status)? {
+                Some(found) => Ok(make(found.map_err(error::to_status)?, at)),
+                None => Err(refused(memory.refuse(usize::MAX))),
+            }
+        };
+        self.keyspace().run_blocking(read).await.map_err(error::to_status)?
+    }
+
+    /// Reserves memory for the spans of keys that a transaction returns. A logged transaction
+    /// cannot be stopped, so their size is estimated from the present keys.
+    pub(crate) async fn reserve_for(&self, txn: &TxnRequest) -> Result<Reservation, Status> {
+        let (spans, mut memory) = (txn.returned_spans(), Reservation::default());
+        if spans.is_empty() {
+            return Ok(memory);
+        }
+        // Authorize first, because a rejection leaks information about the data's size.
+        let users = self.users();
+        if users.enabled {
+            permit_txn(&users, txn).map_err(error::to_status)?;
+        }
+        let (published, max) = (self.handle().published(), memory.available() / COPIES);
+        let estimate = move || published.bytes_of(&spans, max);
+        // Boxed to keep the futures of other transactions small.
+        let bytes =
+            Box::pin(self.keyspace().run_blocking(estimate)).await.map_err(error::to_status)?;
+        let bytes = bytes.map_err(error::to_status)?;
+        let total = bytes.saturating_mul(COPIES);
+        if bytes > max {
+            return Err(refused(memory.refuse(total)));
+        }
+        memory.grow(total).map_err(refused)?;
+        Ok(memory)
+    }
+}

@@ -1,0 +1,75 @@
+//! Transactions across cells.
+
+use crate::handler::EtcdApi;
+use crate::synod_v1::credentials_from;
+use crate::{convert, error};
+use synod_api_proto::synod::v1;
+use synod_api_proto::synod::v1::transaction_server::Transaction;
+use synod_kv_services::transactions;
+use synod_kv_state::Op;
+use synod_kv_twophase::split;
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl Transaction for EtcdApi {
+    async fn run(
+        &self,
+        request: Request<v1::TransactionRequest>,
+    ) -> Result<Response<v1::TransactionResponse>, Status> {
+        let (headers, _, r) = request.into_parts();
+        let pb = r.txn.ok_or_else(|| Status::invalid_argument("synod: there is no txn in it"))?;
+        let txn = convert::txn_request(pb.clone(), self.config().txn_ops_max)?;
+        self.read_barrier(false).await?;
+        let published = self.handle().published();
+        let plan = split(&txn, published.cells())
+            .map_err(|why| Status::invalid_argument(format!("synod: {why}; nothing was done")))?;
+        let names = plan.parts.keys().map(|cell| published.cells().name(*cell).to_owned());
+        let cells = names.collect();
+        let credentials = credentials_from(headers.as_ref())?;
+        if plan.parts.len() < 2 {
+            let done = self.txn(pb, credentials).await?;
+            let (succeeded, responses) = (done.succeeded, done.responses);
+            return Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }));
+        }
+        if credentials.fence.is_some() {
+            return Err(Status::unimplemented(
+                "synod: a sequencer is not checked over several cells; nothing was done",
+            ));
+        }
+        for cell in self.handle().all_cells() {
+            if let Some(part) = plan.parts.get(&cell.cell()) {
+                self.check_read_budget(&cell, part).await?;
+            }
+        }
+        let done =
+            transactions::run(self.keyspace(), &txn, plan).await.map_err(error::to_status)?;
+        let succeeded = done.succeeded;
+        let responses = convert::txn_response(done, &Default::default()).responses;
+        Ok(Response::new(v1::TransactionResponse { succeeded, responses, cells }))
+    }
+
+    async fn list(
+        &self,
+        _: Request<v1::TransactionListRequest>,
+    ) -> Result<Response<v1::TransactionListResponse>, Status> {
+        let directory = self.handle().published().cells().clone();
+        let mut transactions = Vec::new();
+        for handle in self.handle().all_cells() {
+            for part in handle.published().prepared_txns().prepared().values() {
+                let keys =
+                    part.txn.success.iter().chain(&part.txn.failure).filter_map(|op| match op {
+                        Op::Put(put) => Some(put.key.clone()),
+                        Op::Delete(delete) => Some(delete.range.key.clone()),
+                        Op::Range(_) | Op::Txn(_) => None,
+                    });
+                transactions.push(v1::PendingTransaction {
+                    id: format!("{:032x}", part.id.0),
+                    cell: directory.name(handle.cell()).to_owned(),
+                    home: directory.name(part.coordinator).to_owned(),
+                    keys: keys.collect(),
+                });
+            }
+        }
+        Ok(Response::new(v1::TransactionListResponse { transactions }))
+    }
+}

@@ -1,0 +1,656 @@
+//! Makes every call anonymously, with too few permissions, with just enough, and as root.
+
+use crate::common::{Node, Plan, three};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::{Buf, BufMut, Bytes};
+use prost_reflect::prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::sync::LazyLock;
+use std::time::Duration;
+use synod_api_proto::DESCRIPTORS;
+use synod_kv_replica::{RequestFailure, WriteRequest};
+use synod_kv_runtime::RequestError;
+use synod_kv_state::{
+    AuthError, Command, Error, Op, PutRequest, TwoPhaseStep, TxnId, TxnPart, TxnRequest,
+};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpSocket;
+use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+/// A stream or blocking call that is silent for this long counts as accepted.
+const BEGUN_AFTER: Duration = Duration::from_millis(400);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Needs {
+    Nothing,
+    User,
+    /// On a key, or on all keys with a prefix (`app/*`).
+    Read(&'static str),
+    Write(&'static str),
+    Root,
+}
+
+use Needs::{Nothing, Read, Root, User, Write};
+
+fn b(text: &str) -> String {
+    BASE64_STANDARD.encode(text)
+}
+
+/// A method, its required permission, and a request. `SESSION` and `SEQUENCER` stand for the
+/// caller's own. `LEASE` stands for a lease with the key `app`.
+type Call = (&'static str, &'static str, Needs, Value);
+
+fn calls_of_etcd() -> Vec<Call> {
+    let (app, none) = (b("app"), || json!({}));
+    let put = json!({"request_put": {"key": app, "value": app}});
+    let permission = json!({"name": "spare", "perm": {"key": app}});
+    vec![
+        ("etcdserverpb.KV", "Range", Read("app"), json!({"key": app})),
+        ("etcdserverpb.KV", "RangeStream", Read("app"), json!({"key": app})),
+        ("etcdserverpb.KV", "Put", Write("app"), json!({"key": app, "lease": "LEASE"})),
+        ("etcdserverpb.KV", "Txn", Write("app"), json!({"success": [put]})),
+        ("etcdserverpb.KV", "Compact", Root, json!({"revision": 1})),
+        ("etcdserverpb.Watch", "Watch", Read("app"), json!({"create_request": {"key": app}})),
+        ("etcdserverpb.Lease", "LeaseGrant", User, json!({"TTL": 60})),
+        ("etcdserverpb.Lease", "LeaseKeepAlive", Write("app"), json!({"ID": "LEASE"})),
+        (
+            "etcdserverpb.Lease",
+            "LeaseTimeToLive",
+            Read("app"),
+            json!({"ID": "LEASE", "keys": true}),
+        ),
+        ("etcdserverpb.Lease", "LeaseLeases", Read("app"), none()),
+        ("etcdserverpb.Lease", "LeaseRevoke", Write("app"), json!({"ID": "LEASE"})),
+        ("etcdserverpb.KV", "DeleteRange", Write("app"), json!({"key": app})),
+        ("etcdserverpb.Cluster", "MemberList", User, none()),
+        ("etcdserverpb.Cluster", "MemberAdd", Root, none()),
+        ("etcdserverpb.Cluster", "MemberRemove", Root, json!({"ID": 1})),
+        ("etcdserverpb.Cluster", "MemberUpdate", Root, json!({"ID": 1})),
+        ("etcdserverpb.Cluster", "MemberPromote", Root, json!({"ID": 1})),
+        ("etcdserverpb.Maintenance", "Alarm", User, none()),
+        ("etcdserverpb.Maintenance", "Status", User, none()),
+        ("etcdserverpb.Maintenance", "Defragment", Root, none()),
+        ("etcdserverpb.Maintenance", "Hash", Root, none()),
+        ("etcdserverpb.Maintenance", "HashKV", Root, none()),
+        ("etcdserverpb.Maintenance", "Snapshot", Root, none()),
+        ("etcdserverpb.Maintenance", "MoveLeader", Root, json!({"targetID": 1})),
+        ("etcdserverpb.Maintenance", "Downgrade", Root, none()),
+        ("etcdserverpb.Auth", "AuthEnable", Root, none()),
+        ("etcdserverpb.Auth", "AuthStatus", Nothing, none()),
+        ("etcdserverpb.Auth", "Authenticate", Nothing, json!({"name": "stranger"})),
+        ("etcdserverpb.Auth", "UserAdd", Root, json!({"name": "spare"})),
+        ("etcdserverpb.Auth", "UserGet", User, json!({"name": "CALLER"})),
+        ("etcdserverpb.Auth", "UserList", Root, none()),
+        ("etcdserverpb.Auth", "UserChangePassword", Root, json!({"name": "spare"})),
+        ("etcdserverpb.Auth", "RoleAdd", Root, json!({"name": "spare"})),
+        ("etcdserverpb.Auth", "RoleGet", User, json!({"role": "CALLER"})),
+        ("etcdserverpb.Auth", "RoleList", Root, none()),
+        ("etcdserverpb.Auth", "RoleGrantPermission", Root, permission),
+        ("etcdserverpb.Auth", "RoleRevokePermission", Root, json!({"role": "spare", "key": app})),
+        ("etcdserverpb.Auth", "UserGrantRole", Root, json!({"user": "spare", "role": "spare"})),
+        ("etcdserverpb.Auth", "UserRevokeRole", Root, json!({"name": "spare", "role": "spare"})),
+        ("etcdserverpb.Auth", "RoleDelete", Root, json!({"role": "spare"})),
+        ("etcdserverpb.Auth", "UserDelete", Root, json!({"name": "spare"})),
+        ("v3lockpb.Lock", "Lock", Write("v3/*"), json!({"name": b("v3")})),
+        ("v3lockpb.Lock", "Unlock", Write("v3/1"), json!({"key": b("v3/1")})),
+        ("v3electionpb.Election", "Campaign", Write("v3e/*"), json!({"name": b("v3e")})),
+        (
+            "v3electionpb.Election",
+            "Proclaim",
+            Write("v3e/1"),
+            json!({"leader": {"key": b("v3e/1")}}),
+        ),
+        ("v3electionpb.Election", "Leader", Read("v3e/*"), json!({"name": b("v3e")})),
+        ("v3electionpb.Election", "Observe", Read("v3e/*"), json!({"name": b("v3e")})),
+        ("v3electionpb.Election", "Resign", Write("v3e/1"), json!({"leader": {"key": b("v3e/1")}})),
+    ]
+}
+
+fn calls_of_synod() -> Vec<Call> {
+    let app = b("app");
+    let read = json!({"request_range": {"key": app}});
+    let (none, file) = (|| json!({}), json!({"path": "app/x"}));
+    let place = json!({"name": app, "session": "SESSION"});
+    let held = json!({"sequencer": "SEQUENCER"});
+    let service = json!({"service": "web"});
+    vec![
+        ("synod.v1.Session", "Open", User, none()),
+        ("synod.v1.Session", "KeepAlive", User, json!({"session": "SESSION"})),
+        ("synod.v1.Session", "List", Read("synod/session/*"), none()),
+        (
+            "synod.v1.Lock",
+            "Acquire",
+            Write("app/*"),
+            json!({"name": app, "session": "SESSION", "try": true}),
+        ),
+        ("synod.v1.Lock", "Check", Read("app/*"), held.clone()),
+        ("synod.v1.Lock", "Describe", Read("app/*"), json!({"name": app})),
+        ("synod.v1.Lock", "Release", Write("app/*"), held.clone()),
+        ("synod.v1.Election", "Stand", Write("app/*"), place.clone()),
+        ("synod.v1.Election", "Campaign", Write("app/*"), place.clone()),
+        ("synod.v1.Election", "Proclaim", Write("app/*"), held.clone()),
+        ("synod.v1.Election", "Observe", Read("app/*"), json!({"name": app})),
+        ("synod.v1.Election", "Resign", Write("app/*"), held),
+        ("synod.v1.Election", "Withdraw", Write("app/*"), place),
+        (
+            "synod.v1.Service",
+            "Register",
+            Write("synod/service/web/*"),
+            json!({"service": "web", "instance": "CALLER", "session": "SESSION"}),
+        ),
+        (
+            "synod.v1.Service",
+            "Report",
+            Write("synod/service/web/*"),
+            json!({"service": "web", "instance": "CALLER"}),
+        ),
+        ("synod.v1.Service", "List", Read("synod/service/web/*"), service.clone()),
+        ("synod.v1.Service", "Health", Read("synod/service/web/*"), service.clone()),
+        ("synod.v1.Service", "Failover", Write("synod/service/web/*"), service),
+        (
+            "synod.v1.File",
+            "Set",
+            Write("synod/file/app/x"),
+            json!({"path": "app/x", "parents": true}),
+        ),
+        (
+            "synod.v1.File",
+            "Get",
+            Read("synod/file/app/x"),
+            json!({"path": "app/x", "cache_for": "SESSION"}),
+        ),
+        ("synod.v1.File", "List", Read("synod/file/app/*"), json!({"path": "app"})),
+        ("synod.v1.File", "Events", Read("synod/file/app/x*"), file.clone()),
+        ("synod.v1.File", "Invalidations", User, json!({"session": "SESSION"})),
+        ("synod.v1.File", "Release", User, json!({"session": "SESSION"})),
+        ("synod.v1.File", "Delete", Write("synod/file/app/x"), file),
+        ("synod.v1.Cells", "Create", Root, none()),
+        ("synod.v1.Cells", "Change", Root, none()),
+        ("synod.v1.Cells", "List", User, none()),
+        ("synod.v1.Cells", "Remove", Root, none()),
+        ("synod.v1.Transaction", "Run", Read("app"), json!({"txn": {"success": [read]}})),
+        ("synod.v1.Transaction", "List", Root, none()),
+        (
+            "synod.v1.Resource",
+            "Acquire",
+            Write("synod/job/ask/*"),
+            json!({"session": "SESSION", "needs": {"cores_milli": 1}, "wait_ms": 1}),
+        ),
+        ("synod.v1.Resource", "List", Read("synod/job/ask/*"), none()),
+        (
+            "synod.v1.Resource",
+            "Release",
+            Write("synod/job/ask/*"),
+            json!({"session": "SESSION", "attempt": 1}),
+        ),
+        ("synod.v1.Session", "Close", User, json!({"session": "SESSION"})),
+        ("grpc.health.v1.Health", "Check", Nothing, none()),
+        ("grpc.health.v1.Health", "Watch", Nothing, none()),
+        ("etcdserverpb.Auth", "AuthDisable", Root, none()),
+    ]
+}
+
+/// A codec that passes bytes through unchanged.
+struct Raw;
+
+impl Codec for Raw {
+    type Encode = Bytes;
+    type Decode = Bytes;
+    type Encoder = Raw;
+    type Decoder = Raw;
+
+    fn encoder(&mut self) -> Raw {
+        Raw
+    }
+
+    fn decoder(&mut self) -> Raw {
+        Raw
+    }
+}
+
+impl Encoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn encode(&mut self, item: Bytes, out: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        out.put(item);
+        Ok(())
+    }
+}
+
+impl Decoder for Raw {
+    type Item = Bytes;
+    type Error = Status;
+
+    fn decode(&mut self, from: &mut DecodeBuf<'_>) -> Result<Option<Bytes>, Status> {
+        Ok(Some(from.copy_to_bytes(from.remaining())))
+    }
+}
+
+/// A client with its credentials and session.
+struct Caller {
+    name: &'static str,
+    channel: Channel,
+    token: Option<String>,
+    session: String,
+}
+
+impl Caller {
+    async fn new(node: &Node, name: &'static str) -> Caller {
+        let channel = node.channel().await;
+        let mut caller = Caller { name, channel, token: None, session: "1".into() };
+        if !name.is_empty() {
+            let login = json!({"name": name, "password": name});
+            let told = caller.must("etcdserverpb.Auth", "Authenticate", login).await;
+            caller.token = told["token"].as_str().map(str::to_owned);
+            let opened = caller.must("synod.v1.Session", "Open", json!({"ttl_s": 600})).await;
+            caller.session = opened["session"].as_str().expect("a session").to_owned();
+        }
+        caller
+    }
+
+    async fn open(
+        &self,
+        method: &MethodDescriptor,
+        request: &Value,
+    ) -> Result<Streaming<Bytes>, Status> {
+        let sequencer = format!("1:exclusive:{:x}:app", self.session.parse::<i64>().expect("it"));
+        let text = request.to_string().replace("SESSION", &self.session);
+        let text = text.replace("SEQUENCER", &sequencer).replace("CALLER", self.name);
+        let mut json = serde_json::Deserializer::from_str(&text);
+        let message = DynamicMessage::deserialize(method.input(), &mut json).expect("a request");
+        let once = tokio_stream::once(Bytes::from(message.encode_to_vec()));
+        let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
+        let path = path.parse().expect("a path");
+        let mut grpc = tonic::client::Grpc::new(self.channel.clone());
+        grpc.ready().await.expect("the door answers");
+        let answers = match method.is_client_streaming() {
+            true => {
+                let open = tokio_stream::StreamExt::chain(once, tokio_stream::pending());
+                grpc.streaming(self.asking(open), path, Raw).await
+            }
+            false => grpc.streaming(self.asking(once), path, Raw).await,
+        };
+        answers.map(Response::into_inner)
+    }
+
+    /// Returns the first response, or `None` if the call is still pending.
+    async fn call(
+        &self,
+        service: &str,
+        method: &str,
+        request: &Value,
+    ) -> Result<Option<Value>, Status> {
+        let method = method_of(service, method);
+        let answer = async { self.open(&method, request).await?.message().await };
+        let Ok(answer) = tokio::time::timeout(BEGUN_AFTER, answer).await else { return Ok(None) };
+        Ok(answer?.map(|bytes| told(&method, bytes)))
+    }
+
+    /// Returns all responses and the reason the stream ended.
+    async fn hear(&self, service: &str, method: &str, request: Value) -> (Vec<Value>, String) {
+        let method = method_of(service, method);
+        let mut answers = match self.open(&method, &request).await {
+            Ok(answers) => answers,
+            Err(e) => return (Vec::new(), e.message().to_owned()),
+        };
+        let mut all = Vec::new();
+        loop {
+            match answers.message().await {
+                Ok(Some(bytes)) => all.push(told(&method, bytes)),
+                Ok(None) => return (all, String::new()),
+                Err(e) => return (all, e.message().to_owned()),
+            }
+            if let Some(why) = all.last().and_then(|a| a["cancelReason"].as_str()) {
+                let why = why.to_owned();
+                return (all, why);
+            }
+        }
+    }
+
+    fn asking<T>(&self, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        if let Some(token) = &self.token {
+            request.metadata_mut().insert("token", token.parse().expect("ASCII"));
+        }
+        request
+    }
+
+    /// Returns the response of a call that must succeed, without a timeout.
+    async fn must(&self, service: &str, method: &str, request: Value) -> Value {
+        let (mut answers, why) = self.hear(service, method, request).await;
+        assert!(why.is_empty(), "{method}: {why}");
+        answers.pop().expect("an answer")
+    }
+
+    /// Whether the call failed authentication or authorization.
+    async fn is_refused(&self, service: &str, method: &str, request: &Value) -> bool {
+        match self.call(service, method, request).await {
+            Ok(answer) => {
+                answer.is_some_and(|a| a["cancelReason"] == "etcdserver: permission denied")
+            }
+            Err(e) => {
+                e.code() == Code::PermissionDenied || e.message().contains("user name is empty")
+            }
+        }
+    }
+}
+
+fn told(method: &MethodDescriptor, answer: Bytes) -> Value {
+    let message = DynamicMessage::decode(method.output(), answer).expect("an answer");
+    serde_json::to_value(message).expect("JSON")
+}
+
+static POOL: LazyLock<DescriptorPool> =
+    LazyLock::new(|| DescriptorPool::decode(DESCRIPTORS).expect("this build's"));
+
+fn method_of(service: &str, method: &str) -> MethodDescriptor {
+    let service = POOL.get_service_by_name(service).expect("a service");
+    service.methods().find(|m| m.name() == method).expect("a method")
+}
+
+/// Builds the requests that grant and revoke a role's permission on a key or prefix.
+fn grant(role: &str, keys: &str, right: &str) -> (Value, Value) {
+    let (key, end) = match keys.strip_suffix('*') {
+        None => (keys.to_owned(), String::new()),
+        Some(prefix) => {
+            let (rest, last) = prefix.split_at(prefix.len() - 1);
+            (prefix.to_owned(), format!("{rest}{}", (last.as_bytes()[0] + 1) as char))
+        }
+    };
+    let (key, end) = (b(&key), b(&end));
+    let perm = json!({"permType": right, "key": key, "range_end": end});
+    (json!({"name": role, "perm": perm}), json!({"role": role, "key": key, "range_end": end}))
+}
+
+const AUTH: &str = "etcdserverpb.Auth";
+
+/// Starts a member with auth enabled. Each user has a role of the same name.
+async fn with_users(users: &[&str]) -> (Plan, Node) {
+    let plan = Plan::alone();
+    let node = plan.start().await;
+    node.ready().await;
+    add_users(&node, users).await;
+    (plan, node)
+}
+
+async fn add_users(node: &Node, users: &[&str]) {
+    let anybody = Caller::new(node, "").await;
+    for user in users {
+        let add = json!({"name": user, "password": user});
+        anybody.must(AUTH, "UserAdd", add).await;
+        if *user != "root" {
+            anybody.must(AUTH, "RoleAdd", json!({"name": user})).await;
+        }
+        anybody.must(AUTH, "UserGrantRole", json!({"user": user, "role": user})).await;
+    }
+    anybody.must(AUTH, "AuthEnable", json!({})).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_call_requires_its_declared_permission() {
+    let (_plan, node) = with_users(&["root", "less", "enough"]).await;
+    let root = Caller::new(&node, "root").await;
+    let (nobody, less) = (Caller::new(&node, "").await, Caller::new(&node, "less").await);
+    let enough = Caller::new(&node, "enough").await;
+    let mut known = BTreeSet::new();
+    for (service, method, needs, mut request) in [calls_of_etcd(), calls_of_synod()].concat() {
+        known.insert(format!("{service}.{method}"));
+        let leased = request.to_string().contains("LEASE");
+        if leased {
+            let lease = root.must("etcdserverpb.Lease", "LeaseGrant", json!({"TTL": 600})).await;
+            let lease = lease["ID"].as_str().expect("a lease").to_owned();
+            let put = json!({"key": b("app"), "lease": lease});
+            root.must("etcdserverpb.KV", "Put", put).await;
+            request = request.to_string().replace("LEASE", &lease).parse().expect("it");
+        }
+        let mut taken = Vec::new();
+        if let Read(keys) | Write(keys) = needs {
+            let (right, other) =
+                if needs == Read(keys) { ("READ", "WRITE") } else { ("WRITE", "READ") };
+            let (less, enough) = (grant("less", keys, other), grant("enough", keys, right));
+            tokio::join!(
+                root.must(AUTH, "RoleGrantPermission", less.0),
+                root.must(AUTH, "RoleGrantPermission", enough.0)
+            );
+            taken.extend([less.1, enough.1]);
+        }
+        let refuses = async |who: &Caller| who.is_refused(service, method, &request).await;
+        // Root's call may change what the others are allowed.
+        let (by_nobody, by_less) = tokio::join!(refuses(&nobody), refuses(&less));
+        let (by_enough, by_root) = match leased || needs == Root {
+            true => (refuses(&enough).await, refuses(&root).await),
+            false => tokio::join!(refuses(&enough), refuses(&root)),
+        };
+        let too_little = !matches!(needs, Nothing | User);
+        let expected = [needs != Nothing, too_little, needs == Root, false];
+        let refused = [by_nobody, by_less, by_enough, by_root];
+        assert_eq!(refused, expected, "nobody, too little, enough, root: {service}/{method}");
+        let back = taken.into_iter().map(|back| root.must(AUTH, "RoleRevokePermission", back));
+        futures_util::future::join_all(back).await;
+    }
+    let all = POOL.services().flat_map(|s| s.methods().collect::<Vec<_>>());
+    let all: BTreeSet<String> = all.map(|m| m.full_name().to_owned()).collect();
+    assert_eq!(known, all);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_are_owned_and_revocation_ends_streams() {
+    let (_plan, node) = with_users(&["root", "ann", "bob"]).await;
+    let root = Caller::new(&node, "root").await;
+    let (ann, bob) = (Caller::new(&node, "ann").await, Caller::new(&node, "bob").await);
+    for role in ["ann", "bob"] {
+        for keys in ["app/*", "synod/file/*", "synod/service/*"] {
+            root.must(AUTH, "RoleGrantPermission", grant(role, keys, "READWRITE").0).await;
+        }
+    }
+    let foreign = json!({"name": b("other"), "session": ann.session});
+    let refused = ann.call("synod.v1.Lock", "Acquire", &foreign).await.expect_err("no right");
+    let needs = "user \"ann\" needs a role with WRITE on \"other/\" and all below";
+    assert!(refused.message().contains(needs), "{refused}");
+    let place = json!({"name": b("app/x"), "session": ann.session, "try": true});
+    assert!(bob.is_refused("synod.v1.Lock", "Acquire", &place).await);
+    let held = ann.must("synod.v1.Lock", "Acquire", place).await;
+    let held = json!({"sequencer": held["sequencer"]});
+    assert!(bob.is_refused("synod.v1.Lock", "Release", &held).await, "he was only shown it");
+    let bind = json!({"key": b("app/y"), "lease": ann.session});
+    assert!(bob.is_refused("etcdserverpb.KV", "Put", &bind).await);
+    ann.must("etcdserverpb.KV", "Put", bind).await;
+    for (service, method) in [
+        ("synod.v1.Session", "KeepAlive"),
+        ("synod.v1.Session", "Close"),
+        ("synod.v1.File", "Invalidations"),
+    ] {
+        let own = json!({"session": ann.session});
+        assert!(bob.is_refused(service, method, &own).await, "{method}");
+    }
+    // Fenced writes and reads of service keys use the caller's own permissions.
+    ann.must("synod.v1.File", "Set", json!({"path": "x", "sequencer": held["sequencer"]})).await;
+    let offices = json!({"key": b("synod/office/"), "range_end": b("synod/office0")});
+    ann.must("etcdserverpb.KV", "Range", offices).await;
+
+    let files = json!({"path": ""});
+    let list = || {
+        let headers = format!("Authorization: {}\r\n", bob.token.as_deref().expect("a token"));
+        let (node, files) = (&node, files.to_string());
+        async move { node.post("/synod/v1/file/list", &headers, &files).await }
+    };
+    let (code, told) = list().await;
+    assert!(code == 200 && told.contains("\"x\""), "{code} {told}");
+    let watch = json!({"create_request": {"key": b("app/"), "range_end": b("app0")}});
+    let (events, offices, watches, ()) = tokio::join!(
+        bob.hear("synod.v1.File", "Events", json!({"path": "x"})),
+        bob.hear("synod.v1.Election", "Observe", json!({"name": b("app/x")})),
+        bob.hear("etcdserverpb.Watch", "Watch", watch),
+        async {
+            tokio::time::sleep(BEGUN_AFTER).await;
+            for keys in ["app/*", "synod/file/*"] {
+                root.must(AUTH, "RoleRevokePermission", grant("bob", keys, "READ").1).await;
+            }
+            ann.must("etcdserverpb.KV", "Put", json!({"key": b("app/secret")})).await;
+        }
+    );
+    for (told, why) in [events, offices, watches] {
+        assert!(why.contains("permission denied"), "{why}");
+        assert!(!told.is_empty() && !format!("{told:?}").contains(&b("app/secret")), "{told:?}");
+    }
+    assert_eq!(list().await.0, 403);
+}
+
+/// Sends one request with a password from the given local address. Returns the HTTP status.
+async fn log_in(node: &Node, from: [u8; 4], user: &str, password: &str) -> u16 {
+    let socket = TcpSocket::new_v4().expect("a socket");
+    socket.bind((from, 0).into()).expect("an address of this machine");
+    let mut stream = socket.connect(node.address()).await.expect("the door answers");
+    let basic = b(&format!("{user}:{password}"));
+    let request = format!(
+        "POST /v3/cluster/member/list HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\
+         Authorization: Basic {basic}\r\nContent-Length: 2\r\n\r\n{{}}"
+    );
+    stream.write_all(request.as_bytes()).await.expect("a request");
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.expect("an answer");
+    answer.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn password_guessing_does_not_block_other_clients() {
+    let (_plan, node) = with_users(&["root", "ann"]).await;
+    let (bad, good) = ([127, 0, 0, 2], [127, 0, 0, 3]);
+    let guesses = async {
+        let mut codes = Vec::new();
+        for hundred in 0..10 {
+            let all = (0..100).map(|n| {
+                let node = &node;
+                async move { log_in(node, bad, "root", &format!("guess {hundred} {n}")).await }
+            });
+            codes.extend(futures_util::future::join_all(all).await);
+        }
+        codes
+    };
+    let others = async {
+        let mut codes = Vec::new();
+        for user in ["root", "ann"] {
+            codes.push(log_in(&node, good, user, user).await);
+        }
+        (codes, std::time::Instant::now())
+    };
+    let begun = std::time::Instant::now();
+    let (guessed, (codes, at)) = tokio::join!(guesses, others);
+    assert_eq!(codes, [200, 200]);
+    assert!(at - begun < Duration::from_secs(20), "{:?}", at - begun);
+    // Four guesses are checked. Then the address is throttled, even with the right password.
+    assert!(guessed.iter().filter(|code| **code == 400).count() <= 5, "{guessed:?}");
+    assert!(guessed.iter().all(|code| [400, 429].contains(code)), "{guessed:?}");
+    assert_eq!(log_in(&node, good, "root", "root").await, 200);
+    // The node has cached this password by now, and must not reveal that it is correct.
+    assert_eq!(log_in(&node, bad, "root", "root").await, 429);
+    let root = format!("Authorization: Basic {}\r\n", b("root:root"));
+    let page = node.get_as("/metrics", &root).await;
+    let count = |reason: &str| {
+        let name = format!("synod_passwords_refused_total{{reason=\"{reason}\"}} ");
+        let line = page.lines().find_map(|line| line.strip_prefix(&name));
+        line.and_then(|count| count.parse::<usize>().ok()).expect("it is counted")
+    };
+    assert_eq!(count("wrong") + count("paused") + count("busy"), guessed.len() + 1, "{page}");
+}
+
+/// The revision of a read or a write.
+fn revision(answer: &Value) -> i64 {
+    answer["header"]["revision"].as_str().and_then(|text| text.parse().ok()).expect("a revision")
+}
+
+/// Writes until permission is denied. Returns the revision of the last write.
+async fn write_on(ann: Caller, key: &str) -> i64 {
+    let put = json!({"key": b(key)});
+    let mut last = 0;
+    loop {
+        match ann.call("etcdserverpb.KV", "Put", &put).await {
+            Ok(Some(answer)) => last = revision(&answer),
+            // One member may learn of the grant slightly later than the others.
+            Err(e) if e.code() == Code::PermissionDenied && last == 0 => {}
+            Err(e) if e.code() == Code::PermissionDenied => return last,
+            // The outcome is unknown.
+            Ok(None) => {}
+            Err(e) => panic!("{e}"),
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_write_succeeds_after_permission_is_revoked() {
+    let (_plans, nodes) = three().await;
+    add_users(&nodes[0], &["root", "ann"]).await;
+    let root = Caller::new(&nodes[0], "root").await;
+    root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
+    for (keys, key) in [("app/*", "app/x"), ("other/*", "other/x")].repeat(3) {
+        let (given, back) = grant("ann", keys, "WRITE");
+        root.must(AUTH, "RoleGrantPermission", given).await;
+        let mut writers = Vec::new();
+        for node in &nodes {
+            let ann =
+                Caller { channel: node.channel().await, ..Caller::new(&nodes[0], "ann").await };
+            writers.push(tokio::spawn(write_on(ann, key)));
+        }
+        tokio::time::sleep(BEGUN_AFTER).await;
+        root.must(AUTH, "RoleRevokePermission", back).await;
+        let read = json!({"key": b(key)});
+        let after = revision(&root.must("etcdserverpb.KV", "Range", read.clone()).await);
+        for writer in writers {
+            let last = writer.await.expect("it was refused in the end");
+            assert!(0 < last && last <= after, "{last} {after}");
+        }
+        assert_eq!(revision(&root.must("etcdserverpb.KV", "Range", read).await), after);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shards_reject_commands_authorized_at_stale_revision() {
+    let (_plan, node) = with_users(&["root", "ann"]).await;
+    let root = Caller::new(&node, "root").await;
+    root.must("synod.v1.Cells", "Create", json!({"name": "other", "prefix": b("other/")})).await;
+    let cell = node.handle.for_cell(2).expect("a member");
+    let put = |key: &str| PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
+    let txn = TxnRequest { success: vec![Op::Put(put("other/y"))], ..TxnRequest::default() };
+    let part = TxnPart { id: TxnId(1), coordinator: 1, deadline_ms: u64::MAX, txn };
+    let asked = [Command::Put(put("other/x")), Command::TwoPhase(TwoPhaseStep::Prepare(part))];
+    // Simulates a member that proposes a command long after authorizing it.
+    let send = async |revision: u64, command: &Command| {
+        let command = Box::new(command.clone());
+        let command = Command::Checked { revision, command }.encode();
+        cell.propose(WriteRequest::Command(command)).await
+    };
+    let allowed_at = node.handle.published().users().revision;
+    send(allowed_at, &asked[0]).await.expect("the right is there");
+    let (given, back) = grant("ann", "other/*", "WRITE");
+    root.must(AUTH, "RoleGrantPermission", given.clone()).await;
+    root.must(AUTH, "RoleRevokePermission", back).await;
+    let stale = Err(RequestError::Failed(RequestFailure::State(Error::Users(AuthError::Stale))));
+    for command in &asked {
+        assert_eq!(send(allowed_at, command).await, stale);
+        assert_eq!(
+            cell.propose(WriteRequest::Command(command.encode())).await,
+            stale,
+            "no revision"
+        );
+    }
+    // Currently authorized users can write, and so can everyone once auth is disabled.
+    let ann = Caller::new(&node, "ann").await;
+    let request = json!({"key": b("other/x")});
+    assert!(ann.is_refused("etcdserverpb.KV", "Put", &request).await);
+    root.must(AUTH, "RoleGrantPermission", given).await;
+    ann.must("etcdserverpb.KV", "Put", request.clone()).await;
+    let both = json!({"txn": {"success": [
+        {"request_put": {"key": b("other/x")}}, {"request_put": {"key": b("main/x")}},
+    ]}});
+    assert!(ann.is_refused("synod.v1.Transaction", "Run", &both).await);
+    root.must("synod.v1.Transaction", "Run", both.clone()).await;
+    root.must(AUTH, "AuthDisable", json!({})).await;
+    let anybody = Caller::new(&node, "").await;
+    anybody.must("etcdserverpb.KV", "Put", request).await;
+    anybody.must("synod.v1.Transaction", "Run", both).await;
+}

@@ -1,0 +1,142 @@
+//! Client identities and ACL validation.
+//!
+//! **Invariant**: ACLs are expanded before they reach the tree, so none contains the `auth` scheme.
+
+use crate::budget::{ACL_BYTES, ACL_ENTRIES, Limit};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use std::net::IpAddr;
+use synod_kv_state::{Acl, AclEntry, AuthId, is_network, perms};
+
+fn auth_id(scheme: &'static str, id: String) -> AuthId {
+    AuthId { scheme: Bytes::from_static(scheme.as_bytes()), id: id.into() }
+}
+
+/// Returns the `ip` identity of an address.
+pub fn ip_identity(address: IpAddr) -> AuthId {
+    auth_id("ip", address.to_canonical().to_string())
+}
+
+/// Returns the identity for these credentials, or `None` for an unknown scheme.
+pub fn authenticate(scheme: &[u8], credentials: &[u8]) -> Option<AuthId> {
+    match scheme {
+        // Any name and password are accepted, but only the same pair yields the same identity.
+        b"digest" => {
+            let name = credentials.split(|b| *b == b':').next().unwrap_or_default();
+            let hash = STANDARD.encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, credentials));
+            Some(auth_id("digest", format!("{}:{hash}", String::from_utf8_lossy(name))))
+        }
+        _ => None,
+    }
+}
+
+fn is_valid(to: &AuthId) -> bool {
+    let is_pair = |id: &[u8]| {
+        let mut parts = id.splitn(2, |b| *b == b':');
+        parts.next().is_some() && parts.next().is_some_and(|hash| !hash.is_empty())
+    };
+    match &to.scheme[..] {
+        b"world" => *to == AuthId::ANYONE,
+        b"digest" => is_pair(&to.id),
+        b"ip" => is_network(&to.id),
+        _ => false,
+    }
+}
+
+/// The approximate encoded size of an ACL.
+pub fn acl_bytes(acl: &Acl) -> usize {
+    acl.0.iter().map(|entry| entry.grantee.scheme.len() + entry.grantee.id.len() + 8).sum()
+}
+
+/// Fails if an ACL is too large to be stored.
+pub fn check_size(acl: &Acl) -> Result<(), Limit> {
+    ACL_ENTRIES.check(acl.0.len())?;
+    ACL_BYTES.check(acl_bytes(acl))
+}
+
+/// Expands `auth` entries with the client's identities. Returns `None` if the ACL is invalid.
+pub fn expand_acl(written: &Acl, ids: &[AuthId]) -> Option<Acl> {
+    let mut acl = Vec::<AclEntry>::new();
+    for (i, AclEntry { perms, grantee }) in written.0.iter().enumerate() {
+        if written.0[..i].contains(&written.0[i]) {
+            continue;
+        }
+        let entry_for = |grantee: &AuthId| AclEntry { perms: *perms, grantee: grantee.clone() };
+        if grantee.scheme == "auth" {
+            let before = acl.len();
+            acl.extend(ids.iter().filter(|id| id.scheme == "digest").map(entry_for));
+            if acl.len() == before {
+                return None;
+            }
+        } else if is_valid(grantee) {
+            acl.push(entry_for(grantee));
+        } else {
+            return None;
+        }
+    }
+    match &acl[..] {
+        [] => None,
+        [AclEntry { perms: perms::ALL, grantee }] if *grantee == AuthId::ANYONE => {
+            Some(Acl::default())
+        }
+        _ => Some(Acl(acl)),
+    }
+}
+
+/// Masks password digests, for clients without the admin permission.
+pub fn mask_digests(entries: Vec<AclEntry>) -> Vec<AclEntry> {
+    let mask = |mut entry: AclEntry| {
+        if entry.grantee.scheme == "digest" {
+            let name = entry.grantee.id.split(|b| *b == b':').next().unwrap_or_default();
+            entry.grantee.id = [name, b":x"].concat().into();
+        }
+        entry
+    };
+    entries.into_iter().map(mask).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn acl(entries: &[(i32, &'static str, &'static str)]) -> Acl {
+        let entry = |(perms, scheme, name): &(i32, &'static str, &'static str)| AclEntry {
+            perms: *perms,
+            grantee: auth_id(scheme, (*name).to_owned()),
+        };
+        Acl(entries.iter().map(entry).collect())
+    }
+
+    #[test]
+    fn digest_matches_zookeeper() {
+        let super_test = authenticate(b"digest", b"super:test").expect("a known scheme");
+        assert_eq!(super_test.id, "super:D/InIHSb7yEEbrWz8b9l71RjZJU=");
+        assert_eq!(authenticate(b"sasl", b"x"), None);
+    }
+
+    #[test]
+    fn acls_are_validated_and_auth_scheme_is_expanded() {
+        let ann = authenticate(b"digest", b"ann:secret").expect("a known scheme");
+        let ids = [ip_identity([127, 0, 0, 1].into()), ann.clone()];
+        let open = [(31, "world", "anyone")];
+        assert_eq!(expand_acl(&acl(&open), &ids), Some(Acl::default()));
+        let own = Acl(vec![AclEntry { perms: 31, grantee: ann }]);
+        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids), Some(own));
+        let twice = acl(&[(1, "ip", "10.0.0.0/8"), (1, "ip", "10.0.0.0/8"), (2, "digest", "a:b")]);
+        assert_eq!(expand_acl(&twice, &ids).map(|acl| acl.0.len()), Some(2));
+        assert_eq!(expand_acl(&acl(&[(31, "auth", "")]), &ids[..1]), None);
+        for (scheme, name) in
+            [("world", "all"), ("digest", "a"), ("digest", "a:"), ("ip", "x"), ("x509", "CN=a")]
+        {
+            assert_eq!(
+                expand_acl(&acl(&[open[0], (1, scheme, name)]), &ids),
+                None,
+                "{scheme}:{name}"
+            );
+        }
+        assert_eq!(expand_acl(&Acl::default(), &ids), None);
+        assert_eq!(mask_digests(twice.0)[2].grantee.id, "a:x");
+    }
+}

@@ -1,0 +1,193 @@
+//! The server's listeners and shared state.
+
+use crate::budget::LARGE_RESPONSES;
+use crate::connection;
+use crate::dispatcher::Dispatcher;
+use crate::metrics::Metrics;
+use crate::permissions;
+use crate::problems::{ClientProblem, ProblemLog};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_http::{ListenConfig, ServerStats};
+use synod_kv_services::Keyspace;
+use synod_kv_services::access::{
+    CallerContext, ClientCertificate, Principal, run_as_caller, run_as_caller_sync,
+};
+use synod_metrics::MetricsPage;
+use synod_tls::Tls;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+
+/// Delay after a failed accept.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// TCP keepalive time, to detect clients that vanish silently.
+const TCP_KEEPALIVE: Duration = Duration::from_secs(30);
+
+/// Per-client limits.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Maximum message size in bytes, like ZooKeeper's `jute.maxbuffer`.
+    pub message_bytes: usize,
+    /// Minimum and maximum session timeout in ms.
+    pub timeout_ms: (u32, u32),
+    /// Maximum watches per connection.
+    pub watches: usize,
+    /// Timeout for the connect request and for socket writes.
+    pub io_timeout: Duration,
+}
+
+impl Default for Limits {
+    fn default() -> Limits {
+        Limits {
+            message_bytes: 1 << 20,
+            timeout_ms: (4_000, 40_000),
+            watches: 200_000,
+            io_timeout: Duration::from_secs(30),
+        }
+    }
+}
+
+/// State shared by all connections.
+pub struct ServerState {
+    pub cell: Keyspace,
+    pub dispatcher: Dispatcher,
+    pub metrics: Metrics,
+    pub problems: ProblemLog,
+    pub limits: Limits,
+    pub counts: Arc<ServerStats>,
+    /// One permit for each large response that may be built or wait for its client.
+    pub large_responses: Arc<Semaphore>,
+}
+
+impl ServerState {
+    /// Records that the current client requested an unimplemented feature.
+    pub fn record_unsupported(&self, what: &'static str) {
+        self.metrics.refused.inc();
+        self.problems.record_for_caller(ClientProblem::Unsupported(what));
+    }
+}
+
+/// A node's ZooKeeper server. Dropping it stops the listeners.
+pub struct Server {
+    inner: Arc<ServerState>,
+    _tasks: JoinSet<()>,
+}
+
+impl Server {
+    /// Starts listening. Connections are tracked in `counts` with those of other APIs, and are
+    /// drained with them.
+    pub async fn open(
+        cell: Keyspace,
+        listening: &[ListenConfig],
+        counts: Arc<ServerStats>,
+        limits: Limits,
+    ) -> io::Result<Server> {
+        let dispatcher = Dispatcher::new(cell.handle().feed().newest(), limits.watches);
+        let (metrics, problems) = Default::default();
+        let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES.max));
+        let inner = Arc::new(ServerState {
+            cell,
+            dispatcher,
+            metrics,
+            problems,
+            limits,
+            counts,
+            large_responses,
+        });
+        let mut tasks = JoinSet::new();
+        for listen in listening {
+            let listener = TcpListener::bind(listen.address).await.map_err(|e| {
+                let (setting, address) = (listen.setting, listen.address);
+                io::Error::new(e.kind(), format!("{setting}: cannot listen on {address}: {e}"))
+            })?;
+            tasks.spawn(accept(inner.clone(), listener, listen.tls.clone()));
+        }
+        let follower = inner.clone();
+        tasks.spawn(async move {
+            let count = |events| follower.metrics.events.add(events);
+            follower.dispatcher.run(follower.cell.handle(), count).await;
+        });
+        Ok(Server { inner, _tasks: tasks })
+    }
+
+    /// Returns the numbers of connected sessions and their watches.
+    pub fn counts(&self) -> (usize, usize) {
+        self.inner.dispatcher.counts()
+    }
+
+    /// Returns recent client problems.
+    pub fn problems(&self) -> &ProblemLog {
+        &self.inner.problems
+    }
+
+    /// Writes the server's metrics.
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        self.inner.metrics.write_to(self.counts(), page);
+    }
+}
+
+async fn accept(server: Arc<ServerState>, listener: TcpListener, tls: Option<Arc<Tls>>) {
+    loop {
+        let accepted = tokio::select! {
+            accepted = listener.accept() => accepted,
+            () = server.counts.on_drain() => return,
+        };
+        let (stream, address) = match accepted {
+            Ok(accepted) => accepted,
+            Err(e) => {
+                tracing::warn!(error = %e, "accepting a client failed");
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            }
+        };
+        // `counts` records a connection over the limit, which is then closed.
+        let Some(slot) = server.counts.admit(address.ip()) else { continue };
+        let (server, tls) = (server.clone(), tls.clone());
+        tokio::spawn(async move {
+            if let Err(e) = serve(&server, stream, address, tls).await {
+                tracing::debug!(%address, error = %e, "a ZooKeeper client's connection ended");
+            }
+            drop(slot);
+        });
+    }
+}
+
+async fn serve(
+    server: &Arc<ServerState>,
+    stream: TcpStream,
+    address: SocketAddr,
+    tls: Option<Arc<Tls>>,
+) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    let keepalive = socket2::TcpKeepalive::new().with_time(TCP_KEEPALIVE);
+    socket2::SockRef::from(&stream).set_tcp_keepalive(&keepalive)?;
+    let (stream, peer_cert) = match &tls {
+        None => (synod_tls::Stream::Plain(stream), synod_tls::PeerCertificate::default()),
+        Some(tls) => tls.accept(stream).await?,
+    };
+    let who = peer_cert.serial().map_or(Principal::Anonymous, |serial| {
+        ClientCertificate::new(peer_cert.name.clone(), &serial, peer_cert.issued_ms)
+            .principal(&server.cell.users())
+    });
+    let caller = CallerContext::new(who, Some(address.ip()));
+    if !run_as_caller_sync(&caller, || permissions::admit(&server.cell.users())) {
+        server.problems.record(address.ip(), ClientProblem::Unauthenticated);
+        return Ok(());
+    }
+    let revoked = async {
+        match &tls {
+            Some(tls) => tls.revoked(&peer_cert).await,
+            None => std::future::pending().await,
+        }
+    };
+    tokio::select! {
+        served = run_as_caller(caller, connection::serve(server, stream)) => served,
+        () = revoked => {
+            tracing::info!(%address, "a client's certificate was revoked: its connection ends");
+            Ok(())
+        }
+    }
+}

@@ -1,8 +1,0 @@
-//! Caller identities, authorization, and the keys that permissions apply to.
-
-pub(crate) mod permission_keys;
-pub(crate) mod reserved_keys;
-pub(crate) mod identity;
-pub(crate) mod authorize;
-pub(crate) mod access;
-

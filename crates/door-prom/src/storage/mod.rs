@@ -1,6 +1,0 @@
-//! Persistence of series, the disk space guard and the reporting of rejected samples.
-
-pub(crate) mod disk_guard;
-pub(crate) mod rejections;
-pub(crate) mod persistence;
-

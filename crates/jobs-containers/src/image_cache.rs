@@ -1,0 +1,225 @@
+//! A node's cache of unpacked images.
+
+use crate::Registry;
+use crate::unpack::{self, BYTES_MAX};
+use std::collections::BTreeMap;
+use std::fs::{self, DirBuilder, Permissions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex as Lock, PoisonError};
+use std::time::SystemTime;
+use synod_disk::{CacheEntry, EvictableCache};
+use synod_oci::{Digest, ImageConfig};
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+/// The number of unused images kept so that later tasks start immediately.
+const UNUSED_MAX: usize = 10;
+/// The entries of an image's directory.
+const ROOT_DIR: &str = "root";
+const CONFIG_FILE: &str = "config.json";
+/// The prefix of directories that are being unpacked or deleted.
+const PARTIAL_PREFIX: &str = "partial-";
+
+/// An unpacked image, which is not evicted while a reference exists.
+#[derive(Debug)]
+pub struct Image {
+    /// The read-only root file system.
+    pub root: PathBuf,
+    /// The image configuration.
+    pub config: ImageConfig,
+}
+
+/// A cache slot. The lock is held while the image is unpacked.
+type Slot = Arc<Mutex<Option<Arc<Image>>>>;
+
+/// A cache of unpacked images.
+pub struct ImageCache {
+    dir: PathBuf,
+    unpacked: Arc<UnpackedImages>,
+}
+
+/// The images in a directory. Unused ones are evicted when the disk is nearly full.
+struct UnpackedImages {
+    dir: PathBuf,
+    slots: Lock<BTreeMap<Digest, Slot>>,
+}
+
+impl ImageCache {
+    /// Opens the cache directory, and removes incomplete images.
+    pub fn open(dir: &Path) -> io::Result<ImageCache> {
+        // Mode 0700 keeps other host users away from the images' setuid programs.
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(PARTIAL_PREFIX) {
+                fs::remove_dir_all(entry.path())?;
+            }
+        }
+        let unpacked = Arc::new(UnpackedImages { dir: dir.to_owned(), slots: Lock::default() });
+        synod_disk::register(&unpacked);
+        Ok(ImageCache { dir: dir.to_owned(), unpacked })
+    }
+
+    /// Returns an image, pulling it if it is not cached. Concurrent callers share one pull.
+    pub async fn get(
+        self: &Arc<Self>,
+        digest: &Digest,
+        registry: impl Future<Output = Result<Registry, String>> + Send + 'static,
+    ) -> Result<Arc<Image>, String> {
+        let (images, digest) = (self.clone(), digest.clone());
+        // The pull continues if the caller is cancelled, so the next task finds the image.
+        let pulled = tokio::spawn(async move {
+            let mut slot = images.unpacked.slot(&digest).lock_owned().await;
+            if let Some(image) = &*slot {
+                return Ok(image.clone());
+            }
+            let registry = match images.load(&digest) {
+                Ok(image) => return Ok(slot.insert(Arc::new(image)).clone()),
+                Err(_) => registry.await?,
+            };
+            let pulling = tokio::task::spawn_blocking(move || {
+                let image = Arc::new(images.pull(&registry, &digest).map_err(|e| e.to_string())?);
+                *slot = Some(image.clone());
+                drop(slot);
+                images.evict_unused();
+                Ok(image)
+            });
+            pulling.await.map_err(|e| e.to_string())?
+        });
+        pulled.await.map_err(|e| e.to_string())?
+    }
+
+    fn load(&self, digest: &Digest) -> io::Result<Image> {
+        let dir = self.dir.join(digest.hex());
+        let config =
+            ImageConfig::parse(&fs::read(dir.join(CONFIG_FILE))?).map_err(io::Error::other)?;
+        // The modification time records the last use.
+        fs::File::open(&dir)?.set_modified(SystemTime::now())?;
+        Ok(Image { root: dir.join(ROOT_DIR), config })
+    }
+
+    fn pull(&self, registry: &Registry, digest: &Digest) -> io::Result<Image> {
+        let partial = self.dir.join(format!("{PARTIAL_PREFIX}{}", digest.hex()));
+        let pulled = self.unpack(registry, digest, &partial);
+        if pulled.is_err() {
+            let _ = fs::remove_dir_all(&partial);
+        }
+        pulled?;
+        fs::rename(&partial, self.dir.join(digest.hex()))?;
+        self.load(digest)
+    }
+
+    fn unpack(&self, registry: &Registry, digest: &Digest, dir: &Path) -> io::Result<()> {
+        let (config, layers) = registry.manifest(digest)?;
+        let root = dir.join(ROOT_DIR);
+        fs::create_dir_all(&root)?;
+        // The image's programs may run as any user.
+        fs::set_permissions(&root, Permissions::from_mode(0o755))?;
+        fs::write(dir.join(CONFIG_FILE), config)?;
+        let mut budget = BYTES_MAX;
+        for layer in &layers {
+            unpack::apply_layer(&root, layer, registry.layer(layer), &mut budget)?;
+        }
+        Ok(())
+    }
+
+    /// Evicts the least recently used images beyond `UNUSED_MAX`.
+    fn evict_unused(&self) {
+        let mut unused = self.unpacked.entries();
+        unused.sort_by_key(|entry| std::cmp::Reverse(entry.last_used));
+        for CacheEntry { path: dir, .. } in unused.into_iter().skip(UNUSED_MAX) {
+            if let Err(e) = self.unpacked.evict(&dir) {
+                let file = dir.display();
+                tracing::warn!(%file, error = %e, "an image that nobody uses cannot be removed");
+            }
+        }
+    }
+}
+
+impl UnpackedImages {
+    fn slot(&self, digest: &Digest) -> Slot {
+        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        slots.entry(digest.clone()).or_default().clone()
+    }
+
+    /// Locks the slot of the image in this directory, if no task is using or unpacking the image.
+    fn lock_unused(&self, dir: &Path) -> Option<OwnedMutexGuard<Option<Arc<Image>>>> {
+        let digest = format!("sha256:{}", dir.file_name()?.to_str()?).parse().ok()?;
+        let slot = self.slot(&digest).try_lock_owned().ok()?;
+        slot.as_ref().is_none_or(|image| Arc::strong_count(image) == 1).then_some(slot)
+    }
+}
+
+/// Returns whether a container runs on the image with this digest. A container started by an
+/// earlier agent holds no slot until the new agent adopts it.
+fn is_mounted(hex: &str) -> bool {
+    let mut processes = fs::read_dir("/proc").into_iter().flatten().flatten();
+    processes.any(|process| {
+        let mounts = fs::read(process.path().join("mountinfo")).unwrap_or_default();
+        String::from_utf8_lossy(&mounts).contains(hex)
+    })
+}
+
+impl EvictableCache for UnpackedImages {
+    fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    fn entries(&self) -> Vec<CacheEntry> {
+        let dirs = fs::read_dir(&self.dir).into_iter().flatten().flatten();
+        let unused = dirs.filter(|dir| self.lock_unused(&dir.path()).is_some());
+        let entry = |dir: fs::DirEntry| {
+            let last_used = dir.metadata().ok()?.modified().ok()?;
+            Some(CacheEntry { path: dir.path(), last_used, unique_bytes: None })
+        };
+        unused.filter_map(entry).collect()
+    }
+
+    fn evict(&self, entry: &Path) -> io::Result<bool> {
+        let Some(mut slot) = self.lock_unused(entry) else { return Ok(false) };
+        let name = entry.file_name().unwrap_or_default().to_string_lossy();
+        if slot.take().is_none() && is_mounted(&name) {
+            return Ok(false);
+        }
+        let gone = self.dir.join(format!("{PARTIAL_PREFIX}{name}"));
+        fs::rename(entry, &gone)?;
+        fs::remove_dir_all(&gone).map(|()| true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn cleanup_keeps_active_and_recently_used_images() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let digest = |number: u8| Digest::from_sha256(&[number; 32]);
+        let place = |number: u8| dir.path().join(digest(number).hex());
+        let count = UNUSED_MAX as u8 + 3;
+        for number in 0..count {
+            fs::create_dir_all(place(number).join(ROOT_DIR)).expect("a folder");
+            fs::write(place(number).join(CONFIG_FILE), "{}").expect("a file");
+            let used =
+                SystemTime::now() - std::time::Duration::from_secs(1_000 - u64::from(number));
+            fs::File::open(place(number)).and_then(|it| it.set_modified(used)).expect("a time");
+        }
+        fs::create_dir_all(dir.path().join(format!("{PARTIAL_PREFIX}x"))).expect("a folder");
+        let images = Arc::new(ImageCache::open(dir.path()).expect("it opens"));
+        let none = || async { Err::<Registry, _>("nobody is asked for what is here".to_owned()) };
+        let held = images.get(&digest(0), none()).await.expect("it is here");
+        drop(images.get(&digest(1), none()).await.expect("it is here"));
+        assert!(images.get(&digest(99), none()).await.is_err_and(|why| why.contains("nobody")));
+        images.evict_unused();
+        let budget: Vec<u8> = (0..count).filter(|number| place(*number).exists()).collect();
+        // The first image is in use and the second was just used, so the oldest of the rest were
+        // evicted.
+        assert_eq!(
+            budget,
+            (0..count).filter(|number| ![2, 3].contains(number)).collect::<Vec<_>>()
+        );
+        assert_eq!(fs::read_dir(dir.path()).expect("a folder").count(), budget.len());
+        drop(held);
+    }
+}

@@ -1,0 +1,21 @@
+//! Runs tasks in container images from Synod's object store.
+//!
+//! Each image is unpacked once per node and shared by its tasks. Each task gets its own writable
+//! overlay, and is started by runc or crun.
+//!
+//! **Invariants**
+//! - An image's directory is complete or absent, and exists as long as a task uses it.
+//! - A task's mounts disappear when its last process exits, for whatever reason.
+//!
+//! **Must not know**: jobs, the scheduler.
+
+mod image_cache;
+mod registry;
+mod rootfs;
+mod runtime;
+mod unpack;
+
+pub use image_cache::{Image, ImageCache};
+pub use registry::{PinnedImage, Registry};
+pub use rootfs::exec_in_rootfs;
+pub use runtime::{ContainerRuntime, ContainerTask};

@@ -1,0 +1,229 @@
+//! Pulls images from the cluster's object store.
+
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind, Read};
+use std::time::Duration;
+use synod_client::Client;
+use synod_oci::{
+    Descriptor, Digest, ImageConfig, ImageReference, MANIFEST_MAX, MEDIA_TYPES, Manifest,
+};
+use synod_s3::client::{S3Account, S3Client, S3Url};
+use synod_s3::{IMAGES, KEY_PAIR_KEY, KeyPair, NODES, NodeRecord};
+use tokio::net::TcpStream;
+
+/// The connect timeout, after which the next node is tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum size of an image configuration, in bytes.
+const CONFIG_MAX: u64 = 8 << 20;
+/// The maximum number of layers per image. Docker builds at most about 125.
+const LAYERS_MAX: usize = 500;
+const REGION: &str = "us-east-1";
+
+/// An image reference and the digest that it resolved to.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct PinnedImage {
+    /// The reference as the user wrote it.
+    pub name: String,
+    /// The digest of the manifest or index, or `None` if not yet resolved.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub digest: Option<Digest>,
+}
+
+/// A client for the cluster's image registry.
+#[derive(Clone)]
+pub struct Registry {
+    buckets: S3Client,
+    /// The `HOST::PORT` of each storage node.
+    hosts: Vec<String>,
+}
+
+fn host_of(url: &str) -> &str {
+    url.split_once("://").map_or(url, |(_, host)| host).trim_end_matches('/')
+}
+
+/// Returns whether a key under [`NODES`] belongs to the node with this name.
+fn is_key_of(key: &[u8], node: &str) -> bool {
+    key.strip_prefix(NODES.as_bytes()) == Some(node.as_bytes())
+}
+
+fn check_layer_count(count: usize) -> io::Result<()> {
+    if count > LAYERS_MAX {
+        return Err(io::Error::other(format!("it has {count} layers; the limit is {LAYERS_MAX}")));
+    }
+    Ok(())
+}
+
+/// Returns the first URL that accepts a connection.
+async fn first_reachable(urls: &[String]) -> Option<&String> {
+    for url in urls {
+        let connected = tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(host_of(url)));
+        if matches!(connected.await, Ok(Ok(_))) {
+            return Some(url);
+        }
+    }
+    None
+}
+
+impl Registry {
+    /// Discovers the registry from the cluster's keys, or from the AWS environment variables if the
+    /// keys are unreadable. Prefers the node `near`.
+    pub async fn discover(client: &Client, preferred_node: &str) -> Result<Registry, String> {
+        let variable = |name: &str| std::env::var(name).ok();
+        let (pair, nodes) = match (client.get(KEY_PAIR_KEY).await, client.list(NODES).await) {
+            (Ok(pair), Ok(nodes)) => (pair, nodes),
+            (Err(e), _) | (_, Err(e)) => {
+                let account = S3Account::from_env(variable).ok().filter(|_| {
+                    variable("AWS_ENDPOINT_URL").or(variable("AWS_ENDPOINT_URL_S3")).is_some()
+                });
+                let account = account.ok_or_else(|| {
+                    format!(
+                        "images are objects, and the cluster does not say how to read them: {e}. Set \
+                         AWS_ENDPOINT_URL to a node's objects, and the key pair that `synod object key USER` \
+                         prints"
+                    )
+                })?;
+                let hosts = vec![host_of(&account.endpoint).to_owned()];
+                return Ok(Registry { buckets: S3Client::open(account)?, hosts });
+            }
+        };
+        let credentials = pair.and_then(|pair| serde_json::from_slice::<KeyPair>(&pair).ok());
+        let mut nodes: Vec<(bool, String)> = (nodes.iter())
+            .filter_map(|(name, node)| {
+                let node: NodeRecord = serde_json::from_slice(node).ok()?;
+                Some((!is_key_of(name, preferred_node), node.url))
+            })
+            .collect();
+        nodes.sort();
+        let urls: Vec<String> = nodes.into_iter().map(|(_, url)| url).collect();
+        let Some(credentials) = credentials.filter(|_| !urls.is_empty()) else {
+            return Err("images are objects, and this cluster keeps none: start its nodes with \
+                        --listen-s3-urls"
+                .into());
+        };
+        let hosts: Vec<String> = urls.iter().map(|url| host_of(url).to_owned()).collect();
+        let endpoint = first_reachable(&urls).await.cloned().ok_or_else(|| {
+            format!("no node answers for objects: {} were asked", hosts.join(", "))
+        })?;
+        let ca_bundle = variable("AWS_CA_BUNDLE").map(Into::into);
+        let account =
+            S3Account { endpoint, region: REGION.into(), credentials, token: None, ca_bundle };
+        Ok(Registry { buckets: S3Client::open(account)?, hosts })
+    }
+
+    fn object(key: String) -> S3Url {
+        S3Url { bucket: IMAGES.into(), key }
+    }
+
+    fn blob(digest: &Digest) -> S3Url {
+        Registry::object(format!("blobs/sha256/{}", digest.hex()))
+    }
+
+    /// Resolves an image reference to its current digest. Blocks on network I/O.
+    pub fn resolve(&self, text: &str) -> Result<Digest, String> {
+        let reference: ImageReference = text.parse()?;
+        let own = &self.hosts[0];
+        let push = || {
+            format!(
+                "push it there:\n  docker pull {text}\n  docker tag {text} {own}/{reference}\n  docker push \
+                 {own}/{reference}"
+            )
+        };
+        if let Some(host) = &reference.registry {
+            let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
+            let here = ["localhost", "127.0.0.1"].iter().any(|own| host.starts_with(own));
+            let is_own = |own: &String| own == host || here && port(own) == port(host);
+            if !self.hosts.iter().any(is_own) {
+                return Err(format!(
+                    "{text} is in another registry, and images run from Synod's only: {}",
+                    push()
+                ));
+            }
+        }
+        let missing = |e: io::Error| match e.kind() {
+            ErrorKind::NotFound => format!("Synod's registry has no image {reference}: {}", push()),
+            _ => format!("image {reference}: {e}"),
+        };
+        if let Some(digest) = reference.digest.clone() {
+            let found = self.buckets.find(&Registry::blob(&digest)).map_err(missing)?;
+            return found.map(|_| digest).ok_or_else(|| missing(ErrorKind::NotFound.into()));
+        }
+        let tag = Registry::object(format!("tags/{}/{}", reference.name, reference.tag));
+        let digest = self.buckets.get(&tag).map_err(missing)?;
+        String::from_utf8_lossy(&digest).trim().parse()
+    }
+
+    /// Returns the paths that an image declares with `VOLUME`. Blocks on network I/O.
+    pub fn volumes(&self, image: &PinnedImage) -> Result<Vec<String>, String> {
+        let digest = image.digest.clone().map_or_else(|| self.resolve(&image.name), Ok)?;
+        let (config, _) = self.manifest(&digest).map_err(|e| e.to_string())?;
+        Ok(ImageConfig::parse(&config)?.volumes())
+    }
+
+    /// Opens a layer for reading.
+    pub fn layer(&self, layer: &Descriptor) -> impl Read + use<> {
+        self.buckets.read(&Registry::blob(&layer.digest), 0, layer.size, None).prefetch()
+    }
+
+    /// Reads a small blob and verifies its digest.
+    fn read_small_blob(&self, digest: &Digest, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let mut content = Vec::new();
+        let mut source =
+            self.buckets.read(&Registry::blob(digest), 0, max_bytes, None).take(max_bytes + 1);
+        source.read_to_end(&mut content)?;
+        if content.len() as u64 > max_bytes {
+            return Err(io::Error::other(format!("{digest} has more than {max_bytes} bytes")));
+        }
+        crate::unpack::verify_digest(digest, &content)?;
+        Ok(content)
+    }
+
+    /// Returns an image's configuration and layers. For an index, selects this machine's platform.
+    pub fn manifest(&self, digest: &Digest) -> io::Result<(Vec<u8>, Vec<Descriptor>)> {
+        let read = |digest: &Digest| {
+            let text = self.read_small_blob(digest, MANIFEST_MAX as u64)?;
+            // The blob does not carry its media type, so try each.
+            let read = MEDIA_TYPES.iter().map(|kind| Manifest::parse(kind, &text));
+            let read = read.reduce(|found, next| found.or(next));
+            read.unwrap_or_else(|| Err("no type is known".into())).map_err(io::Error::other)
+        };
+        let manifest = match read(digest)? {
+            Manifest::Index(all) => {
+                let arch = std::env::consts::ARCH;
+                let fits = |image: &&Descriptor| {
+                    image.platform.as_ref().is_some_and(|platform| platform.matches(arch))
+                };
+                let fit = all.iter().find(fits).ok_or_else(|| {
+                    io::Error::other(format!("it is not there for Linux on {arch}"))
+                })?;
+                read(&fit.digest)?
+            }
+            image => image,
+        };
+        match manifest {
+            Manifest::Image { config, layers } => {
+                check_layer_count(layers.len())?;
+                Ok((self.read_small_blob(&config.digest, CONFIG_MAX)?, layers))
+            }
+            Manifest::Index(_) => Err(io::Error::other("a list of lists is no image")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_is_matched_by_its_whole_name() {
+        let key = format!("{NODES}node11");
+        let names = ["node11", "1", "de11", ""];
+        assert_eq!(names.map(|name| is_key_of(key.as_bytes(), name)), [true, false, false, false]);
+    }
+
+    #[test]
+    fn too_many_layers_are_refused() {
+        assert!(check_layer_count(LAYERS_MAX).is_ok());
+        let why = check_layer_count(2_000).expect_err("too many").to_string();
+        assert_eq!(why, "it has 2000 layers; the limit is 500");
+    }
+}

@@ -1,0 +1,272 @@
+//! The OCI runtime: runc, with crun as a fallback.
+
+use crate::Image;
+use crate::rootfs::{ROOT, UPPER, WORK};
+use crate::unpack::read_in_image;
+use serde::Deserialize;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use synod_oci::{RuntimeSpec, User};
+use tokio::process::Command;
+
+/// The runtimes to try, in order.
+const RUNTIMES: [&str; 2] = ["runc", "crun"];
+/// Standard directories that are appended to `PATH`.
+const EXTRA_PATH: &str = "/usr/local/sbin:/usr/sbin:/sbin:/usr/local/bin:/usr/bin:/bin";
+/// The timeout for runtime commands that probe or delete a container.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
+/// The host's name resolution files, which are mounted into each container.
+const HOST_FILES: [&str; 2] = ["/etc/resolv.conf", "/etc/hosts"];
+const LOG_FILE: &str = "log";
+const PID_FILE: &str = "pid";
+const PROBE: &str = "probe";
+
+/// An OCI runtime that works on this machine.
+#[derive(Clone, Debug)]
+pub struct ContainerRuntime {
+    program: &'static str,
+    /// The runtime's state directory.
+    state_dir: PathBuf,
+}
+
+/// A task that is to run in a container.
+pub struct ContainerTask<'a> {
+    /// The task's name, unique on the node.
+    pub name: &'a str,
+    /// The task's bundle directory, which will be created.
+    pub bundle_dir: &'a Path,
+    /// The command that overrides the image's `CMD`.
+    pub command: &'a [String],
+    /// Environment variables in addition to the image's.
+    pub env: &'a BTreeMap<String, String>,
+    /// The cgroup path, relative to this process's cgroup.
+    pub cgroup: &'a str,
+}
+
+fn search_path() -> String {
+    let own = std::env::var("PATH").unwrap_or_default();
+    if own.is_empty() { EXTRA_PATH.into() } else { format!("{own}:{EXTRA_PATH}") }
+}
+
+/// Builds a minimal ELF executable for this architecture that exits immediately.
+fn probe_executable() -> Option<Vec<u8>> {
+    let (machine, code): (u16, &[u8]) = match std::env::consts::ARCH {
+        // exit(0)
+        "x86_64" => (62, &[0x31, 0xff, 0xb8, 0x3c, 0, 0, 0, 0x0f, 0x05]),
+        "aarch64" => (183, &[0, 0, 0x80, 0xd2, 0xa8, 0x0b, 0x80, 0xd2, 0x01, 0, 0, 0xd4]),
+        _ => return None,
+    };
+    const LOAD_ADDRESS: u64 = 0x40_0000;
+    const HEADERS: u64 = 64 + 56;
+    let length = HEADERS + code.len() as u64;
+    let mut file = vec![0x7f, b'E', b'L', b'F', 2, 1, 1];
+    file.resize(16, 0);
+    let mut put = |bytes: &[u8]| file.extend_from_slice(bytes);
+    // The ELF header and one loadable segment.
+    put(&2_u16.to_le_bytes());
+    put(&machine.to_le_bytes());
+    put(&1_u32.to_le_bytes());
+    [LOAD_ADDRESS + HEADERS, 64, 0].iter().for_each(|number| put(&number.to_le_bytes()));
+    put(&0_u32.to_le_bytes());
+    [64_u16, 56, 1, 64, 0, 0].iter().for_each(|number| put(&number.to_le_bytes()));
+    put(&1_u32.to_le_bytes());
+    put(&5_u32.to_le_bytes());
+    [0, LOAD_ADDRESS, LOAD_ADDRESS, length, length, 0x1000]
+        .iter()
+        .for_each(|number| put(&number.to_le_bytes()));
+    put(code);
+    Some(file)
+}
+
+impl ContainerRuntime {
+    /// Finds a working runtime by starting a probe container. `folder` holds the runtime's state.
+    /// The probe's cgroup is created under `groups`, relative to this process's cgroup. Containers
+    /// left by an earlier process are removed, except those in `stay`.
+    pub async fn detect(
+        dir: &Path,
+        groups: &str,
+        adopted: &BTreeSet<String>,
+    ) -> Result<ContainerRuntime, String> {
+        let mut errors = Vec::new();
+        for program in RUNTIMES {
+            let runtime = ContainerRuntime { program, state_dir: dir.join(program) };
+            runtime.delete_leftovers(adopted).await;
+            match runtime.probe(&dir.join(PROBE), &format!("{groups}/{PROBE}")).await {
+                Ok(()) => return Ok(runtime),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => errors.push(format!("{program} does not work here: {e}")),
+            }
+        }
+        match errors.is_empty() {
+            true => Err("there is no runc: install it, e.g. apt install runc".into()),
+            false => Err(errors.join("; ")),
+        }
+    }
+
+    async fn probe(&self, bundle: &Path, group: &str) -> io::Result<()> {
+        let version = self.run(&["--version"]).await?;
+        let program =
+            probe_executable().ok_or_else(|| io::Error::other("this processor is not known"))?;
+        let _ = fs::remove_dir_all(bundle);
+        fs::create_dir_all(bundle.join(ROOT))?;
+        let file = bundle.join(ROOT).join(PROBE);
+        fs::write(&file, program)?;
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755))?;
+        let spec = RuntimeSpec {
+            root: ROOT.into(),
+            command: vec![format!("/{PROBE}")],
+            env: BTreeMap::new(),
+            working_dir: "/".into(),
+            user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
+            cgroup: group.into(),
+            bind_mounts: Vec::new(),
+        };
+        fs::write(bundle.join("config.json"), spec.to_json().to_string())?;
+        let args = self.args(PROBE, bundle);
+        let ran = self.run(&args.iter().map(String::as_str).collect::<Vec<_>>()[1..]).await;
+        self.delete(PROBE).await;
+        let _ = fs::remove_dir_all(bundle);
+        ran?;
+        let version = version.lines().next().unwrap_or_default();
+        tracing::info!(version, "container images can run here");
+        Ok(())
+    }
+
+    /// Runs the runtime to completion, and returns its stdout.
+    async fn run(&self, args: &[&str]) -> io::Result<String> {
+        let mut command = Command::new(self.program);
+        command.args(args).env("PATH", search_path()).stdin(Stdio::null()).kill_on_drop(true);
+        let ended = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await;
+        let output = ended.map_err(|_| io::Error::other("it does not end"))??;
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim().to_owned();
+        match output.status.success() {
+            true => Ok(text(&output.stdout)),
+            false => Err(io::Error::other(text(&output.stderr))),
+        }
+    }
+
+    /// Returns the file to which the runtime writes the PID of a task's main process.
+    pub fn pid_file(dir: &Path) -> PathBuf {
+        dir.join(PID_FILE)
+    }
+
+    fn args(&self, name: &str, bundle: &Path) -> Vec<String> {
+        let show = |path: PathBuf| path.display().to_string();
+        let (state, log) = (show(self.state_dir.clone()), show(bundle.join(LOG_FILE)));
+        let pid_file = show(ContainerRuntime::pid_file(bundle));
+        let bundle = show(bundle.to_owned());
+        // `--keep` preserves the container's state for inspection after it exits.
+        let args = [self.program, "--root", &state, "--log", &log, "--log-format", "json"];
+        let run = ["run", "--keep", "--pid-file", &pid_file, "--bundle", &bundle, name];
+        args.iter().chain(&run).map(|word| (*word).to_owned()).collect()
+    }
+
+    /// Writes a task's bundle. Returns the command and environment that start the task, which must
+    /// be run through [`crate::exec_in_rootfs`].
+    pub fn prepare(
+        &self,
+        image: &Image,
+        task: &ContainerTask<'_>,
+    ) -> Result<(Vec<String>, BTreeMap<String, String>), String> {
+        let inside = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
+        let config = &image.config;
+        let user = User::resolve(&config.user(), &inside("etc/passwd"), &inside("etc/group"))?;
+        let found =
+            |file: &&str| Some((fs::canonicalize(file).ok()?.to_str()?.to_owned(), (*file).into()));
+        let spec = RuntimeSpec {
+            root: ROOT.into(),
+            command: config.command(task.command)?,
+            env: config.env(task.env, &user.home),
+            working_dir: config.working_dir(),
+            user,
+            cgroup: task.cgroup.into(),
+            bind_mounts: HOST_FILES.iter().filter_map(found).collect(),
+        };
+        let write = || {
+            // Mode 0700 keeps other host users away from the container's setuid programs.
+            DirBuilder::new().recursive(true).mode(0o700).create(task.bundle_dir)?;
+            for dir in [ROOT, UPPER, WORK] {
+                fs::create_dir(task.bundle_dir.join(dir))?;
+            }
+            // The overlay's root directory takes its owner and mode from the upper directory.
+            let (root, upper) = (fs::metadata(&image.root)?, task.bundle_dir.join(UPPER));
+            chown(&upper, Some(root.uid()), Some(root.gid()))?;
+            fs::set_permissions(&upper, root.permissions())?;
+            fs::write(task.bundle_dir.join("config.json"), spec.to_json().to_string())
+        };
+        write().map_err(|e| format!("{}: {e}", task.bundle_dir.display()))?;
+        Ok((self.args(task.name, task.bundle_dir), [("PATH".to_owned(), search_path())].into()))
+    }
+
+    /// Returns the runtime's error if the task failed to start.
+    pub fn start_error(&self, dir: &Path) -> Option<String> {
+        start_error(&fs::read_to_string(dir.join(LOG_FILE)).ok()?)
+    }
+
+    /// Deletes a container's state after it has exited.
+    pub async fn delete(&self, name: &str) {
+        if let Err(e) = self
+            .run(&["--root", &self.state_dir.display().to_string(), "delete", "--force", name])
+            .await
+        {
+            tracing::debug!(task = name, error = %e, "nothing is left of a container");
+        }
+    }
+
+    /// Deletes the containers left by an earlier process of this node, except those in `stay`.
+    async fn delete_leftovers(&self, adopted: &BTreeSet<String>) {
+        for entry in fs::read_dir(&self.state_dir).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !adopted.contains(&name) {
+                self.delete(&name).await;
+            }
+        }
+    }
+}
+
+/// One line of the runtime's JSON log.
+#[derive(Deserialize)]
+struct LogLine {
+    level: String,
+    msg: String,
+}
+
+/// Returns the log's last error, without the runtime's wrapper prefixes.
+fn start_error(log: &str) -> Option<String> {
+    let mut lines = log.lines().filter_map(|line| serde_json::from_str::<LogLine>(line).ok());
+    let error = lines.rfind(|line| line.level == "error")?.msg;
+    let inner = ["runc run failed: ", "unable to start container process: ", "container_linux.go:"];
+    let message =
+        inner.iter().fold(&*error, |message, known| message.strip_prefix(known).unwrap_or(message));
+    Some(message.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn error_message_is_extracted_from_the_runc_log() {
+        let log = r#"{"level":"warning","msg":"x","time":"t"}
+{"level":"error","msg":"runc run failed: unable to start container process: exec: \"no\": executable file not found in $PATH","time":"t"}
+"#;
+        let errors = "exec: \"no\": executable file not found in $PATH";
+        assert_eq!(start_error(log).as_deref(), Some(errors));
+        assert_eq!(start_error("{\"level\":\"warning\",\"msg\":\"x\"}"), None);
+    }
+
+    #[test]
+    fn probe_program_exits_successfully() {
+        let Some(program) = probe_executable() else { return };
+        let dir = tempfile::tempdir().expect("a folder");
+        let file = dir.path().join(PROBE);
+        fs::write(&file, program).expect("a file");
+        fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("a mode");
+        assert!(std::process::Command::new(&file).status().expect("it runs").success());
+    }
+}

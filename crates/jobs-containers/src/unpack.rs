@@ -1,0 +1,463 @@
+//! Unpacks image layers into a directory.
+//!
+//! **Invariants**
+//! - Nothing outside the directory is read or written, whatever paths and links a layer contains:
+//!   the kernel resolves each path with the directory as its root.
+//! - A layer that does not match its digest is an error, and the caller then discards the
+//!   directory.
+
+use ring::digest::{Context, SHA256};
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::io::Errno;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+use synod_disk::{SpaceClaim, WriteClass};
+use synod_oci::{Descriptor, Digest};
+use tar::{Archive, Entry, EntryType};
+
+/// The limits on entries per layer and on unpacked bytes per image.
+const ENTRIES_MAX: usize = 1_000_000;
+pub const BYTES_MAX: u64 = 64 << 30;
+/// The longest file name or link target, in bytes: Linux's `PATH_MAX`.
+const PATH_MAX: usize = 4_096;
+/// The maximum size of one entry's metadata: long names, extended attributes and the sparse map.
+const HEADERS_MAX: u64 = 1 << 20;
+/// The maximum total length of a layer's paths, which stay in memory during unpacking.
+const PATHS_MAX: usize = 256 << 20;
+/// Archive bytes between disk space checks. They can take eight times as much on disk, since a
+/// directory has 512 bytes in the archive and a 4 KiB block on disk.
+const CLAIM_STEP: usize = 512 << 10;
+const CLAIM_BYTES: u64 = 8 * CLAIM_STEP as u64;
+/// The read buffer size.
+const READ_BUFFER_BYTES: usize = 256 << 10;
+/// The whiteout prefix, which deletes a lower layer's file. The opaque whiteout below clears a
+/// whole directory.
+const WHITEOUT: &[u8] = b".wh.";
+const OPAQUE_WHITEOUT: &[u8] = b".wh..wh..opq";
+/// The extended attributes to preserve: file capabilities and user attributes.
+const KEPT_XATTRS: [&str; 2] = ["security.capability", "user."];
+const PAX_XATTR_PREFIX: &str = "SCHILY.xattr.";
+
+/// Confines path resolution to the image's root.
+const IN_ROOT: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MAGICLINKS);
+/// The mode of implicit directories. It is set explicitly, because this process's umask may be
+/// stricter.
+const DIR_MODE: Mode = Mode::from_raw_mode(0o755);
+/// The read limit for files such as the image's `passwd`, in bytes.
+const TEXT_MAX: u64 = 1 << 20;
+
+/// A reader that counts and hashes its input.
+struct HashingReader<R> {
+    source: R,
+    sum: Context,
+    size: u64,
+}
+
+impl<R: Read> Read for HashingReader<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        self.sum.update(&buffer[..count]);
+        self.size += count as u64;
+        Ok(count)
+    }
+}
+
+/// Fails when its allowance is used up. The `tar` crate reads headers of any size into memory.
+struct LimitedReader<'a, R> {
+    source: R,
+    allowance: &'a Cell<u64>,
+}
+
+impl<R: Read> Read for LimitedReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.source.read(buffer)?;
+        let left = self.allowance.get().checked_sub(count as u64).ok_or_else(|| {
+            let max = HEADERS_MAX >> 20;
+            invalid(format!("the name and attributes of a file take more than {max} MiB"))
+        })?;
+        self.allowance.set(left);
+        Ok(count)
+    }
+}
+
+/// Yields an archive's bytes only while the disk has room for them.
+struct ClaimingReader<'a, R> {
+    archive: R,
+    dir: &'a Path,
+    claim: Option<SpaceClaim>,
+    /// Bytes that may be read before the next claim.
+    remaining: usize,
+}
+
+impl<R: Read> Read for ClaimingReader<'_, R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        if self.remaining == 0 {
+            self.claim.take();
+            self.claim.replace(synod_disk::claim(self.dir, WriteClass::Bulk, CLAIM_BYTES)?);
+            self.remaining = CLAIM_STEP;
+        }
+        let max = buffer.len().min(self.remaining);
+        let count = self.archive.read(&mut buffer[..max])?;
+        self.remaining -= count;
+        Ok(count)
+    }
+}
+
+/// Verifies content against its digest.
+pub fn verify_digest(digest: &Digest, content: &[u8]) -> io::Result<()> {
+    let mut sum = Context::new(&SHA256);
+    sum.update(content);
+    compare_digest(digest, sum)
+}
+
+fn compare_digest(expected: &Digest, sum: Context) -> io::Result<()> {
+    let found = Digest::from_sha256(sum.finish().as_ref());
+    match found == *expected {
+        true => Ok(()),
+        false => Err(invalid(format!("{expected} has other bytes: their digest is {found}"))),
+    }
+}
+
+fn invalid(why: impl Into<String>) -> io::Error {
+    io::Error::new(ErrorKind::InvalidData, why.into())
+}
+
+/// Unpacks a layer on top of those in `root`. `left` is the image's remaining size budget in bytes.
+pub fn apply_layer(
+    root: &Path,
+    from: &Descriptor,
+    source: impl Read,
+    remaining: &mut u64,
+) -> io::Result<()> {
+    let mut summed = HashingReader { source, sum: Context::new(&SHA256), size: 0 };
+    let fd = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    let mut layer = Layer { root: fd, added: BTreeSet::new(), added_bytes: 0, remaining };
+    layer.unpack(ClaimingReader {
+        archive: archive(&mut summed)?,
+        dir: root,
+        claim: None,
+        remaining: 0,
+    })?;
+    // Read the bytes after the end of the archive, so that the digest covers them.
+    io::copy(&mut summed, &mut io::sink())?;
+    if summed.size != from.size {
+        return Err(invalid(format!(
+            "{} has {} bytes, not {}",
+            from.digest, summed.size, from.size
+        )));
+    }
+    compare_digest(&from.digest, summed.sum)
+}
+
+/// Reads a small text file, resolving its path inside the image.
+pub fn read_in_image(root: &Path, path: &str) -> io::Result<String> {
+    let root = fs::open(root, OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    // Do not block on a FIFO.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+    let file = fs::openat2(root, path, flags, Mode::empty(), IN_ROOT)?;
+    let mut text = Vec::new();
+    File::from(file).take(TEXT_MAX).read_to_end(&mut text)?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
+}
+
+/// Detects a layer's compression from its magic bytes, and returns a decompressing reader.
+fn archive<'a>(source: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
+    let mut source = BufReader::with_capacity(READ_BUFFER_BYTES, source);
+    let head = source.fill_buf()?;
+    let is_gzip = head.starts_with(&[0x1f, 0x8b]);
+    // A regular or skippable zstd frame.
+    let is_zstd = head.starts_with(&[0x28, 0xb5, 0x2f, 0xfd])
+        || head.get(1..4) == Some(&[0x2a, 0x4d, 0x18]) && head[0] & 0xf0 == 0x50;
+    Ok(match (is_gzip, is_zstd) {
+        (true, _) => Box::new(flate2::bufread::MultiGzDecoder::new(source)),
+        (_, true) => Box::new(synod_zstd::ZstdReader::new(source)),
+        _ => Box::new(source),
+    })
+}
+
+/// A layer that is being unpacked.
+struct Layer<'a> {
+    root: OwnedFd,
+    /// The paths that this layer has added, with their ancestors.
+    added: BTreeSet<PathBuf>,
+    /// The total length of those paths.
+    added_bytes: usize,
+    remaining: &'a mut u64,
+}
+
+/// An entry name in an open directory.
+struct EntryLocation {
+    dir: OwnedFd,
+    name: OsString,
+}
+
+impl EntryLocation {
+    /// Returns a path to the entry for path-based functions, which must not follow a final symlink.
+    fn path(&self) -> PathBuf {
+        Path::new("/proc/self/fd").join(self.dir.as_raw_fd().to_string()).join(&self.name)
+    }
+
+    fn is_dir(&self) -> io::Result<Option<bool>> {
+        match fs::statat(&self.dir, &self.name, AtFlags::SYMLINK_NOFOLLOW) {
+            Ok(found) => Ok(Some(FileType::from_raw_mode(found.st_mode) == FileType::Directory)),
+            Err(Errno::NOENT) => Ok(None),
+            Err(e) => Err(e.into()),
+        }
+    }
+
+    fn remove(&self) -> io::Result<()> {
+        match self.is_dir()? {
+            Some(true) => std::fs::remove_dir_all(self.path()),
+            Some(false) => Ok(fs::unlinkat(&self.dir, &self.name, AtFlags::empty())?),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Normalizes an archive path, and rejects `..`.
+fn normalize(path: &Path) -> io::Result<PathBuf> {
+    let mut plain = PathBuf::new();
+    for part in path.components() {
+        match part {
+            Component::Normal(name) => plain.push(name),
+            Component::CurDir | Component::RootDir => {}
+            Component::ParentDir | Component::Prefix(_) => {
+                return Err(invalid(format!("{path:?} leads out of the image")));
+            }
+        }
+    }
+    Ok(plain)
+}
+
+impl Layer<'_> {
+    fn unpack(&mut self, source: impl Read) -> io::Result<()> {
+        let allowance = Cell::new(HEADERS_MAX);
+        let mut archive = Archive::new(LimitedReader { source, allowance: &allowance });
+        for (number, entry) in archive.entries()?.enumerate() {
+            let mut entry = entry?;
+            let link_length = entry.link_name_bytes().map_or(0, |target| target.len());
+            if entry.path_bytes().len().max(link_length) > PATH_MAX {
+                return Err(invalid(format!("a file name has more than {PATH_MAX} bytes")));
+            }
+            let path = normalize(&entry.path()?)?;
+            if number >= ENTRIES_MAX || self.added.len() > ENTRIES_MAX {
+                return Err(invalid(format!("a layer has more than {ENTRIES_MAX} files")));
+            }
+            if self.added_bytes > PATHS_MAX {
+                let max = PATHS_MAX >> 20;
+                return Err(invalid(format!("the file names of a layer take more than {max} MiB")));
+            }
+            let kind = entry.header().entry_type();
+            if matches!(kind, EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse) {
+                // Contents go to disk, and count against the image's size budget instead.
+                allowance.set(u64::MAX);
+            }
+            let done = self.apply_entry(&path, &mut entry);
+            allowance.set(HEADERS_MAX);
+            done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+        }
+        Ok(())
+    }
+
+    /// Opens a directory, resolving its path inside the image.
+    fn open(&self, path: &Path) -> io::Result<OwnedFd> {
+        let path = if path.as_os_str().is_empty() { Path::new(".") } else { path };
+        let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
+        Ok(fs::openat2(&self.root, path, flags, Mode::empty(), IN_ROOT)?)
+    }
+
+    /// Opens a directory, creating it and its ancestors if needed.
+    fn create_dirs(&self, path: &Path) -> io::Result<OwnedFd> {
+        match self.open(path) {
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            opened => return opened,
+        }
+        let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
+            return Err(ErrorKind::NotFound.into());
+        };
+        let parent = self.create_dirs(parent)?;
+        match fs::mkdirat(&parent, name, DIR_MODE) {
+            Err(e) if e != Errno::EXIST => Err(e.into()),
+            Err(_) => self.open(path),
+            Ok(()) => {
+                let dir = self.open(path)?;
+                fs::fchmod(&dir, DIR_MODE)?;
+                Ok(dir)
+            }
+        }
+    }
+
+    fn apply_entry(&mut self, path: &Path, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let kind = entry.header().entry_type();
+        let parent = path.parent().unwrap_or(Path::new(""));
+        let Some(name) = path.file_name() else {
+            // The entry is the image's root directory.
+            return self.apply_metadata(&self.open(path)?, entry);
+        };
+        if kind == EntryType::XGlobalHeader {
+            return Ok(());
+        }
+        if name.as_bytes().starts_with(WHITEOUT) {
+            return self.apply_whiteout(parent, name);
+        }
+        let location = EntryLocation { dir: self.create_dirs(parent)?, name: name.to_owned() };
+        for dir in path.ancestors() {
+            if !self.added.insert(dir.to_owned()) {
+                break;
+            }
+            self.added_bytes += dir.as_os_str().len();
+        }
+        if kind != EntryType::Directory || location.is_dir()? == Some(false) {
+            location.remove()?;
+        }
+        match kind {
+            EntryType::Directory => {
+                match fs::mkdirat(&location.dir, name, Mode::from_raw_mode(0o755)) {
+                    Err(e) if e != Errno::EXIST => return Err(e.into()),
+                    _ => {}
+                }
+                let flags = OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+                let dir = fs::openat(&location.dir, name, flags, Mode::empty())?;
+                self.apply_metadata(&dir, entry)
+            }
+            EntryType::Symlink => {
+                let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
+                fs::symlinkat(&*to, &location.dir, name)?;
+                set_owner(&location, entry)
+            }
+            EntryType::Link => {
+                let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
+                let to = normalize(&to)?;
+                let dir = self.open(to.parent().unwrap_or(Path::new("")))?;
+                let file = to.file_name().unwrap_or(OsStr::new("."));
+                Ok(fs::linkat(dir, file, &location.dir, name, AtFlags::empty())?)
+            }
+            EntryType::Char | EntryType::Block | EntryType::Fifo => {
+                create_special(&location, entry)
+            }
+            EntryType::Regular | EntryType::Continuous | EntryType::GNUSparse => {
+                self.write_file(&location, entry)
+            }
+            other => Err(invalid(format!("a layer cannot have a file of the type {other:?}"))),
+        }
+    }
+
+    fn write_file(
+        &mut self,
+        location: &EntryLocation,
+        entry: &mut Entry<'_, impl Read>,
+    ) -> io::Result<()> {
+        let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::NOFOLLOW;
+        let mode = Mode::from_raw_mode(0o600);
+        let file = fs::openat(&location.dir, &location.name, flags | OFlags::CLOEXEC, mode)?;
+        let mut file = File::from(file);
+        let size = io::copy(&mut entry.take(*self.remaining + 1), &mut file)?;
+        *self.remaining = self.remaining.checked_sub(size).ok_or_else(|| {
+            let max = BYTES_MAX >> 30;
+            invalid(format!("the image has more than {max} GiB when it is unpacked"))
+        })?;
+        self.apply_metadata(&file, entry)
+    }
+
+    /// Applies an entry's owner, mode and extended attributes.
+    fn apply_metadata(&self, file: &impl AsFd, entry: &mut Entry<'_, impl Read>) -> io::Result<()> {
+        let (uid, gid) = owner(entry)?;
+        fs::fchown(file, Some(uid), Some(gid))?;
+        // Set the mode second, since `chown` clears the setuid and setgid bits.
+        fs::fchmod(file, Mode::from_raw_mode(entry.header().mode()? & 0o7777))?;
+        for attribute in entry.pax_extensions()?.into_iter().flatten() {
+            let attribute = attribute?;
+            let name = attribute.key().ok().and_then(|key| key.strip_prefix(PAX_XATTR_PREFIX));
+            let name = name.filter(|name| KEPT_XATTRS.iter().any(|known| name.starts_with(known)));
+            let Some(name) = name else { continue };
+            let flags = fs::XattrFlags::empty();
+            match fs::fsetxattr(file, name, attribute.value_bytes(), flags) {
+                // The file system may not support extended attributes.
+                Ok(()) | Err(Errno::NOTSUP) => {}
+                Err(e) => return Err(e.into()),
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a whiteout, which removes one entry or all lower-layer contents of a directory.
+    fn apply_whiteout(&mut self, parent: &Path, name: &OsStr) -> io::Result<()> {
+        let dir = match self.open(parent) {
+            Err(e) if e.kind() == ErrorKind::NotFound => return Ok(()),
+            dir => dir?,
+        };
+        if name.as_bytes() == OPAQUE_WHITEOUT {
+            return self.apply_opaque_whiteout(parent, dir);
+        }
+        // Other `.wh..wh.` names are metadata of the tool that built the layer.
+        let gone = OsStr::from_bytes(&name.as_bytes()[WHITEOUT.len()..]);
+        match gone.as_bytes() {
+            b"" | b"." | b".." => Err(invalid("it names no file")),
+            other if other.starts_with(WHITEOUT) => Ok(()),
+            _ => EntryLocation { dir, name: gone.to_owned() }.remove(),
+        }
+    }
+
+    /// Removes a directory's lower-layer contents, and keeps those of this layer.
+    fn apply_opaque_whiteout(&self, path: &Path, dir: OwnedFd) -> io::Result<()> {
+        let mut names = Vec::new();
+        for entry in fs::Dir::read_from(&dir)? {
+            let name = OsStr::from_bytes(entry?.file_name().to_bytes()).to_owned();
+            names.extend((name != "." && name != "..").then_some(name));
+        }
+        for name in names {
+            let (path, dir) = (path.join(&name), dir.try_clone()?);
+            let location = EntryLocation { dir, name };
+            if !self.added.contains(&path) {
+                location.remove()?;
+            } else if location.is_dir()? == Some(true) {
+                self.apply_opaque_whiteout(&path, self.open(&path)?)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn owner(entry: &Entry<'_, impl Read>) -> io::Result<(Uid, Gid)> {
+    let header = entry.header();
+    let number = |id: u64| u32::try_from(id).map_err(|_| invalid(format!("owner {id}")));
+    Ok((Uid::from_raw(number(header.uid()?)?), Gid::from_raw(number(header.gid()?)?)))
+}
+
+fn set_owner(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
+    let (uid, gid) = owner(entry)?;
+    let flags = AtFlags::SYMLINK_NOFOLLOW;
+    Ok(fs::chownat(&location.dir, &location.name, Some(uid), Some(gid), flags)?)
+}
+
+/// Creates a FIFO or a device node.
+fn create_special(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
+    let header = entry.header();
+    let kind = match header.entry_type() {
+        EntryType::Char => FileType::CharacterDevice,
+        EntryType::Block => FileType::BlockDevice,
+        _ => FileType::Fifo,
+    };
+    let number = |number: io::Result<Option<u32>>| Ok::<_, io::Error>(number?.unwrap_or(0));
+    let device = fs::makedev(number(header.device_major())?, number(header.device_minor())?);
+    let mode = Mode::from_raw_mode(header.mode()? & 0o7777);
+    match fs::mknodat(&location.dir, &location.name, kind, mode, device) {
+        Ok(()) => {
+            set_owner(location, entry)?;
+            Ok(fs::chmodat(&location.dir, &location.name, mode, AtFlags::empty())?)
+        }
+        // Device nodes can be skipped, since containers get their own `/dev`.
+        Err(Errno::PERM) if kind != FileType::Fifo => Ok(()),
+        Err(e) => Err(e.into()),
+    }
+}
+
+#[cfg(test)]
+#[path = "unpack_tests.rs"]
+mod tests;

@@ -1,0 +1,508 @@
+//! Explains why a request is pending.
+
+use crate::fair_share::QueueUsage;
+use crate::machine::{Available, Demand};
+use crate::plan::total_resources;
+use crate::pool::ResourcePool;
+use crate::requirements::format_licences;
+use crate::{
+    ClusterState, Constraint, PlacementRequest, RESOURCE_KINDS, ResourceKind, RunningTask,
+    WHOLE_GPU,
+};
+use std::fmt;
+
+/// The attribute by which a node advertises support for container images.
+pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
+/// Maximum blocking tasks listed.
+const HOLDERS_MAX: usize = 5;
+
+/// A resource that can be lacking.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Resource {
+    /// A divisible resource. For GPUs, only suitable ones count.
+    Amount(ResourceKind),
+    /// Dynamic ports.
+    Ports,
+    /// A static port.
+    Port(u16),
+    /// A licence pool, by name.
+    Licence(String),
+}
+
+impl Resource {
+    /// Returns the name used in responses.
+    pub fn name(&self) -> String {
+        match self {
+            Resource::Amount(kind) => kind.name().into(),
+            Resource::Ports => "ports".into(),
+            Resource::Port(port) => format!("port {port}"),
+            Resource::Licence(name) => format!("licence {name}"),
+        }
+    }
+
+    fn format(&self, count: u64) -> String {
+        match self {
+            Resource::Amount(kind) => kind.format(count),
+            Resource::Ports if count == 1 => "1 port".into(),
+            Resource::Ports => format!("{count} ports"),
+            Resource::Port(port) => format!("port {port}"),
+            Resource::Licence(name) => format_licences(name, count),
+        }
+    }
+}
+
+/// The reason a node rejects a task. Each node counts toward the first reason that applies.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RejectReason {
+    /// The node violates this constraint.
+    Violates(Constraint),
+    /// The node has no GPU.
+    NoGpu,
+    /// None of the node's GPUs is suitable.
+    UnsuitableGpus,
+    /// The node's total capacity is too small.
+    TooSmall(Resource),
+    /// Too little of the resource is free.
+    Busy(Resource),
+    /// The task fits, but too few licences are free.
+    Licence,
+    /// Only part of the gang fits.
+    PartialGang,
+    /// The task fits, but the resources are reserved for an earlier request.
+    Reserved,
+    /// The task fits, but finishes sooner by waiting for the named node.
+    Slower(String),
+    /// The task fits, but its queue is at its limit.
+    QueueLimit,
+}
+
+/// A queue at its limit.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct QueueFull {
+    /// Its name.
+    pub queue: String,
+    /// Its usage, in billionths of the cluster.
+    pub usage: u64,
+    /// Its limit, in thousandths of the cluster.
+    pub max: u32,
+}
+
+/// A shortfall of one resource.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Shortfall {
+    /// The resource.
+    pub resource: Resource,
+    /// The amount needed.
+    pub needed: u64,
+    /// The free amount, or the total if even that is too small.
+    pub available: u64,
+}
+
+impl Shortfall {
+    /// Returns the missing amount.
+    pub fn missing(&self) -> u64 {
+        self.needed.saturating_sub(self.available)
+    }
+}
+
+/// A task that holds a needed resource.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Holder {
+    /// The job name, or a reservation's owner.
+    pub job: String,
+    /// Its number in the job.
+    pub task: u32,
+    /// Whether it is an external program's reservation.
+    pub is_reservation: bool,
+    /// The latest end time, if it has a run time limit.
+    pub ends_ms: Option<u64>,
+}
+
+/// The node that comes closest to fitting.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ClosestNode {
+    /// Its name.
+    pub node: String,
+    /// Whether the task would fit if the node were empty.
+    pub fits_empty: bool,
+    /// The shortfalls.
+    pub shortfalls: Vec<Shortfall>,
+    /// The tasks that hold the lacking resources, largest first.
+    pub holders: Vec<Holder>,
+}
+
+/// An explanation of why a request is pending.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Explanation {
+    /// Node counts by reason. Each node counts once.
+    pub reasons: Vec<(RejectReason, usize)>,
+    /// Whether the request fits in an empty cluster.
+    pub fits_empty: bool,
+    /// For a gang, the number of tasks that fit and the total.
+    pub gang: Option<(usize, usize)>,
+    /// The closest node among those that satisfy the constraints.
+    pub nearest: Option<ClosestNode>,
+    /// The request's queue, if it is at its limit.
+    pub queue: Option<QueueFull>,
+    /// Licence shortfalls.
+    pub licences: Vec<Shortfall>,
+    /// The tasks that hold those licences.
+    pub licence_holders: Vec<Holder>,
+    /// The time by which the request will fit, if known.
+    pub free_ms: Option<u64>,
+    /// The time of this explanation.
+    pub now_ms: u64,
+}
+
+/// Explains what each node lacks for a request, or returns `None` if it can start now. Competing
+/// requests are considered only if the request is in `state.waiting`.
+pub fn explain(state: &ClusterState, request: &PlacementRequest) -> Option<Explanation> {
+    let pool = ResourcePool::new(state);
+    let shares = QueueUsage::new(state, pool.total_resources());
+    let all = total_resources(request);
+    let queue = (!shares.is_within_limit(&request.queue, &all)).then(|| QueueFull {
+        queue: request.queue.clone(),
+        usage: shares.share(&request.queue),
+        max: shares.settings_of(&request.queue).max,
+    });
+    let fits = pool.fits_now(request).is_some();
+    let there = match fits {
+        true => why_not_placed(state, request),
+        false => None,
+    };
+    if fits && there.is_none() && queue.is_none() {
+        return None;
+    }
+    let demand = pool.demand(request);
+    let licences = missing_licences(&pool, request);
+    let mut reasons: Vec<(RejectReason, usize)> = Vec::new();
+    for node in 0..state.offers.len() {
+        let has_room = || match (&queue, &there, licences.is_empty()) {
+            (Some(_), ..) => RejectReason::QueueLimit,
+            (None, Some(reason), _) => reason.clone(),
+            (None, None, false) => RejectReason::Licence,
+            (None, None, true) => RejectReason::PartialGang,
+        };
+        let reason = reject_reason(&pool, node, request, &demand).unwrap_or_else(has_room);
+        match reasons.iter_mut().find(|(known, _)| *known == reason) {
+            Some((_, count)) => *count += 1,
+            None => reasons.push((reason, 1)),
+        }
+    }
+    let gang =
+        (request.tasks.len() > 1).then(|| (count_fitting(&pool, request), request.tasks.len()));
+    let has_one = |running: &&RunningTask| {
+        let named = |shortfall: &Shortfall| matches!(&shortfall.resource, Resource::Licence(name) if running.allocation.licences.contains_key(name));
+        licences.iter().any(named)
+    };
+    Some(Explanation {
+        reasons,
+        fits_empty: pool.ever_fits(request) && shares.could_ever_fit(&request.queue, &all),
+        gang,
+        nearest: if fits { None } else { nearest(&pool, &demand) },
+        queue,
+        licence_holders: state
+            .running
+            .iter()
+            .filter(has_one)
+            .take(HOLDERS_MAX)
+            .map(holder)
+            .collect(),
+        licences,
+        free_ms: pool.earliest(request).map(|(at_ms, _)| at_ms),
+        now_ms: state.now_ms,
+    })
+}
+
+/// Explains why a request that fits is not placed: earlier requests take the resources, or it
+/// finishes sooner by waiting.
+fn why_not_placed(state: &ClusterState, request: &PlacementRequest) -> Option<RejectReason> {
+    let own = state.pending.iter().position(|r| r == request)?;
+    let plan = crate::plan(state, usize::MAX);
+    if plan.placements.iter().any(|index| index.request == own) {
+        return None;
+    }
+    match plan.reserved.filter(|reserved| reserved.request == own) {
+        Some(reserved) => {
+            let nodes = reserved.nodes.iter().map(|node| state.offers[*node].node.clone());
+            Some(RejectReason::Slower(nodes.collect::<Vec<_>>().join(", ")))
+        }
+        None => Some(RejectReason::Reserved),
+    }
+}
+
+/// Counts how many of a gang's tasks fit.
+fn count_fitting(pool: &ResourcePool<'_>, request: &PlacementRequest) -> usize {
+    let with = |count: usize| {
+        let tasks = request.tasks[..count].to_vec();
+        pool.fits_now(&PlacementRequest { tasks, ..request.clone() }).is_some()
+    };
+    let counts: Vec<usize> = (1..=request.tasks.len()).collect();
+    counts.partition_point(|count| with(*count))
+}
+
+/// Returns the licence shortfalls for all of the request's tasks together.
+fn missing_licences(pool: &ResourcePool<'_>, request: &PlacementRequest) -> Vec<Shortfall> {
+    let tasks = request.tasks.len() as u64;
+    let shortfall = |(name, count): (&String, &u64)| {
+        let index = pool.licences.binary_search(&&**name).ok();
+        let of = |all: &[u64]| index.map_or(0, |index| all[index]);
+        let (whole, free) = (of(&pool.total.licences.0), of(&pool.free.licences.0));
+        let needed = count.saturating_mul(tasks);
+        let available = if whole < needed { whole } else { free };
+        (available < needed).then(|| Shortfall {
+            resource: Resource::Licence(name.clone()),
+            needed,
+            available,
+        })
+    };
+    request.needs.licences.iter().filter_map(shortfall).collect()
+}
+
+/// Returns why a node rejects one task of the request, or `None` if it fits.
+fn reject_reason(
+    pool: &ResourcePool<'_>,
+    node: usize,
+    request: &PlacementRequest,
+    demand: &Demand<'_>,
+) -> Option<RejectReason> {
+    let attributes = &pool.state.offers[node].attributes;
+    if let Some(violated) = request.constraints.iter().find(|c| !c.matches(attributes)) {
+        return Some(RejectReason::Violates(violated.clone()));
+    }
+    let number = pool.machine[node];
+    let first = |rest: &Available| lacks(pool, node, rest, demand).into_iter().next();
+    let Some(shortfall) = first(&pool.total.machines[number]) else {
+        return first(&pool.free.machines[number])
+            .map(|shortfall| RejectReason::Busy(shortfall.resource));
+    };
+    Some(match shortfall {
+        Shortfall { resource: Resource::Amount(ResourceKind::Gpus), available: 0, .. } => {
+            match pool.machines[number].gpus {
+                [] => RejectReason::NoGpu,
+                _ => RejectReason::UnsuitableGpus,
+            }
+        }
+        shortfall => RejectReason::TooSmall(shortfall.resource),
+    })
+}
+
+/// Returns one task's shortfalls against `rest`. GPUs, the rarest resource, come first.
+fn lacks(
+    pool: &ResourcePool<'_>,
+    node: usize,
+    rest: &Available,
+    demand: &Demand<'_>,
+) -> Vec<Shortfall> {
+    let machine = &pool.machines[pool.machine[node]];
+    let mut all = Vec::new();
+    let mut compare = |resource: Resource, needed: u64, available: u64| {
+        if available < needed {
+            all.push(Shortfall { resource, needed, available });
+        }
+    };
+    if let Some(gpus) = &demand.gpus {
+        let available = machine.gpus_with_room(rest, gpus) as u64 * u64::from(gpus.milli);
+        compare(Resource::Amount(ResourceKind::Gpus), demand.amounts.gpus, available);
+    }
+    for kind in RESOURCE_KINDS.into_iter().filter(|kind| *kind != ResourceKind::Gpus) {
+        compare(Resource::Amount(kind), demand.amounts.get(kind), rest.amounts.get(kind));
+    }
+    let any = demand.ports.iter().filter(|port| port.is_none()).count() as u64;
+    if any > 0 {
+        compare(Resource::Ports, any, machine.free_ports(rest));
+    }
+    for port in demand.ports.iter().flatten() {
+        compare(Resource::Port(*port), 1, u64::from(!rest.ports.contains(port)));
+    }
+    all
+}
+
+/// Finds the node with the smallest shortfall in free resources, or in total resources if the task
+/// fits on no empty node.
+fn nearest(pool: &ResourcePool<'_>, demand: &Demand<'_>) -> Option<ClosestNode> {
+    let allowed = || demand.nodes.iter().copied();
+    let whole = |node: usize| lacks(pool, node, &pool.total.machines[pool.machine[node]], demand);
+    let fits_empty = allowed().any(|node| whole(node).is_empty());
+    let missing = |node: usize| match fits_empty {
+        true => lacks(pool, node, &pool.free.machines[pool.machine[node]], demand),
+        false => whole(node),
+    };
+    let candidates = allowed().filter(|node| !fits_empty || whole(*node).is_empty());
+    let distance = |shortfalls: &[Shortfall]| -> u128 {
+        let part =
+            |l: &Shortfall| u128::from(l.missing()) * 1_000_000_000 / u128::from(l.needed.max(1));
+        shortfalls.iter().map(part).sum()
+    };
+    let (node, shortfalls) = candidates
+        .map(|node| (node, missing(node)))
+        .min_by_key(|(_, shortfalls)| distance(shortfalls))?;
+    if shortfalls.is_empty() {
+        // One task fits here, so the gang or a licence is the obstacle.
+        return None;
+    }
+    let holders = if fits_empty { holders(pool, node, &shortfalls) } else { Vec::new() };
+    Some(ClosestNode {
+        node: pool.state.offers[node].node.clone(),
+        fits_empty,
+        shortfalls,
+        holders,
+    })
+}
+
+/// Lists the tasks that hold the lacking resources on a machine, largest first.
+fn holders(pool: &ResourcePool<'_>, node: usize, lacks: &[Shortfall]) -> Vec<Holder> {
+    let machine = &pool.state.offers[node].machine;
+    let there = |name: &str| {
+        pool.state.offers.iter().any(|offer| offer.node == name && offer.machine == *machine)
+    };
+    let has = |running: &&RunningTask| {
+        let has = |shortfall: &Shortfall| match &shortfall.resource {
+            Resource::Amount(kind) => running.allocation.amounts.get(*kind) > 0,
+            Resource::Ports => !running.allocation.ports.is_empty(),
+            Resource::Port(port) => running.allocation.ports.contains(port),
+            Resource::Licence(_) => false,
+        };
+        lacks.iter().any(has) && there(&running.node)
+    };
+    let mut all: Vec<_> = pool.state.running.iter().filter(has).collect();
+    let whole = pool.total.machines[pool.machine[node]].amounts;
+    all.sort_by_key(|r| std::cmp::Reverse(r.allocation.amounts.dominant_share(&whole)));
+    all.into_iter().take(HOLDERS_MAX).map(holder).collect()
+}
+
+fn holder(running: &RunningTask) -> Holder {
+    let RunningTask { job, task, is_reservation, ends_ms, .. } = running;
+    Holder { job: job.clone(), task: *task, is_reservation: *is_reservation, ends_ms: *ends_ms }
+}
+
+impl fmt::Display for RejectReason {
+    /// Completes a phrase such as "2 nodes …".
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RejectReason::Violates(constraint)
+                if (&*constraint.attribute, &*constraint.value) == IMAGES_ATTRIBUTE =>
+            {
+                write!(
+                    f,
+                    "that cannot run images: runc is missing or does not work (apt install runc)"
+                )
+            }
+            RejectReason::Violates(constraint) => write!(f, "without {constraint}"),
+            RejectReason::NoGpu => write!(f, "without a GPU"),
+            RejectReason::UnsuitableGpus => write!(f, "with other GPUs"),
+            RejectReason::TooSmall(part) => write!(f, "too small: not enough {}", part.name()),
+            RejectReason::Busy(Resource::Port(port)) => write!(f, "busy: port {port} is taken"),
+            RejectReason::Busy(part) => write!(f, "busy: not enough {} free", part.name()),
+            RejectReason::Licence => write!(f, "with room, but no licence is free"),
+            RejectReason::PartialGang => write!(f, "with room for some of the tasks"),
+            RejectReason::Reserved => {
+                write!(f, "with room that is kept for a job that comes first")
+            }
+            RejectReason::Slower(node) => {
+                write!(f, "with room, but it ends sooner if it waits for {node}")
+            }
+            RejectReason::QueueLimit => write!(f, "with room, but not for its queue"),
+        }
+    }
+}
+
+impl fmt::Display for Shortfall {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Resource::Port(port) = self.resource {
+            return write!(f, "port {port} needed, which another task has");
+        }
+        let (needs, has) =
+            (self.resource.format(self.needed), self.resource.format(self.available));
+        write!(f, "{needs} needed, {has} there, {} missing", self.resource.format(self.missing()))
+    }
+}
+
+impl Explanation {
+    fn format_holders(&self, holders: &[Holder]) -> String {
+        let held = |holder: &Holder| {
+            if holder.is_reservation {
+                return format!("a grant to {}", holder.job);
+            }
+            let left = holder.ends_ms.map(|ends| format_duration(ends.saturating_sub(self.now_ms)));
+            let left = left.map_or("no run time".into(), |left| format!("{left} more at most"));
+            format!("{}/{} ({left})", holder.job, holder.task)
+        };
+        holders.iter().map(held).collect::<Vec<_>>().join(", ")
+    }
+
+    /// Returns the flags that shrink the request to what is available, if that suffices.
+    fn suggested_flags(&self) -> Option<String> {
+        let lacks = || self.nearest.iter().flat_map(|n| &n.shortfalls).chain(&self.licences);
+        let help: Vec<String> = lacks().filter_map(hint).collect();
+        let whole = self.gang.is_none() && !help.is_empty() && help.len() == lacks().count();
+        whole.then(|| help.join(" "))
+    }
+}
+
+impl fmt::Display for Explanation {
+    /// Writes lines for the closest node, each reason and a suggested fix.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.reasons.is_empty() {
+            return write!(
+                f,
+                "no node takes jobs (`synod up --jobs`, `synod server --jobs` and `synod worker` start some that do)"
+            );
+        }
+        if let Some((fit, tasks)) = self.gang {
+            writeln!(f, "there is room for {fit} of {tasks} tasks, which begin together")?;
+        }
+        if let Some(nearest) = &self.nearest {
+            for shortfall in &nearest.shortfalls {
+                let all = if nearest.fits_empty { "free" } else { "in all" };
+                writeln!(f, "nearest: {} ({all}): {shortfall}", nearest.node)?;
+            }
+        }
+        if let Some(nearest) = self.nearest.as_ref().filter(|nearest| !nearest.holders.is_empty()) {
+            writeln!(f, "held there by {}", self.format_holders(&nearest.holders))?;
+        }
+        if let Some(QueueFull { queue, usage, max }) = &self.queue {
+            let (usage, max) = (*usage as f64 / 1e7, f64::from(*max) / 10.0);
+            writeln!(f, "queue {queue} has {usage:.1} % of the cluster, and may have {max} %")?;
+        }
+        self.licences
+            .iter()
+            .try_for_each(|shortfall| writeln!(f, "of the cluster: {shortfall}"))?;
+        if !self.licence_holders.is_empty() {
+            writeln!(f, "held by {}", self.format_holders(&self.licence_holders))?;
+        }
+        let count = |(reason, count): &(RejectReason, usize)| match count {
+            1 => format!("1 node {reason}"),
+            count => format!("{count} nodes {reason}"),
+        };
+        write!(f, "{}", self.reasons.iter().map(count).collect::<Vec<_>>().join("\n"))?;
+        if let Some(help) = self.suggested_flags() {
+            let when = if self.fits_empty { "now" } else { "on an empty node" };
+            write!(f, "\nwould start {when} with: {help}")?;
+        }
+        Ok(())
+    }
+}
+
+/// Formats a duration in the largest unit that fits at least twice.
+fn format_duration(ms: u64) -> String {
+    match ms.div_ceil(1_000) {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7_200 => format!("{} min", seconds.div_ceil(60)),
+        seconds => format!("{} h", seconds.div_ceil(3_600)),
+    }
+}
+
+/// Returns the flag that requests the available amount.
+fn hint(shortfall: &Shortfall) -> Option<String> {
+    let Resource::Amount(kind) = &shortfall.resource else { return None };
+    let has = match kind {
+        ResourceKind::Cores => format!("{}", shortfall.available as f64 / 1_000.0),
+        // Round down to whole units.
+        ResourceKind::Memory | ResourceKind::Disk => format!("{}MiB", shortfall.available >> 20),
+        ResourceKind::Bandwidth => format!("{}Mbit", shortfall.available / 1_000_000),
+        // Count whole GPUs only: fewer shares would not help.
+        ResourceKind::Gpus => format!("{}", shortfall.available / u64::from(WHOLE_GPU)),
+    };
+    (!has.starts_with('0') || has.starts_with("0.")).then(|| format!("--{} {has}", kind.name()))
+}

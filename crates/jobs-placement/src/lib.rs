@@ -1,0 +1,47 @@
+//! The placement algorithm for jobs, with explanations for pending requests.
+//!
+//! [`plan`] computes one scheduling round: placements, preemptions and a backfill reservation.
+//! [`explain`] reports what each node lacks for one request. Both read the same [`ClusterState`], so the
+//! explanation matches the decision.
+//!
+//! **Invariants**
+//! - A machine is never overcommitted, and no GPU, port or licence is allocated twice ([`plan`]'s
+//!   property test).
+//! - A gang is placed as a whole or not at all.
+//! - A request that can never fit blocks no other request.
+//! - The first blocked request gets a reserved start time, provided that the tasks in its way have
+//!   run time limits. Later requests never delay it.
+//!
+//! **Must not know**: clocks, the keyspace.
+
+pub mod benchmark;
+mod capacity;
+mod explain;
+mod fair_share;
+mod limits;
+mod machine;
+mod plan;
+mod pool;
+mod preempt;
+mod ranking;
+mod requirements;
+mod reservation;
+mod resources;
+mod state;
+
+pub use capacity::{ClusterCapacity, NodeCapacity, free_capacity, unschedulable};
+pub use explain::{
+    ClosestNode, Explanation, Holder, IMAGES_ATTRIBUTE, QueueFull, RejectReason, Resource,
+    Shortfall, explain,
+};
+pub use fair_share::QueueShare;
+pub use limits::memory_high;
+pub use plan::{BackfillReservation, Placement, Plan, Preemption, plan};
+pub use ranking::{Affinity, Input, Preferences, Strategy};
+pub use requirements::{
+    Allocation, GPUS_MAX, Gpu, GpuAllocation, GpuRequest, NAME_MAX, NAMED_MAX, Requirements,
+    WHOLE_GPU, validate_name,
+};
+pub use reservation::{GrantedReservation, ReservationRequest};
+pub use resources::{RESOURCE_KINDS, ResourceKind, Resources, format_bits, format_bytes};
+pub use state::{ClusterState, Constraint, Offer, Operator, PlacementRequest, RunningTask};

@@ -1,0 +1,176 @@
+//! Resource accounting and GPU and port assignment on one machine.
+
+use crate::{Gpu, Offer, Resources};
+use std::collections::BTreeSet;
+use std::rc::Rc;
+
+/// A machine's free resources.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Available {
+    pub amounts: Resources,
+    /// Free thousandths of each GPU, in the machine's order.
+    pub gpus: Vec<u32>,
+    /// Ports in use.
+    pub ports: BTreeSet<u16>,
+}
+
+/// A task's allocation on a machine.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Assignment {
+    pub amounts: Resources,
+    /// Pairs of GPU index and thousandths.
+    pub gpus: Vec<(usize, u32)>,
+    pub ports: Vec<u16>,
+}
+
+impl Available {
+    pub fn allocate(&mut self, taken: &Assignment) {
+        self.amounts = self.amounts.minus(&taken.amounts);
+        for (gpu, milli) in &taken.gpus {
+            self.gpus[*gpu] = self.gpus[*gpu].saturating_sub(*milli);
+        }
+        self.ports.extend(&taken.ports);
+    }
+
+    pub fn release(&mut self, taken: &Assignment) {
+        self.amounts = self.amounts.plus(&taken.amounts);
+        for (gpu, milli) in &taken.gpus {
+            self.gpus[*gpu] += milli;
+        }
+        self.ports.retain(|port| !taken.ports.contains(port));
+    }
+}
+
+/// A task's needs, with names resolved once for all machines.
+pub(crate) struct Demand<'a> {
+    pub amounts: Resources,
+    pub gpus: Option<GpuDemand>,
+    pub ports: &'a [Option<u16>],
+    /// Pairs of pool index (`None` for an unknown pool) and count.
+    pub licences: Vec<(Option<usize>, u64)>,
+    /// The eligible nodes, best first.
+    pub nodes: Rc<[usize]>,
+}
+
+pub(crate) struct GpuDemand {
+    pub count: usize,
+    pub milli: u32,
+    /// Whether each GPU kind is acceptable.
+    pub kinds: Vec<bool>,
+}
+
+/// A machine's capacity.
+pub(crate) struct Machine<'a> {
+    /// The free resources when the machine is empty.
+    pub total: Available,
+    pub gpus: &'a [Gpu],
+    /// The kind of each GPU.
+    kinds: Vec<usize>,
+    /// The dynamic port range, inclusive.
+    ports: (u16, u16),
+}
+
+impl<'a> Machine<'a> {
+    /// Builds a machine from a node's offer. `kinds` collects the cluster's distinct combinations
+    /// of GPU model and memory.
+    pub fn new(offer: &'a Offer, kinds: &mut Vec<&'a Gpu>) -> Machine<'a> {
+        let kind = |gpu: &'a Gpu| {
+            let same = |kind: &&Gpu| kind.model == gpu.model && kind.memory == gpu.memory;
+            kinds.iter().position(same).unwrap_or_else(|| {
+                kinds.push(gpu);
+                kinds.len() - 1
+            })
+        };
+        let gpus = vec![crate::WHOLE_GPU; offer.gpus.len()];
+        let amounts = Resources { gpus: 1_000 * gpus.len() as u64, ..offer.total };
+        Machine {
+            total: Available { amounts, gpus, ports: BTreeSet::new() },
+            gpus: &offer.gpus,
+            kinds: offer.gpus.iter().map(kind).collect(),
+            ports: offer.ports,
+        }
+    }
+
+    /// Picks an allocation that fits both `left` and `spare`, the resources a reservation leaves
+    /// over. Returns `None` if there is none.
+    pub fn choose(
+        &self,
+        free: &Available,
+        spare: Option<&Available>,
+        demand: &Demand<'_>,
+    ) -> Option<Assignment> {
+        let fits = |rest: &Available| rest.amounts.covers(&demand.amounts);
+        if !fits(free) || !spare.is_none_or(fits) {
+            return None;
+        }
+        let gpus = match &demand.gpus {
+            Some(gpus) => self.choose_gpus(free, spare, gpus)?,
+            None => Vec::new(),
+        };
+        let ports = self.choose_ports(free, spare, demand.ports)?;
+        Some(Assignment { amounts: demand.amounts, gpus, ports })
+    }
+
+    /// Counts the suitable GPUs with enough free capacity.
+    pub fn gpus_with_room(&self, free: &Available, demand: &GpuDemand) -> usize {
+        self.fitting_gpus(free, None, demand).count()
+    }
+
+    fn fitting_gpus<'b>(
+        &'b self,
+        free: &'b Available,
+        spare: Option<&'b Available>,
+        demand: &'b GpuDemand,
+    ) -> impl Iterator<Item = usize> + 'b {
+        let milli = demand.milli;
+        let has = move |rest: &Available, gpu: usize| rest.gpus[gpu] >= milli;
+        (0..self.kinds.len()).filter(move |gpu| {
+            let suits = demand.kinds[self.kinds[*gpu]];
+            suits && has(free, *gpu) && spare.is_none_or(|spare| has(spare, *gpu))
+        })
+    }
+
+    /// Picks the fullest GPUs that fit, saving empty ones for tasks that need a whole GPU.
+    fn choose_gpus(
+        &self,
+        free: &Available,
+        spare: Option<&Available>,
+        demand: &GpuDemand,
+    ) -> Option<Vec<(usize, u32)>> {
+        if self.fitting_gpus(free, spare, demand).count() < demand.count {
+            return None;
+        }
+        let mut gpus: Vec<usize> = self.fitting_gpus(free, spare, demand).collect();
+        gpus.sort_by_key(|gpu| free.gpus[*gpu]);
+        gpus.truncate(demand.count);
+        gpus.sort_unstable();
+        Some(gpus.into_iter().map(|gpu| (gpu, demand.milli)).collect())
+    }
+
+    /// Counts the free dynamic ports.
+    pub fn free_ports(&self, free: &Available) -> u64 {
+        self.dynamic_ports().filter(|port| !free.ports.contains(port)).count() as u64
+    }
+
+    fn dynamic_ports(&self) -> impl Iterator<Item = u16> {
+        // There is no port 0.
+        self.ports.0.max(1)..=self.ports.1
+    }
+
+    fn choose_ports(
+        &self,
+        free: &Available,
+        spare: Option<&Available>,
+        demand: &[Option<u16>],
+    ) -> Option<Vec<u16>> {
+        let taken = |port: &u16| {
+            free.ports.contains(port) || spare.is_some_and(|spare| spare.ports.contains(port))
+        };
+        let named = |port: &u16| demand.contains(&Some(*port));
+        if demand.iter().flatten().any(taken) {
+            return None;
+        }
+        let mut any = self.dynamic_ports().filter(|port| !taken(port) && !named(port));
+        demand.iter().map(|port| port.or_else(|| any.next())).collect()
+    }
+}

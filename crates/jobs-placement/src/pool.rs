@@ -1,0 +1,505 @@
+//! Tracks free capacity during a scheduling round.
+
+use crate::machine::{Assignment, Available, Demand, GpuDemand, Machine};
+use crate::ranking::{estimate_run_ms, rank_nodes};
+use crate::{
+    Allocation, ClusterState, Constraint, Gpu, GpuAllocation, PlacementRequest, Preferences,
+    Resources, RunningTask,
+};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+/// Maximum cached node rankings.
+const RANKINGS_MAX: usize = 64;
+
+/// Free licences per pool, ordered by name.
+#[derive(Clone)]
+pub(crate) struct FreeLicences(pub Vec<u64>);
+
+impl FreeLicences {
+    fn allocate(&mut self, all: &[(usize, u64)]) {
+        for (licence, count) in all {
+            self.0[*licence] = self.0[*licence].saturating_sub(*count);
+        }
+    }
+
+    fn release(&mut self, all: &[(usize, u64)]) {
+        all.iter().for_each(|(licence, count)| self.0[*licence] += count);
+    }
+
+    /// Returns whether there are enough licences for `tasks` tasks.
+    fn has_enough(&self, demand: &Demand<'_>, tasks: usize) -> bool {
+        let has = |licence: &Option<usize>| licence.map_or(0, |licence| self.0[licence]);
+        let enough = |(l, count): &(_, u64)| has(l) >= count.saturating_mul(tasks as u64);
+        demand.licences.iter().all(enough)
+    }
+}
+
+/// Free machine resources and licences.
+#[derive(Clone)]
+pub(crate) struct Capacity {
+    pub machines: Vec<Available>,
+    pub licences: FreeLicences,
+}
+
+/// An allocation and its latest end time.
+pub(crate) struct Claim {
+    machine: usize,
+    taken: Assignment,
+    licences: Vec<(usize, u64)>,
+    ends_ms: Option<u64>,
+    /// The estimated end time.
+    likely_ms: Option<u64>,
+}
+
+impl Capacity {
+    fn allocate(&mut self, claim: &Claim) {
+        self.machines[claim.machine].allocate(&claim.taken);
+        self.licences.allocate(&claim.licences);
+    }
+
+    fn release(&mut self, claim: &Claim) {
+        self.machines[claim.machine].release(&claim.taken);
+        self.licences.release(&claim.licences);
+    }
+}
+
+/// The backfill reservation for the first blocked request.
+struct Backfill {
+    at_ms: u64,
+    /// Per machine, the resources available to tasks that run past `at_ms`.
+    spare: BTreeMap<usize, Available>,
+    licences: FreeLicences,
+}
+
+/// A scratch copy of one machine, for trying out the removal of tasks.
+pub(crate) struct ScratchMachine<'a> {
+    machine: &'a Machine<'a>,
+    free: Available,
+    licences: FreeLicences,
+}
+
+impl<'a> ScratchMachine<'a> {
+    /// Copies the current state of a node's machine.
+    pub fn new(pool: &'a ResourcePool<'a>, node: usize) -> ScratchMachine<'a> {
+        let number = pool.machine[node];
+        let Capacity { machines, licences } = &pool.free;
+        let free = machines[number].clone();
+        ScratchMachine { machine: &pool.machines[number], free, licences: licences.clone() }
+    }
+
+    pub fn allocate(&mut self, claim: &Claim) {
+        self.free.allocate(&claim.taken);
+        self.licences.allocate(&claim.licences);
+    }
+
+    pub fn release(&mut self, claim: &Claim) {
+        self.free.release(&claim.taken);
+        self.licences.release(&claim.licences);
+    }
+
+    /// Returns the allocation one task would get, if it fits.
+    pub fn try_fit(&self, demand: &Demand<'_>) -> Option<Assignment> {
+        let enough = self.licences.has_enough(demand, 1);
+        if enough { self.machine.choose(&self.free, None, demand) } else { None }
+    }
+}
+
+/// A node where one task fits, with its allocation.
+#[derive(Clone)]
+pub(crate) struct Candidate {
+    pub node: usize,
+    pub taken: Assignment,
+}
+
+/// The attribute that names a node's failure domain.
+const RACK: &str = "rack";
+
+/// The cluster's capacity. Nodes are identified by their index in [`ClusterState::offers`].
+pub(crate) struct ResourcePool<'a> {
+    pub state: &'a ClusterState,
+    /// The machine of each node.
+    pub machine: Vec<usize>,
+    /// Node indexes by name.
+    nodes: BTreeMap<&'a str, usize>,
+    pub machines: Vec<Machine<'a>>,
+    /// The names of the licence pools.
+    pub licences: Vec<&'a str>,
+    /// The capacity of the empty cluster.
+    pub total: Capacity,
+    pub free: Capacity,
+    /// The distinct GPU kinds.
+    kinds: Vec<&'a Gpu>,
+    claims: Vec<Claim>,
+    /// Each machine's allocations, as indexes in `holds`.
+    claims_by_machine: Vec<Vec<usize>>,
+    backfill: Option<Backfill>,
+    rankings: RefCell<Vec<CachedRanking>>,
+    /// Task counts per node, for each job that is spread.
+    spread: BTreeMap<String, BTreeMap<usize, u32>>,
+}
+
+/// A cached node ranking, shared by equivalent requests.
+struct CachedRanking {
+    constraints: Vec<Constraint>,
+    wishes: Preferences,
+    with_gpus: bool,
+    nodes: Rc<[usize]>,
+}
+
+impl CachedRanking {
+    fn is_for(&self, request: &PlacementRequest) -> bool {
+        self.with_gpus == request.needs.gpus.is_some()
+            && self.constraints == request.constraints
+            && self.wishes == request.preferences
+    }
+}
+
+impl<'a> ResourcePool<'a> {
+    pub fn new(state: &'a ClusterState) -> ResourcePool<'a> {
+        let mut numbers: BTreeMap<&str, usize> = BTreeMap::new();
+        let (mut machine, mut machines, mut kinds) = (Vec::new(), Vec::new(), Vec::new());
+        for offer in &state.offers {
+            let next = numbers.len();
+            let number = *numbers.entry(&offer.machine).or_insert(next);
+            if number == next {
+                machines.push(Machine::new(offer, &mut kinds));
+            }
+            machine.push(number);
+        }
+        let total = Capacity {
+            machines: machines.iter().map(|machine| machine.total.clone()).collect(),
+            licences: FreeLicences(state.licences.values().copied().collect()),
+        };
+        let licences = state.licences.keys().map(|name| &**name).collect();
+        let (free, claims) = (total.clone(), Vec::with_capacity(state.running.len()));
+        let claims_by_machine = vec![Vec::new(); machines.len()];
+        let nodes = state.offers.iter().enumerate().map(|(n, offer)| (&*offer.node, n)).collect();
+        let mut pool = ResourcePool {
+            state,
+            machine,
+            nodes,
+            machines,
+            licences,
+            total,
+            free,
+            kinds,
+            claims,
+            claims_by_machine,
+            backfill: None,
+            rankings: RefCell::default(),
+            spread: state
+                .pending
+                .iter()
+                .filter(|r| r.spread)
+                .map(|r| (r.job.clone(), BTreeMap::new()))
+                .collect(),
+        };
+        for running in &state.running {
+            let node = pool.nodes.get(&*running.node).copied();
+            if let Some(node) = node.filter(|_| !running.stopping && !running.temporary) {
+                pool.count_task(&running.job, node);
+            }
+            let ends_ms = match running.stopping {
+                true => Some(state.now_ms),
+                false => running.ends_ms.map(|ends| ends.max(state.now_ms)),
+            };
+            let of_node = node.map(|node| pool.machine[node]);
+            match of_node.or_else(|| numbers.get(&*running.machine).copied()) {
+                Some(machine) => {
+                    let claim = pool.claim_of(machine, running, ends_ms);
+                    pool.allocate(claim);
+                }
+                // The machine is no longer offered, so only the cluster-wide licences need
+                // accounting.
+                None => {
+                    let licences = pool.licences_of(&running.allocation.licences);
+                    pool.free.licences.allocate(&licences);
+                }
+            }
+        }
+        pool
+    }
+
+    fn licences_of(&self, licences: &BTreeMap<String, u64>) -> Vec<(usize, u64)> {
+        let cached = |(name, count): (&String, &u64)| Some((self.licence(name)?, *count));
+        licences.iter().filter_map(cached).collect()
+    }
+
+    fn licence(&self, name: &str) -> Option<usize> {
+        self.licences.binary_search(&name).ok()
+    }
+
+    /// Converts a running task into its allocation on a machine.
+    pub fn claim_of(&self, machine: usize, running: &RunningTask, ends_ms: Option<u64>) -> Claim {
+        let all = self.machines[machine].gpus;
+        // Skip GPUs that the machine no longer has.
+        let part = |part: &GpuAllocation| {
+            all.iter().position(|gpu| gpu.id == part.id).map(|gpu| (gpu, part.milli))
+        };
+        let holds = &running.allocation;
+        let taken = Assignment {
+            amounts: holds.amounts,
+            gpus: holds.gpus.iter().filter_map(part).collect(),
+            ports: holds.ports.clone(),
+        };
+        let likely = running.expected_end_ms.map(|likely| likely.max(self.state.now_ms));
+        let likely_ms = likely.into_iter().chain(ends_ms).min();
+        let licences = self.licences_of(&holds.licences);
+        Claim { machine, taken, licences, ends_ms, likely_ms }
+    }
+
+    /// Returns the total capacity of all machines.
+    pub fn total_resources(&self) -> Resources {
+        let machines = self.total.machines.iter();
+        machines.fold(Resources::default(), |all, machine| all.plus(&machine.amounts))
+    }
+
+    /// Resolves a request's per-task needs for matching against many machines.
+    pub fn demand<'b>(&self, request: &'b PlacementRequest) -> Demand<'b> {
+        let needs = &request.needs;
+        let gpus = needs.gpus.as_ref().map(|need| GpuDemand {
+            count: need.count as usize,
+            milli: need.milli,
+            kinds: self.kinds.iter().map(|gpu| need.accepts(gpu)).collect(),
+        });
+        let licences = needs.licences.iter().map(|(name, count)| (self.licence(name), *count));
+        let (licences, nodes) = (licences.collect(), self.ranked_nodes(request));
+        Demand { amounts: needs.total(), gpus, ports: &needs.ports, licences, nodes }
+    }
+
+    /// Counts one more task of a job on a node, for spreading.
+    fn count_task(&mut self, job: &str, node: usize) {
+        if let Some(nodes) = self.spread.get_mut(job) {
+            *nodes.entry(node).or_default() += 1;
+        }
+    }
+
+    /// Returns the request's eligible nodes, best first.
+    fn ranked_nodes(&self, request: &PlacementRequest) -> Rc<[usize]> {
+        let nodes = self.base_ranking(request);
+        let Some(has) = self.spread.get(&request.job).filter(|_| request.spread) else {
+            return nodes;
+        };
+        let rack = |node: usize| self.state.offers[node].attributes.get(RACK);
+        let mut racks: BTreeMap<&String, u32> = BTreeMap::new();
+        for (node, tasks) in has {
+            if let Some(rack) = rack(*node) {
+                *racks.entry(rack).or_default() += tasks;
+            }
+        }
+        let mut nodes = nodes.to_vec();
+        nodes.sort_by_key(|node| (has.get(node), rack(*node).and_then(|rack| racks.get(rack))));
+        nodes.into()
+    }
+
+    fn base_ranking(&self, request: &PlacementRequest) -> Rc<[usize]> {
+        let mut orders = self.rankings.borrow_mut();
+        if let Some(cached) = orders.iter().rev().find(|cached| cached.is_for(request)) {
+            return cached.nodes.clone();
+        }
+        let nodes: Rc<[usize]> = rank_nodes(self.state, request).into();
+        if orders.len() < RANKINGS_MAX {
+            orders.push(CachedRanking {
+                constraints: request.constraints.clone(),
+                wishes: request.preferences.clone(),
+                with_gpus: request.needs.gpus.is_some(),
+                nodes: nodes.clone(),
+            });
+        }
+        nodes
+    }
+
+    fn allocate(&mut self, claim: Claim) {
+        self.free.allocate(&claim);
+        if let Some(backfill) = &mut self.backfill
+            && claim.ends_ms.is_none_or(|ends| ends > backfill.at_ms)
+        {
+            if let Some(spare) = backfill.spare.get_mut(&claim.machine) {
+                spare.allocate(&claim.taken);
+            }
+            backfill.licences.allocate(&claim.licences);
+        }
+        self.claims_by_machine[claim.machine].push(self.claims.len());
+        self.claims.push(claim);
+    }
+
+    fn ends_ms(&self, request: &PlacementRequest) -> Option<u64> {
+        request.run_ms.map(|run| self.state.now_ms.saturating_add(run))
+    }
+
+    /// Places all tasks of the request by first fit.
+    fn first_fit(
+        &self,
+        request: &PlacementRequest,
+        demand: &Demand<'_>,
+        free: &Capacity,
+        backfill: Option<&Backfill>,
+    ) -> Option<Vec<Candidate>> {
+        let tasks = request.tasks.len();
+        let enough = |licences: &FreeLicences| licences.has_enough(demand, tasks);
+        if !enough(&free.licences) || !backfill.is_none_or(|backfill| enough(&backfill.licences)) {
+            return None;
+        }
+        let mut spots = Vec::with_capacity(tasks);
+        // The remaining resources of machines that already have tasks of this gang.
+        let mut shared: BTreeMap<usize, (Available, Option<Available>)> = BTreeMap::new();
+        for node in demand.nodes.iter().copied() {
+            let number = self.machine[node];
+            if !free.machines[number].amounts.covers(&demand.amounts) {
+                continue;
+            }
+            while spots.len() < tasks {
+                let (left, spare) = match shared.get(&number) {
+                    Some((left, spare)) => (left, spare.as_ref()),
+                    None => {
+                        let spare = backfill.and_then(|backfill| backfill.spare.get(&number));
+                        (&free.machines[number], spare)
+                    }
+                };
+                let chosen = self.machines[number].choose(left, spare, demand);
+                let Some(taken) = chosen else { break };
+                if spots.len() + 1 < tasks {
+                    let (mut left, mut spare) = (left.clone(), spare.cloned());
+                    left.allocate(&taken);
+                    spare.iter_mut().for_each(|spare| spare.allocate(&taken));
+                    shared.insert(number, (left, spare));
+                }
+                spots.push(Candidate { node, taken });
+            }
+            if spots.len() == tasks {
+                return Some(spots);
+            }
+        }
+        None
+    }
+
+    /// Finds where the request fits now without delaying the reservation.
+    pub fn fits_now(&self, request: &PlacementRequest) -> Option<Vec<Candidate>> {
+        self.fits_now_at(request, &self.demand(request))
+    }
+
+    /// Finds where the request fits now among the nodes that hold its data.
+    pub fn fits_near(&self, request: &PlacementRequest) -> Option<Vec<Candidate>> {
+        let allowed = |node: &usize| {
+            request.constraints.iter().all(|c| c.matches(&self.state.offers[*node].attributes))
+        };
+        let near =
+            request.preferred_nodes.iter().filter_map(|name| self.nodes.get(&**name).copied());
+        let nodes = near.filter(allowed).collect();
+        self.fits_now_at(request, &Demand { nodes, ..self.demand(request) })
+    }
+
+    fn fits_now_at(
+        &self,
+        request: &PlacementRequest,
+        demand: &Demand<'_>,
+    ) -> Option<Vec<Candidate>> {
+        let ends = self.ends_ms(request);
+        let delays = |backfill: &&Backfill| ends.is_none_or(|ends| ends > backfill.at_ms);
+        let backfill = self.backfill.as_ref().filter(delays);
+        self.first_fit(request, demand, &self.free, backfill)
+    }
+
+    /// Returns whether the request fits in an empty cluster.
+    pub fn ever_fits(&self, request: &PlacementRequest) -> bool {
+        self.first_fit(request, &self.demand(request), &self.total, None).is_some()
+    }
+
+    /// Commits a placement, and returns each task's node and allocation.
+    pub fn place(
+        &mut self,
+        request: &PlacementRequest,
+        spots: Vec<Candidate>,
+    ) -> Vec<(usize, Allocation)> {
+        let ends_ms = self.ends_ms(request);
+        let licences = self.licences_of(&request.needs.licences);
+        spots.iter().for_each(|spot| self.count_task(&request.job, spot.node));
+        let place = |Candidate { node, taken }: Candidate| {
+            let machine = self.machine[node];
+            let id = |gpu: usize| self.machines[machine].gpus[gpu].id.clone();
+            let part = |(gpu, milli): &(usize, u32)| GpuAllocation { id: id(*gpu), milli: *milli };
+            let holds = Allocation {
+                amounts: taken.amounts,
+                gpus: taken.gpus.iter().map(part).collect(),
+                ports: taken.ports.clone(),
+                licences: request.needs.licences.clone(),
+            };
+            let licences = licences.clone();
+            self.allocate(Claim { machine, taken, licences, ends_ms, likely_ms: ends_ms });
+            (node, holds)
+        };
+        spots.into_iter().map(place).collect()
+    }
+
+    /// Returns the free capacity at `at_ms`, assuming nothing starts before then.
+    fn free_at(&self, at_ms: u64) -> Capacity {
+        let mut free = self.free.clone();
+        let over = |claim: &&Claim| claim.ends_ms.is_some_and(|ends| ends <= at_ms);
+        self.claims.iter().filter(over).for_each(|claim| free.release(claim));
+        free
+    }
+
+    /// Finds the earliest time and placement at which the request fits. Returns `None` if it must
+    /// wait for a task without a run time limit.
+    pub fn earliest(&self, request: &PlacementRequest) -> Option<(u64, Vec<Candidate>)> {
+        let mut ends: Vec<u64> = self.claims.iter().filter_map(|claim| claim.ends_ms).collect();
+        ends.sort_unstable();
+        ends.dedup();
+        let demand = self.demand(request);
+        let spots = |at_ms| self.first_fit(request, &demand, &self.free_at(at_ms), None);
+        // Free capacity only grows over time, so binary search works.
+        let at_ms = *ends.get(ends.partition_point(|at_ms| spots(*at_ms).is_none()))?;
+        spots(at_ms).map(|spots| (at_ms, spots))
+    }
+
+    /// Finds the node where a single task would finish first, and its start time there.
+    pub fn fastest(&self, request: &PlacementRequest) -> Option<(u64, Candidate)> {
+        let demand = self.demand(request);
+        let mut best: Option<(u64, u64, Candidate)> = None;
+        // Nodes are ordered by ascending duration.
+        for node in demand.nodes.iter().copied() {
+            let run_ms = estimate_run_ms(&self.state.offers[node], &request.preferences);
+            let soonest = self.state.now_ms.saturating_add(run_ms);
+            if best.as_ref().is_some_and(|(ended, ..)| soonest >= *ended) {
+                break;
+            }
+            let Some((at_ms, taken)) = self.estimate_start(node, &demand) else { continue };
+            let ended = at_ms.saturating_add(run_ms);
+            if best.as_ref().is_none_or(|(least, ..)| ended < *least) {
+                best = Some((ended, at_ms, Candidate { node, taken }));
+            }
+        }
+        best.map(|(_, at_ms, spot)| (at_ms, spot))
+    }
+
+    /// Estimates when a task can start on a node, assuming nothing else starts first.
+    fn estimate_start(&self, node: usize, demand: &Demand<'_>) -> Option<(u64, Assignment)> {
+        let mut scratch = ScratchMachine::new(self, node);
+        if let Some(taken) = scratch.try_fit(demand) {
+            return Some((self.state.now_ms, taken));
+        }
+        let holds =
+            self.claims_by_machine[self.machine[node]].iter().map(|claim| &self.claims[*claim]);
+        let mut ends: Vec<(u64, &Claim)> =
+            holds.filter_map(|claim| Some((claim.likely_ms?, claim))).collect();
+        ends.sort_by_key(|(at_ms, _)| *at_ms);
+        ends.into_iter().find_map(|(at_ms, claim)| {
+            scratch.release(claim);
+            scratch.try_fit(demand).map(|taken| (at_ms, taken))
+        })
+    }
+
+    /// Reserves these spots for the request from `at_ms` on.
+    pub fn reserve(&mut self, request: &PlacementRequest, at_ms: u64, spots: &[Candidate]) {
+        let Capacity { machines, mut licences } = self.free_at(at_ms);
+        let mut spare: BTreeMap<usize, Available> = BTreeMap::new();
+        for spot in spots {
+            let machine = self.machine[spot.node];
+            spare.entry(machine).or_insert_with(|| machines[machine].clone()).allocate(&spot.taken);
+            licences.allocate(&self.licences_of(&request.needs.licences));
+        }
+        self.backfill = Some(Backfill { at_ms, spare, licences });
+    }
+}

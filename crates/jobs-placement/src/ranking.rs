@@ -1,0 +1,153 @@
+//! Node ranking: the order in which feasible nodes are tried.
+
+use crate::{ClusterState, Constraint, Offer, PlacementRequest, validate_name};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+
+/// A node with this many tenths of the top speed ranks equal to the fastest.
+const FAST_TENTHS: u64 = 9;
+/// The default node speed, in thousandths.
+const DEFAULT_SPEED: u64 = 1_000;
+/// The default node bandwidth, bits per second.
+const DEFAULT_BANDWIDTH: u64 = 1_000_000_000;
+
+/// The goal of a placement.
+#[derive(Serialize, Deserialize, Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[serde(rename_all = "snake_case")]
+pub enum Strategy {
+    /// Bin packing: fill one node before the next, and save rare capabilities for the tasks that
+    /// need them.
+    #[default]
+    Dense,
+    /// Finish this task soonest, even if that means waiting for a faster node.
+    Fast,
+}
+
+/// A soft preference for or against some nodes.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Affinity {
+    /// The nodes it applies to.
+    pub to: Constraint,
+    /// The relative weight, -100 to 100.
+    pub weight: i32,
+}
+
+/// Data that a task reads.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Input {
+    /// The size in bytes.
+    pub bytes: u64,
+    /// The nodes that hold the data. Others must fetch it first.
+    pub at: Constraint,
+}
+
+/// A request's placement preferences, as opposed to its constraints.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct Preferences {
+    /// The placement goal.
+    pub strategy: Strategy,
+    /// Node affinities.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub affinities: Vec<Affinity>,
+    /// The kind of work, which selects the node attribute `speed.KIND`.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub kind: String,
+    /// The run time at speed 1, ms; 0 if unknown.
+    pub work_ms: u64,
+    /// The task's inputs.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub inputs: Vec<Input>,
+}
+
+/// Maximum affinities, and maximum inputs, per request.
+const PREFERENCES_MAX: usize = 16;
+/// The maximum absolute weight of an affinity.
+const WEIGHT_MAX: u32 = 100;
+
+impl Preferences {
+    /// Validates the preferences. Errors are user-facing messages.
+    pub fn validate(&self) -> Result<(), String> {
+        if !self.kind.is_empty() {
+            validate_name("kind", &self.kind)?;
+        }
+        for (what, count) in [("affinities", self.affinities.len()), ("inputs", self.inputs.len())]
+        {
+            if count > PREFERENCES_MAX {
+                return Err(format!("{count} {what}: name at most {PREFERENCES_MAX}"));
+            }
+        }
+        let heavy = |affinity: &&Affinity| affinity.weight.unsigned_abs() > WEIGHT_MAX;
+        match self.affinities.iter().find(heavy) {
+            Some(heavy) => Err(format!("weight {}: it is -100 to 100", heavy.weight)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Offer {
+    /// Returns the node's speed for a kind of work in thousandths, from the attribute `speed.KIND`
+    /// or `speed`.
+    fn speed(&self, kind: &str) -> u64 {
+        let attribute = |name: &str| {
+            let speed: f64 = self.attributes.get(name)?.parse().ok()?;
+            (speed > 0.0).then(|| ((speed * 1_000.0) as u64).max(1))
+        };
+        let of_kind = (!kind.is_empty()).then(|| attribute(&format!("speed.{kind}"))).flatten();
+        of_kind.or_else(|| attribute("speed")).unwrap_or(DEFAULT_SPEED)
+    }
+}
+
+/// Estimates a task's duration on a node, including the fetch of remote inputs, ms.
+pub(crate) fn estimate_run_ms(offer: &Offer, prefs: &Preferences) -> u64 {
+    let missing = prefs.inputs.iter().filter(|input| !input.at.matches(&offer.attributes));
+    let bytes = missing.fold(0_u128, |sum, input| sum + u128::from(input.bytes));
+    let bandwidth =
+        if offer.total.bandwidth == 0 { DEFAULT_BANDWIDTH } else { offer.total.bandwidth };
+    let fetches = bytes * 8_000 / u128::from(bandwidth);
+    let works = u128::from(prefs.work_ms) * 1_000 / u128::from(offer.speed(&prefs.kind));
+    u64::try_from(fetches + works).unwrap_or(u64::MAX)
+}
+
+fn affinity_score(offer: &Offer, prefs: &Preferences) -> i64 {
+    let holds = |affinity: &&Affinity| affinity.to.matches(&offer.attributes);
+    prefs.affinities.iter().filter(holds).map(|affinity| i64::from(affinity.weight)).sum()
+}
+
+/// Counts the node's capabilities that the request does not use.
+fn unused_capabilities(offer: &Offer, request: &PlacementRequest) -> usize {
+    let is_used = |name: &String| {
+        request.constraints.iter().any(|c| c.attribute == *name)
+            || request.preferences.affinities.iter().any(|a| a.to.attribute == *name)
+    };
+    let attributes = offer.attributes.keys().filter(|name| !is_used(name)).count();
+    attributes + usize::from(request.needs.gpus.is_none() && !offer.gpus.is_empty())
+}
+
+/// Returns the indexes of the nodes that satisfy the request's constraints, best first.
+pub(crate) fn rank_nodes(state: &ClusterState, request: &PlacementRequest) -> Vec<usize> {
+    let offer = |node: &usize| &state.offers[*node];
+    let allowed = |node: &usize| {
+        request.constraints.iter().all(|constraint| constraint.matches(&offer(node).attributes))
+    };
+    let mut nodes: Vec<usize> = (0..state.offers.len()).filter(allowed).collect();
+    let prefs = &request.preferences;
+    match prefs.strategy {
+        Strategy::Dense => {
+            let speed = |node: &usize| offer(node).speed(&prefs.kind);
+            let best = nodes.iter().map(speed).max().unwrap_or(0);
+            nodes.sort_by_cached_key(|node| {
+                let slow = speed(node) * 10 < best * FAST_TENTHS;
+                (
+                    Reverse(affinity_score(offer(node), prefs)),
+                    slow,
+                    unused_capabilities(offer(node), request),
+                )
+            });
+        }
+        Strategy::Fast => nodes.sort_by_cached_key(|node| {
+            (estimate_run_ms(offer(node), prefs), Reverse(affinity_score(offer(node), prefs)))
+        }),
+    }
+    nodes
+}

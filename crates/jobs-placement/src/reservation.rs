@@ -1,0 +1,70 @@
+//! Resource reservations for programs that are not jobs.
+
+use crate::{Allocation, Constraint, Requirements, validate_name};
+use serde::{Deserialize, Serialize};
+
+/// Maximum constraints per request.
+const CONSTRAINTS_MAX: usize = 16;
+
+/// A reservation request.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct ReservationRequest {
+    /// The resources, all on one machine.
+    pub needs: Requirements,
+    /// Constraints on the node.
+    pub constraints: Vec<Constraint>,
+    /// The fair-share queue.
+    pub queue: String,
+    /// The priority within the queue, 0 to 100.
+    pub priority: u8,
+    /// The requester's display name.
+    pub owner: String,
+    /// The request time, Unix time, ms.
+    pub asked_ms: u64,
+}
+
+impl ReservationRequest {
+    /// Validates the request. Errors are user-facing messages.
+    pub fn validate(&self) -> Result<(), String> {
+        validate_name("queue", &self.queue)?;
+        if self.priority > 100 {
+            return Err(format!("priority {}: it is 0 to 100", self.priority));
+        }
+        if self.constraints.len() > CONSTRAINTS_MAX {
+            return Err(format!(
+                "{} constraints: say at most {CONSTRAINTS_MAX}",
+                self.constraints.len()
+            ));
+        }
+        self.constraints.iter().try_for_each(|c| validate_name("attribute", &c.attribute))?;
+        if self.needs == Requirements::default() {
+            return Err("nothing is asked for: say how many cores, or what else".into());
+        }
+        self.needs.validate()
+    }
+
+    /// Compares two requests, ignoring owner and time.
+    pub fn is_same(&self, other: &ReservationRequest) -> bool {
+        let (owner, asked_ms) = (self.owner.clone(), self.asked_ms);
+        *self == ReservationRequest { owner, asked_ms, ..other.clone() }
+    }
+}
+
+/// A granted reservation.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+#[serde(default)]
+pub struct GrantedReservation {
+    /// The node.
+    pub node: String,
+    /// The node's machine, whose resources stay reserved even if the node is gone.
+    pub machine: String,
+    /// The allocated resources.
+    pub holds: Allocation,
+    /// The owner's display name.
+    pub owner: String,
+    /// The queue it is charged to.
+    pub queue: String,
+    /// The grant time, Unix time, ms.
+    pub since_ms: u64,
+}

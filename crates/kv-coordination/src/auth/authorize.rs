@@ -1,0 +1,203 @@
+//! The single authorization decision for all APIs.
+
+use crate::txn::single_key;
+use crate::{Principal, RequiredAccess};
+use std::fmt;
+use synod_kv_state::{AuthStore, KeyPermission, KeyRange, RangeGrant};
+
+/// An action on a resource, to be authorized.
+#[derive(Clone, Copy, Debug)]
+pub enum AuthAction<'a> {
+    /// Make a call, before its keys are known.
+    Call(RequiredAccess),
+    /// Use keys. Locks, files, services, buckets and znodes have keys that stand for them.
+    Keys(&'a KeyRange, KeyPermission),
+    /// Use at least one key of a range.
+    AnyKey(&'a KeyRange, KeyPermission),
+    /// Use something that belongs to the user of this name.
+    OwnedBy(&'a str),
+    /// Read the rights of a role.
+    ReadRole(&'a str),
+}
+
+impl AuthAction<'_> {
+    /// Returns the resource's name for the audit log. It is empty if the call names none.
+    pub fn resource(&self) -> &[u8] {
+        match self {
+            AuthAction::Call(_) => b"",
+            AuthAction::Keys(range, _) | AuthAction::AnyKey(range, _) => &range.key,
+            AuthAction::OwnedBy(name) | AuthAction::ReadRole(name) => name.as_bytes(),
+        }
+    }
+}
+
+/// The verdict of the resource's own rules: a bucket's policy and ACLs, or a znode's ACL.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ResourcePolicy {
+    /// Roles decide.
+    Abstains,
+    /// The action is allowed even without a role.
+    Allows,
+    /// The action is refused even with a role.
+    Denies,
+}
+
+/// Why an action is refused.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DenialReason {
+    /// The request names no user.
+    Anonymous,
+    /// The user does not exist, or has been deleted since authenticating.
+    UnknownUser,
+    /// The caller's certificate is revoked.
+    Revoked,
+    /// The action needs the role `root`.
+    NotRoot,
+    /// No role of the user has the right.
+    NoPermission,
+    /// The resource is another user's.
+    NotOwner,
+    /// The resource's policy or ACL forbids it.
+    Policy,
+}
+
+impl fmt::Display for DenialReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DenialReason::Anonymous => "the request names no user",
+            DenialReason::UnknownUser => "the user does not exist, or was deleted",
+            DenialReason::Revoked => "the certificate is revoked",
+            DenialReason::NotRoot => "the user lacks the role root",
+            DenialReason::NoPermission => "no role of the user has the right",
+            DenialReason::NotOwner => "it belongs to another user",
+            DenialReason::Policy => "a policy or an ACL forbids it",
+        })
+    }
+}
+
+impl ResourcePolicy {
+    /// Combines this verdict with that of the caller's roles: a denial wins, and otherwise one
+    /// permission is enough.
+    pub fn combine(self, by_roles: Result<(), DenialReason>) -> Result<(), DenialReason> {
+        match self {
+            ResourcePolicy::Abstains => by_roles,
+            ResourcePolicy::Allows => Ok(()),
+            ResourcePolicy::Denies => Err(DenialReason::Policy),
+        }
+    }
+}
+
+/// Decides whether `who` may perform an action. While users are off, only the policy can refuse.
+pub fn check_access(
+    users: &AuthStore,
+    principal: &Principal,
+    action: AuthAction<'_>,
+    policy: ResourcePolicy,
+) -> Result<(), DenialReason> {
+    policy.combine(if users.enabled { check_roles(users, principal, action) } else { Ok(()) })
+}
+
+/// Returns the verdict of the caller's roles, even while users are off. S3 needs it in this form: its
+/// requests are always signed, and it reads a bucket's ACLs only if the roles refuse.
+pub fn check_roles(
+    users: &AuthStore,
+    principal: &Principal,
+    action: AuthAction<'_>,
+) -> Result<(), DenialReason> {
+    let id = match (principal, action) {
+        (Principal::Member, _) | (_, AuthAction::Call(RequiredAccess::Public)) => return Ok(()),
+        (Principal::Anonymous, _) => return Err(DenialReason::Anonymous),
+        (Principal::User(id), _) => id,
+    };
+    if id.is_revoked(users) {
+        return Err(DenialReason::Revoked);
+    }
+    let name: &str = id.name();
+    let user =
+        users.users.get(name).filter(|_| id.exists(users)).ok_or(DenialReason::UnknownUser)?;
+    let (allowed, denial) = match action {
+        AuthAction::Call(RequiredAccess::Public | RequiredAccess::User) => return Ok(()),
+        AuthAction::Call(RequiredAccess::Root) => (false, DenialReason::NotRoot),
+        AuthAction::Call(RequiredAccess::Api(key, permission)) => {
+            (users.is_permitted(name, &single_key(key), permission), DenialReason::NoPermission)
+        }
+        AuthAction::Keys(range, permission) => {
+            (users.is_permitted(name, range, permission), DenialReason::NoPermission)
+        }
+        AuthAction::AnyKey(range, permission) => {
+            let mut grants = user.roles.iter().filter_map(|role| users.roles.get(role)).flatten();
+            let gives = |grant: &RangeGrant| {
+                if permission == KeyPermission::Read { grant.read } else { grant.write }
+            };
+            (
+                grants.any(|grant| gives(grant) && grant.range.overlaps(range)),
+                DenialReason::NoPermission,
+            )
+        }
+        AuthAction::OwnedBy(owner) => (owner == name, DenialReason::NotOwner),
+        AuthAction::ReadRole(role) => (user.roles.contains(role), DenialReason::NotRoot),
+    };
+    if allowed || users.is_root(name) { Ok(()) } else { Err(denial) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ResourcePolicy::{Abstains, Allows, Denies};
+    use super::*;
+    use crate::prefix_range;
+    use synod_kv_state::{ROOT, User};
+
+    fn users() -> AuthStore {
+        let mut users = AuthStore { enabled: true, ..AuthStore::default() };
+        for (name, role) in [("ann", "reader"), (ROOT, ROOT)] {
+            let user = User { roles: [role.to_owned()].into(), ..User::default() };
+            users.users.insert(name.into(), user);
+        }
+        let grant = RangeGrant { range: prefix_range(b"app/"), read: true, write: false };
+        users.roles.insert("reader".into(), vec![grant]);
+        users
+    }
+
+    #[test]
+    fn each_denial_has_the_right_reason() {
+        let (users, key) = (users(), single_key("app/x"));
+        let (wider, apart) = (prefix_range(b"a"), prefix_range(b"b"));
+        let ask =
+            |principal: Principal, action| check_access(&users, &principal, action, Abstains).err();
+        for (action, for_ann) in [
+            (AuthAction::Call(RequiredAccess::User), None),
+            (AuthAction::Call(RequiredAccess::Root), Some(DenialReason::NotRoot)),
+            (AuthAction::Call(RequiredAccess::READ_NODE), Some(DenialReason::NoPermission)),
+            (AuthAction::Keys(&key, KeyPermission::Read), None),
+            (AuthAction::Keys(&key, KeyPermission::Write), Some(DenialReason::NoPermission)),
+            (AuthAction::AnyKey(&wider, KeyPermission::Read), None),
+            (AuthAction::AnyKey(&wider, KeyPermission::Write), Some(DenialReason::NoPermission)),
+            (AuthAction::AnyKey(&apart, KeyPermission::Read), Some(DenialReason::NoPermission)),
+            (AuthAction::OwnedBy("ann"), None),
+            (AuthAction::OwnedBy("bob"), Some(DenialReason::NotOwner)),
+            (AuthAction::ReadRole("reader"), None),
+            (AuthAction::ReadRole("writer"), Some(DenialReason::NotRoot)),
+        ] {
+            assert_eq!(ask(Principal::User("ann".into()), action), for_ann, "{action:?}");
+            assert_eq!(ask(Principal::User("bob".into()), action), Some(DenialReason::UnknownUser));
+            assert_eq!(ask(Principal::User("".into()), action), Some(DenialReason::UnknownUser));
+            assert_eq!(ask(Principal::Anonymous, action), Some(DenialReason::Anonymous));
+            assert_eq!(ask(Principal::User(ROOT.into()), action), None);
+            assert_eq!(ask(Principal::Member, action), None);
+        }
+        assert_eq!(ask(Principal::Anonymous, AuthAction::Call(RequiredAccess::Public)), None);
+    }
+
+    #[test]
+    fn policy_overrides_roles_and_applies_without_auth() {
+        let (root, action) = (Principal::User(ROOT.into()), AuthAction::Call(RequiredAccess::Root));
+        assert_eq!(check_access(&users(), &root, action, Denies), Err(DenialReason::Policy));
+        assert_eq!(check_access(&users(), &Principal::Anonymous, action, Allows), Ok(()));
+        let off = AuthStore::default();
+        assert_eq!(check_access(&off, &Principal::Anonymous, action, Abstains), Ok(()));
+        assert_eq!(
+            check_access(&off, &Principal::Anonymous, action, Denies),
+            Err(DenialReason::Policy)
+        );
+    }
+}

@@ -1,0 +1,7 @@
+//! Caller identities, authorization, and the keys that permissions apply to.
+
+pub(crate) mod access;
+pub(crate) mod authorize;
+pub(crate) mod identity;
+pub(crate) mod permission_keys;
+pub(crate) mod reserved_keys;

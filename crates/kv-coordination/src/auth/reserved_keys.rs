@@ -1,0 +1,333 @@
+//! The single table of Synod's reserved keys, and the rules for client writes that touch them.
+
+use crate::discovery::instance::{HANDOVERS, LEADER_LOCKS, REPORTS, SERVICES, SILENCES};
+use crate::file::{FILES, no_files};
+use crate::lock::election::CANDIDATES;
+use crate::lock::txns::{CLAIMS, JOB_LEADER_LOCK, JOBS, SESSIONS};
+use crate::prefix_range;
+use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyRange, Op, ZNODES};
+
+/// The API that owns a reserved key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyOwner {
+    /// The session, lock, service and election APIs, including etcd's v3lock and v3election.
+    Records,
+    /// The APIs of `Records`, and requests with [`crate::JOBS_HEADER`].
+    Jobs,
+    /// The file API. Any other write would bypass cache invalidation.
+    Files,
+    /// The S3 API.
+    Objects,
+    /// The ZooKeeper API.
+    Znodes,
+    /// The rotation of secrets.
+    Sealing,
+}
+
+/// The common prefix of all reserved keys.
+const ROOT: &[u8] = b"synod/";
+
+/// The reserved prefixes. Ordinary locks are not reserved, because clients name them and etcd
+/// clients write their keys directly.
+const RESERVED: [(&str, KeyOwner); 25] = [
+    (SESSIONS, KeyOwner::Records),
+    (CLAIMS, KeyOwner::Records),
+    (CANDIDATES, KeyOwner::Records),
+    (LEADER_LOCKS, KeyOwner::Records),
+    (SERVICES, KeyOwner::Records),
+    (SILENCES, KeyOwner::Records),
+    (REPORTS, KeyOwner::Records),
+    (HANDOVERS, KeyOwner::Records),
+    (JOBS, KeyOwner::Jobs),
+    (FILES, KeyOwner::Files),
+    (S3_BUCKETS, KeyOwner::Objects),
+    ("synod/s3/blob/", KeyOwner::Objects),
+    ("synod/s3/node/", KeyOwner::Objects),
+    ("synod/s3/null/", KeyOwner::Objects),
+    ("synod/s3/object/", KeyOwner::Objects),
+    ("synod/s3/part/", KeyOwner::Objects),
+    ("synod/s3/repair/", KeyOwner::Objects),
+    ("synod/s3/setting/", KeyOwner::Objects),
+    ("synod/s3/trash/", KeyOwner::Objects),
+    ("synod/s3/upload/", KeyOwner::Objects),
+    ("synod/s3/version/", KeyOwner::Objects),
+    (S3_SECRET, KeyOwner::Objects),
+    (S3_USERS, KeyOwner::Objects),
+    (ZNODES, KeyOwner::Znodes),
+    (KEYRING, KeyOwner::Sealing),
+];
+
+/// The encrypted keys with which secrets are sealed.
+pub const KEYRING: &str = "synod/keyring";
+
+/// The key prefix of S3 buckets. Objects exist only within buckets.
+pub const S3_BUCKETS: &str = "synod/s3/bucket/";
+/// The cluster's S3 key pair. Clients may write it.
+pub const S3_ACCESS: &str = "synod/s3/access";
+/// The secret from which users' S3 key pairs and the nodes' proofs are derived.
+pub const S3_SECRET: &str = "synod/s3/secret";
+/// Below this, each user's name holds the revision of users just before that user was added, in
+/// decimal. Grants made up to that revision were for an earlier user of the name.
+pub const S3_USERS: &str = "synod/s3/_user/";
+
+/// Returns whether the key's value is one of Synod's own secrets.
+pub fn is_secret(key: &[u8]) -> bool {
+    key == S3_ACCESS.as_bytes() || key == S3_SECRET.as_bytes()
+}
+
+/// Returns whether the range includes a key whose value is a secret.
+pub fn covers_secret(range: &KeyRange) -> bool {
+    [S3_ACCESS, S3_SECRET].into_iter().any(|key| range.overlaps(&crate::txn::single_key(key)))
+}
+
+/// The prefixes that a deletion must not begin in. Files have a check of their own.
+fn protected() -> impl Iterator<Item = (&'static str, KeyOwner)> {
+    RESERVED.into_iter().filter(|(_, owner)| *owner != KeyOwner::Files)
+}
+
+fn owner_of(key: &[u8]) -> Option<KeyOwner> {
+    protected().find(|(prefix, _)| key.starts_with(prefix.as_bytes())).map(|(_, owner)| owner)
+}
+
+/// Returns the prefixes that must be empty for a deletion that spans reserved keys.
+fn records() -> impl Iterator<Item = &'static str> {
+    let whole = |(prefix, owner): &&(&str, KeyOwner)| match owner {
+        KeyOwner::Files | KeyOwner::Sealing => false,
+        // Other S3 keys depend on their bucket, and leftovers may be deleted.
+        KeyOwner::Objects => *prefix == S3_BUCKETS,
+        KeyOwner::Records | KeyOwner::Jobs | KeyOwner::Znodes => true,
+    };
+    RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
+}
+
+/// Returns whether a lock name is forbidden because its queue would overlap Synod's own keys. The
+/// leader locks of services and of the job scheduler are allowed.
+pub fn is_reserved(name: &[u8]) -> bool {
+    let is_leader_lock =
+        name.starts_with(LEADER_LOCKS.as_bytes()) || name == JOB_LEADER_LOCK.as_bytes();
+    name == b"synod" || name.starts_with(ROOT) && !is_leader_lock
+}
+
+/// The overlap of a deletion with reserved keys, other than those of files.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReservedOverlap {
+    /// Only client keys.
+    Disjoint,
+    /// A range that may include reserved keys.
+    Partial,
+    /// The range starts in a reserved prefix.
+    Inside,
+}
+
+/// Classifies a write or deletion of this range.
+pub fn reserved_overlap(range: &KeyRange) -> ReservedOverlap {
+    if owner_of(&range.key).is_some() {
+        // A range that starts in a reserved prefix is rejected even if it extends beyond it.
+        return ReservedOverlap::Inside;
+    }
+    let overlaps = |(own, _): (&str, KeyOwner)| range.overlaps(&prefix_range(own.as_bytes()));
+    if !range.end.is_empty() && protected().any(overlaps) {
+        ReservedOverlap::Partial
+    } else {
+        ReservedOverlap::Disjoint
+    }
+}
+
+/// Returns whether the range contains only job keys.
+pub fn is_job_range(range: &KeyRange) -> bool {
+    let ends = || range.end != b"\0"[..] && range.end <= prefix_range(JOBS.as_bytes()).end;
+    range.key.starts_with(JOBS.as_bytes()) && (range.end.is_empty() || ends())
+}
+
+/// The kinds of reserved keys that a request's deletions could remove.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct AffectedReserved {
+    /// Sessions, their locks and other internal records.
+    pub records: bool,
+    /// Files.
+    pub files: bool,
+    /// The keyring.
+    pub keyring: bool,
+}
+
+impl AffectedReserved {
+    /// Returns whether no reserved keys are affected.
+    pub fn is_empty(self) -> bool {
+        self == AffectedReserved::default()
+    }
+
+    /// Returns the conditions that no such keys exist, which must guard the request.
+    pub fn absence_guards(self) -> Vec<Compare> {
+        let nothing = |own| Compare {
+            range: prefix_range(str::as_bytes(own)),
+            target: CompareTarget::Create(1),
+            result: CompareResult::Less,
+        };
+        let mut all = Vec::new();
+        if self.records {
+            all.extend(records().map(nothing));
+        }
+        if self.files {
+            all.push(no_files());
+        }
+        if self.keyring {
+            all.push(nothing(KEYRING));
+        }
+        all
+    }
+}
+
+/// Splits a range that spans the keyring into the parts before and after it. Returns `None` for
+/// any other range.
+pub fn split_around_keyring(range: &KeyRange) -> Option<Vec<KeyRange>> {
+    let keyring = prefix_range(KEYRING.as_bytes());
+    if range.end.is_empty() || range.key >= keyring.key || !range.overlaps(&keyring) {
+        return None;
+    }
+    let mut parts = vec![KeyRange { key: range.key.clone(), end: keyring.key }];
+    if range.end == b"\0"[..] || range.end > keyring.end {
+        parts.push(KeyRange { key: keyring.end, end: range.end.clone() });
+    }
+    Some(parts)
+}
+
+/// Returns the reserved keys that a client operation could delete, or the owner of a reserved key
+/// that it would write. `jobs` says whether the request carries the jobs header.
+pub fn affected_reserved(op: &Op, jobs: bool) -> Result<AffectedReserved, KeyOwner> {
+    match op {
+        Op::Range(_) => Ok(AffectedReserved::default()),
+        Op::Put(put) if !put.key.starts_with(ROOT) => Ok(AffectedReserved::default()),
+        Op::Put(put) => {
+            let mut all = RESERVED.iter();
+            match all.find(|(prefix, _)| put.key.starts_with(prefix.as_bytes())) {
+                Some((_, KeyOwner::Jobs)) if jobs => Ok(AffectedReserved::default()),
+                Some((_, owner)) => Err(*owner),
+                None => Ok(AffectedReserved::default()),
+            }
+        }
+        Op::Delete(delete) => {
+            let range = &delete.range;
+            let records = match reserved_overlap(range) {
+                _ if jobs && is_job_range(range) => false,
+                ReservedOverlap::Disjoint => false,
+                ReservedOverlap::Partial => true,
+                ReservedOverlap::Inside => {
+                    return Err(owner_of(&range.key).unwrap_or(KeyOwner::Records));
+                }
+            };
+            let files = match range.end.is_empty() {
+                true => range.key.starts_with(FILES.as_bytes()),
+                false => range.overlaps(&prefix_range(FILES.as_bytes())),
+            };
+            Ok(AffectedReserved { records, files, keyring: split_around_keyring(range).is_some() })
+        }
+        Op::Txn(txn) => {
+            let mut all = AffectedReserved::default();
+            for op in txn.success.iter().chain(&txn.failure) {
+                let affected = affected_reserved(op, jobs)?;
+                all.records |= affected.records;
+                all.files |= affected.files;
+                all.keyring |= affected.keyring;
+            }
+            Ok(all)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_state::{DeleteRequest, PutRequest, TxnRequest};
+
+    fn put(key: &'static str) -> Op {
+        Op::Put(PutRequest { key: key.into(), ..PutRequest::default() })
+    }
+
+    fn delete(key: &'static str, end: &'static str) -> Op {
+        let range = KeyRange { key: key.into(), end: end.into() };
+        Op::Delete(DeleteRequest { range, prev_kv: false })
+    }
+
+    #[test]
+    fn client_writes_reserved_keys_only_when_permitted() {
+        assert!(RESERVED.iter().all(|(prefix, _)| prefix.as_bytes().starts_with(ROOT)));
+        for (key, jobs, owner) in [
+            ("synod/session/1", true, KeyOwner::Records),
+            ("synod/job/a", false, KeyOwner::Jobs),
+            ("synod/file/x", true, KeyOwner::Files),
+            ("synod/s3/object/b/k", true, KeyOwner::Objects),
+            ("synod/znode/c/a", true, KeyOwner::Znodes),
+        ] {
+            assert_eq!(affected_reserved(&put(key), jobs), Err(owner), "{key}");
+            let txn = TxnRequest { failure: vec![put(key)], ..TxnRequest::default() };
+            assert_eq!(
+                affected_reserved(&Op::Txn(txn), jobs),
+                Err(owner),
+                "{key} in a transaction"
+            );
+        }
+        for (key, jobs) in [("a", false), ("synod/s3/access", false), ("synod/job/a", true)] {
+            assert_eq!(
+                affected_reserved(&put(key), jobs),
+                Ok(AffectedReserved::default()),
+                "{key}"
+            );
+        }
+    }
+
+    #[test]
+    fn no_reserved_key_can_be_deleted_unchecked() {
+        for (prefix, owner) in RESERVED {
+            let whole = prefix_range(prefix.as_bytes());
+            let single = KeyRange { key: format!("{prefix}x").into(), end: Default::default() };
+            let before = prefix[..prefix.len() - 1].to_owned();
+            let spanning = KeyRange { key: before.into(), end: whole.end.clone() };
+            let judge = |range| {
+                affected_reserved(&Op::Delete(DeleteRequest { range, prev_kv: false }), false)
+            };
+            for range in [whole, single] {
+                match owner {
+                    KeyOwner::Files => assert!(judge(range).is_ok_and(|affected| affected.files)),
+                    _ => assert_eq!(judge(range), Err(owner), "{prefix}"),
+                }
+            }
+            assert!(judge(spanning).is_ok_and(|affected| !affected.is_empty()), "{prefix}");
+        }
+        assert_eq!(
+            affected_reserved(&delete(S3_ACCESS, ""), false),
+            Ok(AffectedReserved::default())
+        );
+    }
+
+    #[test]
+    fn delete_reports_reserved_ranges_it_overlaps() {
+        let affected = |records, files| Ok(AffectedReserved { records, files, keyring: false });
+        for (key, end, jobs, found) in [
+            ("a", "b", false, affected(false, false)),
+            ("\0", "\0", false, Ok(AffectedReserved { records: true, files: true, keyring: true })),
+            ("synod/office", "synod/p", false, affected(true, false)),
+            ("synod/f", "synod/g", false, affected(false, true)),
+            ("synod/file/node/01/n", "", false, affected(false, true)),
+            ("synod/job/", "synod/job0", true, affected(false, false)),
+            ("synod/job/", "synod/job0", false, Err(KeyOwner::Jobs)),
+            ("synod/job/", "\0", true, Err(KeyOwner::Jobs)),
+        ] {
+            assert_eq!(affected_reserved(&delete(key, end), jobs), found, "{key:?} to {end:?}");
+        }
+        let shown = |records, files| {
+            AffectedReserved { records, files, keyring: files }.absence_guards().len()
+        };
+        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 2, 13]);
+    }
+
+    #[test]
+    fn range_is_split_around_keyring() {
+        let range =
+            |key: &'static str, end: &'static str| KeyRange { key: key.into(), end: end.into() };
+        let parts = vec![range("a", KEYRING), range("synod/keyrinh", "\0")];
+        assert_eq!(split_around_keyring(&range("a", "\0")), Some(parts.clone()));
+        assert_eq!(split_around_keyring(&range("a", "synod/keyring0")), Some(parts[..1].to_vec()));
+        assert!(parts.iter().all(|part| split_around_keyring(part).is_none()));
+        assert_eq!(split_around_keyring(&range("a", "")), None);
+    }
+}

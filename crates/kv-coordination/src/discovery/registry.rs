@@ -1,0 +1,417 @@
+//! The service registry's rules: registration, listing instances, and operator-requested handovers.
+
+use crate::discovery::instance::{
+    InstanceRecord, SERVICES, SILENCES, ServiceMode, instance_key, leader_lock_name,
+};
+use crate::lock::queue::queue_key;
+use crate::prefix_range;
+use crate::txn::{change_if, compare_eq, put, single_key};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::fmt;
+use synod_base::planted;
+use synod_kv_state::{Compare, CompareResult, CompareTarget, KeyValue, TxnRequest};
+
+/// Maximum length of a service or instance name, in bytes.
+const NAME_BYTES_MAX: usize = 128;
+
+/// Validates a service or instance name. The error is a message for the user.
+pub fn check_service_name(what: &str, name: &str) -> Result<(), String> {
+    let plain = |c: char| c.is_ascii_graphic() && c != '/';
+    if name.is_empty() || name.len() > NAME_BYTES_MAX || !name.chars().all(plain) {
+        return Err(format!(
+            "{what} {name:?}: 1 to {NAME_BYTES_MAX} printable ASCII characters, without / and blanks"
+        ));
+    }
+    Ok(())
+}
+
+/// An instance as the cell sees it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Instance {
+    /// The service name.
+    pub service: String,
+    /// The instance name.
+    pub instance: String,
+    /// The instance's session.
+    pub session: i64,
+    /// The session's expiry in milliseconds of the cell's lease clock, or 0 if unknown.
+    pub ends_ms: u64,
+    /// The record written by the instance's agent.
+    pub record: InstanceRecord,
+    /// The reason the agent is considered silent, if it is.
+    pub silent: Option<String>,
+    /// Whether the instance holds the leader lock with the token in its record.
+    pub in_office: bool,
+}
+
+impl Instance {
+    /// Returns whether clients should be routed to this instance. In active/passive mode, only
+    /// losing the leader lock disqualifies it, because silence is inconclusive and there is no
+    /// alternative. In active/active mode, silence is enough.
+    pub fn is_active(&self) -> bool {
+        let eligible = match self.record.mode {
+            ServiceMode::ActivePassive => self.in_office,
+            ServiceMode::ActiveActive => self.silent.is_none(),
+        };
+        self.record.active && eligible
+    }
+
+    /// Returns whether the instance passes its checks and is not silent.
+    pub fn is_healthy(&self) -> bool {
+        self.record.healthy == Some(true) && self.silent.is_none()
+    }
+}
+
+/// Decodes an instance record, which must be attached to a session.
+fn decode_record(kv: &KeyValue) -> Option<InstanceRecord> {
+    InstanceRecord::decode(&kv.value).filter(|_| kv.lease != 0)
+}
+
+/// Builds the instances of one or all services from the pairs under [`SERVICES`], [`SILENCES`] and
+/// [`leader_lock_name`], read at one revision.
+pub fn read_instances(
+    records: &[KeyValue],
+    silences: &[KeyValue],
+    leader_locks: &[KeyValue],
+) -> Vec<Instance> {
+    let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let marks: BTreeMap<&[u8], &KeyValue> =
+        silences.iter().filter_map(|kv| Some((kv.key.get(SILENCES.len()..)?, kv))).collect();
+    let tokens: BTreeMap<&[u8], i64> =
+        leader_locks.iter().map(|kv| (&kv.key[..], kv.create_revision)).collect();
+    let instance = |kv: &KeyValue| {
+        let own = kv.key.get(SERVICES.len()..)?;
+        let (service, instance) = std::str::from_utf8(own).ok()?.split_once('/')?;
+        let record = decode_record(kv)?;
+        let lock_key = queue_key(leader_lock_name(service).as_bytes(), kv.lease);
+        Some(Instance {
+            service: service.to_owned(),
+            instance: instance.to_owned(),
+            session: kv.lease,
+            ends_ms: 0,
+            in_office: record.token != 0 && tokens.get(&lock_key[..]) == Some(&record.token),
+            record,
+            silent: marks.get(own).map(|mark| to_text(&mark.value)),
+        })
+    };
+    records.iter().filter_map(instance).collect()
+}
+
+/// The reason a registration was rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RegisterError {
+    /// Another session has registered this instance.
+    Taken(i64),
+    /// The session is already registered as another instance of the service.
+    SessionInUse(String),
+    /// The service's existing instances, such as the named one, use a different mode.
+    ModeMismatch(String, ServiceMode),
+}
+
+/// Builds a transaction that registers a session as an instance or updates its record. `there`
+/// holds the service's instance pairs at revision `seen`. The transaction fails only on a relevant
+/// change since then, so hundreds of instances can register concurrently.
+pub fn register(
+    (service, instance): (&str, &str),
+    session: i64,
+    record: &InstanceRecord,
+    existing: &[KeyValue],
+    seen: i64,
+) -> Result<TxnRequest, RegisterError> {
+    let key = Bytes::from(instance_key(service, instance));
+    let of_service = instance_key(service, "");
+    let own =
+        existing.iter().find(|kv| kv.key == key).and_then(|kv| Some((kv, decode_record(kv)?)));
+    let success = vec![put(key.clone(), record.encode(), session)];
+    match &own {
+        // An update that keeps the mode does not depend on other instances.
+        Some((kv, before)) if kv.lease == session && before.mode == record.mode => {
+            return Ok(change_if(vec![compare_eq(key, CompareTarget::Lease(session))], success));
+        }
+        Some((kv, _)) if kv.lease != session => {
+            return Err(RegisterError::Taken(kv.lease));
+        }
+        _ => {}
+    }
+    let name = |kv: &KeyValue| String::from_utf8_lossy(&kv.key[of_service.len()..]).into_owned();
+    let others = || existing.iter().filter(|kv| kv.key != key);
+    if let Some(kv) = others().find(|kv| kv.lease == session && decode_record(kv).is_some()) {
+        return Err(RegisterError::SessionInUse(name(kv)));
+    }
+    let other =
+        others().find_map(|kv| Some((kv, decode_record(kv)?)).filter(|o| o.1.mode != record.mode));
+    if let Some((kv, other)) = other {
+        return Err(RegisterError::ModeMismatch(name(kv), other.mode));
+    }
+    let all = prefix_range(of_service.as_bytes());
+    let compare = |range, target, result| Compare { range, target, result };
+    let since = CompareTarget::Mod(seen + 1);
+    // All instances share one mode, so one unchanged instance is proof of that mode.
+    let quiet = others().filter(|kv| decode_record(kv).is_some()).min_by_key(|kv| kv.mod_revision);
+    let compare = match quiet {
+        Some(kv) if own.is_none() => vec![
+            compare_eq(key, CompareTarget::Create(0)),
+            compare_eq(kv.key.clone(), CompareTarget::Create(kv.create_revision)),
+            compare(single_key(kv.key.clone()), since, CompareResult::Less),
+            compare(all, CompareTarget::Lease(session), CompareResult::NotEqual),
+        ],
+        _ => vec![compare(all, since, CompareResult::Less)],
+    };
+    let forgets = planted("service: others may have registered since");
+    Ok(change_if(if forgets { Vec::new() } else { compare }, success))
+}
+
+impl fmt::Display for RegisterError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            RegisterError::Taken(session) => {
+                write!(f, "another session, {session:x}, is this instance")
+            }
+            RegisterError::SessionInUse(instance) => {
+                write!(f, "its session is the instance {instance:?} already")
+            }
+            RegisterError::ModeMismatch(instance, mode) => {
+                write!(f, "the service is {mode}: its instance {instance:?} is")
+            }
+        }
+    }
+}
+
+/// Validates a handover to `to` (any instance if empty), and returns the instance that must step
+/// down. The error is a message for the user.
+pub fn check_handover<'a>(
+    service: &str,
+    instances: &'a [Instance],
+    to: &str,
+) -> Result<&'a Instance, String> {
+    if instances.is_empty() {
+        return Err(format!("there is no service {service}"));
+    }
+    if instances.iter().any(|i| i.record.mode == ServiceMode::ActiveActive) {
+        return Err(format!(
+            "service {service} is active/active: all its healthy instances are active"
+        ));
+    }
+    let active = instances.iter().find(|i| i.is_active());
+    let before = active
+        .ok_or_else(|| format!("service {service} has no active instance that could step down"))?;
+    let mut eligible = instances.iter().filter(|i| i.instance != before.instance && i.is_healthy());
+    if to == before.instance {
+        return Err(format!("{to} is active already"));
+    }
+    if to.is_empty() {
+        return match eligible.next() {
+            Some(_) => Ok(before),
+            None => Err(format!("{service} has no other healthy instance")),
+        };
+    }
+    match eligible.any(|i| i.instance == to) {
+        true => Ok(before),
+        false => Err(format!("{service} has no healthy instance {to}")),
+    }
+}
+
+/// Returns the successor of `before` once it is active: `to`, or any other instance if `to` is
+/// empty.
+pub fn find_successor<'a>(
+    instances: &'a [Instance],
+    before: &Instance,
+    to: &str,
+) -> Option<&'a Instance> {
+    let wanted = |i: &Instance| match to {
+        "" => i.instance != before.instance,
+        to => i.instance == to,
+    };
+    let later = |i: &Instance| i.in_office && i.record.token > before.record.token;
+    instances.iter().find(|i| wanted(i) && later(i) && i.is_active())
+}
+
+/// Returns why a handover from `before` cannot complete, if `to` (or every other instance, if `to`
+/// is empty) cannot become active.
+pub fn handover_blocker(instances: &[Instance], before: &Instance, to: &str) -> Option<String> {
+    let describe = |i: &Instance| {
+        let why = i.silent.as_ref().unwrap_or(&i.record.why);
+        let why: String = why.chars().filter(|c| !c.is_control()).collect();
+        match (&i.silent, i.record.healthy) {
+            (Some(_), _) => format!("silent: {why}"),
+            (None, Some(_)) => format!("failing: {why}"),
+            (None, None) => "its health is not known".to_owned(),
+        }
+    };
+    if !to.is_empty() {
+        return match instances.iter().find(|i| i.instance == to) {
+            Some(i) if i.is_healthy() => None,
+            Some(i) => Some(format!("{to} has not followed: {}", describe(i))),
+            None => Some(format!("{to} has not followed: it is gone")),
+        };
+    }
+    let others: Vec<_> = instances.iter().filter(|i| i.instance != before.instance).collect();
+    if others.iter().any(|i| i.is_healthy()) {
+        return None;
+    }
+    let each: Vec<_> = others.iter().map(|i| format!("{}: {}", i.instance, describe(i))).collect();
+    let why = if each.is_empty() { "there is no other".to_owned() } else { each.join("; ") };
+    Some(format!("nobody has followed: {why}"))
+}
+
+/// Returns whether `own` can stop yielding leadership, because `to` (any other instance, if empty)
+/// is active or cannot become active.
+pub fn can_stop_yielding(instances: &[Instance], own: &str, to: &str) -> bool {
+    let wanted = |i: &&Instance| match to {
+        "" => i.instance != own,
+        to => i.instance == to,
+    };
+    let others = || instances.iter().filter(wanted);
+    others().any(Instance::is_active) || !others().any(Instance::is_healthy)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn kv(key: String, value: Bytes, lease: i64, created: i64) -> KeyValue {
+        let (key, mod_revision) = (key.into(), created);
+        KeyValue { key, value, lease, create_revision: created, mod_revision, version: 1 }
+    }
+
+    fn record(mode: ServiceMode, active: bool, token: i64) -> InstanceRecord {
+        let healthy = Some(true);
+        InstanceRecord { mode, healthy, active, token, ..InstanceRecord::default() }
+    }
+
+    fn pair(instance: &str, session: i64, record: &InstanceRecord) -> KeyValue {
+        kv(instance_key("web", instance), record.encode(), session, session)
+    }
+
+    use ServiceMode::{ActiveActive, ActivePassive};
+
+    #[test]
+    fn instance_needs_own_session_and_matching_service_mode() {
+        let passive = record(ActivePassive, false, 0);
+        let existing = [pair("a", 1, &passive), pair("b", 2, &passive)];
+        let ask = |instance, session, mode, existing: &[KeyValue]| {
+            register(("web", instance), session, &record(mode, false, 0), existing, 9)
+        };
+        assert_eq!(ask("a", 3, ActivePassive, &existing), Err(RegisterError::Taken(1)));
+        let other = RegisterError::ModeMismatch("a".into(), ActivePassive);
+        assert_eq!(ask("c", 3, ActiveActive, &existing), Err(other));
+        assert_eq!(
+            ask("c", 2, ActivePassive, &existing),
+            Err(RegisterError::SessionInUse("b".into()))
+        );
+        // Re-registering depends on no other instance. A new instance is checked against one
+        // representative.
+        let again = ask("a", 1, ActivePassive, &existing).expect("its own");
+        assert_eq!(again.compare[0].target, CompareTarget::Lease(1));
+        let new = ask("c", 3, ActivePassive, &existing).expect("free");
+        assert_eq!(new.compare[1].range.key, existing[0].key);
+        let first = ask("c", 3, ActivePassive, &[]).expect("free");
+        assert_eq!(first.compare[0].target, CompareTarget::Mod(10));
+        // A sole instance may change its mode.
+        assert!(ask("a", 1, ActiveActive, &existing[..1]).is_ok());
+        assert!(ask("a", 1, ActiveActive, &existing).is_err());
+        // A record without a session is not an instance.
+        let stray = [kv(instance_key("web", "a"), passive.encode(), 0, 5)];
+        assert!(ask("a", 1, ActiveActive, &stray).is_ok());
+    }
+
+    /// Instances: (name, session, active by token).
+    fn read(all: &[(&str, i64, i64)], office: (i64, i64)) -> Vec<Instance> {
+        let one = |(name, session, token): &(&str, i64, i64)| {
+            pair(name, *session, &record(ActivePassive, *token != 0, *token))
+        };
+        let lock_key = String::from_utf8(queue_key(office_of_web().as_bytes(), office.0).to_vec());
+        let places = [kv(lock_key.expect("text"), Bytes::new(), office.0, office.1)];
+        read_instances(&all.iter().map(one).collect::<Vec<_>>(), &[], &places)
+    }
+
+    fn office_of_web() -> String {
+        leader_lock_name("web")
+    }
+
+    fn active(all: &[Instance]) -> Vec<&str> {
+        all.iter().filter(|i| i.is_active()).map(|i| &i.instance[..]).collect()
+    }
+
+    #[test]
+    fn instance_that_lost_leadership_is_not_active() {
+        let all = read(&[("a", 1, 10), ("b", 2, 20)], (2, 20));
+        assert_eq!(active(&all), ["b"]);
+        assert!(active(&read(&[("a", 1, 10)], (1, 11))).is_empty(), "by another token");
+    }
+
+    #[test]
+    fn silent_active_active_instance_is_not_offered() {
+        let records = [pair("a", 1, &record(ActiveActive, true, 0))];
+        let mark = kv(crate::silence_key("web", "a"), Bytes::from("late"), 1, 5);
+        assert_eq!(active(&read_instances(&records, &[], &[])), ["a"]);
+        let silent = read_instances(&records, &[mark], &[]);
+        assert!(active(&silent).is_empty() && !silent[0].is_healthy());
+        assert_eq!(silent[0].silent.as_deref(), Some("late"));
+    }
+
+    #[test]
+    fn failover_stops_waiting_for_ineligible_successor() {
+        let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
+        let before = all[0].clone();
+        assert_eq!(handover_blocker(&all, &before, "b"), None);
+        all[1].record.healthy = Some(false);
+        all[1].record.why = "no disk".into();
+        let why = handover_blocker(&all, &before, "b");
+        assert_eq!(why.as_deref(), Some("b has not followed: failing: no disk"));
+        assert_eq!(handover_blocker(&all, &before, ""), None, "c can");
+        all[2].silent = Some("late".into());
+        let why = handover_blocker(&all, &before, "");
+        assert_eq!(
+            why.as_deref(),
+            Some("nobody has followed: b: failing: no disk; c: silent: late")
+        );
+        all.truncate(1);
+        assert!(handover_blocker(&all, &before, "b").is_some_and(|why| why.contains("gone")));
+        assert!(handover_blocker(&all, &before, "").is_some_and(|why| why.contains("no other")));
+    }
+
+    #[test]
+    fn failover_error_explains_why_no_successor_exists() {
+        let why = |all: &[Instance], to| check_handover("web", all, to).expect_err("nobody");
+        assert!(why(&[], "").contains("no service"));
+        let alone = read(&[("a", 1, 10)], (1, 10));
+        assert!(why(&alone, "").contains("no other"));
+        let mut both = read(&[("a", 1, 10), ("b", 2, 0)], (1, 10));
+        assert_eq!(check_handover("web", &both, "b").map(|i| &i.instance[..]), Ok("a"));
+        assert!(why(&both, "a").contains("already"));
+        assert!(why(&both, "x").contains("no healthy instance x"));
+        both[1].record.healthy = Some(false);
+        assert!(why(&both, "").contains("no other") && why(&both, "b").contains("no healthy"));
+        both[1].record.mode = ActiveActive;
+        assert!(why(&both, "b").contains("active/active"));
+        assert!(why(&read(&[("a", 1, 10)], (3, 10)), "").contains("no active"));
+    }
+
+    #[test]
+    fn successor_leads_with_greater_token() {
+        let before = read(&[("a", 1, 10), ("b", 2, 0)], (1, 10));
+        let after =
+            |all: &[Instance], to| find_successor(all, &before[0], to).map(|i| i.instance.clone());
+        assert_eq!(after(&before, ""), None);
+        let b = read(&[("a", 1, 0), ("b", 2, 20)], (2, 20));
+        assert_eq!(after(&b, ""), Some("b".into()));
+        assert_eq!((after(&b, "b"), after(&b, "c")), (Some("b".into()), None));
+        // The same instance regained leadership, so there is no successor.
+        assert_eq!(after(&read(&[("a", 1, 30), ("b", 2, 0)], (1, 30)), ""), None);
+    }
+
+    #[test]
+    fn step_down_ends_when_successor_is_active_or_impossible() {
+        let mut all = read(&[("a", 1, 10), ("b", 2, 0), ("c", 3, 0)], (1, 10));
+        assert!(!can_stop_yielding(&all, "a", "") && !can_stop_yielding(&all, "a", "b"));
+        assert!(can_stop_yielding(&all, "a", "gone"));
+        all[1].record.healthy = Some(false);
+        assert!(can_stop_yielding(&all, "a", "b") && !can_stop_yielding(&all, "a", ""));
+        all[2].silent = Some("late".into());
+        assert!(can_stop_yielding(&all, "a", ""));
+        let b = read(&[("a", 1, 0), ("b", 2, 20)], (2, 20));
+        assert!(can_stop_yielding(&b, "a", "b") && can_stop_yielding(&b, "a", ""));
+    }
+}

@@ -1,0 +1,161 @@
+use std::fmt;
+use synod_base::NodeId;
+use synod_consensus::Event;
+use synod_kv_state::{AlarmKind, StoreBacklog};
+
+/// A decision of a cell, with its reason.
+#[derive(Clone, PartialEq, Debug)]
+pub enum CellEvent {
+    /// An event of the consensus protocol.
+    Consensus(Event),
+    /// A snapshot is being streamed to a peer that needs entries this node no
+    /// longer holds.
+    SnapshotStarted {
+        /// The peer.
+        to: NodeId,
+        /// The snapshot's last index.
+        index: u64,
+    },
+    /// A snapshot transfer ended.
+    SnapshotEnded {
+        /// The peer.
+        to: NodeId,
+        /// The index that the peer installed, or `None` if the transfer failed.
+        installed: Option<u64>,
+    },
+    /// This node installed a peer's snapshot.
+    SnapshotInstalled {
+        /// The peer.
+        from: NodeId,
+        /// The snapshot's last index.
+        index: u64,
+        /// The snapshot's revision.
+        revision: i64,
+    },
+    /// An incoming snapshot was refused or abandoned.
+    SnapshotRefused {
+        /// The peer.
+        from: NodeId,
+        /// The reason.
+        why: String,
+    },
+    /// The leader is revoking expired leases.
+    LeasesExpired {
+        /// The number of leases.
+        count: usize,
+    },
+    /// An alarm is being raised or cleared.
+    AlarmProposed {
+        /// Whether the alarm is raised or cleared.
+        raise: bool,
+        /// The member that the alarm concerns.
+        member: NodeId,
+        /// The alarm type.
+        kind: AlarmKind,
+        /// The reason.
+        why: String,
+    },
+    /// A long command was applied in the background.
+    AppliedApart {
+        /// Its log index.
+        index: u64,
+        /// The duration in milliseconds.
+        took_ms: u64,
+    },
+    /// A request timed out.
+    RequestTimedOut {
+        /// Whether the request was in the log or had been sent to a leader.
+        placed: bool,
+    },
+    /// The store started or stopped throttling commits to let flushing and merging catch up.
+    Slowed {
+        /// The store's backlog.
+        backlog: StoreBacklog,
+        /// The duration of the throttling in milliseconds, or `None` at its start.
+        ended_ms: Option<u64>,
+    },
+    /// The failure detector suspects that a peer is down or partitioned. This is informational and
+    /// triggers no action.
+    PeerSuspected {
+        /// The peer.
+        peer: NodeId,
+        /// Time since the peer's last heartbeat.
+        silence_ms: u64,
+        /// The typical heartbeat interval.
+        mean_interval_ms: u64,
+        /// The suspicion level: the negative logarithm of the probability that the peer is merely
+        /// late.
+        phi: f64,
+    },
+    /// A suspected peer responded again.
+    PeerHeard {
+        /// The peer.
+        peer: NodeId,
+        /// The length of the silence.
+        silence_ms: u64,
+    },
+    /// A joining member is in sync and becomes a voter.
+    AutoPromoted {
+        /// The promoted member.
+        member: NodeId,
+        /// The lost member that it replaces.
+        replaces: Option<NodeId>,
+    },
+}
+
+impl fmt::Display for CellEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CellEvent::Consensus(e) => write!(f, "{e}"),
+            CellEvent::SnapshotStarted { to, index } => {
+                write!(
+                    f,
+                    "sending a snapshot at index {index} to {to}: it needs entries that are no longer held"
+                )
+            }
+            CellEvent::SnapshotEnded { to, installed: Some(i) } => {
+                write!(f, "{to} installed the snapshot at index {i}")
+            }
+            CellEvent::SnapshotEnded { to, installed: None } => {
+                write!(f, "the snapshot for {to} was not installed")
+            }
+            CellEvent::SnapshotInstalled { from, index, revision } => {
+                write!(f, "installed a snapshot from {from}: index {index}, revision {revision}")
+            }
+            CellEvent::SnapshotRefused { from, why } => {
+                write!(f, "gave up a snapshot from {from}: {why}")
+            }
+            CellEvent::LeasesExpired { count } => write!(f, "{count} leases ran out"),
+            CellEvent::AlarmProposed { raise, member, kind, why } => {
+                let verb = if *raise { "raising" } else { "clearing" };
+                write!(f, "{verb} alarm {kind:?} of {member}: {why}")
+            }
+            CellEvent::AppliedApart { index, took_ms } => {
+                write!(f, "applied the long command at index {index} in {took_ms} ms")
+            }
+            CellEvent::RequestTimedOut { placed } => {
+                let where_ = if *placed { "placed in the log" } else { "never placed in the log" };
+                write!(f, "a request ran out of time; it was {where_}")
+            }
+            CellEvent::Slowed { backlog, ended_ms: None } => write!(
+                f,
+                "holds commits back: {} runs of the store wait to be merged, {} buffers to be written",
+                backlog.runs, backlog.buffers
+            ),
+            CellEvent::Slowed { ended_ms: Some(ms), .. } => {
+                write!(f, "commits go as fast as they can again, after {ms} ms")
+            }
+            CellEvent::PeerSuspected { peer, silence_ms, mean_interval_ms, phi } => write!(
+                f,
+                "suspects {peer}: silent for {silence_ms} ms, usually {mean_interval_ms} ms (phi {phi:.1})"
+            ),
+            CellEvent::PeerHeard { peer, silence_ms } => {
+                write!(f, "heard {peer} again after {silence_ms} ms")
+            }
+            CellEvent::AutoPromoted { member, replaces } => match replaces {
+                Some(old) => write!(f, "{member} is in sync and takes the place of {old}"),
+                None => write!(f, "{member} is in sync and becomes a voter"),
+            },
+        }
+    }
+}

@@ -1,0 +1,553 @@
+//! The cells of a node. The first cell holds the directory of the others, and each of its members
+//! belongs to every cell. Each other cell has its own thread, its own journal and state in
+//! `cells/NUMBER` under the data directory, and its own connections to the same peer addresses.
+//!
+//! **Invariant**: a fatal error in any cell stops the node.
+
+use crate::bootstrap::{ClusterState, MemberConfig, launch};
+use crate::core_loop::{CoreMessage, REMOVED_MESSAGE};
+use crate::handle::{MemberHandle, RequestError};
+use crate::peer::transport::query_peer;
+use crate::storage::disk::sync_dir;
+use crate::storage::identity::member_id;
+use crate::wire::{Handshake, HandshakeResponse};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+use std::path::{Path, PathBuf};
+use std::sync::{Mutex, PoisonError, RwLock};
+use std::time::Duration;
+use synod_base::NodeId;
+use synod_consensus::{Change, Membership};
+use synod_kv_replica::WriteRequest;
+use synod_kv_state::{AuthChange, CellInfo, Command, FIRST_CELL, MemberInfo};
+use tokio::task::{JoinHandle, JoinSet};
+
+/// The marker file in the directory of a cell that this node was removed from.
+const LEFT_MARKER: &str = "left";
+/// The polling interval for the cell directory.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The number of polls between membership reconciliations with the first cell.
+const RECONCILE_POLLS: u64 = 10;
+/// The number of polls between queries to members whose feature level is unknown.
+const FEATURE_QUERY_POLLS: u64 = 100;
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+const CELL_START_TIMEOUT: Duration = Duration::from_secs(20);
+const PEER_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a user change waits for an unresponsive cell. Shorter than etcdctl's timeout.
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(4);
+/// This version's feature level. A member stops if it encounters an unknown command.
+pub(crate) const FEATURE_LEVEL: u32 = LEVEL_SEALING;
+/// The feature level that adds commands for multiple cells.
+const LEVEL_CELLS: u32 = 3;
+/// The feature level that adds ZooKeeper znodes, including containers.
+const LEVEL_ZNODES: u32 = 5;
+/// The feature level that adds sealed secrets.
+const LEVEL_SEALING: u32 = 6;
+
+/// The members running in this process, by cell number.
+pub(crate) struct CellRegistry {
+    all: RwLock<BTreeMap<u32, MemberHandle>>,
+    data_dir: PathBuf,
+    /// The feature levels that other members reported (see [`FEATURE_LEVEL`]). Levels never decrease.
+    levels: Mutex<BTreeMap<NodeId, u32>>,
+}
+
+impl CellRegistry {
+    pub fn new(data: &Path) -> CellRegistry {
+        CellRegistry { all: RwLock::default(), data_dir: data.to_owned(), levels: Mutex::default() }
+    }
+
+    /// Returns whether this node was a member of the cell, even if its data is not open yet. It
+    /// must then not appear new to its peers, or they could treat the whole cell as new.
+    pub fn was_member(&self, cell: u32) -> bool {
+        let dir =
+            if cell == FIRST_CELL { self.data_dir.clone() } else { cell_dir(&self.data_dir, cell) };
+        dir.join("member.json").exists()
+    }
+
+    pub fn get(&self, cell: u32) -> Option<MemberHandle> {
+        self.all.read().unwrap_or_else(|e| e.into_inner()).get(&cell).cloned()
+    }
+
+    pub fn all(&self) -> Vec<MemberHandle> {
+        self.all.read().unwrap_or_else(|e| e.into_inner()).values().cloned().collect()
+    }
+
+    /// Returns the member of that cluster, or else the first cell's member, which reports its
+    /// identity to the caller.
+    pub fn by_cluster_id(&self, cluster: u64) -> Option<MemberHandle> {
+        let all = self.all();
+        all.iter().find(|h| h.cluster_id() == cluster).or(all.first()).cloned()
+    }
+
+    pub fn register(&self, handle: MemberHandle) {
+        self.all.write().unwrap_or_else(|e| e.into_inner()).insert(handle.cell(), handle);
+    }
+
+    fn unregister(&self, cell: u32) -> Option<MemberHandle> {
+        self.all.write().unwrap_or_else(|e| e.into_inner()).remove(&cell)
+    }
+}
+
+/// Runs a member for each cell in the cell directory until the first cell stops.
+pub(crate) async fn supervise_cells(first: MemberHandle, config: MemberConfig) {
+    let registry = first.0.registry.clone();
+    let mut running: BTreeMap<u32, JoinHandle<()>> = BTreeMap::new();
+    let mut quotas = BTreeMap::new();
+    let mut polls = 0;
+    while first.0.stopped.borrow().is_none() {
+        let cells = first.published().cells().clone();
+        for cell in cells.iter() {
+            running.entry(cell.number).or_insert_with(|| {
+                tokio::spawn(run_member(first.clone(), config.clone(), cell.clone()))
+            });
+            if let Some(handle) = registry.get(cell.number)
+                && quotas.insert(cell.number, cell.quota_bytes) != Some(cell.quota_bytes)
+            {
+                handle.0.mailbox.push(CoreMessage::Quota(cell.quota_bytes));
+            }
+        }
+        let gone: Vec<u32> =
+            running.keys().copied().filter(|number| cells.get(*number).is_none()).collect();
+        for number in gone {
+            let task = running.remove(&number);
+            // A member that is still starting is not aborted, because its threads already run. It
+            // detects the removal itself.
+            if let Some(handle) = registry.unregister(number) {
+                if let Some(task) = task {
+                    task.abort();
+                }
+                handle.stop();
+                let _ = handle.stopped().await;
+                remove_cell_data(&config.data_dir, number);
+            }
+        }
+        polls += 1;
+        if polls == 1 {
+            remove_stale_cell_data(&config.data_dir, |number| {
+                cells.get(number).is_none() && cells.was_assigned(number)
+            });
+        }
+        if polls % RECONCILE_POLLS == 0 {
+            reconcile_all(&first).await;
+        }
+        if polls % FEATURE_QUERY_POLLS == 0 {
+            let first = first.clone();
+            tokio::spawn(async move { first.outdated_for_cells().await });
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+    for handle in registry.all() {
+        handle.stop();
+    }
+}
+
+/// Waits until this node's previous cells are running, so that it does not report ready without
+/// them. Gives up after [`CELL_START_TIMEOUT`], because a cell may need its peers first.
+pub(crate) async fn wait_for_previous_cells(first: &MemberHandle, config: &MemberConfig) {
+    let was = |number: u32| cell_dir(&config.data_dir, number).join("member.json").exists();
+    // Cells removed while this node was down stay listed until it catches up.
+    let missing = || {
+        let cells = first.published().cells().clone();
+        cells.iter().any(|cell| was(cell.number) && first.for_cell(cell.number).is_none())
+    };
+    let all = async {
+        while missing() {
+            tokio::time::sleep(POLL_INTERVAL / 10).await;
+        }
+    };
+    let _ = tokio::time::timeout(CELL_START_TIMEOUT, all).await;
+}
+
+fn cell_dir(data: &Path, number: u32) -> std::path::PathBuf {
+    data.join("cells").join(number.to_string())
+}
+
+/// Creates a cell's data directory durably.
+fn make_dir(dir: &Path) -> std::io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    let cells = dir.parent().into_iter();
+    cells.flat_map(|cells| [Some(cells), cells.parent()]).flatten().try_for_each(sync_dir)
+}
+
+/// Records that this node was once a member of the cell, so that it never bootstraps the cell
+/// again.
+fn mark_left(dir: &Path) -> std::io::Result<()> {
+    make_dir(dir)?;
+    std::fs::File::create(dir.join(LEFT_MARKER))?.sync_all()?;
+    sync_dir(dir)
+}
+
+fn remove_cell_data(data: &Path, number: u32) {
+    let dir = cell_dir(data, number);
+    match std::fs::remove_dir_all(&dir) {
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            tracing::warn!(file = %dir.display(), error = %e, "a removed cell's data stay");
+        }
+        _ => {}
+    }
+}
+
+/// Deletes the data of cells that were removed while this node was down.
+fn remove_stale_cell_data(data: &Path, is_gone: impl Fn(u32) -> bool) {
+    let Ok(entries) = std::fs::read_dir(data.join("cells")) else { return };
+    let numbers = entries.flatten().filter_map(|e| e.file_name().to_str()?.parse().ok());
+    numbers.filter(|number| is_gone(*number)).for_each(|number| remove_cell_data(data, number));
+}
+
+/// Derives another cell's configuration from the first cell's. Only an initial member that still
+/// has its disk bootstraps the cell. All others join through the current members.
+fn cell_config(first: &MemberHandle, config: &MemberConfig, cell: &CellInfo) -> MemberConfig {
+    let left = cell_dir(&config.data_dir, cell.number).join(LEFT_MARKER).exists();
+    let is_founder = !left && cell.members.iter().any(|member| member.id == first.id());
+    let pairs = |name: &str, urls: &[String]| -> Vec<(String, String)> {
+        urls.iter().map(|url| (name.to_owned(), url.clone())).collect()
+    };
+    let initial = match is_founder {
+        true => cell.members.iter().flat_map(|m| pairs(&m.name, &m.peer_urls)).collect(),
+        false => {
+            let members = first.published().members().clone();
+            let others = members.values().filter(|m| m.id != first.id());
+            // Names need not be unique. Only the addresses matter here.
+            let others = others.flat_map(|m| pairs(&m.id.to_string(), &m.peer_urls));
+            others.chain(pairs(&config.name, &config.peer_urls)).collect()
+        }
+    };
+    let mut limits = config.cell.clone();
+    limits.quota_bytes = cell.quota_bytes;
+    MemberConfig {
+        data_dir: cell_dir(&config.data_dir, cell.number),
+        listen_peers: Vec::new(),
+        initial_cluster: initial,
+        cluster_state: if is_founder { ClusterState::New } else { ClusterState::Existing },
+        token: cell_token(first.cluster_id(), cell.number),
+        protocol: cell.protocol.parse().ok(),
+        cell: limits,
+        ..config.clone()
+    }
+}
+
+pub(crate) fn cell_token(cluster: u64, number: u32) -> String {
+    format!("{cluster:x}-cell-{number}")
+}
+
+/// Runs one member until its cell is removed.
+async fn run_member(first: MemberHandle, node: MemberConfig, mut cell: CellInfo) {
+    let (number, mut last_error) = (cell.number, String::new());
+    loop {
+        match first.published().cells().get(number) {
+            Some(now) => cell.clone_from(now),
+            None => return remove_cell_data(&node.data_dir, number),
+        }
+        // Rebuild the configuration on each attempt, because the members may have changed.
+        let config = cell_config(&first, &node, &cell);
+        if let Err(e) = make_dir(&config.data_dir) {
+            let why = format!("cell {}: cannot make {}: {e}", cell.name, config.data_dir.display());
+            return first.0.mailbox.push(CoreMessage::Fatal(why));
+        }
+        match launch(config, number, first.0.registry.clone()).await {
+            Ok(handle) if first.published().cells().get(number).is_none() => {
+                first.0.registry.unregister(number);
+                handle.stop();
+                let _ = handle.stopped().await;
+                return remove_cell_data(&node.data_dir, number);
+            }
+            Ok(handle) => {
+                tracing::info!(cell = number, "takes part in a cell");
+                match handle.stopped().await {
+                    // For example, its addresses changed. It rejoins as a new member.
+                    Err(why) if why == REMOVED_MESSAGE && first.0.stopped.borrow().is_none() => {
+                        first.0.registry.unregister(number);
+                        remove_cell_data(&node.data_dir, number);
+                        if let Err(e) = mark_left(&cell_dir(&node.data_dir, number)) {
+                            let why =
+                                format!("cell {}: cannot note that it was left: {e}", cell.name);
+                            return first.0.mailbox.push(CoreMessage::Fatal(why));
+                        }
+                    }
+                    Err(why) => {
+                        let why = format!("cell {}: {why}", cell.name);
+                        return first.0.mailbox.push(CoreMessage::Fatal(why));
+                    }
+                    Ok(()) => return,
+                }
+            }
+            Err(e) => {
+                let why = e.to_string();
+                if why != last_error {
+                    tracing::warn!(cell = number, error = why, "cannot take part in a cell yet");
+                    last_error = why;
+                }
+            }
+        }
+        tokio::time::sleep(RESTART_DELAY).await;
+    }
+}
+
+/// Propagates the users' revision to a cell, so that it rejects requests authorized under older
+/// permissions.
+async fn sync_auth_revision(
+    first: &MemberHandle,
+    handle: &MemberHandle,
+) -> Result<(), RequestError> {
+    let users = first.published().users().clone();
+    if users.was_modified() && handle.published().users().revision < users.revision {
+        let follow = Command::Users(AuthChange::SyncRevision(users.revision)).encode();
+        handle.propose(WriteRequest::Command(follow)).await?;
+    }
+    Ok(())
+}
+
+/// Reconciles the membership of each cell that this node leads with that of the first cell.
+async fn reconcile_all(first: &MemberHandle) {
+    for handle in first.0.registry.all() {
+        if handle.cell() == FIRST_CELL || !handle.is_leader() {
+            continue;
+        }
+        // The node that changed the users notifies the cells, but it may have crashed first.
+        if let Err(e) = sync_auth_revision(first, &handle).await {
+            tracing::debug!(cell = handle.cell(), error = ?e, "it has not heard of all users yet");
+        }
+        let members = first.published().members().clone();
+        let theirs = first.status().consensus.membership.clone();
+        let own = handle.published().members().clone();
+        let membership = handle.status().consensus.membership.clone();
+        let token = cell_token(first.cluster_id(), handle.cell());
+        let change = next_membership_change(&members, &theirs, &own, &membership, |urls| {
+            let incarnation = getrandom::u64().unwrap_or_default();
+            NodeId(member_id(urls, &token, incarnation))
+        });
+        let Some((change, commands)) = change else { continue };
+        let commands = commands.iter().map(Command::encode).collect();
+        // This is refused while a learner is behind. The next poll retries.
+        if let Err(e) = handle.propose(WriteRequest::Change(change, commands)).await {
+            tracing::debug!(cell = handle.cell(), error = ?e, "its members stay as they are");
+        }
+    }
+}
+
+type Members = BTreeMap<NodeId, MemberInfo>;
+
+/// Returns the next change that moves a cell's membership towards the first cell's. Members are
+/// matched by address, so a machine that reuses a name is a different member.
+fn next_membership_change(
+    first: &Members,
+    first_membership: &Membership,
+    own: &Members,
+    membership: &Membership,
+    new_id: impl Fn(&[String]) -> NodeId,
+) -> Option<(Change, Vec<Command>)> {
+    if membership.is_joint() || first.is_empty() {
+        return None;
+    }
+    let same = |a: &MemberInfo, b: &MemberInfo| {
+        BTreeSet::from_iter(&a.peer_urls) == BTreeSet::from_iter(&b.peer_urls)
+    };
+    // A member without a name has not started yet.
+    let missing = first.values().find(|m| !m.name.is_empty() && !own.values().any(|o| same(m, o)));
+    if let Some(member) = missing {
+        let id = new_id(&member.peer_urls);
+        let info = MemberInfo { id, peer_urls: member.peer_urls.clone(), ..MemberInfo::default() };
+        let change = Change { add_learners: [id].into(), ..Change::default() };
+        return Some((change, vec![Command::MemberSet(info)]));
+    }
+    // A learner with a voter's addresses is that voter after losing its disk. The cell promotes it
+    // automatically.
+    let has_twin = |o: &MemberInfo| {
+        own.values().any(|twin| membership.is_voter(twin.id) && twin.id != o.id && same(twin, o))
+    };
+    let promoted = own.values().find(|o| {
+        membership.learners.contains(&o.id)
+            && first.values().any(|m| same(m, o) && first_membership.is_voter(m.id))
+            && !has_twin(o)
+    });
+    if let Some(member) = promoted {
+        return Some((Change { promote: [member.id].into(), ..Change::default() }, Vec::new()));
+    }
+    let gone = own.values().find(|o| !first.values().any(|m| same(m, o)))?;
+    let id: BTreeSet<NodeId> = [gone.id].into();
+    let change = match membership.learners.contains(&gone.id) {
+        true => Change { remove_learners: id, ..Change::default() },
+        false => Change { remove: id, ..Change::default() },
+    };
+    Some((change, vec![Command::MemberRemove(gone.id)]))
+}
+
+impl MemberHandle {
+    /// Returns the cell's number.
+    pub fn cell(&self) -> u32 {
+        self.0.cell
+    }
+
+    /// Returns this node's member of another cell, if it is running.
+    pub fn for_cell(&self, number: u32) -> Option<MemberHandle> {
+        self.0.registry.get(number)
+    }
+
+    /// Returns this node's members of all cells, starting with the first cell.
+    pub fn all_cells(&self) -> Vec<MemberHandle> {
+        self.0.registry.all()
+    }
+
+    /// Waits until a cell rejects requests authorized under older permissions. Returns `false` on
+    /// timeout.
+    pub async fn propagate_auth_revision(&self, cell: &CellInfo) -> bool {
+        let propagation = async {
+            while self.published().cells().get(cell.number).is_some() {
+                // If there is no local member yet, the cell is still starting.
+                if let Some(handle) = self.for_cell(cell.number)
+                    && sync_auth_revision(self, &handle).await.is_ok()
+                {
+                    return;
+                }
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::time::timeout(PROPAGATION_TIMEOUT, propagation).await.is_ok()
+    }
+
+    /// Waits until the other reachable voters have started a cell, because a client may contact any
+    /// of them next.
+    pub async fn wait_for_cell_start(&self, cell: u32) {
+        let mut waiting = JoinSet::new();
+        let membership = self.status().consensus.membership.clone();
+        let others = |m: &&MemberInfo| m.id != self.id() && membership.is_voter(m.id);
+        for member in self.published().members().values().filter(others) {
+            let (urls, tls) = (member.peer_urls.clone(), self.0.tls.clone());
+            waiting.spawn(async move {
+                let handshake = Handshake::Info { cell };
+                for url in &urls {
+                    // A peer that is opening the cell's data closes the connection. A peer that is
+                    // down does not accept it.
+                    let begins = |result: &std::io::Result<HandshakeResponse>| match result {
+                        Ok(response) => matches!(response, HandshakeResponse::Fresh),
+                        Err(e) => matches!(e.kind(), UnexpectedEof | ConnectionReset),
+                    };
+                    while begins(
+                        &query_peer(url, &handshake, PEER_REQUEST_TIMEOUT, tls.as_deref()).await,
+                    ) {
+                        tokio::time::sleep(POLL_INTERVAL / 10).await;
+                    }
+                }
+            });
+        }
+        let all = async { while waiting.join_next().await.is_some() {} };
+        let _ = tokio::time::timeout(PROPAGATION_TIMEOUT, all).await;
+    }
+
+    /// Returns the members that may not support users and multiple cells, and would stop at the
+    /// first such command. Positive responses are cached.
+    pub async fn outdated_for_cells(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_CELLS).await
+    }
+
+    /// Returns the members that may not support ZooKeeper znodes.
+    pub async fn outdated_for_znodes(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_ZNODES).await
+    }
+
+    /// Returns the members that may not support sealed secrets.
+    pub async fn outdated_for_sealing(&self) -> Vec<OutdatedMember> {
+        self.members_below_level(LEVEL_SEALING).await
+    }
+
+    async fn members_below_level(&self, needed: u32) -> Vec<OutdatedMember> {
+        let mut all = Vec::new();
+        for member in self.published().members().values().filter(|m| m.id != self.id()) {
+            let levels = || self.0.registry.levels.lock().unwrap_or_else(PoisonError::into_inner);
+            if levels().get(&member.id).is_some_and(|level| *level >= needed) {
+                continue;
+            }
+            let mut outdated = OutdatedMember {
+                // A member that was added but never started has no name.
+                member: [&member.name, &member.peer_urls.join(",")]
+                    .into_iter()
+                    .find(|name| !name.is_empty())
+                    .cloned()
+                    .unwrap_or_default(),
+                reason: "it has no address".into(),
+                is_old: false,
+            };
+            let mut is_supported = false;
+            for url in &member.peer_urls {
+                let tls = self.0.tls.as_deref();
+                match query_peer(url, &Handshake::Info { cell: 0 }, PEER_REQUEST_TIMEOUT, tls).await
+                {
+                    Ok(HandshakeResponse::Info { knows: level, .. }) => {
+                        is_supported = level >= needed;
+                        levels().insert(member.id, level);
+                        outdated.reason =
+                            "its version is too old for that: upgrade it first".into();
+                        outdated.is_old = true;
+                    }
+                    Ok(_) => outdated.reason = "it has not joined yet".into(),
+                    Err(e) => outdated.reason = e.to_string(),
+                }
+            }
+            if !is_supported {
+                all.push(outdated);
+            }
+        }
+        all
+    }
+}
+
+/// A member that is not known to support a feature.
+#[derive(Clone, Debug)]
+pub struct OutdatedMember {
+    /// The member's name.
+    pub member: String,
+    /// Its response, or the reason why it did not respond.
+    pub reason: String,
+    /// Whether it is confirmed to run an older version. Otherwise its version is unknown.
+    pub is_old: bool,
+}
+
+impl std::fmt::Display for OutdatedMember {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "member {}: {}", self.member, self.reason)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn member(id: u64, name: &str) -> (NodeId, MemberInfo) {
+        let peer_urls = vec![format!("http://{name}:2380")];
+        let info =
+            MemberInfo { id: NodeId(id), name: name.into(), peer_urls, ..Default::default() };
+        (NodeId(id), info)
+    }
+
+    #[test]
+    fn shard_membership_follows_the_main_shard() {
+        let first: Members = [member(1, "a"), member(2, "b"), member(3, "c")].into();
+        let voters = Membership::of_voters([1, 2, 3].map(NodeId));
+        let mut own: Members = [member(11, "a"), member(12, "b"), member(14, "d")].into();
+        let mut membership = Membership::of_voters([11, 12, 14].map(NodeId));
+        let new = |_: &[String]| NodeId(13);
+        let next = |own: &Members, membership: &Membership| {
+            next_membership_change(&first, &voters, own, membership, new)
+        };
+        let (added, _) = next(&own, &membership).expect("c is missing");
+        assert_eq!(added.add_learners, [NodeId(13)].into());
+        own.extend([member(13, "c")]);
+        membership.learners.insert(NodeId(13));
+        let (promoted, _) = next(&own, &membership).expect("c is to vote");
+        assert_eq!(promoted.promote, [NodeId(13)].into());
+        membership.learners.clear();
+        membership.voters.insert(NodeId(13));
+        let (removed, commands) = next(&own, &membership).expect("d is too many");
+        assert_eq!(removed.remove, [NodeId(14)].into());
+        assert_eq!(commands, [Command::MemberRemove(NodeId(14))]);
+        own.remove(&NodeId(14));
+        membership.voters.remove(&NodeId(14));
+        assert_eq!(next(&own, &membership).map(|(change, _)| change), None);
+        // b returns with an empty disk. It replaces its old replica instead of voting alongside it.
+        let (id, twin) = member(15, "b");
+        own.insert(id, twin);
+        membership.learners.insert(id);
+        assert_eq!(next(&own, &membership).map(|(change, _)| change), None);
+    }
+}

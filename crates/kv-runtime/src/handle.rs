@@ -1,0 +1,307 @@
+//! The handle through which API servers access a member.
+
+use crate::cells::CellRegistry;
+use crate::core_loop::CoreMessage;
+use crate::mailbox::Mailbox;
+use crate::metrics::MemberMetrics;
+use crate::peer::pledge_check::VerifiedIncarnations;
+use crate::peer::transport::DialFailure;
+use crate::revision_feed::RevisionFeed;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+use synod_base::NodeId;
+use synod_consensus::{Protocol, Refusal};
+use synod_kv_coordination::Suspicion;
+use synod_kv_replica::{CellEvent, CellReply, CellStatus, RequestFailure, WriteRequest};
+use synod_kv_state::{Outcome, PublishedState, StateReader, Store};
+use synod_tls::Tls;
+use tokio::sync::{oneshot, watch};
+
+/// A rejoining member contacts each peer at least this often.
+const REJOIN_TTL: Duration = Duration::from_secs(60);
+
+/// A pinned view of the store that the host uses.
+pub type HostView = <synod_kv_store::DiskStore as Store>::StoreView;
+
+/// An event with the wall time at which this node saw it.
+#[derive(Clone, Debug)]
+pub struct LoggedEvent {
+    /// The wall-clock time.
+    pub at: SystemTime,
+    /// The event.
+    pub event: CellEvent,
+}
+
+/// The reason why a request failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RequestError {
+    /// The cell reported a failure.
+    Failed(RequestFailure),
+    /// This node is stopping; the request may or may not take effect.
+    Stopped,
+}
+
+/// The number of recent events kept in memory.
+const RECENT_EVENTS_MAX: usize = 2_000;
+/// The approximate size of a request, excluding its command.
+const REQUEST_OVERHEAD_BYTES: usize = 256;
+const SLOW_READ: std::time::Duration = std::time::Duration::from_secs(1);
+
+pub(crate) struct Shared {
+    pub mailbox: Arc<Mailbox<CoreMessage>>,
+    pub reader: StateReader<HostView>,
+    pub feed: RevisionFeed,
+    pub metrics: Arc<MemberMetrics>,
+    pub cell: u32,
+    pub registry: Arc<CellRegistry>,
+    pub tls: Option<Arc<Tls>>,
+    pub id: NodeId,
+    pub cluster: u64,
+    pub protocol: Protocol,
+    pub started: SystemTime,
+    pub data_dir: PathBuf,
+    pub leader: AtomicU64,
+    pub term: AtomicU64,
+    pub is_leader: AtomicBool,
+    pub learner: AtomicBool,
+    /// Whether linearizable reads can be served locally (see [`synod_consensus::Status`]).
+    pub reads_alone: AtomicBool,
+    /// The node has opened its client ports. Only the first cell's is set.
+    pub ports_open: AtomicBool,
+    pub status: Mutex<Arc<CellStatus>>,
+    /// The lease clock and the time at which it was sampled.
+    pub lease_clock: Mutex<(u64, Instant)>,
+    pub events: Mutex<VecDeque<LoggedEvent>>,
+    pub stopped: watch::Sender<Option<Result<(), String>>>,
+    pub store_disk: AtomicU64,
+    pub connected: Mutex<BTreeSet<NodeId>>,
+    pub silent: Mutex<BTreeMap<NodeId, DialFailure>>,
+    pub suspicions: Mutex<BTreeMap<NodeId, Suspicion>>,
+    pub incarnations: VerifiedIncarnations,
+    /// Members that lost their data and asked to rejoin, with the time of their last request.
+    pub rejoining: Mutex<BTreeMap<NodeId, Instant>>,
+    /// A description of the lost promises that made this member rejoin under a new ID, or empty.
+    pub rebuild_reason: String,
+}
+
+/// A handle to a member. Cheap to clone and usable from any thread.
+#[derive(Clone)]
+pub struct MemberHandle(pub(crate) Arc<Shared>);
+
+pub(crate) enum CoreRequest {
+    Propose(WriteRequest),
+    Read,
+    Transfer(Option<NodeId>),
+}
+
+impl MemberHandle {
+    async fn request(&self, request: CoreRequest) -> Result<CellReply, RequestError> {
+        let bytes = match &request {
+            CoreRequest::Propose(WriteRequest::Command(command)) => {
+                command.len() + REQUEST_OVERHEAD_BYTES
+            }
+            _ => REQUEST_OVERHEAD_BYTES,
+        };
+        if !self.0.mailbox.try_reserve(bytes) {
+            self.0.metrics.proposals_failed.inc();
+            return Err(RequestError::Failed(RequestFailure::Rejected(Refusal::Overloaded)));
+        }
+        let (tx, rx) = oneshot::channel();
+        self.0.mailbox.push_batched(CoreMessage::Request(request, tx)).await;
+        match rx.await {
+            Ok(result) => result.map_err(RequestError::Failed),
+            Err(_) => Err(RequestError::Stopped),
+        }
+    }
+
+    /// Proposes `work` and waits until it is applied locally. Returns the outcome, the resulting
+    /// revision and the ballot.
+    pub async fn propose(&self, work: WriteRequest) -> Result<(Outcome, i64, u64), RequestError> {
+        match self.request(CoreRequest::Propose(work)).await? {
+            CellReply::Applied { outcome, revision, term } => Ok((outcome, revision, term)),
+            CellReply::ReadReady | CellReply::Done => {
+                Err(RequestError::Failed(RequestFailure::Unknown))
+            }
+        }
+    }
+
+    /// Waits until the locally published state is at least as recent as this call.
+    pub async fn barrier(&self) -> Result<(), RequestError> {
+        if self.0.reads_alone.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let started = std::time::Instant::now();
+        let result = self.request(CoreRequest::Read).await.map(drop);
+        if started.elapsed() > SLOW_READ {
+            self.0.metrics.slow_reads.inc();
+        }
+        if result.is_err() {
+            self.0.metrics.reads_failed.inc();
+        }
+        result
+    }
+
+    /// Transfers leadership. Fails unless this member is the leader.
+    pub async fn transfer(&self, to: Option<NodeId>) -> Result<(), RequestError> {
+        self.request(CoreRequest::Transfer(to)).await.map(drop)
+    }
+
+    /// Returns the TLS configuration for peer connections, if any.
+    pub fn tls(&self) -> Option<&Arc<Tls>> {
+        self.0.tls.as_ref()
+    }
+
+    /// Returns the latest locally published state.
+    pub fn published(&self) -> Arc<PublishedState<HostView>> {
+        self.0.reader.published()
+    }
+
+    /// Returns this member's ID.
+    pub fn id(&self) -> NodeId {
+        self.0.id
+    }
+
+    /// Returns the cell's consensus protocol.
+    pub fn protocol(&self) -> Protocol {
+        self.0.protocol
+    }
+
+    /// Returns the cluster ID.
+    pub fn cluster_id(&self) -> u64 {
+        self.0.cluster
+    }
+
+    /// Returns the leader, if known.
+    pub fn leader(&self) -> Option<NodeId> {
+        Some(NodeId(self.0.leader.load(Ordering::Acquire))).filter(|l| l.is_some())
+    }
+
+    /// Returns the current ballot.
+    pub fn term(&self) -> u64 {
+        self.0.term.load(Ordering::Acquire)
+    }
+
+    /// Returns whether this member is the leader.
+    pub fn is_leader(&self) -> bool {
+        self.0.is_leader.load(Ordering::Acquire)
+    }
+
+    /// Returns the status, which is at most a few ticks old.
+    pub fn status(&self) -> Arc<CellStatus> {
+        self.0.status.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// Returns whether this member is a non-voting learner.
+    pub fn is_learner(&self) -> bool {
+        self.0.learner.load(Ordering::Relaxed)
+    }
+
+    /// Returns this node's estimate of the lease clock in milliseconds (exact on the leader).
+    pub fn lease_clock(&self) -> u64 {
+        let (clock, at) = *self.0.lease_clock.lock().unwrap_or_else(|e| e.into_inner());
+        clock + at.elapsed().as_millis() as u64
+    }
+
+    /// Tells all cells of this node that clients can renew leases now
+    /// (see [`synod_kv_replica::CellLimits::leases_paused`]). Call it on the first cell's handle.
+    pub fn client_ports_opened(&self) {
+        self.0.ports_open.store(true, Ordering::Release);
+    }
+
+    /// Returns the feed of recent revisions for watches.
+    pub fn feed(&self) -> &RevisionFeed {
+        &self.0.feed
+    }
+
+    /// Returns the host's metrics.
+    pub fn metrics(&self) -> &MemberMetrics {
+        &self.0.metrics
+    }
+
+    /// Returns the recent events, oldest first.
+    pub fn events(&self) -> Vec<LoggedEvent> {
+        let events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
+        events.iter().cloned().collect()
+    }
+
+    /// Returns the events after `moment`, oldest first.
+    pub fn events_after(&self, moment: SystemTime) -> Vec<LoggedEvent> {
+        let events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
+        let first = events.partition_point(|event| event.at <= moment);
+        events.range(first..).cloned().collect()
+    }
+
+    /// Returns the data directory.
+    pub fn data_dir(&self) -> &Path {
+        &self.0.data_dir
+    }
+
+    /// Returns the store's size on disk in bytes, as last sampled.
+    pub fn disk_bytes(&self) -> u64 {
+        self.0.store_disk.load(Ordering::Relaxed)
+    }
+
+    /// Returns the peers with an open outbound connection, as last sampled.
+    pub fn connected(&self) -> BTreeSet<NodeId> {
+        self.0.connected.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// Returns the peers whose machine is reachable but whose process does not respond, as last
+    /// sampled.
+    pub fn silent_peers(&self) -> BTreeMap<NodeId, DialFailure> {
+        self.0.silent.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// Returns the failure detector's view of each peer, as last sampled.
+    pub fn suspicions(&self) -> BTreeMap<NodeId, Suspicion> {
+        self.0.suspicions.lock().unwrap_or_else(|e| e.into_inner()).clone()
+    }
+
+    /// Returns whether `member` has lost its data and is asking to rejoin.
+    pub fn is_rejoining(&self, member: NodeId) -> bool {
+        let all = self.0.rejoining.lock().unwrap_or_else(|e| e.into_inner());
+        all.get(&member).is_some_and(|requested_at| requested_at.elapsed() < REJOIN_TTL)
+    }
+
+    /// Records a rejoin request for members that lost their data.
+    pub(crate) fn record_rejoining(&self, members: &[NodeId]) {
+        let mut all = self.0.rejoining.lock().unwrap_or_else(|e| e.into_inner());
+        all.retain(|_, requested_at| requested_at.elapsed() < REJOIN_TTL);
+        all.extend(members.iter().map(|id| (*id, Instant::now())));
+    }
+
+    /// Describes the lost promises that made this member rejoin under a new ID at startup. Empty if
+    /// there were none.
+    pub fn rebuild_reason(&self) -> &str {
+        &self.0.rebuild_reason
+    }
+
+    /// Returns the time at which this member started.
+    pub fn started(&self) -> SystemTime {
+        self.0.started
+    }
+
+    /// Asks the member to stop. Wait with [`MemberHandle::stopped`].
+    pub fn stop(&self) {
+        self.0.mailbox.push(CoreMessage::Stop);
+    }
+
+    /// Waits until the member has stopped. Returns the error if a failure stopped it.
+    pub async fn stopped(&self) -> Result<(), String> {
+        let mut rx = self.0.stopped.subscribe();
+        let end = rx.wait_for(Option::is_some).await.map(|r| r.clone());
+        end.ok().flatten().unwrap_or(Ok(()))
+    }
+
+    pub(crate) fn log(&self, event: CellEvent) {
+        crate::event_log::log(&event);
+        let mut events = self.0.events.lock().unwrap_or_else(|e| e.into_inner());
+        if events.len() == RECENT_EVENTS_MAX {
+            events.pop_front();
+        }
+        events.push_back(LoggedEvent { at: SystemTime::now(), event });
+    }
+}

@@ -1,0 +1,687 @@
+//! Peer connections. Each member dials every other member, sends on outbound connections and reads
+//! from inbound ones. Message loss is allowed, so a full queue or a broken connection drops
+//! messages.
+
+use crate::core_loop::CoreMessage;
+use crate::mailbox::Mailbox;
+use crate::metrics::{MemberMetrics, PeerMetrics};
+use crate::peer::pledge_check::WirePledge;
+use crate::peer::quiescence::{QUIESCE_CELL, QuiesceSignal};
+use crate::peer::relay::{RELAY_CELL, RelayedMessage, Route, RouteState};
+use crate::wire::{
+    Handshake, HandshakeResponse, MAGIC, address, put_frame, read_json, take_frame, write_json,
+};
+use bytes::BytesMut;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::rc::Rc;
+use std::sync::{Arc, PoisonError};
+use std::time::{Duration, Instant};
+use synod_base::NodeId;
+use synod_kv_coordination::{HeartbeatMonitor, LivenessChange, PhiOptions, Suspicion};
+use synod_kv_replica::{CellEvent, PeerMessage};
+use synod_tls::{Stream, Tls};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::Notify;
+use tokio::task::JoinHandle;
+use tokio::time::{sleep, timeout};
+
+/// Maximum bytes queued for one peer. Further messages are dropped.
+const QUEUE_BYTES_MAX: usize = 32 << 20;
+/// Maximum bytes from one peer waiting for the core thread. Reading then pauses.
+const UNDRAINED_BYTES_MAX: usize = 64 << 20;
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(2);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(1_000);
+const DIAL_BACKOFF_MIN: Duration = Duration::from_millis(20);
+const DIAL_BACKOFF_MAX: Duration = Duration::from_millis(500);
+/// The TCP user timeout. After a silent partition, it triggers a reconnect instead of waiting for
+/// TCP's backoff.
+const TCP_USER_TIMEOUT: Duration = Duration::from_millis(2_000);
+
+/// The probe interval. Echoes serve as the peer's heartbeats and measure the round-trip time.
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The probe interval while the cell is quiesced.
+const QUIESCED_PROBE_INTERVAL: Duration = Duration::from_millis(2_000);
+/// The echo timeout that wakes a quiesced cell. It is long so that a busy machine does not wake
+/// every cell.
+const QUIESCED_ECHO_TIMEOUT_MS: u64 = 1_000;
+/// The assumed echo interval before the first echo, since the peer may still be starting.
+const FIRST_ECHO_MS: u64 = 1_000;
+/// The reserved cell number of probe frames, which are answered with one byte.
+const PROBE_CELL: u32 = u32::MAX;
+
+struct Link {
+    queue: Rc<SendQueue>,
+    metrics: Arc<PeerMetrics>,
+    task: JoinHandle<()>,
+}
+
+/// The behaviour of a reachable machine on which the peer does not respond.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DialFailure {
+    /// The connection is refused.
+    Refused,
+    /// The connection is accepted, but the process is unresponsive.
+    Unresponsive,
+    /// Another member listens there, perhaps of another cluster.
+    WrongMember,
+}
+
+struct SendQueue {
+    /// The peer's URLs. Never empty.
+    urls: RefCell<Vec<String>>,
+    bytes: RefCell<Vec<u8>>,
+    connected: Cell<bool>,
+    /// The result of the last dial, if the peer did not respond.
+    dial_failure: Cell<Option<DialFailure>>,
+    /// The first and last time of the peer's consecutive reports that this member was removed.
+    removed: Cell<Option<(Instant, Instant)>>,
+    /// Whether the peer supports relayed messages.
+    supports_relay: Cell<bool>,
+    route: Cell<RouteState>,
+    /// The peer's report that this member has lost promises.
+    lost_promises: RefCell<Option<String>>,
+    notify: Notify,
+}
+
+/// How long a majority of peers must keep reporting this member's removal. A peer that merely lags
+/// catches up within this time.
+const REMOVAL_CONFIRM_TIME: Duration = Duration::from_secs(2);
+
+/// The failure detector, fed by probe echoes.
+struct EchoMonitor {
+    heartbeats: RefCell<HeartbeatMonitor>,
+    started: Instant,
+    /// Whether the cell is quiesced.
+    is_quiesced: Cell<bool>,
+}
+
+impl EchoMonitor {
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    fn record_echo(&self, peer: u64) {
+        self.heartbeats.borrow_mut().record_heartbeat(peer, self.now_ms());
+    }
+}
+
+/// Links to all peers; lives on the core's thread.
+pub(crate) struct PeerLinks {
+    cluster: u64,
+    id: NodeId,
+    /// This member's advertised URLs, if known.
+    own_urls: Rc<RefCell<Vec<String>>>,
+    links: BTreeMap<NodeId, Link>,
+    metrics: Arc<MemberMetrics>,
+    echoes: Rc<EchoMonitor>,
+    tls: Option<Arc<Tls>>,
+    /// This process's incarnation and its pledge at startup.
+    startup: (u64, WirePledge),
+}
+
+impl PeerLinks {
+    /// Creates an empty set of links. [`PeerLinks::poll`] must be called every `look_every`.
+    pub fn new(
+        cluster: u64,
+        id: NodeId,
+        metrics: Arc<MemberMetrics>,
+        poll_interval: Duration,
+        tls: Option<Arc<Tls>>,
+        startup: (u64, WirePledge),
+    ) -> PeerLinks {
+        let heartbeats =
+            HeartbeatMonitor::new(PhiOptions::default(), poll_interval.as_millis() as u64);
+        let (heartbeats, is_quiesced) = (RefCell::new(heartbeats), Cell::new(false));
+        let echoes = EchoMonitor { heartbeats, started: Instant::now(), is_quiesced };
+        let (own_urls, links) = (Rc::default(), BTreeMap::new());
+        PeerLinks { cluster, id, own_urls, links, metrics, echoes: Rc::new(echoes), tls, startup }
+    }
+
+    /// Polls the failure detector and returns events for newly suspected and recovered peers.
+    pub fn poll(&self) -> Vec<CellEvent> {
+        let changes = self.echoes.heartbeats.borrow_mut().poll(self.echoes.now_ms());
+        let event = |change| match change {
+            LivenessChange::Suspected(peer, suspicion) => {
+                let peer = NodeId(peer);
+                if let Some(link) = self.links.get(&peer) {
+                    link.metrics.suspicions.inc();
+                }
+                CellEvent::PeerSuspected {
+                    peer,
+                    silence_ms: suspicion.silence_ms,
+                    mean_interval_ms: suspicion.mean_interval_ms,
+                    phi: suspicion.phi,
+                }
+            }
+            LivenessChange::Recovered(peer, silence_ms) => {
+                CellEvent::PeerHeard { peer: NodeId(peer), silence_ms }
+            }
+        };
+        changes.into_iter().map(event).collect()
+    }
+
+    /// Returns the failure detector's view of each peer.
+    pub fn suspicions(&self) -> BTreeMap<NodeId, Suspicion> {
+        let now = self.echoes.now_ms();
+        let all = self.echoes.heartbeats.borrow().suspicions(now);
+        all.into_iter().map(|(peer, suspicion)| (NodeId(peer), suspicion)).collect()
+    }
+
+    /// Updates the links to match the address book. A working connection is kept, and new addresses
+    /// apply to the next one. Closing it would lose in-flight messages, including the response to
+    /// the address change.
+    pub fn update(&mut self, book: &BTreeMap<NodeId, Vec<String>>) {
+        if let Some(urls) = book.get(&self.id) {
+            self.own_urls.borrow_mut().clone_from(urls);
+        }
+        let now = self.echoes.now_ms();
+        self.links.retain(|id, Link { queue, task, .. }| {
+            let works = !queue.route.get().is_link_down(now, queue.connected.get());
+            let fits = |urls: &&Vec<String>| works || **urls == *queue.urls.borrow();
+            let kept = book.get(id).filter(|urls| !urls.is_empty()).filter(fits);
+            match kept {
+                Some(urls) => queue.urls.borrow_mut().clone_from(urls),
+                None => task.abort(),
+            }
+            kept.is_some()
+        });
+        for (&id, urls) in book {
+            if id == self.id || urls.is_empty() || self.links.contains_key(&id) {
+                continue;
+            }
+            let queue = Rc::new(SendQueue {
+                urls: RefCell::new(urls.clone()),
+                bytes: RefCell::new(Vec::new()),
+                connected: Cell::new(false),
+                dial_failure: Cell::new(None),
+                removed: Cell::new(None),
+                supports_relay: Cell::new(false),
+                route: Cell::default(),
+                lost_promises: RefCell::default(),
+                notify: Notify::new(),
+            });
+            let metrics = self.metrics.peers().entry(id).or_default().clone();
+            let (cluster, from, own_urls) = (self.cluster, self.id.0, self.own_urls.clone());
+            let (life, held) = self.startup;
+            let handshake = move || {
+                let urls = own_urls.borrow().clone();
+                Handshake::Stream { cluster, from, to: id.0, urls, life, held }
+            };
+            self.echoes.heartbeats.borrow_mut().track(id.0, FIRST_ECHO_MS, now);
+            let context = DialContext {
+                peer: id.0,
+                queue: queue.clone(),
+                metrics: metrics.clone(),
+                echoes: self.echoes.clone(),
+                tls: self.tls.clone(),
+            };
+            let task = tokio::task::spawn_local(dial_loop(handshake, context));
+            self.links.insert(id, Link { queue, metrics, task });
+        }
+        self.metrics.peers().retain(|id, _| self.links.contains_key(id));
+        self.echoes.heartbeats.borrow_mut().retain(|id| self.links.contains_key(&NodeId(id)));
+    }
+
+    /// Returns the peers with an open outbound connection.
+    pub fn connected(&self) -> BTreeSet<NodeId> {
+        self.links.iter().filter(|(_, l)| l.queue.connected.get()).map(|(id, _)| *id).collect()
+    }
+
+    /// Returns the peers whose machine was reachable at the last dial but whose process did not
+    /// respond.
+    pub fn silent_peers(&self) -> BTreeMap<NodeId, DialFailure> {
+        self.links.iter().filter_map(|(id, l)| Some((*id, l.queue.dial_failure.get()?))).collect()
+    }
+
+    /// Returns whether a majority of peers has persistently reported this member as removed.
+    /// Unresponsive peers do not count.
+    pub fn is_removed(&self) -> bool {
+        let reports_removal = |link: &&Link| {
+            link.queue
+                .removed
+                .get()
+                .is_some_and(|(first, last)| last - first > REMOVAL_CONFIRM_TIME)
+        };
+        self.links.values().filter(reports_removal).count() > self.links.len() / 2
+    }
+
+    /// Returns a peer's report that this member has lost promises, if any.
+    pub fn lost_promises(&self) -> Option<String> {
+        self.links.values().find_map(|link| link.queue.lost_promises.borrow().clone())
+    }
+
+    /// Returns whether all `peers` are directly reachable and support quiescence.
+    pub fn all_reachable(&self, peers: &BTreeSet<NodeId>) -> bool {
+        let now = self.echoes.now_ms();
+        peers.iter().all(|id| self.links.get(id).is_some_and(|link| link.queue.can_relay(now)))
+    }
+
+    /// Sends a quiescence signal.
+    pub fn send_signal(&self, to: NodeId, signal: &QuiesceSignal) {
+        if let Some(link) = self.links.get(&to).filter(|link| link.queue.supports_relay.get()) {
+            link.queue.put(QUIESCE_CELL, |out| signal.encode(out));
+        }
+    }
+
+    /// Sets whether the cell is quiesced, which lowers the probe rate.
+    pub fn set_quiesced(&self, is_quiesced: bool) {
+        self.echoes.is_quiesced.set(is_quiesced);
+    }
+
+    /// Returns whether a relayed message from `peer` arrived recently.
+    pub fn is_relayed(&self, peer: NodeId) -> bool {
+        let now = self.echoes.now_ms();
+        self.links.get(&peer).is_some_and(|link| link.queue.route.get().recent_relay(now).is_some())
+    }
+
+    /// Records a relayed message from `peer`. Returns whether relaying has just begun, or `None`
+    /// for an unknown peer.
+    pub fn record_relayed(&self, peer: NodeId, by: NodeId) -> Option<bool> {
+        let now = self.echoes.now_ms();
+        self.links
+            .get(&peer)
+            .map(|link| link.queue.update_route(|route_state| route_state.on_relayed(by, now)))
+    }
+
+    /// Returns whether all `peers` appear alive, using the timeout for quiesced cells.
+    pub fn all_alive(&self, peers: &BTreeSet<NodeId>) -> bool {
+        let now = self.echoes.now_ms();
+        let is_alive = |queue: &SendQueue| {
+            queue.connected.get() && queue.route.get().probe_age_ms(now) < QUIESCED_ECHO_TIMEOUT_MS
+        };
+        peers.iter().all(|id| self.links.get(id).is_some_and(|link| is_alive(&link.queue)))
+    }
+
+    /// Relays another member's message to its destination.
+    pub fn relay(&self, relayed: &RelayedMessage) {
+        let now = self.echoes.now_ms();
+        if let Some(link) = self.links.get(&relayed.to).filter(|link| link.queue.can_relay(now)) {
+            link.queue.put(RELAY_CELL, |out| relayed.encode(out));
+        }
+    }
+
+    /// Sends a message through other members if the direct link has failed. Returns whether it was
+    /// sent.
+    fn send_via_relay(&self, to: NodeId, link: &Link, message: &PeerMessage) -> bool {
+        let (now, queue) = (self.echoes.now_ms(), &link.queue);
+        let mut route_state = queue.route.get();
+        // The peer is not listening, so relaying cannot help.
+        let down = queue.dial_failure.get() == Some(DialFailure::Refused);
+        if down || !route_state.may_need_relay(now, queue.connected.get()) {
+            return false;
+        }
+        let (life, _) = self.startup;
+        let mut payload = Vec::new();
+        RelayedMessage::encode_header(self.id, life, to, &mut payload);
+        message.encode(&mut payload);
+        let route = route_state.choose(now, queue.connected.get(), payload.len());
+        queue.route.set(route_state);
+        let carries = |id: &NodeId| match route {
+            Route::Direct => false,
+            Route::Via(by) => by == *id,
+            Route::ViaAll => *id != to,
+        };
+        let mut sent = false;
+        for (_, other) in self.links.iter().filter(|(id, _)| carries(id)) {
+            if other.queue.can_relay(now) {
+                other.queue.put(RELAY_CELL, |out| out.extend_from_slice(&payload));
+                sent = true;
+            }
+        }
+        sent
+    }
+
+    /// Queues a message, which is sent when the current turn ends.
+    pub fn send(&self, to: NodeId, cell: u32, message: &PeerMessage) {
+        let Some(link) = self.links.get(&to) else {
+            self.metrics.peer_send_failures.inc();
+            return;
+        };
+        if self.send_via_relay(to, link, message) {
+            return;
+        }
+        if !link.queue.put(cell, |out| message.encode(out)) {
+            self.metrics.peer_send_failures.inc();
+            link.metrics.send_failures.inc();
+        }
+    }
+}
+
+impl SendQueue {
+    /// Returns the peer's URLs in round-robin order.
+    fn url(&self, turn: usize) -> Option<String> {
+        let urls = self.urls.borrow();
+        urls.get(turn.checked_rem(urls.len())?).cloned()
+    }
+
+    /// Queues a frame. Returns `false` if it was dropped.
+    fn put(&self, cell: u32, fill: impl FnOnce(&mut Vec<u8>)) -> bool {
+        let mut bytes = self.bytes.borrow_mut();
+        if !self.connected.get() || bytes.len() > QUEUE_BYTES_MAX {
+            return false;
+        }
+        let empty = bytes.is_empty();
+        put_frame(&mut bytes, cell, fill);
+        if empty {
+            self.notify.notify_one();
+        }
+        true
+    }
+
+    /// Returns whether the peer is directly reachable and supports relaying.
+    fn can_relay(&self, now: u64) -> bool {
+        self.supports_relay.get() && !self.route.get().is_link_down(now, self.connected.get())
+    }
+
+    fn update_route<T>(&self, change: impl FnOnce(&mut RouteState) -> T) -> T {
+        let mut route_state = self.route.get();
+        let changed = change(&mut route_state);
+        self.route.set(route_state);
+        changed
+    }
+}
+
+/// The context of an outbound connection.
+struct DialContext {
+    peer: u64,
+    queue: Rc<SendQueue>,
+    metrics: Arc<PeerMetrics>,
+    echoes: Rc<EchoMonitor>,
+    tls: Option<Arc<Tls>>,
+}
+
+async fn dial_loop(handshake: impl Fn() -> Handshake, context: DialContext) {
+    let queue = &context.queue;
+    let mut backoff = DIAL_BACKOFF_MIN;
+    for turn in 0.. {
+        let Some(url) = queue.url(turn) else { return };
+        let dialled = dial(&url, &handshake(), context.tls.as_deref()).await;
+        queue.dial_failure.set(match &dialled {
+            Err(e) if e.kind() == io::ErrorKind::ConnectionRefused => Some(DialFailure::Refused),
+            Ok(DialOutcome::Silent) => Some(DialFailure::Unresponsive),
+            Ok(DialOutcome::WrongMember(_)) => Some(DialFailure::WrongMember),
+            _ => None,
+        });
+        match dialled {
+            Ok(DialOutcome::Open(stream, passes)) => {
+                backoff = DIAL_BACKOFF_MIN;
+                queue.supports_relay.set(passes);
+                queue.update_route(RouteState::on_connect);
+                queue.removed.set(None);
+                queue.bytes.borrow_mut().clear();
+                queue.connected.set(true);
+                let note = |ends| {
+                    *context.metrics.endpoints.lock().unwrap_or_else(PoisonError::into_inner) =
+                        ends;
+                };
+                note(stream.ends());
+                let end = pump(stream, &context).await;
+                note(None);
+                queue.connected.set(false);
+                tracing::debug!(url = %url, error = %end, "the connection to a peer ended");
+            }
+            Ok(DialOutcome::Removed) => {
+                let now = Instant::now();
+                let before = queue.removed.get();
+                if before.is_none() {
+                    tracing::warn!(url = %url, "the peer says that this member was removed");
+                }
+                queue.removed.set(Some((before.map_or(now, |(first, _)| first), now)));
+            }
+            Ok(DialOutcome::LostPromises(what)) => *queue.lost_promises.borrow_mut() = Some(what),
+            Ok(DialOutcome::WrongMember(why)) => {
+                tracing::debug!(url = %url, error = why, "a peer refuses")
+            }
+            Ok(DialOutcome::Silent) => tracing::debug!(url = %url, "a peer says nothing"),
+            Err(e) => tracing::debug!(url = %url, error = %e, "cannot reach a peer"),
+        }
+        sleep(backoff).await;
+        backoff = (backoff * 2).min(DIAL_BACKOFF_MAX);
+    }
+}
+
+/// The result of dialling a peer whose machine is reachable.
+enum DialOutcome {
+    /// Connected. The flag is set if the peer supports relaying.
+    Open(Stream, bool),
+    Removed,
+    LostPromises(String),
+    /// A different member listens at this address.
+    WrongMember(String),
+    /// The handshake timed out.
+    Silent,
+}
+
+/// Connects to a peer URL and performs the handshake.
+async fn dial(url: &str, handshake: &Handshake, tls: Option<&Tls>) -> io::Result<DialOutcome> {
+    let late = |_| io::Error::from(io::ErrorKind::TimedOut);
+    let stream = timeout(DIAL_TIMEOUT, TcpStream::connect(address(url))).await.map_err(late)??;
+    let Ok(result) = timeout(DIAL_TIMEOUT, send_handshake(stream, url, handshake, tls)).await
+    else {
+        return Ok(DialOutcome::Silent);
+    };
+    let (stream, response) = result?;
+    match response {
+        HandshakeResponse::Welcome { passes } => Ok(DialOutcome::Open(stream, passes)),
+        HandshakeResponse::Removed => Ok(DialOutcome::Removed),
+        HandshakeResponse::Forgotten { what } => Ok(DialOutcome::LostPromises(what)),
+        HandshakeResponse::Refused { why } => Ok(DialOutcome::WrongMember(why)),
+        other => Err(io::Error::other(format!("not ready: {other:?}"))),
+    }
+}
+
+async fn send_handshake(
+    stream: TcpStream,
+    url: &str,
+    handshake: &Handshake,
+    tls: Option<&Tls>,
+) -> io::Result<(Stream, HandshakeResponse)> {
+    configure_socket(&stream)?;
+    let mut stream = match (url.starts_with("https://"), tls) {
+        (false, _) => Stream::Plain(stream),
+        (true, Some(tls)) => {
+            let host = address(url).rsplit_once(':').map_or(url, |(host, _)| host);
+            tls.connect(host, stream).await?
+        }
+        (true, None) => return Err(io::Error::other("it wants TLS, and this member has none")),
+    };
+    stream.write_all(MAGIC).await?;
+    write_json(&mut stream, handshake).await?;
+    let response = read_json(&mut stream).await?;
+    Ok((stream, response))
+}
+
+/// Sends one request to a peer on a new connection and returns the response.
+pub(crate) async fn query_peer(
+    url: &str,
+    handshake: &Handshake,
+    within: Duration,
+    tls: Option<&Tls>,
+) -> io::Result<HandshakeResponse> {
+    let result = async {
+        send_handshake(TcpStream::connect(address(url)).await?, url, handshake, tls).await
+    };
+    let result = timeout(within, result).await;
+    Ok(result.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))??.1)
+}
+
+pub(crate) fn configure_socket(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    socket2::SockRef::from(stream).set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))
+}
+
+/// Writes queued frames in batches until the connection fails. Sends a liveness probe four times a
+/// second. The peer writes only echoes on this connection.
+async fn pump(mut stream: Stream, context: &DialContext) -> io::Error {
+    let DialContext { queue, metrics, .. } = context;
+    let mut sending = Vec::new();
+    let mut byte = [0u8; 1];
+    let mut probes = tokio::time::interval(PROBE_INTERVAL);
+    probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut probed: Option<Instant> = None;
+    let mut rare = false;
+    loop {
+        if rare && !context.echoes.is_quiesced.get() {
+            // Probe immediately after quiescence ends, to detect unreachable peers quickly.
+            rare = false;
+            probes.reset_immediately();
+        }
+        let mut probe = false;
+        tokio::select! {
+            () = queue.notify.notified() => {}
+            _ = probes.tick(), if probed.is_none() => {
+                probe = true;
+                rare = context.echoes.is_quiesced.get();
+                if rare {
+                    probes.reset_after(QUIESCED_PROBE_INTERVAL);
+                }
+            }
+            read = stream.read(&mut byte) => match (read, probed.take()) {
+                (Ok(1), Some(at)) => {
+                    metrics.round_trip.observe_us(at.elapsed().as_micros() as u64);
+                    context.echoes.record_echo(context.peer);
+                    queue.update_route(RouteState::on_echo);
+                    continue;
+                }
+                (Ok(1), None) => return io::Error::other("an echo without a probe"),
+                (Ok(_), _) => return io::ErrorKind::ConnectionReset.into(),
+                (Err(e), _) => return e,
+            },
+        }
+        std::mem::swap(&mut *queue.bytes.borrow_mut(), &mut sending);
+        if probe {
+            put_frame(&mut sending, PROBE_CELL, |_| ());
+            probed = Some(Instant::now());
+            queue.update_route(|route_state| route_state.on_probe(context.echoes.now_ms()));
+        }
+        let sent = match stream.write_all(&sending).await {
+            Ok(()) => stream.flush().await,
+            failed => failed,
+        };
+        if let Err(e) = sent {
+            return e;
+        }
+        metrics.sent_bytes.add(sending.len() as u64);
+        sending.clear();
+        if sending.capacity() > 1 << 20 {
+            sending = Vec::new();
+        }
+        if !queue.bytes.borrow().is_empty() {
+            queue.notify.notify_one();
+        }
+    }
+}
+
+/// Reads a peer's frames until its connection ends.
+pub(crate) async fn read_stream(
+    mut stream: Stream,
+    from: NodeId,
+    mailbox: Arc<Mailbox<CoreMessage>>,
+    metrics: Arc<MemberMetrics>,
+) {
+    let end = match read_frames(&mut stream, from, &mailbox, &metrics).await {
+        Ok(()) => "it was closed".to_owned(),
+        Err(e) => e.to_string(),
+    };
+    tracing::debug!(peer = %from, error = end, "the connection from a peer ended");
+    mailbox.push(CoreMessage::Disconnected(from));
+}
+
+async fn read_frames(
+    stream: &mut Stream,
+    from: NodeId,
+    mailbox: &Mailbox<CoreMessage>,
+    metrics: &MemberMetrics,
+) -> io::Result<()> {
+    let mut buffer = BytesMut::with_capacity(64 << 10);
+    let mut batch = Vec::new();
+    // Bytes received since the core thread last drained the mailbox.
+    let (mut waiting, mut drains) = (0, mailbox.drains());
+    // The peer's metrics exist only once this member also dials it.
+    let mut peer = None;
+    loop {
+        // Apply backpressure so that a stalled core does not accumulate unbounded input.
+        while waiting > UNDRAINED_BYTES_MAX && mailbox.drains() == drains {
+            sleep(DRAIN_POLL_INTERVAL).await;
+        }
+        if mailbox.drains() != drains {
+            (waiting, drains) = (0, mailbox.drains());
+        }
+        buffer.reserve(16 << 10);
+        let n = stream.read_buf(&mut buffer).await?;
+        if n == 0 {
+            return Ok(());
+        }
+        waiting += n;
+        if peer.is_none() {
+            peer = metrics.peers().get(&from).cloned();
+        }
+        if let Some(peer) = &peer {
+            peer.received_bytes.add(n as u64);
+        }
+        while let Some((cell, payload)) = take_frame(&mut buffer)? {
+            if cell == PROBE_CELL {
+                // Never blocks, because a peer has at most one probe in flight.
+                stream.write_all(&[0]).await?;
+                stream.flush().await?;
+                continue;
+            }
+            if cell == QUIESCE_CELL {
+                batch.push(CoreMessage::Quiesce { from, signal: QuiesceSignal::decode(payload)? });
+                continue;
+            }
+            if cell == RELAY_CELL {
+                batch.push(CoreMessage::Relayed {
+                    by: from,
+                    relayed: RelayedMessage::decode(payload)?,
+                });
+                continue;
+            }
+            let message = PeerMessage::decode(payload).map_err(io::Error::other)?;
+            batch.push(CoreMessage::Peer { from, cell, message });
+        }
+        if !batch.is_empty() {
+            mailbox.push_all(&mut batch);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::put_frame;
+    use synod_kv_replica::WriteRequest;
+    use tokio::net::{TcpListener, TcpStream};
+
+    /// While the core thread is stalled, the data accepted from a peer is bounded.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn full_mailbox_applies_backpressure_to_peers() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let to = listener.local_addr().expect("its address");
+        let (sender, accepted) = tokio::join!(TcpStream::connect(to), listener.accept());
+        let (mut sender, accepted) = (sender.expect("connected"), accepted.expect("accepted").0);
+        let mailbox = Arc::new(Mailbox::new());
+        let reading = mailbox.clone();
+        tokio::spawn(async move {
+            let (mut stream, metrics) = (Stream::Plain(accepted), MemberMetrics::default());
+            read_frames(&mut stream, NodeId(2), &reading, &metrics).await
+        });
+        let items = vec![(1, WriteRequest::Command(vec![b'v'; 1 << 20].into()))];
+        let message = PeerMessage::Forward { term: 1, id: Default::default(), items };
+        let mut frame = Vec::new();
+        put_frame(&mut frame, 1, |out| message.encode(out));
+        let mut sent = 0;
+        let rest = |sent: usize| &frame[sent % frame.len()..];
+        while let Ok(written) = timeout(Duration::from_secs(1), sender.write(rest(sent))).await {
+            sent += written.expect("sent");
+            assert!(sent < 3 * UNDRAINED_BYTES_MAX, "it is read without an end");
+        }
+        assert!(sent >= UNDRAINED_BYTES_MAX, "{sent} bytes only");
+        mailbox.drain_into(&mut Vec::new());
+        let more = timeout(Duration::from_secs(10), sender.write_all(rest(sent))).await;
+        more.expect("it is read again").expect("sent");
+    }
+}

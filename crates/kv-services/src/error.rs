@@ -1,0 +1,348 @@
+//! Service errors, each with a status code and a message. Errors that etcd clients recognize use
+//! etcd's exact text.
+
+use std::borrow::Cow;
+use std::fmt;
+use synod_consensus::Refusal;
+use synod_kv_coordination::{ErrorCode, Sequencer};
+use synod_kv_replica::RequestFailure;
+use synod_kv_runtime::RequestError;
+use synod_kv_state::{
+    AuthError, CELLS_MAX, CellsError, Error as StateError, InvalidTxn, Outcome, StoreError,
+};
+
+/// The error of a service call. [`fmt::Display`] produces the message sent to clients.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Error {
+    /// The cell failed to commit the request, or its state machine rejected it.
+    Cell(RequestError),
+    /// The store failed: the node is about to stop.
+    Store(StoreError),
+    /// The transaction is invalid.
+    InvalidTxn(InvalidTxn),
+    /// This member is a learner and does not serve the request.
+    Learner,
+    /// The command exceeds the request size limit.
+    TooLarge,
+    /// This node's member of the named cell is still starting.
+    Starting(String),
+    /// The request is anonymous.
+    Anonymous,
+    /// Permission denied.
+    Denied,
+    /// Permission denied, with the missing permission.
+    MissingPermission(String),
+    /// The session has ended or never existed.
+    NoSession(i64),
+    /// The session ended while its call was waiting in a queue.
+    Expired,
+    /// The sequencer no longer holds the lock.
+    StaleSequencer(Sequencer),
+    /// Somebody else holds the lock.
+    LockHeld(String),
+    /// The request is invalid.
+    Invalid(String),
+    /// The resource does not exist.
+    NotFound(String),
+    /// The resource already exists.
+    AlreadyExists(String),
+    /// A precondition failed.
+    Precondition(String),
+    /// A limit is reached.
+    Exhausted(String),
+    /// A transient failure. Retry.
+    Unavailable(String),
+    /// The request timed out.
+    TimedOut(String),
+    /// Stored data is corrupt.
+    Corrupt(String),
+    /// An error with etcd's exact message, which clients match on.
+    Etcd(ErrorCode, &'static str),
+    /// A transaction spans the named cells.
+    SpansCells(String),
+    /// Removing a cell failed with this error. The cell rejects writes until it is removed.
+    CellClosed(Box<Error>),
+    /// A bug, or a machine without entropy.
+    Internal(String),
+}
+
+/// The node is shutting down.
+pub(crate) const STOPPED: Error = Error::Cell(RequestError::Stopped);
+/// Permissions have changed since the command was authorized.
+pub(crate) const STALE_USERS: RequestError =
+    RequestError::Failed(RequestFailure::State(StateError::Users(AuthError::Stale)));
+/// A cross-cell transaction has locked the keys.
+pub(crate) const LOCKED: RequestError =
+    RequestError::Failed(RequestFailure::State(StateError::Locked));
+
+type ErrorStatus = (ErrorCode, Cow<'static, str>);
+
+fn status(kind: ErrorCode, message: &'static str) -> ErrorStatus {
+    (kind, Cow::Borrowed(message))
+}
+
+fn synod_status(kind: ErrorCode, message: impl fmt::Display) -> ErrorStatus {
+    (kind, Cow::Owned(format!("synod: {message}")))
+}
+
+impl Error {
+    /// Returns the status code.
+    pub fn kind(&self) -> ErrorCode {
+        self.status().0
+    }
+
+    /// Creates the error for an outcome that does not match its command.
+    pub(crate) fn unexpected(outcome: &Outcome) -> Error {
+        Error::Internal(format!("the state answered with something else: {outcome:?}"))
+    }
+
+    /// Maps a not-found error to [`Error::NoSession`], for an operation attached to `session`.
+    pub(crate) fn or_no_session(self, session: i64) -> Error {
+        if self.kind() == ErrorCode::NotFound { Error::NoSession(session) } else { self }
+    }
+
+    fn status(&self) -> ErrorStatus {
+        match self {
+            Error::Cell(why) => request_status(why),
+            Error::Store(why) => (ErrorCode::DataLoss, why.to_string().into()),
+            Error::InvalidTxn(why) => invalid_txn_status(*why),
+            Error::Learner => {
+                status(ErrorCode::FailedPrecondition, "etcdserver: rpc not supported for learner")
+            }
+            Error::TooLarge => {
+                status(ErrorCode::InvalidArgument, "etcdserver: request is too large")
+            }
+            Error::Starting(name) => {
+                let why = format!("cell {name} is starting on this node: try again");
+                synod_status(ErrorCode::Unavailable, why)
+            }
+            Error::Anonymous => {
+                status(ErrorCode::InvalidArgument, "etcdserver: user name is empty")
+            }
+            Error::Denied => status(ErrorCode::PermissionDenied, "etcdserver: permission denied"),
+            Error::MissingPermission(why) => {
+                synod_status(ErrorCode::PermissionDenied, format_args!("permission denied: {why}"))
+            }
+            Error::NoSession(session) => {
+                let why = format!("there is no session {session:x}: it ended or never was");
+                synod_status(ErrorCode::NotFound, why)
+            }
+            Error::Expired => status(ErrorCode::Unknown, "mutex: session is expired"),
+            Error::StaleSequencer(s) => {
+                let (session, token) = (s.session, s.token);
+                let name = String::from_utf8_lossy(&s.name);
+                let why = format!(
+                    "the sequencer is stale: session {session:x} does not hold lock {name:?} by token \
+                     {token} any more"
+                );
+                synod_status(ErrorCode::FailedPrecondition, why)
+            }
+            Error::LockHeld(why) => synod_status(ErrorCode::Aborted, why),
+            Error::Invalid(why) => synod_status(ErrorCode::InvalidArgument, why),
+            Error::NotFound(why) => synod_status(ErrorCode::NotFound, why),
+            Error::AlreadyExists(why) => synod_status(ErrorCode::AlreadyExists, why),
+            Error::Precondition(why) => synod_status(ErrorCode::FailedPrecondition, why),
+            Error::Exhausted(why) => synod_status(ErrorCode::ResourceExhausted, why),
+            Error::Unavailable(why) => synod_status(ErrorCode::Unavailable, why),
+            Error::TimedOut(why) => synod_status(ErrorCode::DeadlineExceeded, why),
+            Error::Corrupt(why) => synod_status(ErrorCode::DataLoss, why),
+            Error::Etcd(kind, message) => status(*kind, message),
+            Error::SpansCells(names) => {
+                let why = format!(
+                    "the transaction lies in the cells {names}: etcd's Txn works in one; synod txn, and Run of \
+                     synod.v1.Transaction, work over several"
+                );
+                synod_status(ErrorCode::InvalidArgument, why)
+            }
+            Error::CellClosed(why) => {
+                let why = format!("{why}; the cell takes no writes until it is removed: try again");
+                (ErrorCode::Unavailable, why.into())
+            }
+            Error::Internal(why) => (ErrorCode::Internal, why.clone().into()),
+        }
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.status().1)
+    }
+}
+
+impl std::error::Error for Error {}
+
+impl From<RequestError> for Error {
+    fn from(why: RequestError) -> Error {
+        Error::Cell(why)
+    }
+}
+
+impl From<StateError> for Error {
+    fn from(why: StateError) -> Error {
+        Error::Cell(RequestError::Failed(RequestFailure::State(why)))
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(why: Refusal) -> Error {
+        Error::Cell(RequestError::Failed(RequestFailure::Rejected(why)))
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(why: StoreError) -> Error {
+        Error::Store(why)
+    }
+}
+
+impl From<InvalidTxn> for Error {
+    fn from(why: InvalidTxn) -> Error {
+        Error::InvalidTxn(why)
+    }
+}
+
+fn request_status(why: &RequestError) -> ErrorStatus {
+    match why {
+        RequestError::Stopped => status(ErrorCode::Unavailable, "etcdserver: server stopped"),
+        RequestError::Failed(RequestFailure::State(why)) => state_status(*why),
+        RequestError::Failed(RequestFailure::TimedOut) => {
+            status(ErrorCode::Unavailable, "etcdserver: request timed out")
+        }
+        RequestError::Failed(RequestFailure::Unknown) => status(
+            ErrorCode::Unavailable,
+            "etcdserver: request timed out, possibly due to previous leader failure",
+        ),
+        RequestError::Failed(RequestFailure::Rejected(why)) => rejection_status(why),
+    }
+}
+
+fn rejection_status(why: &Refusal) -> ErrorStatus {
+    match why {
+        Refusal::NotLeader => status(ErrorCode::FailedPrecondition, "etcdserver: not leader"),
+        Refusal::NoLeader => status(ErrorCode::Unavailable, "etcdserver: no leader"),
+        Refusal::LeaderChanged | Refusal::Transferring => {
+            status(ErrorCode::Unavailable, "etcdserver: leader changed")
+        }
+        Refusal::Overloaded => status(ErrorCode::ResourceExhausted, TOO_MANY_REQUESTS),
+        Refusal::ChangeInProgress | Refusal::NotReady => {
+            status(ErrorCode::Unavailable, "etcdserver: unhealthy cluster")
+        }
+        Refusal::UnknownMember => status(ErrorCode::NotFound, "etcdserver: member not found"),
+        Refusal::LearnerBehind => status(
+            ErrorCode::FailedPrecondition,
+            "etcdserver: can only promote a learner member which is in sync with leader",
+        ),
+        Refusal::NotLearner => {
+            status(ErrorCode::FailedPrecondition, "etcdserver: can only promote a learner member")
+        }
+        Refusal::BadChange => status(
+            ErrorCode::FailedPrecondition,
+            "etcdserver: re-configuration failed due to not enough started members",
+        ),
+        Refusal::TransferTimedOut => {
+            status(ErrorCode::Unavailable, "etcdserver: request timed out")
+        }
+    }
+}
+
+const TOO_MANY_REQUESTS: &str = "etcdserver: too many requests";
+
+fn state_status(why: StateError) -> ErrorStatus {
+    match why {
+        StateError::Compacted => {
+            status(ErrorCode::OutOfRange, "etcdserver: mvcc: required revision has been compacted")
+        }
+        StateError::FutureRevision => status(
+            ErrorCode::OutOfRange,
+            "etcdserver: mvcc: required revision is a future revision",
+        ),
+        StateError::KeyNotFound => status(ErrorCode::InvalidArgument, "etcdserver: key not found"),
+        StateError::LeaseNotFound => {
+            status(ErrorCode::NotFound, "etcdserver: requested lease not found")
+        }
+        StateError::LeaseExists => {
+            status(ErrorCode::FailedPrecondition, "etcdserver: lease already exists")
+        }
+        StateError::LeaseTtlTooLarge => {
+            status(ErrorCode::OutOfRange, "etcdserver: too large lease TTL")
+        }
+        StateError::KeyTooLong => status(ErrorCode::InvalidArgument, KEY_TOO_LONG),
+        StateError::NoSpace => {
+            status(ErrorCode::ResourceExhausted, "etcdserver: mvcc: database space exceeded")
+        }
+        StateError::Corrupt => status(ErrorCode::DataLoss, "etcdserver: corrupt cluster"),
+        StateError::Users(why) => auth_status(why),
+        StateError::Cells(why) => cells_status(why),
+        StateError::Locked => {
+            status(ErrorCode::Unavailable, "synod: other transactions hold the keys: try again")
+        }
+        StateError::WrongCell => status(
+            ErrorCode::Unavailable,
+            "synod: these keys are not of this cell. If a cell was made or removed just now, try again; locks and \
+             elections are of cell main",
+        ),
+        StateError::TooManyPrepared => status(ErrorCode::ResourceExhausted, TOO_MANY_REQUESTS),
+    }
+}
+
+const KEY_TOO_LONG: &str = "etcdserver: key is too long: Synod keeps keys of up to 32000 bytes";
+
+fn auth_status(why: AuthError) -> ErrorStatus {
+    let refused = |message| status(ErrorCode::FailedPrecondition, message);
+    match why {
+        AuthError::NoRoot => refused("etcdserver: root user does not exist"),
+        AuthError::RootWithoutRole => refused("etcdserver: root user does not have root role"),
+        AuthError::UserExists => refused("etcdserver: user name already exists"),
+        AuthError::UserNotFound => refused("etcdserver: user name not found"),
+        AuthError::RoleExists => refused("etcdserver: role name already exists"),
+        AuthError::RoleNotFound => refused("etcdserver: role name not found"),
+        AuthError::RoleNotGranted => refused("etcdserver: role is not granted to the user"),
+        AuthError::PermissionNotGranted => {
+            refused("etcdserver: permission is not granted to the role")
+        }
+        AuthError::RootRequired => {
+            status(ErrorCode::InvalidArgument, "etcdserver: invalid auth management")
+        }
+        AuthError::Stale => {
+            status(ErrorCode::InvalidArgument, "etcdserver: revision of auth store is old")
+        }
+    }
+}
+
+fn cells_status(why: CellsError) -> ErrorStatus {
+    match why {
+        CellsError::BadName => synod_status(
+            ErrorCode::InvalidArgument,
+            "a cell's name is of a-z, 0-9 and -, at most 64, and new",
+        ),
+        CellsError::BadPrefix => synod_status(
+            ErrorCode::InvalidArgument,
+            "a cell's prefix is not empty, at most 1024 bytes, and not of synod/'s own keys",
+        ),
+        CellsError::PrefixTaken => {
+            synod_status(ErrorCode::InvalidArgument, "another cell has keys that begin so")
+        }
+        CellsError::PrefixInUse => synod_status(
+            ErrorCode::FailedPrecondition,
+            "main has keys that begin so: a cell begins with a prefix that nobody uses",
+        ),
+        CellsError::TooMany => {
+            let why = format!("there are {CELLS_MAX} cells beside main, and no more can be");
+            synod_status(ErrorCode::ResourceExhausted, why)
+        }
+        CellsError::NotFound => synod_status(ErrorCode::NotFound, "there is no cell of this name"),
+    }
+}
+
+fn invalid_txn_status(why: InvalidTxn) -> ErrorStatus {
+    let message = match why {
+        InvalidTxn::EmptyKey => "etcdserver: key is not provided",
+        InvalidTxn::KeyTooLong => KEY_TOO_LONG,
+        InvalidTxn::ValueProvided => "etcdserver: value is provided",
+        InvalidTxn::LeaseProvided => "etcdserver: lease is provided",
+        InvalidTxn::TooManyOps => "etcdserver: too many operations in txn request",
+        InvalidTxn::DuplicateKey => "etcdserver: duplicate key given in txn request",
+        InvalidTxn::InvalidSortOption => "etcdserver: invalid sort option",
+    };
+    status(ErrorCode::InvalidArgument, message)
+}

@@ -1,0 +1,75 @@
+//! The server side of file cache invalidation.
+
+use crate::{Error, Keyspace, ResponseMeta, ResponseReceiver, Result};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use synod_kv_coordination::file::{Registration, mark_range, parse_mark, release as releasing};
+use synod_kv_coordination::session_key;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_state::RangeRequest;
+use tokio::sync::mpsc::Sender;
+
+/// Maximum registrations released per call.
+const RELEASES_MAX: usize = 128;
+
+/// Streams the registrations of the caller's session that writers are waiting for, until the
+/// session ends.
+pub fn invalidations(
+    cell: &Keyspace,
+    session: i64,
+) -> ResponseReceiver<(Registration, ResponseMeta)> {
+    let stream = move |cell, tx| async move { stream_invalidations(&cell, session, &tx).await };
+    cell.delegate_stream(Vec::new(), session, stream)
+}
+
+/// Handles each mark once, since a mark blocks new registrations.
+async fn stream_invalidations(
+    cell: &Keyspace,
+    session: i64,
+    tx: &Sender<Result<(Registration, ResponseMeta)>>,
+) -> Result<()> {
+    cell.barrier().await?;
+    let mut notified: BTreeSet<Bytes> = BTreeSet::new();
+    loop {
+        let published = cell.handle().published();
+        let at = cell.response_meta(published.revision(), cell.handle().term());
+        if published.lease(session)?.is_none() {
+            return Err(Error::NoSession(session));
+        }
+        let read = |range| -> Result<_> {
+            Ok(published.range(&RangeRequest { range, ..RangeRequest::default() })??.kvs)
+        };
+        let marks: BTreeSet<Bytes> = read(mark_range())?.into_iter().map(|kv| kv.key).collect();
+        let mut wanted = Vec::new();
+        for object in marks.difference(&notified).filter_map(|key| parse_mark(key)) {
+            let own = read(single_key(object.registration(session)))?.into_iter().next();
+            wanted.extend(own.map(|kv| Registration { object, revision: kv.mod_revision }));
+        }
+        notified = marks;
+        for registration in wanted {
+            cell.file_metrics().invalidations.inc();
+            if tx.send(Ok((registration, at))).await.is_err() {
+                return Ok(());
+            }
+        }
+        let next = at.revision + 1;
+        let record = single_key(session_key(session));
+        tokio::select! {
+            _ = cell.wait_for_change(mark_range(), next, false) => {}
+            _ = cell.wait_for_change(record, next, true) => {}
+            () = tx.closed() => return Ok(()),
+        }
+    }
+}
+
+/// Releases registrations of the caller's session.
+pub async fn release(cell: &Keyspace, session: i64, all: &[Registration]) -> Result<ResponseMeta> {
+    let release = async {
+        if all.len() > RELEASES_MAX {
+            return Err(Error::Invalid(format!("at most {RELEASES_MAX} registrations at a time")));
+        }
+        let released = cell.commit_txn(releasing(session, all)).await;
+        Ok(released.map_err(|e| e.or_no_session(session))?.1)
+    };
+    cell.delegate(Vec::new(), session, release).await
+}

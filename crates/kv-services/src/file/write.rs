@@ -1,0 +1,327 @@
+//! Executes file writes and deletes.
+
+use super::node_path;
+use crate::access::spawn;
+use crate::delegation::RequiredPermissions;
+use crate::lock::read_permissions;
+use crate::sealing::{SealState, is_sealed};
+use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, lease, session};
+use bytes::Bytes;
+use std::time::Duration;
+use synod_kv_coordination::file::{
+    CONTENTS_BYTES_MAX, CacheKey, Expect, FileChange, FilePath, WriteRejection, WriteStep,
+};
+use synod_kv_coordination::file::{FileWrite, FileWriter, Node};
+use synod_kv_coordination::{Sequencer, key_of_file};
+use synod_kv_state::{KeyPermission, KeyRange, RangeRequest};
+use tokio::time::Instant;
+
+/// The default timeout for unresponsive caches. It exceeds the default session TTL, so a dead
+/// client cannot fail a write.
+const DEFAULT_WAIT_MS: u64 = 15_000;
+/// The maximum timeout that a client may request.
+const WAIT_MS_MAX: u64 = 60_000;
+/// The seconds by which marks outlive the timeout.
+const MARK_TTL_MARGIN_S: i64 = 5;
+
+/// The lease of a write's marks, revoked on drop.
+struct MarkLease {
+    cell: Keyspace,
+    lease: i64,
+}
+
+impl Drop for MarkLease {
+    fn drop(&mut self) {
+        let (cell, id) = (self.cell.clone(), self.lease);
+        if id == 0 {
+            return;
+        }
+        spawn(async move {
+            // If this fails, the lease expires shortly anyway.
+            if let Err(e) = lease::revoke(&cell, id).await {
+                tracing::debug!(error = %e, "ending the marks of a write failed");
+            }
+        });
+    }
+}
+
+/// The result of a write.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WriteResponse {
+    /// The new content generation.
+    pub generation: i64,
+    /// Whether the node was created or deleted.
+    pub names_changed: bool,
+    /// The response header.
+    pub at: ResponseMeta,
+}
+
+fn invalidation_timeout(ms: u64) -> Result<Duration> {
+    match ms {
+        0 => Ok(Duration::from_millis(DEFAULT_WAIT_MS)),
+        ms if ms > WAIT_MS_MAX => Err(Error::Invalid(format!("wait_ms is at most {WAIT_MS_MAX}"))),
+        ms => Ok(Duration::from_millis(ms)),
+    }
+}
+
+/// Returns the permissions for writing a file, including read access to the sequencer's lock.
+fn write_permissions(path: &FilePath, sequencer: Option<&Sequencer>) -> RequiredPermissions {
+    let mut needs = vec![(key_of_file(path), KeyPermission::Write)];
+    needs.extend(sequencer.into_iter().flat_map(|s| read_permissions(&s.name)));
+    needs
+}
+
+async fn check_mode(cell: &Keyspace, sequencer: Option<&Sequencer>) -> Result<()> {
+    match sequencer {
+        Some(sequencer) => cell.check_mode(sequencer).await,
+        None => Ok(()),
+    }
+}
+
+/// A request to write a node's contents.
+#[derive(Clone, Debug, Default)]
+pub struct SetRequest {
+    /// The node's path.
+    pub path: String,
+    /// The contents.
+    pub contents: Bytes,
+    /// Seal the contents. A file that is secret stays so until it is deleted.
+    pub secret: bool,
+    /// The precondition.
+    pub expect: Expect,
+    /// The owning session for an ephemeral node, or 0.
+    pub session: i64,
+    /// If set, the write succeeds only while this sequencer is valid.
+    pub sequencer: Option<Sequencer>,
+    /// Whether to create missing ancestors.
+    pub parents: bool,
+    /// The timeout for cache invalidation in milliseconds, or 0 for the default.
+    pub wait_ms: u64,
+}
+
+/// Writes a node's contents.
+pub async fn set(cell: &Keyspace, r: SetRequest) -> Result<WriteResponse> {
+    let path = node_path(&r.path)?;
+    let (needs, session) = (write_permissions(&path, r.sequencer.as_ref()), r.session);
+    cell.delegate(needs, session, set_inner(cell, path, r)).await
+}
+
+async fn set_inner(cell: &Keyspace, path: FilePath, r: SetRequest) -> Result<WriteResponse> {
+    if r.contents.len() > CONTENTS_BYTES_MAX {
+        let why = format!("contents have at most {CONTENTS_BYTES_MAX} bytes");
+        return Err(Error::Invalid(why));
+    }
+    check_mode(cell, r.sequencer.as_ref()).await?;
+    let deadline = Instant::now() + invalidation_timeout(r.wait_ms)?;
+    let contents = stored_contents(cell, &path, &r).await?;
+    // An expected generation implies that the node and its ancestors exist.
+    if r.parents && !matches!(r.expect, Expect::Generation(_)) {
+        if r.session != 0 {
+            // Do not create ancestors for an expired session.
+            session::lookup(cell, r.session).await?;
+        }
+        make_parents(cell, &path, r.sequencer.as_ref(), deadline).await?;
+    }
+    let SetRequest { expect, session, sequencer, .. } = r;
+    let write = FileWrite { path, change: FileChange::Set(contents), expect, session, sequencer };
+    write_file(cell, write, deadline).await
+}
+
+/// Returns the contents as they are stored: sealed, if the file is or becomes secret.
+async fn stored_contents(cell: &Keyspace, path: &FilePath, r: &SetRequest) -> Result<Bytes> {
+    // Contents that look sealed are sealed, or a read would try to open them.
+    let mut secret = r.secret || is_sealed(&r.contents);
+    if secret || cell.sealer().state() != SealState::NoKey {
+        // Another member may have made the file secret or sealed the cluster.
+        cell.barrier().await?;
+        let (found, _) = cell.read_one(path.key()).await?;
+        secret |= found.is_some_and(|kv| Node::decode(&kv).is_ok_and(|n| is_sealed(&n.contents)));
+    }
+    if !secret {
+        return Ok(r.contents.clone());
+    }
+    if matches!(cell.sealer().state(), SealState::NoKey | SealState::Unsealed) {
+        let why = "a secret file needs a sealed cluster: see `synod secrets`; nothing was written";
+        return Err(Error::Precondition(why.into()));
+    }
+    cell.sealer().seal(&path.key(), &r.contents)
+}
+
+/// A request to delete a node.
+#[derive(Clone, Debug, Default)]
+pub struct DeleteFileRequest {
+    /// The node's path.
+    pub path: String,
+    /// The precondition.
+    pub expect: Expect,
+    /// If set, the delete succeeds only while this sequencer is valid.
+    pub sequencer: Option<Sequencer>,
+    /// The timeout for cache invalidation in milliseconds, or 0 for the default.
+    pub wait_ms: u64,
+}
+
+/// Deletes a node without children.
+pub async fn delete(cell: &Keyspace, r: DeleteFileRequest) -> Result<WriteResponse> {
+    let path = node_path(&r.path)?;
+    let needs = write_permissions(&path, r.sequencer.as_ref());
+    let delete = async {
+        let deadline = Instant::now() + invalidation_timeout(r.wait_ms)?;
+        check_mode(cell, r.sequencer.as_ref()).await?;
+        let DeleteFileRequest { expect, sequencer, .. } = r;
+        let write = FileWrite { path, change: FileChange::Delete, expect, session: 0, sequencer };
+        write_file(cell, write, deadline).await
+    };
+    cell.delegate(needs, 0, delete).await
+}
+
+/// Creates the missing ancestors of a path, top down. Each creation is fenced by `sequencer`, if
+/// given.
+async fn make_parents(
+    cell: &Keyspace,
+    path: &FilePath,
+    sequencer: Option<&Sequencer>,
+    deadline: Instant,
+) -> Result<()> {
+    let ancestors = std::iter::successors(path.parent(), FilePath::parent);
+    let mut ancestors: Vec<FilePath> = ancestors.filter(|p| !p.is_root()).collect();
+    ancestors.reverse();
+    for path in ancestors {
+        if has_key(cell, path.key()).await? {
+            continue;
+        }
+        let (change, expect) = (FileChange::Set(Bytes::new()), Expect::Absent);
+        let sequencer = sequencer.cloned();
+        let write = FileWrite { path, change, expect, session: 0, sequencer };
+        match write_file(cell, write, deadline).await {
+            Err(e) if e.kind() != ErrorCode::AlreadyExists => return Err(e),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the key exists on this member.
+async fn has_key(cell: &Keyspace, key: Bytes) -> Result<bool> {
+    let range = KeyRange { key, end: Bytes::new() };
+    let one = RangeRequest { range, keys_only: true, ..RangeRequest::default() };
+    Ok(!cell.read(one).await?.0.kvs.is_empty())
+}
+
+async fn write_file(cell: &Keyspace, write: FileWrite, deadline: Instant) -> Result<WriteResponse> {
+    let (path, session) = (write.path.clone(), write.session);
+    let sequencer = write.sequencer.clone();
+    let exists = has_key(cell, path.key()).await?;
+    let mut writer = FileWriter::new(write, exists);
+    let mut marks = MarkLease { cell: cell.clone(), lease: 0 };
+    let mut at = cell.current_meta();
+    loop {
+        match writer.next_step() {
+            WriteStep::Run(txn) => {
+                let result;
+                (result, at) = cell.commit_txn(txn).await.map_err(|e| e.or_no_session(session))?;
+                writer.on_txn_result(&result, at.revision).ok_or_else(|| {
+                    Error::Internal("a write was answered with something else".into())
+                })?;
+            }
+            WriteStep::GrantLease => {
+                cell.file_metrics().waits.inc();
+                let left = deadline.saturating_duration_since(Instant::now());
+                let ttl = left.as_secs() as i64 + MARK_TTL_MARGIN_S;
+                marks.lease = lease::grant(cell, 0, ttl).await?.id;
+                writer.on_lease_granted(marks.lease);
+            }
+            WriteStep::AwaitRelease(objects) => {
+                let quiet =
+                    tokio::time::timeout_at(deadline, wait_for_release(cell, &objects)).await;
+                let Ok(quiet) = quiet else {
+                    cell.file_metrics().wait_timeouts.inc();
+                    return Err(invalidation_timeout_error(
+                        &path,
+                        count_registrations(cell, &objects).await?,
+                    ));
+                };
+                quiet?;
+                writer.on_released();
+            }
+            WriteStep::Done { revision, names_changed } => {
+                return Ok(WriteResponse { generation: revision, names_changed, at });
+            }
+            WriteStep::Rejected(WriteRejection::Stale) => {
+                let stale = sequencer.map(Error::StaleSequencer);
+                return Err(
+                    stale.unwrap_or_else(|| Error::Internal("no sequencer is stale".into()))
+                );
+            }
+            WriteStep::Rejected(why) => return Err(rejection_error(&path, &why)),
+        }
+    }
+}
+
+/// Waits until these objects have no registrations.
+async fn wait_for_release(cell: &Keyspace, objects: &[CacheKey]) -> Result<()> {
+    for object in objects {
+        loop {
+            let range = object.registrations();
+            let some = RangeRequest {
+                range: range.clone(),
+                limit: 1,
+                keys_only: true,
+                ..RangeRequest::default()
+            };
+            let (found, at) = cell.read(some).await?;
+            if found.kvs.is_empty() {
+                break;
+            }
+            cell.wait_for_change(range, at.revision + 1, true).await;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the number of registrations for these objects, and one registered session.
+async fn count_registrations(cell: &Keyspace, objects: &[CacheKey]) -> Result<(i64, i64)> {
+    let (mut count, mut session) = (0, 0);
+    for object in objects {
+        let range = object.registrations();
+        let all = RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() };
+        let found = cell.read(all).await?.0;
+        count += found.count;
+        session = found.kvs.first().map_or(session, |kv| kv.lease);
+    }
+    Ok((count, session))
+}
+
+/// Creates the error for caches that did not release in time.
+fn invalidation_timeout_error(path: &FilePath, (count, session): (i64, i64)) -> Error {
+    let path = path.as_str();
+    Error::TimedOut(format!(
+        "caches that did not let go of {path:?} in time: {count} (session {session:x} is one); nothing \
+         was written"
+    ))
+}
+
+fn rejection_error(path: &FilePath, why: &WriteRejection) -> Error {
+    let path = path.as_str();
+    Error::Precondition(match why {
+        WriteRejection::Missing => return Error::NotFound(format!("there is no node {path:?}")),
+        WriteRejection::Exists(generation) => {
+            let why = format!("node {path:?} is there, and is of generation {generation}");
+            return Error::AlreadyExists(why);
+        }
+        WriteRejection::Generation(generation) => {
+            format!("node {path:?} is of generation {generation}")
+        }
+        WriteRejection::NoParent => {
+            format!("there is no node above {path:?}: make it first, or ask for parents")
+        }
+        WriteRejection::EphemeralParent => {
+            format!("the node above {path:?} ends with a session, and so has no children")
+        }
+        WriteRejection::HasChildren => format!("node {path:?} has children"),
+        WriteRejection::OtherSession(0) => format!("node {path:?} ends with no session"),
+        WriteRejection::OtherSession(session) => {
+            format!("node {path:?} ends with session {session:x}")
+        }
+        WriteRejection::Stale => "the sequencer is stale".into(),
+    })
+}

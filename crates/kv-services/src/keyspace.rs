@@ -1,0 +1,342 @@
+//! The client-facing handle to a cell.
+
+use crate::container_reaper::ContainerReaper;
+use crate::error::{LOCKED, STALE_USERS};
+use crate::failure_detector::{SilenceDetector, SilenceMetrics};
+use crate::file::FileMetrics;
+use crate::lease::RenewalBatcher;
+use crate::queue_reads::QueueReads;
+use crate::sealing::{MasterKeys, Sealer};
+use crate::txn_recovery::TxnRecovery;
+use crate::waiters::Waiters;
+use crate::{Error, LeaderJobs, Result, audit};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::sync::{Arc, RwLock};
+use std::time::{Duration, Instant};
+use synod_kv_replica::WriteRequest;
+use synod_kv_runtime::{MemberHandle, RequestError};
+use synod_kv_state::{AuthStore, Command, FIRST_CELL, Outcome, TxnRequest, TxnResult};
+use tokio::sync::{Semaphore, watch};
+use tokio::task::JoinSet;
+
+/// The timeout for keys locked by a cross-cell transaction.
+pub const LOCKED_KEY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The polling interval for changes to the cell directory and users.
+const CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The polling interval for leader changes.
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of concurrent large reads.
+const LARGE_READS_MAX: usize = 2;
+
+/// Returns the backoff before rechecking a lock, which grows with the time already waited.
+pub fn lock_backoff(waited: Duration) -> Duration {
+    (waited / 4).clamp(Duration::from_micros(500), Duration::from_millis(20))
+}
+
+/// A response header, which identifies the responding member and its revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ResponseMeta {
+    /// The cluster ID.
+    pub cluster: u64,
+    /// The member ID.
+    pub member: u64,
+    /// The state's revision.
+    pub revision: i64,
+    /// The term (ballot).
+    pub term: u64,
+}
+
+/// A cell's keys and the services that this node provides on them. Cheap to clone.
+#[derive(Clone)]
+pub struct Keyspace(Arc<Inner>);
+
+struct Inner {
+    handle: MemberHandle,
+    /// The first cell, which stores the users.
+    first: MemberHandle,
+    request_bytes_max: usize,
+    /// The other cells, created on first use.
+    others: RwLock<BTreeMap<u32, Keyspace>>,
+    waiters: Arc<Waiters>,
+    renewals: RenewalBatcher,
+    queue_reads: QueueReads,
+    files: FileMetrics,
+    silences: Arc<SilenceMetrics>,
+    leadership: watch::Receiver<(u64, u64)>,
+    large_reads: Arc<Semaphore>,
+    /// Signals changes to the cell directory or users.
+    changes: watch::Receiver<u64>,
+    jobs: Arc<LeaderJobs>,
+    sealer: Sealer,
+    /// Background tasks, aborted on drop.
+    _tasks: JoinSet<()>,
+}
+
+impl Keyspace {
+    /// Creates the first cell's keyspace, with a size limit for commands. Call it within a runtime,
+    /// on which it spawns its background tasks and leader jobs.
+    pub fn new(handle: MemberHandle, request_bytes_max: usize) -> Keyspace {
+        let sealer = Sealer::new(handle.clone(), MasterKeys::default());
+        Keyspace::with_sealer(handle, request_bytes_max, sealer)
+    }
+
+    /// Like [`Keyspace::new`], for a node that may have master keys.
+    pub fn with_sealer(handle: MemberHandle, request_bytes_max: usize, sealer: Sealer) -> Keyspace {
+        let silences = Arc::<SilenceMetrics>::default();
+        let jobs = Arc::new(LeaderJobs::new(handle.clone()));
+        jobs.add(SilenceDetector(silences.clone()));
+        jobs.add(TxnRecovery(handle.clone()));
+        jobs.add(ContainerReaper);
+        let (tx, changes) = watch::channel(0);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(follow_changes(handle.clone(), tx));
+        let shared = (handle.clone(), silences, changes, jobs, sealer);
+        Keyspace::from_shared(handle, request_bytes_max, shared, tasks)
+    }
+
+    fn from_shared(
+        handle: MemberHandle,
+        request_bytes_max: usize,
+        (first, silences, changes, jobs, sealer): Shared,
+        mut tasks: JoinSet<()>,
+    ) -> Keyspace {
+        let waiters = Waiters::new(handle.clone());
+        tasks.spawn(waiters.clone().run());
+        let leadership = follow_leader(handle.clone());
+        Keyspace(Arc::new(Inner {
+            handle,
+            first,
+            request_bytes_max,
+            others: RwLock::default(),
+            waiters,
+            renewals: RenewalBatcher::default(),
+            queue_reads: QueueReads::default(),
+            files: FileMetrics::default(),
+            silences,
+            leadership,
+            large_reads: Arc::new(Semaphore::new(LARGE_READS_MAX)),
+            changes,
+            jobs,
+            sealer,
+            _tasks: tasks,
+        }))
+    }
+
+    /// Returns this node's member of a cell.
+    pub fn handle_of(&self, number: u32) -> Result<MemberHandle> {
+        let name = || self.handle().published().cells().name(number).to_owned();
+        self.handle().for_cell(number).ok_or_else(|| Error::Starting(name()))
+    }
+
+    /// Returns the keyspace of another cell that has a member on this node.
+    pub fn for_cell(&self, number: u32) -> Result<Keyspace> {
+        let handle = self.handle_of(number)?;
+        let others = self.0.others.read().unwrap_or_else(|e| e.into_inner());
+        if let Some(cell) = others.get(&number) {
+            return Ok(cell.clone());
+        }
+        drop(others);
+        let Inner { first, silences, changes, jobs, sealer, .. } = &*self.0;
+        let shared =
+            (first.clone(), silences.clone(), changes.clone(), jobs.clone(), sealer.clone());
+        let cell = Keyspace::from_shared(handle, self.0.request_bytes_max, shared, JoinSet::new());
+        let mut others = self.0.others.write().unwrap_or_else(|e| e.into_inner());
+        // Drop the keyspaces of removed cells.
+        others.retain(|number, _| self.0.handle.for_cell(*number).is_some());
+        Ok(others.entry(number).or_insert(cell).clone())
+    }
+
+    /// Returns this node's member of the cell.
+    pub fn handle(&self) -> &MemberHandle {
+        &self.0.handle
+    }
+
+    /// Returns the sealer, which encrypts and decrypts secrets.
+    pub fn sealer(&self) -> &Sealer {
+        &self.0.sealer
+    }
+
+    /// Returns the users and roles, which all cells share.
+    pub fn users(&self) -> Arc<AuthStore> {
+        self.0.first.published().users().clone()
+    }
+
+    /// Returns this node's member of the first cell.
+    pub(crate) fn first_cell(&self) -> &MemberHandle {
+        &self.0.first
+    }
+
+    /// Returns whether this cell stores the users.
+    pub(crate) fn has_users(&self) -> bool {
+        self.0.handle.cell() == FIRST_CELL
+    }
+
+    /// Waits until this node's users have caught up with the user revision that this cell has seen.
+    pub(crate) async fn sync_users(&self) -> Result<()> {
+        let seen_revision = || self.0.handle.published().users().revision;
+        if self.has_users() || seen_revision() <= self.users().revision {
+            return Ok(());
+        }
+        Ok(self.0.first.barrier().await?)
+    }
+
+    /// Returns a channel that signals changes to key routing or permissions.
+    pub fn changes(&self) -> watch::Receiver<u64> {
+        self.0.changes.clone()
+    }
+
+    /// Returns a channel with the current term and leader ID (0 if unknown).
+    pub(crate) fn leadership(&self) -> watch::Receiver<(u64, u64)> {
+        self.0.leadership.clone()
+    }
+
+    pub(crate) fn waiters(&self) -> &Arc<Waiters> {
+        &self.0.waiters
+    }
+
+    pub(crate) fn renewals(&self) -> &RenewalBatcher {
+        &self.0.renewals
+    }
+
+    /// Returns the in-flight reads of lock queues.
+    pub(crate) fn queue_reads(&self) -> &QueueReads {
+        &self.0.queue_reads
+    }
+
+    /// Returns the semaphore that limits large reads.
+    pub(crate) fn large_reads(&self) -> &Arc<Semaphore> {
+        &self.0.large_reads
+    }
+
+    /// Returns the file metrics.
+    pub fn file_metrics(&self) -> &FileMetrics {
+        &self.0.files
+    }
+
+    /// Returns the metrics of silent instances.
+    pub fn silence_metrics(&self) -> &SilenceMetrics {
+        &self.0.silences
+    }
+
+    /// Returns this node's leader jobs.
+    pub fn jobs(&self) -> &LeaderJobs {
+        &self.0.jobs
+    }
+
+    /// Returns a response header for this revision and term.
+    pub fn response_meta(&self, revision: i64, term: u64) -> ResponseMeta {
+        let (cluster, member) = (self.0.handle.cluster_id(), self.0.handle.id().0);
+        ResponseMeta { cluster, member, revision, term }
+    }
+
+    /// Returns a response header for the current revision.
+    pub fn current_meta(&self) -> ResponseMeta {
+        self.response_meta(self.0.handle.published().revision(), self.0.handle.term())
+    }
+
+    /// Fails on a learner, which serves only serializable reads and status.
+    pub fn reject_on_learner(&self) -> Result<()> {
+        if self.0.handle.is_learner() { Err(Error::Learner) } else { Ok(()) }
+    }
+
+    /// Authorizes and commits a command, and returns its outcome.
+    pub async fn commit(&self, command: &Command) -> Result<(Outcome, ResponseMeta)> {
+        let permit = |users: &AuthStore| match users.enabled {
+            true => self.permit_command(users, command),
+            false => Ok(()),
+        };
+        self.commit_with_limit(command, self.0.request_bytes_max, permit).await
+    }
+
+    /// Like [`Keyspace::commit`], for a subsystem with its own permissions, which apply even with
+    /// authentication disabled. `permit` checks them, and runs again if users change in the
+    /// meantime.
+    pub async fn commit_if_permitted(
+        &self,
+        command: &Command,
+        permit: impl Fn(&AuthStore) -> Result<()>,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        self.commit_with_limit(command, usize::MAX, permit).await
+    }
+
+    async fn commit_with_limit(
+        &self,
+        command: &Command,
+        max_bytes: usize,
+        permit: impl Fn(&AuthStore) -> Result<()>,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        self.reject_on_learner()?;
+        let encoded = self.authorize_and_encode(command, &permit)?;
+        if encoded.len() > max_bytes {
+            return Err(Error::TooLarge);
+        }
+        let mut done = self.propose(encoded).await;
+        if done.as_ref().is_err_and(|why| *why == STALE_USERS) {
+            // Users have changed, so authorize again.
+            self.sync_users().await?;
+            done = self.propose(self.authorize_and_encode(command, &permit)?).await;
+        }
+        audit::log_command(command, &done);
+        let (outcome, revision, term) = done?;
+        Ok((outcome, self.response_meta(revision, term)))
+    }
+
+    /// Proposes a command, retrying while a cross-cell transaction locks its keys.
+    async fn propose(&self, command: Bytes) -> Result<(Outcome, i64, u64), RequestError> {
+        let started = Instant::now();
+        loop {
+            let done = self.0.handle.propose(WriteRequest::Command(command.clone())).await;
+            if done.as_ref().is_err_and(|why| *why == LOCKED)
+                && started.elapsed() < LOCKED_KEY_TIMEOUT
+            {
+                tokio::time::sleep(lock_backoff(started.elapsed())).await;
+                continue;
+            }
+            return done;
+        }
+    }
+
+    /// Commits a transaction and returns its result.
+    pub(crate) async fn commit_txn(&self, txn: TxnRequest) -> Result<(TxnResult, ResponseMeta)> {
+        match self.commit(&Command::Txn(txn)).await? {
+            (Outcome::Txn(result), at) => Ok((result, at)),
+            (other, _) => Err(Error::unexpected(&other)),
+        }
+    }
+}
+
+/// The state shared by all cells of a node: the first cell's member, silence metrics, the change
+/// channel, leader jobs and the sealer.
+type Shared = (MemberHandle, Arc<SilenceMetrics>, watch::Receiver<u64>, Arc<LeaderJobs>, Sealer);
+
+/// Polls the cell directory and users, and counts their changes.
+async fn follow_changes(first: MemberHandle, changes: watch::Sender<u64>) {
+    let sample = || {
+        let published = first.published();
+        (published.cells().clone(), published.users().revision)
+    };
+    let mut known = sample();
+    while !changes.is_closed() {
+        tokio::time::sleep(CHANGE_POLL_INTERVAL).await;
+        let now = sample();
+        if now != known {
+            known = now;
+            changes.send_modify(|count| *count += 1);
+        }
+    }
+}
+
+/// Polls the term and leader ID (0 if unknown) until all receivers are dropped.
+fn follow_leader(handle: MemberHandle) -> watch::Receiver<(u64, u64)> {
+    let now = move || (handle.term(), handle.leader().map_or(0, |l| l.0));
+    let (tx, rx) = watch::channel(now());
+    tokio::spawn(async move {
+        while !tx.is_closed() {
+            tokio::time::sleep(LEADER_POLL_INTERVAL).await;
+            let seen = now();
+            tx.send_if_modified(|known| std::mem::replace(known, seen) != seen);
+        }
+    });
+    rx
+}

@@ -1,0 +1,97 @@
+//! The metrics of a node's services and cells.
+
+use crate::Keyspace;
+use crate::login::Login;
+use synod_kv_runtime::MemberHandle;
+use synod_kv_state::FIRST_CELL;
+use synod_metrics::{Family, MetricsPage, counter, gauge};
+
+/// The metric families.
+pub const METRICS: &[Family] = &[
+    gauge(
+        "synod_leases",
+        "Leases that there are. A session is one, and one more if it has a lock-delay.",
+    ),
+    gauge("synod_cell_revision", "The revision of each cell, as this member knows it."),
+    gauge("synod_cell_size_bytes", "Logical bytes of each cell's keyspace."),
+    gauge("synod_cell_quota_bytes", "At how many of them it refuses writes; 0: it has no quota."),
+    gauge("synod_cell_has_leader", "Whether a leader of each cell is known."),
+    gauge(
+        "synod_cell_transactions_prepared",
+        "Transactions over several cells that hold keys of this one locked.",
+    ),
+    counter(
+        "synod_passwords_refused_total",
+        "Passwords that were not taken: wrong, sent during a pause, or while too many of that address waited.",
+    ),
+    gauge("synod_leader_jobs", "Cells in which this member does a job that only their leaders do."),
+    counter(
+        "synod_leader_jobs_begun_total",
+        "Times that this member began such a job, each time that it leads.",
+    ),
+    gauge(
+        "synod_service_silent_instances",
+        "On a leader: instances of services whose agents are taken to be silent.",
+    ),
+    counter("synod_service_suspicions_total", "Times that one was, by this member."),
+    counter("synod_file_registrations_total", "Files and listings given to caches here."),
+    counter(
+        "synod_file_uncached_total",
+        "Those asked for by caches and not given to keep: a writer waits, or they are ephemeral.",
+    ),
+    counter("synod_file_invalidations_total", "Caches told here to let something go."),
+    counter("synod_file_write_waits_total", "Writes of files here that waited for caches."),
+    counter("synod_file_write_waits_in_vain_total", "Those that gave up."),
+];
+
+impl Keyspace {
+    /// Writes all metric families. `login` supplies the password metrics, and `quota_bytes` is the
+    /// first cell's quota.
+    pub fn write_metrics(&self, page: &mut MetricsPage, login: &Login, quota_bytes: u64) {
+        page.describe(METRICS);
+        page.scalar("synod_leases", self.handle().published().lease_count());
+        self.write_cell_metrics(page, quota_bytes);
+        let refused =
+            login.rejections().map(|(reason, count)| (format!("reason=\"{reason}\""), count));
+        page.samples("synod_passwords_refused_total", refused);
+        let jobs = self.jobs().counts();
+        let jobs = || jobs.iter().map(|(name, counts)| (format!("job=\"{name}\""), counts));
+        page.samples("synod_leader_jobs", jobs().map(|(job, counts)| (job, counts.running.get())));
+        let begun = jobs().map(|(job, counts)| (job, counts.starts.get()));
+        page.samples("synod_leader_jobs_begun_total", begun);
+        let silences = self.silence_metrics();
+        page.scalar("synod_service_silent_instances", silences.silent.get());
+        page.scalar("synod_service_suspicions_total", silences.suspicions.get());
+        let files = self.file_metrics();
+        page.scalar("synod_file_registrations_total", files.registrations.get());
+        page.scalar("synod_file_uncached_total", files.uncached.get());
+        page.scalar("synod_file_invalidations_total", files.invalidations.get());
+        page.scalar("synod_file_write_waits_total", files.waits.get());
+        page.scalar("synod_file_write_waits_in_vain_total", files.wait_timeouts.get());
+    }
+
+    fn write_cell_metrics(&self, page: &mut MetricsPage, quota_bytes: u64) {
+        let all = self.handle().all_cells();
+        // Only the first cell has the directory.
+        let first = all.first().unwrap_or(self.handle()).published();
+        let directory = first.cells();
+        // Skip a just-removed cell, which no longer has a name.
+        let known = |cell: &&MemberHandle| {
+            cell.cell() == FIRST_CELL || directory.get(cell.cell()).is_some()
+        };
+        let mut family = |name: &str, value: &dyn Fn(&MemberHandle) -> u64| {
+            let label = |cell: &MemberHandle| format!("cell=\"{}\"", directory.name(cell.cell()));
+            let rows = all.iter().filter(known).map(|cell| (label(cell), value(cell)));
+            page.samples(name, rows);
+        };
+        family("synod_cell_revision", &|cell| cell.published().revision() as u64);
+        family("synod_cell_size_bytes", &|cell| cell.published().logical_size());
+        family("synod_cell_quota_bytes", &|cell| {
+            directory.get(cell.cell()).map_or(quota_bytes, |cell| cell.quota_bytes)
+        });
+        family("synod_cell_has_leader", &|cell| cell.leader().is_some().into());
+        let prepared =
+            |cell: &MemberHandle| cell.published().prepared_txns().prepared().len() as u64;
+        family("synod_cell_transactions_prepared", &prepared);
+    }
+}

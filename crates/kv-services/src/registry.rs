@@ -1,0 +1,371 @@
+//! The service registry: instances, their health reports, and handovers of the active role.
+
+use crate::access::spawn;
+use crate::delegation::RequiredPermissions;
+use crate::error::STOPPED;
+use crate::{Error, ErrorCode, Keyspace, ResponseMeta, Result, unix_ms};
+use std::time::Duration;
+use synod_kv_coordination::txn::{change_if, compare_eq, delete, single_key};
+use synod_kv_coordination::{
+    HealthReport, Instance, InstanceRecord, LEADER_LOCKS, RegisterError, SERVICES, SILENCES,
+    check_handover, check_service_name, find_successor, handover_blocker, handover_key,
+    instance_key, keys_of_service, leader_lock_name, prefix_range, read_instances,
+    register as registration, report_key, silence_key,
+};
+use synod_kv_runtime::{HostView, MemberHandle};
+use synod_kv_state::{
+    Command, CompareTarget, KeyPermission, KeyValue, PublishedState, PutRequest, RangeRequest,
+};
+
+/// Maximum length of a health message, in bytes.
+const MESSAGE_BYTES_MAX: usize = 256;
+/// Maximum length of a version, in bytes.
+const VERSION_BYTES_MAX: usize = 64;
+/// Maximum dependencies per instance.
+const DEPENDENCIES_MAX: usize = 16;
+/// Maximum tags per instance, and bytes per tag.
+const TAGS_MAX: usize = 32;
+const TAG_BYTES_MAX: usize = 256;
+/// Maximum length of an address, in bytes.
+const ADDRESS_BYTES_MAX: usize = 1_024;
+/// Maximum instances and bytes in a node's internal listing.
+const LOCAL_LIST_MAX: usize = 10_000;
+const LOCAL_LIST_BYTES_MAX: usize = 16 << 20;
+/// The default timeout for a handover.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+
+fn check_length(what: &str, text: &str, max_bytes: usize) -> Result<()> {
+    let too_long = || Error::Invalid(format!("{what} is told in at most {max_bytes} bytes"));
+    if text.len() > max_bytes { Err(too_long()) } else { Ok(()) }
+}
+
+fn write_permissions(service: &str) -> RequiredPermissions {
+    vec![(keys_of_service(service), KeyPermission::Write)]
+}
+
+fn read_permissions(service: &str) -> RequiredPermissions {
+    vec![(keys_of_service(service), KeyPermission::Read)]
+}
+
+/// A request to list instances.
+#[derive(Clone, Debug, Default)]
+pub struct ListRequest {
+    /// The service, or empty for all services.
+    pub service: String,
+    /// Maximum number of instances, or 0 for all.
+    pub limit: i64,
+    /// The `SERVICE/INSTANCE` after which to start.
+    pub after: String,
+}
+
+/// Returns a page of instances, and whether more follow.
+fn instances(
+    published: &PublishedState<HostView>,
+    page: &ListRequest,
+) -> Result<(Vec<Instance>, bool)> {
+    let service = &page.service[..];
+    let below = |all: &str, of: String| if service.is_empty() { all.to_owned() } else { of };
+    let read = |range, limit| -> Result<_> {
+        Ok(published.range(&RangeRequest { range, limit, ..RangeRequest::default() })??)
+    };
+    let pairs = |prefix: String| -> Result<_> { Ok(read(prefix_range(prefix.as_bytes()), 0)?.kvs) };
+    let mut records = prefix_range(below(SERVICES, instance_key(service, "")).as_bytes());
+    if !page.after.is_empty() {
+        records.key = records.key.max(format!("{SERVICES}{}\0", page.after).into());
+    }
+    let records = read(records, page.limit)?;
+    let silences = pairs(below(SILENCES, silence_key(service, "")))?;
+    let leader_locks = pairs(below(LEADER_LOCKS, format!("{}/", leader_lock_name(service))))?;
+    let mut all = read_instances(&records.kvs, &silences, &leader_locks);
+    for one in &mut all {
+        let times = published.lease_times(one.session)?;
+        one.ends_ms = times.map_or(0, |(_, ends)| ends);
+    }
+    Ok((all, records.more))
+}
+
+/// Returns the instances of a service (all if empty) for the node's own use. Reads the local
+/// replica without a quorum, so the result may be slightly stale. Very long lists are truncated.
+pub fn list_local(handle: &MemberHandle, service: &str) -> Result<Vec<Instance>> {
+    let published = handle.published();
+    let below = |all: &str, of: String| {
+        let prefix = if service.is_empty() { all } else { &of[..] };
+        published.page(&prefix_range(prefix.as_bytes()), LOCAL_LIST_MAX, LOCAL_LIST_BYTES_MAX)
+    };
+    let records = below(SERVICES, instance_key(service, ""))?;
+    let silences = below(SILENCES, silence_key(service, ""))?;
+    let leader_locks = below(LEADER_LOCKS, format!("{}/", leader_lock_name(service)))?;
+    Ok(read_instances(&records, &silences, &leader_locks))
+}
+
+/// Instances, in the order of their names.
+#[derive(Clone, Debug)]
+pub struct InstanceList {
+    /// The instances.
+    pub instances: Vec<Instance>,
+    /// Whether more instances follow.
+    pub more: bool,
+    /// The response header.
+    pub at: ResponseMeta,
+}
+
+/// Reads instances from this member's state.
+async fn read(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
+    let published = cell.handle().published();
+    let at = cell.response_meta(published.revision(), cell.handle().term());
+    let read = tokio::task::spawn_blocking(move || instances(&published, &page)).await;
+    let (instances, more) = read.map_err(|_| STOPPED)??;
+    Ok(InstanceList { instances, more, at })
+}
+
+async fn read_service(cell: &Keyspace, service: &str) -> Result<InstanceList> {
+    read(cell, ListRequest { service: service.to_owned(), ..ListRequest::default() }).await
+}
+
+/// A request to register an instance.
+#[derive(Clone, Debug, Default)]
+pub struct RegisterRequest {
+    /// The service name.
+    pub service: String,
+    /// The instance name.
+    pub instance: String,
+    /// The instance's session.
+    pub session: i64,
+    /// The instance's record. The server sets `since_ms`.
+    pub record: InstanceRecord,
+}
+
+/// Registers a session as an instance, or updates its record.
+pub async fn register(cell: &Keyspace, r: RegisterRequest) -> Result<ResponseMeta> {
+    let (needs, session) = (write_permissions(&r.service), r.session);
+    cell.delegate(needs, session, register_inner(cell, r)).await
+}
+
+async fn register_inner(cell: &Keyspace, mut r: RegisterRequest) -> Result<ResponseMeta> {
+    check_service_name("service", &r.service).map_err(Error::Invalid)?;
+    check_service_name("instance", &r.instance).map_err(Error::Invalid)?;
+    check_length("what is wrong", &r.record.why, MESSAGE_BYTES_MAX)?;
+    check_length("an address", &r.record.address, ADDRESS_BYTES_MAX)?;
+    check_length("a version", &r.record.version, VERSION_BYTES_MAX)?;
+    r.record.tags.iter().try_for_each(|tag| check_length("a tag", tag, TAG_BYTES_MAX))?;
+    if r.record.tags.len() > TAGS_MAX {
+        return Err(Error::Invalid(format!("an instance has at most {TAGS_MAX} tags")));
+    }
+    if r.record.needs.len() > DEPENDENCIES_MAX {
+        return Err(Error::Invalid(format!(
+            "an instance names at most {DEPENDENCIES_MAX} services as needed"
+        )));
+    }
+    r.record
+        .needs
+        .iter()
+        .try_for_each(|name| check_service_name("service", name))
+        .map_err(Error::Invalid)?;
+    crate::lock::check_session(r.session)?;
+    r.record.since_ms = unix_ms();
+    let own = (&r.service[..], &r.instance[..]);
+    let mut read_linearizably = false;
+    loop {
+        let range = prefix_range(instance_key(&r.service, "").as_bytes());
+        let (existing, seen) = cell.read(RangeRequest { range, ..Default::default() }).await?;
+        match registration(own, r.session, &r.record, &existing.kvs, seen.revision) {
+            Ok(txn) => {
+                let (done, at) =
+                    cell.commit_txn(txn).await.map_err(|e| e.or_no_session(r.session))?;
+                if done.succeeded {
+                    return Ok(at);
+                }
+            }
+            Err(why) if read_linearizably => return Err(register_error(&r, &why)),
+            // The conflicting instance may just have ended through another member.
+            Err(_) => read_linearizably = true,
+        }
+        cell.barrier().await?;
+    }
+}
+
+fn register_error(r: &RegisterRequest, why: &RegisterError) -> Error {
+    let (service, instance) = (&r.service, &r.instance);
+    let message = format!("{service}/{instance} cannot be registered: {why}");
+    match why {
+        RegisterError::Taken(_) => Error::AlreadyExists(message),
+        RegisterError::SessionInUse(_) | RegisterError::ModeMismatch(..) => {
+            Error::Precondition(message)
+        }
+    }
+}
+
+/// Returns an instance's pair from this member's state.
+async fn instance(cell: &Keyspace, service: &str, instance: &str) -> Result<Option<KeyValue>> {
+    let (found, _) = cell.read_one(instance_key(service, instance).into()).await?;
+    let is_one = |kv: &KeyValue| kv.lease != 0 && InstanceRecord::decode(&kv.value).is_some();
+    Ok(found.filter(is_one))
+}
+
+/// Stores a health report from an instance or an external checker.
+pub async fn report(
+    cell: &Keyspace,
+    service: &str,
+    instance: &str,
+    report: HealthReport,
+) -> Result<ResponseMeta> {
+    let work = report_inner(cell, service, instance, report);
+    cell.delegate(write_permissions(service), 0, work).await
+}
+
+async fn report_inner(
+    cell: &Keyspace,
+    service: &str,
+    name: &str,
+    report: HealthReport,
+) -> Result<ResponseMeta> {
+    check_length("what is wrong", &report.why, MESSAGE_BYTES_MAX)?;
+    let unknown = || Error::NotFound(format!("service {service:?} has no instance {name:?}"));
+    let mut found = instance(cell, service, name).await?;
+    if found.is_none() {
+        // The instance may just have been registered through another member.
+        cell.barrier().await?;
+        found = instance(cell, service, name).await?;
+    }
+    // The report lasts as long as the instance.
+    let lease = found.ok_or_else(unknown)?.lease;
+    let (key, value) = (report_key(service, name).into(), report.encode());
+    let put = Command::Put(PutRequest { key, value, lease, ..PutRequest::default() });
+    match cell.commit(&put).await {
+        Ok((_, at)) => Ok(at),
+        Err(e) if e.kind() == ErrorCode::NotFound => Err(unknown()),
+        Err(e) => Err(e),
+    }
+}
+
+/// Lists instances with a linearizable read.
+pub async fn list(cell: &Keyspace, page: ListRequest) -> Result<InstanceList> {
+    let needs = read_permissions(&page.service);
+    let list = async {
+        if page.limit < 0 {
+            return Err(Error::Invalid("limit is not negative".into()));
+        }
+        cell.barrier().await?;
+        read(cell, page).await
+    };
+    cell.delegate(needs, 0, list).await
+}
+
+/// A service's instance counts.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct InstanceCounts {
+    /// Instances that clients should be routed to.
+    pub active: u32,
+    /// Instances that are healthy.
+    pub healthy: u32,
+    /// All instances.
+    pub instances: u32,
+    /// The response header.
+    pub at: ResponseMeta,
+}
+
+/// Counts a service's instances with a linearizable read.
+pub async fn health(cell: &Keyspace, service: &str) -> Result<InstanceCounts> {
+    let count = async {
+        check_service_name("service", service).map_err(Error::Invalid)?;
+        cell.barrier().await?;
+        let InstanceList { instances: all, at, .. } = read_service(cell, service).await?;
+        let count = |is: fn(&Instance) -> bool| all.iter().filter(|i| is(i)).count() as u32;
+        let (active, healthy) = (count(Instance::is_active), count(Instance::is_healthy));
+        Ok(InstanceCounts { active, healthy, instances: all.len() as u32, at })
+    };
+    cell.delegate(read_permissions(service), 0, count).await
+}
+
+/// Asks the active instance to step down for `to` (any instance if empty), and returns the
+/// successor. `wait_ms` is the timeout, or 0 for the default.
+pub async fn hand_over(
+    cell: &Keyspace,
+    service: &str,
+    to: &str,
+    wait_ms: u64,
+) -> Result<(Instance, ResponseMeta)> {
+    cell.delegate(write_permissions(service), 0, hand_over_inner(cell, service, to, wait_ms)).await
+}
+
+async fn hand_over_inner(
+    cell: &Keyspace,
+    service: &str,
+    to: &str,
+    wait_ms: u64,
+) -> Result<(Instance, ResponseMeta)> {
+    check_service_name("service", service).map_err(Error::Invalid)?;
+    cell.barrier().await?;
+    let all = read_service(cell, service).await?.instances;
+    let before = check_handover(service, &all, to).map_err(Error::Precondition)?;
+    let (key, value) = (handover_key(service).into(), to.to_owned().into());
+    // Attach the request to the active instance's session, since it applies only to that instance.
+    let put = PutRequest { key, value, lease: before.session, ..PutRequest::default() };
+    let (_, asked) = cell.commit(&Command::Put(put)).await.map_err(|e| match e.kind() {
+        ErrorCode::NotFound => {
+            Error::Precondition(format!("{} has just ended by itself", before.instance))
+        }
+        _ => e,
+    })?;
+    let timeout = match wait_ms {
+        0 => HANDOVER_TIMEOUT,
+        ms => Duration::from_millis(ms),
+    };
+    // This guard withdraws the request even if the caller is cancelled.
+    let guard = HandoverGuard { cell, service, revision: asked.revision };
+    let done = tokio::time::timeout(timeout, wait_for_successor(cell, before, to)).await;
+    drop(guard);
+    done.unwrap_or_else(|_| {
+        Err(Error::TimedOut(format!(
+            "{} was asked to step down, and {} followed within {timeout:?}",
+            before.instance,
+            if to.is_empty() { "nobody has".into() } else { format!("{to} has not") },
+        )))
+    })
+}
+
+/// Waits until a successor is active, or fails once none can become active.
+async fn wait_for_successor(
+    cell: &Keyspace,
+    before: &Instance,
+    to: &str,
+) -> Result<(Instance, ResponseMeta)> {
+    let below = |key: String| prefix_range(key.as_bytes());
+    loop {
+        let InstanceList { instances: all, at, .. } = read_service(cell, &before.service).await?;
+        let next = at.revision + 1;
+        if let Some(after) = find_successor(&all, before, to) {
+            return Ok((after.clone(), at));
+        }
+        if let Some(why) = handover_blocker(&all, before, to) {
+            return Err(Error::Precondition(why));
+        }
+        tokio::select! {
+            result = cell.wait_for_change_or_sync(below(instance_key(&before.service, "")), next, false) => result?,
+            result = cell.wait_for_change_or_sync(below(silence_key(&before.service, "")), next, false) => result?,
+        }
+    }
+}
+
+/// A guard that withdraws a handover request on drop, unless a later one has replaced it. An agent
+/// that was unreachable must not act on a stale request.
+struct HandoverGuard<'a> {
+    cell: &'a Keyspace,
+    service: &'a str,
+    revision: i64,
+}
+
+impl Drop for HandoverGuard<'_> {
+    fn drop(&mut self) {
+        let key = handover_key(self.service);
+        let same = vec![compare_eq(key.clone(), CompareTarget::Mod(self.revision))];
+        let txn = change_if(same, vec![delete(single_key(key))]);
+        let cell = self.cell.clone();
+        spawn(async move {
+            // If this fails, the request ends with the instance's session.
+            if let Err(e) = cell.commit_txn(txn).await {
+                tracing::debug!(error = %e, "taking a wish for another instance back failed");
+            }
+        });
+    }
+}

@@ -1,0 +1,184 @@
+//! The single path for client writes, which protects Synod's reserved keys. An unchecked write
+//! could steal a leader lock or bypass file cache invalidation.
+
+use crate::access::{Principal, current_principal};
+use crate::sealing::{SealState, seal_op, writes_secret};
+use crate::{Error, Keyspace, ResponseMeta, Result, audit};
+use synod_kv_coordination::file::FILES;
+use synod_kv_coordination::{
+    AffectedReserved, KeyOwner, Sequencer, affected_reserved, prefix_range, split_around_keyring,
+};
+use synod_kv_state::{
+    Command, DeleteRequest, KeyRange, Op, OpResult, Outcome, RangeRequest, TxnRequest, check_txn,
+};
+
+/// The credentials that accompany a write request.
+#[derive(Clone, Debug, Default)]
+pub struct WriteCredentials {
+    /// The sequencer that fences the write.
+    pub fence: Option<Sequencer>,
+    /// Whether the request declares that it writes job keys.
+    pub jobs: bool,
+}
+
+fn reserved_key_error(owner: KeyOwner) -> Error {
+    Error::Invalid(match owner {
+        KeyOwner::Files => format!(
+            "keys below {FILES} are written by Synod's File calls only, or caches would not hear of it"
+        ),
+        KeyOwner::Objects => "these keys are written by S3's calls only; nothing was written".into(),
+        KeyOwner::Sealing => "only `synod secrets rotate` writes the keyring; nothing was written".into(),
+        KeyOwner::Znodes => {
+            "these keys are written by ZooKeeper's clients only; nothing was written".into()
+        }
+        KeyOwner::Records | KeyOwner::Jobs => {
+            "these keys are written by the calls for sessions, locks, services, elections and jobs only, \
+             Synod's and etcd's; nothing was written"
+                .into()
+        }
+    })
+}
+
+/// Creates the error for a deletion that would remove reserved keys.
+fn reserved_delete_error(files: bool) -> Error {
+    Error::Precondition(match files {
+        true => format!(
+            "files (keys below {FILES}) are in the range, and only Synod's File calls delete them; nothing \
+             was deleted"
+        ),
+        false => {
+            "sessions, what they hold, buckets, znodes or the keyring are in the range, and only the \
+             calls for them end them; nothing was deleted"
+                .into()
+        }
+    })
+}
+
+/// Refuses an operation that could touch reserved keys.
+pub(crate) fn reject_reserved(op: &Op) -> Result<()> {
+    if affected_reserved(op, false).map_err(reserved_key_error)?.is_empty() {
+        return Ok(());
+    }
+    let why = "the range that is deleted can hold keys of Synod's own: name a smaller one";
+    Err(Error::Invalid(why.into()))
+}
+
+/// Wraps an operation in a transaction that requires the affected reserved ranges to be empty. The
+/// failure branch reads whether files are the cause.
+fn guard_reserved(op: Op, affected: AffectedReserved) -> TxnRequest {
+    let range = prefix_range(FILES.as_bytes());
+    let some = RangeRequest { range, limit: 1, keys_only: true, ..RangeRequest::default() };
+    let failure = if affected.files { vec![Op::Range(some)] } else { Vec::new() };
+    TxnRequest { compare: affected.absence_guards(), success: vec![op], failure }
+}
+
+impl Keyspace {
+    /// Executes a client's write, unless it would modify reserved keys.
+    pub async fn write(
+        &self,
+        mut op: Op,
+        credentials: WriteCredentials,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        let affected = affected_reserved(&op, credentials.jobs).map_err(reserved_key_error)?;
+        if writes_secret(&op) {
+            // Boxed, so that this rare step does not enlarge the future of every write.
+            Box::pin(seal_op(self, &mut op)).await?;
+        }
+        if affected.is_empty() {
+            // The scheduler rewrites records all the time, and is no user.
+            let is_audited = credentials.jobs && current_principal() != Principal::Member;
+            let jobs = if is_audited { audit::job_writes(&op) } else { Vec::new() };
+            let done = self.write_fenced(op, credentials.fence).await?;
+            if !matches!(&done.0, Outcome::Txn(result) if !result.succeeded) {
+                for (method, name) in &jobs {
+                    audit::log_job_write(method, name);
+                }
+            }
+            return Ok(done);
+        }
+        if let Op::Delete(delete) = &op
+            && let Some(parts) = split_around_keyring(&delete.range)
+            && matches!(self.sealer().state(), SealState::Sealed | SealState::WrongKey)
+        {
+            return Box::pin(self.delete_ranges(parts, delete.prev_kv, credentials)).await;
+        }
+        let txn = guard_reserved(op, affected);
+        // Revalidate, because the wrapper adds a nesting level.
+        check_txn(&txn, usize::MAX)?;
+        let (result, at) = match self.write_fenced(Op::Txn(txn), credentials.fence).await? {
+            (Outcome::Txn(result), at) => (result, at),
+            (other, _) => return Err(Error::unexpected(&other)),
+        };
+        let response = result.responses.into_iter().next();
+        if !result.succeeded {
+            let files = matches!(response, Some(OpResult::Range(found)) if !found.kvs.is_empty());
+            return Err(reserved_delete_error(files));
+        }
+        match response {
+            Some(OpResult::Delete(deleted, prev)) => Ok((Outcome::Delete(deleted, prev), at)),
+            Some(OpResult::Txn(inner)) => Ok((Outcome::Txn(inner), at)),
+            _ => Err(Error::Internal("a delete was answered with something else".into())),
+        }
+    }
+
+    /// Deletes several ranges in one revision, and answers as for one. The keyring of a sealed
+    /// cluster always exists, so a delete of all keys has to go around it.
+    async fn delete_ranges(
+        &self,
+        parts: Vec<KeyRange>,
+        prev_kv: bool,
+        credentials: WriteCredentials,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        let deletes = parts.into_iter().map(|range| Op::Delete(DeleteRequest { range, prev_kv }));
+        let txn = TxnRequest { success: deletes.collect(), ..TxnRequest::default() };
+        let (result, at) = match self.write(Op::Txn(txn), credentials).await? {
+            (Outcome::Txn(result), at) => (result, at),
+            (other, _) => return Err(Error::unexpected(&other)),
+        };
+        let (mut count, mut previous) = (0, Vec::new());
+        for response in result.responses {
+            if let OpResult::Delete(deleted, pairs) = response {
+                count += deleted;
+                previous.extend(pairs);
+            }
+        }
+        Ok((Outcome::Delete(count, previous), at))
+    }
+
+    async fn write_fenced(
+        &self,
+        op: Op,
+        fence: Option<Sequencer>,
+    ) -> Result<(Outcome, ResponseMeta)> {
+        if let Some(sequencer) = fence {
+            // Boxed, so that this rare, large future does not enlarge that of every write.
+            return Box::pin(self.run_fenced(&sequencer, op)).await;
+        }
+        let command = match op {
+            Op::Put(put) => Command::Put(put),
+            Op::Delete(delete) => Command::Delete(delete),
+            Op::Txn(txn) => Command::Txn(txn),
+            Op::Range(_) => return Err(Error::Internal("a read is not agreed on".into())),
+        };
+        self.commit(&command).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_kv_state::PutRequest;
+
+    /// A cross-shard transaction carries no credentials, so anything that could touch reserved keys
+    /// is refused.
+    #[test]
+    fn cross_shard_transaction_cannot_bypass_file_caches() {
+        let put = |key: &'static str| PutRequest { key: key.into(), ..PutRequest::default() };
+        assert!(reject_reserved(&Op::Put(put("a"))).is_ok());
+        assert!(reject_reserved(&Op::Put(put("synod/file/node/01/n"))).is_err());
+        let range = KeyRange { key: "a".into(), end: "t".into() };
+        let delete = Op::Delete(DeleteRequest { range, prev_kv: false });
+        let refused = reject_reserved(&delete).expect_err("synod/ lies within");
+        assert!(refused.to_string().contains("name a smaller one"), "{refused}");
+    }
+}

@@ -1,0 +1,348 @@
+//! Tests of the znode tree. Expected results are ZooKeeper's responses to the same requests.
+
+use crate::znode::acl::*;
+use crate::znode::layout::*;
+use crate::{Command, Error, MemStore, Outcome, PutRequest, StateLimits, StateMachine};
+use bytes::Bytes;
+use proptest::prelude::*;
+use std::collections::BTreeMap;
+
+struct Tree {
+    state: StateMachine<MemStore>,
+    index: u64,
+}
+
+impl Tree {
+    fn new() -> Tree {
+        let state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("a state");
+        Tree { state, index: 0 }
+    }
+
+    fn apply(&mut self, command: &Command) -> Result<Outcome, Error> {
+        self.index += 1;
+        let read = Command::decode(command.encode()).expect("what encodes decodes");
+        assert_eq!(read, *command);
+        let done = self.state.apply(self.index, 1, &read).expect("the store works");
+        self.state.commit().expect("a commit");
+        done
+    }
+
+    /// Creates a session and its record. Returns the record's revision.
+    fn session(&mut self, id: i64) -> i64 {
+        self.apply(&Command::LeaseGrant { id, ttl: 10, clock: 0 }).expect("a lease");
+        self.attach(id)
+    }
+
+    fn attach(&mut self, id: i64) -> i64 {
+        let key = znode_session_key(id);
+        let put = PutRequest { key, lease: id, ..PutRequest::default() };
+        self.apply(&Command::Put(put)).expect("a record");
+        self.state.revision()
+    }
+
+    fn write(
+        &mut self,
+        (session, session_revision): (i64, i64),
+        requests: Vec<Vec<ZnodeOp>>,
+    ) -> Result<Vec<ZnodeResponse>, Error> {
+        let writes = ZnodeWrites { session, session_revision, at_ms: 1_000 + self.index, requests };
+        match self.apply(&Command::Znodes(writes))? {
+            Outcome::Znodes(answers) => Ok(answers),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn one(&mut self, op: ZnodeOp) -> Result<ZnodeOpResult, ZnodeError> {
+        let answers = self.write((0, 0), vec![vec![op]]).expect("nobody's session");
+        let done = answers.into_iter().next().expect("one answer").result;
+        done.map(|mut all| all.remove(0)).map_err(|(_, why)| why)
+    }
+
+    fn stat(&self, path: &str) -> Option<ZnodeStat> {
+        let get = |key: Bytes| self.state.live(&key).expect("the store works").map(|l| l.kv);
+        let counts = get(znode_counts_key(path.as_bytes()));
+        let acl = get(znode_acl_key(path.as_bytes()));
+        let acl = acl.map(|kv| StoredAcl::decode(kv.value).expect("an ACL"));
+        get(znode_key(path.as_bytes())).map(|node| znode_stat(&node, counts.as_ref(), acl.as_ref()))
+    }
+}
+
+fn closed(path: &'static str, mode: ZnodeMode, acl: Acl) -> ZnodeOp {
+    let (path, data) = (path.into(), Some("d".into()));
+    ZnodeOp::Create(NewZnode { path, data, mode, sequential: false, acl })
+}
+
+fn made(path: &'static str, life: ZnodeMode) -> ZnodeOp {
+    closed(path, life, Acl::default())
+}
+
+fn create(path: &'static str) -> ZnodeOp {
+    made(path, ZnodeMode::Persistent)
+}
+
+fn ephemeral(path: &'static str) -> ZnodeOp {
+    made(path, ZnodeMode::Ephemeral)
+}
+
+fn next(path: &'static str) -> ZnodeOp {
+    let (mode, acl) = (ZnodeMode::Persistent, Acl::default());
+    ZnodeOp::Create(NewZnode { path: path.into(), data: None, mode, sequential: true, acl })
+}
+
+fn delete(path: &'static str) -> ZnodeOp {
+    ZnodeOp::Delete { path: path.into(), version: -1 }
+}
+
+#[test]
+fn sequence_numbers_count_all_children_ever_created() {
+    let mut tree = Tree::new();
+    for op in [create("/q"), create("/q/plain"), delete("/q/plain")] {
+        tree.one(op).expect("done");
+    }
+    for (prefix, path) in
+        [("/q/n-", "/q/n-0000000001"), ("/q/", "/q/0000000002"), ("/q/m", "/q/m0000000003")]
+    {
+        match tree.one(next(prefix)) {
+            Ok(ZnodeOpResult::Created(made, _)) => assert_eq!(made, path),
+            other => panic!("{prefix}: {other:?}"),
+        }
+    }
+    let stat = tree.stat("/q").expect("it is there");
+    assert_eq!((stat.cversion, stat.children, stat.version), (5, 3, 0));
+    assert_eq!(stat.pzxid, tree.state.revision());
+}
+
+#[test]
+fn request_errors_match_zookeeper() {
+    let mut tree = Tree::new();
+    tree.one(create("/a")).expect("made");
+    tree.one(create("/a/b")).expect("made");
+    let set = |version| ZnodeOp::Set { path: "/a".into(), data: Some("x".into()), version };
+    for (op, why) in [
+        (create("/a"), ZnodeError::NodeExists),
+        (create("/"), ZnodeError::NodeExists),
+        (create("/x/y"), ZnodeError::NoNode),
+        (delete("/a"), ZnodeError::NotEmpty),
+        (delete("/x"), ZnodeError::NoNode),
+        (delete("/"), ZnodeError::Root),
+        (set(1), ZnodeError::BadVersion),
+        (ZnodeOp::Check { path: "/a".into(), version: 7 }, ZnodeError::BadVersion),
+    ] {
+        let before = tree.state.revision();
+        assert_eq!(tree.one(op.clone()), Err(why), "{op:?}");
+        assert_eq!(tree.state.revision(), before, "nothing was written");
+    }
+    let Ok(ZnodeOpResult::Set(stat)) = tree.one(set(0)) else { panic!("it has version 0") };
+    assert_eq!((stat.version, stat.data_length, stat.children), (1, 1, 1));
+    assert!(stat.mtime > stat.ctime && stat.mzxid > stat.czxid && stat.pzxid < stat.mzxid);
+}
+
+#[test]
+fn multi_is_atomic_and_sees_its_own_changes() {
+    let mut tree = Tree::new();
+    let good = vec![create("/a"), create("/a/b"), delete("/a/b"), create("/a/b"), next("/a/n")];
+    let bad = vec![create("/c"), delete("/a"), create("/d")];
+    let answers = tree.write((0, 0), vec![good, bad, vec![create("/e")]]).expect("applied");
+    assert_eq!(answers[0].result.as_ref().map(Vec::len), Ok(5));
+    assert_eq!(answers[1].result, Err((1, ZnodeError::NotEmpty)));
+    assert!(answers[2].result.is_ok() && answers[2].revision == answers[0].revision + 1);
+    assert!(tree.stat("/c").is_none() && tree.stat("/d").is_none());
+    let stat = tree.stat("/a").expect("made");
+    // Three children were created and one was deleted.
+    assert_eq!((stat.cversion, stat.children), (4, 2));
+    assert!(tree.stat("/a/n0000000002").is_some());
+}
+
+#[test]
+fn session_expiry_deletes_ephemerals_and_updates_parents() {
+    let mut tree = Tree::new();
+    tree.one(create("/a")).expect("made");
+    let session = (7, tree.session(7));
+    let nodes = vec![vec![ephemeral("/a/x")], vec![ephemeral("/a/y")], vec![create("/a/z")]];
+    tree.write(session, nodes).expect("it lives");
+    assert_eq!(tree.stat("/a/x").map(|stat| stat.owner), Some(7));
+    let refused = tree.write(session, vec![vec![create("/a/x/below")]]).expect("it lives");
+    assert_eq!(refused[0].result, Err((0, ZnodeError::EphemeralParent)));
+    tree.apply(&Command::LeaseExpire { ids: vec![7], clock: 60_000 }).expect("its time is up");
+    let stat = tree.stat("/a").expect("it stays");
+    assert_eq!((stat.children, stat.cversion, stat.pzxid), (1, 5, tree.state.revision()));
+    assert!(tree.stat("/a/x").is_none() && tree.stat("/a/z").is_some());
+    assert_eq!(tree.write(session, vec![vec![create("/late")]]), Err(Error::LeaseNotFound));
+}
+
+#[test]
+fn late_write_from_earlier_connection_is_rejected() {
+    let mut tree = Tree::new();
+    let before = (7, tree.session(7));
+    let now = (7, tree.attach(7));
+    assert_eq!(tree.write(before, vec![vec![create("/a")]]), Err(Error::LeaseNotFound));
+    assert!(tree.stat("/a").is_none());
+    assert!(tree.write(now, vec![vec![create("/a")]]).expect("it is this one's")[0].result.is_ok());
+}
+
+#[test]
+fn container_is_removable_after_its_last_child_is_deleted() {
+    let mut tree = Tree::new();
+    tree.one(made("/c", ZnodeMode::Container)).expect("made");
+    tree.one(create("/plain")).expect("made");
+    let clear = |path: &'static str| ZnodeOp::DeleteContainer { path: path.into() };
+    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmptiedContainer), "it is new");
+    tree.one(create("/c/child")).expect("made");
+    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmpty));
+    for op in [delete("/c/child"), create("/plain/child"), delete("/plain/child")] {
+        tree.one(op).expect("done");
+    }
+    tree.one(ZnodeOp::Set { path: "/c".into(), data: None, version: -1 }).expect("written");
+    assert_eq!(tree.one(clear("/plain")), Err(ZnodeError::NotEmptiedContainer));
+    assert_eq!(tree.one(clear("/c")), Ok(ZnodeOpResult::Done));
+    assert!(tree.stat("/c").is_none() && tree.stat("/plain").is_some());
+    // A new node with the same name is not a container.
+    tree.one(create("/c")).expect("made");
+    assert_eq!(tree.one(clear("/c")), Err(ZnodeError::NotEmptiedContainer));
+}
+
+#[test]
+fn acl_controls_each_sessions_operations() {
+    let mut tree = Tree::new();
+    let id = |name: &'static str| AuthId { scheme: "digest".into(), id: name.into() };
+    let (ann, bob) = ((7, tree.session(7)), (8, tree.session(8)));
+    for (session, name) in [(7, "ann:x"), (8, "bob:y")] {
+        let (key, value) = (znode_ids_key(session), encode_ids(&[id(name)]));
+        let put = PutRequest { key, value, lease: session, ..PutRequest::default() };
+        tree.apply(&Command::Put(put)).expect("written");
+    }
+    let acl = |perms| {
+        let own = AclEntry { perms: perms::ALL, grantee: id("ann:x") };
+        Acl(vec![own, AclEntry { perms, grantee: AuthId::ANYONE }])
+    };
+    let mut does = |who, op: ZnodeOp| {
+        let done = tree.write(who, vec![vec![op]]).expect("it lives").remove(0).result;
+        done.map(|mut all| all.remove(0)).map_err(|(_, why)| why)
+    };
+    does(ann, closed("/a", ZnodeMode::Persistent, acl(perms::READ))).expect("made");
+    does(ann, create("/a/b")).expect("made");
+    let set = || ZnodeOp::Set { path: "/a".into(), data: None, version: -1 };
+    let set_acl = |perms, version| ZnodeOp::SetAcl { path: "/a".into(), acl: acl(perms), version };
+    for op in [create("/a/c"), delete("/a/b"), set(), set_acl(perms::ALL, -1)] {
+        assert_eq!(does(bob, op.clone()), Err(ZnodeError::NoAuth), "{op:?}");
+    }
+    let check = || ZnodeOp::Check { path: "/a".into(), version: 0 };
+    does(bob, check()).expect("he may read");
+    assert_eq!(does(ann, set_acl(perms::CREATE, 1)), Err(ZnodeError::BadVersion));
+    let Ok(ZnodeOpResult::Set(stat)) = does(ann, set_acl(perms::CREATE, 0)) else { panic!("hers") };
+    assert_eq!((stat.aversion, stat.version, stat.mzxid), (1, 0, stat.czxid));
+    does(bob, create("/a/c")).expect("he may now");
+    assert_eq!(does(bob, check()), Err(ZnodeError::NoAuth));
+    // An ephemeral node's ACL is deleted with it.
+    does(ann, closed("/mine", ZnodeMode::Ephemeral, acl(0))).expect("made");
+    tree.apply(&Command::LeaseRevoke { id: 7 }).expect("it was there");
+    tree.write(bob, vec![vec![create("/mine")], vec![set()]]).expect("it lives");
+    assert_eq!(tree.stat("/mine").map(|stat| stat.aversion), Some(0));
+    assert!(tree.state.live(&znode_acl_key(b"/mine")).expect("the store works").is_none());
+}
+
+#[test]
+fn child_keys_form_one_range() {
+    for path in ["/", "/a", "/a/b"] {
+        let range = znode_children(path.as_bytes());
+        let is_within = |path: &str| {
+            let key = znode_key(path.as_bytes());
+            key >= range.key && key < range.end
+        };
+        let child = String::from_utf8(join_path(path.as_bytes(), b"c").to_vec()).expect("text");
+        assert!(is_within(&child) && is_within(&format!("{child}\u{7f}")), "{path}");
+        assert!(!is_within(path) && !is_within(&format!("{child}/d")), "{path}");
+        let (parent, name) = split_path(child.as_bytes()).expect("it has a parent");
+        assert_eq!((parent, name), (path.as_bytes(), &b"c"[..]));
+        let key = znode_key(child.as_bytes());
+        assert_eq!(znode_of_key(&key), Some((parent, name)));
+    }
+    assert_eq!(znode_session_of_key(&znode_session_key(0x1f)), Some(0x1f));
+}
+
+/// An action on the tree: a session's write, or the end of a session.
+#[derive(Clone, Debug)]
+enum Deed {
+    Write(Vec<(u8, usize)>, i64),
+    /// The session ends, and a new one starts with the same ID.
+    End(i64),
+}
+
+const PATHS: [&str; 7] = ["/a", "/b", "/a/c", "/a/d", "/a/c/e", "/b/f", "/b/f/g"];
+
+fn deeds() -> impl Strategy<Value = Vec<Deed>> {
+    let ops = prop::collection::vec((0..6u8, 0..PATHS.len()), 1..4);
+    let write = (ops, 1..4i64).prop_map(|(ops, session)| Deed::Write(ops, session));
+    prop::collection::vec(prop_oneof![9 => write, 1 => (1..4i64).prop_map(Deed::End)], 1..80)
+}
+
+fn op_of((kind, at): (u8, usize)) -> ZnodeOp {
+    let path = PATHS[at];
+    match kind {
+        0 | 1 => create(path),
+        2 => ephemeral(path),
+        3 => next(path),
+        4 => ZnodeOp::Set { path: path.into(), data: None, version: -1 },
+        _ => delete(path),
+    }
+}
+
+/// Returns every node's stat by path.
+fn all_nodes(tree: &Tree) -> BTreeMap<String, ZnodeStat> {
+    let request = crate::RangeRequest { range: znode_range(), ..Default::default() };
+    let found = tree.state.range(&request).expect("the store works").expect("the present");
+    let path = |kv: &crate::KeyValue| {
+        let (parent, name) = znode_of_key(&kv.key).expect("a node's key");
+        let path = if name.is_empty() { Bytes::from("/") } else { join_path(parent, name) };
+        String::from_utf8(path.to_vec()).expect("text")
+    };
+    let all = found.kvs.iter().map(path);
+    all.map(|path| (path.clone(), tree.stat(&path).expect("it is there"))).collect()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(60))]
+
+    /// Holds for any sequence of writes and session ends.
+    #[test]
+    fn each_node_has_a_parent_and_each_parent_knows_its_children(deeds in deeds()) {
+        let mut tree = Tree::new();
+        let mut sessions: BTreeMap<i64, i64> = (1..4).map(|id| (id, tree.session(id))).collect();
+        for deed in deeds {
+            match deed {
+                Deed::Write(ops, session) => {
+                    let request = ops.into_iter().map(op_of).collect();
+                    let (before, revision) = (all_nodes(&tree), tree.state.revision());
+                    let answers = tree.write((session, sessions[&session]), vec![request]);
+                    let refused = answers.expect("it lives")[0].result.is_err();
+                    // The very first write initializes the tree.
+                    if refused && !before.is_empty() {
+                        prop_assert_eq!(all_nodes(&tree), before);
+                        prop_assert_eq!(tree.state.revision(), revision);
+                    }
+                }
+                Deed::End(id) => {
+                    tree.apply(&Command::LeaseRevoke { id }).expect("it was there");
+                    prop_assert!(all_nodes(&tree).values().all(|stat| stat.owner != id));
+                    sessions.insert(id, tree.session(id));
+                }
+            }
+            let nodes = all_nodes(&tree);
+            let mut children: BTreeMap<String, i32> = BTreeMap::new();
+            for path in nodes.keys() {
+                let Some((parent, _)) = split_path(path.as_bytes()) else { continue };
+                let parent = String::from_utf8_lossy(parent).into_owned();
+                prop_assert!(nodes.contains_key(&parent), "{} has no parent", path);
+                prop_assert_eq!(nodes[&parent].owner, 0, "{} is below an ephemeral one", path);
+                *children.entry(parent).or_default() += 1;
+            }
+            for (path, stat) in &nodes {
+                let present = children.get(path).copied().unwrap_or_default();
+                prop_assert_eq!(stat.children, present, "{}", path);
+                // cversion is twice the children created, minus the children present.
+                prop_assert_eq!((stat.cversion - present) % 2, 0);
+                prop_assert!(stat.pzxid >= stat.czxid && stat.mzxid >= stat.czxid);
+            }
+        }
+    }
+}

@@ -1,0 +1,421 @@
+//! A generation: one LSM tree in one directory, with its flush and compaction threads.
+//!
+//! **Invariants**
+//! - Only the writer inserts and seals. Any thread may flush or compact.
+//! - A memtable leaves the list only after its tables are in the tree. A reader that takes the list
+//!   first and a sequence number afterwards misses nothing.
+//! - Only flushing and compaction wait for the tree's lock: see [`TableSet`].
+//! - No data visible at a pinned sequence number is dropped.
+//! - Dropping [`Workers`] stops and joins the threads.
+
+use crate::memtable::Memtable;
+use crate::options::{DiskOptions, TABLE_BYTES};
+use crate::tables::TableSet;
+use crate::throttle::SEALED_MAX;
+use bytes::Bytes;
+use lsm_tree::compaction::Leveled;
+use lsm_tree::{AbstractTree, AnyTree, InternalValue, SeqNo, SequenceNumberCounter, ValueType};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+use synod_kv_state::{Space, StoreBatch, StoreError};
+
+/// The Unix nice value for flushing and compaction. With a higher value they would fall behind on a
+/// busy machine, and eventually stall clients.
+const WORKERS_NICE: i32 = 5;
+/// The maximum time that a flush waits for views to release a flushed memtable, so that the flush
+/// thread frees it instead of the writer.
+const MEMTABLE_RELEASE_TIMEOUT: Duration = Duration::from_millis(50);
+/// The number of level 0 runs that triggers a merge into level 1.
+const L0_RUNS: u8 = 4;
+
+/// The sequence numbers pinned by views, with reference counts.
+#[derive(Default)]
+pub(crate) struct PinnedSeqnos(Mutex<BTreeMap<SeqNo, usize>>);
+
+impl PinnedSeqnos {
+    pub(crate) fn add(&self, seqno: SeqNo) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(seqno).or_default() += 1;
+    }
+
+    pub(crate) fn remove(&self, seqno: SeqNo) {
+        let mut pins = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(n) = pins.get_mut(&seqno) {
+            *n -= 1;
+            if *n == 0 {
+                pins.remove(&seqno);
+            }
+        }
+    }
+
+    fn all(&self) -> Vec<SeqNo> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+    }
+
+    fn lowest(&self) -> Option<SeqNo> {
+        let pins = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        pins.first_key_value().map(|(seqno, _)| *seqno)
+    }
+}
+
+/// The data not yet flushed to tables.
+#[derive(Clone, Default)]
+pub(crate) struct Memtables {
+    pub(crate) active: Arc<Memtable>,
+    /// Oldest first.
+    pub(crate) sealed: Vec<Arc<Memtable>>,
+}
+
+/// One LSM tree and its memtables.
+pub(crate) struct Generation {
+    tree: AnyTree,
+    tables: Mutex<Arc<TableSet>>,
+    /// Serializes updates of `tables`, so that an older list never replaces a newer one.
+    refresh_lock: Mutex<()>,
+    memtables: Mutex<Arc<Memtables>>,
+    pub(crate) pins: PinnedSeqnos,
+    pub(crate) number: u64,
+    path: PathBuf,
+    seqno: SequenceNumberCounter,
+    memtable_bytes: u64,
+    /// The first flush or compaction error. Once it is set, commits fail too.
+    failed: Mutex<Option<StoreError>>,
+    /// Whether this generation is superseded. Its directory is then removed with the last view.
+    obsolete: AtomicBool,
+}
+
+impl Generation {
+    pub(crate) fn open(
+        root: &Path,
+        number: u64,
+        options: &DiskOptions,
+    ) -> Result<Arc<Generation>, StoreError> {
+        let path = generation_dir(root, number);
+        let seqno = SequenceNumberCounter::default();
+        let visible = SequenceNumberCounter::default();
+        let config = options.config(&path, seqno.clone(), visible.clone());
+        let tree = config.open().map_err(|e| tree_error("opening the tree", &path, e))?;
+        // 0 is the sequence number of the first version of an opened tree;
+        // views must be above it.
+        let next = tree.get_highest_persisted_seqno().map_or(1, |seqno| seqno + 1);
+        seqno.set(next);
+        visible.set(next);
+        Ok(Arc::new(Generation {
+            tables: Mutex::new(Arc::new(TableSet::capture(&tree))),
+            refresh_lock: Mutex::default(),
+            tree,
+            memtables: Mutex::default(),
+            pins: PinnedSeqnos::default(),
+            number,
+            path,
+            seqno,
+            memtable_bytes: options.memtable_bytes,
+            failed: Mutex::default(),
+            obsolete: AtomicBool::new(false),
+        }))
+    }
+
+    /// Returns the sequence number at which all inserted data is visible. Only the writer may call
+    /// this, between batches.
+    pub(crate) fn current_seqno(&self) -> SeqNo {
+        self.seqno.get()
+    }
+
+    /// Returns the garbage collection watermark. Data visible at or above it must be kept.
+    fn watermark(&self) -> SeqNo {
+        self.pins.lowest().unwrap_or_else(|| self.seqno.get()).saturating_sub(1)
+    }
+
+    /// Inserts a batch and seals the memtable if it is full. Returns the bytes added and whether it
+    /// was sealed.
+    pub(crate) fn insert(&self, batch: StoreBatch) -> (u64, bool) {
+        let memtables = self.memtables();
+        let before = memtables.active.bytes();
+        memtables.active.insert(batch, self.seqno.next(), &self.pins.all());
+        let bytes = memtables.active.bytes();
+        (bytes.saturating_sub(before), bytes >= self.memtable_bytes && self.seal())
+    }
+
+    /// Returns the current set of tables.
+    pub(crate) fn tables(&self) -> Arc<TableSet> {
+        Arc::clone(&self.tables.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Refreshes the cached set of tables.
+    fn refresh_tables(&self) {
+        let _one_at_a_time = self.refresh_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let new = Arc::new(TableSet::capture(&self.tree));
+        *self.tables.lock().unwrap_or_else(PoisonError::into_inner) = new;
+    }
+
+    /// Returns the size of the block cache in bytes.
+    pub(crate) fn cache_bytes(&self) -> u64 {
+        self.tree.tree_config().cache.size()
+    }
+
+    /// Returns the current memtables.
+    pub(crate) fn memtables(&self) -> Arc<Memtables> {
+        Arc::clone(&self.memtables.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    fn change_memtables(&self, change: impl FnOnce(&mut Memtables)) {
+        let mut memtables = self.memtables.lock().unwrap_or_else(PoisonError::into_inner);
+        change(Arc::make_mut(&mut memtables));
+    }
+
+    /// Seals the active memtable, so that a flush covers all inserted data. Returns false if it was
+    /// empty.
+    pub(crate) fn seal(&self) -> bool {
+        let active = Arc::clone(&self.memtables().active);
+        let any = !active.is_empty();
+        if any {
+            active.merge_all_buffered();
+            self.change_memtables(|m| m.sealed.push(std::mem::take(&mut m.active)));
+        }
+        any
+    }
+
+    /// Flushes the sealed memtables. On success, all data sealed before the call is durable.
+    pub(crate) fn flush(&self) -> Result<(), StoreError> {
+        let _one_at_a_time = self.tree.get_flush_lock();
+        // Ignore memtables sealed after this point, or the loop would never end under load.
+        let sealed = self.memtables().sealed.clone();
+        for oldest in sealed {
+            let flushed = self.flush_one(&oldest);
+            flushed.map_err(|e| self.fail(tree_error("flushing", &self.path, e)))?;
+            self.refresh_tables();
+            self.change_memtables(|m| drop(m.sealed.remove(0)));
+            let started = Instant::now();
+            while Arc::strong_count(&oldest) > 1 && started.elapsed() < MEMTABLE_RELEASE_TIMEOUT {
+                std::thread::sleep(Duration::from_millis(2));
+            }
+        }
+        Ok(())
+    }
+
+    fn flush_one(&self, memtable: &Memtable) -> lsm_tree::Result<()> {
+        let tables = memtable.with_newest(|pairs| {
+            let pairs = pairs.map(|(space, key, seqno, value)| {
+                let key = prefixed(space, key);
+                Ok(match value.clone() {
+                    Some(v) => InternalValue::from_components(key, v, seqno, ValueType::Value),
+                    None => InternalValue::new_tombstone(key, seqno),
+                })
+            });
+            self.tree.flush_to_tables(pairs)
+        })?;
+        match tables {
+            Some((tables, _)) => {
+                self.tree.register_tables(&tables, None, None, &[], self.watermark())
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// Compacts until there is nothing to do.
+    fn compact(&self, stop: &AtomicBool) -> Result<(), StoreError> {
+        let strategy =
+            Leveled::default().with_l0_threshold(L0_RUNS).with_table_target_size(TABLE_BYTES);
+        let strategy = Arc::new(strategy);
+        while !stop.load(Ordering::Relaxed) {
+            let before = self.tree.current_version().id();
+            let done = self.tree.compact(strategy.clone(), self.watermark());
+            done.map_err(|e| self.fail(tree_error("compacting", &self.path, e)))?;
+            if self.tree.current_version().id() == before {
+                break;
+            }
+            self.refresh_tables();
+        }
+        Ok(())
+    }
+
+    fn fail(&self, error: StoreError) -> StoreError {
+        let mut failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.get_or_insert_with(|| error.clone());
+        error
+    }
+
+    pub(crate) fn check(&self) -> Result<(), StoreError> {
+        let failed = self.failed.lock().unwrap_or_else(PoisonError::into_inner);
+        failed.as_ref().map_or(Ok(()), |error| Err(error.clone()))
+    }
+
+    /// Blocks while too many memtables are sealed, which bounds memory use.
+    pub(crate) fn wait_for_flush(&self) -> Result<(), StoreError> {
+        while self.memtables().sealed.len() > SEALED_MAX {
+            self.check()?;
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Ok(())
+    }
+
+    /// Returns the number of level 0 runs and of sealed memtables.
+    pub(crate) fn backlog(&self) -> (usize, usize) {
+        (self.tables().runs, self.memtables().sealed.len())
+    }
+
+    /// Marks the directory for removal once the last reader is gone.
+    pub(crate) fn retire(&self) {
+        self.obsolete.store(true, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Generation {
+    fn drop(&mut self) {
+        if self.obsolete.load(Ordering::Relaxed) {
+            // Anything that cannot be removed now is removed on the next open.
+            let _ = std::fs::remove_dir_all(&self.path);
+        }
+    }
+}
+
+/// Returns a generation's directory.
+pub(crate) fn generation_dir(root: &Path, number: u64) -> PathBuf {
+    root.join(format!("generation-{number}"))
+}
+
+/// Returns the tree key, which is `key` prefixed with its key space.
+pub(crate) fn prefixed(space: Space, key: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(1 + key.len());
+    out.push(space as u8);
+    out.extend_from_slice(key);
+    out.into()
+}
+
+/// Classifies a tree error as an I/O error or as corruption.
+pub(crate) fn tree_error(operation: &str, path: &Path, error: lsm_tree::Error) -> StoreError {
+    match error {
+        lsm_tree::Error::Io(e) => io_error(operation, path, &e),
+        other => StoreError::corrupt(format!(
+            "{operation} in {} failed: {}",
+            path.display(),
+            describe_corruption(&other)
+        )),
+    }
+}
+
+/// Describes a corruption error.
+pub(crate) fn describe_corruption(error: &lsm_tree::Error) -> String {
+    match error {
+        lsm_tree::Error::ChecksumMismatch { .. } => "a checksum does not match".into(),
+        lsm_tree::Error::Decompress(_) => "a block cannot be decompressed".into(),
+        other => other.to_string(),
+    }
+}
+
+/// Creates an I/O error that names the operation and the path.
+pub(crate) fn io_error(operation: &str, path: &Path, error: &dyn std::fmt::Display) -> StoreError {
+    StoreError::io(format!("{operation} in {} failed: {error}", path.display()))
+}
+
+/// The threads of a generation: one flushes, one compacts, so that a long
+/// compaction does not hold up flushing.
+pub(crate) struct Workers {
+    /// The only strong reference to the wakeup channel. Set to `None` to stop the threads.
+    wake: Option<Arc<SyncSender<()>>>,
+    stop: Arc<AtomicBool>,
+    threads: Vec<JoinHandle<()>>,
+}
+
+impl Workers {
+    pub(crate) fn start(generation: &Arc<Generation>) -> Result<Workers, StoreError> {
+        let (wake, sealed) = sync_channel(1);
+        let (flushed, compact) = sync_channel(1);
+        // The previous run may have left compaction work.
+        let _ = flushed.try_send(());
+        let stop = Arc::new(AtomicBool::new(false));
+        let mut workers =
+            Workers { wake: Some(Arc::new(wake)), stop: Arc::clone(&stop), threads: Vec::new() };
+        let shared = Arc::clone(generation);
+        workers.spawn("state-flush", move || {
+            // Run at lower priority. Commits wait only if flushing falls far behind.
+            let _ = rustix::process::nice(WORKERS_NICE);
+            flush_loop(&shared, &sealed, &flushed);
+        })?;
+        let shared = Arc::clone(generation);
+        workers.spawn("state-compact", move || {
+            let _ = rustix::process::nice(WORKERS_NICE);
+            while compact.recv().is_ok() && shared.compact(&stop).is_ok() {}
+        })?;
+        Ok(workers)
+    }
+
+    fn spawn(&mut self, name: &str, run: impl FnOnce() + Send + 'static) -> Result<(), StoreError> {
+        let thread = std::thread::Builder::new().name(name.into()).spawn(run);
+        let thread = thread.map_err(|e| StoreError::io(format!("starting thread {name}: {e}")))?;
+        self.threads.push(thread);
+        Ok(())
+    }
+
+    /// Wakes the workers after a memtable was sealed, or was flushed by another thread.
+    pub(crate) fn wake(&self) {
+        if let Some(wake) = &self.wake {
+            // A full channel means that a wakeup is already pending.
+            let _ = wake.try_send(());
+        }
+    }
+
+    /// Returns a weak handle that acts like [`Workers::wake`] without keeping the threads alive.
+    pub(crate) fn waker(&self) -> Weak<SyncSender<()>> {
+        self.wake.as_ref().map(Arc::downgrade).unwrap_or_default()
+    }
+}
+
+fn flush_loop(generation: &Generation, sealed: &Receiver<()>, flushed: &SyncSender<()>) {
+    while sealed.recv().is_ok() && generation.flush().is_ok() {
+        let _ = flushed.try_send(());
+    }
+}
+
+impl Drop for Workers {
+    fn drop(&mut self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.wake = None;
+        for thread in self.threads.drain(..) {
+            // In a node, a worker's panic has already aborted the process.
+            let _ = thread.join();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{DiskOptions, DiskStore};
+    use lsm_tree::AbstractTree;
+    use std::time::Duration;
+    use synod_kv_state::{Space, Store, StoreBatch, StoreRead};
+
+    /// Holding the lock simulates a slow disk, where syncing the list of tables takes a long time.
+    #[test]
+    fn reads_and_writes_never_wait_for_tree_lock() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let mut store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
+        let put = |store: &mut DiskStore, key: &'static str| {
+            let mut batch = StoreBatch::default();
+            batch.put(Space::Latest, key, "value");
+            store.commit(batch).expect("space");
+        };
+        put(&mut store, "in a table");
+        store.syncer()().expect("flushed");
+        let generation = store.generation();
+        let lock = generation.tree.get_version_history_lock();
+        let (done, is_done) = std::sync::mpsc::channel();
+        let other = std::thread::spawn(move || {
+            put(&mut store, "in memory");
+            let view = store.view();
+            let found = view.get(Space::Latest, b"in a table").expect("readable");
+            let pairs = view.scan(Space::Latest, b"", None, false).count();
+            let size = store.size();
+            done.send((found.is_some(), pairs, size.on_disk > 0)).expect("somebody waits");
+            store
+        });
+        let seen = is_done.recv_timeout(Duration::from_secs(20));
+        drop(lock);
+        assert_eq!(seen, Ok((true, 2, true)));
+        drop(other.join().expect("no panic"));
+    }
+}

@@ -1,0 +1,169 @@
+//! Runs the state on the disk store. After a crash at any point, replaying the log from the applied
+//! index must match the in-memory store.
+
+use bytes::Bytes;
+use synod_base::Rng;
+use synod_kv_state::{
+    Command, DeleteRequest, KeyRange, MemStore, PutRequest, RangeRequest, SnapshotCursor,
+    SnapshotReader, SnapshotWriter, Space, StateLimits, StateMachine, Store, StoreBatch, StoreRead,
+};
+use synod_kv_store::{DiskOptions, DiskStore};
+
+fn key(rng: &mut Rng) -> Bytes {
+    Bytes::from(format!("key{:03}", rng.below(150)))
+}
+
+fn command(rng: &mut Rng, revision: i64) -> Command {
+    match rng.below(20) {
+        0 => Command::Compact { revision: revision - rng.below(30) as i64 },
+        1 => Command::LeaseGrant { id: rng.between(1, 9) as i64, ttl: 3, clock: 0 },
+        2 => Command::LeaseRevoke { id: rng.between(1, 9) as i64 },
+        3..5 => {
+            let (key, end) = (key(rng), key(rng));
+            Command::Delete(DeleteRequest { range: KeyRange { key, end }, prev_kv: false })
+        }
+        n => Command::Put(PutRequest {
+            key: key(rng),
+            value: Bytes::from(vec![n as u8; rng.below(300) as usize]),
+            lease: if n < 8 { rng.between(1, 9) as i64 } else { 0 },
+            ..PutRequest::default()
+        }),
+    }
+}
+
+fn open(folder: &std::path::Path) -> StateMachine<DiskStore> {
+    let options = DiskOptions { memtable_bytes: 32 << 10, ..DiskOptions::default() };
+    let store = DiskStore::open(folder, options).expect("it opens");
+    StateMachine::open(store, StateLimits::default()).expect("it opens")
+}
+
+fn hash<S: Store>(state: &StateMachine<S>) -> u32 {
+    state.reader().published().hash().expect("it reads")
+}
+
+#[test]
+fn replay_after_crash_matches_memory_store() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let mut rng = Rng::new(11);
+    let mut memory = StateMachine::open(MemStore::new(), StateLimits::default()).expect("it opens");
+    let mut disk = open(folder.path());
+    let mut log: Vec<Command> = Vec::new();
+    for round in 0..60 {
+        for _ in 0..rng.below(60) {
+            let command = command(&mut rng, memory.revision());
+            log.push(command.clone());
+            let index = log.len() as u64;
+            let wanted = memory.apply(index, 1, &command).expect("it works");
+            assert_eq!(disk.apply(index, 1, &command).expect("it works"), wanted);
+        }
+        assert_eq!(disk.commit().expect("it works"), memory.commit().expect("it works"));
+        if rng.one_in(2) {
+            disk.compact_step(20).expect("it works");
+        }
+        if rng.one_in(4) {
+            disk.store_mut().sync().expect("it syncs");
+        }
+        if round % 6 == 5 {
+            drop(disk);
+            disk = open(folder.path());
+            for index in disk.applied() + 1..=log.len() as u64 {
+                let command = &log[index as usize - 1];
+                let _ = disk.apply(index, 1, command).expect("it works");
+            }
+            disk.commit().expect("it works");
+        }
+    }
+    assert_eq!(hash(&disk), hash(&memory));
+    while disk.compact_step(50).expect("it works") {
+        disk.commit().expect("it works");
+    }
+    disk.commit().expect("it works");
+    assert_eq!(hash(&disk), hash(&memory));
+    installs(&memory, &mut disk);
+}
+
+/// Installs a snapshot of the in-memory state into the disk state.
+fn installs(memory: &StateMachine<MemStore>, disk: &mut StateMachine<DiskStore>) {
+    let writer = SnapshotWriter::new(memory.reader().published(), 4 << 10);
+    let mut reader = SnapshotReader::new();
+    let mut cursor = SnapshotCursor::default();
+    disk.store_mut().stage_begin().expect("staging begins");
+    while let Some((chunk, next)) = writer.chunk(&cursor).expect("it reads") {
+        let pairs = reader.feed(&chunk).expect("it is whole");
+        disk.store_mut().stage_put(pairs).expect("it takes pairs");
+        cursor = next;
+    }
+    reader.finish().expect("it is whole");
+    disk.store_mut().stage_swap().expect("it swaps");
+    disk.reload().expect("it opens");
+    assert_eq!(hash(disk), hash(memory));
+}
+
+/// After a large deletion, many tombstones precede the next key until they are compacted.
+#[test]
+fn bounded_reads_do_not_scan_all_tombstones() {
+    let folder = tempfile::tempdir().expect("a folder");
+    let store = DiskStore::open(folder.path(), DiskOptions::default()).expect("it opens");
+    let mut state = StateMachine::open(store, StateLimits::default()).expect("it opens");
+    let mut index = 0;
+    let mut apply = |state: &mut StateMachine<DiskStore>, command: Command| {
+        index += 1;
+        state.apply(index, 1, &command).expect("it works").expect("it is allowed");
+        state.commit().expect("it works");
+    };
+    let put = |key: String| Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
+    for n in 0..20_000 {
+        apply(&mut state, put(format!("a{n}")));
+    }
+    apply(&mut state, put("b".into()));
+    let range = KeyRange { key: "a".into(), end: "b".into() };
+    let delete = Command::Delete(DeleteRequest { range, prev_kv: false });
+    apply(&mut state, delete.clone());
+    let all = KeyRange { key: "a".into(), end: "c".into() };
+    let all = RangeRequest { range: all, ..RangeRequest::default() };
+    for _ in 0..2 {
+        let reader = state.reader().published();
+        let few = reader.range_if_cheap(&all, 10, usize::MAX).expect("it reads");
+        assert_eq!(few, None);
+        let found = reader.range(&all).expect("it reads").expect("it is allowed");
+        assert_eq!(found.count, 1);
+        assert_eq!(state.cost(&delete, 1_000).expect("it reads"), None);
+        // Repeat with the tombstones flushed to tables.
+        state.store_mut().sync().expect("it syncs");
+    }
+}
+
+/// Bytes that this thread has read from files.
+fn bytes_read() -> u64 {
+    let counts = std::fs::read_to_string("/proc/thread-self/io").expect("the kernel counts");
+    counts.split_whitespace().nth(1).and_then(|n| n.parse().ok()).expect("a number")
+}
+
+#[test]
+fn lookup_reads_few_blocks_when_indexes_exceed_cache() {
+    const KEYS: u64 = 100_000;
+    const LOOKUPS: u64 = 200;
+    let folder = tempfile::tempdir().expect("a folder");
+    let options = DiskOptions { cache_bytes: 64 << 10, ..DiskOptions::default() };
+    let mut store = DiskStore::open(folder.path(), options).expect("it opens");
+    for turn in 0..5 {
+        let mut batch = StoreBatch::default();
+        for n in (turn..KEYS).step_by(5) {
+            batch.put(Space::Latest, format!("{n:08}"), vec![b'v'; 100]);
+        }
+        store.commit(batch).expect("it works");
+        store.sync().expect("it syncs");
+    }
+    while store.size().backlog.runs > 1 {
+        std::thread::sleep(std::time::Duration::from_millis(10));
+    }
+    drop(store);
+    let view = DiskStore::open(folder.path(), options).expect("it opens").view();
+    let (mut rng, before) = (Rng::new(5), bytes_read());
+    for _ in 0..LOOKUPS {
+        let key = format!("{:08}", rng.below(KEYS));
+        assert!(view.get(Space::Latest, key.as_bytes()).expect("it reads").is_some());
+    }
+    let each = (bytes_read() - before) / LOOKUPS;
+    assert!(each < 20 << 10, "{each} bytes a lookup");
+}

@@ -1,0 +1,44 @@
+//! Transfers between accounts in three shards, with delayed or lost calls and crashing
+//! coordinators. The total must be conserved, every read must see that total, and no lock may
+//! remain.
+
+mod simulation;
+
+use simulation::World;
+
+fn play(seed: u64) -> Result<World, String> {
+    let mut world = World::new(seed);
+    world.run().map_err(|broken| format!("seed {seed}: {broken}"))?;
+    Ok(world)
+}
+
+#[cfg(not(feature = "planted"))]
+#[test]
+fn transfers_conserve_total_balance() {
+    let (mut done, mut unknown) = (0, 0);
+    for seed in 0..200 {
+        let simulation = play(seed).unwrap_or_else(|broken| panic!("{broken}"));
+        done += simulation.committed;
+        unknown += simulation.unknown;
+    }
+    assert!(done > 200 * 20 && unknown > 200, "{done} transfers, {unknown} without an answer");
+}
+
+/// Needs `--features planted`.
+#[cfg(feature = "planted")]
+#[test]
+fn planted_bugs_are_found() {
+    for bug in [
+        "txn: what is only read is not locked",
+        "txn: a read does not wait",
+        "txn: decided after its time",
+        "txn: an abort is not kept",
+        "txn: a commit is forgotten early",
+        "txn: a lease that is needed expires",
+    ] {
+        synod_base::plant(bug);
+        let found = (0..3_000).find_map(|seed| play(seed).err());
+        synod_base::plant("");
+        assert!(found.is_some(), "{bug} was not found");
+    }
+}

@@ -1,0 +1,67 @@
+//! Splits the input by line count, for inputs where each line names a unit of work, such as a file
+//! or a setting.
+
+use crate::input;
+use crate::prepare::JobError;
+use crate::program::FeedError;
+use synod_mapreduce::{Compression, FailureCause, FileRange, InputFile, InputSplit, MAPS_MAX};
+use synod_s3::client::S3Client;
+
+/// Returns the start offset of each batch of `lines` lines. Stops early if there are too many.
+fn split_offsets(
+    whole: &FileRange,
+    lines: u32,
+    s3: Option<&S3Client>,
+) -> Result<Vec<u64>, JobError> {
+    let (mut starts, mut seen, mut begins) = (Vec::new(), 0_u64, true);
+    let mut take = |text: &[u8]| {
+        for line in text.split_inclusive(|byte| *byte == b'\n') {
+            if begins && seen % u64::from(lines) == 0 {
+                let digits = line.iter().take_while(|byte| byte.is_ascii_digit());
+                starts.push(digits.fold(0, |at, digit| at * 10 + u64::from(digit - b'0')));
+            }
+            begins = line.ends_with(b"\n");
+            seen += u64::from(begins);
+        }
+        if starts.len() > MAPS_MAX { Err(FeedError::Closed) } else { Ok(()) }
+    };
+    match input::read(std::slice::from_ref(whole), true, s3, &|_| {}, &mut take) {
+        Err(FeedError::Failed(FailureCause::Final { error } | FailureCause::Other { error })) => {
+            Err(JobError::Io(error))
+        }
+        _ => Ok(starts),
+    }
+}
+
+/// Creates one split per `lines` lines of each file.
+pub fn split_by_lines(
+    sources: &[InputFile],
+    lines: u32,
+    s3: Option<&S3Client>,
+) -> Result<Vec<InputSplit>, JobError> {
+    let mut splits = Vec::new();
+    for InputFile { path, bytes, etag } in sources {
+        if Compression::from_path(path).is_some() {
+            let reason = "it is compressed, and cannot be cut at its lines; unpack it first";
+            return Err(JobError::Input(format!("{path}: {reason}")));
+        }
+        let whole = FileRange { path: path.clone(), start: 0, end: *bytes, tag: etag.clone() };
+        let starts = split_offsets(&whole, lines, s3)?;
+        let ends = starts.iter().skip(1).chain([bytes]);
+        let piece =
+            |(start, end): (&u64, &u64)| FileRange { start: *start, end: *end, ..whole.clone() };
+        splits.extend(starts.iter().zip(ends).map(|range| InputSplit(vec![piece(range)])));
+        if splits.len() > MAPS_MAX {
+            let reason = format!(
+                "a job has at most {MAPS_MAX} map tasks: give each more lines than {lines}"
+            );
+            return Err(JobError::Input(reason));
+        }
+    }
+    if splits.is_empty() {
+        return Err(JobError::Input(
+            "the input has no lines, so there would be no map task".into(),
+        ));
+    }
+    Ok(splits)
+}

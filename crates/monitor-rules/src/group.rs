@@ -1,0 +1,427 @@
+//! Rule groups and their evaluation.
+
+use crate::alert::{Alert, AlertSet, FOR_STATE};
+use crate::file::{FilePosition, GroupSpec, RuleKind, RuleSpec};
+use crate::template::{Template, TemplateContext};
+use crate::{SampleValue, query_floats, query_values};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use synod_promql::{
+    Histogram, Labels, Limits, Matcher, NAME, QueryRange, STALE, SeriesSource, is_stale,
+};
+
+/// Label with an alert's name.
+const ALERTNAME: &str = "alertname";
+
+/// The storage that rules read from and write to.
+pub trait RuleStorage: SeriesSource {
+    /// Appends float samples at one timestamp. Returns the number rejected.
+    fn append(&self, at: i64, samples: &[(Labels, f64)]) -> usize;
+
+    /// Appends histogram samples at one timestamp. Returns the number rejected.
+    fn append_histograms(&self, at: i64, all: &[(Labels, Arc<Histogram>)]) -> usize;
+}
+
+/// Settings shared by all groups.
+#[derive(Clone, Debug, Default)]
+pub struct RuleEnvironment {
+    /// `$externalLabels`.
+    pub external_labels: Labels,
+    /// `$externalURL`: the base URL of this server's UI.
+    pub external_url: String,
+    /// Limits for rule queries.
+    pub limits: Limits,
+}
+
+/// The outcome of a rule's last evaluation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuleHealth {
+    /// The rule has not been evaluated.
+    Unknown,
+    /// The evaluation succeeded.
+    Succeeded,
+    /// The evaluation failed.
+    Failed,
+}
+
+impl RuleHealth {
+    /// Returns the name that Prometheus uses.
+    pub fn name(self) -> &'static str {
+        match self {
+            RuleHealth::Unknown => "unknown",
+            RuleHealth::Succeeded => "ok",
+            RuleHealth::Failed => "err",
+        }
+    }
+}
+
+/// Settings for restoring alert state after a restart, in ms.
+#[derive(Clone, Copy, Debug)]
+pub struct RestoreOptions {
+    /// The outage tolerance. After a longer outage, all alerts start over.
+    pub tolerance: i64,
+    /// The grace period before a restored pending alert may fire. Rules with a shorter `for` are
+    /// not restored.
+    pub grace: i64,
+}
+
+impl Default for RestoreOptions {
+    fn default() -> RestoreOptions {
+        RestoreOptions { tolerance: 3_600_000, grace: 600_000 }
+    }
+}
+
+/// A rule with its runtime state.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    /// The rule's definition.
+    pub spec: RuleSpec,
+    /// The outcome of the last evaluation.
+    pub health: RuleHealth,
+    /// The last evaluation's error, or empty.
+    pub error: String,
+    /// The time of the last evaluation, in Unix ms.
+    pub last_eval: Option<i64>,
+    /// Total number of samples that the store rejected.
+    pub rejected: u64,
+    /// The series that the last evaluation produced.
+    last_series: BTreeSet<Labels>,
+    alerts: AlertSet,
+    /// False while alert state awaits restoration after a restart.
+    restored: bool,
+}
+
+impl Rule {
+    fn new(spec: RuleSpec) -> Rule {
+        let alerts = match &spec.kind {
+            RuleKind::Alert { for_ms, keep_firing_ms, .. } => {
+                AlertSet::new(*for_ms, *keep_firing_ms)
+            }
+            RuleKind::Record(_) => AlertSet::default(),
+        };
+        Rule {
+            spec,
+            health: RuleHealth::Unknown,
+            error: String::new(),
+            last_eval: None,
+            rejected: 0,
+            last_series: BTreeSet::new(),
+            alerts,
+            restored: true,
+        }
+    }
+
+    /// Iterates over the rule's pending and firing alerts.
+    pub fn active(&self) -> impl Iterator<Item = &Alert> {
+        self.alerts.active()
+    }
+
+    /// Returns whether `other` is the same rule, so that state can carry over.
+    fn is_same_rule(&self, other: &Rule) -> bool {
+        let texts = |all: &[(String, Template)]| -> Vec<(String, String)> {
+            all.iter().map(|(n, t)| (n.clone(), t.text().to_owned())).collect()
+        };
+        let alerts = |r: &Rule| matches!(r.spec.kind, RuleKind::Alert { .. });
+        self.spec.name() == other.spec.name()
+            && alerts(self) == alerts(other)
+            && texts(&self.spec.labels) == texts(&other.spec.labels)
+    }
+}
+
+/// A group of rules that are evaluated one after the other.
+#[derive(Clone, Debug)]
+pub struct RuleGroup {
+    /// Its name, unique within the file.
+    pub name: String,
+    /// The file that defines it.
+    pub file: String,
+    /// The evaluation interval, in ms.
+    pub interval: i64,
+    /// The query offset, in ms.
+    pub offset: i64,
+    /// Maximum number of series or alerts per rule; 0 means unlimited.
+    pub limit: usize,
+    /// The rules, in evaluation order.
+    pub rules: Vec<Rule>,
+    environment: Arc<RuleEnvironment>,
+}
+
+/// Returns a group's latest scheduled time at or before `now`. Groups are spread deterministically
+/// over their interval.
+pub fn scheduled_time(file: &str, group: &str, interval: i64, now: i64) -> i64 {
+    let interval = interval.max(1);
+    // FNV-1a.
+    let hash =
+        file.bytes().chain([0xff]).chain(group.bytes()).fold(0xcbf2_9ce4_8422_2325, |h, b| {
+            (h ^ u64::from(b)).wrapping_mul(0x0000_0100_0000_01b3u64)
+        });
+    let shift = (hash % interval as u64) as i64;
+    (now - shift).div_euclid(interval) * interval + shift
+}
+
+impl RuleGroup {
+    /// Creates a group. `interval` and `offset` are the defaults if the file sets none.
+    pub fn new(
+        spec: GroupSpec,
+        file: &str,
+        interval: i64,
+        offset: i64,
+        environment: Arc<RuleEnvironment>,
+    ) -> RuleGroup {
+        RuleGroup {
+            name: spec.name,
+            file: file.to_owned(),
+            interval: spec.interval.unwrap_or(interval).max(1),
+            offset: spec.query_offset.unwrap_or(offset),
+            limit: spec.limit,
+            rules: spec.rules.into_iter().map(Rule::new).collect(),
+            environment,
+        }
+    }
+
+    /// Takes over the state of matching rules from the group's previous version, and marks the
+    /// series of removed rules stale.
+    pub fn copy_state(&mut self, mut old: RuleGroup, at: i64, store: &dyn RuleStorage) {
+        for rule in &mut self.rules {
+            let Some(position) = old.rules.iter().position(|r| r.is_same_rule(rule)) else {
+                continue;
+            };
+            let previous = old.rules.swap_remove(position);
+            let (for_ms, keep) = (rule.alerts.for_ms, rule.alerts.keep_firing_ms);
+            rule.health = previous.health;
+            rule.error = previous.error;
+            rule.last_eval = previous.last_eval;
+            rule.rejected = previous.rejected;
+            rule.last_series = previous.last_series;
+            rule.restored = previous.restored;
+            rule.alerts = previous.alerts;
+            (rule.alerts.for_ms, rule.alerts.keep_firing_ms) = (for_ms, keep);
+        }
+        old.mark_stale(at, store);
+    }
+
+    /// Marks all of the group's series stale when the group is removed.
+    pub fn mark_stale(&mut self, at: i64, store: &dyn RuleStorage) {
+        for rule in &mut self.rules {
+            let ended: Vec<(Labels, f64)> =
+                std::mem::take(&mut rule.last_series).into_iter().map(|l| (l, STALE)).collect();
+            if !ended.is_empty() {
+                store.append(at - self.offset, &ended);
+            }
+        }
+    }
+
+    /// Stops alerting rules from writing series until [`RuleGroup::restore`] has read those from before
+    /// the restart.
+    pub fn await_restore(&mut self) {
+        for rule in &mut self.rules {
+            rule.restored = !matches!(rule.spec.kind, RuleKind::Alert { .. });
+        }
+    }
+
+    /// Evaluates all rules.
+    pub fn eval(&mut self, at: i64, store: &dyn RuleStorage) {
+        for rule in 0..self.rules.len() {
+            self.eval_rule(rule, at, store);
+        }
+    }
+
+    /// Evaluates one rule. Its results are in the store when this returns.
+    pub fn eval_rule(&mut self, index: usize, at: i64, store: &dyn RuleStorage) {
+        let environment = self.environment.clone();
+        let (limit, offset) = (self.limit, self.offset);
+        let Some(rule) = self.rules.get_mut(index) else { return };
+        rule.last_eval = Some(at);
+        let produced = match &rule.spec.kind {
+            RuleKind::Record(name) => {
+                eval_recording(&rule.spec, name, at - offset, store, &environment, limit)
+            }
+            RuleKind::Alert { .. } => {
+                let produced = rule.eval_alerting(at, offset, store, &environment, limit);
+                let number = |(labels, value)| (labels, SampleValue::Number(value));
+                produced.map(|produced| produced.into_iter().map(number).collect())
+            }
+        };
+        let produced = match produced {
+            Ok(produced) => produced,
+            Err(reason) => {
+                (rule.health, rule.error) = (RuleHealth::Failed, reason);
+                return;
+            }
+        };
+        (rule.health, rule.error) = (RuleHealth::Succeeded, String::new());
+        let labels: BTreeSet<Labels> = produced.iter().map(|(l, _)| l.clone()).collect();
+        let gone = rule.last_series.difference(&labels).map(|l| (l.clone(), STALE));
+        let (mut numbers, mut histograms) = (Vec::with_capacity(produced.len()), Vec::new());
+        for (labels, observed) in produced {
+            match observed {
+                SampleValue::Number(value) => numbers.push((labels, value)),
+                SampleValue::Histogram(histogram) => histograms.push((labels, histogram)),
+            }
+        }
+        numbers.extend(gone);
+        rule.rejected += store.append(at - offset, &numbers) as u64;
+        if !histograms.is_empty() {
+            rule.rejected += store.append_histograms(at - offset, &histograms) as u64;
+        }
+        rule.last_series = labels;
+    }
+
+    /// Restores alerts' activation times from the series written before a restart. Call it after an
+    /// evaluation, which determines the active alerts.
+    pub fn restore(
+        &mut self,
+        at: i64,
+        store: &dyn RuleStorage,
+        options: &RestoreOptions,
+    ) -> Result<(), String> {
+        for rule in &mut self.rules {
+            if rule.restored {
+                continue;
+            }
+            if rule.alerts.for_ms >= options.grace && rule.alerts.active().next().is_some() {
+                rule.restore(at, store, options)?;
+            }
+            rule.restored = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the alerts due for sending, including those last sent more than `resend` ms ago.
+    pub fn take_due(&mut self, at: i64, resend: i64) -> Vec<(usize, Alert)> {
+        let (mut out, interval) = (Vec::new(), self.interval);
+        for (index, rule) in self.rules.iter_mut().enumerate() {
+            let alerts = rule.alerts.take_due(at, resend, interval);
+            out.extend(alerts.into_iter().map(|a| (index, a)));
+        }
+        out
+    }
+}
+
+fn check_limit(limit: usize, count: usize, what: &str) -> Result<(), String> {
+    if limit > 0 && count > limit {
+        return Err(format!("exceeded limit of {limit} with {count} {what}"));
+    }
+    Ok(())
+}
+
+/// Evaluates a recording rule and returns its samples.
+fn eval_recording(
+    spec: &RuleSpec,
+    name: &str,
+    at: i64,
+    source: &dyn SeriesSource,
+    environment: &RuleEnvironment,
+    limit: usize,
+) -> Result<Vec<(Labels, SampleValue)>, String> {
+    let found = query_values(&spec.expr, QueryRange::instant(at), source, environment.limits)?;
+    let mut seen = BTreeSet::new();
+    let mut out = Vec::with_capacity(found.len());
+    for (labels, value) in found {
+        let mut labels = labels.with(NAME, name);
+        for (label, text) in &spec.labels {
+            labels = labels.with(label, text.text());
+        }
+        if !seen.insert(labels.clone()) {
+            return Err("vector contains metrics with the same labelset after applying rule \
+                        labels"
+                .into());
+        }
+        out.push((labels, value));
+    }
+    check_limit(limit, out.len(), "series")?;
+    Ok(out)
+}
+
+impl Rule {
+    /// Evaluates an alerting rule, updates its alerts and returns their state series.
+    fn eval_alerting(
+        &mut self,
+        at: i64,
+        offset: i64,
+        source: &dyn SeriesSource,
+        environment: &RuleEnvironment,
+        limit: usize,
+    ) -> Result<Vec<(Labels, f64)>, String> {
+        let RuleKind::Alert { name, annotations, .. } = &self.spec.kind else {
+            return Ok(Vec::new());
+        };
+        let limits = environment.limits;
+        let found =
+            query_floats(&self.spec.expr, QueryRange::instant(at - offset), source, limits)?;
+        let mut seen = BTreeSet::new();
+        let mut alerts = Vec::with_capacity(found.len());
+        for (series, value) in found {
+            let context = TemplateContext {
+                labels: &series,
+                value,
+                external_labels: &environment.external_labels,
+                external_url: &environment.external_url,
+                at,
+                source,
+                limits,
+            };
+            let expand = |t: &Template| {
+                t.expand(&context).unwrap_or_else(|e| format!("<error expanding template: {e}>"))
+            };
+            let mut labels = series.without_name();
+            for (label, template) in &self.spec.labels {
+                labels = labels.with(label, &expand(template));
+            }
+            let labels = labels.with(ALERTNAME, name);
+            let texts = annotations.iter().map(|(n, t)| (n.clone(), expand(t))).collect();
+            if !seen.insert(labels.clone()) {
+                return Err("vector contains metrics with the same labelset after applying alert \
+                            labels"
+                    .into());
+            }
+            alerts.push(Alert::new(labels, texts, value, at));
+        }
+        let active = self.alerts.update(at, alerts);
+        if let Err(reason) = check_limit(limit, active, "alerts") {
+            self.alerts.clear();
+            return Err(reason);
+        }
+        Ok(if self.restored { self.alerts.series() } else { Vec::new() })
+    }
+
+    fn restore(
+        &mut self,
+        at: i64,
+        store: &dyn RuleStorage,
+        options: &RestoreOptions,
+    ) -> Result<(), String> {
+        let matchers =
+            [Matcher::new(NAME, "=", FOR_STATE)?, Matcher::new(ALERTNAME, "=", self.spec.name())?];
+        let found = store.select(&matchers, at - options.tolerance, at)?;
+        let for_ms = self.alerts.for_ms;
+        for alert in self.alerts.active_mut() {
+            let wanted = alert.labels.with(NAME, FOR_STATE);
+            let series = found.iter().find(|s| s.labels == wanted);
+            let Some(last) = series.and_then(|s| s.samples.last()) else { continue };
+            if is_stale(last.value) || !last.value.is_finite() {
+                continue;
+            }
+            let since = (last.value as i64).saturating_mul(1_000);
+            let left = for_ms - (last.at - since);
+            alert.active_at = if left <= 0 {
+                // It was firing, so it fires again at the next evaluation.
+                since
+            } else if left < options.grace {
+                at + options.grace - for_ms
+            } else {
+                // The outage does not count.
+                since + (at - last.at)
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns the rule's position in its file.
+    pub fn position(&self) -> FilePosition {
+        self.spec.position
+    }
+}
+
+#[cfg(test)]
+mod tests;

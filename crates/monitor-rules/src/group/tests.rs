@@ -1,0 +1,135 @@
+//! Tests rule groups against an in-memory store.
+
+use super::*;
+use crate::alert::AlertState;
+use crate::file::RuleFile;
+use crate::unit::MemoryStore;
+
+const MINUTE: i64 = 60_000;
+
+fn group(rules: &str) -> RuleGroup {
+    let text = format!("groups:\n  - name: g\n    rules:\n{rules}");
+    let file = RuleFile::parse(&text).unwrap_or_else(|e| panic!("{e:?}\n{text}"));
+    let spec = file.groups.into_iter().next().expect("a group");
+    RuleGroup::new(spec, "f.yml", MINUTE, 0, Arc::default())
+}
+
+fn put(store: &MemoryStore, at: i64, series: &[(&str, f64)]) {
+    let samples: Vec<_> = series
+        .iter()
+        .map(|(job, v)| (Labels::new([("__name__", "x"), ("job", job)]), *v))
+        .collect();
+    store.append(at, &samples);
+}
+
+fn values(store: &MemoryStore, query: &str, at: i64) -> Vec<(String, f64)> {
+    let node = synod_promql::parse(query).expect("a query");
+    let found =
+        query_floats(&node, QueryRange::instant(at), store, Limits::default()).expect("a value");
+    found.into_iter().map(|(l, v)| (l.to_string(), v)).collect()
+}
+
+#[test]
+fn rules_see_earlier_results_and_mark_series_stale() {
+    let store = MemoryStore::default();
+    let mut group = group(
+        "    - {record: 'y', expr: 'x * 2', labels: {by: rule}}\n    - {record: z, expr: 'sum(y)'}\n",
+    );
+    put(&store, 0, &[("a", 1.0), ("b", 2.0)]);
+    group.eval(0, &store);
+    assert_eq!(values(&store, "z", 0), [("z".to_owned(), 6.0)]);
+    put(&store, MINUTE, &[("a", STALE), ("b", 3.0)]);
+    group.eval(MINUTE, &store);
+    assert_eq!(values(&store, "y", MINUTE), [("y{by=\"rule\", job=\"b\"}".to_owned(), 6.0)]);
+    group.mark_stale(2 * MINUTE, &store);
+    assert_eq!(values(&store, "{__name__=~\"y|z\"}", 2 * MINUTE), []);
+}
+
+#[test]
+fn evaluation_error_is_recorded_until_next_success() {
+    let store = MemoryStore::default();
+    let mut group =
+        group("    - {record: y, expr: 'label_replace(x, \"job\", \"\", \"\", \"\")'}\n");
+    put(&store, 0, &[("a", 1.0), ("b", 2.0)]);
+    group.eval(0, &store);
+    assert_eq!(group.rules[0].health, RuleHealth::Failed);
+    assert!(group.rules[0].error.contains("same labelset"), "{}", group.rules[0].error);
+    put(&store, MINUTE, &[("a", STALE), ("b", 3.0)]);
+    group.eval(MINUTE, &store);
+    assert_eq!((group.rules[0].health, group.rules[0].error.as_str()), (RuleHealth::Succeeded, ""));
+    group.limit = 1;
+    put(&store, 2 * MINUTE, &[("a", 1.0), ("b", 3.0)]);
+    let mut limited = self::group("    - {alert: A, expr: x}\n");
+    limited.limit = 1;
+    limited.eval(2 * MINUTE, &store);
+    assert_eq!(limited.rules[0].error, "exceeded limit of 1 with 2 alerts");
+    assert_eq!(limited.rules[0].active().count(), 0);
+}
+
+const HELD: &str = "    - {alert: A, expr: x, for: 30m}\n";
+
+/// Evaluates until the given minute, restarts after an outage and restores the alert. Returns the
+/// time from which the alert counts as active, in minutes.
+fn restarted(until: i64, outage: i64) -> f64 {
+    let store = MemoryStore::default();
+    let mut before = group(HELD);
+    for minute in 0..=until {
+        put(&store, minute * MINUTE, &[("a", 1.0)]);
+        before.eval(minute * MINUTE, &store);
+    }
+    let mut after = group(HELD);
+    after.await_restore();
+    let at = (until + outage) * MINUTE;
+    put(&store, at, &[("a", 1.0)]);
+    after.eval(at, &store);
+    let written = values(&store, "count_over_time(ALERTS_FOR_STATE[1m])", at);
+    assert_eq!(written.len(), usize::from(outage < 1), "not before it was restored: {written:?}");
+    after.restore(at, &store, &RestoreOptions::default()).expect("restored");
+    let active = after.rules[0].active().next().expect("an alert").active_at;
+    active as f64 / MINUTE as f64
+}
+
+#[test]
+fn alert_for_state_is_restored_after_restart() {
+    // 20 minutes remained. The 5-minute outage does not count.
+    assert_eq!(restarted(10, 5), 5.0);
+    // The alert was firing, so it fires again at once.
+    assert_eq!(restarted(40, 5), 0.0);
+    // 5 minutes remained, so the alert gets the 10-minute grace period.
+    assert_eq!(restarted(25, 5), 30.0 + 10.0 - 30.0);
+    // The outage exceeds the tolerance, so the alert starts over.
+    assert_eq!(restarted(10, 70), 80.0);
+}
+
+#[test]
+fn alert_state_survives_reload() {
+    let store = MemoryStore::default();
+    let mut old = group("    - {alert: A, expr: x, for: 2m}\n    - {record: gone, expr: x}\n");
+    for minute in 0..3 {
+        put(&store, minute * MINUTE, &[("a", 1.0)]);
+        old.eval(minute * MINUTE, &store);
+    }
+    assert_eq!(values(&store, "gone", 2 * MINUTE).len(), 1);
+    let mut new = group("    - {alert: B, expr: x}\n    - {alert: A, expr: 'x > 0', for: 2m}\n");
+    new.copy_state(old, 2 * MINUTE + 1, &store);
+    assert_eq!(values(&store, "gone", 2 * MINUTE + 1).len(), 0);
+    put(&store, 3 * MINUTE, &[("a", 1.0)]);
+    new.eval(3 * MINUTE, &store);
+    let states: Vec<_> = new.rules.iter().flat_map(Rule::active).map(|a| a.state).collect();
+    assert_eq!(states, [AlertState::Firing, AlertState::Firing]);
+    assert_eq!(new.rules[1].active().next().map(|a| a.active_at), Some(0));
+}
+
+#[test]
+fn group_offsets_are_spread_and_stable() {
+    let slots: BTreeSet<i64> = (0..50)
+        .map(|i| scheduled_time("f", &format!("g{i}"), MINUTE, 1_000_000_000) % MINUTE)
+        .collect();
+    assert!(slots.len() > 40, "{slots:?}");
+    for now in 0..1_000 {
+        let due = scheduled_time("f", "g", MINUTE, now * 1_234);
+        assert!(due <= now * 1_234 && due > now * 1_234 - MINUTE);
+        assert_eq!(scheduled_time("f", "g", MINUTE, due), due);
+        assert_eq!(scheduled_time("f", "g", MINUTE, due + MINUTE), due + MINUTE);
+    }
+}

@@ -1,0 +1,223 @@
+//! Runs scripts in Prometheus's `promqltest` format: series, queries and expected results. Our
+//! scripts are in this directory. Set `SYNOD_PROMQLTEST` to a file or directory to run others, such
+//! as Prometheus's.
+//!
+//! Counter start timestamps (`@st`) are not supported.
+
+mod classic;
+mod script;
+
+use script::{Expected, Outcome, Script, Step, Told, Value};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use synod_promql::{
+    Annotation, Histogram, HistogramSample, Limits, Matcher, QueryRange, QueryValue, ResetHint,
+    Sample, Series, SeriesSource, all_match, evaluate_annotated, line_column, parse,
+};
+
+/// The series that were loaded.
+#[derive(Default)]
+struct Memory(Vec<Series>);
+
+impl SeriesSource for Memory {
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        let mut found: Vec<Series> =
+            self.0.iter().filter(|s| all_match(matchers, &s.labels)).cloned().collect();
+        for series in &mut found {
+            series.samples.retain(|s| (from..=to).contains(&s.at));
+            series.histograms.retain(|h| (from..=to).contains(&h.at));
+        }
+        found.retain(|s| !s.is_empty());
+        Ok(found)
+    }
+}
+
+impl Memory {
+    fn load(&mut self, series: &[Series]) {
+        for new in series {
+            match self.0.iter_mut().find(|old| old.labels == new.labels) {
+                None => self.0.push(new.clone()),
+                Some(old) => {
+                    old.samples.extend(&new.samples);
+                    old.samples.sort_by_key(|s| s.at);
+                    old.histograms.extend(new.histograms.iter().cloned());
+                    old.histograms.sort_by_key(|h| h.at);
+                }
+            }
+        }
+        self.0.iter_mut().for_each(|series| hint(&mut series.histograms));
+    }
+}
+
+/// Sets counter reset hints as storage does: marks each histogram that continues the previous one.
+fn hint(all: &mut [HistogramSample]) {
+    let counts = |h: &Histogram| h.hint != ResetHint::Gauge && !h.is_stale();
+    for i in 1..all.len() {
+        let (before, own) = (all[i - 1].value.clone(), &mut all[i].value);
+        if counts(&before) && own.hint == ResetHint::Unknown && !own.is_reset_since(&before) {
+            Arc::make_mut(own).hint = ResetHint::NoReset;
+        }
+    }
+}
+
+/// Compares with a relative tolerance of 1e-6, as `promqltest` does.
+fn near(a: f64, b: f64) -> bool {
+    let far = (a - b).abs();
+    a == b || a.is_nan() && b.is_nan() || far < 1e-6 * a.abs().max(b.abs()) || far < 1e-300
+}
+
+fn alike(a: &Histogram, b: &Histogram) -> bool {
+    let bounds = |h: &Histogram| h.buckets().map(|b| (b.upper, b.count)).collect::<Vec<_>>();
+    let (x, y) = (bounds(a), bounds(b));
+    near(a.count, b.count)
+        && near(a.sum, b.sum)
+        && a.bounds == b.bounds
+        && near(a.zero_threshold, b.zero_threshold)
+        && x.len() == y.len()
+        && x.iter().zip(&y).all(|(x, y)| near(x.0, y.0) && near(x.1, y.1))
+}
+
+fn same(expected: &Series, got: &Series) -> bool {
+    let number = |(a, b): (&Sample, &Sample)| a.at == b.at && near(a.value, b.value);
+    let histogram =
+        |(a, b): (&HistogramSample, &HistogramSample)| a.at == b.at && alike(&a.value, &b.value);
+    expected.labels == got.labels
+        && expected.samples.len() == got.samples.len()
+        && expected.histograms.len() == got.histograms.len()
+        && expected.samples.iter().zip(&got.samples).all(number)
+        && expected.histograms.iter().zip(&got.histograms).all(histogram)
+}
+
+fn show(series: &[Series]) -> String {
+    let one = |s: &Series| {
+        let numbers = s.samples.iter().map(|s| (s.at, s.value.to_string()));
+        let all = numbers.chain(s.histograms.iter().map(|h| (h.at, h.value.to_string())));
+        let all: Vec<String> = all.map(|(at, v)| format!("{v}@{}", at as f64 / 1e3)).collect();
+        format!("      {} {}", s.labels, all.join(" "))
+    };
+    series.iter().map(one).collect::<Vec<_>>().join("\n")
+}
+
+/// Describes how the result differs from the expected one, if it does.
+fn compare(query: QueryRange, expected: &Expected, answer: QueryValue) -> Option<String> {
+    let got = match (answer, &expected.value) {
+        (QueryValue::Text(got), Value::Text(text)) => {
+            return (got != *text).then(|| format!("got {got:?}"));
+        }
+        (QueryValue::Scalar(got), Value::Number(number)) => {
+            return (!near(got[0], *number)).then(|| format!("got {}", got[0]));
+        }
+        (QueryValue::Scalar(got), Value::Series(_)) => {
+            let samples =
+                got.iter().enumerate().map(|(i, v)| Sample { at: query.at(i), value: *v });
+            vec![Series::new(synod_promql::Labels::default(), samples.collect())]
+        }
+        (QueryValue::Vector(got) | QueryValue::Matrix(got), Value::Series(_)) => got,
+        (answer, _) => return Some(format!("got {answer:?}")),
+    };
+    let Value::Series(wanted) = &expected.value else { return None };
+    let (mut wanted, mut got) = (wanted.clone(), got);
+    if !expected.ordered {
+        wanted.sort_by(|a, b| a.labels.cmp(&b.labels));
+        got.sort_by(|a, b| a.labels.cmp(&b.labels));
+    }
+    let equal = wanted.len() == got.len() && wanted.iter().zip(&got).all(|(a, b)| same(a, b));
+    (!equal).then(|| format!("expected\n{}\n    got\n{}", show(&wanted), show(&got)))
+}
+
+/// Compares annotations. An expected annotation may include or omit the trailing query position.
+fn notes(expected: &Expected, notes: &[Annotation]) -> Option<String> {
+    let takes = |wanted: &Told, told: &str| {
+        wanted.takes(told) || told.rsplit_once(" (").is_some_and(|(text, _)| wanted.takes(text))
+    };
+    for (warns, kind, wanted) in
+        [(true, "warning", &expected.warnings), (false, "info", &expected.infos)]
+    {
+        let Some(wanted) = wanted else { continue };
+        let told = notes.iter().filter(|note| note.is_warning == warns);
+        let text = |note: &Annotation| {
+            format!("PromQL {kind}: {} ({})", note.text, line_column(&expected.text, note.at))
+        };
+        let told: Vec<String> = told.map(text).collect();
+        let unexpected = told.iter().find(|told| !wanted.iter().any(|w| takes(w, told)));
+        let missing = wanted.iter().find(|w| !told.iter().any(|told| takes(w, told)));
+        if unexpected.is_some() || missing.is_some() {
+            return Some(format!("expected {wanted:?}, got {told:?}"));
+        }
+    }
+    None
+}
+
+fn run(expected: &Expected, source: &Memory) -> Option<String> {
+    let node = match parse(&expected.text) {
+        Ok(node) => node,
+        Err(_) if expected.fails.is_some() => return None,
+        Err(why) => return Some(why.to_string()),
+    };
+    let answer = evaluate_annotated(&node, expected.query, source, Limits::default());
+    match (answer, &expected.fails) {
+        (Err(why), Some(wanted)) if wanted.takes(&why.to_string()) => None,
+        (Err(why), _) => Some(format!("fails: {why}")),
+        (Ok(_), Some(_)) => Some("does not fail".into()),
+        (Ok((answer, told)), None) => {
+            compare(expected.query, expected, answer).or_else(|| notes(expected, &told))
+        }
+    }
+}
+
+/// Runs a script and returns the mismatches.
+fn run_file(path: &Path) -> Outcome {
+    let text = std::fs::read_to_string(path).expect("a script");
+    let mut outcome = Outcome::default();
+    let mut memory = Memory::default();
+    for (line, step) in Script::new(&text) {
+        match step {
+            Ok(Step::Clear) => memory = Memory::default(),
+            Ok(Step::Load(series)) => memory.load(&series),
+            Ok(Step::Eval(expected)) => {
+                outcome.count += 1;
+                if let Some(why) = run(&expected, &memory) {
+                    let place = format!("{}:{line}", path.display());
+                    outcome.wrong.push(format!("{place}: {}\n    {why}", expected.text));
+                }
+            }
+            Err(why) => outcome.unread.push(format!("{}:{line}: {why}", path.display())),
+        }
+    }
+    outcome
+}
+
+fn scripts(path: &Path) -> Vec<PathBuf> {
+    let Ok(folder) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
+    let files = folder.map(|entry| entry.expect("a file").path());
+    let mut files: Vec<_> = files.filter(|f| f.extension().is_some_and(|e| e == "test")).collect();
+    files.sort();
+    files
+}
+
+fn run_all(path: &Path) {
+    let mut all = Outcome::default();
+    for file in scripts(path) {
+        let Outcome { count, wrong, unread } = run_file(&file);
+        println!("{}: {} of {count} as expected", file.display(), count - wrong.len());
+        all.count += count;
+        all.wrong.extend(wrong);
+        all.unread.extend(unread);
+    }
+    println!("{} of {} as expected", all.count - all.wrong.len(), all.count);
+    let told: Vec<String> = all.unread.into_iter().chain(all.wrong).collect();
+    assert!(told.is_empty(), "{}", told.join("\n"));
+    assert!(all.count > 0, "no query in {}", path.display());
+}
+
+#[test]
+fn bundled_promqltest_scripts_pass() {
+    run_all(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/promqltest"));
+}
+
+#[test]
+#[ignore = "runs the scripts in the directory that SYNOD_PROMQLTEST names"]
+fn external_promqltest_scripts_pass() {
+    let path = std::env::var_os("SYNOD_PROMQLTEST").expect("SYNOD_PROMQLTEST names a directory");
+    run_all(Path::new(&path));
+}

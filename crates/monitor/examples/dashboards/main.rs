@@ -1,0 +1,235 @@
+//! Dashboards' queries, answered by Synod's monitoring and by a Prometheus with the same samples:
+//! how long one takes in parts of what the other takes. `cargo xtask compare dashboards` runs it.
+//!
+//! Both are asked by HTTP for the last hour in steps of 30 s, in turns; of each expression the
+//! shortest of several times counts, since others use the machine too. A second argument chooses the
+//! expressions that have it within them.
+
+mod expressions;
+mod fleet;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt, Full};
+use hyper_util::rt::TokioIo;
+use std::convert::Infallible;
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use synod_monitor::{ClusterContext, Monitor, Settings, encode_write_request};
+use synod_promql::Labels;
+
+type Outcome<T> = Result<T, String>;
+
+const STEP: i64 = 30_000;
+const STEPS: i64 = 120;
+/// Times that each is asked an expression.
+const ROUNDS: usize = 7;
+/// Steps whose samples are sent at once.
+const SENT: i64 = 10;
+const READY_WITHIN: Duration = Duration::from_secs(30);
+
+/// A Prometheus; ended when dropped.
+struct Prometheus {
+    process: Child,
+    at: SocketAddr,
+}
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+/// What one expression took, s.
+struct Took {
+    query: String,
+    ours: f64,
+    theirs: f64,
+}
+
+impl Took {
+    fn ratio(&self) -> f64 {
+        self.ours / self.theirs
+    }
+}
+
+fn main() -> Outcome<()> {
+    let program = std::env::args().nth(1).ok_or("usage: dashboards PROMETHEUS [PART]")?;
+    let part = std::env::args().nth(2).unwrap_or_default();
+    let dir = tempfile::tempdir().map_err(|e| e.to_string())?;
+    let runtime = tokio::runtime::Runtime::new().map_err(|e| e.to_string())?;
+    let (monitor, ours) = runtime.block_on(synod(dir.path()))?;
+    let prometheus = prometheus(&program, dir.path())?;
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|e| e.to_string())?;
+    let end = now.as_millis() as i64 / STEP * STEP;
+    let series = fleet::series();
+    for at in [ours, prometheus.at] {
+        fill(at, &series, end)?;
+    }
+    let measured = measure(ours, prometheus.at, end, &part)?;
+    runtime
+        .block_on(async { tokio::task::spawn_blocking(move || monitor.close()).await })
+        .map_err(|e| e.to_string())?;
+    report(series.len(), measured);
+    Ok(())
+}
+
+/// A monitor that watches nothing, behind a socket.
+async fn synod(dir: &Path) -> Outcome<(Monitor, SocketAddr)> {
+    let settings = Settings::in_dir(&dir.join("series"));
+    let monitor =
+        Monitor::start(settings, ClusterContext::standalone()).map_err(|e| e.to_string())?;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.map_err(|e| e.to_string())?;
+    let at = listener.local_addr().map_err(|e| e.to_string())?;
+    let answering = monitor.clone();
+    tokio::spawn(async move {
+        while let Ok((stream, _)) = listener.accept().await {
+            let monitor = answering.clone();
+            let service = hyper::service::service_fn(move |request: http::Request<_>| {
+                let monitor = monitor.clone();
+                async move {
+                    let (parts, body): (_, hyper::body::Incoming) = request.into_parts();
+                    let body = body.collect().await.map(|b| b.to_bytes()).unwrap_or_default();
+                    let answer = monitor.handle(http::Request::from_parts(parts, body)).await;
+                    Ok::<_, Infallible>(answer.map(Full::new))
+                }
+            });
+            let serving = hyper::server::conn::http1::Builder::new();
+            tokio::spawn(serving.serve_connection(TokioIo::new(stream), service));
+        }
+    });
+    wait(at)?;
+    Ok((monitor, at))
+}
+
+fn prometheus(program: &str, dir: &Path) -> Outcome<Prometheus> {
+    let listener = TcpListener::bind("127.0.0.1:0").map_err(|e| e.to_string())?;
+    let at = listener.local_addr().map_err(|e| e.to_string())?;
+    drop(listener);
+    let config = dir.join("prometheus.yml");
+    std::fs::write(&config, "global: {}\n").map_err(|e| e.to_string())?;
+    let process = Command::new(program)
+        .arg(format!("--config.file={}", config.display()))
+        .arg(format!("--storage.tsdb.path={}", dir.join("prometheus").display()))
+        .arg(format!("--web.listen-address={at}"))
+        .arg("--web.enable-remote-write-receiver")
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .map_err(|e| format!("{program}: {e}"))?;
+    let prometheus = Prometheus { process, at };
+    wait(at)?;
+    Ok(prometheus)
+}
+
+fn wait(at: SocketAddr) -> Outcome<()> {
+    let begun = Instant::now();
+    while !ask(at, "GET", "/-/ready", &[]).is_ok_and(|(status, _)| status == 200) {
+        if begun.elapsed() > READY_WITHIN {
+            return Err(format!("{at} is not ready within {READY_WITHIN:?}"));
+        }
+        std::thread::sleep(Duration::from_millis(50));
+    }
+    Ok(())
+}
+
+/// Sends an hour of samples: each series counts up in steps of its own, so that no two are equal.
+fn fill(at: SocketAddr, series: &[Labels], end: i64) -> Outcome<()> {
+    for first in (0..STEPS).step_by(SENT as usize) {
+        let samples = |n: usize| {
+            let one =
+                move |i: i64| (end - (STEPS - 1 - i) * STEP, (i + 1) as f64 * (1_000 + n) as f64);
+            (first..first + SENT).map(one).collect::<Vec<_>>()
+        };
+        let all = series.iter().enumerate().map(|(n, labels)| (labels.clone(), samples(n)));
+        let (status, told) = ask(at, "POST", "/api/v1/write", &encode_write_request(all))?;
+        if status != 204 {
+            return Err(format!("writing to {at}: {status}: {told}"));
+        }
+    }
+    Ok(())
+}
+
+fn measure(ours: SocketAddr, theirs: SocketAddr, end: i64, part: &str) -> Outcome<Vec<Took>> {
+    let mut all = Vec::new();
+    for query in expressions::all().into_iter().filter(|query| query.contains(part)) {
+        let escaped: String = query.bytes().map(|b| format!("%{b:02X}")).collect();
+        let start = end - (STEPS - 1) * STEP;
+        let form = format!(
+            "query={escaped}&start={}&end={}&step={}",
+            start / 1_000,
+            end / 1_000,
+            STEP / 1_000
+        );
+        let mut best = [f64::INFINITY; 2];
+        let mut found = [0, 0];
+        for round in 0..ROUNDS {
+            // A B B A.
+            let order = if round % 2 == 0 { [0, 1] } else { [1, 0] };
+            for side in order {
+                let begun = Instant::now();
+                let at = [ours, theirs][side];
+                let (status, body) = ask(at, "POST", "/api/v1/query_range", form.as_bytes())?;
+                best[side] = best[side].min(begun.elapsed().as_secs_f64());
+                if status != 200 {
+                    return Err(format!("{at}: {query}: {status}: {body}"));
+                }
+                found[side] = body.matches("\"metric\":").count();
+            }
+        }
+        if found[0] != found[1] {
+            return Err(format!("{query}: {} series, Prometheus has {}", found[0], found[1]));
+        }
+        all.push(Took { query, ours: best[0], theirs: best[1] });
+    }
+    Ok(all)
+}
+
+fn report(series: usize, mut all: Vec<Took>) {
+    all.sort_by(|a, b| a.ratio().total_cmp(&b.ratio()));
+    if all.is_empty() {
+        return eprintln!("no expression has that within it");
+    }
+    let at = |part: f64| all[((all.len() - 1) as f64 * part) as usize].ratio();
+    let sum = |of: fn(&Took) -> f64| all.iter().map(of).sum::<f64>();
+    println!(
+        "| expressions | series | median | 90 % | worst | all together |\n|---|---|---|---|---|---|"
+    );
+    println!(
+        "| {} | {series} | {:.2} | {:.2} | {:.2} | {:.2} |",
+        all.len(),
+        at(0.5),
+        at(0.9),
+        at(1.0),
+        sum(|t| t.ours) / sum(|t| t.theirs)
+    );
+    for took in all.iter().rev().take(12) {
+        let (ours, theirs) = (took.ours * 1e3, took.theirs * 1e3);
+        eprintln!("{:.2} ({ours:.1} ms, {theirs:.1} ms) {}", took.ratio(), took.query);
+    }
+}
+
+/// Status and body of an answer. HTTP/1.0: it ends where the connection ends.
+fn ask(at: SocketAddr, method: &str, path: &str, body: &[u8]) -> Outcome<(u16, String)> {
+    let told = |e: std::io::Error| format!("{at}{path}: {e}");
+    let mut stream = TcpStream::connect(at).map_err(told)?;
+    stream.set_nodelay(true).map_err(told)?;
+    stream.set_read_timeout(Some(Duration::from_secs(60))).map_err(told)?;
+    let form = if path.contains("query") { "x-www-form-urlencoded" } else { "x-protobuf" };
+    let mut request = format!(
+        "{method} {path} HTTP/1.0\r\nHost: {at}\r\nContent-Type: application/{form}\r\nContent-Length: {}\r\n\r\n",
+        body.len()
+    )
+    .into_bytes();
+    request.extend(Bytes::copy_from_slice(body));
+    stream.write_all(&request).map_err(told)?;
+    let mut answer = Vec::new();
+    stream.read_to_end(&mut answer).map_err(told)?;
+    let answer = String::from_utf8_lossy(&answer);
+    let (head, body) = answer.split_once("\r\n\r\n").ok_or("an answer without a head")?;
+    let status = head.split(' ').nth(1).and_then(|status| status.parse().ok());
+    Ok((status.ok_or("an answer without a status")?, body.to_owned()))
+}

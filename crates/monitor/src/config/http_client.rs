@@ -1,0 +1,129 @@
+//! Validation of the HTTP client settings that several sections share.
+
+use super::validate::{IgnoredFields, Validated, resolve_path};
+use std::path::Path;
+use synod_monitor_config::{Http, OAuth2, Proxy, Section, Tls, UnsupportedAuth};
+
+/// Resolves file paths against `base` and checks that at most one authentication method is set.
+pub(super) fn http(
+    mut http: Http,
+    base: &Path,
+    ignored: &mut IgnoredFields<'_>,
+) -> Validated<Http> {
+    ignored.add(http.tls_config.ignored());
+    let methods = [
+        http.basic_auth.is_some(),
+        http.authorization.is_some(),
+        http.oauth2.is_some(),
+        !http.bearer_token.is_empty() || !http.bearer_token_file.is_empty(),
+    ];
+    if methods.iter().filter(|method| **method).count() > 1 {
+        let reason = "only one of basic_auth, authorization, oauth2 and bearer_token can be used";
+        return Err(reason.into());
+    }
+    inline_or_file(&http.bearer_token, &mut http.bearer_token_file, "bearer_token", base)?;
+    if let Some(basic) = &mut http.basic_auth {
+        inline_or_file(&basic.username, &mut basic.username_file, "basic_auth.username", base)?;
+        inline_or_file(&basic.password, &mut basic.password_file, "basic_auth.password", base)?;
+    }
+    if let Some(a) = &mut http.authorization {
+        if a.r#type.eq_ignore_ascii_case("basic") {
+            return Err("authorization.type: use basic_auth for basic".into());
+        }
+        inline_or_file(&a.credentials, &mut a.credentials_file, "authorization.credentials", base)?;
+        if a.credentials_ref.0 {
+            http.unsupported_auth = Some("authorization.credentials_ref");
+        }
+    }
+    if let Some(oauth) = &mut http.oauth2 {
+        if matches!(&*oauth.grant_type, "" | "client_credentials") {
+            check_oauth2(oauth, base, ignored).map_err(|e| format!("oauth2: {e}"))?;
+        } else {
+            http.unsupported_auth = Some("an oauth2.grant_type other than client_credentials");
+        }
+    }
+    check_tls(&mut http.tls_config, base)?;
+    check_proxy(&http.proxy)?;
+    let files = http.http_headers.values_mut().flat_map(|h| &mut h.files);
+    files.for_each(|file| *file = resolve_path(base, file));
+    Ok(http)
+}
+
+/// Records which of the unimplemented authentication methods in `ways` is requested, and rejects
+/// combinations with other methods.
+pub(super) fn with_unsupported_auth(
+    mut http: Http,
+    methods: &[(&'static str, UnsupportedAuth)],
+) -> Validated<Http> {
+    let others = http.basic_auth.is_some() || http.authorization.is_some() || http.oauth2.is_some();
+    let mut wanted = methods.iter().filter(|(_, demanded)| demanded.0).map(|(name, _)| *name);
+    if let Some(method) = wanted.next() {
+        if others || wanted.next().is_some() {
+            return Err(format!("only one of {method} and other ways to authorise can be used"));
+        }
+        http.unsupported_auth = Some(method);
+    }
+    Ok(http)
+}
+
+/// Checks that a setting is not given both inline and as a file, and resolves the file against
+/// `base`.
+fn inline_or_file(value: &str, file: &mut String, name: &str, base: &Path) -> Validated<()> {
+    if file.is_empty() {
+        return Ok(());
+    }
+    if !value.is_empty() {
+        return Err(format!("only one of {name} and {name}_file can be used"));
+    }
+    *file = resolve_path(base, file);
+    Ok(())
+}
+
+fn check_tls(tls: &mut Tls, base: &Path) -> Validated<()> {
+    inline_or_file(&tls.ca, &mut tls.ca_file, "tls_config.ca", base)?;
+    inline_or_file(&tls.cert, &mut tls.cert_file, "tls_config.cert", base)?;
+    inline_or_file(&tls.key, &mut tls.key_file, "tls_config.key", base)?;
+    let (cert, key) = (tls.cert.is_empty() && tls.cert_file.is_empty(), &tls.key);
+    if cert != (key.is_empty() && tls.key_file.is_empty()) {
+        return Err("tls_config: a certificate needs its key, and a key its certificate".into());
+    }
+    if !matches!(&*tls.min_version, "" | "TLS10" | "TLS11" | "TLS12" | "TLS13") {
+        let version = &tls.min_version;
+        return Err(format!("tls_config.min_version: {version:?} is none of TLS10 to TLS13"));
+    }
+    Ok(())
+}
+
+fn check_oauth2(oauth: &mut OAuth2, base: &Path, ignored: &mut IgnoredFields<'_>) -> Validated<()> {
+    ignored.add(oauth.ignored());
+    ignored.add(oauth.tls_config.ignored());
+    if oauth.client_id.is_empty() {
+        return Err("client_id is missing".into());
+    }
+    if oauth.client_secret.is_empty() && oauth.client_secret_file.is_empty() {
+        return Err("client_secret or client_secret_file is missing".into());
+    }
+    if oauth.token_url.is_empty() {
+        return Err("token_url is missing".into());
+    }
+    inline_or_file(&oauth.client_secret, &mut oauth.client_secret_file, "client_secret", base)?;
+    check_tls(&mut oauth.tls_config, base)?;
+    check_proxy(&oauth.proxy())
+}
+
+fn check_proxy(proxy: &Proxy) -> Validated<()> {
+    let (url, no) = (!proxy.proxy_url.is_empty(), !proxy.no_proxy.is_empty());
+    if proxy.proxy_from_environment && (url || no) {
+        return Err("proxy_from_environment goes with neither proxy_url nor no_proxy".into());
+    }
+    if no && !url {
+        return Err("no_proxy needs proxy_url".into());
+    }
+    if !proxy.proxy_connect_header.is_empty() && !url && !proxy.proxy_from_environment {
+        return Err("proxy_connect_header needs proxy_url".into());
+    }
+    if proxy.proxy_url.starts_with("://") {
+        return Err("proxy_url has no scheme".into());
+    }
+    Ok(())
+}

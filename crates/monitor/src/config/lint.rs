@@ -1,0 +1,198 @@
+//! Offline validation of a configuration file and the files it references.
+
+use super::validate::ConfigError;
+use super::{Config, Discovery, Job, base_dir, parse_target_groups};
+use crate::scrape::discovery::glob;
+use crate::scrape::targets::Target;
+use crate::transport::client::Client;
+use std::path::Path;
+use std::sync::Arc;
+use synod_monitor_config::Http;
+use synod_monitor_rules::RuleFile;
+use synod_promql::Labels;
+
+/// The result of validating a configuration file.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct LintReport {
+    /// Errors, each with its file, position and field.
+    pub errors: Vec<String>,
+    /// Valid fields that Synod ignores.
+    pub ignored: Vec<String>,
+    /// Warnings about likely mistakes.
+    pub warnings: Vec<String>,
+    /// Number of scrape jobs.
+    pub jobs: usize,
+    /// Referenced rule files, each with its number of rules.
+    pub rule_files: Vec<(String, usize)>,
+}
+
+/// The section of the file being validated.
+struct SectionLinter<'a> {
+    report: &'a mut LintReport,
+    path: &'a Path,
+    section: String,
+    name: &'a str,
+}
+
+impl SectionLinter<'_> {
+    /// Records an error with its position in the file.
+    fn error(&mut self, reason: String) {
+        let SectionLinter { report, path, section, name } = self;
+        let (section, name) = (section.clone(), name.to_owned());
+        let text = crate::files::read(&path).unwrap_or_default();
+        let message =
+            ConfigError { included: None, section, name, reason }.render(&text, base_dir(path));
+        report.errors.push(format!("{}: {message}", path.display()));
+    }
+
+    /// Returns the section's name for messages.
+    fn location(&self) -> String {
+        match self.name {
+            "" => self.section.clone(),
+            name => format!("{} ({name})", self.section),
+        }
+    }
+}
+
+impl Config {
+    /// Validates a configuration file and the files it references.
+    pub fn lint(path: &Path) -> LintReport {
+        let mut report = LintReport::default();
+        let config = match Config::load(path) {
+            Ok(config) => config,
+            Err(reason) => {
+                report.errors.push(reason);
+                return report;
+            }
+        };
+        report.jobs = config.jobs.len();
+        report.ignored.clone_from(&config.ignored);
+        let mut part = |section: String, name, check: &dyn Fn(&mut SectionLinter<'_>)| {
+            check(&mut SectionLinter { report: &mut report, path, section, name });
+        };
+        part(String::new(), "", &|part| {
+            config.rule_files.iter().for_each(|pattern| check_rule_files(pattern, part));
+        });
+        for (i, job) in config.jobs.iter().enumerate() {
+            part(format!("scrape_configs[{i}]"), &job.name, &|part| {
+                check_discovery(&job.discovery, part);
+                check_targets(job, part);
+                http_errors(&job.http).into_iter().for_each(|reason| part.error(reason));
+            });
+        }
+        for (i, one) in config.alertmanagers.iter().enumerate() {
+            part(format!("alerting.alertmanagers[{i}]"), "", &|part| {
+                check_discovery(&one.discovery, part);
+                http_errors(&one.http).into_iter().for_each(|reason| part.error(reason));
+            });
+        }
+        for (i, one) in config.remote_write.iter().enumerate() {
+            part(format!("remote_write[{i}]"), &one.name, &|part| {
+                http_errors(&one.http).into_iter().for_each(|reason| part.error(reason));
+            });
+        }
+        report
+    }
+}
+
+/// Validates a job's static targets.
+fn check_targets(job: &Job, section: &mut SectionLinter<'_>) {
+    let shared = Arc::new(job.clone());
+    let groups = job.discovery.iter().filter_map(|d| match d {
+        Discovery::Static(groups) => Some(groups),
+        _ => None,
+    });
+    for group in groups.flatten() {
+        for address in &group.targets {
+            let pairs = group.labels.iter().map(|(n, v)| (&**n, &**v));
+            let labels = Labels::new(pairs.chain([("__address__", &**address)]));
+            if let Err(reason) = Target::new(&shared, &labels) {
+                section.error(format!("static_configs: target {address:?}: {reason}"));
+            }
+        }
+    }
+}
+
+/// Validates the rule files that match `pattern`.
+fn check_rule_files(pattern: &str, section: &mut SectionLinter<'_>) {
+    let files = match glob(pattern) {
+        Ok(files) => files,
+        Err(reason) => return section.error(format!("rule_files: {reason}")),
+    };
+    if files.is_empty() {
+        match pattern.contains(['*', '?', '[']) {
+            true => {
+                section.report.warnings.push(format!("rule_files: no file is named {pattern}"));
+            }
+            false => section.error(format!("rule_files: {pattern} is not there")),
+        }
+    }
+    for path in files {
+        let name = path.display().to_string();
+        let text = match crate::files::read(&path) {
+            Ok(text) => text,
+            Err(e) => {
+                section.report.errors.push(format!("{name}: {e}"));
+                continue;
+            }
+        };
+        match RuleFile::parse(&text) {
+            Ok(file) => {
+                let count = file.groups.iter().map(|g| g.rules.len()).sum();
+                section.report.rule_files.push((name, count));
+            }
+            Err(errors) => {
+                section.report.errors.extend(errors.iter().map(|e| format!("{name}: {e}")));
+            }
+        }
+    }
+}
+
+/// Validates file discovery targets and HTTP discovery client settings.
+fn check_discovery(discovery: &[Discovery], section: &mut SectionLinter<'_>) {
+    for one in discovery {
+        match one {
+            Discovery::Http { http, .. } => {
+                let errors = http_errors(http).into_iter();
+                errors.for_each(|reason| section.error(format!("http_sd_configs: {reason}")));
+            }
+            Discovery::File { patterns, .. } => {
+                patterns.iter().for_each(|pattern| check_target_files(pattern, section));
+            }
+            _ => {}
+        }
+    }
+}
+
+fn check_target_files(pattern: &str, section: &mut SectionLinter<'_>) {
+    let files = match glob(pattern) {
+        Ok(files) => files,
+        Err(reason) => return section.error(format!("file_sd_configs: {reason}")),
+    };
+    if files.is_empty() {
+        let location = section.location();
+        let warning = format!("{location}.file_sd_configs: no file is named {pattern}");
+        section.report.warnings.push(warning);
+    }
+    for path in files {
+        let text = crate::files::read(&path).map_err(|e| e.to_string());
+        if let Err(reason) = text.and_then(|text| parse_target_groups(&text).map(|_| ())) {
+            section.report.errors.push(format!("{}: {reason}", path.display()));
+        }
+    }
+}
+
+/// Returns the errors in HTTP client settings, such as missing credential files.
+fn http_errors(http: &Http) -> Vec<String> {
+    let mut files = vec![&http.bearer_token_file];
+    if let Some(basic) = &http.basic_auth {
+        files.extend([&basic.username_file, &basic.password_file]);
+    }
+    files.extend(http.authorization.iter().map(|a| &a.credentials_file));
+    files.extend(http.oauth2.iter().map(|o| &o.client_secret_file));
+    files.extend(http.http_headers.values().flat_map(|h| &h.files));
+    let files = files.into_iter().filter(|file| !file.is_empty());
+    let missing =
+        files.filter_map(|file| Some(format!("{file}: {}", std::fs::metadata(file).err()?)));
+    missing.chain(Client::new(http).err()).collect()
+}

@@ -1,0 +1,155 @@
+//! Locates a configuration error in the YAML source. Error messages name the field and quote the
+//! value, and the source is parsed again to find them only after an error occurs.
+
+use super::validate::resolve_path;
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
+use serde_saphyr::Spanned;
+use std::fmt;
+use std::path::Path;
+
+/// A YAML node whose children carry source positions.
+enum YamlNode {
+    Fields(Vec<(Spanned<YamlNode>, Spanned<YamlNode>)>),
+    List(Vec<Spanned<YamlNode>>),
+    Value(String),
+}
+
+/// A 1-based line and column.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) struct Position(pub u64, pub u64);
+
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {} column {}", self.0, self.1)
+    }
+}
+
+fn position_of<T>(of: &Spanned<T>) -> Position {
+    Position(of.referenced.line(), of.referenced.column())
+}
+
+/// Returns the position of the field, or if possible the value, that the error `why` refers to.
+/// `section` is a path such as `scrape_configs[0]`, or empty for the whole file.
+pub(super) fn locate(text: &str, base: &Path, section: &str, reason: &str) -> Option<Position> {
+    let options = serde_saphyr::options! { with_snippet: false };
+    let all: Spanned<YamlNode> =
+        serde_saphyr::from_str_with_options(synod_monitor_rules::first_document(text), options)
+            .ok()?;
+    let (mut at, mut node) = (None, &all);
+    for word in identifiers(section) {
+        (at, node) = node.value.child(word).map(|(at, node)| (Some(at), node))?;
+    }
+    for word in identifiers(reason.split('"').next().unwrap_or_default()) {
+        if let Some((field, inner)) = node.value.child(word) {
+            (at, node) = (Some(field), inner);
+        }
+    }
+    let named = |value: &str| {
+        let file = resolve_path(base, value);
+        let is_file = |word: &str| word.trim_end_matches([':', ',']) == file;
+        let quoted = reason.contains(&format!("{value:?}"));
+        !value.is_empty() && (quoted || reason.split(' ').any(is_file))
+    };
+    node.find_value(&named).or(at)
+}
+
+/// Splits `text` into identifiers and list indices.
+fn identifiers(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| !c.is_ascii_alphanumeric() && c != '_').filter(|word| !word.is_empty())
+}
+
+impl YamlNode {
+    /// Returns a field by name or a list item by index. On a list, a name selects that field of the
+    /// first item that has it.
+    fn child(&self, name: &str) -> Option<(Position, &Spanned<YamlNode>)> {
+        match self {
+            YamlNode::Value(_) => None,
+            YamlNode::List(items) => match name.parse::<usize>() {
+                Ok(number) => items.get(number).map(|item| (position_of(item), item)),
+                Err(_) => items.iter().find_map(|item| item.value.child(name)),
+            },
+            YamlNode::Fields(fields) => {
+                let is = |key: &YamlNode| matches!(key, YamlNode::Value(key) if key == name);
+                let found = fields.iter().find(|(key, _)| is(&key.value));
+                found.map(|(key, value)| (position_of(key), value))
+            }
+        }
+    }
+}
+
+trait FindValue {
+    fn find_value(&self, is: &dyn Fn(&str) -> bool) -> Option<Position>;
+}
+
+impl FindValue for Spanned<YamlNode> {
+    /// Returns the position of the first key or value that satisfies `is`.
+    fn find_value(&self, is: &dyn Fn(&str) -> bool) -> Option<Position> {
+        match &self.value {
+            YamlNode::Value(value) => is(value).then(|| position_of(self)),
+            YamlNode::List(items) => items.iter().find_map(|item| item.find_value(is)),
+            YamlNode::Fields(fields) => fields
+                .iter()
+                .find_map(|(key, value)| key.find_value(is).or_else(|| value.find_value(is))),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for YamlNode {
+    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<YamlNode, D::Error> {
+        from.deserialize_any(NodeVisitor)
+    }
+}
+
+struct NodeVisitor;
+
+impl<'de> Visitor<'de> for NodeVisitor {
+    type Value = YamlNode;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("anything")
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(value.to_owned()))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(value.to_string()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(value.to_string()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(value.to_string()))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(value.to_string()))
+    }
+
+    fn visit_unit<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(String::new()))
+    }
+
+    fn visit_none<E>(self) -> Result<YamlNode, E> {
+        Ok(YamlNode::Value(String::new()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut from: A) -> Result<YamlNode, A::Error> {
+        let mut items = Vec::new();
+        while let Some(item) = from.next_element()? {
+            items.push(item);
+        }
+        Ok(YamlNode::List(items))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut from: A) -> Result<YamlNode, A::Error> {
+        let mut fields = Vec::new();
+        while let Some(field) = from.next_entry()? {
+            fields.push(field);
+        }
+        Ok(YamlNode::Fields(fields))
+    }
+}

@@ -1,0 +1,111 @@
+//! Validation of `remote_write` sections.
+
+use super::http_client::{http, with_unsupported_auth};
+use super::validate::{IgnoredFields, Validated, check_url, duration_or, relabel_rules};
+use super::{QueueConfig, RemoteWrite};
+use std::path::Path;
+use std::time::Duration;
+use synod_monitor_config::{self as yaml, Section};
+
+/// Default `max_samples_per_send`.
+const SAMPLES_PER_SEND: usize = 2_000;
+/// Default `max_shards`, the number of concurrent requests.
+const SHARDS_MAX: usize = 50;
+
+pub(super) fn build_remote_write(
+    one: &yaml::RemoteWrite,
+    base: &Path,
+    number: usize,
+    ignored: &mut IgnoredFields<'_>,
+) -> Validated<RemoteWrite> {
+    ignored.add(one.ignored());
+    check_url(&one.url)?;
+    let version2 = match one.protobuf_message.as_deref() {
+        None | Some("prometheus.WriteRequest") => false,
+        Some("io.prometheus.write.v2.Request") => true,
+        Some(other) => return Err(format!("protobuf_message: {other:?} is not known")),
+    };
+    check_headers(&one.headers)?;
+    let methods = [("sigv4", one.sigv4), ("azuread", one.azuread), ("google_iam", one.google_iam)];
+    let queue = build_queue(&one.queue_config)?;
+    if one.queue_config.capacity.is_some() {
+        ignored.add(vec!["queue_config.capacity"]);
+    }
+    let name = if one.name.is_empty() { format!("{number}") } else { one.name.clone() };
+    Ok(RemoteWrite {
+        name,
+        url: one.url.clone(),
+        timeout: duration_or(&one.remote_timeout, "remote_timeout", Duration::from_secs(30))?,
+        headers: one.headers.clone().into_iter().collect(),
+        relabel: relabel_rules(&one.write_relabel_configs, "write_relabel_configs")?,
+        version2,
+        // Remote-write 2.0 always sends native histograms.
+        histograms: one.send_native_histograms || version2,
+        exemplars: one.send_exemplars,
+        queue,
+        http: with_unsupported_auth(http(one.http(), base, ignored)?, &methods)?,
+    })
+}
+
+fn build_queue(raw: &yaml::Queue) -> Validated<QueueConfig> {
+    let positive = |number: Option<usize>, default: usize, name: &str| match number {
+        Some(0) => Err(format!("queue_config.{name} must be 1 at least")),
+        number => Ok(number.unwrap_or(default)),
+    };
+    positive(raw.capacity, 1, "capacity")?;
+    let max = positive(raw.max_shards, SHARDS_MAX, "max_shards")?;
+    let min = positive(raw.min_shards, 1, "min_shards")?;
+    if min > max {
+        return Err(format!("queue_config.min_shards is {min}, and max_shards only {max}"));
+    }
+    let ms = Duration::from_millis;
+    let first = duration_or(&raw.min_backoff, "queue_config.min_backoff", ms(30))?;
+    let longest = duration_or(&raw.max_backoff, "queue_config.max_backoff", ms(5_000))?;
+    if longest < first {
+        return Err("queue_config.max_backoff is shorter than min_backoff".into());
+    }
+    Ok(QueueConfig {
+        samples_max: positive(raw.max_samples_per_send, SAMPLES_PER_SEND, "max_samples_per_send")?,
+        shards: (min, max),
+        deadline: duration_or(
+            &raw.batch_send_deadline,
+            "queue_config.batch_send_deadline",
+            ms(5_000),
+        )?,
+        backoff: (first, longest),
+        retry_429: raw.retry_on_http_429,
+        age_max: duration_or(
+            &raw.sample_age_limit,
+            "queue_config.sample_age_limit",
+            Duration::ZERO,
+        )?,
+    })
+}
+
+/// Rejects headers that are fixed or that other settings control.
+fn check_headers(headers: &yaml::Map<String>) -> Validated<()> {
+    const FIXED: [&str; 12] = [
+        "host",
+        "content-encoding",
+        "content-length",
+        "content-type",
+        "user-agent",
+        "connection",
+        "keep-alive",
+        "proxy-authenticate",
+        "proxy-authorization",
+        "www-authenticate",
+        "accept-encoding",
+        "x-prometheus-remote-write-version",
+    ];
+    for name in headers.keys() {
+        let lower = name.to_ascii_lowercase();
+        if lower == "authorization" {
+            return Err("headers: use basic_auth, authorization or oauth2 to authorise".into());
+        }
+        if FIXED.contains(&&*lower) {
+            return Err(format!("headers: {name:?} is not to be changed"));
+        }
+    }
+    Ok(())
+}

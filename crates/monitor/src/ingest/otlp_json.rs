@@ -1,0 +1,251 @@
+//! Parser for OTLP/JSON: protobuf's JSON mapping with lowerCamelCase names. 64-bit integers may be
+//! strings or numbers, and unknown fields are ignored.
+
+use super::otlp_exponential::{ExponentialBuckets, ExponentialHistogram, ExponentialPoint};
+use super::otlp_wire::{
+    AnyValue, ArrayValue, Data, ExportRequest, HistogramData, HistogramPoint, KeyValue, MapValue,
+    Metric, NumberData, NumberPoint, PointExemplar, QuantileValue, Resource, ResourceMetrics,
+    Scope, ScopeMetrics, SummaryData, SummaryPoint, Value,
+};
+use serde_json::Value as Json;
+
+type Parsed<T> = Result<T, String>;
+
+pub(super) fn read(body: &[u8]) -> Parsed<ExportRequest> {
+    let json: Json = serde_json::from_slice(body).map_err(|e| format!("JSON: {e}"))?;
+    Ok(ExportRequest { resource_metrics: list(&json, "resourceMetrics", resource_metrics)? })
+}
+
+fn list<T>(of: &Json, name: &str, one: impl Fn(&Json) -> Parsed<T>) -> Parsed<Vec<T>> {
+    match of.get(name) {
+        None | Some(Json::Null) => Ok(Vec::new()),
+        Some(Json::Array(all)) => all.iter().map(one).collect(),
+        Some(_) => Err(format!("{name} is no list")),
+    }
+}
+
+fn string(of: &Json, name: &str) -> Parsed<String> {
+    match of.get(name) {
+        None | Some(Json::Null) => Ok(String::new()),
+        Some(Json::String(text)) => Ok(text.clone()),
+        Some(_) => Err(format!("{name} is no text")),
+    }
+}
+
+fn integer<T: std::str::FromStr>(of: &Json, name: &str) -> Parsed<Option<T>> {
+    let bad = || format!("{name} is no whole number that fits");
+    match of.get(name) {
+        None | Some(Json::Null) => Ok(None),
+        Some(Json::String(text)) => text.parse().map(Some).map_err(|_| bad()),
+        Some(Json::Number(n)) => n.to_string().parse().map(Some).map_err(|_| bad()),
+        Some(_) => Err(bad()),
+    }
+}
+
+fn double_of(json: &Json, name: &str) -> Parsed<f64> {
+    match json {
+        Json::Number(n) => n.as_f64().ok_or_else(|| format!("{name} is no number")),
+        Json::String(text) => match &**text {
+            "Infinity" => Ok(f64::INFINITY),
+            "-Infinity" => Ok(f64::NEG_INFINITY),
+            text => text.parse().map_err(|_| format!("{name} is no number")),
+        },
+        _ => Err(format!("{name} is no number")),
+    }
+}
+
+fn double(of: &Json, name: &str) -> Parsed<Option<f64>> {
+    match of.get(name) {
+        None | Some(Json::Null) => Ok(None),
+        Some(json) => double_of(json, name).map(Some),
+    }
+}
+
+fn temporality(of: &Json) -> Parsed<i32> {
+    match of.get("aggregationTemporality") {
+        Some(Json::String(name)) => Ok(match &**name {
+            "AGGREGATION_TEMPORALITY_DELTA" => 1,
+            "AGGREGATION_TEMPORALITY_CUMULATIVE" => 2,
+            _ => 0,
+        }),
+        _ => Ok(integer(of, "aggregationTemporality")?.unwrap_or(0)),
+    }
+}
+
+fn resource_metrics(json: &Json) -> Parsed<ResourceMetrics> {
+    let resource = match json.get("resource") {
+        None | Some(Json::Null) => None,
+        Some(resource) => Some(Resource { attributes: attributes(resource)? }),
+    };
+    let scope = |json: &Json| {
+        let scope = json.get("scope").filter(|scope| !scope.is_null());
+        Ok(ScopeMetrics {
+            scope: scope.map(scope_of).transpose()?,
+            metrics: list(json, "metrics", metric)?,
+            schema_url: string(json, "schemaUrl")?,
+        })
+    };
+    Ok(ResourceMetrics { resource, scope_metrics: list(json, "scopeMetrics", scope)? })
+}
+
+fn scope_of(json: &Json) -> Parsed<Scope> {
+    let (name, version) = (string(json, "name")?, string(json, "version")?);
+    Ok(Scope { name, version, attributes: attributes(json)? })
+}
+
+fn attributes(json: &Json) -> Parsed<Vec<KeyValue>> {
+    list(json, "attributes", key_value)
+}
+
+fn key_value(json: &Json) -> Parsed<KeyValue> {
+    let value = json.get("value").map(any_value).transpose()?;
+    Ok(KeyValue { key: string(json, "key")?, value })
+}
+
+/// Parses an `AnyValue`. The JSON parser limits the recursion depth.
+fn any_value(json: &Json) -> Parsed<AnyValue> {
+    let Some((kind, value)) = json.as_object().and_then(|o| o.iter().next()) else {
+        return Ok(AnyValue { value: None });
+    };
+    let value = match &**kind {
+        "stringValue" => Value::Text(string(json, kind)?),
+        "boolValue" => Value::Bool(value.as_bool().ok_or("boolValue is neither true nor false")?),
+        "intValue" => Value::Int(integer(json, kind)?.unwrap_or(0)),
+        "doubleValue" => Value::Double(double_of(value, kind)?),
+        "arrayValue" => Value::Array(ArrayValue { values: list(value, "values", any_value)? }),
+        "kvlistValue" => Value::Map(MapValue { values: list(value, "values", key_value)? }),
+        "bytesValue" => Value::Text(string(json, kind)?),
+        other => return Err(format!("{other} is no kind of value")),
+    };
+    Ok(AnyValue { value: Some(value) })
+}
+
+fn metric(json: &Json) -> Parsed<Metric> {
+    let numbers = |of: &Json| -> Parsed<NumberData> {
+        Ok(NumberData {
+            data_points: list(of, "dataPoints", number)?,
+            temporality: temporality(of)?,
+            monotonic: of.get("isMonotonic").and_then(Json::as_bool).unwrap_or(false),
+        })
+    };
+    let data = if let Some(gauge) = json.get("gauge") {
+        Some(Data::Gauge(numbers(gauge)?))
+    } else if let Some(sum) = json.get("sum") {
+        Some(Data::Sum(numbers(sum)?))
+    } else if let Some(of) = json.get("histogram") {
+        let data_points = list(of, "dataPoints", histogram)?;
+        Some(Data::Histogram(HistogramData { data_points, temporality: temporality(of)? }))
+    } else if let Some(of) = json.get("summary") {
+        Some(Data::Summary(SummaryData { data_points: list(of, "dataPoints", summary)? }))
+    } else if let Some(of) = json.get("exponentialHistogram") {
+        let data_points = list(of, "dataPoints", exponential)?;
+        Some(Data::Exponential(ExponentialHistogram { data_points, temporality: temporality(of)? }))
+    } else {
+        None
+    };
+    Ok(Metric {
+        name: string(json, "name")?,
+        description: string(json, "description")?,
+        unit: string(json, "unit")?,
+        data,
+    })
+}
+
+fn time(json: &Json) -> Parsed<u64> {
+    Ok(integer::<u64>(json, "timeUnixNano")?.unwrap_or(0))
+}
+
+fn flags(json: &Json) -> Parsed<u32> {
+    Ok(integer::<u32>(json, "flags")?.unwrap_or(0))
+}
+
+fn number(json: &Json) -> Parsed<NumberPoint> {
+    Ok(NumberPoint {
+        attributes: attributes(json)?,
+        time_unix_nano: time(json)?,
+        as_double: double(json, "asDouble")?,
+        as_int: integer(json, "asInt")?,
+        exemplars: list(json, "exemplars", exemplar)?,
+        flags: flags(json)?,
+    })
+}
+
+fn exemplar(json: &Json) -> Parsed<PointExemplar> {
+    Ok(PointExemplar {
+        filtered_attributes: list(json, "filteredAttributes", key_value)?,
+        time_unix_nano: time(json)?,
+        as_double: double(json, "asDouble")?,
+        as_int: integer(json, "asInt")?,
+        span_id: id(json, "spanId")?,
+        trace_id: id(json, "traceId")?,
+    })
+}
+
+/// Parses a trace or span ID, which OTLP/JSON encodes as hex instead of base64.
+fn id(json: &Json, name: &str) -> Parsed<Vec<u8>> {
+    let text = string(json, name)?;
+    let byte = |pair: &[u8]| {
+        let digits = std::str::from_utf8(pair).ok().filter(|_| pair.len() == 2);
+        digits.and_then(|digits| u8::from_str_radix(digits, 16).ok())
+    };
+    let bytes: Option<Vec<u8>> = text.as_bytes().chunks(2).map(byte).collect();
+    bytes.ok_or_else(|| format!("{name} is not of hexadecimal digits"))
+}
+
+fn bucket_count(json: &Json) -> Parsed<u64> {
+    let text = json.as_str().map_or_else(|| json.to_string(), str::to_owned);
+    text.parse().map_err(|_| "bucketCounts: no whole number".to_owned())
+}
+
+fn exponential(json: &Json) -> Parsed<ExponentialPoint> {
+    let buckets = |name: &str| -> Parsed<Option<ExponentialBuckets>> {
+        let Some(of) = json.get(name) else { return Ok(None) };
+        Ok(Some(ExponentialBuckets {
+            offset: integer(of, "offset")?.unwrap_or(0),
+            bucket_counts: list(of, "bucketCounts", bucket_count)?,
+        }))
+    };
+    Ok(ExponentialPoint {
+        attributes: attributes(json)?,
+        time_unix_nano: time(json)?,
+        count: integer(json, "count")?.unwrap_or(0),
+        sum: double(json, "sum")?,
+        scale: integer(json, "scale")?.unwrap_or(0),
+        zero_count: integer(json, "zeroCount")?.unwrap_or(0),
+        positive: buckets("positive")?,
+        negative: buckets("negative")?,
+        flags: flags(json)?,
+        exemplars: list(json, "exemplars", exemplar)?,
+        zero_threshold: double(json, "zeroThreshold")?.unwrap_or(0.0),
+    })
+}
+
+fn histogram(json: &Json) -> Parsed<HistogramPoint> {
+    Ok(HistogramPoint {
+        attributes: attributes(json)?,
+        time_unix_nano: time(json)?,
+        count: integer(json, "count")?.unwrap_or(0),
+        sum: double(json, "sum")?,
+        bucket_counts: list(json, "bucketCounts", bucket_count)?,
+        explicit_bounds: list(json, "explicitBounds", |b| double_of(b, "explicitBounds"))?,
+        exemplars: list(json, "exemplars", exemplar)?,
+        flags: flags(json)?,
+    })
+}
+
+fn summary(json: &Json) -> Parsed<SummaryPoint> {
+    let quantile = |json: &Json| {
+        Ok(QuantileValue {
+            quantile: double(json, "quantile")?.unwrap_or(0.0),
+            value: double(json, "value")?.unwrap_or(0.0),
+        })
+    };
+    Ok(SummaryPoint {
+        attributes: attributes(json)?,
+        time_unix_nano: time(json)?,
+        count: integer(json, "count")?.unwrap_or(0),
+        sum: double(json, "sum")?.unwrap_or(0.0),
+        quantile_values: list(json, "quantileValues", quantile)?,
+        flags: flags(json)?,
+    })
+}

@@ -1,0 +1,99 @@
+//! Estimates the memory of an OTLP request's series before they are built. Every point repeats the
+//! labels of its resource and scope, and every bucket those of its point.
+
+use super::otlp_wire::{Data, ExportRequest, KeyValue, Metric};
+use crate::config::OtlpConfig;
+use crate::memory::{LABEL_BYTES, SERIES_BYTES, SHARED_LABEL_BYTES};
+use prost::Message;
+
+/// The resource attributes that become `job` and `instance`.
+pub(super) const IDENTITY: [&str; 3] = ["service.namespace", "service.name", "service.instance.id"];
+/// The metric's name, `le` or `quantile`, and the node.
+const ADDED_LABELS: usize = 3;
+
+/// The number of labels in a set, and their memory.
+#[derive(Clone, Copy, Default)]
+struct Size {
+    labels: usize,
+    bytes: usize,
+}
+
+impl Size {
+    fn with_text(self, bytes: usize) -> Size {
+        Size { labels: self.labels + 1, bytes: self.bytes + bytes + LABEL_BYTES }
+    }
+
+    fn with<'a>(self, attributes: impl IntoIterator<Item = &'a KeyValue>) -> Size {
+        attributes.into_iter().fold(self, |size, one| size.with_text(one.encoded_len()))
+    }
+}
+
+/// Returns the estimated bytes of all series of a request.
+pub(super) fn expanded_bytes(exported: &ExportRequest, otlp: &OtlpConfig) -> usize {
+    let mut total = 0_usize;
+    for resource in &exported.resource_metrics {
+        let attributes = resource.resource.iter().flat_map(|r| &r.attributes);
+        let repeated =
+            |a: &&KeyValue| IDENTITY.contains(&&*a.key) || otlp.promoted.contains(&a.key);
+        let shared = Size::default().with(attributes.filter(repeated));
+        for part in &resource.scope_metrics {
+            let base = match part.scope.as_ref().filter(|_| otlp.scopes) {
+                Some(scope) => [&scope.name, &scope.version, &part.schema_url]
+                    .iter()
+                    .fold(shared.with(&scope.attributes), |size, text| size.with_text(text.len())),
+                None => shared,
+            };
+            let metrics = part.metrics.iter().map(|metric| metric_bytes(metric, base));
+            total = metrics.fold(total.saturating_add(base.bytes), usize::saturating_add);
+        }
+    }
+    total
+}
+
+fn metric_bytes(metric: &Metric, base: Size) -> usize {
+    let name = metric.name.len() + metric.unit.len();
+    let point = |attributes: &[KeyValue], series: usize| {
+        let size = base.with(attributes);
+        let each = SERIES_BYTES + (size.labels + ADDED_LABELS) * SHARED_LABEL_BYTES;
+        // The name is copied for the point, and for each of three suffixes.
+        size.bytes + 4 * name + series * each
+    };
+    let points: usize = match &metric.data {
+        None => 0,
+        Some(Data::Gauge(all) | Data::Sum(all)) => {
+            all.data_points.iter().map(|p| point(&p.attributes, 1)).sum()
+        }
+        Some(Data::Exponential(all)) => {
+            all.data_points.iter().map(|p| point(&p.attributes, 1)).sum()
+        }
+        Some(Data::Summary(all)) => {
+            all.data_points.iter().map(|p| point(&p.attributes, p.quantile_values.len() + 2)).sum()
+        }
+        Some(Data::Histogram(all)) => (all.data_points.iter())
+            .map(|p| point(&p.attributes, p.explicit_bounds.len() + p.exemplars.len() + 3))
+            .sum(),
+    };
+    points + base.labels * SHARED_LABEL_BYTES
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn only_attributes_that_points_repeat_are_multiplied() {
+        let estimate = |key: &str| {
+            let attribute = json!({"key": key, "value": {"stringValue": "x".repeat(10_000)}});
+            let metric = json!({"name": "m", "gauge": {"dataPoints": vec![json!({}); 100]}});
+            let request = json!({"resourceMetrics": [{
+                "resource": {"attributes": [attribute]},
+                "scopeMetrics": [{"metrics": [metric]}],
+            }]});
+            let exported = crate::ingest::otlp_json::read(request.to_string().as_bytes());
+            expanded_bytes(&exported.expect("a request"), &crate::config::Config::default().otlp)
+        };
+        assert!(estimate("service.name") > 1_000_000);
+        assert!(estimate("host.name") < 100_000);
+    }
+}

@@ -1,0 +1,107 @@
+//! Estimates of the memory that reads and pushes need, for the node's memory budget.
+
+use http::StatusCode;
+use synod_kv_runtime::memory::{Exhausted, Reservation};
+use synod_promql::{Labels, QueryValue, Series};
+use synod_tsdb::BlockError;
+
+/// A sample takes 16 bytes, and is copied once while series are merged or computed.
+pub(crate) const SAMPLE_BYTES: usize = 32;
+/// A sample in a JSON response, or twice in protobuf, before and after compression.
+const ENCODED_SAMPLE_BYTES: usize = 48;
+/// A histogram's buckets are encoded with both of their bounds.
+const ENCODED_HISTOGRAM_FACTOR: usize = 4;
+/// A series besides its labels and samples.
+pub(crate) const SERIES_BYTES: usize = 160;
+/// A label whose name and value are shared with another label set.
+pub(crate) const SHARED_LABEL_BYTES: usize = 32;
+/// A label with its own name and value, besides their text.
+pub(crate) const LABEL_BYTES: usize = 96;
+/// The samples that a selection reserves at first, and the factor for each further attempt.
+const FIRST_SAMPLES: usize = 500_000;
+const GROWTH: usize = 8;
+
+/// Returns 503 if a retry may succeed, and otherwise `permanent`.
+pub(crate) fn status(why: Exhausted, permanent: StatusCode) -> StatusCode {
+    if why.retryable { StatusCode::SERVICE_UNAVAILABLE } else { permanent }
+}
+
+/// Returns the memory of a label set that shares no text.
+pub(crate) fn label_bytes(labels: &Labels) -> usize {
+    labels.iter().map(|(name, value)| name.len() + value.len() + LABEL_BYTES).sum()
+}
+
+/// Returns the memory of selected series.
+pub(crate) fn selected_bytes(all: &[Series]) -> usize {
+    let one =
+        |s: &Series| SERIES_BYTES + s.labels.len() * SHARED_LABEL_BYTES + s.weight() * SAMPLE_BYTES;
+    all.iter().map(one).sum()
+}
+
+/// Returns the memory of a response with these series.
+pub(crate) fn encoded_bytes(all: &[Series]) -> usize {
+    let one = |s: &Series| {
+        let histograms = (s.weight() - s.samples.len()) * ENCODED_HISTOGRAM_FACTOR;
+        2 * label_bytes(&s.labels) + (s.samples.len() + histograms) * ENCODED_SAMPLE_BYTES
+    };
+    all.iter().map(one).sum()
+}
+
+/// Returns the memory of a query's response. Scalars and strings have limits of their own.
+pub(crate) fn answer_bytes(answer: &QueryValue) -> usize {
+    match answer {
+        QueryValue::Vector(all) | QueryValue::Matrix(all) => encoded_bytes(all),
+        QueryValue::Scalar(_) | QueryValue::Text(_) => 0,
+    }
+}
+
+/// Calls `select` with a limit on samples for which memory is reserved. The size of a selection is
+/// unknown in advance, so the limit grows until the selection fits or `samples_max` is reached.
+/// The caller reserves the memory of the result.
+pub(crate) fn select_in_budget(
+    memory: &mut Reservation,
+    samples_max: usize,
+    select: impl Fn(usize) -> Result<Vec<Series>, String>,
+) -> Result<Vec<Series>, String> {
+    let (before, mut wanted) = (memory.bytes(), FIRST_SAMPLES.min(samples_max));
+    loop {
+        let granted = memory.grow_at_most(wanted.saturating_mul(SAMPLE_BYTES)) / SAMPLE_BYTES;
+        let found = select(granted);
+        memory.shrink_to(before);
+        let too_many =
+            found.as_ref().is_err_and(|why| *why == BlockError::TooManySamples.to_string());
+        if !too_many || granted >= samples_max {
+            return found;
+        }
+        if granted < wanted {
+            return Err(memory.refuse(before + (granted + 1) * SAMPLE_BYTES).to_string());
+        }
+        wanted = wanted.saturating_mul(GROWTH).min(samples_max);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::RefCell;
+
+    #[test]
+    fn a_selection_is_retried_up_to_the_limit_on_samples() {
+        let attempts = |stored: usize| {
+            let (mut memory, limits) = (Reservation::default(), RefCell::new(Vec::new()));
+            let found = select_in_budget(&mut memory, 600_000, |limit| {
+                limits.borrow_mut().push(limit);
+                if stored > limit {
+                    Err(BlockError::TooManySamples.to_string())
+                } else {
+                    Ok(Vec::new())
+                }
+            });
+            assert_eq!((memory.bytes(), memory.refusal()), (0, None));
+            (found.is_ok(), limits.into_inner())
+        };
+        assert_eq!(attempts(500_000), (true, vec![500_000]));
+        assert_eq!(attempts(600_000), (true, vec![500_000, 600_000]));
+        assert_eq!(attempts(600_001), (false, vec![500_000, 600_000]));
+    }
+}

@@ -1,0 +1,343 @@
+//! Rule manager: runs one task per group, which evaluates the group at its interval.
+
+mod api;
+mod load;
+mod metrics;
+mod notifier;
+mod webhook;
+
+pub(crate) use load::load;
+
+use crate::monitor::{Monitor, now_ms};
+use crate::scrape::manager::ClusterContext;
+use notifier::Notifier;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::time::{Duration, Instant};
+use synod_monitor_rules::{
+    AlertState, RestoreOptions, Rule, RuleEnvironment, RuleGroup, RuleStorage, scheduled_time,
+};
+use synod_promql::{Histogram, Labels, Matcher, Series, SeriesSource};
+use synod_tsdb::SeriesId;
+use tokio::task::JoinHandle;
+
+/// Poll interval for reloaded rules.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Resend interval of firing alerts, in milliseconds.
+const RESEND_MS: i64 = 60_000;
+
+/// Rule and alerting settings that supplement the configuration file.
+#[derive(Clone, Debug)]
+pub struct RuleSettings {
+    /// Glob patterns of rule files.
+    pub files: Vec<String>,
+    /// Names and contents of the built-in rule files.
+    pub builtin: Vec<(String, String)>,
+    /// Base URLs of Alertmanagers, without the API path.
+    pub alertmanagers: Vec<String>,
+    /// URLs that receive alerts in Alertmanager's webhook format.
+    pub webhooks: Vec<String>,
+    /// Labels added to alerts, unless already present.
+    pub external_labels: Vec<(String, String)>,
+    /// Base URL of this server, for links in alerts.
+    pub external_url: String,
+    /// Evaluation interval used when neither the group nor the configuration sets one.
+    pub interval: Duration,
+    /// Settings for restoring alert state after a restart.
+    pub restore: RestoreOptions,
+}
+
+impl Default for RuleSettings {
+    fn default() -> RuleSettings {
+        RuleSettings {
+            files: Vec::new(),
+            builtin: Vec::new(),
+            alertmanagers: Vec::new(),
+            webhooks: Vec::new(),
+            external_labels: Vec::new(),
+            external_url: String::new(),
+            interval: Duration::from_secs(60),
+            restore: RestoreOptions::default(),
+        }
+    }
+}
+
+/// A rule group with its evaluation timings.
+pub(crate) struct GroupState {
+    pub group: RuleGroup,
+    /// Duration of each rule's last evaluation.
+    pub rule_durations: Vec<Duration>,
+    /// Duration of the group's last evaluation.
+    pub duration: Duration,
+}
+
+/// Metrics of a group. They are stored separately so that the metrics page never waits for the
+/// group's lock, which is held during evaluation.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct GroupStats {
+    /// Number of missed evaluations.
+    pub missed: u64,
+    /// Number of rule evaluations.
+    pub evaluations: u64,
+    /// Number of failed rule evaluations.
+    pub failures: u64,
+    /// Duration of the last evaluation.
+    pub duration: Duration,
+    /// Number of pending alerts.
+    pub pending: usize,
+    /// Number of firing alerts.
+    pub firing: usize,
+}
+
+/// A running group with its state and metrics.
+pub(crate) struct GroupHandle {
+    pub file: String,
+    pub name: String,
+    state: Mutex<GroupState>,
+    stats: Mutex<GroupStats>,
+}
+
+impl GroupHandle {
+    /// Locks the group. Blocks while a rule is being evaluated, so avoid calling it on an async
+    /// worker thread.
+    pub fn lock(&self) -> MutexGuard<'_, GroupState> {
+        held(&self.state)
+    }
+
+    pub fn stats(&self) -> GroupStats {
+        *held(&self.stats)
+    }
+}
+
+/// A monitor's rules.
+#[derive(Default)]
+pub(crate) struct RuleManager {
+    /// The most recently loaded groups.
+    loaded: RwLock<Arc<Vec<RuleGroup>>>,
+    running: RwLock<Vec<Arc<GroupHandle>>>,
+    pub notifier: Notifier,
+}
+
+fn held<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl RuleManager {
+    /// Replaces the loaded groups. They take effect at the manager's next poll.
+    pub fn set(&self, groups: Vec<RuleGroup>) {
+        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(groups);
+    }
+
+    fn loaded(&self) -> Arc<Vec<RuleGroup>> {
+        self.loaded.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the running groups, sorted by file and name.
+    pub fn running(&self) -> Vec<Arc<GroupHandle>> {
+        self.running.read().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+/// The storage that rules read from and write to.
+struct RuleStore<'a> {
+    monitor: &'a Monitor,
+    deadline: Instant,
+}
+
+impl SeriesSource for RuleStore<'_> {
+    fn select(&self, matchers: &[Matcher], from: i64, to: i64) -> Result<Vec<Series>, String> {
+        self.monitor.select(matchers, from, to)
+    }
+
+    fn is_cancelled(&self) -> bool {
+        Instant::now() > self.deadline
+    }
+}
+
+impl RuleStorage for RuleStore<'_> {
+    fn append(&self, at: i64, samples: &[(Labels, f64)]) -> usize {
+        let known = self.resolve_series(samples);
+        let rejected = samples.len() - known.len() + self.monitor.append(at, &known).len();
+        self.monitor.release(&known.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+        rejected
+    }
+
+    fn append_histograms(&self, at: i64, all: &[(Labels, Arc<Histogram>)]) -> usize {
+        let known = self.resolve_series(all);
+        let rejected = all.len() - known.len() + self.monitor.append_histograms(at, &known).len();
+        self.monitor.release(&known.iter().map(|(id, _)| *id).collect::<Vec<_>>());
+        rejected
+    }
+}
+
+impl RuleStore<'_> {
+    /// Resolves or creates the series of a rule's results, skipping rejected ones.
+    fn resolve_series<T: Clone>(&self, all: &[(Labels, T)]) -> Vec<(SeriesId, T)> {
+        let one = |(labels, value): &(Labels, T)| match self.monitor.series(labels) {
+            Ok(id) => Some((id, value.clone())),
+            Err(reason) => {
+                tracing::debug!(series = %labels, error = %reason, "a rule's series was refused");
+                None
+            }
+        };
+        all.iter().filter_map(one).collect()
+    }
+}
+
+impl Monitor {
+    fn rule_store(&self) -> RuleStore<'_> {
+        RuleStore { monitor: self, deadline: Instant::now() + self.0.settings.query_timeout }
+    }
+}
+
+type GroupKey = (String, String);
+
+/// Keeps one task running per group and per alert receiver.
+pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
+    while !monitor.is_ready() {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let mut tasks: HashMap<GroupKey, (Arc<GroupHandle>, JoinHandle<()>)> = HashMap::new();
+    let mut receivers = notifier::ReceiverTasks::default();
+    let mut applied: Option<Arc<Vec<RuleGroup>>> = None;
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        ticker.tick().await;
+        receivers.reconcile(&monitor, &cluster);
+        let read = monitor.0.rules.loaded();
+        if applied.as_ref().is_some_and(|t| Arc::ptr_eq(t, &read)) {
+            continue;
+        }
+        let first = applied.is_none();
+        let mut before = tasks;
+        tasks = HashMap::new();
+        for (_, task) in before.values() {
+            task.abort();
+        }
+        for group in read.iter() {
+            let key = (group.file.clone(), group.name.clone());
+            let old = before.remove(&key).map(|(old, _)| old);
+            let started = start(&monitor, group.clone(), old, first);
+            let task = tokio::spawn(run_group(monitor.clone(), started.clone(), group.interval));
+            tasks.insert(key, (started, task));
+        }
+        for (gone, _) in before.into_values() {
+            gone.lock().group.mark_stale(now_ms(), &monitor.rule_store());
+        }
+        let sorted: BTreeMap<&GroupKey, _> =
+            tasks.iter().map(|(k, (group, _))| (k, group)).collect();
+        let running = sorted.into_values().cloned().collect();
+        *monitor.0.rules.running.write().unwrap_or_else(PoisonError::into_inner) = running;
+        applied = Some(read);
+    }
+}
+
+fn start(
+    monitor: &Monitor,
+    mut group: RuleGroup,
+    old: Option<Arc<GroupHandle>>,
+    first: bool,
+) -> Arc<GroupHandle> {
+    let mut stats = GroupStats::default();
+    if first {
+        group.await_restore();
+    }
+    if let Some(old) = old {
+        let known = old.lock().group.clone();
+        group.copy_state(known, now_ms(), &monitor.rule_store());
+        stats = old.stats();
+    }
+    let (file, name) = (group.file.clone(), group.name.clone());
+    let rule_durations = vec![Duration::ZERO; group.rules.len()];
+    let state = Mutex::new(GroupState { group, rule_durations, duration: Duration::ZERO });
+    Arc::new(GroupHandle { file, name, state, stats: Mutex::new(stats) })
+}
+
+/// Evaluates a group at its interval.
+async fn run_group(monitor: Monitor, group: Arc<GroupHandle>, interval: i64) {
+    let (file, name) = (&group.file, &group.name);
+    let mut last = scheduled_time(file, name, interval, now_ms());
+    let mut rounds = 0u32;
+    loop {
+        // Never wait longer than the interval, even if the clock was set back.
+        let wait = (last + interval - now_ms()).clamp(0, interval);
+        tokio::time::sleep(Duration::from_millis(wait as u64)).await;
+        let due = scheduled_time(file, name, interval, now_ms());
+        if due == last {
+            continue;
+        }
+        // Skip the slots that passed during the previous evaluation.
+        let missed = ((due - last) / interval - 1).max(0) as u64;
+        last = due;
+        rounds = rounds.saturating_add(1);
+        // Restore after the second evaluation, when the inputs have been scraped or recorded by
+        // other rules.
+        let restores = rounds == 2;
+        let (own, handle) = (monitor.clone(), group.clone());
+        let evaluating = tokio::task::spawn_blocking(move || {
+            evaluate(&own, &handle, due, missed);
+            if restores {
+                restore(&own, &handle);
+            }
+        });
+        if let Err(e) = evaluating.await {
+            tracing::error!(file, group = name, error = %e, "evaluating a group failed");
+        }
+    }
+}
+
+fn restore(monitor: &Monitor, group: &GroupHandle) {
+    let how = monitor.0.settings.rules.restore;
+    let restored = group.lock().group.restore(now_ms(), &monitor.rule_store(), &how);
+    if let Err(reason) = restored {
+        tracing::error!(group = group.name, error = %reason, "states of alerts cannot be restored");
+    }
+}
+
+fn evaluate(monitor: &Monitor, handle: &GroupHandle, at: i64, missed: u64) {
+    let started = Instant::now();
+    let rules = handle.lock().group.rules.len();
+    let mut failures = 0;
+    for index in 0..rules {
+        // Lock per rule, so that API requests can read the group in between.
+        let mut running = handle.lock();
+        let started = Instant::now();
+        let before = running.group.rules[index].error.clone();
+        running.group.eval_rule(index, at, &monitor.rule_store());
+        running.rule_durations[index] = started.elapsed();
+        let rule = &running.group.rules[index];
+        if !rule.error.is_empty() {
+            if rule.error != before {
+                let (group, rule, reason) = (&handle.name, rule.spec.name(), &rule.error);
+                tracing::warn!(group, rule, error = reason, "evaluating a rule failed");
+            }
+            failures += 1;
+        }
+    }
+    let mut running = handle.lock();
+    running.duration = started.elapsed();
+    let due = running.group.take_due(at, RESEND_MS);
+    if !due.is_empty() {
+        monitor.0.rules.notifier.notify(monitor, &running.group, due);
+    }
+    let active = || running.group.rules.iter().flat_map(Rule::active);
+    let firing = active().filter(|a| a.state == AlertState::Firing).count();
+    let pending = active().count() - firing;
+    let mut stats = held(&handle.stats);
+    let (evaluations, failures) = (stats.evaluations + rules as u64, stats.failures + failures);
+    let (missed, duration) = (stats.missed + missed, running.duration);
+    *stats = GroupStats { missed, evaluations, failures, duration, pending, firing };
+}
+
+/// Builds the environment shared by all groups.
+fn environment(
+    settings: &RuleSettings,
+    external: &Labels,
+    limits: synod_promql::Limits,
+) -> RuleEnvironment {
+    RuleEnvironment {
+        external_labels: external.clone(),
+        external_url: settings.external_url.clone(),
+        limits,
+    }
+}

@@ -1,0 +1,387 @@
+//! Scrape manager: tracks the targets and runs one task for each.
+
+use crate::api::fanout::Peer;
+use crate::compression::decode_body;
+use crate::config::Job;
+use crate::monitor::{Monitor, Targets, now_ms};
+use crate::scrape::discovery::{Discoverer, Registry};
+use crate::scrape::protobuf;
+use crate::scrape::scraper::{ScrapedPage, Scraper};
+use crate::scrape::targets::{Health, Target, TargetKey, TargetStatus};
+use crate::storage::disk_guard::DiskUsageFn;
+use crate::transport::client::Client;
+use bytes::Bytes;
+use http::{HeaderMap, Request, header};
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, Instant, SystemTime};
+use synod_promql::Labels;
+use tokio::task::JoinHandle;
+use tokio::time::MissedTickBehavior;
+
+/// Poll interval for the target list.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Retry delay for a job that failed to start.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Poll interval while waiting for log replay.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of dropped targets per job whose labels the API shows.
+const DROPPED_TARGETS_MAX: usize = 100;
+/// The monitor's interface to its cluster.
+#[derive(Clone)]
+pub struct ClusterContext {
+    /// This node's name, or empty if there is no cluster.
+    pub node: String,
+    /// Scrape job for the cluster's members.
+    pub job: Job,
+    /// Returns each member's labels, including `__address__`. Polled every second.
+    pub members: Arc<dyn Fn() -> Vec<Labels> + Send + Sync>,
+    /// The cluster's service registry.
+    pub registry: Registry,
+    /// Returns the other nodes, to which queries fan out.
+    pub peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
+    /// Reports the usage of the data disk.
+    pub disk: DiskUsageFn,
+}
+
+impl ClusterContext {
+    /// Returns a standalone environment, with only pushed metrics and configured targets.
+    pub fn standalone() -> ClusterContext {
+        ClusterContext {
+            node: String::new(),
+            job: Job::new("synod", Duration::from_secs(1)),
+            members: Arc::new(Vec::new),
+            registry: Arc::new(|_| Ok(Vec::new())),
+            peers: Arc::new(Vec::new),
+            disk: Arc::new(|| None),
+        }
+    }
+}
+
+/// Poll interval for certificate files.
+const CERT_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
+
+/// A job's HTTP client, or the error from creating it. In the error case the job's targets are
+/// down.
+type SharedClient = Arc<RwLock<Result<Client, String>>>;
+
+/// A scrape pool: the targets of one job and their tasks.
+struct ScrapePool {
+    job: Arc<Job>,
+    /// Whether the targets are the cluster's own nodes.
+    is_cluster: bool,
+    client: SharedClient,
+    /// Contents of the certificate files when `client` was created.
+    certificates: Vec<Vec<u8>>,
+    sources: Vec<Discoverer>,
+    tasks: HashMap<TargetKey, (Target, JoinHandle<()>)>,
+    last_error: String,
+    /// Targets discovered at the last poll.
+    discovered: Vec<Labels>,
+    /// Whether `target_limit` is exceeded, in which case every target fails with that error.
+    over_limit: Arc<AtomicBool>,
+}
+
+impl Drop for ScrapePool {
+    fn drop(&mut self) {
+        for (_, task) in self.tasks.values() {
+            task.abort();
+        }
+    }
+}
+
+/// Keeps one task running per target.
+pub(crate) async fn manage(monitor: Monitor, cluster: ClusterContext) {
+    // Wait for log replay, so that scraped samples are appended after the replayed ones.
+    while !monitor.is_ready() {
+        tokio::time::sleep(READY_POLL_INTERVAL).await;
+    }
+    let mut config = monitor.config();
+    let mut own = ScrapePool::start(&Arc::new(cluster.job.clone()), &cluster.registry).ok();
+    own.iter_mut().for_each(|pool| pool.is_cluster = true);
+    let (mut pools, mut failed) =
+        sync_pools(&config.jobs, Vec::new(), true, &cluster.registry, &monitor);
+    log_failures(&failed, &JobFailures::new());
+    let (mut tried, mut reread) = (Instant::now(), Instant::now());
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    loop {
+        ticker.tick().await;
+        let latest = monitor.config();
+        let retry = !failed.is_empty() && tried.elapsed() > RETRY_DELAY;
+        let other = !Arc::ptr_eq(&latest, &config);
+        if other || retry {
+            let before = failed;
+            (pools, failed) = sync_pools(&latest.jobs, pools, other, &cluster.registry, &monitor);
+            log_failures(&failed, &before);
+            (config, tried) = (latest, Instant::now());
+        }
+        if reread.elapsed() > CERT_RELOAD_INTERVAL {
+            own.iter_mut().chain(&mut pools).for_each(ScrapePool::reload_certificates);
+            reread = Instant::now();
+        }
+        if let Some(own) = &mut own {
+            own.sync_targets((cluster.members)(), &monitor);
+        }
+        for pool in &mut pools {
+            let discovered = pool.sources.iter().flat_map(Discoverer::targets).collect();
+            pool.sync_targets(discovered, &monitor);
+        }
+    }
+}
+
+/// Logs the job failures that are new since `before`.
+fn log_failures(failed: &JobFailures, before: &JobFailures) {
+    for (job, reason) in failed.iter().filter(|f| !before.contains(f)) {
+        tracing::error!(job, error = reason, "the job is not scraped");
+    }
+}
+
+/// Names and errors of the jobs that failed to start.
+type JobFailures = Vec<(String, String)>;
+
+/// Returns one pool per job, reusing the pools of unchanged jobs. `read` means that the
+/// configuration was reloaded.
+fn sync_pools(
+    jobs: &[Job],
+    before: Vec<ScrapePool>,
+    reloaded: bool,
+    registry: &Registry,
+    monitor: &Monitor,
+) -> (Vec<ScrapePool>, JobFailures) {
+    let mut before: HashMap<String, ScrapePool> =
+        before.into_iter().map(|pool| (pool.job.name.clone(), pool)).collect();
+    let (mut pools, mut failed) = (Vec::new(), JobFailures::new());
+    for job in jobs {
+        match before.remove(&job.name) {
+            // On reload, restart a job that uses TLS files, since they may have changed.
+            Some(pool) if *pool.job == *job && !(reloaded && job.http.tls_config.reads_files()) => {
+                failed.extend(pool.retry_client().map(|reason| (job.name.clone(), reason)));
+                pools.push(pool);
+            }
+            old => {
+                if let Some(mut old) = old {
+                    old.sync_targets(Vec::new(), monitor);
+                }
+                match ScrapePool::start(&Arc::new(job.clone()), registry) {
+                    Ok(pool) => {
+                        failed.extend(pool.client_error().map(|reason| (job.name.clone(), reason)));
+                        pools.push(pool);
+                    }
+                    Err(reason) => failed.push((job.name.clone(), reason)),
+                }
+            }
+        }
+    }
+    for (_, mut gone) in before {
+        gone.sync_targets(Vec::new(), monitor);
+    }
+    (pools, failed)
+}
+
+impl ScrapePool {
+    fn start(job: &Arc<Job>, registry: &Registry) -> Result<ScrapePool, String> {
+        let sources = job.discovery.iter().map(|d| Discoverer::start(d, &job.name, registry));
+        Ok(ScrapePool {
+            job: job.clone(),
+            is_cluster: false,
+            certificates: job.http.tls_config.file_contents(),
+            client: Arc::new(RwLock::new(Client::new(&job.http))),
+            sources: sources.collect::<Result<_, _>>()?,
+            tasks: HashMap::new(),
+            last_error: String::new(),
+            discovered: Vec::new(),
+            over_limit: Arc::default(),
+        })
+    }
+
+    /// Returns the error from creating the HTTP client, if any.
+    fn client_error(&self) -> Option<String> {
+        self.client.read().unwrap_or_else(PoisonError::into_inner).as_ref().err().cloned()
+    }
+
+    /// Recreates the client when the certificate files change, since old certificates expire.
+    fn reload_certificates(&mut self) {
+        let now = self.job.http.tls_config.file_contents();
+        if now == self.certificates {
+            return;
+        }
+        // A mismatched certificate and key are probably still being written.
+        if let Ok(client) = Client::new(&self.job.http) {
+            *self.client.write().unwrap_or_else(PoisonError::into_inner) = Ok(client);
+            self.certificates = now;
+        }
+    }
+
+    /// Retries creating a failed client, and returns the error if it still fails.
+    fn retry_client(&self) -> Option<String> {
+        self.client_error()?;
+        let client = Client::new(&self.job.http);
+        *self.client.write().unwrap_or_else(PoisonError::into_inner) = client;
+        self.client_error()
+    }
+
+    /// Reconciles the scrape tasks with the discovered targets.
+    fn sync_targets(&mut self, discovered: Vec<Labels>, monitor: &Monitor) {
+        if discovered == self.discovered {
+            return;
+        }
+        let (mut desired, mut dropped, mut failed) = (HashMap::new(), Vec::new(), String::new());
+        for labels in &discovered {
+            match Target::new(&self.job, labels) {
+                Ok(Some(target)) => {
+                    desired.insert(target.key(), target);
+                }
+                Ok(None) => dropped.push(labels.clone()),
+                Err(reason) => failed = reason,
+            }
+        }
+        if failed != self.last_error {
+            if !failed.is_empty() {
+                tracing::warn!(job = self.job.name, error = failed, "targets are left out");
+            }
+            self.last_error = failed;
+        }
+        let limit = self.job.limits.targets;
+        self.over_limit.store(limit > 0 && desired.len() > limit, Ordering::Relaxed);
+        let mut targets = monitor.targets();
+        let count = dropped.len();
+        dropped.truncate(DROPPED_TARGETS_MAX);
+        targets.dropped.insert(self.job.name.clone(), (count, dropped));
+        self.tasks.retain(|key, (target, task)| {
+            let keep = desired.get(key).is_some_and(|w| w == target);
+            if !keep {
+                task.abort();
+                targets.active.remove(key);
+            }
+            keep
+        });
+        let unreachable = self.client_error();
+        for (key, target) in desired {
+            self.tasks.entry(key.clone()).or_insert_with(|| {
+                targets.active.insert(key, TargetStatus::new(target.clone()));
+                let (client, over) = (self.client.clone(), self.over_limit.clone());
+                if let Some(reason) = &unreachable {
+                    update_status(&mut targets, &target, Duration::ZERO, Err(reason.clone()));
+                }
+                let task =
+                    scrape_loop(monitor.clone(), client, over, target.clone(), self.is_cluster);
+                (target, tokio::spawn(task))
+            });
+        }
+        drop(targets);
+        self.discovered = discovered;
+    }
+}
+
+/// Scrapes one target until the task is aborted, at which point its series are marked stale.
+async fn scrape_loop(
+    monitor: Monitor,
+    client: SharedClient,
+    over_limit: Arc<AtomicBool>,
+    target: Target,
+    own: bool,
+) {
+    let mut scraper = Scraper::new(monitor.clone(), target.clone());
+    // Spread the targets across the interval.
+    let mut hasher = DefaultHasher::new();
+    target.url.hash(&mut hasher);
+    let spread = hasher.finish() % target.interval.as_millis().max(1) as u64;
+    tokio::time::sleep(Duration::from_millis(spread)).await;
+    let mut ticker = tokio::time::interval(target.interval);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
+    loop {
+        ticker.tick().await;
+        let started = Instant::now();
+        let at = now_ms();
+        if let Err(reason) = monitor.check_disk_space(own) {
+            record_scrape(&monitor, &target, started.elapsed(), Err(reason));
+            continue;
+        }
+        let client = client.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let fetched = if over_limit.load(Ordering::Relaxed) {
+            let limit = target.job.limits.targets;
+            Err(format!("target_limit exceeded: the job has more than {limit} targets"))
+        } else {
+            with_timeout(&target, async { fetch(&client?, &target).await }).await
+        };
+        let elapsed = started.elapsed();
+        record_scrape(&monitor, &target, elapsed, scraper.ingest(at, elapsed, fetched));
+    }
+}
+
+/// Awaits `fetching` with the target's scrape timeout.
+async fn with_timeout<T>(
+    target: &Target,
+    fetching: impl Future<Output = Result<T, String>>,
+) -> Result<T, String> {
+    let started = Instant::now();
+    let fetched = tokio::time::timeout(target.timeout, fetching).await;
+    match fetched {
+        // If this process was stalled, a late response can be ready before the timer fires.
+        Ok(fetched) if started.elapsed() <= target.timeout => fetched,
+        _ => Err(format!("no answer within {} s", target.timeout.as_secs_f64())),
+    }
+}
+
+/// `Ok` with a description of any rejected samples, or `Err` if the scrape failed.
+type ScrapeResult = Result<String, String>;
+
+/// Records the outcome of a scrape in the target's status.
+fn record_scrape(monitor: &Monitor, target: &Target, elapsed: Duration, scraped: ScrapeResult) {
+    update_status(&mut monitor.targets(), target, elapsed, scraped);
+}
+
+fn update_status(targets: &mut Targets, target: &Target, elapsed: Duration, scraped: ScrapeResult) {
+    if let Some(status) = targets.active.get_mut(&target.key()) {
+        status.health = if scraped.is_ok() { Health::Up } else { Health::Down };
+        status.last = Some(SystemTime::now());
+        status.duration = elapsed;
+        status.error = scraped.unwrap_or_else(|reason| reason);
+    }
+}
+
+async fn fetch(client: &Client, target: &Target) -> Result<ScrapedPage, String> {
+    let encoding = if target.job.compressed { "gzip" } else { "identity" };
+    let request = Request::get(&*target.url)
+        .header(header::ACCEPT, &*target.job.accept)
+        .header(header::ACCEPT_ENCODING, encoding)
+        .header("X-Prometheus-Scrape-Timeout-Seconds", target.timeout.as_secs_f64().to_string())
+        .body(Bytes::new())
+        .map_err(|e| e.to_string())?;
+    let limit = match target.job.limits.body {
+        0 => u64::MAX,
+        limit => limit,
+    };
+    let limit_packed = usize::try_from(limit).unwrap_or(usize::MAX);
+    let mut response = client.send(request, limit_packed).await?;
+    let status = response.status();
+    if !status.is_success() {
+        return Err(format!("server returned HTTP status {status}"));
+    }
+    let page =
+        decode_body(response.headers(), response.body(), limit).map_err(|(_, reason)| reason)?;
+    *response.body_mut() = page;
+    let kind = response.headers().get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok());
+    if target.job.protobuf && kind.is_some_and(|kind| kind.starts_with(protobuf::MEDIA_TYPE)) {
+        let (text, histograms) = protobuf::read(response.body(), target.job.keep_classic)?;
+        return Ok(ScrapedPage { text: text.into(), openmetrics: false, histograms });
+    }
+    let openmetrics = is_openmetrics(response.headers(), target.job.fallback)?;
+    Ok(ScrapedPage { text: response.into_body(), openmetrics, histograms: Vec::new() })
+}
+
+fn is_openmetrics(headers: &HeaderMap, fallback: Option<bool>) -> Result<bool, String> {
+    let kind = headers.get(header::CONTENT_TYPE).and_then(|v| v.to_str().ok()).unwrap_or_default();
+    match kind.split(';').next().unwrap_or_default().trim() {
+        "application/openmetrics-text" => Ok(true),
+        "text/plain" => Ok(false),
+        _ if fallback.is_some() => Ok(fallback == Some(true)),
+        "" => Err("the page says no content type, and the job no fallback_scrape_protocol".into()),
+        other => Err(format!(
+            "a page of type {other:?} cannot be read: if it has metrics all the same, give the job \
+             `fallback_scrape_protocol: PrometheusText0.0.4`"
+        )),
+    }
+}

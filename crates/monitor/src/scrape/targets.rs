@@ -1,0 +1,185 @@
+//! Builds scrape targets from discovered labels.
+
+use crate::config::Job;
+use crate::relabel::relabel;
+use crate::scrape::discovery::ADDRESS;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use synod_promql::{Labels, format_duration, parse_duration};
+
+/// The label that sets a target's scrape interval. Like the labels below, it comes from the job or
+/// from relabelling.
+pub const INTERVAL: &str = "__scrape_interval__";
+const TIMEOUT: &str = "__scrape_timeout__";
+const PATH: &str = "__metrics_path__";
+const SCHEME: &str = "__scheme__";
+const PARAM: &str = "__param_";
+/// The discovery label that holds a cluster node's name.
+pub const NODE: &str = "__meta_synod_node";
+
+/// A scrape target.
+#[derive(Clone, Debug)]
+pub struct Target {
+    /// The job it belongs to.
+    pub job: Arc<Job>,
+    /// Labels before relabelling, including the job's defaults.
+    pub discovered: Labels,
+    /// Labels added to all of the target's series.
+    pub labels: Labels,
+    /// Scrape URL.
+    pub url: String,
+    /// Scrape interval.
+    pub interval: Duration,
+    /// Scrape timeout.
+    pub timeout: Duration,
+}
+
+impl PartialEq for Target {
+    /// Returns whether both targets are scraped the same way and produce the same series.
+    fn eq(&self, other: &Target) -> bool {
+        self.job == other.job
+            && self.labels == other.labels
+            && self.node() == other.node()
+            && self.url == other.url
+            && self.interval == other.interval
+            && self.timeout == other.timeout
+    }
+}
+
+/// The health of a target.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Health {
+    /// Not scraped yet.
+    Unknown,
+    /// The last scrape succeeded.
+    Up,
+    /// The last scrape failed.
+    Down,
+}
+
+/// The scrape status of a target.
+#[derive(Clone, Debug)]
+pub struct TargetStatus {
+    /// The target.
+    pub target: Target,
+    /// Result of the last scrape.
+    pub health: Health,
+    /// Time of the last scrape.
+    pub last: Option<SystemTime>,
+    /// Duration of the last scrape.
+    pub duration: Duration,
+    /// Error of the last scrape or, if it succeeded, a description of any rejected samples.
+    pub error: String,
+}
+
+impl TargetStatus {
+    pub(crate) fn new(target: Target) -> TargetStatus {
+        let (duration, error) = (Duration::ZERO, String::new());
+        TargetStatus { target, health: Health::Unknown, last: None, duration, error }
+    }
+}
+
+/// A target's identity: job name, labels and URL. Duplicates are scraped only once.
+pub(crate) type TargetKey = (String, Labels, String);
+
+impl Target {
+    /// Returns the node name if the target is a cluster node, or else an empty string.
+    pub fn node(&self) -> &str {
+        self.discovered.get(NODE)
+    }
+
+    pub(crate) fn key(&self) -> TargetKey {
+        (self.job.name.clone(), self.labels.clone(), self.url.clone())
+    }
+
+    /// Builds a target from discovered labels. Returns `None` if relabelling drops it.
+    pub(crate) fn new(job: &Arc<Job>, discovered: &Labels) -> Result<Option<Target>, String> {
+        let discovered = with_defaults(job, discovered);
+        let Some(labels) = relabel(discovered.clone(), &job.relabel) else { return Ok(None) };
+        let address = labels.get(ADDRESS);
+        if address.is_empty() || address.contains('/') {
+            return Err(format!("target {discovered}: {address:?} is no HOST:PORT"));
+        }
+        let scheme = labels.get(SCHEME);
+        if !matches!(scheme, "http" | "https") {
+            return Err(format!(
+                "target {discovered}: scheme {scheme:?} is neither http nor https"
+            ));
+        }
+        let time = |name: &str| {
+            let ms = parse_duration(labels.get(name)).filter(|ms| *ms > 0);
+            let bad = || format!("target {discovered}: {name} {:?}", labels.get(name));
+            ms.map(|ms| Duration::from_millis(ms as u64)).ok_or_else(bad)
+        };
+        let (interval, timeout) = (time(INTERVAL)?, time(TIMEOUT)?);
+        if timeout > interval {
+            return Err(format!("target {discovered}: its time-out is longer than its interval"));
+        }
+        let url = format!("{scheme}://{address}{}", path_and_query(job, &labels));
+        let own: Vec<String> = labels
+            .iter()
+            .filter(|(name, _)| name.starts_with("__"))
+            .map(|(name, _)| name.to_owned())
+            .collect();
+        let mut kept = labels.without(&own);
+        if kept.get("instance").is_empty() {
+            kept = kept.with("instance", address);
+        }
+        Ok(Some(Target { job: job.clone(), discovered, labels: kept, url, interval, timeout }))
+    }
+}
+
+fn with_defaults(job: &Job, discovered: &Labels) -> Labels {
+    let mut labels = discovered.clone();
+    let mut set_default = |name: &str, value: &str| {
+        if labels.get(name).is_empty() {
+            labels = labels.with(name, value);
+        }
+    };
+    set_default("job", &job.name);
+    set_default(INTERVAL, &format_duration(job.interval.as_millis() as i64));
+    set_default(PATH, &job.path);
+    set_default(SCHEME, &job.scheme);
+    for (name, values) in &job.params {
+        if let Some(first) = values.first() {
+            set_default(&format!("{PARAM}{name}"), first);
+        }
+    }
+    // Cap the default timeout at the target's own interval.
+    let interval = parse_duration(labels.get(INTERVAL)).unwrap_or(i64::MAX);
+    let timeout = interval.min(job.timeout.as_millis() as i64);
+    if labels.get(TIMEOUT).is_empty() {
+        labels = labels.with(TIMEOUT, &format_duration(timeout));
+    }
+    labels
+}
+
+fn path_and_query(job: &Job, labels: &Labels) -> String {
+    let path = labels.get(PATH);
+    let slash = if path.starts_with('/') { "" } else { "/" };
+    let mut query = form_urlencoded::Serializer::new(String::new());
+    let mut named: Vec<&str> = job.params.iter().map(|(name, _)| &**name).collect();
+    let set = labels.iter().filter_map(|(name, _)| name.strip_prefix(PARAM));
+    for name in set {
+        if !named.contains(&name) {
+            named.push(name);
+        }
+    }
+    for name in named {
+        let first = labels.get(&format!("{PARAM}{name}"));
+        let rest = job.params.iter().find(|(n, _)| n == name).map_or(&[][..], |(_, v)| v);
+        if !first.is_empty() {
+            query.append_pair(name, first);
+        }
+        for value in rest.iter().skip(1) {
+            query.append_pair(name, value);
+        }
+    }
+    let query = query.finish();
+    let mark = match (query.is_empty(), path.contains('?')) {
+        (true, _) => "",
+        (false, true) => "&",
+        (false, false) => "?",
+    };
+    format!("{slash}{path}{mark}{query}")
+}

@@ -1,0 +1,488 @@
+//! Persistence of series: the threads that write the log and the blocks.
+
+use crate::monitor::{Monitor, Shared, held, now_ms};
+use crate::storage::disk_guard::IngestLevel;
+use std::collections::BTreeSet;
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+use synod_kv_runtime::FileDisk;
+use synod_promql::{Labels, Matcher, Series};
+use synod_tsdb::{
+    BlockError, BlockEvent, BlockSet, ChunkSpiller, ExemplarStore, Head, Limits, LogBatch,
+    OsFileSystem, SeriesLog, trim,
+};
+use synod_wal::{JournalError, JournalOptions};
+
+/// Size of a log segment.
+const SEGMENT_BYTES: u64 = 4 << 20;
+/// Interval between checks for block cutting and retention.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
+/// Retry delay after a write failure, most likely a full disk.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+/// Maximum bytes buffered while the log is unwritable.
+const BACKLOG_BYTES_MAX: usize = 64 << 20;
+/// Capacity of the exemplar store.
+const EXEMPLARS_MAX: usize = 10_000;
+/// In-memory retention in milliseconds while blocks are unavailable.
+const MEMORY_RETENTION_MS: i64 = 3 * 3_600_000;
+
+/// A monitor's storage other than the head.
+pub(crate) struct Storage {
+    /// Unset until the blocks have been opened. Opening is retried.
+    blocks: OnceLock<BlockSet>,
+    /// Samples older than this are in blocks, so the log may discard them.
+    persisted_until: AtomicI64,
+    pub exemplars: Mutex<ExemplarStore>,
+    /// Files for the head's full chunks. With `None`, the chunks stay in memory.
+    spill: Mutex<Option<ChunkSpiller>>,
+    /// The error that currently prevents writing blocks.
+    blocks_error: Mutex<Option<String>>,
+}
+
+impl Default for Storage {
+    fn default() -> Storage {
+        Storage {
+            blocks: OnceLock::new(),
+            persisted_until: AtomicI64::new(i64::MIN),
+            spill: Mutex::default(),
+            exemplars: Mutex::new(ExemplarStore::new(EXEMPLARS_MAX)),
+            blocks_error: Mutex::default(),
+        }
+    }
+}
+
+fn log_options() -> JournalOptions {
+    JournalOptions { segment_bytes: SEGMENT_BYTES, spares_max: 1 }
+}
+
+impl Monitor {
+    pub(crate) fn blocks(&self) -> Option<&BlockSet> {
+        self.0.storage.blocks.get()
+    }
+
+    /// Returns the limits from the settings, overridden by the configuration file.
+    pub(crate) fn limits(&self) -> Limits {
+        self.0.limits()
+    }
+
+    /// Returns the error that currently prevents writing blocks, if any.
+    pub fn blocks_failure(&self) -> Option<String> {
+        held(&self.0.storage.blocks_error).clone()
+    }
+
+    /// Returns a query warning if the blocks could not be opened.
+    pub(crate) fn blocks_warning(&self) -> Option<String> {
+        let reason = self.blocks_failure().filter(|_| self.blocks().is_none())?;
+        Some(format!("this node's blocks cannot be opened, older samples are missing: {reason}"))
+    }
+
+    /// Selects series from the head and the blocks.
+    pub(crate) fn select_stored(
+        &self,
+        matchers: &[Matcher],
+        from: i64,
+        to: i64,
+    ) -> Result<Vec<Series>, String> {
+        let max = self.0.settings.query.samples;
+        synod_tsdb::select_all(&self.0.head, self.blocks(), matchers, from, to, max)
+    }
+
+    /// Returns the matching label sets from the head and the blocks. See [`Head::labels_of`].
+    pub(crate) fn labels_of(
+        &self,
+        sets: &[Vec<Matcher>],
+        from: i64,
+        to: i64,
+    ) -> Result<BTreeSet<Labels>, String> {
+        let mut found = self.head().labels_of(sets, from, to);
+        if let Some(blocks) = self.blocks() {
+            blocks.labels_of(sets, from, to, &mut found)?;
+        }
+        Ok(found)
+    }
+
+    /// Returns all label names, or all values of the label `name`, from the head and from every
+    /// block that overlaps the range. Individual series are not checked against the range.
+    pub(crate) fn label_strings(
+        &self,
+        name: Option<&str>,
+        from: i64,
+        to: i64,
+    ) -> Result<BTreeSet<String>, String> {
+        let mut all: BTreeSet<String> = match name {
+            None => self.head().label_names().into_iter().collect(),
+            Some(name) => self.head().label_values(name).into_iter().collect(),
+        };
+        if let Some(blocks) = self.blocks() {
+            blocks.label_strings(name, from, to, &mut all)?;
+        }
+        Ok(all)
+    }
+}
+
+impl Shared {
+    pub(crate) fn limits(&self) -> Limits {
+        let (mut limits, config) = (self.settings.limits, self.config());
+        let ms = |d: Duration| d.as_millis() as i64;
+        limits.out_of_order = config.out_of_order.map_or(limits.out_of_order, ms);
+        limits.retention = config.retention.map_or(limits.retention, ms);
+        limits.retention_bytes = config.retention_bytes.unwrap_or(limits.retention_bytes);
+        limits
+    }
+
+    fn record_log_error(&self, reason: &str) {
+        tracing::error!(
+            file = %self.settings.dir.display(),
+            error = reason,
+            "the series' log: until it can be written again, series are in memory only"
+        );
+        *held(&self.log_error) = Some(reason.to_owned());
+    }
+
+    fn is_ready(&self) -> bool {
+        self.ready.load(Ordering::Acquire)
+    }
+
+    /// Returns the retry delay. It scales with the sync interval to keep tests fast.
+    fn retry_delay(&self) -> Duration {
+        RETRY_DELAY.min(self.settings.sync_interval * 20)
+    }
+
+    fn blocks_dir(&self) -> PathBuf {
+        self.settings.dir.join("blocks")
+    }
+}
+
+fn log_block_event(event: BlockEvent) {
+    use BlockEvent::*;
+    let (file, error) = match &event {
+        Opened(_) | Compacted(_, None) => (None, None),
+        Unfinished(file) | Cut(file) | Compacted(_, Some(file)) => (Some(file), None),
+        Packed(file, ..) | Expired(file) | UnknownChunks(file) => (Some(file), None),
+        Evicted(file, _) | DuplicateDeleted(file) => (Some(file), None),
+        Quarantined { block: file, reason, .. } => (Some(file), Some(reason)),
+        Unreadable(file, reason) | DeleteFailed(file, reason) => (Some(file), Some(reason)),
+        Unpackable(file, reason) | PackFailed(file, reason) => (Some(file), Some(reason)),
+        RevertedToPlain(file, reason) => (Some(file), Some(reason)),
+    };
+    let file = file.map(|file| tracing::field::display(file.display()));
+    if event.is_error() {
+        tracing::error!(file, error, "{event}");
+    } else if event.is_warning() {
+        tracing::warn!(file, error, "{event}");
+    } else {
+        tracing::info!(file, error, "{event}");
+    }
+}
+
+/// Opens the blocks and the log, and replays the log into the head. If the log cannot be opened,
+/// logs the error and returns `None`; series are then kept in memory only.
+pub(crate) fn recover(shared: &Shared) -> Option<SeriesLog<FileDisk>> {
+    open_blocks(shared);
+    // Replay without the series limit, since everything in the log was already accepted.
+    let mut head = Head::new(Limits { series: usize::MAX, ..shared.limits() });
+    if let Some(end) = shared.storage.blocks.get().and_then(BlockSet::end) {
+        head.raise_floor(end);
+        shared.storage.persisted_until.store(end, Ordering::Relaxed);
+    }
+    let mut spill = ChunkSpiller::open(&shared.settings.dir.join("head"));
+    for damage in spill.iter().flat_map(ChunkSpiller::damage) {
+        tracing::warn!(error = %damage, "full chunks in files: what was there comes from the log");
+    }
+    let log = open_log(shared, &mut head, spill.as_mut().ok());
+    match spill {
+        Ok(spill) => *held(&shared.storage.spill) = Some(spill),
+        Err(e) => tracing::error!(error = %e, "full chunks stay in memory"),
+    }
+    apply_limits(shared, &mut head);
+    *shared.head.write().unwrap_or_else(PoisonError::into_inner) = head;
+    log.map_err(|reason| shared.record_log_error(&reason)).ok()
+}
+
+fn open_blocks(shared: &Shared) {
+    let dir = shared.blocks_dir();
+    let seed = RandomState::new().hash_one(now_ms());
+    match BlockSet::open(&dir, Arc::new(OsFileSystem), seed, Box::new(log_block_event)) {
+        Ok(blocks) => {
+            *held(&shared.storage.blocks_error) = None;
+            // Cannot fail: after the call at startup, only the block thread retries, and only while
+            // this is unset.
+            let _ = shared.storage.blocks.set(blocks);
+        }
+        Err(e) => {
+            let file = dir.display();
+            tracing::error!(%file, error = %e, "no blocks: series are kept for three hours");
+            *held(&shared.storage.blocks_error) = Some(e.to_string());
+        }
+    }
+}
+
+/// Applies the limits after replay. Existing series above the limit are kept with a warning; only
+/// new ones are rejected.
+fn apply_limits(shared: &Shared, head: &mut Head) {
+    let limits = shared.limits();
+    head.set_limits(limits);
+    let (count, limit) = (head.stats().series, limits.series);
+    if count > limit {
+        tracing::warn!(
+            count,
+            limit,
+            "more series are back than there may be: no new one is taken until there are fewer"
+        );
+    }
+}
+
+/// Opens and replays the log. A corrupt log is moved aside, so that monitoring continues while
+/// someone investigates.
+fn open_log(
+    shared: &Shared,
+    head: &mut Head,
+    spill: Option<&mut ChunkSpiller>,
+) -> Result<SeriesLog<FileDisk>, String> {
+    let dir = &*shared.settings.dir;
+    let disk = || FileDisk::open(dir).map_err(|e| e.to_string());
+    let (limits, floor) = (head.limits(), head.floor());
+    match SeriesLog::open_spilling(disk()?, log_options(), head, spill) {
+        Ok((log, recovered)) => {
+            let (samples, skipped) = (recovered.samples, recovered.skipped);
+            if samples > 0 || skipped > 0 {
+                let in_files = recovered.from_spill;
+                tracing::info!(samples, skipped, in_files, "samples are back");
+            }
+            if skipped > 0 {
+                shared.record_skipped(skipped);
+                tracing::warn!(
+                    skipped,
+                    "samples of the series' log were left out: they do not fit"
+                );
+            }
+            Ok(log)
+        }
+        Err(reason @ JournalError::Corrupt { .. }) => {
+            let aside = dir.with_extension(format!("damaged-{}", now_ms() / 1_000));
+            quarantine(dir, &aside).map_err(|e| format!("{reason}; nor can it be moved: {e}"))?;
+            tracing::error!(
+                error = %reason,
+                aside = %aside.display(),
+                "the series' log is damaged; it was moved and a new one begun"
+            );
+            *head = Head::new(limits);
+            head.raise_floor(floor);
+            let opened = SeriesLog::open(disk()?, log_options(), head);
+            opened.map(|(log, _)| log).map_err(|e| e.to_string())
+        }
+        Err(reason) => Err(reason.to_string()),
+    }
+}
+
+/// Moves the log files to another directory, leaving the blocks in place.
+fn quarantine(dir: &Path, aside: &Path) -> io::Result<()> {
+    fs::create_dir_all(aside)?;
+    for entry in fs::read_dir(dir)? {
+        let entry = entry?;
+        if entry.file_type()?.is_file() {
+            fs::rename(entry.path(), aside.join(entry.file_name()))?;
+        }
+    }
+    Ok(())
+}
+
+/// The log, with the batches buffered while it is unwritable.
+struct LogWriter<'a> {
+    shared: &'a Shared,
+    log: Option<SeriesLog<FileDisk>>,
+    backlog: Vec<LogBatch>,
+    failed_at: Instant,
+}
+
+/// Writes gathered samples to the log until `stop` is closed.
+pub(crate) fn write_loop(shared: &Shared, log: Option<SeriesLog<FileDisk>>, stop: &Receiver<()>) {
+    let mut writer = LogWriter { shared, log, backlog: Vec::new(), failed_at: Instant::now() };
+    let mut started = Instant::now();
+    loop {
+        // A crash may lose at most one interval, so the write time counts towards it.
+        let rest = shared.settings.sync_interval.saturating_sub(started.elapsed());
+        let end = stop.recv_timeout(rest) == Err(RecvTimeoutError::Disconnected);
+        started = Instant::now();
+        shared.disk_guard.check();
+        let batch = held(&shared.log_buffer).take();
+        if !batch.is_empty() {
+            writer.backlog.push(batch);
+        }
+        writer.write(end);
+        if end {
+            return;
+        }
+    }
+}
+
+impl LogWriter<'_> {
+    fn write(&mut self, end: bool) {
+        if self.log.is_none() && (end || self.failed_at.elapsed() >= self.shared.retry_delay()) {
+            self.reopen();
+        }
+        while let (Some(log), Some(batch)) = (&mut self.log, self.backlog.first()) {
+            match log.write(batch, self.shared.storage.persisted_until.load(Ordering::Relaxed)) {
+                Ok(()) => drop(self.backlog.remove(0)),
+                Err(e) => self.fail(&describe_log_error(&e)),
+            }
+        }
+        if self.backlog.iter().map(LogBatch::bytes).sum::<usize>() > BACKLOG_BYTES_MAX {
+            tracing::error!("too much waits for the series' log: a crash would lose it");
+            self.backlog.clear();
+            // The dropped batches may have contained series definitions.
+            held(&self.shared.log_buffer).redefine_all();
+        }
+    }
+
+    fn fail(&mut self, reason: &str) {
+        self.shared.record_log_error(reason);
+        self.log = None;
+        self.failed_at = Instant::now();
+    }
+
+    fn reopen(&mut self) {
+        let newest = self.shared.newest();
+        let disk = FileDisk::open(&self.shared.settings.dir).map_err(|e| e.to_string());
+        let opened = disk.and_then(|disk| {
+            SeriesLog::reopen(disk, log_options(), newest).map_err(|e| e.to_string())
+        });
+        match opened {
+            Ok(log) => {
+                tracing::info!("the series' log is tried again");
+                self.log = Some(log);
+                *held(&self.shared.log_error) = None;
+            }
+            Err(reason) => self.fail(&reason),
+        }
+    }
+}
+
+/// Formats a log error. The journal's own I/O error message is worded for the keyspace.
+fn describe_log_error(e: &JournalError) -> String {
+    match e {
+        JournalError::Io { operation, file, source } => format!(
+            "{operation} {file}: {source}; it is tried again, and what is taken until then is in memory \
+             alone"
+        ),
+        other => other.to_string(),
+    }
+}
+
+/// Cuts, compacts and expires blocks until `stop` is closed.
+pub(crate) fn block_loop(shared: &Shared, stop: &Receiver<()>) {
+    let mut failed_at: Option<Instant> = None;
+    let interval = MAINTENANCE_INTERVAL.min(shared.settings.sync_interval);
+    while stop.recv_timeout(interval) != Err(RecvTimeoutError::Disconnected) {
+        if !shared.is_ready() {
+            continue;
+        }
+        shared.disk_guard.check();
+        spill(shared);
+        let waits = failed_at.is_some_and(|at| at.elapsed() < shared.retry_delay());
+        let Some(blocks) = shared.storage.blocks.get() else {
+            trim_without_blocks(shared);
+            if !waits {
+                open_blocks(shared);
+                failed_at = Some(Instant::now());
+            }
+            continue;
+        };
+        apply_retention(shared, blocks);
+        if waits {
+            continue;
+        }
+        match maintain_blocks(shared, blocks) {
+            Ok(()) => {
+                if failed_at.take().is_some() {
+                    tracing::info!("blocks can be written again");
+                    *held(&shared.storage.blocks_error) = None;
+                }
+            }
+            Err(BlockError::Stopped) => return,
+            Err(reason) => {
+                tracing::error!(error = %reason, "the series' blocks: nothing is lost, it is tried again");
+                *held(&shared.storage.blocks_error) = Some(reason.to_string());
+                failed_at = Some(Instant::now());
+            }
+        }
+    }
+}
+
+/// Drops old samples from the head and the log while blocks are unavailable.
+fn trim_without_blocks(shared: &Shared) {
+    let oldest = shared.newest().saturating_sub(shared.limits().retention.min(MEMORY_RETENTION_MS));
+    trim(&shared.head, oldest, false);
+    shared.storage.persisted_until.store(oldest, Ordering::Relaxed);
+    delete_spilled(shared, oldest);
+}
+
+/// Moves full chunks to files. Chunks that cannot be written stay in memory, and the next block
+/// write reports the error.
+fn spill(shared: &Shared) {
+    // Spilled chunks duplicate the log until it is truncated, so they need spare disk space.
+    if shared.disk_guard.level() == IngestLevel::All
+        && let Some(spill) = &mut *held(&shared.storage.spill)
+        && let Err(e) = spill.run(&shared.head)
+    {
+        tracing::debug!(error = %e, "full chunks stay in memory");
+    }
+}
+
+/// Deletes spilled chunks before `oldest`, which the head no longer references.
+fn delete_spilled(shared: &Shared, oldest: i64) {
+    if let Some(spill) = &mut *held(&shared.storage.spill) {
+        spill.delete_before(oldest, shared.limits().block_range);
+    }
+}
+
+fn maintain_blocks(shared: &Shared, blocks: &BlockSet) -> Result<(), BlockError> {
+    // A block is smaller than the log it replaces, but both exist briefly.
+    while shared.disk_guard.fits(log_bytes(shared))
+        && let Some(until) = blocks.cut(&shared.head, now_ms())?
+    {
+        shared.storage.persisted_until.store(until, Ordering::Relaxed);
+        delete_spilled(shared, until);
+    }
+    let limits = shared.limits();
+    while shared.disk_guard.fits(blocks.compaction_bytes(&limits))
+        && blocks.compact(&limits, now_ms())?
+    {}
+    // Pack only one block, so that cutting the next one from the head is not delayed.
+    let newest = shared.newest();
+    if shared.disk_guard.fits(blocks.bytes_to_pack(&limits, newest)) {
+        blocks.pack(&limits, newest)?;
+    }
+    Ok(())
+}
+
+/// Returns the total size of the log files.
+fn log_bytes(shared: &Shared) -> u64 {
+    let log = fs::read_dir(&shared.settings.dir).into_iter().flatten().flatten();
+    let log = log.filter_map(|entry| entry.metadata().ok().filter(|m| m.is_file()));
+    log.map(|m| m.len()).sum()
+}
+
+fn apply_retention(shared: &Shared, blocks: &BlockSet) {
+    let (limits, newest) = (shared.limits(), shared.newest());
+    blocks.apply_retention(&limits, newest, log_bytes(shared));
+    let bytes = blocks.bytes();
+    let shortfall = shared.disk_guard.take_shortfall(bytes);
+    if shortfall > 0 {
+        tracing::warn!(bytes = shortfall, "the disk is nearly full: dropping the oldest series");
+        let mut tighter = shared.limits();
+        // A limit of 0 would mean no limit.
+        tighter.retention_bytes = (bytes - shortfall).max(1);
+        blocks.apply_retention(&tighter, newest, 0);
+    }
+    if limits.retention < limits.block_range * 2 {
+        // With such a short retention, samples can expire before they reach a block.
+        trim(&shared.head, newest.saturating_sub(limits.retention), false);
+    }
+}

@@ -1,0 +1,88 @@
+//! Reporting of rejected samples: a status code tells the sender whether to retry, the target's
+//! status shows the reason, and rejections are logged at a limited rate.
+
+use crate::monitor::held;
+use http::StatusCode;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use synod_tsdb::AppendError;
+
+/// Minimum interval between log messages about rejected samples.
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
+/// A sample older than this many milliseconds is late because of its sender, not this node's clock.
+const RECENT_MS: i64 = 60_000;
+
+/// Maps a rejection to an HTTP status: 503 if it is temporary, 429 for too many series, and 400 if
+/// it is permanent.
+pub(crate) fn status_of(reason: &AppendError) -> StatusCode {
+    match reason {
+        AppendError::HeadFull(_) | AppendError::DiskFull | AppendError::SeriesGone => {
+            StatusCode::SERVICE_UNAVAILABLE
+        }
+        AppendError::TooManySeries(_) => StatusCode::TOO_MANY_REQUESTS,
+        _ => StatusCode::BAD_REQUEST,
+    }
+}
+
+/// Formats a rejection. If `newest`, the latest stored timestamp, is in the future, adds a hint
+/// about clock skew.
+pub(crate) fn explain_rejection(reason: &AppendError, at: i64, now: i64, newest: i64) -> String {
+    let late = [
+        AppendError::OutOfOrder,
+        AppendError::OutOfBounds,
+        AppendError::TooOld,
+        AppendError::OutOfOrderHistogram,
+    ];
+    let ahead = newest.saturating_sub(now) / 1_000;
+    if ahead < 1 || at < now - RECENT_MS || !late.contains(reason) {
+        return reason.to_string();
+    }
+    format!(
+        "{reason}: there are samples of {ahead} s ahead of this node's clock, which was ahead then, or is \
+         behind now; check it. What comes until then is taken if monitor-out-of-order-s, or \
+         out_of_order_time_window, is longer than that"
+    )
+}
+
+/// Counts rejected samples between log messages.
+#[derive(Default)]
+pub(crate) struct RejectionLog(Mutex<(Option<Instant>, u64)>);
+
+impl RejectionLog {
+    /// Counts rejected samples and logs them if a message is due. `why` describes the first
+    /// rejection.
+    pub fn record(&self, samples: usize, reason: impl FnOnce() -> String) {
+        let mut state = held(&self.0);
+        state.1 += samples as u64;
+        if state.1 == 0 || state.0.is_some_and(|logged_at| logged_at.elapsed() < LOG_INTERVAL) {
+            return;
+        }
+        let samples = std::mem::take(&mut state.1);
+        state.0 = Some(Instant::now());
+        drop(state);
+        tracing::warn!(samples, error = reason(), "samples were refused");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn out_of_order_error_mentions_clock_skew() {
+        let (now, newest) = (10_000_000, 13_600_000);
+        let logged_at = explain_rejection(&AppendError::OutOfOrder, now - 5, now, newest);
+        assert!(
+            logged_at.starts_with("out of order sample: ") && logged_at.contains(" 3600 s "),
+            "{logged_at}"
+        );
+        for (reason, at, newest) in [
+            // No hint for a late sender, a conflicting value or a correct clock.
+            (AppendError::OutOfOrder, now - 100_000, newest),
+            (AppendError::Duplicate, now, newest),
+            (AppendError::OutOfOrder, now, now),
+        ] {
+            assert_eq!(explain_rejection(&reason, at, now, newest), reason.to_string());
+        }
+    }
+}

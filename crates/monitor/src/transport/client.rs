@@ -1,0 +1,293 @@
+//! HTTP client for scrape targets, remote-write receivers and Alertmanagers, with TLS and
+//! authentication.
+
+use crate::transport::oauth::OAuth;
+use crate::transport::proxy::{Dialer, Proxies};
+use bytes::Bytes;
+use http::header::{AUTHORIZATION, HeaderName, HeaderValue, LOCATION, PROXY_AUTHORIZATION};
+use http::{Method, Request, Response, StatusCode, Uri};
+use http_body_util::{BodyExt, Full, Limited};
+use hyper_rustls::{ConfigBuilderExt, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use synod_monitor_config::{Http, Tls};
+use synod_tls::InsecureVerifier;
+
+const REDIRECTS_MAX: usize = 10;
+/// Idle timeout of pooled connections.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
+const DEFAULT_USER_AGENT: HeaderValue = HeaderValue::from_static("synod");
+
+/// An HTTP client built from one section of the configuration. Cheap to clone; connections are
+/// pooled.
+#[derive(Clone)]
+pub struct Client {
+    inner: hyper_util::client::legacy::Client<HttpsConnector<Dialer>, Full<Bytes>>,
+    http: Arc<Http>,
+    proxies: Option<Arc<Proxies>>,
+    oauth: Option<OAuth>,
+}
+
+impl Client {
+    /// Creates a client. Fails on unreadable certificates or keys, an invalid proxy, or an
+    /// unsupported authentication method.
+    pub fn new(http: &Http) -> Result<Client, String> {
+        if let Some(method) = http.unsupported_auth {
+            return Err(format!("{method} is not built, and without it nothing is asked"));
+        }
+        let proxies = Proxies::new(&http.proxy)?;
+        let oauth = http.oauth2.as_ref().map(OAuth::new).transpose()?;
+        let mut tcp = HttpConnector::new();
+        tcp.set_nodelay(true);
+        tcp.enforce_http(false);
+        let tls = tls_config(&http.tls_config)?;
+        let dialer = Dialer::new(tcp, tls.clone(), proxies.clone());
+        let mut connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http();
+        if !http.tls_config.server_name.is_empty() {
+            let name = ServerName::try_from(http.tls_config.server_name.clone());
+            let name = name.map_err(|e| format!("server_name: {e}"))?;
+            connector = connector
+                .with_server_name_resolver(hyper_rustls::FixedServerNameResolver::new(name));
+        }
+        let connector = connector.enable_http1().wrap_connector(dialer);
+        let inner = hyper_util::client::legacy::Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .pool_idle_timeout(IDLE_TIMEOUT)
+            .pool_max_idle_per_host(2)
+            .build(connector);
+        Ok(Client { inner, http: Arc::new(http.clone()), proxies, oauth })
+    }
+
+    /// Sends a request and reads a response body of at most `limit` bytes. The caller is
+    /// responsible for the timeout.
+    pub async fn send(
+        &self,
+        request: Request<Bytes>,
+        limit: usize,
+    ) -> Result<Response<Bytes>, String> {
+        let (mut parts, body) = request.into_parts();
+        parts.headers.entry(http::header::USER_AGENT).or_insert(DEFAULT_USER_AGENT);
+        for (name, values) in &self.http.http_headers {
+            let name = HeaderName::try_from(&**name).map_err(|e| format!("{name:?}: {e}"))?;
+            for value in values.values.iter().chain(&values.secrets) {
+                parts.headers.append(&name, sensitive_header(value)?);
+            }
+            for file in &values.files {
+                parts.headers.append(&name, sensitive_header(&read_secret("", file)?)?);
+            }
+        }
+        let own = match &self.oauth {
+            Some(oauth) => Some(oauth.authorization().await?),
+            None => self.authorization()?,
+        };
+        if let Some(value) = own.or(take_url_credentials(&mut parts.uri)?) {
+            parts.headers.insert(AUTHORIZATION, value);
+        }
+        for _ in 0..=REDIRECTS_MAX {
+            let mut request = Request::new(Full::new(body.clone()));
+            *request.method_mut() = parts.method.clone();
+            *request.uri_mut() = parts.uri.clone();
+            *request.headers_mut() = parts.headers.clone();
+            let secret = self.proxies.as_ref().and_then(|p| p.authorization(&parts.uri));
+            if let Some(secret) = secret {
+                request.headers_mut().insert(PROXY_AUTHORIZATION, secret);
+            }
+            let response = self.inner.request(request).await.map_err(|e| error_chain(&e))?;
+            match redirect_target(&parts.uri, &response) {
+                Some((to, keeps_method))
+                    if self.http.follow_redirects
+                        && (keeps_method || parts.method == Method::GET) =>
+                {
+                    let origin = |uri: &Uri| (uri.scheme().cloned(), uri.authority().cloned());
+                    if origin(&to) != origin(&parts.uri) {
+                        // Do not leak credentials to another origin.
+                        parts.headers.remove(AUTHORIZATION);
+                        for name in self.http.http_headers.keys() {
+                            parts.headers.remove(&**name);
+                        }
+                    }
+                    parts.uri = to;
+                }
+                _ => return read_body(response, limit).await,
+            }
+        }
+        Err(format!("more than {REDIRECTS_MAX} redirects"))
+    }
+
+    fn authorization(&self) -> Result<Option<HeaderValue>, String> {
+        let http = &self.http;
+        if let Some(basic) = &http.basic_auth {
+            let name = read_secret(&basic.username, &basic.username_file)?;
+            let password = read_secret(&basic.password, &basic.password_file)?;
+            return sensitive_header(&format!("Basic {}", base64(format!("{name}:{password}"))))
+                .map(Some);
+        }
+        let (kind, value) = match &http.authorization {
+            Some(a) => {
+                let kind = if a.r#type.is_empty() { "Bearer" } else { &a.r#type };
+                (kind, read_secret(&a.credentials, &a.credentials_file)?)
+            }
+            None => ("Bearer", read_secret(&http.bearer_token, &http.bearer_token_file)?),
+        };
+        if value.is_empty() {
+            return Ok(None);
+        }
+        sensitive_header(&format!("{kind} {value}")).map(Some)
+    }
+}
+
+pub(crate) fn base64(text: String) -> String {
+    use base64::Engine;
+    base64::engine::general_purpose::STANDARD.encode(text)
+}
+
+pub(crate) fn sensitive_header(value: &str) -> Result<HeaderValue, String> {
+    let mut value = HeaderValue::try_from(value)
+        .map_err(|_| "a header's value has bytes that headers cannot have".to_owned())?;
+    value.set_sensitive(true);
+    Ok(value)
+}
+
+/// Returns the inline value, or the current contents of `file` if set. The file may change between
+/// calls.
+pub(crate) fn read_secret(value: &str, file: &str) -> Result<String, String> {
+    if file.is_empty() {
+        return Ok(value.to_owned());
+    }
+    let read = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
+    Ok(read.trim().to_owned())
+}
+
+/// Formats an error with its chain of sources.
+fn error_chain(error: &dyn Error) -> String {
+    let (mut text, mut next) = (error.to_string(), error.source());
+    while let Some(cause) = next {
+        let more = cause.to_string();
+        if !text.contains(&more) {
+            text = format!("{text}: {more}");
+        }
+        next = cause.source();
+    }
+    text
+}
+
+/// Removes the username and password from the URL and returns them as a Basic auth header.
+fn take_url_credentials(uri: &mut Uri) -> Result<Option<HeaderValue>, String> {
+    let Some((user, host)) = uri.authority().and_then(|a| a.as_str().rsplit_once('@')) else {
+        return Ok(None);
+    };
+    let decoded = percent_encoding::percent_decode_str(user).decode_utf8_lossy();
+    let pair = if decoded.contains(':') { decoded.into_owned() } else { format!("{decoded}:") };
+    let value = sensitive_header(&format!("Basic {}", base64(pair)))?;
+    let host = host.parse().map_err(|e| format!("an address: {e}"))?;
+    let mut parts = uri.clone().into_parts();
+    parts.authority = Some(host);
+    *uri = Uri::from_parts(parts).map_err(|e| e.to_string())?;
+    Ok(Some(value))
+}
+
+/// Returns the redirect target, and whether the redirect preserves the method and body.
+fn redirect_target<B>(from: &Uri, response: &Response<B>) -> Option<(Uri, bool)> {
+    use StatusCode as S;
+    let keeps_method = match response.status() {
+        S::MOVED_PERMANENTLY | S::FOUND | S::SEE_OTHER => false,
+        S::TEMPORARY_REDIRECT | S::PERMANENT_REDIRECT => true,
+        _ => return None,
+    };
+    let to = response.headers().get(LOCATION)?.to_str().ok()?;
+    let scheme = from.scheme_str().unwrap_or("http");
+    let host = from.authority().map_or("", |a| a.as_str());
+    let url = if to.contains("://") {
+        to.to_owned()
+    } else if let Some(rest) = to.strip_prefix("//") {
+        format!("{scheme}://{rest}")
+    } else if to.starts_with('/') {
+        format!("{scheme}://{host}{to}")
+    } else {
+        let dir = from.path().rsplit_once('/').map_or("", |(dir, _)| dir);
+        format!("{scheme}://{host}{dir}/{to}")
+    };
+    Some((url.parse().ok()?, keeps_method))
+}
+
+async fn read_body(
+    response: Response<hyper::body::Incoming>,
+    limit: usize,
+) -> Result<Response<Bytes>, String> {
+    let (parts, body) = response.into_parts();
+    match Limited::new(body, limit).collect().await {
+        Ok(body) => Ok(Response::from_parts(parts, body.to_bytes())),
+        Err(e) if e.is::<http_body_util::LengthLimitError>() => {
+            Err(format!("body size limit exceeded: more than {limit} bytes"))
+        }
+        Err(e) => Err(format!("reading the answer: {}", error_chain(&*e))),
+    }
+}
+
+fn tls_config(settings: &Tls) -> Result<ClientConfig, String> {
+    let provider = Arc::new(synod_tls::provider());
+    let versions: &[&rustls::SupportedProtocolVersion] = match &*settings.min_version {
+        "" | "TLS10" | "TLS11" | "TLS12" => rustls::ALL_VERSIONS,
+        "TLS13" => &[&rustls::version::TLS13],
+        other => {
+            return Err(format!("min_version: {other:?} is none of TLS10, TLS11, TLS12, TLS13"));
+        }
+    };
+    let builder = ClientConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(versions)
+        .map_err(|e| e.to_string())?;
+    let ca = read_pem(&settings.ca, &settings.ca_file)?;
+    let builder = if settings.insecure_skip_verify {
+        let any = Arc::new(InsecureVerifier(provider));
+        builder.dangerous().with_custom_certificate_verifier(any)
+    } else if let Some((text, origin)) = ca {
+        let servers = synod_tls::server_verifier(&parse_certificates(&text, &origin)?, &provider);
+        let servers = servers.map_err(|e| format!("{origin}: {e}"))?;
+        builder.dangerous().with_custom_certificate_verifier(servers)
+    } else {
+        match builder.clone().with_native_roots() {
+            Ok(builder) => builder,
+            // Plain HTTP needs no roots. HTTPS will fail with an unknown-issuer error.
+            Err(_) => builder.with_root_certificates(RootCertStore::empty()),
+        }
+    };
+    let cert = read_pem(&settings.cert, &settings.cert_file)?;
+    let key = read_pem(&settings.key, &settings.key_file)?;
+    match (cert, key) {
+        (None, None) => Ok(builder.with_no_client_auth()),
+        (Some((cert, origin)), Some((key, key_origin))) => {
+            let chain = parse_certificates(&cert, &origin)?;
+            let key = PrivateKeyDer::from_pem_slice(key.as_bytes());
+            let key =
+                key.map_err(|_| format!("{key_origin} has no key in PEM that can be used"))?;
+            let own =
+                synod_tls::certified_key(chain, &key).map_err(|e| format!("{origin}: {e}"))?;
+            Ok(builder.with_client_cert_resolver(own))
+        }
+        _ => Err("tls_config: a certificate needs its key, and a key its certificate".into()),
+    }
+}
+
+/// Returns the PEM text and its origin, for error messages.
+fn read_pem(text: &str, file: &str) -> Result<Option<(String, String)>, String> {
+    match (text, file) {
+        ("", "") => Ok(None),
+        ("", file) => {
+            let read = crate::files::read(file).map_err(|e| format!("reading {file}: {e}"))?;
+            Ok(Some((read, file.to_owned())))
+        }
+        (text, _) => Ok(Some((text.to_owned(), "tls_config".into()))),
+    }
+}
+
+fn parse_certificates(text: &str, origin: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
+    let all = all.map_err(|_| format!("{origin} has a damaged certificate: it must be PEM"))?;
+    if all.is_empty() { Err(format!("{origin} holds no certificate")) } else { Ok(all) }
+}

@@ -1,8 +1,0 @@
-//! The storage interface, its record formats, the write buffer and an in-memory store.
-
-pub(crate) mod interface;
-pub(crate) mod records;
-pub(crate) mod persistent_map;
-pub(crate) mod overlay;
-pub(crate) mod memory;
-

@@ -1,5 +1,0 @@
-//! One cell's side of two-phase commit for cross-cell transactions.
-
-pub(crate) mod prepared;
-pub(crate) mod apply;
-

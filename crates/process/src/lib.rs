@@ -1,0 +1,17 @@
+//! Starts, signals and reaps a program and its descendants: a job's task, a command run under a
+//! lock, a health check, a hook or a mapper.
+//!
+//! **Invariants**
+//! - A program is signaled by PID only until it is reaped, so a reused PID is never signaled.
+//! - A running program is killed when it is dropped.
+//!
+//! **Must not know**: why a program is allowed to run, or until when.
+
+mod group_guard;
+pub mod process_tree;
+mod program;
+
+pub use group_guard::GroupGuard;
+pub use program::{
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, Program, Tracking, exit_code_of,
+};

@@ -1,0 +1,28 @@
+//! Load balancing: chooses the service instance for each request, and records why.
+//!
+//! **Why a crate**: the proxy calls it for every request, and tests drive it without sockets.
+//!
+//! **Invariants**
+//! - For an exclusive (active/passive) service, only the active instance is ever picked, whatever
+//!   fails.
+//! - An endpoint that the registry marks as failing is never picked. Silence and ejection are only
+//!   suspicions, and are ignored when they affect more than half of the endpoints (panic mode).
+//! - The last serving endpoint is never ejected.
+//! - A request is never sent to the same endpoint twice.
+//!
+//! **Must not know**: sockets, clocks, the registry. Time comes in as a tick, randomness as a seed.
+
+mod balancer;
+mod endpoint;
+mod event;
+mod ewma;
+mod maglev;
+mod policy;
+mod retry_budget;
+mod round_robin;
+
+pub use balancer::{Balancer, BalancerOptions, Endpoint, PickError, PickRequest};
+pub use endpoint::{Availability, EndpointId, Member, Outcome, RegistryStatus};
+pub use event::BalancerEvent;
+pub use policy::Policy;
+pub use retry_budget::RetryBudget;

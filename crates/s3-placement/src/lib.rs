@@ -1,0 +1,241 @@
+//! Placement and repair decisions for the replicas and erasure shards of objects.
+//!
+//! **Why a crate**: nodes, commands and simulations share these decisions.
+//!
+//! **Invariants**
+//! - A write is acknowledged only when a majority of its replicas are durable, and one more than a
+//!   reader needs. Losing one node therefore loses no acknowledged write.
+//! - Placement is deterministic: the same blob and nodes always give the same holders.
+//!
+//! **Must not know**: clocks, sockets, the keyspace.
+
+mod rebalance;
+mod stray;
+
+pub use rebalance::{RebalanceStep, plan_rebalance};
+pub use stray::{StrayAction, classify_stray_replica, classify_stray_shard};
+use synod_base::hash64;
+
+/// The replication factor, if the cluster has enough nodes.
+const REPLICATION_FACTOR: usize = 3;
+/// The minimum blob size for erasure coding. Smaller blobs would produce many small files.
+const MIN_ERASURE_BYTES: u64 = 1 << 20;
+/// The maximum configurable number of data shards.
+const MAX_DATA_SHARDS: usize = 16;
+/// Default erasure codes as (minimum nodes, data shards, parity shards). Each leaves one spare node
+/// to take over from a lost one.
+const DEFAULT_ERASURE_CODES: [(usize, usize, usize); 4] =
+    [(12, 8, 3), (7, 4, 2), (6, 3, 2), (5, 2, 2)];
+
+/// A blob's replication or erasure coding scheme.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Redundancy {
+    /// The number of shards needed to read the blob. 1 means plain replication.
+    pub data: usize,
+    /// The number of shards or replicas that may be lost.
+    pub parity: usize,
+}
+
+impl Redundancy {
+    /// Returns the default scheme for a cluster size and a blob size, if known.
+    pub fn default_for(nodes: usize, size: Option<u64>) -> Redundancy {
+        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        let parts = DEFAULT_ERASURE_CODES.iter().find(|(least, ..)| large && nodes >= *least);
+        let replicas = (0, 1, nodes.clamp(1, REPLICATION_FACTOR) - 1);
+        let (_, data, parity) = *parts.unwrap_or(&replicas);
+        Redundancy { data, parity }
+    }
+
+    /// Returns the configured scheme if the blob is large and there are enough nodes, otherwise the
+    /// default.
+    pub fn select(configured: Option<Redundancy>, nodes: usize, size: Option<u64>) -> Redundancy {
+        let large = size.is_some_and(|size| size >= MIN_ERASURE_BYTES);
+        configured
+            .filter(|scheme| large && scheme.total_shards() <= nodes)
+            .unwrap_or_else(|| Redundancy::default_for(nodes, size))
+    }
+
+    /// Returns the total number of shards or replicas.
+    pub fn total_shards(self) -> usize {
+        self.data + self.parity
+    }
+
+    /// Returns the write quorum: the shards or replicas that must be durable before
+    /// acknowledgement.
+    pub fn write_quorum(self) -> usize {
+        self.data + self.parity.div_ceil(2)
+    }
+}
+
+impl std::str::FromStr for Redundancy {
+    type Err = String;
+
+    /// Parses `DATA+PARITY`.
+    fn from_str(text: &str) -> Result<Redundancy, String> {
+        let both = text.split_once('+').and_then(|(data, parity)| {
+            Some(Redundancy { data: data.parse().ok()?, parity: parity.parse().ok()? })
+        });
+        both.filter(|scheme| {
+            (2..=MAX_DATA_SHARDS).contains(&scheme.data)
+                && (1..=scheme.data).contains(&scheme.parity)
+        })
+        .ok_or_else(|| {
+            format!(
+                "{text:?} does not say how objects are kept: write DATA+PARITY, such as 2+2, \
+                 with 2 to {MAX_DATA_SHARDS} parts with data and not more with parity"
+            )
+        })
+    }
+}
+
+/// A storage node that is a candidate for placement.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Candidate<'a> {
+    /// The node's name.
+    pub node: &'a str,
+    /// Whether the node responded to the last request.
+    pub reachable: bool,
+}
+
+/// Chooses `count` holders for a new blob. Unreachable nodes are used only if there are too few
+/// others, and get their data later through repair.
+pub fn choose_holders<'a>(blob: &[u8], candidates: &[Candidate<'a>], count: usize) -> Vec<&'a str> {
+    let mut candidates = candidates.to_vec();
+    candidates.sort_by_key(|p| {
+        (!p.reachable, std::cmp::Reverse(rendezvous_weight(blob, p.node)), p.node)
+    });
+    candidates.dedup_by_key(|p| p.node);
+    candidates.truncate(count);
+    candidates.into_iter().map(|p| p.node).collect()
+}
+
+/// Returns the order in which node `here` tries a blob's holders: itself first, then reachable
+/// nodes. The order varies by blob to spread the load.
+pub fn read_order<'a>(blob: &[u8], local_node: &str, holders: &[Candidate<'a>]) -> Vec<&'a str> {
+    let mut holders = holders.to_vec();
+    holders.sort_by_key(|p| (p.node != local_node, !p.reachable, rendezvous_weight(blob, p.node)));
+    holders.into_iter().map(|p| p.node).collect()
+}
+
+/// Returns the rendezvous hash weight; the highest wins. A node that joins or leaves moves only its
+/// own blobs.
+fn rendezvous_weight(blob: &[u8], node: &str) -> u64 {
+    hash64(&[blob, node.as_bytes()])
+}
+
+/// The state of one replica or shard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReplicaState {
+    /// Complete, with valid checksums.
+    Whole,
+    /// The file does not exist.
+    Missing,
+    /// A file whose checksums or length are wrong.
+    Damaged,
+    /// The node is unreachable.
+    Unknown,
+}
+
+/// A blob's overall health.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BlobHealth {
+    /// All replicas or shards are intact.
+    Healthy,
+    /// Readable, but this many replicas or shards are not known to be intact.
+    Degraded(usize),
+    /// Too few are known to be intact, but unreachable nodes may hold enough.
+    Unreadable,
+    /// Too few are intact to read the blob.
+    Lost,
+}
+
+/// Computes a blob's health from its replicas or shards, of which a read requires `needed`.
+pub fn assess_health(replicas: &[ReplicaState], needed: usize) -> BlobHealth {
+    let count = |state| replicas.iter().filter(|copy| **copy == state).count();
+    let (whole, unknown) = (count(ReplicaState::Whole), count(ReplicaState::Unknown));
+    match needed {
+        _ if whole >= needed && whole == replicas.len() => BlobHealth::Healthy,
+        _ if whole >= needed => BlobHealth::Degraded(replicas.len() - whole),
+        _ if whole + unknown >= needed => BlobHealth::Unreadable,
+        _ => BlobHealth::Lost,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+    fn places(down: &str) -> Vec<Candidate<'static>> {
+        NAMES.iter().map(|node| Candidate { node, reachable: !down.contains(node) }).collect()
+    }
+
+    #[test]
+    fn write_quorum_exceeds_the_shards_needed_to_read() {
+        let scheme = |nodes, size| {
+            let found = Redundancy::default_for(nodes, size);
+            (found.data, found.parity, found.write_quorum())
+        };
+        let small = [0, 1, 2, 3, 9].map(|nodes| scheme(nodes, None));
+        assert_eq!(small, [(1, 0, 1), (1, 0, 1), (1, 1, 2), (1, 2, 2), (1, 2, 2)]);
+        let large = [3, 5, 6, 7, 12].map(|nodes| scheme(nodes, Some(1 << 20)));
+        assert_eq!(large, [(1, 2, 2), (2, 2, 3), (3, 2, 4), (4, 2, 5), (8, 3, 10)]);
+        assert_eq!(scheme(7, Some((1 << 20) - 1)), (1, 2, 2));
+    }
+
+    #[test]
+    fn configured_layout_applies_only_with_enough_nodes() {
+        let configured = Some("2+2".parse().expect("a choice"));
+        let parts = |nodes, size| {
+            let scheme = Redundancy::select(configured, nodes, Some(size));
+            (scheme.data, scheme.parity)
+        };
+        assert_eq!([parts(4, 1 << 20), parts(7, 1 << 20)], [(2, 2), (2, 2)]);
+        assert_eq!([parts(4, 1000), parts(3, 1 << 20)], [(1, 2), (1, 2)], "copies");
+        for wrong in ["", "2", "2+0", "1+2", "2+3", "17+2", "a+b", "2+2+2"] {
+            let e = wrong.parse::<Redundancy>().expect_err(wrong);
+            assert!(e.contains("such as 2+2"), "{e}");
+        }
+    }
+
+    #[test]
+    fn placement_is_balanced_and_stable() {
+        let mut kept = [0; 6];
+        for n in 0..3_000_u32 {
+            let blob = n.to_be_bytes();
+            let chosen = choose_holders(&blob, &places(""), 3);
+            assert_eq!(chosen.len(), 3);
+            for (node, kept) in NAMES.iter().zip(&mut kept) {
+                *kept += usize::from(chosen.contains(node));
+            }
+            // Losing a node that is not a holder changes nothing.
+            let other = NAMES.iter().find(|node| !chosen.contains(node)).expect("three of six");
+            assert_eq!(choose_holders(&blob, &places(other), 3), chosen);
+        }
+        assert!(kept.iter().all(|kept| (1_300..1_700).contains(kept)), "{kept:?}");
+    }
+
+    #[test]
+    fn unresponsive_nodes_are_ordered_last() {
+        let chosen = choose_holders(b"x", &places("abc"), 3);
+        assert!(chosen.iter().all(|node| "def".contains(node)), "{chosen:?}");
+        let three = &places("b")[..3];
+        assert_eq!(choose_holders(b"x", three, 3).last(), Some(&"b"));
+        let order = read_order(b"x", "c", three);
+        assert_eq!((order[0], order[2]), ("c", "b"));
+    }
+
+    #[test]
+    fn blob_health_follows_from_replica_states() {
+        use ReplicaState::*;
+        assert_eq!(assess_health(&[Whole, Whole], 1), BlobHealth::Healthy);
+        assert_eq!(assess_health(&[Whole, Missing, Unknown], 1), BlobHealth::Degraded(2));
+        assert_eq!(assess_health(&[Damaged, Unknown], 1), BlobHealth::Unreadable);
+        assert_eq!(assess_health(&[Damaged, Missing], 1), BlobHealth::Lost);
+        assert_eq!(assess_health(&[Whole, Whole, Damaged, Missing], 2), BlobHealth::Degraded(2));
+        assert_eq!(assess_health(&[Whole, Unknown, Damaged, Missing], 2), BlobHealth::Unreadable);
+        assert_eq!(assess_health(&[Whole, Damaged, Damaged, Missing], 2), BlobHealth::Lost);
+        assert_eq!(assess_health(&[], 1), BlobHealth::Lost);
+    }
+}

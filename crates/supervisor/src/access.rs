@@ -1,0 +1,234 @@
+//! Command-line options for client authentication and TLS server verification.
+
+use crate::Outcome;
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Args, Command, CommandFactory, FromArgMatches};
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use synod_client::{Access, Client};
+
+/// Environment variable for the password, which keeps it out of the process list.
+pub const PASSWORD_VARIABLE: &str = "SYNOD_PASSWORD";
+
+/// Default endpoints: those of a `synod up` cluster.
+pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379";
+
+/// Settings of all commands that ask a cluster.
+#[derive(Args, Clone, Default)]
+pub struct AccessArgs {
+    /// Ask a cluster with a cluster file, by a certificate for the user: for root unless --user names another
+    #[arg(long, global = true, env = "SYNOD_CLUSTER_FILE", value_name = "FILE")]
+    cluster_file: Option<PathBuf>,
+    /// Speak TLS, with servers whose certificates this authority has signed (PEM)
+    #[arg(long, global = true, env = "SYNOD_CACERT", value_name = "FILE")]
+    cacert: Option<PathBuf>,
+    /// The certificate to show them (PEM)
+    #[arg(long = "cert", global = true, env = "SYNOD_CERT", value_name = "FILE")]
+    own_cert: Option<PathBuf>,
+    /// The key to that certificate (PEM)
+    #[arg(long = "key", global = true, env = "SYNOD_KEY", value_name = "FILE")]
+    own_key: Option<PathBuf>,
+    /// Ask as this user: NAME:PASSWORD, or NAME with the password in SYNOD_PASSWORD
+    #[arg(
+        long,
+        global = true,
+        env = "SYNOD_USER",
+        hide_env_values = true,
+        value_name = "NAME[:PASSWORD]"
+    )]
+    user: Option<String>,
+}
+
+/// The cluster that a program of its own works for.
+#[derive(Args)]
+pub struct MembersArgs {
+    /// Members of the cluster, separated by commas; some are enough
+    #[arg(
+        long,
+        env = "SYNOD_ENDPOINTS",
+        default_value = DEFAULT_ENDPOINTS,
+        value_delimiter = ',',
+        value_name = "HOST:PORT"
+    )]
+    pub endpoints: Vec<String>,
+    /// How they are asked.
+    #[command(flatten)]
+    pub access: AccessArgs,
+}
+
+impl AccessArgs {
+    /// Returns the cluster file, which grants full access, unless `--cacert` overrides it.
+    pub fn cluster_file(&self) -> Option<&Path> {
+        self.cluster_file.as_deref().filter(|_| self.cacert.is_none())
+    }
+
+    /// Returns the paths of the client certificate and its key.
+    pub fn client_cert(&self) -> Option<(&Path, &Path)> {
+        self.own_cert.as_deref().zip(self.own_key.as_deref())
+    }
+
+    fn open(&self) -> Outcome<Access> {
+        let mut access = Access::default();
+        if let (Some(file), None, None) = (&self.cluster_file, &self.cacert, &self.own_cert) {
+            let user = self.user.as_deref().unwrap_or("root");
+            let name = user.split_once(':').map_or(user, |(name, _)| name);
+            return access.with_cluster_file(file, name).map_err(|e| e.to_string());
+        }
+        let own = self.client_cert();
+        if own.is_none() && (self.own_cert.is_some() || self.own_key.is_some()) {
+            return Err("--cert and --key go together".into());
+        }
+        // The cluster file also contains the CA certificate, for use with `--cert`.
+        match self.cacert.as_ref().or(self.cluster_file.as_ref()) {
+            Some(ca) => access = access.with_tls(ca, own).map_err(|e| e.to_string())?,
+            None if own.is_some() => return Err("--cert needs --cacert beside it".into()),
+            None => {}
+        }
+        let Some(user) = &self.user else { return Ok(access) };
+        let (name, password) = match user.split_once(':') {
+            Some((name, password)) => (name, password.to_owned()),
+            None => (&user[..], std::env::var(PASSWORD_VARIABLE).unwrap_or_default()),
+        };
+        if name.is_empty() || password.is_empty() {
+            return Err(format!("--user {name} needs a password: put it into {PASSWORD_VARIABLE}"));
+        }
+        Ok(access.with_user(name, &password))
+    }
+}
+
+static ACCESS: OnceLock<Access> = OnceLock::new();
+/// Whether the endpoints were given explicitly.
+static EXPLICIT_ENDPOINTS: OnceLock<bool> = OnceLock::new();
+
+/// Returns whether the command line or the environment specifies the endpoints.
+pub fn has_explicit_endpoints() -> bool {
+    EXPLICIT_ENDPOINTS.get() == Some(&true)
+}
+
+/// Returns a hint for an error message that does not already suggest a fix.
+pub fn hint_for(failure: &str) -> Option<&'static str> {
+    if failure.contains(synod_client::NO_GRPC) || failure.contains("does not speak HTTP") {
+        return Some(
+            "for TLS name the cluster's file with --cluster-file, or its authority with --cacert",
+        );
+    }
+    if failure.contains(synod_client::WENT_AWAY) {
+        return Some("it is not known whether it was done: look, or try again");
+    }
+    if failure.contains("user name is empty") {
+        return Some(
+            "the cluster has users: name one with --user, or show a certificate with --cert",
+        );
+    }
+    if failure == "etcdserver: permission denied" {
+        return Some(
+            "ask as a user whose role has a right on these keys, or give it one (`synod role`)",
+        );
+    }
+    failure.contains("no endpoint answers").then(|| match has_explicit_endpoints() {
+        true => "do the nodes run, and does this machine reach them at these addresses?",
+        false => {
+            "name your cluster with --endpoints HOST:PORT or SYNOD_ENDPOINTS, or start one here with \
+             `synod up`"
+        }
+    })
+}
+
+/// Returns the access settings from the command line. The default is no TLS and no user.
+pub fn access() -> &'static Access {
+    ACCESS.get_or_init(Access::default)
+}
+
+/// Parses the command line, and stores its access settings for all later connections.
+pub fn parse<C: CommandFactory + FromArgMatches>(
+    words: impl IntoIterator<Item = OsString>,
+    with_tip: fn(clap::Error) -> clap::Error,
+) -> Outcome<C> {
+    let mut command = C::command();
+    let all =
+        command.try_get_matches_from_mut(words).unwrap_or_else(|e| exit_with_usage(&with_tip(e)));
+    let (mut innermost, mut command) = (&all, &command);
+    while let Some((name, inner)) = innermost.subcommand() {
+        innermost = inner;
+        command = command.find_subcommand(name).unwrap_or(command);
+    }
+    if has_argument(command, "endpoints") {
+        let source = innermost.value_source("endpoints");
+        let _ = EXPLICIT_ENDPOINTS
+            .set(source.is_some_and(|source| source != ValueSource::DefaultValue));
+    }
+    if has_argument(command, "cacert") && has_argument(command, "own_cert") {
+        let args = AccessArgs::from_arg_matches(innermost).map_err(|e| e.to_string())?;
+        // `ACCESS` is still unset, because nothing has connected yet.
+        let _ = ACCESS.set(args.open()?);
+    }
+    C::from_arg_matches(&all).map_err(|e| e.exit())
+}
+
+/// The standard library's number parsing errors, with friendlier replacements.
+const NUMBER_ERRORS: [(&str, &str); 5] = [
+    ("invalid digit found in string", "a whole number is expected"),
+    ("cannot parse integer from empty string", "a whole number is expected"),
+    ("number too large to fit in target type", "the number is too large"),
+    ("number too small to fit in target type", "the number is too small"),
+    ("invalid float literal", "a number is expected"),
+];
+
+/// Prints a usage error or the requested help, and exits.
+fn exit_with_usage(e: &clap::Error) -> ! {
+    if e.kind() == ErrorKind::ValueValidation {
+        eprint!("{}", reword_number_errors(&e.to_string()));
+        std::process::exit(e.exit_code());
+    }
+    e.exit()
+}
+
+fn reword_number_errors(message: &str) -> String {
+    NUMBER_ERRORS
+        .iter()
+        .fold(message.to_owned(), |message, (theirs, ours)| message.replace(theirs, ours))
+}
+
+/// Returns whether a command defines an argument. `ArgMatches` knows only in debug builds.
+fn has_argument(command: &Command, argument: &str) -> bool {
+    command.get_arguments().any(|known| known.get_id() == argument)
+}
+
+/// Connects a client to the endpoints.
+pub async fn connect<S: AsRef<str>>(endpoints: impl IntoIterator<Item = S>) -> Outcome<Client> {
+    Client::connect_as(endpoints, access()).await.map_err(|e| e.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Sample {
+        #[arg(long)]
+        count: Option<u64>,
+    }
+
+    #[test]
+    fn invalid_number_gives_a_readable_error() {
+        for (given, wanted) in [
+            ("1x", "a whole number is expected"),
+            ("", "a whole number is expected"),
+            ("99999999999999999999", "the number is too large"),
+        ] {
+            let e = Sample::command().try_get_matches_from(["sample", "--count", given]);
+            let message = reword_number_errors(&e.expect_err(given).to_string());
+            assert!(message.contains("--count") && message.contains(wanted), "{message}");
+        }
+        assert_eq!(Sample { count: None }.count, None);
+    }
+
+    #[test]
+    fn unreachable_default_endpoint_suggests_the_endpoints_flag() {
+        let advice = hint_for("no endpoint answers (127.0.0.1:2379: refused)");
+        assert!(advice.is_some_and(|advice| advice.contains("--endpoints")));
+        assert_eq!(super::hint_for("there is no key"), None);
+    }
+}

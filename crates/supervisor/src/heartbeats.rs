@@ -1,0 +1,151 @@
+//! Tracks an instance's health reports. They double as heartbeats for a phi accrual failure
+//! detector.
+
+use crate::Outcome;
+use clap::Args;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use synod_client::Client;
+use synod_kv_coordination::{HealthReport, PhiDetector, PhiOptions, report_key};
+use tokio::sync::mpsc;
+
+/// Polling interval for missed reports.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Delay before watching the reports again after an error.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// How the rhythm of reports is judged.
+#[derive(Args, Clone)]
+pub struct PhiFlags {
+    /// How sure one must be that an instance's reports (--check ttl:) have stopped, before
+    /// their time to live is over: at 3, wrong once in 1,000 late reports; 0: wait for that
+    #[arg(long, default_value_t = 8.0, value_name = "PHI", value_parser = parse_phi)]
+    phi: f64,
+    /// A silence that is longer than usual by so much is no sign yet
+    #[arg(long, default_value_t = 200, value_name = "MS")]
+    phi_pause: u64,
+}
+
+fn parse_phi(text: &str) -> Result<f64, String> {
+    match text.parse::<f64>() {
+        Ok(phi) if phi >= 0.0 => Ok(phi),
+        _ => Err("a number that is not negative".into()),
+    }
+}
+
+impl PhiFlags {
+    /// Disables the phi detector, so that only the TTL applies.
+    pub fn off() -> PhiFlags {
+        PhiFlags { phi: 0.0, phi_pause: 0 }
+    }
+
+    fn options(&self) -> PhiOptions {
+        PhiOptions {
+            threshold: if self.phi > 0.0 { self.phi } else { f64::INFINITY },
+            acceptable_pause_ms: self.phi_pause as f64,
+            ..PhiOptions::default()
+        }
+    }
+}
+
+struct ReportState {
+    started: Instant,
+    last: Option<(u64, HealthReport)>,
+    /// The failure message, if the instance has stopped reporting.
+    silent: Option<String>,
+    detector: PhiDetector,
+}
+
+/// An instance's reports.
+#[derive(Clone)]
+pub struct HealthReports(Arc<Mutex<ReportState>>);
+
+impl HealthReports {
+    /// Starts watching an instance's reports. Earlier reports are ignored.
+    pub fn watch(client: &Client, service: &str, instance: &str, phi: &PhiFlags) -> HealthReports {
+        let detector = PhiDetector::new(phi.options());
+        let state = ReportState { started: Instant::now(), last: None, silent: None, detector };
+        let reports = HealthReports(Arc::new(Mutex::new(state)));
+        let mut written = client.follow(&report_key(service, instance));
+        let all = reports.clone();
+        tokio::spawn(async move {
+            loop {
+                match written.next().await {
+                    Ok(value) => all.record(HealthReport::decode(&value)),
+                    Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+                }
+            }
+        });
+        reports
+    }
+
+    fn state(&self) -> MutexGuard<'_, ReportState> {
+        self.0.lock().unwrap_or_else(|e| e.into_inner())
+    }
+
+    pub(crate) fn record(&self, report: Option<HealthReport>) {
+        let Some(report) = report else { return };
+        let mut state = self.state();
+        let now = state.started.elapsed().as_millis() as u64;
+        state.detector.record_heartbeat(now);
+        state.last = Some((now, report));
+        state.silent = None;
+    }
+
+    /// Returns a channel that receives a message each time the instance stops reporting, or never
+    /// if `ttl` is `None`. One message is conclusive, because the detector already accounts for
+    /// uncertainty.
+    pub fn silences(&self, ttl: Option<Duration>) -> mpsc::Receiver<String> {
+        let (tx, rx) = mpsc::channel(1);
+        let all = self.clone();
+        tokio::spawn(async move {
+            let Some(ttl) = ttl else { return tx.closed().await };
+            let mut notified = false;
+            while !tx.is_closed() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+                let silent = all.state().silence(ttl);
+                let before = std::mem::replace(&mut notified, silent.is_some());
+                if let Some(why) = silent.filter(|_| !before)
+                    && tx.send(why).await.is_err()
+                {
+                    return;
+                }
+            }
+        });
+        rx
+    }
+
+    /// Returns the last report's message if that report is healthy and recent, or else an error.
+    pub fn verdict(&self, ttl: Duration) -> Outcome<String> {
+        let mut state = self.state();
+        let Some((_, report)) = &state.last else {
+            return Err("it has not reported yet".into());
+        };
+        if !report.healthy {
+            return Err(match report.why.is_empty() {
+                true => "it reports that it is unhealthy".into(),
+                false => format!("it reports: {}", report.why),
+            });
+        }
+        let message = report.why.clone();
+        state.silence(ttl).map_or(Ok(message), Err)
+    }
+}
+
+impl ReportState {
+    /// Returns why the instance counts as silent, if it does. The first message is kept.
+    fn silence(&mut self, ttl: Duration) -> Option<String> {
+        let now = self.started.elapsed().as_millis() as u64;
+        let silence = now.saturating_sub(self.last.as_ref()?.0);
+        if self.silent.is_none() {
+            if u128::from(silence) > ttl.as_millis() {
+                self.silent = Some(format!("no report for {silence} ms"));
+            } else if self.detector.is_suspect(now) {
+                let phi = self.detector.phi(now);
+                self.silent =
+                    Some(format!("its reports have stopped for {silence} ms (phi {phi:.1})"));
+            }
+        }
+        self.silent.clone()
+    }
+}

@@ -1,0 +1,24 @@
+//! Supervises programs that run while a resource is held. Also provides what every command needs:
+//! cluster access and terminal output.
+//!
+//! A process holds a lock, a leadership or a session. The program that relies on it is terminated,
+//! with all its descendants, before the cluster can grant it to another holder.
+
+pub mod access;
+pub mod guarded;
+pub mod health_check;
+pub mod heartbeats;
+pub mod print;
+pub mod progress;
+pub mod service;
+pub mod shell;
+pub mod signals;
+pub mod terminal;
+pub mod watchdog;
+
+pub use print::{note, printable};
+pub use synod_client::reason as words;
+pub use synod_process::process_tree;
+
+/// A result whose error is a message for the user.
+pub type Outcome<T = ()> = Result<T, String>;

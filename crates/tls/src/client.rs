@@ -1,0 +1,165 @@
+//! TLS for client programs, with an optional client certificate.
+
+use crate::config::{handshake, parse_certificates};
+use crate::stream::Stream;
+use rustls::{CertificateError, ClientConfig};
+use std::fmt;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime};
+use tokio::net::TcpStream;
+
+/// The configuration is rebuilt at this age even if no file has changed, because certificates
+/// expire.
+const REBUILD_INTERVAL: Duration = Duration::from_secs(60);
+
+type BuildConfig = dyn Fn() -> Result<ClientConfig, String> + Send + Sync;
+
+/// A client's trusted CAs and its own certificate. Cheap to clone.
+#[derive(Clone)]
+pub struct ClientTls {
+    build: Arc<BuildConfig>,
+    files: Arc<[PathBuf]>,
+    cached: Arc<Mutex<CachedConfig>>,
+}
+
+/// A file's inode, size and time of change; `None` if it cannot be read.
+type FileVersion = Option<(u64, u64, i64, i64)>;
+
+struct CachedConfig {
+    at: SystemTime,
+    /// The versions of the files just before they were read; empty if they must be read again.
+    versions: Vec<FileVersion>,
+    config: Arc<ClientConfig>,
+}
+
+fn versions(files: &[PathBuf]) -> Vec<FileVersion> {
+    let version = |file: &PathBuf| {
+        let found = std::fs::metadata(file).ok()?;
+        Some((found.ino(), found.size(), found.ctime(), found.ctime_nsec()))
+    };
+    files.iter().map(version).collect()
+}
+
+impl fmt::Debug for ClientTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("CallerTls")
+    }
+}
+
+impl ClientTls {
+    /// Trusts servers signed by the CA in `ca`. `own` is the client certificate and its key. All
+    /// files are PEM. The error names the faulty file and the problem.
+    pub fn open(ca: &Path, own: Option<(&Path, &Path)>) -> Result<ClientTls, String> {
+        let (ca, own) = (ca.to_owned(), own.map(|(cert, key)| (cert.to_owned(), key.to_owned())));
+        let mut files = vec![ca.clone()];
+        files.extend(own.iter().flat_map(|(cert, key)| [cert.clone(), key.clone()]));
+        ClientTls::with_builder(files, move || {
+            let read = crate::pem::read;
+            let pair = own.as_ref().map(|(cert, key)| Ok::<_, String>((read(cert)?, read(key)?)));
+            let pair = pair.transpose()?;
+            let pair = pair.as_ref().map(|(cert, key)| (&cert[..], &key[..]));
+            config(&read(&ca)?, pair).map_err(|e| {
+                let own = own.as_ref();
+                let own =
+                    own.map(|(cert, key)| format!(", {} or {}", cert.display(), key.display()));
+                format!("in {}{}: {e}", ca.display(), own.unwrap_or_default())
+            })
+        })
+    }
+
+    /// Builds the configuration with `make`, now and whenever one of the files changes.
+    pub(crate) fn with_builder(
+        files: Vec<PathBuf>,
+        build: impl Fn() -> Result<ClientConfig, String> + Send + Sync + 'static,
+    ) -> Result<ClientTls, String> {
+        let versions = versions(&files);
+        let first = CachedConfig { at: SystemTime::now(), versions, config: Arc::new(build()?) };
+        let (files, cached) = (files.into(), Arc::new(Mutex::new(first)));
+        Ok(ClientTls { build: Arc::new(build), files, cached })
+    }
+
+    /// Returns the current configuration, keeping the previous one if a rebuild fails.
+    ///
+    /// The files are checked before each handshake, because a TLS 1.3 client learns that its
+    /// certificate was rejected only after its side of the handshake has succeeded.
+    fn config(&self) -> Arc<ClientConfig> {
+        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let versions = versions(&self.files);
+        // If the clock was set back, the age is unknown, so rebuild.
+        if cached.versions == versions
+            && cached.at.elapsed().is_ok_and(|age| age < REBUILD_INTERVAL)
+        {
+            return cached.config.clone();
+        }
+        cached.at = SystemTime::now();
+        cached.versions = versions;
+        if let Ok(new) = (self.build)() {
+            cached.config = Arc::new(new);
+        }
+        cached.config.clone()
+    }
+
+    /// Performs the client handshake with `host`, offering this ALPN protocol (`h2`, `http/1.1`).
+    pub async fn connect(
+        &self,
+        host: &str,
+        protocol: &str,
+        stream: TcpStream,
+    ) -> io::Result<Stream> {
+        let mut config = (*self.config()).clone();
+        config.alpn_protocols = vec![protocol.as_bytes().to_vec()];
+        handshake(Arc::new(config), host, stream).await.map_err(|e| {
+            // Force a reload, because coarse file timestamps can hide a change.
+            self.cached.lock().unwrap_or_else(PoisonError::into_inner).versions.clear();
+            explain_error(&e)
+        })
+    }
+}
+
+/// Builds a client configuration from PEM data.
+pub(crate) fn config(ca: &[u8], own: Option<(&[u8], &[u8])>) -> Result<ClientConfig, String> {
+    let provider = Arc::new(crate::provider::provider());
+    let servers = crate::verify::server_verifier(&parse_certificates(ca)?, &provider)?;
+    let config = ClientConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .map_err(|e| e.to_string())?
+        .dangerous()
+        .with_custom_certificate_verifier(servers);
+    Ok(match own {
+        None => config.with_no_client_auth(),
+        Some((cert, key)) => {
+            let (cert, secret) = (parse_certificates(cert)?, crate::pem::parse_private_key(key)?);
+            let fitted = crate::pem::certified_key(cert, &secret);
+            config.with_client_cert_resolver(
+                fitted.map_err(|e| crate::pem::explain_mismatch(&e).to_owned())?,
+            )
+        }
+    })
+}
+
+/// Rewrites a handshake error as a message for the command-line user.
+fn explain_error(e: &io::Error) -> io::Error {
+    use CertificateError as Bad;
+    let why = match e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
+        Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".into(),
+        Some(rustls::Error::AlertReceived(_)) => {
+            "it refuses us: does it want a certificate, or another one?".into()
+        }
+        Some(rustls::Error::InvalidCertificate(bad)) => match bad {
+            Bad::Expired | Bad::ExpiredContext { .. } => "its certificate has expired".into(),
+            Bad::UnknownIssuer | Bad::BadSignature => {
+                "its certificate is signed by an authority that we do not trust".into()
+            }
+            Bad::NotValidForName | Bad::NotValidForNameContext { .. } => {
+                "its certificate is for other hosts than this address".into()
+            }
+            _ => "its certificate cannot be used".into(),
+        },
+        Some(_) => "no TLS that both sides speak".into(),
+        None => e.to_string(),
+    };
+    io::Error::new(e.kind(), why)
+}

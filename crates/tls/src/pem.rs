@@ -1,0 +1,99 @@
+//! Reads PEM files regardless of their text encoding.
+
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, InconsistentKeys};
+use std::path::Path;
+use std::sync::Arc;
+use x509_parser::prelude::{FromDer, X509Certificate};
+
+/// Reads a file as UTF-8 without a byte-order mark. Binary content is returned unchanged, for the
+/// parser to report.
+pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = std::fs::read(path).map_err(|e| format!("cannot read {}: {e}", path.display()))?;
+    Ok(match synod_base::decode_text(&bytes) {
+        Ok(text) => text.into_bytes(),
+        Err(_) => bytes,
+    })
+}
+
+/// Parses a private key. The error message is meant to follow the file name.
+pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
+        let encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
+        match encrypted {
+            true => {
+                "its key has a password; `openssl pkey -in FILE -out NEW` writes it without one"
+            }
+            false => "there is no key in PEM",
+        }
+        .into()
+    })
+}
+
+/// Pairs a certificate chain with its key and checks that they match. rustls's own check uses
+/// webpki, which rejects X.509 version 1.
+pub fn certified_key(
+    chain: Vec<CertificateDer<'static>>,
+    secret: &PrivateKeyDer<'_>,
+) -> Result<Arc<SingleCertAndKey>, rustls::Error> {
+    let key = crate::provider::load_signing_key(secret)?;
+    let own = chain.first().ok_or(rustls::Error::NoCertificatesPresented)?;
+    let (_, read) = X509Certificate::from_der(own).map_err(|_| CertificateError::BadEncoding)?;
+    if key.public_key().is_some_and(|public| *public != *read.public_key().raw) {
+        return Err(InconsistentKeys::KeyMismatch.into());
+    }
+    Ok(Arc::new(CertifiedKey::new(chain, key).into()))
+}
+
+/// Explains why a certificate and a key cannot be used together.
+pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
+    match e {
+        rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",
+        _ => {
+            "the key or the certificate is of a kind that is not known: RSA, ECDSA and Ed25519 are"
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unusable_key_error_gives_the_reason() {
+        let encrypted =
+            "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAA==\n-----END ENCRYPTED PRIVATE KEY-----\n";
+        let why = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
+        assert!(why(encrypted).contains("has a password"), "{}", why(encrypted));
+        assert!(why("hello").contains("no key in PEM"), "{}", why("hello"));
+        let pair =
+            |name: &str| crate::self_signed(vec![name.into()], std::time::Duration::from_secs(60));
+        let (a, b) = (pair("a").expect("a pair"), pair("b").expect("a pair"));
+        let own = Some((a.cert.as_bytes(), b.key.as_bytes()));
+        let why = crate::client::config(a.cert.as_bytes(), own).expect_err("no pair");
+        assert!(why.ends_with("the key belongs to another certificate"), "{why}");
+    }
+    use crate::config::parse_certificates;
+
+    #[test]
+    fn certificate_with_bom_crlf_or_utf16_is_read() {
+        let key = rcgen::KeyPair::generate().expect("a key");
+        let cert = rcgen::CertificateParams::default().self_signed(&key).expect("a certificate");
+        let pem = cert.pem();
+        let wide = [0xfeff].into_iter().chain(pem.encode_utf16()).flat_map(u16::to_le_bytes);
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        for saved in [
+            pem.clone().into_bytes(),
+            format!("\u{feff}{pem}").into_bytes(),
+            pem.replace('\n', "\r\n").into_bytes(),
+            wide.collect(),
+        ] {
+            std::fs::write(file.path(), saved).expect("written");
+            let found =
+                parse_certificates(&read(file.path()).expect("readable")).expect("a certificate");
+            assert_eq!(&found[..], [cert.der().clone()]);
+        }
+    }
+}

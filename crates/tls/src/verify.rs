@@ -1,0 +1,245 @@
+//! Accepts two kinds of certificate that Go programs such as etcd trust but webpki rejects: a
+//! certificate that is itself a trust anchor, even if it is marked as a CA, and an X.509 version 1
+//! certificate, which `openssl x509 -req` creates without an extensions file.
+//!
+//! **Invariant**: webpki runs first. The fallback accepts a certificate only within its validity
+//! period, and only if it is byte-identical to one in the CA file or signed by one of them.
+
+use rustls::client::WebPkiServerVerifier;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::verify_server_name;
+use rustls::crypto::{
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature_with_raw_key,
+};
+use rustls::pki_types::{CertificateDer, ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::{
+    CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
+    SignatureScheme,
+};
+use std::sync::Arc;
+use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
+
+/// The trust anchors and the supported signature algorithms.
+#[derive(Debug, Clone)]
+struct TrustAnchors {
+    certificates: Arc<[CertificateDer<'static>]>,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+/// The purpose for which a certificate is presented.
+#[derive(Clone, Copy)]
+enum Purpose {
+    Client,
+    Server,
+}
+
+fn read<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>> {
+    X509Certificate::from_der(certificate).ok().map(|(_, read)| read)
+}
+
+/// Returns whether `now` is within the certificate's validity period.
+fn is_valid_at(certificate: &X509Certificate<'_>, now: UnixTime) -> bool {
+    let (validity, now) = (certificate.validity(), now.as_secs() as i64);
+    (validity.not_before.timestamp()..=validity.not_after.timestamp()).contains(&now)
+}
+
+/// Checks the extended key usage. A certificate without that extension is valid for any purpose.
+fn allows_purpose(certificate: &X509Certificate<'_>, purpose: Purpose) -> bool {
+    let Ok(named) = certificate.extended_key_usage() else { return false };
+    named.map(|named| named.value).is_none_or(|named| {
+        named.any
+            || matches!(purpose, Purpose::Client) && named.client_auth
+            || matches!(purpose, Purpose::Server) && named.server_auth
+    })
+}
+
+impl TrustAnchors {
+    fn has_signed(&self, own: &X509Certificate<'_>, authority: &X509Certificate<'_>) -> bool {
+        let method = own.signature_algorithm.algorithm.as_bytes();
+        // Compare the OID, skipping its DER tag and length.
+        let is_meant = |id: &[u8]| id.get(2..).is_some_and(|id| id.starts_with(method));
+        let key = &authority.public_key().subject_public_key.data;
+        let text = own.tbs_certificate.as_ref();
+        let mut methods =
+            self.algorithms.all.iter().filter(|m| is_meant(m.signature_alg_id().as_ref()));
+        own.issuer().as_raw() == authority.subject().as_raw()
+            && methods.any(|m| m.verify_signature(key, text, &own.signature_value.data).is_ok())
+    }
+
+    /// Returns whether the fallback accepts a certificate that webpki rejected.
+    fn accepts(&self, own: &CertificateDer<'_>, purpose: Purpose, now: UnixTime) -> bool {
+        let Some(read_own) =
+            read(own).filter(|own| is_valid_at(own, now) && allows_purpose(own, purpose))
+        else {
+            return false;
+        };
+        if self.certificates.iter().any(|trusted| trusted == own) {
+            return true;
+        }
+        let signs = |authority: &X509Certificate<'_>| {
+            let may = authority.version() == X509Version::V1 || authority.is_ca();
+            may && is_valid_at(authority, now) && self.has_signed(&read_own, authority)
+        };
+        read_own.version() == X509Version::V1
+            && self.certificates.iter().filter_map(read).any(|authority| signs(&authority))
+    }
+
+    /// Verifies a TLS 1.2 handshake signature with a certificate that webpki cannot parse.
+    fn verify_12(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let own = read(own).ok_or(CertificateError::BadEncoding)?;
+        let key = &own.public_key().subject_public_key.data;
+        let methods = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
+        let mut methods = methods.flat_map(|(_, all)| *all);
+        match methods.any(|m| m.verify_signature(key, message, signed.signature()).is_ok()) {
+            true => Ok(HandshakeSignatureValid::assertion()),
+            false => Err(CertificateError::BadSignature.into()),
+        }
+    }
+
+    fn verify_13(
+        &self,
+        message: &[u8],
+        own: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        let own = read(own).ok_or(CertificateError::BadEncoding)?;
+        let key = SubjectPublicKeyInfoDer::from(own.public_key().raw);
+        verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms)
+    }
+}
+
+macro_rules! signatures {
+    () => {
+        fn verify_tls12_signature(
+            &self,
+            message: &[u8],
+            own: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let usual = self.usual.verify_tls12_signature(message, own, signed);
+            usual.or_else(|_| self.trusted.verify_12(message, own, signed))
+        }
+
+        fn verify_tls13_signature(
+            &self,
+            message: &[u8],
+            own: &CertificateDer<'_>,
+            signed: &DigitallySignedStruct,
+        ) -> Result<HandshakeSignatureValid, Error> {
+            let usual = self.usual.verify_tls13_signature(message, own, signed);
+            usual.or_else(|_| self.trusted.verify_13(message, own, signed))
+        }
+
+        fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+            self.usual.supported_verify_schemes()
+        }
+    };
+}
+
+#[derive(Debug)]
+struct ClientVerifier {
+    usual: Arc<dyn ClientCertVerifier>,
+    trusted: TrustAnchors,
+}
+
+impl ClientCertVerifier for ClientVerifier {
+    fn client_auth_mandatory(&self) -> bool {
+        self.usual.client_auth_mandatory()
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.usual.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        self.usual.verify_client_cert(own, intermediates, now).or_else(|why| {
+            match self.trusted.accepts(own, Purpose::Client, now) {
+                true => Ok(ClientCertVerified::assertion()),
+                false => Err(why),
+            }
+        })
+    }
+
+    signatures!();
+}
+
+#[derive(Debug)]
+struct ServerVerifier {
+    usual: Arc<WebPkiServerVerifier>,
+    trusted: TrustAnchors,
+}
+
+impl ServerCertVerifier for ServerVerifier {
+    fn verify_server_cert(
+        &self,
+        own: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        status: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        self.usual.verify_server_cert(own, intermediates, name, status, now).or_else(|why| {
+            if !self.trusted.accepts(own, Purpose::Server, now) {
+                return Err(why);
+            }
+            verify_server_name(&ParsedCertificate::try_from(own)?, name)?;
+            Ok(ServerCertVerified::assertion())
+        })
+    }
+
+    signatures!();
+}
+
+fn root_store(certificates: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, String> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates {
+        roots
+            .add(certificate.clone())
+            .map_err(|_| crate::config::DAMAGED_CERTIFICATE.to_owned())?;
+    }
+    Ok(Arc::new(roots))
+}
+
+/// Returns a verifier for client certificates from these CAs. With `optional`, it also accepts
+/// clients without a certificate.
+pub(crate) fn client_verifier(
+    authorities: &[CertificateDer<'static>],
+    optional: bool,
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ClientCertVerifier>, String> {
+    let usual =
+        WebPkiClientVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
+    let usual = if optional { usual.allow_unauthenticated() } else { usual };
+    let usual = usual.build().map_err(|e| e.to_string())?;
+    Ok(Arc::new(ClientVerifier { usual, trusted: trusted(authorities, provider) }))
+}
+
+/// Returns a verifier for server certificates from these CAs.
+pub fn server_verifier(
+    authorities: &[CertificateDer<'static>],
+    provider: &Arc<CryptoProvider>,
+) -> Result<Arc<dyn ServerCertVerifier>, String> {
+    let usual =
+        WebPkiServerVerifier::builder_with_provider(root_store(authorities)?, provider.clone());
+    let usual = usual.build().map_err(|e| e.to_string())?;
+    Ok(Arc::new(ServerVerifier { usual, trusted: trusted(authorities, provider) }))
+}
+
+fn trusted(authorities: &[CertificateDer<'static>], provider: &CryptoProvider) -> TrustAnchors {
+    TrustAnchors {
+        certificates: authorities.into(),
+        algorithms: provider.signature_verification_algorithms,
+    }
+}

@@ -1,0 +1,310 @@
+//! TLS handshakes on loopback: which clients are accepted, and how rejections are counted.
+
+use rcgen::{
+    CertificateParams, CertificateRevocationListParams, DnType, Issuer, KeyPair, KeyUsagePurpose,
+    RevokedCertParams, SerialNumber,
+};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use synod_tls::{
+    CertPair, ClientTls, ClusterCa, MEMBER_COMMON_NAME, PeerCertificate, Stream, Tls, TlsOptions,
+};
+use tempfile::TempDir;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+
+const DAY: Duration = Duration::from_secs(24 * 3_600);
+
+struct Files {
+    dir: TempDir,
+    authority: ClusterCa,
+}
+
+fn write_secret(path: &Path, text: &str) {
+    use std::os::unix::fs::PermissionsExt;
+    std::fs::write(path, text).expect("a file");
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).expect("its own");
+}
+
+impl Files {
+    fn new() -> Files {
+        let dir = tempfile::tempdir().expect("a folder");
+        write_secret(
+            &dir.path().join("cluster.pem"),
+            &ClusterCa::generate().expect("an authority"),
+        );
+        let authority = ClusterCa::open(&dir.path().join("cluster.pem")).expect("it is one");
+        let files = Files { dir, authority };
+        files.certify("server", MEMBER_COMMON_NAME, &["127.0.0.1", "n1.test"], DAY);
+        files
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.dir.path().join(name)
+    }
+
+    fn certify(&self, file: &str, name: &str, hosts: &[&str], life: Duration) {
+        let hosts = hosts.iter().map(|host| (*host).to_owned()).collect();
+        let CertPair { cert, key } = self.authority.issue(name, hosts, life).expect("a pair");
+        std::fs::write(self.at(&format!("{file}.pem")), cert).expect("a file");
+        std::fs::write(self.at(&format!("{file}.key")), key).expect("a file");
+    }
+
+    fn options(&self) -> TlsOptions {
+        TlsOptions {
+            cert: self.at("server.pem"),
+            key: self.at("server.key"),
+            ca: self.at("cluster.pem"),
+            ..TlsOptions::default()
+        }
+    }
+
+    fn caller(&self, name: &str) -> ClientTls {
+        let (cert, key) = (self.at(&format!("{name}.pem")), self.at(&format!("{name}.key")));
+        let own = (!name.is_empty()).then_some((&*cert, &*key));
+        ClientTls::open(&self.at("cluster.pem"), own).expect("a caller")
+    }
+
+    /// Writes a CRL that lists the named certificate. The issuer is arbitrary, because only the
+    /// serial number matters.
+    fn revoke(&self, name: &str) {
+        let pem = std::fs::read(self.at(&format!("{name}.pem"))).expect("a certificate");
+        let (_, pem) = x509_parser::pem::parse_x509_pem(&pem).expect("PEM");
+        let serial = pem.parse_x509().expect("a certificate").raw_serial().to_vec();
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, "another");
+        params.key_usages = vec![KeyUsagePurpose::CrlSign];
+        let issuer = Issuer::new(params, KeyPair::generate().expect("a key"));
+        let (then, now) = (SystemTime::now() - 2 * DAY, SystemTime::now() - DAY);
+        let list = CertificateRevocationListParams {
+            this_update: then.into(),
+            next_update: now.into(),
+            crl_number: SerialNumber::from(1),
+            issuing_distribution_point: None,
+            revoked_certs: vec![RevokedCertParams {
+                serial_number: SerialNumber::from_slice(&serial),
+                revocation_time: then.into(),
+                reason_code: None,
+                invalidity_date: None,
+            }],
+            key_identifier_method: rcgen::KeyIdMethod::Sha256,
+        };
+        let list = list.signed_by(&issuer).expect("a list");
+        std::fs::write(self.at("revoked.crl"), list.der()).expect("a file");
+    }
+}
+
+/// Connects a client to a listener. Returns the listener's result and whether the client could
+/// exchange data.
+async fn meet(
+    tls: &Arc<Tls>,
+    dial: impl AsyncFnOnce(TcpStream) -> io::Result<Stream>,
+) -> (io::Result<(Stream, PeerCertificate)>, bool) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let at = listener.local_addr().expect("its address");
+    let listen = async {
+        let (stream, _) = listener.accept().await.expect("a connection");
+        let mut accepted = tls.accept(stream).await;
+        if let Ok((stream, _)) = &mut accepted {
+            let mut said = [0; 5];
+            stream.read_exact(&mut said).await?;
+            stream.write_all(&said).await?;
+            stream.flush().await?;
+        }
+        accepted
+    };
+    let call = async {
+        let stream = TcpStream::connect(at).await.expect("it listens");
+        let mut stream = dial(stream).await?;
+        stream.write_all(b"hello").await?;
+        stream.flush().await?;
+        let mut heard = [0; 5];
+        stream.read_exact(&mut heard).await?;
+        Ok::<_, io::Error>(heard == *b"hello")
+    };
+    let (accepted, called) = tokio::join!(listen, call);
+    (accepted, called.unwrap_or_default())
+}
+
+#[tokio::test]
+async fn rejected_handshakes_are_counted_by_reason() {
+    let files = Files::new();
+    files.certify("ann", "ann", &["ann.test"], DAY);
+    files.certify("late", "ann", &["ann.test"], Duration::ZERO);
+    // Certificate expiry has a granularity of one second.
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    let stranger = Files::new();
+    stranger.certify("ann", "ann", &["ann.test"], DAY);
+    files.revoke("server");
+    let named = TlsOptions { names: vec!["bob".into(), "ann".into()], ..files.options() };
+    let hosted = TlsOptions { hosts: vec!["*.test".into()], ..files.options() };
+    for (options, caller, expected) in [
+        (files.options(), files.caller("ann"), None),
+        (files.options(), files.caller(""), Some("no_certificate")),
+        (TlsOptions { client_cert_optional: true, ..files.options() }, files.caller(""), None),
+        (files.options(), files.caller("late"), Some("expired")),
+        (files.options(), stranger.caller("ann"), Some("ours_refused")),
+        (named.clone(), files.caller("ann"), None),
+        (named, files.caller("server"), Some("not_allowed")),
+        (TlsOptions { hosts: vec!["ann.test".into()], ..hosted }, files.caller("ann"), None),
+        (
+            TlsOptions { hosts: vec!["bob.test".into()], ..files.options() },
+            files.caller("ann"),
+            Some("not_allowed"),
+        ),
+        (
+            TlsOptions { crl: files.at("revoked.crl"), ..files.options() },
+            files.caller("server"),
+            Some("revoked"),
+        ),
+    ] {
+        let tls = Tls::open(options).expect("it fits");
+        let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
+        let (accepted, talks) = meet(&tls, dial).await;
+        let failed: Vec<_> = tls
+            .failures()
+            .into_iter()
+            .filter(|(_, count)| *count > 0)
+            .map(|(why, _)| why)
+            .collect();
+        assert_eq!(
+            failed,
+            expected.into_iter().collect::<Vec<_>>(),
+            "{accepted:?}",
+            accepted = accepted.err()
+        );
+        assert_eq!(talks, expected.is_none());
+        let left = tls.expires()
+            - SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).expect("now").as_secs()
+                as i64;
+        assert!((86_000..=86_401).contains(&left), "{left}");
+    }
+}
+
+#[tokio::test]
+async fn connection_ends_when_certificate_is_revoked() {
+    let files = Files::new();
+    files.certify("ann", "ann", &[], DAY);
+    files.revoke("server");
+    let tls =
+        Tls::open(TlsOptions { crl: files.at("revoked.crl"), ..files.options() }).expect("ok");
+    let caller = files.caller("ann");
+    let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
+    let (_stream, shown) = meet(&tls, dial).await.0.expect("let in");
+    assert_eq!(shown.name.as_deref(), Some("ann"));
+    let revoked = tls.revoked(&shown);
+    tokio::pin!(revoked);
+    assert!(tokio::time::timeout(Duration::from_millis(50), &mut revoked).await.is_err());
+    files.revoke("ann");
+    assert_eq!(tls.reload(), Ok(true));
+    revoked.await;
+    // An invalid CRL leaves the configuration unchanged.
+    std::fs::write(files.at("revoked.crl"), "x").expect("a file");
+    assert!(tls.reload().expect_err("no list").contains("revocation list"));
+}
+
+#[tokio::test]
+async fn plaintext_is_accepted_only_when_allowed() {
+    let files = Files::new();
+    let plain = async |stream| Ok(Stream::Plain(stream));
+    let strict = Tls::open(files.options()).expect("it fits");
+    assert!(!meet(&strict, plain).await.1);
+    assert_eq!(strict.failures()["not_tls"], 1);
+    let both = Tls::open(TlsOptions { allow_plain: true, ..files.options() }).expect("it fits");
+    let (accepted, talks) = meet(&both, plain).await;
+    assert!(talks && matches!(accepted.expect("let in").0, Stream::Plain(_)));
+    let members = async |stream| both.connect("127.0.0.1", stream).await;
+    assert!(meet(&both, members).await.1);
+    // A member verifies the host name that it dials.
+    let elsewhere = async |stream| both.connect("127.0.0.2", stream).await;
+    assert!(!meet(&both, elsewhere).await.1);
+}
+
+#[tokio::test]
+async fn client_uses_replaced_cluster_file_immediately() {
+    let (old, new) = (Files::new(), Files::new());
+    let caller = ClusterCa::client_tls(&old.at("cluster.pem"), "ann").expect("a caller");
+    let node = Tls::open(new.options()).expect("it fits");
+    std::fs::copy(new.at("cluster.pem"), old.at("next.pem")).expect("a copy");
+    std::fs::rename(old.at("next.pem"), old.at("cluster.pem")).expect("renamed");
+    let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
+    assert!(meet(&node, dial).await.1);
+}
+
+#[tokio::test]
+async fn nodes_stay_connected_during_ca_rotation() {
+    let (old, new) = (Files::new(), Files::new());
+    let read = |files: &Files| std::fs::read_to_string(files.at("cluster.pem")).expect("a file");
+    let (first, last) = (read(&old), read(&new));
+    // Builds a node's certificate and trust roots from this cluster file content.
+    let node = |content: &str| {
+        let mut files = Files::new();
+        write_secret(&files.at("cluster.pem"), content);
+        files.authority = ClusterCa::open(&files.at("cluster.pem")).expect("it has one");
+        files.certify("server", MEMBER_COMMON_NAME, &["127.0.0.1"], DAY);
+        let options = TlsOptions { names: vec![MEMBER_COMMON_NAME.into()], ..files.options() };
+        (Tls::open(options).expect("it fits"), files)
+    };
+    let rounds = [first.clone(), format!("{first}{last}"), format!("{last}{first}"), last];
+    let nodes: Vec<_> = rounds.iter().map(|content| node(content)).collect();
+    for (a, b, talk) in [(0, 1, true), (1, 2, true), (2, 3, true), (0, 3, false)] {
+        for (listens, calls) in [(&nodes[a].0, &nodes[b].0), (&nodes[b].0, &nodes[a].0)] {
+            let dial = async |stream| calls.connect("127.0.0.1", stream).await;
+            assert_eq!(meet(listens, dial).await.1, talk, "{a} {b}");
+        }
+    }
+}
+
+#[test]
+fn cluster_file_must_be_private_and_contain_key() {
+    use std::os::unix::fs::PermissionsExt;
+    let files = Files::new();
+    let path = files.at("cluster.pem");
+    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("its own");
+    assert!(ClusterCa::open(&path).expect_err("too open").contains("chmod 600"));
+    write_secret(&path, &files.authority.pem());
+    assert!(ClusterCa::open(&path).expect_err("no key").contains("no cluster file"));
+    assert!(!files.authority.pem().contains("PRIVATE"));
+    let missing = ClusterCa::open(&files.at("none.pem")).expect_err("there is none");
+    assert!(missing.contains("synod cluster-file"), "{missing}");
+}
+
+/// The certificates come from common openssl commands: X.509 v1, P-521, and a self-signed one used
+/// as server, client and CA.
+#[tokio::test]
+async fn certificates_accepted_by_go_are_accepted() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/openssl");
+    let at = |name: &str| dir.join(name);
+    let listens = |name: &str, ca: &str| TlsOptions {
+        cert: at(&format!("{name}.pem")),
+        key: at(&format!("{name}.key")),
+        ca: at(ca),
+        ..TlsOptions::default()
+    };
+    for (node, user, ca, let_in) in [
+        ("node", "ann", "ca.pem", Some("ann")),
+        ("node", "node", "ca.pem", Some("node")),
+        ("alone", "alone", "alone.pem", Some("bob")),
+        ("node", "alone", "ca.pem", None),
+        ("alone", "ann", "alone.pem", None),
+    ] {
+        for version in ["TLS1.2", "TLS1.3"] {
+            let mut options = listens(node, ca);
+            options.cipher_policy.max = version.into();
+            let tls = Tls::open(options).expect("it fits");
+            let (cert, key) = (at(&format!("{user}.pem")), at(&format!("{user}.key")));
+            let caller = ClientTls::open(&at(ca), Some((&cert, &key))).expect("a caller");
+            let dial = async |stream| caller.connect("127.0.0.1", "h2", stream).await;
+            let (accepted, talks) = meet(&tls, dial).await;
+            let name = accepted.as_ref().ok().and_then(|(_, shown)| shown.name.clone());
+            assert_eq!(name.as_deref(), let_in, "{node} {user} {version}: {:?}", accepted.err());
+            assert_eq!(talks, let_in.is_some());
+        }
+    }
+    // Members can use the same certificate between them.
+    let tls = Tls::open(listens("alone", "alone.pem")).expect("it fits");
+    let members = async |stream| tls.connect("127.0.0.1", stream).await;
+    assert!(meet(&tls, members).await.1);
+}
