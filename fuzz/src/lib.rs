@@ -15,10 +15,12 @@ use synod_consensus::RecordView;
 use synod_kv_replica::PeerMessage;
 use synod_kv_runtime::wire;
 use synod_kv_state::{
-    Command, KeyRange, MemStore, REVISION_BUMP, RangeRequest, SnapshotReader, State, StateLimits,
-    Store,
+    Command, KeyRange, MemStore, REVISION_BUMP, RangeRequest, SnapshotReader, StateLimits,
+    StateMachine, Store,
 };
-use synod_wal::{Disk, Journal, MARK_FILE, MemDisk, Options, SEGMENT_HEADER_LEN, segment_name};
+use synod_wal::{
+    Disk, Journal, JournalOptions, MARK_FILE, MemDisk, SEGMENT_HEADER_LEN, segment_name,
+};
 
 /// Whose journal [`storage::journal_writer`] opens.
 pub const NODE: u64 = 7;
@@ -28,8 +30,8 @@ pub const SEGMENT: u64 = 4_096;
 const TXN_OPS_MAX: usize = 128;
 
 /// Options of the journals here.
-pub fn options() -> Options {
-    Options { segment_bytes: SEGMENT, spares_max: 1 }
+pub fn options() -> JournalOptions {
+    JournalOptions { segment_bytes: SEGMENT, spares_max: 1 }
 }
 
 /// The bytes as the only segment of a journal. One that opens takes an append,
@@ -107,7 +109,7 @@ pub fn snapshot(data: &[u8]) -> bool {
         return false;
     }
     store.stage_swap().expect("memory");
-    let Ok(mut state) = State::open(store, StateLimits::default()) else { return false };
+    let Ok(mut state) = StateMachine::open(store, StateLimits::default()) else { return false };
     // What is wrong within may be found by any of these, as an error.
     state.rebase(REVISION_BUMP, 1, 1, Vec::new());
     let _ = state.commit();
@@ -124,7 +126,7 @@ pub fn snapshot(data: &[u8]) -> bool {
 pub fn command(data: &[u8]) -> bool {
     let Ok(command) = Command::decode(Bytes::copy_from_slice(data)) else { return false };
     assert_eq!(Command::decode(command.encode()).as_ref(), Ok(&command), "it changed on its way");
-    let mut state = State::open(MemStore::new(), StateLimits::default()).expect("memory");
+    let mut state = StateMachine::open(MemStore::new(), StateLimits::default()).expect("memory");
     let _ = state.apply(1, 1, &command).expect("memory");
     state.commit().expect("memory");
     true
@@ -252,7 +254,7 @@ pub fn packed(data: &[u8]) -> bool {
 /// A store with nothing in it.
 struct Nothing;
 
-impl synod_promql::Source for Nothing {
+impl synod_promql::SeriesSource for Nothing {
     fn select(
         &self,
         _: &[synod_promql::Matcher],
@@ -263,7 +265,7 @@ impl synod_promql::Source for Nothing {
     }
 }
 
-impl synod_monitor_rules::Store for Nothing {
+impl synod_monitor_rules::RuleStorage for Nothing {
     fn append(&self, _: i64, _: &[(synod_promql::Labels, f64)]) -> usize {
         0
     }
@@ -282,7 +284,7 @@ pub fn template(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
     let Ok(template) = synod_monitor_rules::Template::new(text) else { return false };
     let labels = synod_promql::Labels::new([("job", "a"), ("instance", "b:1")]);
-    let context = synod_monitor_rules::Context {
+    let context = synod_monitor_rules::TemplateContext {
         labels: &labels,
         value: 12.5,
         external_labels: &labels,
@@ -302,7 +304,8 @@ pub fn rules(data: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(data) else { return false };
     let Ok(file) = synod_monitor_rules::RuleFile::parse(text) else { return false };
     for spec in file.groups {
-        let mut group = synod_monitor_rules::Group::new(spec, "f", 1_000, 0, Default::default());
+        let mut group =
+            synod_monitor_rules::RuleGroup::new(spec, "f", 1_000, 0, Default::default());
         group.eval(0, &Nothing);
         group.eval(1_000, &Nothing);
     }
@@ -361,7 +364,7 @@ fn monitor() -> &'static (tokio::runtime::Runtime, synod_monitor::Monitor) {
         let dir = tempfile::tempdir().expect("a folder");
         let mut settings = synod_monitor::Settings::in_dir(&dir.path().join("series"));
         settings.sync_interval = std::time::Duration::from_secs(100_000);
-        let around = synod_monitor::ClusterContext::none();
+        let around = synod_monitor::ClusterContext::standalone();
         let monitor = synod_monitor::Monitor::start(settings, around).expect("it starts");
         while !monitor.is_ready() {
             std::thread::sleep(std::time::Duration::from_millis(1));
@@ -400,15 +403,15 @@ pub fn written(data: &[u8]) -> bool {
     };
     let request = Request::post(path).header("content-type", kind).body(body.into());
     let (runtime, monitor) = monitor();
-    let answer = runtime.block_on(monitor.answer(request.expect("a request")));
+    let answer = runtime.block_on(monitor.handle(request.expect("a request")));
     // A panic is answered so, too.
     assert!(!answer.status().is_server_error(), "{answer:?}");
     answer.status().is_success()
 }
 
 /// Options of the logs of series here.
-pub fn log_options() -> Options {
-    Options { segment_bytes: 1 << 14, spares_max: 0 }
+pub fn log_options() -> JournalOptions {
+    JournalOptions { segment_bytes: 1 << 14, spares_max: 0 }
 }
 
 /// The bytes as a record of the log of series. What it brings back can be read.
@@ -474,11 +477,11 @@ pub fn chunk_file(data: &[u8]) -> bool {
 pub fn http1(data: &[u8]) -> bool {
     let piece = data.len() % 7 + 1;
     let again = |are_responses| {
-        let written = synod_proxy::read_and_write(data, usize::MAX, are_responses);
-        assert_eq!(synod_proxy::read_and_write(data, piece, are_responses), written);
+        let written = synod_proxy::reserialize(data, usize::MAX, are_responses);
+        assert_eq!(synod_proxy::reserialize(data, piece, are_responses), written);
         // A head may grow past its limit by a space in each line.
         if written.len() < 60 << 10 {
-            assert_eq!(synod_proxy::read_and_write(&written, piece, are_responses), written);
+            assert_eq!(synod_proxy::reserialize(&written, piece, are_responses), written);
         }
         !written.is_empty()
     };

@@ -14,7 +14,7 @@ const END_TO_END: [(&str, &str); 10] = [
     ("locks", "locks::command_runs_while_lock_is_held"),
     ("ZooKeeper", "zookeeper::watch_event_precedes_response_that_shows_the_change"),
     ("TLS and users", "secure::etcdctl_manages_users_over_tls"),
-    ("objects", "moves::objects_replicate_over_tls"),
+    ("objects", "secure_migration::objects_replicate_over_tls"),
     ("jobs", "jobs::job_runs_and_oversized_job_reports_missing_resources"),
     ("deployments", "deploy::rolling_update_under_load_drops_no_requests"),
     ("the balancer", "proxy::round_robin_drops_no_requests_when_instance_dies"),

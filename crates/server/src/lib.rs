@@ -11,6 +11,7 @@ mod etcd_log_format;
 pub mod job_agent;
 pub mod job_api;
 pub mod listeners;
+mod log_filter;
 mod log_tail;
 mod monitor;
 mod node;

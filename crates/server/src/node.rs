@@ -23,7 +23,6 @@ use synod_kv_services::cells::NodeDiskSpace;
 use synod_kv_services::{AutoCompaction, Keyspace};
 use synod_monitor::Monitor;
 use tokio::signal::unix::{SignalKind, signal};
-use tracing_subscriber::EnvFilter;
 
 /// File with the token that this node's monitor presents to other members.
 pub const MEMBER_TOKEN: &str = "member-token";
@@ -62,7 +61,7 @@ pub fn die_with_parent() {
 
 /// Initializes logging to stderr.
 pub fn start_logging(settings: &Settings) -> Outcome {
-    let filter = log_filter(&settings.log_level)?;
+    let filter = crate::log_filter::parse(&settings.log_level)?;
     let builder = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(|| crate::log_tail::TeeStderr);
@@ -72,18 +71,6 @@ pub fn start_logging(settings: &Settings) -> Outcome {
         LogFormat::Text => builder.with_ansi(false).init(),
     }
     Ok(())
-}
-
-/// Parses a log filter: a level, or per-module directives such as `synod_kv_runtime=debug`.
-fn log_filter(text: &str) -> Outcome<EnvFilter> {
-    let levels = ["error", "warn", "info", "debug", "trace", "off"];
-    // Any other word would be taken as a module name and silence everything else.
-    let is_valid = |part: &str| {
-        let part = part.trim().to_ascii_lowercase();
-        levels.contains(&&*part) || part.starts_with("synod") || part.contains('=')
-    };
-    let filter = EnvFilter::try_new(text).ok().filter(|_| text.split(',').all(is_valid));
-    filter.ok_or_else(|| format!("log-level is {text:?}; say error, warn, info, debug or trace"))
 }
 
 /// Aborts the process on a panic in any thread that has not called [`contain_panics`], so that
@@ -409,19 +396,9 @@ async fn transfer_leadership(handle: &MemberHandle) {
 
 #[cfg(test)]
 mod tests {
-    use super::{abort_on_panic, contain_panics, log_filter};
+    use super::{abort_on_panic, contain_panics};
     use std::os::unix::process::ExitStatusExt;
     use std::process::Command;
-
-    #[test]
-    fn invalid_log_level_is_refused() {
-        for level in ["info", "WARN", "info,synod_kv_runtime=trace", "synod_cell"] {
-            assert!(log_filter(level).is_ok(), "{level}");
-        }
-        for wrong in ["inof", "", "info,verbose", "a=b=c"] {
-            assert!(log_filter(wrong).is_err(), "{wrong}");
-        }
-    }
 
     const ASKED: &str = "TEST_PANIC_OF";
     /// The only thread in the test that opts out.
@@ -430,13 +407,13 @@ mod tests {
     /// Reruns the test in a child process in which the named thread panics.
     fn ends(thread: &str) -> std::process::Output {
         let test = std::env::current_exe().expect("a test");
-        let name = "node::tests::a_panic_of_the_core_ends_the_process";
+        let name = "node::tests::panic_in_the_core_aborts_the_process";
         let mut command = Command::new(test);
         command.args(["--exact", name, "--nocapture"]).env(ASKED, thread).output().expect("it ran")
     }
 
     #[test]
-    fn a_panic_of_the_core_ends_the_process() {
+    fn panic_in_the_core_aborts_the_process() {
         if let Ok(thread) = std::env::var(ASKED) {
             abort_on_panic();
             let opts_out = thread == CONTAINED;

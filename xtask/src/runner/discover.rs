@@ -8,9 +8,9 @@ use std::process::{Command, Stdio};
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
 /// CPU shares, or expect the diagnosis to find nothing but the fault that they inject.
 const EXCLUSIVE: [&str; 5] = [
-    "explain::faults_are_named",
+    "explain::injected_faults",
     "explain::postmortems::",
-    "guest::",
+    "cgroup_v2::",
     "objects_faults::",
     "scale::ten_thousand_locks",
 ];
@@ -79,6 +79,14 @@ pub fn discover(root: &Path, selection: &[&str]) -> Result<Vec<Test>, String> {
         let list = stdout_of(Command::new(&executable.executable).arg("--list"))?;
         let names = list.lines().filter_map(|line| line.strip_suffix(": test"));
         tests.extend(names.map(|name| Test { name: name.to_owned(), ..executable.clone() }));
+    }
+    // A renamed test would otherwise lose its place in the schedule unnoticed.
+    let is_stale = |prefix: &&&str| !tests.iter().any(|test| test.name.starts_with(**prefix));
+    let has_cluster_tests = tests.iter().any(|test| test.target == "cluster");
+    if let Some(prefix) =
+        EXCLUSIVE.iter().chain(&LONGEST).find(is_stale).filter(|_| has_cluster_tests)
+    {
+        return Err(format!("xtask/src/runner/discover.rs lists {prefix}, which matches no test"));
     }
     let is_long = |test: &Test| LONGEST.iter().any(|prefix| test.name.starts_with(prefix));
     tests.sort_by_cached_key(|test| (!is_long(test), test.to_string()));

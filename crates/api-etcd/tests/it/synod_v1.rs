@@ -1,4 +1,4 @@
-//! Sessions, locks and fenced writes, over gRPC and JSON, beside etcd's locks.
+//! Sessions, locks and fenced writes over gRPC and JSON, and their interaction with etcd's locks.
 
 use crate::common;
 
@@ -102,7 +102,7 @@ fn refused<T: std::fmt::Debug>(done: Result<T, Status>, code: Code, words: &str)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_waits_for_a_lock_is_not_slow() {
+async fn lock_wait_is_not_logged_as_slow_request() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("first", 60, 0).await, doors.session("second", 60, 0).await);
     let held = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
@@ -111,13 +111,13 @@ async fn who_waits_for_a_lock_is_not_slow() {
     refused(doors.locks.acquire(waits).await, Code::DeadlineExceeded, "waited 300 ms");
     assert!(begun.elapsed() > Duration::from_millis(250));
     doors.release(&held.sequencer).await.expect("it was held");
-    // Anything else may have been slow on a busy machine.
+    // Other requests may have been slow on a busy machine.
     let (_, events) = doors.node.http("GET", "/synod/events", "").await;
     assert!(!events.contains("/synod.v1.Lock/Acquire"), "{events}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_goes_from_one_to_the_next_and_the_first_cannot_write_any_more() {
+async fn lock_handover_fences_previous_holder() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("first", 60, 0).await, doors.session("second", 60, 0).await);
     let first = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
@@ -186,7 +186,7 @@ async fn deletes_and_transactions_are_fenced_too() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn etcds_clients_and_ours_exclude_each_other() {
+async fn etcd_and_native_locks_exclude_each_other() {
     let mut doors = Doors::open().await;
     let a = doors.session("ours", 60, 0).await;
     let theirs = v3lockpb::LockRequest { name: "jobs".into(), lease: 0 };
@@ -209,7 +209,7 @@ async fn etcds_clients_and_ours_exclude_each_other() {
     assert!(!waiting.is_finished(), "an etcd client waits for those that share");
     doors.release(&ours.sequencer).await.expect("it held it");
     waiting.await.expect("the task").expect("its turn");
-    // A lease that no session was opened for can hold a lock as well.
+    // A plain lease without a session can hold a lock too.
     refused(
         doors.locks.acquire(v1::LockAcquireRequest { r#try: true, ..lock(a) }).await,
         Code::Aborted,
@@ -218,7 +218,7 @@ async fn etcds_clients_and_ours_exclude_each_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_session_closes_its_locks_for_the_lock_delay() {
+async fn expired_session_blocks_its_locks_for_lock_delay() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("lost", 1, 2).await, doors.session("next", 60, 0).await);
     let first = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
@@ -228,7 +228,7 @@ async fn a_lost_session_closes_its_locks_for_the_lock_delay() {
     assert!(waited > Duration::from_millis(2_500), "{waited:?}");
     assert!(!doors.is_good(&first.sequencer).await && doors.is_good(&next.sequencer).await);
     refused(doors.locks.acquire(lock(a)).await, Code::NotFound, "there is no session");
-    // Given back, it is free at once.
+    // A released lock is free immediately.
     doors.release(&next.sequencer).await.expect("it held it");
     let c = doors.session("closed", 60, 30).await;
     doors.locks.acquire(lock(c)).await.expect("free");
@@ -242,7 +242,7 @@ async fn a_lost_session_closes_its_locks_for_the_lock_delay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sessions_live_while_they_are_kept_alive_and_are_listed() {
+async fn sessions_are_kept_alive_and_listed() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("kept", 2, 3).await, doors.session("left", 1, 0).await);
     let (tx, rx) = tokio::sync::mpsc::channel(4);
@@ -266,9 +266,9 @@ async fn sessions_live_while_they_are_kept_alive_and_are_listed() {
     assert_eq!(list[0].keys, [format!("jobs/{a:x}")]);
 }
 
-/// Many sessions that do nothing must not fill the log.
+/// Many idle sessions must not fill the log.
 #[tokio::test(flavor = "multi_thread")]
-async fn renewals_that_have_time_to_wait_share_an_entry_of_the_log() {
+async fn non_urgent_renewals_share_a_log_entry() {
     const SESSIONS: usize = 50;
     let mut doors = Doors::open().await;
     let mut sessions = Vec::new();
@@ -301,7 +301,7 @@ async fn renewals_that_have_time_to_wait_share_an_entry_of_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_waiter_whose_client_goes_leaves_the_queue() {
+async fn cancelled_waiter_leaves_the_queue() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 0).await);
     doors.locks.acquire(lock(a)).await.expect("free");
@@ -318,7 +318,7 @@ async fn a_waiter_whose_client_goes_leaves_the_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_same_as_json() {
+async fn locks_and_fencing_work_over_json() {
     let doors = Doors::open().await;
     let node = &doors.node;
     let (code, opened) =
@@ -345,7 +345,7 @@ async fn the_same_as_json() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_call_that_is_made_again_finds_its_own_place_and_no_other() {
+async fn retried_acquire_resumes_only_its_own_attempt() {
     let mut doors = Doors::open().await;
     let a = doors.session("a", 60, 0).await;
     let numbered = |attempt| v1::LockAcquireRequest { attempt, ..lock(a) };
@@ -355,7 +355,7 @@ async fn a_call_that_is_made_again_finds_its_own_place_and_no_other() {
     refused(doors.locks.acquire(numbered(8)).await, Code::AlreadyExists, "has a place");
     refused(doors.locks.acquire(numbered(0)).await, Code::AlreadyExists, "has a place");
     doors.release(&first.sequencer).await.expect("it held it");
-    // A candidate's number stands beside its value.
+    // A candidate's attempt number is stored separately from its value.
     let candidate = v1::LockAcquireRequest { value: "me".into(), ..numbered(9) };
     let first = doors.locks.acquire(candidate.clone()).await.expect("free").into_inner();
     let again = doors.locks.acquire(candidate).await.expect("its own").into_inner();
@@ -366,7 +366,7 @@ async fn a_call_that_is_made_again_finds_its_own_place_and_no_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_does_not_hold_has_no_sequencer() {
+async fn only_holders_have_a_sequencer() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 1, 30).await, doors.session("b", 60, 0).await);
     doors.locks.acquire(lock(a)).await.expect("free");
@@ -387,7 +387,7 @@ async fn who_does_not_hold_has_no_sequencer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_an_etcd_client_gives_back_is_free_at_once() {
+async fn etcd_unlock_skips_the_lock_delay() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 60, 60).await, doors.session("b", 60, 0).await);
     let held = doors.locks.acquire(lock(a)).await.expect("free").into_inner();
@@ -398,10 +398,10 @@ async fn what_an_etcd_client_gives_back_is_free_at_once() {
     assert!(doors.is_good(&again.sequencer).await);
 }
 
-/// A lease's key in a queue has one name, whenever it is made: a waiter must not take
-/// the holder's next place, behind its own, for the one that it waits for.
+/// A lease always has the same key in a queue. A waiter must not mistake the holder's next entry,
+/// which is behind its own, for the entry it is waiting on.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_gives_a_lock_back_and_asks_again_at_once_waits_behind_the_others() {
+async fn immediate_reacquire_queues_behind_other_waiters() {
     let (_plans, nodes) = three().await;
     let mut tasks = tokio::task::JoinSet::new();
     for i in 0..24 {
@@ -423,7 +423,7 @@ async fn who_gives_a_lock_back_and_asks_again_at_once_waits_behind_the_others() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_that_ends_leaves_nothing_behind() {
+async fn timed_out_wait_leaves_no_queue_entry() {
     let mut doors = Doors::open().await;
     let (a, b) = (doors.session("a", 60, 0).await, doors.session("b", 60, 60).await);
     for round in 0..20 {
@@ -448,7 +448,7 @@ async fn a_wait_that_ends_leaves_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_that_are_synods_own_and_calls_that_check_no_sequencer_are_refused() {
+async fn reserved_names_and_unsupported_sequencers_are_refused() {
     let mut doors = Doors::open().await;
     let a = doors.session("a", 60, 0).await;
     for name in ["", "synod", "synod/session", "synod/session/1", "synod/service/x"] {
@@ -458,7 +458,7 @@ async fn names_that_are_synods_own_and_calls_that_check_no_sequencer_are_refused
         let describe = v1::LockDescribeRequest { name: name.into() };
         refused(doors.locks.describe(describe).await, Code::InvalidArgument, why);
     }
-    // Nor through etcd's doors, which take any key.
+    // The etcd APIs, which otherwise accept any key, refuse them too.
     let record = format!("synod/session/{a:x}");
     for name in ["synod/session", &record, "synod/service/web", "synod/claim", "synod/file/x"] {
         let own = (Code::InvalidArgument, "Synod's own");
@@ -487,9 +487,9 @@ async fn names_that_are_synods_own_and_calls_that_check_no_sequencer_are_refused
     refused(doors.sessions.open(long).await, Code::OutOfRange, "too large lease TTL");
 }
 
-/// What Synod itself keeps is no plain write's; etcd's own lock calls work on it.
+/// Plain writes cannot change Synod's internal keys, but etcd's lock calls work on them.
 #[tokio::test]
-async fn offices_and_sessions_are_not_written_past_their_calls() {
+async fn plain_writes_cannot_change_election_or_session_keys() {
     let mut doors = Doors::open().await;
     let holder = doors.session("holder", 60, 0).await;
     let office = v1::LockAcquireRequest { name: "synod/office/web".into(), ..lock(holder) };
@@ -516,14 +516,14 @@ async fn offices_and_sessions_are_not_written_past_their_calls() {
         let txn = pb::TxnRequest { failure: vec![pb::RequestOp { request }], ..Default::default() };
         refused(doors.kv.txn(txn).await, Code::InvalidArgument, "and jobs only");
     }
-    // Over all keys: only when nothing is held.
+    // Deleting all keys works only when nothing is held.
     let all = || delete(b"\0", b"\0");
     let done = doors.kv.delete_range(all()).await;
     refused(done, Code::FailedPrecondition, "nothing was deleted");
     assert!(doors.is_good(&held.sequencer).await);
     doors.put("fenced", &held.sequencer).await.expect("it holds");
     doors.release(&held.sequencer).await.expect("it held");
-    // An etcd client in the office's queue.
+    // An etcd client joins the service's election queue.
     let etcds = v3lockpb::LockRequest { name: "synod/office/web".into(), lease: 0 };
     let key = doors.etcd.lock(etcds).await.expect("free").into_inner().key;
     let unlock = v3lockpb::UnlockRequest { key };
@@ -534,9 +534,9 @@ async fn offices_and_sessions_are_not_written_past_their_calls() {
     assert_eq!((deleted.deleted, doors.value().await), (1, String::new()));
 }
 
-/// A sequencer tells how its holder holds: one that says something else is none.
+/// A sequencer includes the lock mode, and is invalid with any other mode.
 #[tokio::test]
-async fn a_sequencer_of_another_mode_fences_nothing() {
+async fn sequencer_with_wrong_mode_is_rejected() {
     let mut doors = Doors::open().await;
     let holder = doors.session("holder", 60, 0).await;
     for (request, wrong) in [(lock(holder), "shared"), (shared(holder), "exclusive")] {
@@ -550,9 +550,9 @@ async fn a_sequencer_of_another_mode_fences_nothing() {
     }
 }
 
-/// Locks whose names go on behind a lock's do not stand in its queue, however many.
+/// Locks nested under a lock's name are not part of its queue, however many there are.
 #[tokio::test]
-async fn a_lock_above_many_others() {
+async fn lock_ignores_many_nested_locks() {
     let mut doors = Doors::open().await;
     for page in 0..21 {
         let put = |n: usize| {

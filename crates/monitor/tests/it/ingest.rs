@@ -1,4 +1,4 @@
-//! Pushing: the Pushgateway's API, OTLP, remote-write 2.0; and reading what is there by
+//! Tests ingestion through the Pushgateway API, OTLP and remote-write 2.0, and reading through
 //! remote-read and federation.
 
 use crate::common;
@@ -17,7 +17,7 @@ fn text(body: &Bytes) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_group_is_pushed_replaced_kept_and_deleted() {
+async fn group_is_pushed_replaced_persisted_and_deleted() {
     let mut door = Fixture::open("");
     let push = async |door: &Fixture, method: Method, path: &str, body: &'static str| {
         let answer = door.send(method, path, &[], body).await;
@@ -34,12 +34,12 @@ async fn a_group_is_pushed_replaced_kept_and_deleted() {
     .await;
     door.sees("count(time() - push_time_seconds{job=\"batch\"} < 60)", &[("{}", "1")]).await;
     door.sees("sum(push_failure_time_seconds)", &[("{}", "0")]).await;
-    // POST replaces metrics of the same names only.
+    // POST replaces only metrics with the same names.
     let (status, _) = push(&door, Method::POST, at, "# TYPE done counter\ndone{l=\"2\"} 4\n").await;
     assert_eq!(status, StatusCode::OK);
     door.sees("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
     door.sees("count(took_sum)", &[("{}", "1")]).await;
-    // What is wrong is told, noted, and changes nothing.
+    // An invalid push returns an error, is recorded as a failure and changes no metrics.
     for (body, why) in [
         ("done 1 1234\n", "must not have timestamps"),
         ("done 1\ndone 2\n", "is pushed twice"),
@@ -54,7 +54,7 @@ async fn a_group_is_pushed_replaced_kept_and_deleted() {
     assert!(status == StatusCode::BAD_REQUEST && told.contains("in another group"), "{told}");
     door.sees("count(push_failure_time_seconds{job=\"batch\"} > 0)", &[("{}", "1")]).await;
     door.sees("sum by (l) (done)", &[("{\"l\":\"2\"}", "4")]).await;
-    // It outlives the process: acknowledged means on disk.
+    // An acknowledged push is on disk, so it survives a restart.
     door.restart();
     let again = door;
     let done = "# TYPE other counter\nother 1\n";
@@ -63,16 +63,16 @@ async fn a_group_is_pushed_replaced_kept_and_deleted() {
     again.sees("sum(other)", &[("{}", "1")]).await;
     assert_eq!(push(&again, Method::DELETE, at, "").await.0, StatusCode::ACCEPTED);
     again.sees("{job=\"batch\"}", &[]).await;
-    // PUT of nothing empties a group, and leaves its times.
+    // An empty PUT clears the group but keeps its push timestamps.
     assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "y 1\n").await.0, StatusCode::OK);
     assert_eq!(push(&again, Method::PUT, "/metrics/job/x", "").await.0, StatusCode::OK);
     again.sees("count({job=\"x\"})", &[("{}", "2")]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_go_client_pushes_protobuf() {
-    // As the client writes it: one family behind its length. name, help, type, one metric
-    // with a label and a counter of 2.5.
+async fn go_client_protobuf_push_is_accepted() {
+    // The Go client's encoding of one length-prefixed family: name, help, type, and one metric with
+    // a label and a counter of 2.5.
     let metric = [
         &[0x0a, 0x06, 0x0a, 0x01, b'l', 0x12, 0x01, b'v'][..],
         &[0x1a, 0x09, 0x09],
@@ -91,7 +91,7 @@ async fn a_go_client_pushes_protobuf() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn otlp_is_taken_as_json_and_delta_is_added_up() {
+async fn otlp_json_is_ingested_and_deltas_accumulate() {
     let door = Fixture::open("");
     let now = now_ms() as u64 * 1_000_000;
     let attribute = |k: &str, v: &str| json!({"key": k, "value": {"stringValue": v}});
@@ -151,7 +151,7 @@ async fn otlp_is_taken_as_json_and_delta_is_added_up() {
     is("sum(delta_total)", String::new(), "2").await;
     is("sum(histogram_count(native_seconds))", String::new(), "6").await;
     is("histogram_fraction(1, 2, sum(native_seconds))", String::new(), "0.5").await;
-    // The same again is no news; later ones are added.
+    // Later deltas are added. A repeated one is rejected.
     let again = door.send(Method::POST, "/api/v1/otlp/v1/metrics", &json, body(now)).await;
     assert_eq!(again.status(), StatusCode::OK);
     is("sum(delta_total)", String::new(), "4").await;
@@ -172,12 +172,12 @@ async fn otlp_is_taken_as_json_and_delta_is_added_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn otlp_counts_the_points_that_it_rejects_and_takes_exemplars() {
+async fn otlp_counts_rejected_points_and_stores_exemplars() {
     let door = Fixture::open("");
     let now = now_ms() as u64;
     let host = json!({"key": "host.name", "value": {"stringValue": "h"}});
     let service = json!({"key": "service.name", "value": {"stringValue": "s"}});
-    // A histogram has seven series here, and its resource one more.
+    // The histogram produces seven series, and its resource one more.
     let body = |at: u64, exemplars: serde_json::Value| {
         json!({"resourceMetrics": [{"resource": {"attributes": [host, service]},
             "scopeMetrics": [{"metrics": [{"name": "took", "histogram": {
@@ -208,8 +208,8 @@ async fn otlp_counts_the_points_that_it_rejects_and_takes_exemplars() {
     let labels = json!({"trace_id": "5b8efff798038103", "span_id": "eee19b7ec3c1b174"});
     assert_eq!((&of("1")[0]["labels"], &of("1")[0]["value"]), (&labels, &json!("0.75")), "{found}");
     assert_eq!(of("+Inf")[0]["labels"], json!({"trace_id": "ff", "a": "y"}), "{found}");
-    // An older point is one that is refused, however many series it has; what the resource
-    // says is none.
+    // An out-of-order point counts as one rejection, however many series it has. The resource's
+    // info series does not count.
     let (status, told) = send(body(now - 60_000, json!([]))).await;
     assert_eq!(status, StatusCode::OK);
     assert!(told.contains("\"rejectedDataPoints\":\"1\"") && told.contains("out of"), "{told}");
@@ -247,7 +247,7 @@ struct Sample {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn remote_write_2_counts_what_it_took() {
+async fn remote_write_2_reports_written_sample_count() {
     let door = Fixture::open("");
     let headers = [
         ("content-type", "application/x-protobuf;proto=io.prometheus.write.v2.Request"),
@@ -269,7 +269,7 @@ async fn remote_write_2_counts_what_it_took() {
     let (status, count, _) = send(symbols.clone(), &all, &[now - 2_000, now - 1_000]).await;
     assert_eq!((status, &*count), (StatusCode::NO_CONTENT, "2"));
     door.sees("w", &[("{\"__name__\":\"w\",\"l\":\"v\"}", "1.5")]).await;
-    // What is too far ahead is refused, and the rest taken.
+    // The sample too far in the future is rejected, and the other is accepted.
     let (status, count, why) = send(symbols.clone(), &all, &[now, now + 3_600_000]).await;
     assert_eq!((status, &*count), (StatusCode::BAD_REQUEST, "1"));
     assert!(why.contains("too far in the future"), "{why}");
@@ -320,7 +320,7 @@ struct Metadata1 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn remote_write_1_says_what_a_metric_is_and_no_label_twice() {
+async fn remote_write_1_stores_metadata_and_rejects_duplicate_labels() {
     let door = Fixture::open("");
     let series = |labels: &[(&str, &str)]| Series1 {
         labels: labels
@@ -353,9 +353,9 @@ async fn remote_write_1_says_what_a_metric_is_and_no_label_twice() {
     assert!(known.contains(wanted), "{known}");
 }
 
-/// Where an alert's link leads.
+/// Alerts link to this path.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expression_of_a_link_is_shown() {
+async fn graph_link_redirects_to_the_query_result() {
     let door = Fixture::open("");
     let answer = door.send(Method::GET, "/graph?g0.expr=up+%3D%3D+0&g0.tab=1", &[], "").await;
     assert_eq!(answer.status(), StatusCode::FOUND);
@@ -365,7 +365,7 @@ async fn an_expression_of_a_link_is_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn others_read_by_federation_and_remote_read() {
+async fn federation_and_remote_read_serve_stored_series() {
     let door = Fixture::open("global: {external_labels: {region: eu}}\n");
     let push = door.send(Method::PUT, "/metrics/job/x", &[], PUSH).await;
     assert_eq!(push.status(), StatusCode::OK);
@@ -376,7 +376,7 @@ async fn others_read_by_federation_and_remote_read() {
     let line = page.lines().find(|l| l.starts_with("done{")).expect("a line");
     assert!(line.starts_with("done{job=\"x\",l=\"1\",region=\"eu\",instance=\"\"} 3 1"), "{page}");
     assert_eq!(page.matches("# TYPE done counter").count(), 1);
-    // What another Prometheus could not read is written so that it can.
+    // Types and names that another Prometheus could not parse are converted.
     let odd = "# TYPE st stateset\nst 1\n{\"with.dots\",\"l.x\"=\"v\"} 2\n";
     let push = door.send(Method::PUT, "/metrics/job/odd", &[], odd).await;
     assert_eq!(push.status(), StatusCode::OK, "{}", text(push.body()));

@@ -1,4 +1,4 @@
-//! Blocks: what goes in comes out, whatever happens on the way.
+//! Tests that blocks preserve samples through compaction, crashes, corruption and full disks.
 
 use crate::common;
 
@@ -12,7 +12,7 @@ use synod_base::Rng;
 use synod_promql::{Labels, Matcher};
 use synod_tsdb::{AppendError, AppendOutcome, Block, Limits};
 
-/// Blocks of a hundred seconds.
+/// A block range of 100 seconds.
 const RANGE: i64 = 100_000;
 
 fn limits() -> Limits {
@@ -24,8 +24,7 @@ fn labels(n: u64) -> Labels {
     Labels::new([("__name__", "m"), ("job", &*job), ("instance", &*instance)])
 }
 
-/// Random samples of some series, most in order, some late, as time goes on; blocks are cut
-/// and compacted meanwhile.
+/// Appends random samples, mostly in order and some late, while cutting and compacting blocks.
 fn run(store: &Store, seed: u64, series: u64, rounds: i64) -> Model {
     run_with(store, seed, series, rounds, true)
 }
@@ -44,8 +43,8 @@ fn run_with(store: &Store, seed: u64, series: u64, rounds: i64, compacts: bool) 
             };
             let times = model.entry(labels(n)).or_default();
             match store.append(&labels(n), at, value) {
-                // Of what came at one time the first counts: it is known already, or in a
-                // block where a late one cannot see it.
+                // The first sample for a timestamp wins. It is either detected as a duplicate, or
+                // is in a block where a late append cannot see it.
                 Ok(AppendOutcome::InOrder) => {
                     assert_eq!(times.insert(at, value.to_bits()), None, "twice in order");
                 }
@@ -75,7 +74,7 @@ fn matcher(name: &str, op: &str, value: &str) -> Matcher {
     Matcher::new(name, op, value).expect("a matcher")
 }
 
-/// The values of a model; of two that late samples gave to one time either may stand.
+/// Asserts that two models have the same series and samples.
 fn same(got: &Model, wanted: &Model) {
     assert_eq!(got.keys().collect::<Vec<_>>(), wanted.keys().collect::<Vec<_>>());
     for (labels, samples) in wanted {
@@ -110,7 +109,7 @@ proptest! {
             let got = store.select(&matchers, from, to).expect("whole");
             same(&got, &part(&model, &matchers, from, to));
         }
-        // Another life sees the same blocks.
+        // The same blocks are there after a restart.
         let blocks = store.blocks.all().len();
         let cut = store.head.read().expect("no panic").floor();
         drop(store);
@@ -123,13 +122,13 @@ proptest! {
 }
 
 #[test]
-fn of_two_late_samples_of_one_time_the_first_stays() {
+fn first_late_sample_wins_for_duplicate_timestamp() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::real(dir.path(), Limits { out_of_order: 20 * RANGE, ..limits() });
     let at = |time: i64, value: f64| store.append(&labels(0), time, value).expect("in the window");
     for round in 0..4 {
         at((1 + 3 * round) * RANGE, 0.0);
-        // The second time another late sample stands before it.
+        // The second time, another late sample precedes the duplicate.
         let late: &[(i64, f64)] = match round {
             0 => &[],
             1 => &[(500, 1.0)],
@@ -147,7 +146,7 @@ fn of_two_late_samples_of_one_time_the_first_stays() {
     assert_eq!(values(), wanted);
 }
 
-/// A store with some blocks, as they were cut.
+/// Returns a store with several uncompacted blocks.
 fn filled(dir: &Path) -> (Store, Model) {
     let store = Store::real(dir, limits());
     let model = run_with(&store, 3, 50, 300, false);
@@ -156,7 +155,7 @@ fn filled(dir: &Path) -> (Store, Model) {
 }
 
 #[test]
-fn blocks_become_larger_ones_and_the_small_ones_go() {
+fn compaction_merges_blocks_and_deletes_the_sources() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::real(dir.path(), limits());
     let mut model = Model::new();
@@ -188,7 +187,7 @@ fn blocks_become_larger_ones_and_the_small_ones_go() {
 }
 
 #[test]
-fn full_chunks_leave_memory_and_are_read_from_files() {
+fn full_chunks_spill_to_files_and_stay_readable() {
     let dir = tempfile::tempdir().expect("a folder");
     let store = Store::real(dir.path(), Limits::default());
     let mut model = Model::new();
@@ -199,7 +198,7 @@ fn full_chunks_leave_memory_and_are_read_from_files() {
             model.entry(labels(n as u64)).or_default().insert(round * 5_000, value.to_bits());
         }
     }
-    // Four full chunks of 240 samples each, and none twice.
+    // Each series has four full chunks of 240 samples. None is spilled twice.
     assert_eq!((store.spill(), store.spill()), (80, 0));
     let bytes = store.spill.lock().expect("no panic").bytes();
     let stats = store.head.read().expect("no panic").stats();
@@ -221,7 +220,7 @@ fn full_chunks_leave_memory_and_are_read_from_files() {
 }
 
 #[test]
-fn what_is_too_old_or_too_much_is_dropped() {
+fn retention_drops_blocks_by_age_and_size() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, _) = filled(dir.path());
     let count = store.blocks.all().len();
@@ -246,7 +245,7 @@ fn what_is_too_old_or_too_much_is_dropped() {
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_is_tried_again() {
+fn full_disk_loses_no_data_and_is_retried() {
     let dir = tempfile::tempdir().expect("a folder");
     let room = Arc::new(AtomicI64::new(1 << 40));
     let store = Store::open(dir.path(), limits(), Arc::new(SmallDisk(room.clone())));
@@ -255,7 +254,7 @@ fn a_full_disk_loses_nothing_and_is_tried_again() {
     let there = store.blocks.all().len();
     let mut failed = 0;
     for round in 100..200 {
-        // Full after as many bytes as there are rounds behind, and more.
+        // The disk has a little more space in each round.
         room.store((round - 100) * 700, Ordering::Relaxed);
         for n in 0..50 {
             store.append(&labels(n), round * 5_000, 1.0).expect("in order");
@@ -277,14 +276,15 @@ fn a_full_disk_loses_nothing_and_is_tried_again() {
 }
 
 #[test]
-fn what_a_crash_left_is_cleared_up() {
+fn crash_leftovers_are_cleaned_up() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, model) = filled(dir.path());
     let all = store.blocks.all();
     let (first, second) = (all[0].dir().to_owned(), all[1].dir().to_owned());
     let floor = store.head.read().expect("no panic").floor();
     drop(store);
-    // Half-written; half-deleted; and compacted, but the parents did not go.
+    // Leave a half-written block, a half-deleted block, and compacted blocks whose parents still
+    // exist.
     let other = |suffix: &str| -> PathBuf {
         let name = first.file_name().expect("a name").to_string_lossy();
         dir.path().join(format!("{name}{suffix}"))
@@ -311,14 +311,14 @@ fn what_a_crash_left_is_cleared_up() {
 }
 
 #[test]
-fn a_leftover_that_cannot_be_deleted_hides_no_block() {
+fn undeletable_leftover_does_not_hide_blocks() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, model) = filled(dir.path());
     let (count, floor) = (store.blocks.all().len(), store.head.read().expect("no panic").floor());
     assert!(store.pack().expect("space") > 2);
     let packed = store.blocks.all()[0].dir().to_owned();
     drop(store);
-    // No folders, so that deleting them as such fails, whoever runs this.
+    // These are files, so deleting them as directories fails for any user.
     let leftovers = [dir.path().join("x.tmp-for-deletion"), packed.join("chunks")];
     leftovers.iter().for_each(|path| std::fs::write(path, b"stays").expect("a file"));
     let store = Store::real(dir.path(), limits());
@@ -332,12 +332,12 @@ fn a_leftover_that_cannot_be_deleted_hides_no_block() {
 }
 
 #[test]
-fn a_damaged_block_is_set_aside_and_the_others_answer() {
+fn corrupt_block_is_quarantined_and_others_stay_readable() {
     damaged_blocks(false);
 }
 
 #[test]
-fn so_is_a_packed_one() {
+fn corrupt_packed_block_is_quarantined() {
     damaged_blocks(true);
 }
 
@@ -371,11 +371,11 @@ fn damaged_blocks(packed: bool) {
         when_asked += usize::from(store.events().iter().any(|e| e.contains("is damaged")));
         if first.is_ok_and(|got| got == model) {
             unharmed += 1;
-            // A bit of meta.json, or of padding; or of what a merge alone reads.
+            // The corruption hit meta.json, padding, or data that only compaction reads.
             let _ = store.compact();
             continue;
         }
-        // The next answer is without that block, and right.
+        // The next query skips that block and returns correct samples.
         let got = store.select(&[], i64::MIN, i64::MAX).expect("the others are whole");
         for (labels, samples) in &got {
             let differs = samples.iter().find(|(at, value)| model[labels].get(at) != Some(value));
@@ -391,7 +391,7 @@ fn damaged_blocks(packed: bool) {
 }
 
 #[test]
-fn a_block_that_loses_its_end_fails_one_answer() {
+fn truncated_block_fails_only_one_query() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, _) = filled(dir.path());
     let chunks = store.blocks.all()[0].dir().join("chunks/000001");
@@ -402,7 +402,7 @@ fn a_block_that_loses_its_end_fails_one_answer() {
 }
 
 #[test]
-fn a_block_of_any_series_can_be_asked_for_its_labels() {
+fn blocks_serve_label_names_and_values() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, model) = filled(dir.path());
     let all = store.blocks.all();
@@ -419,7 +419,7 @@ fn a_block_of_any_series_can_be_asked_for_its_labels() {
     store.blocks.labels_of(&sets, 0, RANGE, &mut found).expect("whole");
     assert!(found.iter().all(|l| l.get("job") == "j1" || l.get("instance") == "host-3"));
     assert_eq!(found.len(), 18);
-    // More samples than a query may have.
+    // Exceed the query's sample limit.
     let many = store.blocks.select(&[], i64::MIN, i64::MAX, 100).expect_err("too many");
     assert!(many.contains("too many samples"), "{many}");
     let refused = store.append(&labels(0), 0, 1.0);
@@ -427,7 +427,7 @@ fn a_block_of_any_series_can_be_asked_for_its_labels() {
 }
 
 #[test]
-fn a_block_gives_what_matchers_of_any_kind_take() {
+fn block_selection_agrees_with_all_matcher_types() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, model) = filled(dir.path());
     let values = ["", "j1", "host-3", "host-1.*", "host-3|host-44|x", ".+", ".*", "[hj].*[02]"];
@@ -437,7 +437,7 @@ fn a_block_gives_what_matchers_of_any_kind_take() {
     };
     let singles: Vec<Matcher> = ["job", "instance", "none"].into_iter().flat_map(one).collect();
     for (i, first) in singles.iter().enumerate() {
-        // Alone, with an equality, and with others of all kinds.
+        // Test the matcher alone, with an equality matcher, and with matchers of every type.
         let others = [matcher("job", "=", "j1"), singles[i * 7 % singles.len()].clone()];
         let sets = [vec![], vec![others[0].clone()], vec![others[1].clone()], others.to_vec()];
         for mut set in sets {
@@ -451,11 +451,11 @@ fn a_block_gives_what_matchers_of_any_kind_take() {
     }
 }
 
-/// Makes the first chunk of a block one of a kind that there is not.
+/// Sets the encoding of a block's first chunk to an unknown value.
 fn change_kind(block: &Path) {
     let file = block.join("chunks/000001");
     let mut bytes = std::fs::read(&file).expect("chunks");
-    // Behind the header: a length of one or two bytes, the kind, the data, a checksum.
+    // After the header come a length of one or two bytes, the encoding, the data and a checksum.
     let (len, kind) = match bytes[8] {
         low @ 0..0x80 => (usize::from(low), 9),
         low => (usize::from(low & 0x7f) | usize::from(bytes[9]) << 7, 10),
@@ -469,7 +469,7 @@ fn change_kind(block: &Path) {
 }
 
 #[test]
-fn chunks_of_unknown_kinds_are_left_out_told_once_and_kept() {
+fn unknown_chunk_encoding_is_skipped_reported_and_preserved() {
     let dir = tempfile::tempdir().expect("a folder");
     let (store, model) = filled(dir.path());
     let floor = store.head.read().expect("no panic").floor();
@@ -478,7 +478,7 @@ fn chunks_of_unknown_kinds_are_left_out_told_once_and_kept() {
     let span = store.blocks.all()[4].meta().clone();
     drop(store);
     change_kind(&folder);
-    // The first series in order has no samples there then.
+    // The first series then has no samples in that block's range.
     let first = wanted.values_mut().next().expect("a series");
     first.retain(|at, _| !(span.min_time..span.max_time).contains(at));
     let store = Store::real(dir.path(), limits());
@@ -503,9 +503,9 @@ fn chunks_of_unknown_kinds_are_left_out_told_once_and_kept() {
 }
 
 #[test]
-fn who_asks_while_blocks_are_cut_and_compacted_misses_nothing() {
+fn queries_miss_nothing_during_cuts_and_compaction() {
     let dir = tempfile::tempdir().expect("a folder");
-    // Short blocks, so that much happens at once.
+    // Use short blocks, so that many operations overlap.
     let limits = Limits { block_range: 20_000, ..Limits::default() };
     let store = Store::real(dir.path(), limits);
     let (appended, done) = (AtomicI64::new(0), AtomicBool::new(false));
@@ -518,7 +518,7 @@ fn who_asks_while_blocks_are_cut_and_compacted_misses_nothing() {
                     store.append(&labels(n), round * 1_000, round as f64).expect("in order");
                 }
                 appended.store(round + 1, Ordering::Release);
-                // Not so quick that the head is all there is.
+                // Slow down, so that the data does not all stay in the head.
                 std::thread::sleep(Duration::from_micros(500));
             }
             done.store(true, Ordering::Release);
