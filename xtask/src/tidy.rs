@@ -92,6 +92,16 @@ const BANNED: [(&str, &str); 10] = [
     ("getrandom", "randomness is seeded: synod_base::Rng"),
 ];
 
+/// The pure core of `crates/jobs`. It also leaves logging to its callers.
+const JOBS_MODEL: &str = "crates/jobs/src/model/";
+
+/// Directories of `crates/jobs`, and the modules of that crate that each must not import from.
+const JOBS_LAYERS: [(&str, &[&str]); 3] = [
+    (JOBS_MODEL, &["scheduler", "agent", "client", "node", "clock"]),
+    ("crates/jobs/src/scheduler/", &["agent"]),
+    ("crates/jobs/src/agent/", &["scheduler"]),
+];
+
 /// Maximum line counts of a source file and a function.
 const FILE_LINES_MAX: usize = 700;
 const FUNCTION_LINES_MAX: usize = 90;
@@ -102,11 +112,14 @@ pub fn run(root: &Path) -> Result<(), String> {
     check_layers(root, &mut findings)?;
     check_shared_build(root, &mut findings)?;
     let (fields, mut used) = (log_lint::documented_fields(root)?, BTreeSet::new());
+    let jobs_lib = std::fs::read_to_string(root.join("crates/jobs/src/lib.rs"))
+        .map_err(|e| format!("crates/jobs/src/lib.rs: {e}"))?;
     for file in sources(root) {
         let text =
             std::fs::read_to_string(&file).map_err(|e| format!("{}: {e}", file.display()))?;
         let name = file.strip_prefix(root).unwrap_or(&file).display().to_string();
         check_banned(&name, &text, &mut findings);
+        check_jobs_imports(&name, &text, &jobs_lib, &mut findings);
         check_sizes(&name, &text, &mut findings);
         log_lint::check(&name, &text, &fields, &mut used, &mut findings);
     }
@@ -207,7 +220,9 @@ fn check_shared_build(root: &Path, findings: &mut Vec<String>) -> Result<(), Str
 }
 
 fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
-    let pure = PURE.iter().any(|p| name.starts_with(&format!("crates/{p}/src")));
+    let is_model = name.starts_with(JOBS_MODEL);
+    let logging = is_model.then_some(("tracing", "return a JobEvent for the caller to log"));
+    let pure = is_model || PURE.iter().any(|p| name.starts_with(&format!("crates/{p}/src")));
     // The conformance suite is test code that stores outside the crate also run.
     if !pure || name.ends_with("conformance.rs") {
         return;
@@ -220,12 +235,40 @@ fn check_banned(name: &str, text: &str, findings: &mut Vec<String>) {
             break;
         }
         let code = line.split("//").next().unwrap_or("");
-        for (call, why) in BANNED {
+        for (call, why) in BANNED.into_iter().chain(logging) {
             if code.contains(call) {
-                findings.push(format!("{name}:{}: {call} in a pure crate: {why}", number + 1));
+                findings.push(format!("{name}:{}: {call} in pure code: {why}", number + 1));
             }
         }
     }
+}
+
+/// Checks [`JOBS_LAYERS`], including the names that `lib`, the crate's root, re-exports.
+fn check_jobs_imports(name: &str, text: &str, lib: &str, findings: &mut Vec<String>) {
+    let Some((_, modules)) = JOBS_LAYERS.iter().find(|(dir, _)| name.starts_with(dir)) else {
+        return;
+    };
+    let lines: Vec<&str> = text.lines().map(|line| line.split("//").next().unwrap_or("")).collect();
+    let code = lines.join("\n");
+    for module in *modules {
+        let mut banned = BTreeSet::from([*module]);
+        for export in lib.split(&format!("pub use {module}::")).skip(1) {
+            let path = export.split(';').next().unwrap_or("");
+            banned.extend(identifiers(path.rsplit("::").next().unwrap_or("")));
+        }
+        for (at, prefix) in code.match_indices("crate::").chain(code.match_indices("super::")) {
+            let path = code[at + prefix.len()..].split(';').next().unwrap_or("");
+            let count = if path.starts_with('{') { usize::MAX } else { 1 };
+            if let Some(word) = identifiers(path).take(count).find(|word| banned.contains(word)) {
+                let line = code[..at].matches('\n').count() + 1;
+                findings.push(format!("{name}:{line}: must not import from {module}: {word}"));
+            }
+        }
+    }
+}
+
+fn identifiers(code: &str) -> impl Iterator<Item = &str> {
+    code.split(|c: char| !c.is_alphanumeric() && c != '_').filter(|word| !word.is_empty())
 }
 
 fn check_sizes(name: &str, text: &str, findings: &mut Vec<String>) {
@@ -313,6 +356,26 @@ fn check_traps(root: &Path, findings: &mut Vec<String>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn jobs_layering_violations_are_reported() {
+        let lib = "pub use client::{JobClient, JobError};\npub use clock::now_ms;";
+        for (dir, text, expected) in [
+            ("model", "use crate::{Job, model::keys};\nfn f(now_ms: u64, node: u8) {}", 0),
+            ("model", "use crate::{\n    Job, JobClient,\n};", 1),
+            ("model", "let now = crate::now_ms();", 1),
+            ("model", "use super::super::agent::adopt;", 1),
+            ("model", "use tracing::Level;\nuse tokio::sync;", 2),
+            ("agent", "use crate::scheduler::leader;", 1),
+            ("agent", "use crate::now_ms;\nuse tracing::Level;", 0),
+            ("scheduler", "use crate::{Job, agent::shim};", 1),
+        ] {
+            let (name, mut findings) = (format!("crates/jobs/src/{dir}/x.rs"), Vec::new());
+            super::check_banned(&name, text, &mut findings);
+            super::check_jobs_imports(&name, text, lib, &mut findings);
+            assert_eq!(findings.len(), expected, "{text}: {findings:?}");
+        }
+    }
+
     #[test]
     fn banned_calls_and_long_functions_are_reported() {
         let mut findings = Vec::new();

@@ -2,11 +2,14 @@
 
 use crate::agent::container::pin_image;
 use crate::model::records::encode;
-use crate::{Job, JobRecord, JobSnapshot, LicencePool, Stored, model::keys, now_ms};
+use crate::{
+    BalancerLoad, Drain, DryRun, Job, JobRecord, JobSnapshot, LicencePool, Stored, model::keys,
+    now_ms,
+};
 use std::fmt;
 use std::time::Duration;
 use synod_client::{Change, Client, Condition, Error, Mirror};
-use synod_jobs_placement::{Explanation, QueueShare, RunningTask, explain, plan, validate_name};
+use synod_jobs_placement::{Explanation, QueueShare, validate_name};
 
 /// Maximum attempts at a write that conflicts with concurrent changes.
 const ATTEMPTS_MAX: usize = 10;
@@ -247,8 +250,26 @@ impl JobClient {
         .await
     }
 
+    /// Starts draining a node, or with `None` makes it schedulable again.
+    pub async fn drain(&self, node: &str, drain: Option<Drain>) -> Result<(), JobError> {
+        let view = self.view().await?;
+        let exists =
+            view.offers.contains_key(node) || drain.is_none() && view.drains.contains_key(node);
+        if !exists {
+            return Err(JobError::Invalid(format!(
+                "no node {node:?} takes jobs; `synod job nodes` shows those that do"
+            )));
+        }
+        let key = keys::drain(node);
+        self.write_setting(match drain {
+            Some(drain) => Change::Put(key, encode(&Drain { since_ms: now_ms(), ..drain }), 0),
+            None => Change::Delete(key),
+        })
+        .await
+    }
+
     /// Writes a cluster-wide scheduling setting.
-    pub(crate) async fn write_setting(&self, change: Change) -> Result<(), JobError> {
+    async fn write_setting(&self, change: Change) -> Result<(), JobError> {
         // Invalidate placements computed from the old setting.
         let turn = Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms()), 0);
         self.client.write_if(Vec::new(), vec![change, turn], None).await?;
@@ -256,79 +277,33 @@ impl JobClient {
     }
 }
 
-/// The result of a scheduling dry run.
-#[derive(Clone, PartialEq, Debug, Default)]
-pub struct DryRun {
-    /// The tasks that would start now, and their nodes.
-    pub placements: Vec<(u32, String)>,
-    /// The tasks that would be preempted: job, task number and node.
-    pub victims: Vec<(String, u32, String)>,
-    /// The reason the remaining tasks would wait.
-    pub pending_reason: Option<Explanation>,
+impl BalancerLoad {
+    /// Publishes the report under the balancer's name, bound to its session.
+    pub async fn publish(
+        &self,
+        client: &Client,
+        balancer: &str,
+        session: i64,
+    ) -> Result<(), Error> {
+        let put = Change::Put(keys::load(balancer), encode(self), session);
+        client.write_if(Vec::new(), vec![put], None).await.map(drop)
+    }
 }
 
 impl JobSnapshot {
     /// Runs the scheduler for a job without writing anything.
     pub fn dry_run(&self, job: &Job) -> DryRun {
-        let job = &job.to_stored();
-        let mut state = self.cluster_state(now_ms());
-        let others = state.pending.len();
-        let all = 0..job.count;
-        let tasks = if job.together { vec![all.collect()] } else { all.map(|n| vec![n]).collect() };
-        state
-            .pending
-            .extend(tasks.into_iter().map(|tasks: Vec<u32>| self.request(job, tasks, u64::MAX)));
-        let plan = plan(&state, usize::MAX);
-        let mut forecast = DryRun::default();
-        for placement in plan.placements.iter().filter(|placement| placement.request >= others) {
-            let tasks = &state.pending[placement.request].tasks;
-            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
-            forecast.placements.extend(tasks.iter().copied().zip(nodes));
-        }
-        for preemption in plan.preemptions.iter().filter(|p| p.request >= others) {
-            let victims = preemption.victims.iter().map(|victim| &state.running[*victim]);
-            forecast.victims.extend(victims.map(|v| (v.job.clone(), v.task, v.node.clone())));
-        }
-        let pending = (others..state.pending.len())
-            .find(|request| !plan.placements.iter().any(|placement| placement.request == *request));
-        // Tasks that would start now also consume resources.
-        let started = plan.placements.iter().flat_map(|placement| {
-            let request = &state.pending[placement.request];
-            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
-            let given = nodes.zip(&placement.allocations);
-            request.tasks.iter().zip(given).map(|(task, (node, holds))| RunningTask {
-                job: request.job.clone(),
-                task: *task,
-                node,
-                allocation: holds.clone(),
-                queue: request.queue.clone(),
-                ends_ms: request.run_ms.map(|run| state.now_ms.saturating_add(run)),
-                ..RunningTask::default()
-            })
-        });
-        let started: Vec<RunningTask> = started.collect();
-        let pending = pending.map(|pending| state.pending[pending].clone());
-        state.running.extend(started);
-        state.pending.clear();
-        forecast.pending_reason = pending.and_then(|pending| explain(&state, &pending));
-        forecast
+        self.dry_run_at(job, now_ms())
     }
 
     /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to
     /// start.
     pub fn explain_pending(&self, job: &Stored<JobRecord>) -> Option<Explanation> {
-        let state = self.cluster_state(now_ms());
-        let pending = state.pending.iter().find(|request| request.job == job.record.job.name)?;
-        explain(&state, pending)
+        self.explain_pending_at(job, now_ms())
     }
 
     /// Explains why a job could not start now if it were submitted.
     pub fn explain_unplaceable(&self, job: &Job) -> Option<Explanation> {
-        let job = &job.to_stored();
-        let mut state = self.cluster_state(now_ms());
-        let tasks = if job.together { (0..job.count).collect() } else { vec![0] };
-        let request = self.request(job, tasks, u64::MAX);
-        state.pending.push(request.clone());
-        explain(&state, &request)
+        self.explain_unplaceable_at(job, now_ms())
     }
 }

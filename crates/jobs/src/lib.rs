@@ -18,19 +18,27 @@
 //! **Must not know**: consensus, the keyspace.
 
 pub mod agent;
+mod aliases;
 mod client;
+mod clock;
+mod event_log;
 pub mod model;
 mod node;
 mod scheduler;
 
 pub use agent::machine_settings::MachineSettings;
-pub use client::{DryRun, JobClient, JobError};
+#[doc(hidden)]
+pub use aliases::*;
+pub use client::{JobClient, JobError};
+pub use clock::now_ms;
 pub use model::autoscale::{BalancerLoad, DEFAULT_TARGET_REQUESTS, ScalingPolicy};
 pub use model::autoscale_latency::Latency;
 pub use model::backoff::RestartBackoff;
 pub use model::canary::RequestCounts;
+pub use model::custom_metric::CustomMetric;
 pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
+pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::records::{
@@ -41,10 +49,9 @@ pub use model::report::{
     ClusterReport, JobReport, JobTotals, NodeReport, QueueReport, ServiceStatus,
 };
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
-pub use model::snapshot::{JobSnapshot, Stored, now_ms};
+pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
 pub use node::{AgentStop, NodeSettings, run_node};
-pub use scheduler::custom_metrics::CustomMetric;
 pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
     Gpu, GpuAllocation, GpuRequest, NAME_MAX, Preferences, QueueShare, Strategy,

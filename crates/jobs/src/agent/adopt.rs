@@ -7,16 +7,15 @@
 
 use crate::agent::shim::{FINAL_REPORT, SOCKET, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
-use crate::agent::task_runner::run_name;
-use crate::model::keys::{self, Key};
+use crate::model::keys;
+use crate::model::runs::{grants_of, rebind, run_name};
 use crate::{Grant, Job};
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::{fs, io};
-use synod_client::{Change, Client, Condition, Entry, Error};
+use synod_client::{Client, Error};
 
 /// The file name of the run manifest.
 const MANIFEST_FILE: &str = "run";
@@ -78,25 +77,6 @@ pub(crate) fn find(dir: &Path) -> AdoptableRuns {
         }
     }
     runs
-}
-
-/// Yields the run name, key and entry of each grant that belongs to `runs`.
-pub(crate) fn grants_of<'a>(
-    entries: &'a BTreeMap<Bytes, Entry>,
-    node: &'a str,
-    runs: &'a BTreeSet<String>,
-) -> impl Iterator<Item = (String, String, &'a Entry)> {
-    entries.iter().filter_map(move |(key, entry)| {
-        let Key::Grant(at, job, task) = keys::parse(key)? else { return None };
-        let run = run_name(&job, task, entry.created);
-        (at == node && runs.contains(&run)).then(|| (run, keys::grant(node, &job, task), entry))
-    })
-}
-
-/// Rebinds a grant to another session, preserving its token.
-pub(crate) fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
-    let same = Condition::Modified(key.clone(), grant.modified);
-    (same, Change::Put(key, grant.value.clone(), session))
 }
 
 /// Rebinds the grants of `runs` to `session`. Returns the runs that still have a grant, each with

@@ -2,8 +2,9 @@
 
 use crate::agent::adopt::{AdoptableRuns, RunManifest};
 use crate::agent::output::{OutputCache, may_be_running};
-use crate::agent::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner, run_name};
+use crate::agent::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
 use crate::model::records::encode;
+use crate::model::runs::run_name;
 use crate::node::AgentStop;
 use crate::{JobEvent, JobSnapshot, Stored, model::keys};
 use std::collections::BTreeMap;

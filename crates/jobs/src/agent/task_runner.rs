@@ -8,6 +8,7 @@ use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
 use crate::model::records::{decode, encode};
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
+use crate::model::runs::run_name;
 use crate::{
     Attempt, Grant, Job, JobEvent, JobRecord, NodeOffer, NodeSettings, RunEnd, StopReason,
     TaskRecord, TaskState,
@@ -108,11 +109,6 @@ pub(crate) struct Handover {
     pub run: String,
     /// The session of its service registration.
     pub registered: Option<Session>,
-}
-
-/// Returns the unique name of a run, based on its fencing token.
-pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
-    format!("{job}.{task}.{token}")
 }
 
 impl TaskRunner {

@@ -17,7 +17,7 @@ use crate::{
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use synod_base::planted;
-use synod_client::{Change, Client, Condition, Error};
+use synod_client::{Change, Condition};
 
 /// A service at most doubles within this time.
 const DOUBLING_PERIOD_MS: u64 = 15_000;
@@ -99,19 +99,6 @@ pub struct BalancerLoad {
     /// instance name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub failing: BTreeMap<String, BTreeMap<String, RequestCounts>>,
-}
-
-impl BalancerLoad {
-    /// Publishes the report under the balancer's name, bound to its session.
-    pub async fn publish(
-        &self,
-        client: &Client,
-        balancer: &str,
-        session: i64,
-    ) -> Result<(), Error> {
-        let put = Change::Put(keys::load(balancer), encode(self), session);
-        client.write_if(Vec::new(), vec![put], None).await.map(drop)
-    }
 }
 
 impl JobSnapshot {

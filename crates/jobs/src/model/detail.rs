@@ -1,6 +1,6 @@
 //! The user-facing status of one job and its tasks.
 
-use crate::agent::task_runner::run_name;
+use crate::model::runs::run_name;
 use crate::{Job, JobRecord, JobSnapshot, Rollout, RunEnd, TaskState};
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -143,7 +143,9 @@ impl JobSnapshot {
             submitted_ms: record.submitted_ms,
             rollout,
             tasks: (0..self.shown_tasks(record).min(TASKS_MAX)).map(task).collect(),
-            why: self.explain_pending(stored).map_or(String::new(), |why| why.to_string()),
+            why: self
+                .explain_pending_at(stored, now_ms)
+                .map_or(String::new(), |why| why.to_string()),
             open_requests: self.in_flight(name).filter(|_| record.job.stays),
         })
     }

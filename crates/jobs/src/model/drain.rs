@@ -2,11 +2,9 @@
 //! replacements run, and its batch tasks run to completion.
 
 use crate::model::decide::{Transaction, request_stop};
-use crate::model::records::encode;
 use crate::model::snapshot::GrantKey;
-use crate::{Job, JobClient, JobError, JobSnapshot, StopReason, model::keys, now_ms};
+use crate::{Job, JobSnapshot, StopReason};
 use serde::{Deserialize, Serialize};
-use synod_client::Change;
 use synod_jobs_placement::{
     ClusterState, Constraint, Explanation, Operator, PlacementRequest, explain, plan,
 };
@@ -109,25 +107,5 @@ impl JobSnapshot {
         let tasks = tasks.map(|(_, job, task)| format!("{job}/{task}"));
         let held = self.reservations.values().filter(|held| held.record.node == node);
         tasks.chain(held.map(|held| format!("{:?}", held.record.owner))).collect()
-    }
-}
-
-impl JobClient {
-    /// Starts draining a node, or with `None` makes it schedulable again.
-    pub async fn drain(&self, node: &str, drain: Option<Drain>) -> Result<(), JobError> {
-        let view = self.view().await?;
-        let exists =
-            view.offers.contains_key(node) || drain.is_none() && view.drains.contains_key(node);
-        if !exists {
-            return Err(JobError::Invalid(format!(
-                "no node {node:?} takes jobs; `synod job nodes` shows those that do"
-            )));
-        }
-        let key = keys::drain(node);
-        self.write_setting(match drain {
-            Some(drain) => Change::Put(key, encode(&Drain { since_ms: now_ms(), ..drain }), 0),
-            None => Change::Delete(key),
-        })
-        .await
     }
 }

@@ -202,7 +202,7 @@ impl fmt::Display for ScalingSignal {
 }
 
 impl JobEvent {
-    fn name(&self) -> &'static str {
+    pub(crate) fn name(&self) -> &'static str {
         match self {
             JobEvent::Placed { .. } => "task_placed",
             JobEvent::Lost { .. } => "task_lost",
@@ -225,7 +225,7 @@ impl JobEvent {
     }
 
     /// Returns the job, task and node that the event concerns.
-    fn subject(&self) -> (Option<&str>, Option<u32>, Option<&str>) {
+    pub(crate) fn subject(&self) -> (Option<&str>, Option<u32>, Option<&str>) {
         match self {
             JobEvent::Placed { job, task, node, .. }
             | JobEvent::Lost { job, task, node, .. }
@@ -246,13 +246,6 @@ impl JobEvent {
                 (None, None, Some(node))
             }
         }
-    }
-
-    /// Logs the event.
-    pub(crate) fn log(&self) {
-        let (job, task, node) = self.subject();
-        let event = self;
-        tracing::info!(target: "synod::job", event = self.name(), job, task, node, "{event}");
     }
 }
 

@@ -4,12 +4,11 @@
 //! Checks that no machine resource or licence is used twice, and that no task ends permanently
 //! unless it exits.
 
-use crate::agent::adopt;
-use crate::agent::task_runner::run_name;
 use crate::model::decide::decide;
 use crate::model::fake_keyspace::FakeKeyspace;
 use crate::model::records::encode;
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
+use crate::model::runs::{grants_of, rebind, run_name};
 use crate::{
     ExtraResources, GpuRequest, Grant, Job, JobRecord, JobSnapshot, LicencePool, NodeOffer, Port,
     Rollout, RunEnd, Stored, TaskState, model::keys,
@@ -214,8 +213,8 @@ impl World {
             self.keys.end_session(earlier);
         }
         let mut granted = BTreeSet::new();
-        for (run, key, grant) in adopt::grants_of(&read, &name, &started) {
-            let (condition, change) = adopt::rebind(key, grant, session);
+        for (run, key, grant) in grants_of(&read, &name, &started) {
+            let (condition, change) = rebind(key, grant, session);
             if self.bug != Some(Bug::AdoptsBlindly) && self.keys.write(&[condition], vec![change]) {
                 granted.insert(run);
             }

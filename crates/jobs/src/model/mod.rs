@@ -4,9 +4,11 @@ pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod backoff;
 pub(crate) mod canary;
+pub(crate) mod custom_metric;
 pub(crate) mod decide;
 pub(crate) mod detail;
 pub(crate) mod drain;
+pub(crate) mod dry_run;
 pub(crate) mod event;
 #[cfg(test)]
 pub(crate) mod fake_keyspace;
@@ -20,6 +22,7 @@ pub(crate) mod rollout;
 #[cfg(test)]
 pub(crate) mod rollout_tests;
 pub(crate) mod run_outcome;
+pub(crate) mod runs;
 pub(crate) mod snapshot;
 pub(crate) mod spec;
 pub mod units;

@@ -2,6 +2,7 @@
 
 use crate::model::drain::DRAIN_PREEMPTOR;
 use crate::model::rollout::VERSION_SEPARATOR;
+use crate::model::runs::run_name;
 use crate::model::spec::is_zero;
 use crate::{Job, RestartBackoff, Rollout};
 use serde::de::DeserializeOwned;
@@ -250,9 +251,7 @@ impl Attempt {
     /// Returns the node address and run name that locate the output, if the run started.
     pub fn output_location(&self, job: &str, task: u32) -> Option<(String, String)> {
         let started = !self.address.is_empty() && !matches!(self.end, RunEnd::NotStarted { .. });
-        started.then(|| {
-            (self.address.clone(), crate::agent::task_runner::run_name(job, task, self.token))
-        })
+        started.then(|| (self.address.clone(), run_name(job, task, self.token)))
     }
 }
 

@@ -9,18 +9,11 @@ use crate::{
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeMap;
-use std::time::{SystemTime, UNIX_EPOCH};
 use synod_client::Entry;
 use synod_jobs_placement::{
     ClusterState, Constraint, GrantedReservation, PlacementRequest, Preferences, QueueShare,
     ReservationRequest, Resources, RunningTask,
 };
-
-/// Returns the Unix time in milliseconds, as used in records.
-pub fn now_ms() -> u64 {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(now.as_millis()).unwrap_or(u64::MAX)
-}
 
 /// A record with its key's metadata.
 #[derive(Clone, PartialEq, Debug)]

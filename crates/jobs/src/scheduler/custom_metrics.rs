@@ -3,7 +3,6 @@
 
 use crate::model::records::encode;
 use crate::{JobSnapshot, NodeSettings, model::keys};
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,29 +16,6 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
 const CONCURRENT_QUERIES_MAX: usize = 16;
 /// Relative changes up to this are not written.
 const TOLERANCE: f64 = 0.02;
-/// Maximum query length, bytes.
-const QUERY_MAX: usize = 2_000;
-
-/// A custom autoscaling metric.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
-pub struct CustomMetric {
-    /// A PromQL query that returns one number.
-    pub query: String,
-    /// The target value per instance.
-    pub target: f64,
-}
-
-impl CustomMetric {
-    pub(crate) fn validate(&self) -> Result<(), String> {
-        if self.query.trim().is_empty() || self.query.len() > QUERY_MAX {
-            return Err(format!("scaling: a query has 1 to {QUERY_MAX} characters"));
-        }
-        match self.target.is_finite() && self.target > 0.0 {
-            true => Ok(()),
-            false => Err("scaling: the target of a query is more than 0".into()),
-        }
-    }
-}
 
 /// Queries by service name.
 pub(crate) type Queries = BTreeMap<String, String>;

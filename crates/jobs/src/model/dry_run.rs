@@ -1,0 +1,85 @@
+//! Dry runs of the scheduler, and explanations of why tasks wait.
+
+use crate::{Job, JobRecord, JobSnapshot, Stored};
+use synod_jobs_placement::{Explanation, RunningTask, explain, plan};
+
+/// The result of a scheduling dry run.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct DryRun {
+    /// The tasks that would start now, and their nodes.
+    pub placements: Vec<(u32, String)>,
+    /// The tasks that would be preempted: job, task number and node.
+    pub victims: Vec<(String, u32, String)>,
+    /// The reason the remaining tasks would wait.
+    pub pending_reason: Option<Explanation>,
+}
+
+impl JobSnapshot {
+    /// Runs the scheduler for a job without writing anything.
+    pub(crate) fn dry_run_at(&self, job: &Job, now_ms: u64) -> DryRun {
+        let job = &job.to_stored();
+        let mut state = self.cluster_state(now_ms);
+        let others = state.pending.len();
+        let all = 0..job.count;
+        let tasks = if job.together { vec![all.collect()] } else { all.map(|n| vec![n]).collect() };
+        state
+            .pending
+            .extend(tasks.into_iter().map(|tasks: Vec<u32>| self.request(job, tasks, u64::MAX)));
+        let plan = plan(&state, usize::MAX);
+        let mut forecast = DryRun::default();
+        for placement in plan.placements.iter().filter(|placement| placement.request >= others) {
+            let tasks = &state.pending[placement.request].tasks;
+            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
+            forecast.placements.extend(tasks.iter().copied().zip(nodes));
+        }
+        for preemption in plan.preemptions.iter().filter(|p| p.request >= others) {
+            let victims = preemption.victims.iter().map(|victim| &state.running[*victim]);
+            forecast.victims.extend(victims.map(|v| (v.job.clone(), v.task, v.node.clone())));
+        }
+        let pending = (others..state.pending.len())
+            .find(|request| !plan.placements.iter().any(|placement| placement.request == *request));
+        // Tasks that would start now also consume resources.
+        let started = plan.placements.iter().flat_map(|placement| {
+            let request = &state.pending[placement.request];
+            let nodes = placement.nodes.iter().map(|node| state.offers[*node].node.clone());
+            let given = nodes.zip(&placement.allocations);
+            request.tasks.iter().zip(given).map(|(task, (node, holds))| RunningTask {
+                job: request.job.clone(),
+                task: *task,
+                node,
+                allocation: holds.clone(),
+                queue: request.queue.clone(),
+                ends_ms: request.run_ms.map(|run| state.now_ms.saturating_add(run)),
+                ..RunningTask::default()
+            })
+        });
+        let started: Vec<RunningTask> = started.collect();
+        let pending = pending.map(|pending| state.pending[pending].clone());
+        state.running.extend(started);
+        state.pending.clear();
+        forecast.pending_reason = pending.and_then(|pending| explain(&state, &pending));
+        forecast
+    }
+
+    /// Explains why a job's tasks are pending. Returns `None` if none is, or they are about to
+    /// start.
+    pub(crate) fn explain_pending_at(
+        &self,
+        job: &Stored<JobRecord>,
+        now_ms: u64,
+    ) -> Option<Explanation> {
+        let state = self.cluster_state(now_ms);
+        let pending = state.pending.iter().find(|request| request.job == job.record.job.name)?;
+        explain(&state, pending)
+    }
+
+    /// Explains why a job could not start now if it were submitted.
+    pub(crate) fn explain_unplaceable_at(&self, job: &Job, now_ms: u64) -> Option<Explanation> {
+        let job = &job.to_stored();
+        let mut state = self.cluster_state(now_ms);
+        let tasks = if job.together { (0..job.count).collect() } else { vec![0] };
+        let request = self.request(job, tasks, u64::MAX);
+        state.pending.push(request.clone());
+        explain(&state, &request)
+    }
+}

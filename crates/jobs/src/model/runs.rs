@@ -1,0 +1,30 @@
+//! Run names, and the grants that belong to runs.
+
+use crate::model::keys::{self, Key};
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet};
+use synod_client::{Change, Condition, Entry};
+
+/// Returns the unique name of a run, based on its fencing token.
+pub(crate) fn run_name(job: &str, task: u32, token: i64) -> String {
+    format!("{job}.{task}.{token}")
+}
+
+/// Yields the run name, key and entry of each grant that belongs to `runs`.
+pub(crate) fn grants_of<'a>(
+    entries: &'a BTreeMap<Bytes, Entry>,
+    node: &'a str,
+    runs: &'a BTreeSet<String>,
+) -> impl Iterator<Item = (String, String, &'a Entry)> {
+    entries.iter().filter_map(move |(key, entry)| {
+        let Key::Grant(at, job, task) = keys::parse(key)? else { return None };
+        let run = run_name(&job, task, entry.created);
+        (at == node && runs.contains(&run)).then(|| (run, keys::grant(node, &job, task), entry))
+    })
+}
+
+/// Rebinds a grant to another session, preserving its token.
+pub(crate) fn rebind(key: String, grant: &Entry, session: i64) -> (Condition, Change) {
+    let same = Condition::Modified(key.clone(), grant.modified);
+    (same, Change::Put(key, grant.value.clone(), session))
+}
