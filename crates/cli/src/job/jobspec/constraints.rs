@@ -1,0 +1,56 @@
+//! Parses the blocks that select nodes by an attribute.
+
+use super::{text, unknown_field};
+use crate::Outcome;
+use crate::job::spec_args::DEFAULT_WEIGHT;
+use hcl::{Block, Structure};
+use synod_jobs::JobConstraint;
+use synod_jobs_placement::Affinity;
+
+pub(super) fn parse_constraint(block: &Block) -> Outcome<JobConstraint> {
+    parse_condition(block, "").map(|(like, _)| like)
+}
+
+pub(super) fn parse_affinity(block: &Block) -> Outcome<Affinity> {
+    let (like, weight) = parse_condition(block, "weight")?;
+    let weight = weight.map_or(Ok(DEFAULT_WEIGHT), |weight| {
+        weight.parse().map_err(|_| format!("weight = {weight}: a whole number is taken"))
+    });
+    Ok(Affinity { to: like.into(), weight: weight? })
+}
+
+/// Parses a block's attribute constraint, and the value of the extra field named `more`.
+pub(super) fn parse_condition(
+    block: &Block,
+    extra_field: &str,
+) -> Outcome<(JobConstraint, Option<String>)> {
+    let name = block.identifier();
+    let mut like = JobConstraint { attribute: String::new(), is: true, value: String::new() };
+    let mut further = None;
+    let known: Vec<&str> = ["attribute", "operator", "value", extra_field]
+        .into_iter()
+        .filter(|k| !k.is_empty())
+        .collect();
+    for structure in block.body.iter() {
+        let Structure::Attribute(a) = structure else {
+            return Err(unknown_field(structure, name, &known));
+        };
+        match (a.key(), text(a)?) {
+            ("attribute", name) => like.attribute = name,
+            ("value", value) => like.value = value,
+            ("operator", operator) => match &*operator {
+                "=" | "==" | "is" => like.is = true,
+                "!=" | "not" => like.is = false,
+                other => {
+                    return Err(format!("{name}: operator {other:?}; = and != are known here"));
+                }
+            },
+            (key, value) if key == extra_field => further = Some(value),
+            _ => return Err(unknown_field(structure, name, &known)),
+        }
+    }
+    match like.attribute.is_empty() {
+        true => Err(format!("{name}: name an attribute, such as node or arch")),
+        false => Ok((like, further)),
+    }
+}

@@ -1,0 +1,498 @@
+//! Supervises an instance during one session: campaigns for leadership, promotes and demotes the
+//! instance, and runs its command and hooks.
+
+use super::record::publish;
+use super::{Inbox, InstanceConfig, RELEASE_TIMEOUT, RETRY_DELAY, SessionEnd};
+use crate::Outcome;
+use crate::guarded::{GuardedCommand, HeldResource};
+use crate::health_check::CheckPass;
+use crate::shell::{self, Leftovers};
+use std::future::Future;
+use std::pin::Pin;
+use std::process::Stdio;
+use std::time::Duration;
+use synod_client::{Client, Error, Lock, LockOptions, Session, SessionState};
+use synod_kv_coordination::{
+    HealthTracker, InstanceAction, InstanceRecord, InstanceRole, ServiceMode, WARNING_PREFIX,
+    can_stop_yielding, leader_lock_name,
+};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+/// Maximum time that an instance stays out of the election after stepping aside.
+const STEP_ASIDE_MAX: Duration = Duration::from_secs(5);
+/// Timeout for a hook.
+const HOOK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Delay before campaigning again after an error.
+const CAMPAIGN_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Polling interval for a successor during a handover.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time allowed for a command's ports to start responding.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+/// Uptime after which a command counts as stable.
+const STABLE_AFTER: Duration = Duration::from_secs(10);
+/// Number of exits without a stable run after which a command counts as broken.
+const CRASHES_MAX: u32 = 2;
+
+/// The way to stop the command on demotion.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StopMode {
+    /// Terminate gracefully, while no other instance can be active yet.
+    Graceful,
+    /// Kill immediately, because another instance may be active.
+    Immediate,
+}
+
+type Campaign<'a> = Pin<Box<dyn Future<Output = Result<Lock, Error>> + 'a>>;
+
+/// An optional future.
+type PendingFuture<'a> = Option<Pin<Box<dyn Future<Output = ()> + 'a>>>;
+
+/// An instance's state during one session.
+pub(super) struct Supervisor<'a> {
+    client: &'a Client,
+    config: &'a InstanceConfig,
+    session: &'a Session,
+    role: InstanceRole,
+    started: Instant,
+    leadership: Option<Lock>,
+    /// Resolves when leadership is revoked externally.
+    deposed: PendingFuture<'a>,
+    /// Resolves when a handover to another instance is over.
+    handover_done: PendingFuture<'a>,
+    active: bool,
+    /// Whether the instance failed to serve and has not retried yet.
+    unfit: bool,
+    child: Option<GuardedCommand>,
+    /// The time the command last started.
+    command_started: Instant,
+    /// Whether the command is starting and its ports have not responded yet.
+    starting: bool,
+    /// Whether the checked ports are the command's own: they were down when checks first passed.
+    own_ports: Option<bool>,
+    /// Number of exits since the last stable run.
+    crashes: u32,
+    record: watch::Sender<InstanceRecord>,
+}
+
+impl<'a> Supervisor<'a> {
+    pub(super) fn new(
+        client: &'a Client,
+        config: &'a InstanceConfig,
+        session: &'a Session,
+        record: InstanceRecord,
+    ) -> Supervisor<'a> {
+        let record = watch::Sender::new(record);
+        let name = (config.service.clone(), config.instance.clone());
+        tokio::spawn(publish(client.clone(), name, session.id(), record.subscribe()));
+        Supervisor {
+            client,
+            config,
+            session,
+            role: InstanceRole::new(config.mode),
+            started: Instant::now(),
+            leadership: None,
+            deposed: None,
+            handover_done: None,
+            active: false,
+            unfit: false,
+            child: None,
+            command_started: Instant::now(),
+            starting: false,
+            own_ports: None,
+            crashes: 0,
+            record,
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.started.elapsed().as_millis() as u64
+    }
+
+    /// Updates the record, which is published in the background so the agent never blocks.
+    fn update_record(&self, change: impl FnOnce(&mut InstanceRecord)) {
+        self.record.send_modify(change);
+    }
+
+    pub(super) async fn supervise(
+        mut self,
+        inbox: &mut Inbox,
+        health: &mut HealthTracker,
+    ) -> SessionEnd {
+        if let Some(healthy) = health.healthy() {
+            self.set_health(healthy, "");
+        }
+        let mut campaign: Option<Campaign<'a>> = None;
+        loop {
+            self.retry_if_due(health);
+            let runs = self.config.command.is_empty() || self.child.is_some();
+            inbox.is_running.send_if_modified(|before| std::mem::replace(before, runs) != runs);
+            let duty = self.role.action(self.now_ms());
+            if self.active && duty != InstanceAction::Serve {
+                self.demote(StopMode::Graceful).await;
+                continue;
+            }
+            if !self.active && duty == InstanceAction::Serve {
+                self.promote(&inbox.interrupt).await;
+                continue;
+            }
+            match duty {
+                InstanceAction::Contend if campaign.is_none() => {
+                    let (session, name) = (self.session, leader_lock_name(&self.config.service));
+                    let options = LockOptions {
+                        // etcd clients see this value as the election's leader.
+                        value: self.config.instance.clone().into(),
+                        ..LockOptions::default()
+                    };
+                    campaign =
+                        Some(Box::pin(async move { session.lock_with(&name, options).await }));
+                }
+                InstanceAction::Idle => campaign = None,
+                _ => {}
+            }
+            let rested = self.started + Duration::from_millis(self.role.idle_until_ms());
+            let steady = self.command_started + STABLE_AFTER;
+            tokio::select! {
+                biased;
+                () = self.session.closer_than(self.session.kill_margin()) => {
+                    self.demote(StopMode::Immediate).await;
+                    return SessionEnd::Lost;
+                }
+                _ = inbox.interrupt.wait_for(|i| *i) => {
+                    self.demote(StopMode::Graceful).await;
+                    return SessionEnd::Interrupted;
+                }
+                Some(to) = inbox.handovers.recv() => self.hand_over(&to),
+                won = await_pending(&mut campaign) => {
+                    campaign = None;
+                    match won {
+                        Ok(lock) => self.become_leader(lock),
+                        Err(Error::SessionOver) => return SessionEnd::Lost,
+                        Err(e) => {
+                            self.config.log(&format!("cannot contend: {e}"));
+                            self.step_aside(CAMPAIGN_RETRY_DELAY);
+                        }
+                    }
+                }
+                () = await_pending(&mut self.deposed) => {
+                    self.config.log("has lost the office: it was taken from it");
+                    // Another instance may already be active.
+                    self.demote(StopMode::Immediate).await;
+                }
+                () = await_pending(&mut self.handover_done) => {
+                    self.handover_done = None;
+                    self.role.stop_yielding();
+                }
+                Some(result) = inbox.checks.recv() => self.on_check_result(result, health),
+                Some(why) = inbox.silences.recv() => {
+                    if health.mark_unhealthy() {
+                        self.set_health(false, &why);
+                    }
+                }
+                code = wait_for_exit(&mut self.child, self.session) => self.command_ended(&code).await,
+                () = tokio::time::sleep_until(steady), if self.crashes > 0 && self.child.is_some() => {
+                    self.crashes = 0;
+                    self.republish_health(health);
+                }
+                () = tokio::time::sleep_until(rested), if rested > Instant::now() => {}
+            }
+        }
+    }
+
+    async fn command_ended(&mut self, code: &str) {
+        self.child = None;
+        self.crashes += 1;
+        let why = match self.crashes {
+            1 => format!("its command ended ({code})"),
+            ends => format!("its command has ended {ends} times soon after its start ({code})"),
+        };
+        self.config.log(&format!("is no longer active: {why}"));
+        // Demote now. After a delay the backoff could be over, leaving the instance active without
+        // a command.
+        self.demote(StopMode::Graceful).await;
+        // In active/active mode there is no leadership to yield, so restart sooner.
+        self.step_aside(match self.config.mode {
+            ServiceMode::ActivePassive => STEP_ASIDE_MAX,
+            ServiceMode::ActiveActive => RETRY_DELAY,
+        });
+        self.unfit = true;
+        self.update_record(|record| {
+            (record.healthy, record.why) = (Some(false), truncate_reason(&why))
+        });
+    }
+
+    /// Takes up leadership.
+    fn become_leader(&mut self, lock: Lock) {
+        let (client, sequencer) = (self.client, lock.sequencer().clone());
+        self.deposed = Some(Box::pin(async move { client.lost(&sequencer).await }));
+        self.leadership = Some(lock);
+        self.role.set_holds_lock(true);
+    }
+
+    /// Handles the result of a round of checks.
+    fn on_check_result(&mut self, result: Outcome<CheckPass>, health: &mut HealthTracker) {
+        if let Ok(passed) = &result {
+            self.own_ports.get_or_insert(*passed == CheckPass::PortsPending);
+        }
+        if self.starting {
+            match &result {
+                Ok(CheckPass::All | CheckPass::Warning(_)) => {
+                    self.starting = false;
+                    self.republish_health(health);
+                }
+                Err(why) if self.command_started.elapsed() < STARTUP_TIMEOUT => {
+                    return self.update_record(|record| record.why = truncate_reason(why));
+                }
+                _ => {}
+            }
+        }
+        let warning = match &result {
+            Ok(CheckPass::Warning(message)) => {
+                truncate_reason(&format!("{WARNING_PREFIX}{message}"))
+            }
+            _ => String::new(),
+        };
+        let why = result.err().unwrap_or_default();
+        match health.record_check(why.is_empty()) {
+            Some(healthy) => self.set_health(healthy, &why),
+            // Still failing, but the reason may have changed.
+            None if health.healthy() == Some(false) && !why.is_empty() => {
+                let why = truncate_reason(&why);
+                self.record.send_if_modified(|record| {
+                    let other = record.why != why;
+                    record.why = why;
+                    other
+                });
+            }
+            None => {}
+        }
+        self.record.send_if_modified(|record| {
+            let is_other =
+                record.why != warning && (record.warning().is_some() || !warning.is_empty());
+            let changes = is_other && record.healthy == Some(true);
+            if changes {
+                record.why = warning;
+            }
+            changes
+        });
+    }
+
+    fn set_health(&mut self, healthy: bool, why: &str) {
+        self.role.set_healthy(healthy);
+        self.config.log(if healthy { "is healthy" } else { "is failing" });
+        let fit = self.is_fit();
+        self.update_record(|record| {
+            record.healthy = Some(healthy && fit);
+            if fit || !healthy {
+                record.why = truncate_reason(why);
+            }
+        });
+    }
+
+    /// Handles an operator's failover request.
+    fn hand_over(&mut self, to: &str) {
+        let may_follow = to == self.config.instance || (to.is_empty() && self.leadership.is_none());
+        if may_follow {
+            // This request supersedes any earlier handover.
+            if self.handover_done.take().is_some() {
+                self.role.stop_yielding();
+            }
+        } else {
+            self.step_aside(STEP_ASIDE_MAX);
+            let (client, config, to) = (self.client, self.config, to.to_owned());
+            self.handover_done = Some(Box::pin(async move { followed(client, config, &to).await }));
+        }
+    }
+
+    fn environment(&self) -> Vec<(&'static str, String)> {
+        let mut all = vec![
+            ("SYNOD_SERVICE", self.config.service.clone()),
+            ("SYNOD_INSTANCE", self.config.instance.clone()),
+            ("SYNOD_SESSION", format!("{:x}", self.session.id())),
+        ];
+        if let Some(lock) = &self.leadership {
+            all.push(("SYNOD_TOKEN", lock.token().to_string()));
+            all.push(("SYNOD_SEQUENCER", lock.sequencer().to_string()));
+        }
+        all
+    }
+
+    async fn promote(&mut self, interrupt: &watch::Receiver<bool>) {
+        self.active = true;
+        if let Some(hook) = &self.config.on_promote
+            && let Err(e) = self.on_promote(hook, interrupt.clone()).await
+        {
+            return self.mark_unfit(&format!("could not be promoted: {e}"));
+        }
+        if let Some((program, args)) = self.config.command.split_first() {
+            let resource = HeldResource { environment: self.environment(), message: String::new() };
+            match GuardedCommand::spawn(program, args, &resource, Some(self.session)) {
+                Ok(child) => (self.child, self.command_started) = (Some(child), Instant::now()),
+                Err(e) => return self.mark_unfit(&e),
+            }
+            self.starting = self.config.checks.has_port_check() && self.own_ports != Some(false);
+        }
+        let token = self.leadership.as_ref().map_or(0, Lock::token);
+        self.config.log(&format!("is active, token {token}"));
+        let unknown = self.starting && self.is_fit();
+        self.update_record(|record| {
+            (record.active, record.token) = (true, token);
+            if unknown {
+                record.healthy = None;
+            }
+        });
+    }
+
+    /// Marks the instance as unable to serve, and steps aside.
+    fn mark_unfit(&mut self, why: &str) {
+        self.config.log(why);
+        self.step_aside(STEP_ASIDE_MAX);
+        // Report it as unhealthy, so that no handover waits for it.
+        self.unfit = true;
+        self.handover_done = None;
+        self.update_record(|record| {
+            (record.healthy, record.why) = (Some(false), truncate_reason(why))
+        });
+    }
+
+    /// Lets an instance that failed to serve retry once its backoff is over.
+    fn retry_if_due(&mut self, health: &HealthTracker) {
+        if self.unfit && self.now_ms() >= self.role.idle_until_ms() {
+            self.unfit = false;
+            self.republish_health(health);
+        }
+    }
+
+    /// Returns whether the instance can serve, disregarding its checks.
+    fn is_fit(&self) -> bool {
+        !self.unfit && self.crashes < CRASHES_MAX
+    }
+
+    /// Publishes the checks' health again, unless the instance is still unfit or starting.
+    fn republish_health(&self, health: &HealthTracker) {
+        if !self.is_fit() || self.starting {
+            return;
+        }
+        let healthy = health.healthy();
+        self.update_record(|record| {
+            record.healthy = healthy;
+            if healthy == Some(true) {
+                record.why.clear();
+            }
+        });
+    }
+
+    fn step_aside(&mut self, time: Duration) {
+        self.role.yield_until(self.now_ms() + time.as_millis() as u64);
+    }
+
+    /// Stops serving, and only then releases leadership.
+    async fn demote(&mut self, mode: StopMode) {
+        if let Some(mut child) = self.child.take() {
+            match mode {
+                StopMode::Graceful => {
+                    child.terminate(self.session, await_pending(&mut self.deposed)).await
+                }
+                StopMode::Immediate => child.kill().await,
+            }
+        }
+        if std::mem::take(&mut self.active) {
+            if let Some(hook) = &self.config.on_demote
+                && let Err(e) = self.on_demote(hook).await
+            {
+                self.config.log(&format!("on-demote: {e}"));
+            }
+            self.config.log("is passive");
+        }
+        self.starting = false;
+        self.deposed = None;
+        self.role.set_holds_lock(false);
+        self.update_record(|record| (record.active, record.token) = (false, 0));
+        if let Some(lock) = self.leadership.take()
+            && *self.session.state().borrow() == SessionState::Safe
+        {
+            let _ = tokio::time::timeout(RELEASE_TIMEOUT, lock.release()).await;
+        }
+    }
+
+    /// Runs the promote hook under a watchdog, like a held command. Kills the hook and its
+    /// descendants unless it succeeds.
+    async fn on_promote(&mut self, hook: &str, mut interrupt: watch::Receiver<bool>) -> Outcome {
+        let resource = HeldResource { environment: self.environment(), message: String::new() };
+        let args = ["-c".to_owned(), format!("exec </dev/null; {hook}")];
+        let mut held = GuardedCommand::spawn("sh", &args, &resource, Some(self.session))?;
+        let deadline = Instant::now() + HOOK_TIMEOUT;
+        let why = loop {
+            tokio::select! {
+                status = held.program.exited() => match status {
+                    Ok(status) if status.success() => return Ok(()),
+                    Ok(status) => break format!("{hook}: {status}"),
+                    Err(e) => break format!("sh: {e}"),
+                },
+                () = held.watchdog.feed(Some(self.session)) => {}
+                () = self.session.closer_than(self.session.kill_margin()) => {
+                    break "the session is in doubt".to_owned();
+                }
+                () = await_pending(&mut self.deposed) => break "the office was taken from it".to_owned(),
+                _ = interrupt.wait_for(|i| *i) => break "interrupted".to_owned(),
+                () = tokio::time::sleep_until(deadline) => break self.timeout_error(hook),
+            }
+        };
+        held.kill().await;
+        Err(why)
+    }
+
+    /// Formats a hook's timeout error.
+    fn timeout_error(&self, hook: &str) -> String {
+        format!("{hook}: not done within {} s", HOOK_TIMEOUT.as_secs())
+    }
+
+    /// Runs the demote hook without a watchdog. Only its timeout interrupts it.
+    async fn on_demote(&self, command: &str) -> Outcome {
+        let environment = self.environment();
+        let run = shell::run(command, &environment, Stdio::inherit(), Leftovers::Keep);
+        match tokio::time::timeout(HOOK_TIMEOUT, run).await {
+            Ok(done) => done,
+            Err(_) => Err(self.timeout_error(command)),
+        }
+    }
+}
+
+/// Awaits the future, or waits forever if there is none.
+async fn await_pending<F: Future + Unpin>(awaited: &mut Option<F>) -> F::Output {
+    match awaited {
+        Some(future) => future.await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Waits for the command to exit while feeding its watchdog, or forever if there is none.
+async fn wait_for_exit(child: &mut Option<GuardedCommand>, session: &Session) -> String {
+    let Some(held) = child else { return std::future::pending().await };
+    loop {
+        tokio::select! {
+            status = held.program.exited() => {
+                held.program.kill_remaining();
+                return status.map_or_else(|e| e.to_string(), |s| s.to_string());
+            }
+            () = held.watchdog.feed(Some(session)) => {}
+        }
+    }
+}
+
+/// Waits until a successor has taken over, or none can.
+async fn followed(client: &Client, config: &InstanceConfig, to: &str) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        let all = client.instances(Some(&config.service)).await;
+        if all.is_ok_and(|all| can_stop_yielding(&all, &config.instance, to)) {
+            return;
+        }
+    }
+}
+
+/// Truncates a failure message to 200 bytes for the record.
+fn truncate_reason(why: &str) -> String {
+    let end = (0..=why.len().min(200)).rev().find(|at| why.is_char_boundary(*at));
+    why[..end.unwrap_or(0)].to_owned()
+}
