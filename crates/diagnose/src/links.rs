@@ -118,14 +118,7 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
     let views: Vec<(&Node, &PeerView)> = reporting(nodes)
         .filter_map(|(other, signals)| Some((other, peer_view(signals, node)?)))
         .collect();
-    let mut evidence = vec![match node.url.is_empty() {
-        true => "it has never said at which address clients reach it".into(),
-        false => format!("it does not answer at {}", node.url),
-    }];
-    for (other, peer) in views.iter().filter(|(_, peer)| is_silent(peer)) {
-        let seconds = peer.silence_ms as f64 / 1e3;
-        evidence.push(format!("{} has not heard it for {seconds:.1} s", other.name));
-    }
+    let mut evidence = silence_evidence(node, &views);
     evidence.extend(led.clone());
     let all =
         |is: fn(&PeerView) -> bool| !views.is_empty() && views.iter().all(|(_, peer)| is(peer));
@@ -191,6 +184,19 @@ pub(crate) fn down(node: &Node, nodes: &[Node]) -> Option<Incident> {
         since_ms: None,
         change: None,
     })
+}
+
+/// Returns evidence that neither the diagnosing node nor the given peers hear from a member.
+fn silence_evidence(node: &Node, views: &[(&Node, &PeerView)]) -> Vec<String> {
+    let mut evidence = vec![match node.url.is_empty() {
+        true => "it has never said at which address clients reach it".into(),
+        false => format!("it does not answer at {}", node.url),
+    }];
+    for (other, peer) in views.iter().filter(|(_, peer)| is_silent(peer)) {
+        let seconds = peer.silence_ms as f64 / 1e3;
+        evidence.push(format!("{} has not heard it for {seconds:.1} s", other.name));
+    }
+    evidence
 }
 
 /// Returns a line of evidence if the node was the leader when last heard.

@@ -5,7 +5,7 @@ use futures_util::future::join_all;
 use http::{Response, header};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use synod_console::FetchFn;
+use synod_diagnose_collector::FetchFn;
 use synod_monitor::Peer;
 
 /// Prometheus's alerts endpoint. With [`ALL_NODES`] in the query, it includes the other members' alerts.

@@ -43,7 +43,7 @@ pub async fn listen(
                 starting = true;
                 continue;
             };
-            let guard = guard(&etcd, open_metrics);
+            let guard = guard(etcd.keyspace(), etcd.login(), open_metrics);
             let mut router = Router::new(guard, cors.clone(), etcd.connections().clone());
             router.route("/", required_permission, api);
             let own: Vec<ListenConfig> =

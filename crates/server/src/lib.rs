@@ -36,7 +36,7 @@ pub use proxy::{
 };
 pub use security::certificates::{CertificateArgs, ClusterFileArgs};
 pub use security::guard::guard;
-pub use synod_console::load_timeline;
+pub use synod_diagnose_collector::load_timeline;
 pub use worker::{WorkerArgs, run as run_worker};
 
 use synod_metrics::Family;

@@ -6,7 +6,7 @@ use crate::{Outcome, alerts};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use synod_console::FetchFn;
+use synod_diagnose_collector::FetchFn;
 use synod_http::{Body, Caller, Request, Router, read_body};
 use synod_kv_coordination::{Instance, RequiredAccess};
 use synod_kv_runtime::MemberHandle;

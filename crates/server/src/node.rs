@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_etcd::{DiskSpaceProbe, EtcdApi, EtcdConfig};
-use synod_console::{ConsoleConfig, Recording, RootRedirect};
+use synod_console::RootRedirect;
+use synod_diagnose_collector::{CollectorConfig, Recording};
 use synod_http::{
-    ConnectionLimits, ListenConfig, Request, Router, ServerHandle, reserve_descriptors,
+    ConnectionLimits, ListenConfig, Request, Router, ServerHandle, ServerStats, reserve_descriptors,
 };
 use synod_kv_coordination::RequiredAccess;
 use synod_kv_runtime::{MemberHandle, contain_panics, panics_are_contained};
@@ -150,24 +151,27 @@ async fn serve(settings: &Settings) -> Outcome {
     write_secret(&token, "").map_err(|e| format!("cannot write {}: {e}", token.display()))?;
     let monitor = monitor::start(settings, &handle)?;
     let shown = object_store::ObjectStoreSlot::default();
-    let (serving, recording, etcd) =
-        start_apis(settings, &handle, monitor.as_ref(), &shown, &listening).await?;
+    let etcd = start_etcd(settings, &handle)?;
+    let (keyspace, clients) = (etcd.keyspace().clone(), etcd.connections().clone());
+    start_keyspace_tasks(settings, &keyspace);
+    let context = ApiContext {
+        settings,
+        handle: &handle,
+        keyspace: &keyspace,
+        clients: &clients,
+        monitor: monitor.as_ref(),
+        objects: &shown,
+    };
+    let (serving, recording) = start_apis(context, &etcd, &listening).await?;
     handle.client_ports_opened();
-    let objects = object_store::start(settings, &etcd, &shown).await?;
+    let objects = object_store::start(settings, &keyspace, &clients, &shown).await?;
     let jobs = job_agent::start(settings, &handle, &listening, serving.in_process())?;
     let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
     let end = loop {
         tokio::select! {
             () = wait_until_ready(&handle), if !ready => {
                 ready = true;
-                // Supervisors wait for this line, which matches etcd's.
-                tracing::info!(
-                    node = settings.name,
-                    member = %handle.id(),
-                    address = settings.listen_client_urls,
-                    "ready to serve client requests"
-                );
-                sd_notify::ready();
+                announce_ready(settings, &handle);
             }
             end = handle.stopped() => break Some(end),
             _ = terminate.recv() => {
@@ -210,6 +214,18 @@ async fn serve(settings: &Settings) -> Outcome {
     end.unwrap_or(Ok(()))
 }
 
+/// Reports in the log and to systemd that the node serves clients.
+fn announce_ready(settings: &Settings, handle: &MemberHandle) {
+    // Supervisors wait for this line, which matches etcd's.
+    tracing::info!(
+        node = settings.name,
+        member = %handle.id(),
+        address = settings.listen_client_urls,
+        "ready to serve client requests"
+    );
+    sd_notify::ready();
+}
+
 /// Waits until the cluster knows this member's client URLs, without which it does not count as
 /// started and membership changes fail. Also waits for a quorum, because a rolling restart proceeds
 /// once this node is ready.
@@ -223,76 +239,63 @@ async fn wait_until_ready(handle: &MemberHandle) {
     }
 }
 
-/// Builds the router with all of the node's APIs and starts listening.
-async fn start_apis(
-    settings: &Settings,
-    handle: &MemberHandle,
-    monitor: Option<&Monitor>,
-    objects: &object_store::ObjectStoreSlot,
-    listening: &[ListenConfig],
-) -> Outcome<(ServerHandle, Recording, EtcdApi)> {
+/// The parts of a node that its APIs share.
+#[derive(Clone, Copy)]
+struct ApiContext<'a> {
+    settings: &'a Settings,
+    handle: &'a MemberHandle,
+    keyspace: &'a Keyspace,
+    clients: &'a Arc<ServerStats>,
+    monitor: Option<&'a Monitor>,
+    objects: &'a object_store::ObjectStoreSlot,
+}
+
+/// Creates the etcd API, and with it the keyspace that all APIs share.
+fn start_etcd(settings: &Settings, handle: &MemberHandle) -> Outcome<EtcdApi> {
     let master_keys = crate::security::sealing::master_keys(settings)?;
-    let etcd = EtcdApi::new(handle.clone(), EtcdConfig { master_keys, ..settings.etcd_config()? });
+    Ok(EtcdApi::new(handle.clone(), EtcdConfig { master_keys, ..settings.etcd_config()? }))
+}
+
+/// Starts automatic compaction and the renewal of the member token.
+fn start_keyspace_tasks(settings: &Settings, keyspace: &Keyspace) {
     let history = (settings.auto_compaction_s, settings.auto_compaction_revisions);
     if let Some(compaction) = AutoCompaction::new(history.0, history.1) {
-        etcd.keyspace().jobs().add(compaction);
+        keyspace.jobs().add(compaction);
     }
-    tokio::spawn(refresh_member_token(
-        etcd.keyspace().clone(),
-        settings.data_dir.join(MEMBER_TOKEN),
-    ));
-    let guard = guard(&etcd, settings.open_metrics);
-    let mut router = Router::new(guard, settings.cors.value().clone(), etcd.connections().clone());
+    tokio::spawn(refresh_member_token(keyspace.clone(), settings.data_dir.join(MEMBER_TOKEN)));
+}
+
+/// Builds the router with all of the node's APIs and starts listening.
+async fn start_apis(
+    context: ApiContext<'_>,
+    etcd: &EtcdApi,
+    listening: &[ListenConfig],
+) -> Outcome<(ServerHandle, Recording)> {
+    let ApiContext { settings, handle, keyspace, clients, monitor, objects } = context;
+    let guard = guard(keyspace, etcd.login(), settings.open_metrics);
+    let mut router = Router::new(guard, settings.cors.value().clone(), clients.clone());
     let fetch = monitor::peer_fetcher(settings)?;
     if let Some(monitor) = monitor {
         monitor::route(&mut router, monitor, (&settings.name, handle, &fetch));
     }
     objects.route(&mut router);
-    crate::security::s3_key::route(&mut router, etcd.keyspace());
-    crate::security::sealing::start(&mut router, etcd.keyspace());
+    crate::security::s3_key::route(&mut router, keyspace);
+    crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {
         job_agent::route(&mut router, &settings.data_dir);
     }
     let zookeeper_listeners = settings.listen_zookeeper()?;
-    let zookeeper = zookeeper::open(&zookeeper_listeners, &etcd).await?;
-    zookeeper::route(&mut router, etcd.keyspace());
+    let zookeeper = zookeeper::open(&zookeeper_listeners, keyspace, clients).await?;
+    zookeeper::route(&mut router, keyspace);
     let everywhere = [listening, &zookeeper_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
-    crate::job_api::logs::route(&mut router, etcd.keyspace(), settings);
+    crate::job_api::logs::route(&mut router, keyspace, settings);
     crate::log_tail::route(&mut router);
     let actions = ConsoleActions::route(&mut router, handle, settings);
-    let own = ConsoleConfig {
-        record_bytes: settings.recorder_bytes,
-        heal: settings.heal,
-        election_ms: settings.election_ms,
-        quota_bytes: settings.quota_bytes,
-        settings: timeline::settings(settings),
-        tracked_objects: timeline::tracked_objects,
-        clients: etcd.connections().clone(),
-        jobs: {
-            let load = load.clone();
-            Arc::new(move || load.signals())
-        },
-        zookeeper: {
-            let server = zookeeper.clone();
-            Arc::new(move || server.as_deref().map(zookeeper::signals).unwrap_or_default())
-        },
-        series: crate::series_limit::watch(monitor.cloned()),
-        lost_replicas: {
-            let objects = objects.clone();
-            Arc::new(move || objects.lost_replicas())
-        },
-        sealing: crate::security::sealing::watch(etcd.keyspace().clone()),
-        open_addresses: {
-            let (settings, handle, all) = (settings.clone(), handle.clone(), everywhere.clone());
-            Arc::new(move || {
-                let auth_enabled = handle.published().users().enabled;
-                listeners::exposed_addresses(&settings, &all, auth_enabled)
-            })
-        },
-    };
-    let recording = synod_console::add_routes(&mut router, handle, fetch, own);
+    let config = collector_config(context, load.clone(), zookeeper.clone(), everywhere.clone());
+    let recording = synod_diagnose_collector::start(handle, fetch, &config);
+    synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
     router.register_metrics(move |page| load.write_metrics(page));
     if let Some(zookeeper) = zookeeper {
@@ -303,6 +306,54 @@ async fn start_apis(
         fallback_permission,
         RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
     );
+    let limits = connection_limits(settings);
+    let of_pages = (settings.cors.value().clone(), settings.open_metrics);
+    let own = (handle.clone(), etcd.clone(), listening.to_vec());
+    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
+    let serving = listen(router, settings, listening, limits).await?;
+    actions.connect(serving.in_process());
+    listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
+    Ok((serving, recording))
+}
+
+/// Connects the diagnosis to this node's subsystems. `ports` lists all of its client listeners.
+fn collector_config(
+    context: ApiContext<'_>,
+    jobs: JobScanner,
+    zookeeper: Option<Arc<synod_api_zookeeper::Server>>,
+    ports: Vec<ListenConfig>,
+) -> CollectorConfig {
+    let ApiContext { settings, handle, keyspace, clients, monitor, objects } = context;
+    CollectorConfig {
+        record_bytes: settings.recorder_bytes,
+        heal: settings.heal,
+        election_ms: settings.election_ms,
+        quota_bytes: settings.quota_bytes,
+        settings: timeline::settings(settings),
+        tracked_objects: timeline::tracked_objects,
+        clients: clients.clone(),
+        jobs: Arc::new(move || jobs.signals()),
+        zookeeper: Arc::new(move || {
+            zookeeper.as_deref().map(zookeeper::signals).unwrap_or_default()
+        }),
+        series: crate::series_limit::watch(monitor.cloned()),
+        lost_replicas: {
+            let objects = objects.clone();
+            Arc::new(move || objects.lost_replicas())
+        },
+        sealing: crate::security::sealing::watch(keyspace.clone()),
+        open_addresses: {
+            let (settings, handle) = (settings.clone(), handle.clone());
+            Arc::new(move || {
+                let auth_enabled = handle.published().users().enabled;
+                listeners::exposed_addresses(&settings, &ports, auth_enabled)
+            })
+        },
+    }
+}
+
+/// Returns the limits on client connections. Raises the open-file limit if they derive from it.
+fn connection_limits(settings: &Settings) -> ConnectionLimits {
     let connections = match settings.max_connections {
         0 => reserve_descriptors(raise_descriptors()),
         max => max,
@@ -311,18 +362,11 @@ async fn start_apis(
         0 => connections.div_ceil(2),
         max => max,
     };
-    let limits = ConnectionLimits {
+    ConnectionLimits {
         connections,
         connections_per_address,
         streams: settings.max_concurrent_streams,
-    };
-    let of_pages = (settings.cors.value().clone(), settings.open_metrics);
-    let own = (handle.clone(), etcd.clone(), listening.to_vec());
-    tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
-    let serving = listen(router, settings, listening, limits).await?;
-    actions.connect(serving.in_process());
-    listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
-    Ok((serving, recording, etcd))
+    }
 }
 
 /// Serves the router on its TCP ports and Unix sockets.

@@ -5,7 +5,6 @@ use crate::Outcome;
 use crate::settings::Settings;
 use http::{Response, StatusCode};
 use std::sync::{Arc, OnceLock};
-use synod_api_etcd::EtcdApi;
 use synod_http::{Body, Caller, Request, Router, ServerStats, node_permission, respond};
 use synod_kv_coordination::txn::between;
 use synod_kv_replica::RequestFailure;
@@ -167,7 +166,8 @@ fn created_ms(settings: &Settings) -> u64 {
 /// Starts the node's object store, if enabled.
 pub async fn start(
     settings: &Settings,
-    etcd: &EtcdApi,
+    keyspace: &Keys,
+    clients: &Arc<ServerStats>,
     slot: &ObjectStoreSlot,
 ) -> Outcome<Option<ObjectStore>> {
     let listen = settings.listen_s3()?;
@@ -195,9 +195,9 @@ pub async fn start(
         domain: settings.s3_domain.trim_matches('.').to_owned(),
         erasure_code: *settings.s3_parts.value(),
         jobs_prefix: synod_kv_coordination::JOBS.into(),
-        metrics: ServerStats::sharing_with(etcd.connections()),
+        metrics: ServerStats::sharing_with(clients),
     };
-    let keys = Arc::new(MemberKeyspace(etcd.keyspace().clone()));
+    let keys = Arc::new(MemberKeyspace(keyspace.clone()));
     let started = runtime.spawn(synod_s3::start(own, keys)).await;
     match started.map_err(|e| e.to_string()).and_then(|started| started) {
         Ok(store) => {
@@ -205,7 +205,7 @@ pub async fn start(
             // Cannot fail: the store starts only once.
             let _ = slot.0.set(store.clone());
             let leading = LeaderTask(store.clone(), runtime.handle().clone());
-            etcd.keyspace().jobs().add(leading);
+            keyspace.jobs().add(leading);
             Ok(Some(ObjectStore { runtime, store }))
         }
         Err(e) => {

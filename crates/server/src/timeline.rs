@@ -3,8 +3,8 @@
 use crate::job_api::status;
 use crate::settings::Settings;
 use std::collections::BTreeMap;
-use synod_console::TrackedObjects;
 use synod_diagnose::ChangeKind;
+use synod_diagnose_collector::TrackedObjects;
 use synod_jobs::JobRecord;
 use synod_kv_coordination::prefix_range;
 use synod_kv_runtime::MemberHandle;
@@ -19,7 +19,8 @@ const KEYS_MAX: i64 = 5_000;
 pub(crate) fn settings(settings: &Settings) -> BTreeMap<String, String> {
     let all = serde_json::to_value(settings).unwrap_or_default();
     let all = all.as_object().into_iter().flatten();
-    all.map(|(name, value)| (name.clone(), synod_console::encode_setting(value))).collect()
+    all.map(|(name, value)| (name.clone(), synod_diagnose_collector::encode_setting(value)))
+        .collect()
 }
 
 /// Returns this node's view of routes, buckets, deployments and drains, omitting kinds that cannot

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use synod_api_zookeeper::{ClientProblem, Limits, Server};
 use synod_diagnose::ZooKeeperSignals;
 use synod_http::{
-    Body, Caller, ListenConfig, Request, RequiredAccess, Router, is_read_only, respond,
+    Body, Caller, ListenConfig, Request, RequiredAccess, Router, ServerStats, is_read_only, respond,
 };
 use synod_kv_services::access::{AuditMethod, CallerContext, is_root, run_as_caller};
 use synod_kv_services::znode::TreeView;
@@ -21,13 +21,14 @@ const DATA_MAX: usize = 16 << 10;
 /// Starts the ZooKeeper server, if any addresses are configured.
 pub async fn open(
     listening: &[ListenConfig],
-    etcd: &synod_api_etcd::EtcdApi,
+    keyspace: &Keyspace,
+    clients: &Arc<ServerStats>,
 ) -> Outcome<Option<Arc<Server>>> {
     if listening.is_empty() {
         return Ok(None);
     }
-    let (keyspace, counts) = (etcd.keyspace().clone(), etcd.connections().clone());
-    let opened = Server::open(keyspace, listening, counts, Limits::default()).await;
+    let opened =
+        Server::open(keyspace.clone(), listening, clients.clone(), Limits::default()).await;
     opened.map(|server| Some(Arc::new(server))).map_err(|e| e.to_string())
 }
 

@@ -101,25 +101,9 @@ fn build_config<'a>(
     scrapes: Vec<ScrapeEntry<'a>>,
     base: &Path,
 ) -> Result<Config, ConfigError<'a>> {
-    let mut ignored = Vec::new();
-    add_ignored(&mut ignored, "", file.ignored());
-    add_ignored(&mut ignored, "global", file.global.ignored());
-    add_ignored(&mut ignored, "storage.exemplars", file.storage.exemplars.ignored());
-    add_ignored(&mut ignored, "storage.tsdb", file.storage.tsdb.ignored());
-    add_ignored(&mut ignored, "otlp", file.otlp.ignored());
-    add_ignored(&mut ignored, "storage.tsdb.retention", file.storage.tsdb.retention.ignored());
+    let mut ignored = top_level_ignored(file);
     let global = &file.global;
-    // Validate the global settings even if no job inherits them.
-    let interval =
-        nonzero_or(duration_or(&global.scrape_interval, "global.scrape_interval", MINUTE)?, MINUTE);
-    if duration_or(&global.scrape_timeout, "global.scrape_timeout", interval)? > interval {
-        return Err("global.scrape_timeout is longer than global.scrape_interval"
-            .to_owned()
-            .into());
-    }
-    check_label_names(global.external_labels.keys(), "global.external_labels")?;
-    optional_size(&global.body_size_limit, "global.body_size_limit")?;
-    protocols::check(global.scrape_protocols.as_deref(), "global.scrape_protocols")?;
+    validate_global(file)?;
     let mut jobs: Vec<Job> = Vec::new();
     for (included, i, scrape) in scrapes {
         let (section, name) = (format!("scrape_configs[{i}]"), scrape.job_name.clone());
@@ -195,6 +179,32 @@ fn build_config<'a>(
         retention_bytes: optional_size(&tsdb.retention.size, "storage.tsdb.retention.size")?,
         ignored,
     })
+}
+
+/// Returns the ignored fields of the sections that occur only once.
+fn top_level_ignored(file: &File) -> Vec<String> {
+    let mut ignored = Vec::new();
+    add_ignored(&mut ignored, "", file.ignored());
+    add_ignored(&mut ignored, "global", file.global.ignored());
+    add_ignored(&mut ignored, "storage.exemplars", file.storage.exemplars.ignored());
+    add_ignored(&mut ignored, "storage.tsdb", file.storage.tsdb.ignored());
+    add_ignored(&mut ignored, "otlp", file.otlp.ignored());
+    add_ignored(&mut ignored, "storage.tsdb.retention", file.storage.tsdb.retention.ignored());
+    ignored
+}
+
+/// Validates the global settings, even those that no job inherits.
+fn validate_global(file: &File) -> Validated<()> {
+    let global = &file.global;
+    let interval =
+        nonzero_or(duration_or(&global.scrape_interval, "global.scrape_interval", MINUTE)?, MINUTE);
+    if duration_or(&global.scrape_timeout, "global.scrape_timeout", interval)? > interval {
+        return Err("global.scrape_timeout is longer than global.scrape_interval".to_owned());
+    }
+    check_label_names(global.external_labels.keys(), "global.external_labels")?;
+    optional_size(&global.body_size_limit, "global.body_size_limit")?;
+    protocols::check(global.scrape_protocols.as_deref(), "global.scrape_protocols")?;
+    Ok(())
 }
 
 /// Collects ignored fields, prefixed with the current section.

@@ -27,7 +27,7 @@ async fn put(nodes: &TestCluster, path: &str, headers: &[(&str, &str)]) -> Strin
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn retention_and_legal_hold_prevent_deletion() {
+async fn retention_prevents_deletion() {
     let nodes = TestCluster::start().await;
     let locks = [("x-amz-bucket-object-lock-enabled", "true")];
     assert_eq!(nodes.request_text("PUT", "/locked", &locks, "").await.0, 200);
@@ -82,7 +82,14 @@ async fn retention_and_legal_hold_prevent_deletion() {
     assert_eq!(nodes.request_text("PUT", &retention, &passes, &strict).await.0, 200);
     assert_eq!(nodes.request_text("DELETE", &one, &passes, "").await.0, 403);
     assert_eq!(nodes.request_text("PUT", &retention, &passes, "<Retention/>").await.0, 403);
+}
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn legal_hold_and_lock_headers_prevent_deletion() {
+    let nodes = TestCluster::start().await;
+    let locks = [("x-amz-bucket-object-lock-enabled", "true")];
+    assert_eq!(nodes.request_text("PUT", "/locked", &locks, "").await.0, 200);
+    let passes = [("x-amz-bypass-governance-retention", "true")];
     // A legal hold protects a version until it is lifted.
     let version = put(&nodes, "/locked/y", &[(LEGAL_HOLD_HEADER, "ON")]).await;
     let one = format!("/locked/y?versionId={version}");

@@ -267,8 +267,13 @@ async fn api_exposes_versions_and_delete_markers() {
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "second")]).await;
     nodes.assert_responses(&[("DELETE", &format!("/b/x?versionId={second}"), "", 204, "")]).await;
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "first")]).await;
+}
 
-    // With versioning suspended, new objects replace only each other.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_objects_replace_only_each_other_while_versioning_is_suspended() {
+    let nodes = TestCluster::start().await;
+    nodes.put("/b/x", b"first").await;
+    nodes.assert_responses(&[("PUT", "/b?versioning=", ON, 200, "")]).await;
     nodes
         .assert_responses(&[
             ("PUT", "/b/y", "kept", 200, ""),

@@ -2,7 +2,6 @@
 
 use crate::security::credentials::{Credentials, parse_credentials};
 use std::net::IpAddr;
-use synod_api_etcd::EtcdApi;
 use synod_http::{Admission, Caller, Guard, Rejection, Request, is_read_only};
 use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, UserId, authorize_caller};
 use synod_kv_services::login::{Login, WRONG_PASSWORD};
@@ -17,8 +16,8 @@ pub struct UserGuard {
 
 /// Creates a node's guard. With `open_metrics`, anyone may read `/metrics`, regardless of
 /// credentials.
-pub fn guard(etcd: &EtcdApi, open_metrics: bool) -> UserGuard {
-    UserGuard { keyspace: etcd.keyspace().clone(), login: etcd.login().clone(), open_metrics }
+pub fn guard(keyspace: &Keyspace, login: &Login, open_metrics: bool) -> UserGuard {
+    UserGuard { keyspace: keyspace.clone(), login: login.clone(), open_metrics }
 }
 
 fn rejection(why: Error) -> Rejection {

@@ -89,7 +89,7 @@ impl Plan {
         };
         let door = EtcdApi::new(handle.clone(), config);
         let any: SocketAddr = "127.0.0.1:0".parse().expect("an address");
-        let guard = synod_server::guard(&door, false);
+        let guard = synod_server::guard(door.keyspace(), door.login(), false);
         let mut front = Router::new(guard, vec!["*".into()], door.connections().clone());
         front.route(
             "/",

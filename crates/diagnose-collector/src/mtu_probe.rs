@@ -6,7 +6,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Probe size, larger than a jumbo frame.
-pub(crate) const LARGE_BYTES: usize = 10_000;
+pub const MTU_PROBE_BYTES: usize = 10_000;
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// Number of consecutive large probes that must fail, each followed by a small one that succeeds.
 const FAILURES_MIN: usize = 3;
@@ -29,7 +29,7 @@ async fn drops_large(members: &SignalCollector, url: &str) -> bool {
         (members.fetch)(format!("{url}{SIGNALS_PATH}?bytes={bytes}")).await.is_some()
     };
     for _ in 0..FAILURES_MIN {
-        if arrives(LARGE_BYTES).await || !arrives(1).await {
+        if arrives(MTU_PROBE_BYTES).await || !arrives(1).await {
             return false;
         }
     }

@@ -26,10 +26,10 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A client for querying the cluster's members.
 #[derive(Clone)]
-pub(crate) struct SignalCollector {
-    pub handle: MemberHandle,
-    pub sampler: SignalSampler,
-    pub fetch: FetchFn,
+pub struct SignalCollector {
+    pub(crate) handle: MemberHandle,
+    pub(crate) sampler: SignalSampler,
+    pub(crate) fetch: FetchFn,
     /// Shutdown reason and time of each stopped member, by ID.
     shutdowns: Arc<Mutex<BTreeMap<String, (String, Instant)>>>,
     /// Each member's last signals and the time they were received.
@@ -52,7 +52,11 @@ pub(crate) fn replace_ids(event: String, nodes: &[Node]) -> String {
 }
 
 impl SignalCollector {
-    pub fn new(handle: MemberHandle, sampler: SignalSampler, fetch: FetchFn) -> SignalCollector {
+    pub(crate) fn new(
+        handle: MemberHandle,
+        sampler: SignalSampler,
+        fetch: FetchFn,
+    ) -> SignalCollector {
         let (shutdowns, last_reports, starting) = Default::default();
         SignalCollector { handle, sampler, fetch, shutdowns, last_reports, starting }
     }
@@ -72,7 +76,7 @@ impl SignalCollector {
     }
 
     /// Returns each member's ID, name and client URL, sorted by name.
-    pub fn list(&self) -> Vec<Node> {
+    pub(crate) fn list(&self) -> Vec<Node> {
         let published = self.handle.published();
         let all = published.members().values().map(|member| {
             let url = member.client_urls.first().cloned().unwrap_or_default();
@@ -89,7 +93,7 @@ impl SignalCollector {
     }
 
     /// Returns all members, with the signals of those reachable directly or through another member.
-    pub async fn nodes(&self) -> Vec<Node> {
+    pub(crate) async fn nodes(&self) -> Vec<Node> {
         let list = self.list();
         self.retain_members(&list);
         let mut nodes = self.poll_all(list, |node| format!("{}{SIGNALS_PATH}", node.url)).await;
@@ -171,6 +175,11 @@ impl SignalCollector {
         }
     }
 
+    /// Returns this node's signals.
+    pub fn local_signals(&self) -> Signals {
+        self.sampler.signals()
+    }
+
     /// Returns the recent decisions and slow requests of the named member.
     pub async fn events(&self, name: &str) -> Option<Bytes> {
         let text = self.fetch_page(name, "/synod/events").await?;
@@ -184,7 +193,7 @@ impl SignalCollector {
         (self.fetch)(format!("{}{path}", node.url)).await
     }
 
-    pub fn is_local(&self, node: &Node) -> bool {
+    pub(crate) fn is_local(&self, node: &Node) -> bool {
         node.id == format_id(Some(self.handle.id()))
     }
 
@@ -245,7 +254,7 @@ impl SignalCollector {
     }
 
     /// Announces this node's shutdown reason to the other members.
-    pub async fn announce_shutdown(&self, reason: &str) {
+    pub(crate) async fn announce_shutdown(&self, reason: &str) {
         self.sampler.set_exit_reason(reason);
         let own = format_id(Some(self.handle.id()));
         let others = self.list().into_iter().filter(|node| node.id != own);

@@ -1,6 +1,6 @@
 //! This node's health signals, sampled twice a second.
 
-use crate::ConsoleConfig;
+use crate::CollectorConfig;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -77,7 +77,7 @@ struct SampleHistory {
 #[derive(Clone)]
 pub(crate) struct SignalSampler {
     handle: MemberHandle,
-    config: ConsoleConfig,
+    config: CollectorConfig,
     history: Arc<Mutex<SampleHistory>>,
     /// The previous run's shutdown reason.
     pub(crate) previous_exit: Arc<OnceLock<String>>,
@@ -95,7 +95,7 @@ pub(crate) fn format_id(of: Option<NodeId>) -> String {
 }
 
 /// Starts sampling, which continues until every clone of the result is dropped.
-pub(crate) fn start_sampler(handle: MemberHandle, config: ConsoleConfig) -> SignalSampler {
+pub(crate) fn start_sampler(handle: MemberHandle, config: CollectorConfig) -> SignalSampler {
     let (history, previous_exit, new_settings, exit_reason) = Default::default();
     let sampler = SignalSampler {
         handle,

@@ -1,24 +1,23 @@
 //! Records the members' signals on this node's disk once a second, so that a dead node or a past
 //! moment can still be diagnosed.
 
+use crate::CollectorConfig;
 use crate::changes::{self, TrackedObjects};
 use crate::collector::{SignalCollector, replace_ids};
 use crate::registry::ServiceView;
 use crate::sampler::unix_ms;
-use crate::{ConsoleConfig, json};
-use http::Response;
 use serde_json::Value;
+use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
-    ChangeEvent, ClusterRecord, Diagnosis, IncidentHistory, IncidentRecord, NO_INODES,
-    ServiceSummary, Timeline, analyze, pick_successor, trim_history,
+    ChangeEvent, ClusterRecord, Diagnosis, HealthTransition, IncidentHistory, IncidentRecord,
+    NO_INODES, ServiceSummary, Timeline, analyze, pick_successor, trim_history,
 };
 use synod_diagnose_recorder::Recorder;
-use synod_http::Body;
 use synod_kv_runtime::MemberHandle;
 
 const RECORD_INTERVAL: Duration = Duration::from_secs(1);
@@ -95,7 +94,7 @@ impl ScanPacer {
 }
 
 impl Recording {
-    pub(crate) fn start(members: &SignalCollector, config: &ConsoleConfig) -> Recording {
+    pub(crate) fn start(members: &SignalCollector, config: &CollectorConfig) -> Recording {
         let handle = &members.handle;
         let dir = handle.data_dir().join("recorder");
         let (all, free) = synod_kv_runtime::machine::disk(handle.data_dir()).unwrap_or_default();
@@ -268,8 +267,14 @@ impl Recording {
         self.0.timeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn registry(&self) -> &ServiceView {
-        &self.0.registry
+    /// Returns the client that queries the members.
+    pub fn members(&self) -> &SignalCollector {
+        &self.0.members
+    }
+
+    /// Returns the recent health check transitions of a service, by instance.
+    pub fn check_transitions(&self, service: &str) -> BTreeMap<String, VecDeque<HealthTransition>> {
+        self.0.registry.transitions(service)
     }
 
     /// Returns the name and free disk bytes of each node that reports them.
@@ -296,7 +301,7 @@ impl Recording {
     }
 
     /// Returns the open and recently ended incidents, newest first.
-    pub(crate) fn incidents(&self) -> Vec<Value> {
+    pub fn incidents(&self) -> Vec<Value> {
         let mut all = self.history().all();
         let timeline = self.timeline();
         for past in &mut all {
@@ -312,12 +317,12 @@ impl Recording {
     }
 
     /// Returns the changes, newest first.
-    pub(crate) fn changes(&self) -> Vec<ChangeEvent> {
+    pub fn changes(&self) -> Vec<ChangeEvent> {
         self.timeline().all()
     }
 
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
-    pub(crate) async fn diagnose_now(&self) -> Diagnosis {
+    pub async fn diagnose_now(&self) -> Diagnosis {
         let mut diagnosis = analyze(self.0.members.nodes().await, &self.0.registry.services());
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
         diagnosis
@@ -330,7 +335,7 @@ impl Recording {
     }
 
     /// Diagnoses the cluster at a past time from the recording.
-    pub(crate) async fn diagnose_at(&self, at_ms: u64) -> Result<Response<Body>, String> {
+    pub async fn diagnose_at(&self, at_ms: u64) -> Result<Value, String> {
         let dir = self.0.dir.clone();
         let diagnosis =
             tokio::task::spawn_blocking(move || synod_diagnose_recorder::find(&dir, at_ms)).await;
@@ -352,7 +357,7 @@ impl Recording {
         let mut body = serde_json::to_value(&diagnosis).map_err(|e| e.to_string())?;
         body["at_ms"] = at_ms.into();
         body["events"] = serde_json::json!(events);
-        Ok(json(&body))
+        Ok(body)
     }
 }
 
