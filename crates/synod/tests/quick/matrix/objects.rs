@@ -31,7 +31,7 @@ fn operations(function: &str, resource: &str) -> Vec<(&'static str, String)> {
         // The arm without a name is for settings that no bucket has.
         let name = rest.split('"').nth(1).unwrap_or("website");
         let path = match (method, name) {
-            ("PUT", "") if function == "of_bucket" => format!("{resource}-new"),
+            ("PUT", "") if function == "route_bucket" => format!("{resource}-new"),
             (_, "") => resource.to_owned(),
             (_, "uploadId") => format!("{resource}?partNumber=1&uploadId=1"),
             _ => format!("{resource}?{name}="),
@@ -79,9 +79,9 @@ fn every_s3_operation_follows_roles() {
     let root = pairs[CALLERS.len() - 1].as_deref();
     let copy = ["-H", "x-amz-copy-source: /team/object"];
     let groups = [
-        (operations("of_copy", "/team/copy"), &copy[..]),
-        (operations("of_object", "/team/object"), &copy[..0]),
-        (operations("of_bucket", "/team"), &copy[..0]),
+        (operations("route_copy", "/team/copy"), &copy[..]),
+        (operations("route_object", "/team/object"), &copy[..0]),
+        (operations("route_bucket", "/team"), &copy[..0]),
     ];
     for path in ["/team", "/team/object"] {
         assert_eq!(send(&node, root, "PUT", path, &[]).status, 200, "{path}");
@@ -108,7 +108,7 @@ fn every_service_operation_but_listing_needs_root() {
     let pairs = pairs(&node);
     let root = pairs[CALLERS.len() - 1].as_deref();
     assert_eq!(send(&node, root, "PUT", "/team", &[]).status, 200);
-    let mut operations = operations("of_all", "/");
+    let mut operations = operations("route_service", "/");
     // A rotation ends the pair that asks for it.
     operations.sort_by_key(|(_, path)| path.contains("synod-rotate"));
     for (caller, pair) in CALLERS.into_iter().zip(&pairs) {
@@ -199,7 +199,7 @@ fn every_registry_operation_follows_roles() {
         ("PUT", "/v2/team/manifests/latest"),
         ("DELETE", "/v2/team/manifests/latest"),
     ];
-    assert_eq!(rows.len(), arms(REGISTRY, "operation").len(), "an operation has no row");
+    assert_eq!(rows.len(), arms(REGISTRY, "dispatch").len(), "an operation has no row");
     for (caller, pair) in CALLERS.into_iter().zip(&pairs) {
         for (method, path) in rows {
             let allowed = match path {
