@@ -202,6 +202,10 @@ impl StoreContext {
         }
         match action {
             StrayAction::Undecided => Ok(StrayOutcome::Undecided),
+            // Listing a removed node again would undo the repair that replaced it.
+            StrayAction::Adopt(_) if !self.keys.is_member(&self.name) => {
+                Ok(StrayOutcome::Undecided)
+            }
             StrayAction::Adopt(nodes) => {
                 let mut change = WriteBatch::default();
                 change.conditions.push(written_at(keys::blob(blob), revision));
