@@ -63,7 +63,10 @@ fn member_catches_up_from_one_snapshot_then_journal() {
     cluster.net().delay(leader, member, Duration::from_millis(100));
     cluster.spawn(member);
     wait_until("a transfer begins", || cluster.log(leader).contains("sending a snapshot"));
-    cluster.net().delay(leader, member, DELAY);
+    // The third node too, or it would relay the snapshot around the slow link.
+    for from in [leader, (leader + 2) % 3] {
+        cluster.net().delay(from, member, DELAY);
+    }
     let shown = format!(
         "{} is sending a snapshot to {}",
         cluster.nodes[leader].name, cluster.nodes[member].name

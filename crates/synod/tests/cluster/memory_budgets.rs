@@ -55,6 +55,7 @@ impl Drop for MemoryCap {
 /// another client is still served.
 fn check(node: &Cluster, limits: &[Limit<'_>]) {
     for &(name, served, refused, text, send) in limits {
+        eprintln!("checking the limit on {name}");
         if let Err(why) = send(served) {
             panic!("{name}: {served} is refused: {why:.300}");
         }
