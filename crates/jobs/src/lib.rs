@@ -40,6 +40,7 @@ pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
+pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
@@ -51,6 +52,7 @@ pub use model::report::{
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use model::volume_spec::VolumeMount;
 pub use node::{AgentStop, NodeSettings, run_node};
 pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{

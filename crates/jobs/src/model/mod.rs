@@ -15,6 +15,7 @@ pub(crate) mod fake_keyspace;
 #[cfg(test)]
 pub(crate) mod fault_simulation;
 pub(crate) mod keys;
+pub(crate) mod lifecycle;
 pub(crate) mod locality;
 pub(crate) mod records;
 pub(crate) mod report;
@@ -26,3 +27,4 @@ pub(crate) mod runs;
 pub(crate) mod snapshot;
 pub(crate) mod spec;
 pub mod units;
+pub(crate) mod volume_spec;

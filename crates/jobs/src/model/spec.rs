@@ -1,6 +1,6 @@
 //! The job spec.
 
-use crate::{DataLocality, ScalingPolicy};
+use crate::{CheckSettings, DataLocality, ScalingPolicy, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_jobs_containers::PinnedImage;
@@ -77,6 +77,25 @@ pub struct Job {
     /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub check_path: Option<String>,
+    /// The timing of a service's health check, and its `Host` header.
+    #[serde(default, skip_serializing_if = "CheckSettings::is_default")]
+    pub check: CheckSettings,
+    /// Whether the service speaks plain TCP. Its connections may last forever, so the stop signal
+    /// does not wait for them to close.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tcp: bool,
+    /// Whether an update stops each instance before it starts the replacement.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub stop_first: bool,
+    /// The stop signal and the grace period.
+    #[serde(default, skip_serializing_if = "StopSettings::is_default")]
+    pub stop: StopSettings,
+    /// The Unix user as `USER[:GROUP]`, by name or number. The default is the image's or the node's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// A service's local volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeMount>,
     /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
@@ -164,6 +183,12 @@ impl Default for Job {
             stays: false,
             once: false,
             check_path: None,
+            check: CheckSettings::default(),
+            tcp: false,
+            stop_first: false,
+            stop: StopSettings::default(),
+            user: None,
+            volumes: Vec::new(),
             scaling: None,
             env_from: BTreeMap::new(),
             image: None,
@@ -260,8 +285,25 @@ impl Job {
                 return Err(format!("port {:?}: another has this name", port.name));
             }
         }
+        self.validate_lifecycle()?;
         self.wishes.validate()?;
         self.resources().validate()
+    }
+
+    fn validate_lifecycle(&self) -> Result<(), String> {
+        self.stop.validate()?;
+        self.check.validate()?;
+        let has_port = self.stays && !self.more.ports.is_empty();
+        if !has_port && (self.tcp || !self.check.is_default()) {
+            return Err("only a service with a port can have a check or a protocol".into());
+        }
+        if self.check.host.is_some() && self.check_path.is_none() {
+            return Err("a check host needs a check path".into());
+        }
+        for part in self.user.iter().flat_map(|user| user.splitn(2, ':')) {
+            validate_name("user", part)?;
+        }
+        self.validate_volumes()
     }
 
     /// Returns this job with the count and autoscaling policy of `other`.
