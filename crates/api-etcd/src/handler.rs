@@ -7,6 +7,7 @@ use crate::watch::leader::LeaderMonitor;
 use crate::{convert, error};
 use std::collections::BTreeMap;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, RwLock};
 use std::time::Duration;
 use synod_api_proto::etcdserverpb as pb;
@@ -84,6 +85,8 @@ struct Inner {
     metrics: CallMetrics,
     login: Login,
     disk_space_probe: OnceLock<DiskSpaceProbe>,
+    /// Whether the node takes jobs yet. Unset on a node without a job agent.
+    takes_jobs: OnceLock<Arc<AtomicBool>>,
 }
 
 /// A callback that queries all nodes for their free disk space.
@@ -121,12 +124,23 @@ impl EtcdApi {
             metrics,
             login,
             disk_space_probe: OnceLock::new(),
+            takes_jobs: OnceLock::new(),
         }))
     }
 
     /// Sets the callback that checks disk space before a cell is created.
     pub fn set_disk_space_probe(&self, probe: DiskSpaceProbe) {
         let _ = self.0.disk_space_probe.set(probe);
+    }
+
+    /// Adds the readiness check `jobs`, which passes once `flag` is set.
+    pub fn require_jobs_ready(&self, flag: Arc<AtomicBool>) {
+        let _ = self.0.takes_jobs.set(flag);
+    }
+
+    /// Returns whether the node takes jobs yet, or `None` if it never will.
+    pub(crate) fn takes_jobs(&self) -> Option<bool> {
+        self.0.takes_jobs.get().map(|flag| flag.load(Ordering::Acquire))
     }
 
     pub(crate) async fn free_space(&self) -> NodeDiskSpace {

@@ -153,6 +153,9 @@ impl EtcdApi {
         match name {
             "serializable_read" => self.probe(true).await.map_err(|e| e.message().to_owned()),
             "linearizable_read" => self.probe(false).await.map_err(|e| e.message().to_owned()),
+            "jobs" if self.takes_jobs() == Some(false) => {
+                Err("this node does not take jobs yet".into())
+            }
             "non_learner" if self.handle().is_learner() => Err("this member is a learner".into()),
             "data_corruption" if published.alarms().iter().any(|a| a.1 == AlarmKind::Corrupt) => {
                 Err("alarm CORRUPT is raised".into())
@@ -163,12 +166,13 @@ impl EtcdApi {
 
     async fn checks_page(&self, path: &str, query: &str) -> HttpPage {
         let live = path.starts_with("/livez");
-        let all: &[&str] = if live { &LIVE_CHECKS } else { &READY_CHECKS };
+        let mut all = if live { LIVE_CHECKS.to_vec() } else { READY_CHECKS.to_vec() };
+        all.extend((!live && self.takes_jobs().is_some()).then_some("jobs"));
         let one = path.splitn(3, '/').nth(2);
         let exclude = query_values(query, "exclude");
         let mut lines = String::new();
         let (mut failed, mut ran) = (false, false);
-        for name in all {
+        for name in &all {
             if exclude.contains(*name) || one.is_some_and(|o| o != *name) {
                 continue;
             }

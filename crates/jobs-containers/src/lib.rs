@@ -14,8 +14,10 @@ mod registry;
 mod rootfs;
 mod runtime;
 mod unpack;
+mod volumes;
 
 pub use image_cache::{Image, ImageCache};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::exec_in_rootfs;
 pub use runtime::{ContainerRuntime, ContainerTask};
+pub use volumes::expose_dirs;

@@ -3,6 +3,7 @@
 use crate::Image;
 use crate::rootfs::{ROOT, UPPER, WORK};
 use crate::unpack::read_in_image;
+use crate::volumes::adopt_if_empty;
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
@@ -42,6 +43,10 @@ pub struct ContainerTask<'a> {
     pub bundle_dir: &'a Path,
     /// The command that overrides the image's `CMD`.
     pub command: &'a [String],
+    /// The user that overrides the image's `USER`.
+    pub user: Option<&'a str>,
+    /// Writable mounts, as (host directory, container path).
+    pub volumes: &'a [(PathBuf, String)],
     /// Environment variables in addition to the image's.
     pub env: &'a BTreeMap<String, String>,
     /// The cgroup path, relative to this process's cgroup.
@@ -125,6 +130,7 @@ impl ContainerRuntime {
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
             cgroup: group.into(),
             bind_mounts: Vec::new(),
+            volumes: Vec::new(),
         };
         fs::write(bundle.join("config.json"), spec.to_json().to_string())?;
         let args = self.args(PROBE, bundle);
@@ -175,7 +181,16 @@ impl ContainerRuntime {
     ) -> Result<(Vec<String>, BTreeMap<String, String>), String> {
         let inside = |path: &str| read_in_image(&image.root, path).unwrap_or_default();
         let config = &image.config;
-        let user = User::resolve(&config.user(), &inside("etc/passwd"), &inside("etc/group"))?;
+        let user = task.user.map_or_else(|| config.user(), str::to_owned);
+        let user = User::resolve(&user, &inside("etc/passwd"), &inside("etc/group"))?;
+        let mut volumes = Vec::new();
+        for (dir, path) in task.volumes {
+            adopt_if_empty(dir, &image.root, path, &user)
+                .map_err(|e| format!("volume at {path}: {e}"))?;
+            volumes.push((dir.display().to_string(), path.clone()));
+        }
+        // A volume inside another one is mounted after it.
+        volumes.sort_by_key(|(_, path)| path.len());
         let found =
             |file: &&str| Some((fs::canonicalize(file).ok()?.to_str()?.to_owned(), (*file).into()));
         let spec = RuntimeSpec {
@@ -186,6 +201,7 @@ impl ContainerRuntime {
             user,
             cgroup: task.cgroup.into(),
             bind_mounts: HOST_FILES.iter().filter_map(found).collect(),
+            volumes,
         };
         let write = || {
             // Mode 0700 keeps other host users away from the container's setuid programs.

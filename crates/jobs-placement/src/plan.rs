@@ -3,9 +3,9 @@
 use crate::fair_share::QueueUsage;
 use crate::pool::ResourcePool;
 use crate::preempt::find_victims;
-use crate::{Allocation, ClusterState, PlacementRequest, Resources, Strategy};
+use crate::{Allocation, ClusterState, Constraint, PlacementRequest, Resources, Strategy};
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum blocked requests per round for which a reservation or preemption is attempted. The rest
 /// of a long queue waits until these are placed.
@@ -72,9 +72,9 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
     let mut queues = queues(state);
     let mut plan = Plan::default();
     let (mut tasks, mut blocked) = (0, 0);
-    // Jobs with a task that did not fit. Their other tasks will not either, since capacity only
-    // shrinks.
-    let mut full: BTreeSet<&str> = BTreeSet::new();
+    // Jobs with a task that did not fit, and its constraints. Their other tasks with the same
+    // constraints will not fit either, since capacity only shrinks.
+    let mut full: BTreeMap<&str, &Vec<Constraint>> = BTreeMap::new();
     let mut placed = vec![false; state.pending.len()];
     loop {
         let next = queues.iter_mut().filter(|(_, waiting)| !waiting.is_empty());
@@ -86,7 +86,8 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
         let request = &state.pending[index];
         let is_single = request.tasks.len() == 1;
         if placed[index]
-            || is_single && full.contains(&*request.job)
+            || is_single
+                && full.get(&*request.job).is_some_and(|known| **known == request.constraints)
             || !shares.is_within_limit(&request.queue, &total_resources(request))
         {
             continue;
@@ -118,7 +119,7 @@ pub fn plan(state: &ClusterState, tasks_max: usize) -> Plan {
             continue;
         }
         if is_single {
-            full.insert(&request.job);
+            full.insert(&request.job, &request.constraints);
         }
         if plan.reserved.is_none() && blocked < BLOCKED_REQUESTS_MAX && pool.ever_fits(request) {
             blocked += 1;

@@ -3,8 +3,8 @@
 use crate::agent::container::pin_image;
 use crate::model::records::encode;
 use crate::{
-    BalancerLoad, Drain, DryRun, Job, JobRecord, JobSnapshot, LicencePool, Stored, model::keys,
-    now_ms,
+    BalancerLoad, Drain, DryRun, Job, JobRecord, JobSnapshot, LicencePool, Stored, VolumeKey,
+    model::keys, now_ms,
 };
 use std::fmt;
 use std::time::Duration;
@@ -107,6 +107,7 @@ impl JobClient {
                     JobError::StillActive(name)
                 });
             }
+            view.admit(job).map_err(JobError::Invalid)?;
             let previous = before.map_or(0, |stored| stored.modified);
             let record = JobRecord::submitted(job, before.map(|stored| &stored.record), now_ms());
             let old = Change::DeleteAll(keys::tasks(&job.name));
@@ -146,6 +147,7 @@ impl JobClient {
             let previous = before.map(|stored| &stored.record).filter(|record| record.job.stays);
             let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;
             job.validate().map_err(JobError::Invalid)?;
+            view.admit(&job).map_err(JobError::Invalid)?;
             let job = pin_image(&self.client, job).await?;
             let (record, old) = match active {
                 Some(stored) => (stored.record.updated(&job, force_restart, now_ms()), None),
@@ -177,6 +179,7 @@ impl JobClient {
                 return Err(JobError::Stopping(name.into()));
             }
             let record = stored.record.reverted(to, now_ms()).map_err(JobError::Invalid)?;
+            view.admit(&record.job).map_err(JobError::Invalid)?;
             let conditions = vec![Condition::Modified(key.clone(), stored.modified)];
             let put = Change::Put(key.clone(), encode(&record), 0);
             if self.client.write_if(conditions, vec![put], None).await?.is_some() {
@@ -260,12 +263,41 @@ impl JobClient {
                 "no node {node:?} takes jobs; `synod job nodes` shows those that do"
             )));
         }
+        let volumes = view.volumes_on(node);
+        if drain.as_ref().is_some_and(|drain| !drain.leave_volumes) && !volumes.is_empty() {
+            return Err(JobError::Invalid(format!(
+                "node {node:?} holds volumes, which cannot move: {}. With `synod job drain \
+                 --leave-volumes`, their instances stop and wait until the drain ends",
+                volumes.join(", ")
+            )));
+        }
         let key = keys::drain(node);
         self.write_setting(match drain {
             Some(drain) => Change::Put(key, encode(&Drain { since_ms: now_ms(), ..drain }), 0),
             None => Change::Delete(key),
         })
         .await
+    }
+
+    /// Asks a volume's node to delete it. With `forget`, deletes only the record of a volume whose
+    /// node is lost. `created` is the record's create revision, which spares a newer volume.
+    pub async fn remove_volume(
+        &self,
+        key: &VolumeKey,
+        created: i64,
+        forget: bool,
+    ) -> Result<(), JobError> {
+        for _ in 0..ATTEMPTS_MAX {
+            let view = self.view().await?;
+            if view.volumes.get(key).is_none_or(|stored| stored.created != created) {
+                return Ok(());
+            }
+            let txn = view.volume_removal(key, forget, now_ms()).map_err(JobError::Invalid)?;
+            if self.client.write_if(txn.conditions, txn.changes, None).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(JobError::Invalid("the cluster kept placing tasks meanwhile; try again".into()))
     }
 
     /// Writes a cluster-wide scheduling setting.

@@ -14,6 +14,8 @@
 //!   offer and task is unchanged since the scheduler read it.
 //! - The transaction that records a task's end also deletes its grant, so resources are freed only
 //!   after the task has stopped.
+//! - An instance with a volume runs only on that volume's node, and only while it holds the
+//!   volume's file lock. Nothing but a user's request deletes a volume.
 //!
 //! **Must not know**: consensus, the keyspace.
 
@@ -52,6 +54,7 @@ pub use model::report::{
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use model::volume::{VolumeKey, VolumeRecord};
 pub use model::volume_spec::VolumeMount;
 pub use node::{AgentStop, NodeSettings, run_node};
 pub use synod_jobs_containers::PinnedImage;

@@ -11,6 +11,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client, Error, Session, SessionOptions};
@@ -48,6 +49,8 @@ pub struct NodeSettings {
     pub adoption_timeout: Duration,
     /// Overrides for the detected resources.
     pub overrides: MachineSettings,
+    /// Set once the node's first offer is stored, so that tasks can be placed on it.
+    pub offered: Arc<AtomicBool>,
 }
 
 /// The reason a node's agent stops.

@@ -68,6 +68,8 @@ pub struct RuntimeSpec {
     pub cgroup: String,
     /// Read-only bind mounts, as (host path, container path).
     pub bind_mounts: Vec<(String, String)>,
+    /// Writable bind mounts, as (host path, container path).
+    pub volumes: Vec<(String, String)>,
 }
 
 impl RuntimeSpec {
@@ -78,7 +80,12 @@ impl RuntimeSpec {
             let options = ["bind", "ro", "rprivate"];
             json!({ "destination": target, "type": "bind", "source": file, "options": options })
         };
-        let mounts = MOUNTS.iter().map(mount).chain(self.bind_mounts.iter().map(bind));
+        let volume = |(dir, target): &(String, String)| {
+            let options = ["rbind", "rw", "rprivate"];
+            json!({ "destination": target, "type": "bind", "source": dir, "options": options })
+        };
+        let mounts = MOUNTS.iter().map(mount).chain(self.volumes.iter().map(volume));
+        let mounts = mounts.chain(self.bind_mounts.iter().map(bind));
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
         json!({
@@ -124,6 +131,7 @@ mod tests {
             user,
             cgroup: "jobs/web.0.7".into(),
             bind_mounts: vec![("/run/resolv.conf".into(), "/etc/resolv.conf".into())],
+            volumes: vec![("/volumes/db".into(), "/data".into())],
         };
         let document = spec.to_json();
         let namespaces = document["linux"]["namespaces"].to_string();
@@ -132,6 +140,11 @@ mod tests {
         assert_eq!(document["process"]["user"]["additionalGids"], json!([40]));
         let last = document["mounts"].as_array().and_then(|all| all.last()).expect("a mount");
         assert_eq!(last["options"][1], "ro");
+        let volume = &document["mounts"][MOUNTS.len()];
+        assert_eq!(
+            (&volume["destination"], &volume["options"][1]),
+            (&json!("/data"), &json!("rw"))
+        );
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");
     }
 }

@@ -124,8 +124,13 @@ impl Program {
     /// Like `ask`, but only once, since many programs treat a second signal as a forced exit. After
     /// [`GRACE_PERIOD`], the next call to [`Program::exited`] kills the program.
     pub fn terminate(&self, signal: Signal) {
+        self.terminate_within(signal, GRACE_PERIOD);
+    }
+
+    /// Like [`Program::terminate`], with another grace period.
+    pub fn terminate_within(&self, signal: Signal, grace: Duration) {
         if self.state().kill_at.is_none() {
-            self.state().kill_at = Some(Instant::now() + GRACE_PERIOD);
+            self.state().kill_at = Some(Instant::now() + grace);
             self.request_stop(signal);
         }
     }

@@ -9,7 +9,10 @@ use http::{Response, StatusCode};
 use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
+use synod_api_etcd::EtcdApi;
 use synod_client::Access;
 use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
 use synod_jobs::agent::output::{OutputStream, length, read};
@@ -54,12 +57,22 @@ pub(crate) fn cluster_file_error(cluster_file: &Path) -> String {
     )
 }
 
+/// Keeps a node that runs jobs unready until its agent sets the returned flag.
+pub fn add_readiness_check(settings: &Settings, etcd: &EtcdApi) -> Arc<AtomicBool> {
+    let offered = Arc::<AtomicBool>::default();
+    if settings.jobs {
+        etcd.require_jobs_ready(offered.clone());
+    }
+    offered
+}
+
 /// Starts the node's job agent, if enabled.
 pub fn start(
     settings: &Settings,
     handle: &MemberHandle,
     listening: &[ListenConfig],
     in_process: InProcess,
+    offered: Arc<AtomicBool>,
 ) -> Outcome<Option<AgentHandle>> {
     let Some(own) = listening.first().filter(|_| settings.jobs) else { return Ok(None) };
     if handle.published().users().enabled {
@@ -75,7 +88,7 @@ pub fn start(
     let overrides = MachineSettings::parse(&settings.job_offer, &settings.job_attributes)?;
     let (name, own) = (settings.name.clone(), vec![own]);
     spawn_agent(
-        AgentConfig { name, endpoints: own, access, address, overrides },
+        AgentConfig { name, endpoints: own, access, address, overrides, offered },
         &settings.data_dir,
     )
     .map(Some)
@@ -93,6 +106,8 @@ pub struct AgentConfig {
     pub address: String,
     /// Configured resources and attributes, which override detection.
     pub overrides: MachineSettings,
+    /// Set once the node takes jobs.
+    pub offered: Arc<AtomicBool>,
 }
 
 /// Starts a job agent.
@@ -101,7 +116,7 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
     // Paths passed to a task's shim must not depend on its working directory.
     let dir = dir.canonicalize().map_err(|e| format!("{}: {e}", dir.display()))?;
-    let AgentConfig { name, endpoints, access, address, overrides } = node;
+    let AgentConfig { name, endpoints, access, address, overrides, offered } = node;
     let lock = lock_dir(&dir)?;
     let settings = NodeSettings {
         name,
@@ -111,6 +126,7 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
         dir,
         adoption_timeout: if dies_with_parent() { Duration::ZERO } else { ADOPTION_TIMEOUT },
         overrides,
+        offered,
         shim_args: vec!["job".into(), "keep".into()],
     };
     let (stop, stopped) = oneshot::channel();

@@ -139,6 +139,7 @@ async fn serve(settings: &Settings) -> Outcome {
     let monitor = monitor::start(settings, &handle)?;
     let shown = object_store::ObjectStoreSlot::default();
     let etcd = start_etcd(settings, &handle)?;
+    let offered = job_agent::add_readiness_check(settings, &etcd);
     let (keyspace, clients) = (etcd.keyspace().clone(), etcd.connections().clone());
     start_keyspace_tasks(settings, &keyspace);
     let context = ApiContext {
@@ -152,7 +153,7 @@ async fn serve(settings: &Settings) -> Outcome {
     let (serving, recording) = start_apis(context, &etcd, &listening).await?;
     handle.client_ports_opened();
     let objects = object_store::start(settings, &keyspace, &clients, &shown).await?;
-    let jobs = job_agent::start(settings, &handle, &listening, serving.in_process())?;
+    let jobs = job_agent::start(settings, &handle, &listening, serving.in_process(), offered)?;
     let (mut ready, mut stop) = (false, synod_jobs::AgentStop::Shutdown);
     let end = loop {
         tokio::select! {

@@ -117,6 +117,7 @@ async fn serve(args: WorkerArgs) -> Outcome {
         name: args.name.clone(),
         endpoints: args.members.endpoints,
         access: access().clone(),
+        offered: std::sync::Arc::default(),
         address: url,
         overrides,
     };

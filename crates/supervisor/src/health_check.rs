@@ -26,6 +26,15 @@ pub enum Check {
         /// The path, including its leading slash.
         path: String,
     },
+    /// Like `Http`, with a `Host` header that may differ from the address.
+    HttpHost {
+        /// The `HOST:PORT` to connect to.
+        authority: String,
+        /// The `Host` header.
+        host: String,
+        /// The path, including its leading slash.
+        path: String,
+    },
     /// Passes if the command, run by `sh -c`, exits with 0.
     Command(String),
     /// Passes if the instance reports itself healthy at least this often.
@@ -84,6 +93,9 @@ pub struct CheckFlags {
     fall: u32,
     #[arg(skip)]
     rules: CheckRules,
+    /// A fixed timeout. Without one, the timeout and the interval adapt to failures.
+    #[arg(skip)]
+    fixed_timeout: Option<Duration>,
 }
 
 impl CheckFlags {
@@ -95,13 +107,21 @@ impl CheckFlags {
             rise: DEFAULT_RISE,
             fall: DEFAULT_FALL,
             rules: CheckRules::Synod,
+            fixed_timeout: None,
         }
     }
 
     /// Creates flags with the given interval, where a single result changes the health.
     pub fn new(check: Vec<Check>, every: Duration) -> CheckFlags {
         let every = u64::try_from(every.as_millis()).unwrap_or(u64::MAX);
-        CheckFlags { check, every, rise: 1, fall: 1, rules: CheckRules::Synod }
+        CheckFlags { check, every, rise: 1, fall: 1, rules: CheckRules::Synod, fixed_timeout: None }
+    }
+
+    /// Sets a fixed interval, timeout and failure threshold. Until the instance is first healthy,
+    /// checks run at least as often as by default, so a long interval does not delay its start.
+    pub fn with_timing(self, interval: Duration, timeout: Duration, fall: u32) -> CheckFlags {
+        let every = u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
+        CheckFlags { every, fall, fixed_timeout: Some(timeout), ..self }
     }
 
     /// Sets the rules.
@@ -135,8 +155,7 @@ impl CheckFlags {
     ) -> mpsc::Receiver<Outcome<CheckPass>> {
         let (tx, rx) = mpsc::channel(1);
         let (checks, interval) = (self.check.clone(), Duration::from_millis(self.every.max(10)));
-        let mut schedule =
-            CheckSchedule { interval, last_duration: Duration::ZERO, health: self.health() };
+        let mut schedule = CheckSchedule::new(interval, self.fixed_timeout, self.health());
         // Ports that respond before the command starts belong to another process, and must stay up.
         let (mut ran, mut foreign_ports) = (false, command.is_none());
         let rules = self.rules;
@@ -177,12 +196,23 @@ struct CheckSchedule {
     /// Duration of the last successful check.
     last_duration: Duration,
     health: HealthTracker,
+    /// See [`CheckFlags::with_timing`].
+    fixed_timeout: Option<Duration>,
+    was_healthy: bool,
 }
 
 impl CheckSchedule {
+    fn new(interval: Duration, fixed_timeout: Option<Duration>, health: HealthTracker) -> Self {
+        let last_duration = Duration::ZERO;
+        CheckSchedule { interval, last_duration, health, fixed_timeout, was_healthy: false }
+    }
+
     /// Returns the next check's timeout. It is shorter while health is in doubt, but still allows
     /// for a check as slow as the last successful one.
     fn timeout(&self) -> Duration {
+        if let Some(timeout) = self.fixed_timeout {
+            return timeout;
+        }
         if !self.health.is_in_doubt() {
             return self.interval;
         }
@@ -192,10 +222,12 @@ impl CheckSchedule {
     /// Records a check, and returns how many results it counts as. A check that hung counts as the
     /// two fast failures that would have fit in the same time.
     fn record(&mut self, passed: bool, took: Duration) -> u32 {
-        let count = if !passed && took >= self.interval { 2 } else { 1 };
+        let hung = !passed && took >= self.interval && self.fixed_timeout.is_none();
+        let count = if hung { 2 } else { 1 };
         for _ in 0..count {
             self.health.record_check(passed);
         }
+        self.was_healthy |= self.health.healthy() == Some(true);
         if passed {
             self.last_duration = took;
         }
@@ -204,7 +236,13 @@ impl CheckSchedule {
 
     /// Returns the time from the start of one check to the start of the next.
     fn next_interval(&self) -> Duration {
-        if self.health.is_in_doubt() { self.interval / 2 } else { self.interval }
+        match self.fixed_timeout {
+            Some(_) if !self.was_healthy => {
+                self.interval.min(Duration::from_millis(DEFAULT_INTERVAL_MS))
+            }
+            None if self.health.is_in_doubt() => self.interval / 2,
+            _ => self.interval,
+        }
     }
 }
 
@@ -259,7 +297,7 @@ impl FromStr for Check {
 
 impl Check {
     fn is_port_check(&self) -> bool {
-        matches!(self, Check::Tcp(_) | Check::Http { .. })
+        matches!(self, Check::Tcp(_) | Check::Http { .. } | Check::HttpHost { .. })
     }
 
     /// Runs one check with a timeout.
@@ -271,6 +309,7 @@ impl Check {
     ) -> Outcome<CheckPass> {
         match tokio::time::timeout(timeout, self.probe(rules, reports)).await {
             Ok(done) => done,
+            // Balancers recognize a late check by these words.
             Err(_) => Err(format!("no result within {} ms", timeout.as_millis())),
         }
     }
@@ -295,6 +334,13 @@ impl Check {
             Check::Http { authority, path } => {
                 check_http(authority.clone(), path.clone(), rules).await
             }
+            Check::HttpHost { authority, host, path } => {
+                let status = get(authority, host, path).await?.status;
+                match status.as_u16() {
+                    200..=399 => Ok(CheckPass::All),
+                    _ => Err(format!("http://{authority}{path}: {status}")),
+                }
+            }
             Check::Command(command) => shell::run(command, &[], Stdio::null(), Leftovers::Kill)
                 .await
                 .map(|()| CheckPass::All),
@@ -308,7 +354,7 @@ async fn check_http(
     rules: CheckRules,
 ) -> Outcome<CheckPass> {
     for _ in 0..REDIRECTS_MAX {
-        let response = get(&authority, &path).await?;
+        let response = get(&authority, &authority, &path).await?;
         let message = format!("http://{authority}{path}: {}", response.status);
         let location = response.headers.get("location").and_then(|location| location.to_str().ok());
         match (rules, response.status.as_u16(), location) {
@@ -346,7 +392,7 @@ fn resolve_redirect(authority: &str, path: &str, location: &str) -> Option<(Stri
     }
 }
 
-async fn get(authority: &str, path: &str) -> Outcome<http::response::Parts> {
+async fn get(authority: &str, host: &str, path: &str) -> Outcome<http::response::Parts> {
     let describe = |e: &dyn std::fmt::Display| format!("http://{authority}{path}: {e}");
     let stream = TcpStream::connect(authority).await.map_err(|e| describe(&e))?;
     let io = TokioIo::new(stream);
@@ -354,7 +400,7 @@ async fn get(authority: &str, path: &str) -> Outcome<http::response::Parts> {
         hyper::client::conn::http1::handshake(io).await.map_err(|e| describe(&e))?;
     let connection = tokio::spawn(connection);
     let request = http::Request::get(path)
-        .header("host", authority)
+        .header("host", host)
         .body(Empty::<bytes::Bytes>::new())
         .map_err(|e| describe(&e))?;
     let response = send.send_request(request).await.map_err(|e| describe(&e));
@@ -371,7 +417,7 @@ mod tests {
         let mut health = HealthTracker::new(1, 3);
         assert_eq!(health.record_check(true), Some(true));
         let ms = Duration::from_millis;
-        CheckSchedule { interval: ms(every), last_duration: ms(usual), health }
+        CheckSchedule { last_duration: ms(usual), ..CheckSchedule::new(ms(every), None, health) }
     }
 
     /// Returns the time from the first failing check until the instance is marked unhealthy. Each
@@ -394,6 +440,17 @@ mod tests {
         assert_eq!(believed_after(pace(500, 10), Duration::ZERO), ms(500));
         assert_eq!(believed_after(pace(500, 10), Duration::MAX), ms(750));
         assert_eq!(believed_after(pace(4_000, 10), Duration::MAX), ms(6_000));
+    }
+
+    #[test]
+    fn fixed_timing_is_obeyed_once_the_instance_is_healthy() {
+        let seconds = Duration::from_secs;
+        let mut schedule =
+            CheckSchedule::new(seconds(2), Some(seconds(5)), HealthTracker::new(1, 3));
+        assert_eq!(schedule.next_interval(), Duration::from_millis(500));
+        schedule.record(true, Duration::ZERO);
+        assert_eq!(schedule.next_interval(), seconds(2));
+        assert_eq!(believed_after(schedule, Duration::MAX), seconds(15));
     }
 
     #[test]

@@ -78,6 +78,8 @@ enum Command {
     Deploy(Box<job::DeployArgs>),
     /// Run, list and stop jobs on the cluster
     Job(job::JobArgs),
+    /// List and remove the volumes in which services keep their data
+    Volume(job::VolumeArgs),
     /// Run scripts for Hadoop's streaming: takes the words of the command hadoop
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Hadoop {
@@ -185,6 +187,7 @@ fn main() -> ExitCode {
         Command::Config(args) => config::run(&args),
         Command::Deploy(args) => job::run_deploy(*args),
         Command::Job(args) => job::run(args),
+        Command::Volume(args) => job::run_volume(args),
         Command::Mapreduce(args) => mapreduce::run(args),
         Command::Hadoop { words: message } => hadoop::run(&message),
         Command::Proxy(args) => synod_server::run_proxy(args),

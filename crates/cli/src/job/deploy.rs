@@ -1,6 +1,7 @@
 //! `synod deploy`: creates or updates a long-running service.
 
 use super::jobspec_blocks::scaling_metric;
+use super::lifecycle_args::{ProcessArgs, ServiceArgs};
 use super::logs::watch_views;
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
 use super::spec_args::{ResourceArgs, parse_variable};
@@ -13,8 +14,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use synod_jobs::{
-    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, Port, RolloutFailure, Stored, TaskState,
-    now_ms,
+    Job, JobClient, JobRecord, JobSnapshot, PinnedImage, RolloutFailure, Stored, TaskState, now_ms,
 };
 use synod_supervisor::{line, note};
 
@@ -67,6 +67,10 @@ pub struct DeployArgs {
     image: Option<String>,
     #[command(flatten)]
     resources: ResourceArgs,
+    #[command(flatten)]
+    process: ProcessArgs,
+    #[command(flatten)]
+    service: ServiceArgs,
     /// A variable of its environment
     #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE")]
     env: Vec<(String, String)>,
@@ -128,6 +132,7 @@ impl DeployArgs {
         {
             return Err(show::unplaceable_message(&job, &reason));
         }
+        volumes::warn_of_older_nodes(&view, &job);
         volumes::warn(&self.connect, &jobs, &job).await;
         for arg in self.misplaced_options() {
             note(&format!(
@@ -168,9 +173,11 @@ impl DeployArgs {
             None => current.cloned().unwrap_or_else(|| default_service(&self.name)),
         };
         let mut job = self.resources.apply(begun);
-        if job.more.ports.is_empty() {
-            job.more.ports.push(Port { name: "http".into(), number: None });
-        }
+        // The volumes' files belong to this user, so a job file that names none keeps it.
+        let owner = current.filter(|current| !current.volumes.is_empty());
+        job.user = job.user.or_else(|| owner?.user.clone());
+        job.check_path = self.check_path.clone().or(job.check_path);
+        job = self.service.apply(self.process.apply(job), current, &self.hosts);
         let measure = scaling_metric(self.query.clone(), self.target)?;
         job = apply_scaling(
             job,
@@ -178,7 +185,6 @@ impl DeployArgs {
             ScalingTargets { requests: self.requests, latency_ms: self.latency, measure },
         )?;
         job.once = self.once.unwrap_or(job.once);
-        job.check_path = self.check_path.clone().or(job.check_path);
         // A variable may be in `env` or `env_from`, but not both.
         let given = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
         for name in given.chain(&self.unset) {
@@ -409,6 +415,36 @@ impl RolloutProgress {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns the job that `synod deploy db FLAGS` makes of a job file and the current version.
+    fn deployed(flags: &str, file: Option<&Job>, current: Option<&Job>) -> Job {
+        use clap::FromArgMatches;
+        let command = DeployArgs::augment_args(clap::Command::new("deploy"));
+        let matches = command.try_get_matches_from(format!("deploy db {flags}").split(' '));
+        let args = DeployArgs::from_arg_matches(&matches.expect("valid flags")).expect("arguments");
+        let job = args.job(file, current).expect("a job");
+        assert_eq!(job.validate(), Ok(()));
+        job
+    }
+
+    #[test]
+    fn service_has_a_port_unless_it_was_deployed_without_one() {
+        assert_eq!(deployed("--command web", None, None).more.ports.len(), 1);
+        let worker = deployed("--no-port --command mail", None, None);
+        assert!(deployed("--command mail2", None, Some(&worker)).more.ports.is_empty());
+        let web = deployed("--host shop.example/a --check-path /up", None, Some(&worker));
+        assert_eq!((web.more.ports.len(), web.check.host.as_deref()), (1, Some("shop.example")));
+    }
+
+    #[test]
+    fn volumes_stay_attached_until_they_are_unset() {
+        let db = deployed("--volume a:data --volume b --run-as db --command db", None, None);
+        assert_eq!(deployed("--volume a:data", None, Some(&db)), db);
+        let file = Job { command: vec!["db2".into()], ..default_service("db") };
+        let from_file = deployed("--detach", Some(&file), Some(&db));
+        assert_eq!((&from_file.volumes, &from_file.user), (&db.volumes, &db.user));
+        assert_eq!(deployed("--unset-volume a", None, Some(&db)).volumes, db.volumes[1..]);
+    }
 
     #[test]
     fn relative_program_path_is_made_absolute() {

@@ -24,6 +24,9 @@ pub(super) struct DrainArgs {
     /// Jobs do not run to their end there: their tasks begin anew elsewhere
     #[arg(long, conflicts_with = "off")]
     now: bool,
+    /// Drain it although it holds volumes: their instances stop, and wait until --off
+    #[arg(long, conflicts_with = "off")]
+    leave_volumes: bool,
     /// The node takes tasks again
     #[arg(long)]
     off: bool,
@@ -34,7 +37,11 @@ pub(super) struct DrainArgs {
 
 impl DrainArgs {
     pub async fn run(self, connect: &ConnectArgs, jobs: &JobClient) -> Outcome {
-        let drain = (!self.off).then(|| Drain { now: self.now, ..Drain::default() });
+        let drain = (!self.off).then(|| Drain {
+            now: self.now,
+            leave_volumes: self.leave_volumes,
+            ..Drain::default()
+        });
         with_timeout(connect, jobs.drain(&self.node, drain)).await?;
         let name = display_inline(self.node.as_bytes());
         if self.off {

@@ -5,8 +5,10 @@ mod resources;
 
 use super::deploy::default_service;
 use super::jobspec_blocks::{
-    parse_network, parse_scaling, parse_service, parse_variables, resolve_program_path,
+    move_port_first, parse_network, parse_scaling, parse_service, parse_variables,
+    resolve_program_path,
 };
+use super::lifecycle_args::parse_millis;
 use super::spec_args::strategy;
 use crate::Outcome;
 use constraints::{parse_affinity, parse_condition, parse_constraint};
@@ -15,7 +17,7 @@ use resources::parse_resources;
 use std::collections::BTreeSet;
 use std::path::Path;
 use synod_base::decode_text;
-use synod_jobs::{Job, PinnedImage};
+use synod_jobs::{CheckSettings, Job, PinnedImage};
 use synod_jobs_placement::Input;
 use synod_supervisor::note;
 
@@ -79,6 +81,8 @@ pub(super) struct ParseNotes {
     ignored: BTreeSet<String>,
     cores: Option<String>,
     pub hosts: Vec<String>,
+    /// The port that the `service` block names.
+    pub service_port: Option<String>,
 }
 
 impl ParseNotes {
@@ -194,6 +198,12 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
             },
         }
     }
+    if !job.stays && std::mem::take(&mut job.check) != CheckSettings::default() {
+        notes.ignored.insert("check".into());
+    }
+    if let Some(label) = &notes.service_port {
+        move_port_first(&mut job, label)?;
+    }
     match groups {
         1 => Ok(job),
         _ => Err(format!("job {:?} has {groups} groups: it has one here", job.name)),
@@ -266,6 +276,9 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
 fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
     let known = [
         "driver",
+        "user",
+        "kill_signal",
+        "kill_timeout",
         "run_time",
         "work",
         "config",
@@ -281,6 +294,9 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
         match structure {
             Structure::Attribute(a) => match a.key() {
                 "driver" => driver = text(a)?,
+                "user" => job.user = Some(text(a)?),
+                "kill_signal" => job.stop.signal = Some(text(a)?),
+                "kill_timeout" => job.stop.grace_ms = Some(parse_millis(&text(a)?)?),
                 "run_time" => job.run_s = Some(super::parse_seconds(&text(a)?)?),
                 "work" => {
                     job.wishes.work_ms = super::parse_seconds(&text(a)?)?.saturating_mul(1_000);

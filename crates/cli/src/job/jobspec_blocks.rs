@@ -1,6 +1,7 @@
 //! Parsers for a job file's service, scaling, network and environment blocks.
 
 use super::jobspec::{ParseNotes, label, number, text, unknown_field};
+use super::lifecycle_args::parse_millis;
 use crate::Outcome;
 use hcl::{Block, Structure};
 use std::path::Path;
@@ -9,6 +10,7 @@ use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy
 /// Parses a `service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
     let known = ["name", "port", "host", "check"];
+    let in_check = ["type", "path", "interval", "timeout", "failures_before_critical"];
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) => match (a.key(), text(a)?) {
@@ -19,29 +21,46 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
                         job.name
                     ));
                 }
-                ("port", _) => {}
+                ("port", label) => notes.service_port = Some(label),
                 ("host", host) => notes.hosts.push(host),
                 _ => notes.ignore_or_reject(structure, "service", &known)?,
             },
             Structure::Block(b) if b.identifier() == "check" => {
                 for inner in b.body.iter() {
                     let Structure::Attribute(a) = inner else {
-                        return Err(unknown_field(inner, "check", &["type", "path"]));
+                        return Err(unknown_field(inner, "check", &in_check));
                     };
                     match (a.key(), text(a)?) {
                         ("path", path) => job.check_path = Some(path),
+                        ("interval", time) => job.check.interval_ms = Some(parse_millis(&time)?),
+                        ("timeout", time) => job.check.timeout_ms = Some(parse_millis(&time)?),
+                        ("failures_before_critical", _) => job.check.failures = Some(number(a)?),
                         ("type", kind) if ["http", "tcp"].contains(&&*kind) => {}
                         ("type", kind) => {
                             return Err(format!(
                                 "check: type = {kind:?}: http and tcp are known here"
                             ));
                         }
-                        _ => notes.ignore_or_reject(inner, "check", &["type", "path"])?,
+                        _ => notes.ignore_or_reject(inner, "check", &in_check)?,
                     }
                 }
             }
             other => notes.ignore_or_reject(other, "service", &known)?,
         }
+    }
+    Ok(())
+}
+
+/// Makes the port with this name or number the first, which is the one that is checked and balanced.
+pub(super) fn move_port_first(job: &mut Job, label: &str) -> Outcome {
+    let ports = &mut job.more.ports;
+    let is_it =
+        |port: &Port| port.name == label || port.number.is_some_and(|n| label.parse() == Ok(n));
+    match ports.iter().position(is_it) {
+        Some(index) => ports[..=index].rotate_right(1),
+        // With one port at most, there is nothing to choose.
+        None if ports.len() <= 1 => {}
+        None => return Err(format!("service: port = {label:?}: the network has no such port")),
     }
     Ok(())
 }

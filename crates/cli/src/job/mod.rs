@@ -5,6 +5,7 @@ mod drain;
 mod hold;
 mod jobspec;
 mod jobspec_blocks;
+mod lifecycle_args;
 mod locality;
 mod logs;
 mod nodes;
@@ -13,6 +14,7 @@ mod placement_bench;
 mod scaling;
 mod show;
 mod spec_args;
+mod volume_command;
 mod volumes;
 
 use crate::Outcome;
@@ -26,6 +28,7 @@ use std::time::Duration;
 pub(crate) use synod_jobs::model::units::parse_bytes;
 use synod_jobs::{Job, JobClient, JobError, QueueShare, agent::shim};
 use synod_supervisor::{note, terminal};
+pub use volume_command::{VolumeArgs, run as run_volume};
 
 /// Arguments of `synod job`.
 #[derive(Args)]
@@ -73,7 +76,7 @@ enum JobCommand {
         #[arg(long, conflicts_with = "follow")]
         earlier: bool,
     },
-    /// End a job's tasks, and wait for that: they are asked to, and killed after five seconds
+    /// End a job's tasks, and wait for that: they are asked to, and killed after their grace period
     Stop {
         /// The job's name
         job: String,
@@ -147,6 +150,8 @@ enum JobCommand {
     /// Becomes a task's program
     #[command(hide = true)]
     Enter {
+        #[arg(long)]
+        run_as: Option<String>,
         entrances: Vec<PathBuf>,
         #[arg(last = true)]
         command: Vec<String>,
@@ -164,7 +169,9 @@ impl JobArgs {
 /// Runs `synod job`.
 pub fn run(args: JobArgs) -> Outcome {
     let failed = match &args.command {
-        JobCommand::Enter { entrances, command } => Some(shim::exec_task(entrances, command)),
+        JobCommand::Enter { run_as, entrances, command } => {
+            Some(shim::exec_task(entrances, run_as.as_deref(), command))
+        }
         JobCommand::Contain { image, bundle, command } => {
             Some(synod_jobs_containers::exec_in_rootfs(image, bundle, command))
         }
@@ -284,6 +291,7 @@ async fn submit(
     {
         return Err(show::unplaceable_message(&job, &reason));
     }
+    volumes::warn_of_older_nodes(&view, &job);
     volumes::warn(connect, jobs, &job).await;
     with_timeout(connect, jobs.submit(&job)).await?;
     Ok(job)

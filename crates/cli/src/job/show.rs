@@ -207,6 +207,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     }
     if job.job.stays {
         print_versions(name, &job.rollout);
+        super::volume_command::print_for_job(view, name);
     }
     // For a long-running service, only recent runs are relevant.
     let runs_shown = if job.job.stays { RUNS_SHOWN } else { usize::MAX };

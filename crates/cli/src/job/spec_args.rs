@@ -1,5 +1,6 @@
 //! Builds a job from command-line arguments.
 
+use super::lifecycle_args::ProcessArgs;
 use super::{deploy, jobspec};
 use crate::Outcome;
 use clap::Args;
@@ -29,10 +30,12 @@ pub(super) struct JobSpecArgs {
     #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
     image: Option<String>,
     /// With the image, the environment and the resources of this service: a command for its data, say
-    #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with_all = ["file", "image"])]
+    #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with = "file")]
     like: Option<String>,
     #[command(flatten)]
     resources: ResourceArgs,
+    #[command(flatten)]
+    process: ProcessArgs,
     /// How many tasks it has [default: 1]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     count: Option<u32>,
@@ -78,8 +81,11 @@ pub(super) struct JobSpecArgs {
     command: Vec<String>,
 }
 
-/// Argument IDs of the fields of `ResourceArgs`.
-const RESOURCE_ARG_IDS: [&str; 13] = [
+/// Argument IDs of the fields of `ResourceArgs` and `ProcessArgs`.
+const RESOURCE_ARG_IDS: [&str; 16] = [
+    "run_as",
+    "stop_signal",
+    "stop_grace_period",
     "cores",
     "memory",
     "gpus",
@@ -290,7 +296,7 @@ impl JobSpecArgs {
     }
 
     fn apply_flags(self, base: Job) -> Job {
-        let requested = self.resources.apply(base);
+        let requested = self.process.apply(self.resources.apply(base));
         // The default name is the base name of the image or program.
         let image = self.image.as_deref().and_then(|image| image.split('@').next());
         let named = image.or(self.command.first().map(String::as_str));
@@ -324,12 +330,23 @@ impl JobSpecArgs {
     }
 }
 
-/// Returns a one-off job with a service's image, environment, resources and constraints.
+/// Returns a one-off job with a service's image, environment, user, resources and constraints.
 fn one_off_job(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());
-    Job { cores_milli, memory, memory_max, env, env_from, image, constraints, ..Job::default() }
+    let user = service.user.clone();
+    Job {
+        cores_milli,
+        memory,
+        memory_max,
+        env,
+        env_from,
+        image,
+        constraints,
+        user,
+        ..Job::default()
+    }
 }
 
 #[cfg(test)]

@@ -1,16 +1,29 @@
-//! Warns about images that expect persistent volumes, which Synod does not have.
+//! Warns about data that no volume keeps, and about settings that older nodes ignore.
 
 use crate::client::ConnectArgs;
+use std::path::Path;
 use std::time::Duration;
-use synod_jobs::{Job, JobClient};
+use synod_jobs::{Job, JobClient, JobSnapshot};
 use synod_jobs_containers::Registry;
 use synod_supervisor::{note, printable};
 
 /// Maximum number of paths listed in a warning.
 const PATHS_SHOWN: usize = 5;
 
-/// Warns if the job's image declares a `VOLUME`. It never fails: an image that cannot be read is
-/// reported when the job is submitted or started.
+/// Warns if the job has settings that some nodes would ignore.
+pub(super) fn warn_of_older_nodes(view: &JobSnapshot, job: &Job) {
+    let has_settings =
+        job.tcp || job.stop_first || !job.stop.is_default() || !job.check.is_default();
+    if let Some(node) = view.nodes_without_volume_support().first().filter(|_| has_settings) {
+        note(&format!(
+            "warning: node {node:?} runs an older release, which ignores or drops the settings for \
+             stopping and checking: deploy again when all nodes are upgraded"
+        ));
+    }
+}
+
+/// Warns if the job's image declares a `VOLUME` that no volume covers. It never fails: an image that
+/// cannot be read is reported when the job is submitted or started.
 pub(super) async fn warn(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
     let Some(image) = &job.image else { return };
     let read = async {
@@ -19,7 +32,10 @@ pub(super) async fn warn(connect: &ConnectArgs, jobs: &JobClient, job: &Job) {
         tokio::task::spawn_blocking(move || registry.volumes(&image)).await.ok()?.ok()
     };
     let paths = tokio::time::timeout(Duration::from_secs(connect.timeout), read).await;
-    if let Some(text) = warning(&image.name, &paths.ok().flatten().unwrap_or_default()) {
+    let mut paths = paths.ok().flatten().unwrap_or_default();
+    // A volume above the path is enough, because nothing else is mounted there.
+    paths.retain(|path| !job.volumes.iter().any(|v| Path::new(path).starts_with(&v.path)));
+    if let Some(text) = warning(&image.name, &paths) {
         note(&text);
     }
 }
@@ -34,8 +50,9 @@ fn warning(image: &str, paths: &[String]) -> Option<String> {
         count => format!(" and {count} more"),
     };
     Some(printable(&format!(
-        "warning: image {image} declares VOLUME {shown}{more}, but Synod has no persistent volumes: \
-         all data there is lost each time a task restarts, is updated or moves"
+        "warning: image {image} declares VOLUME {shown}{more}, but no volume is mounted there: \
+         all data there is lost each time a task restarts, is updated or moves. A service keeps it \
+         with --volume NAME:PATH"
     )))
 }
 

@@ -3,6 +3,7 @@
 use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskCommand};
+use crate::agent::volumes::DATA_DIR;
 use crate::model::run_outcome::RunOutcome;
 use crate::{Job, JobError, RunEnd, StopReason};
 use std::collections::{BTreeMap, BTreeSet};
@@ -137,10 +138,14 @@ impl Container {
         let is_explicit =
             |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
+        let mounts = spec.volumes.iter().zip(&job.volumes);
+        let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
         let task = ContainerTask {
             name: &name,
             bundle_dir: &dir,
             command: &job.command,
+            user: job.user.as_deref(),
+            volumes: &volumes,
             env: &env,
             cgroup: &cgroup.path(),
         };
@@ -152,7 +157,7 @@ impl Container {
         spec.env = env;
         // The runtime moves only the container's process into the cgroups.
         spec.entrances = Vec::new();
-        spec.stop_signal = files.config.stop_signal();
+        spec.stop_signal = spec.stop_signal.or(files.config.stop_signal());
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files) }))

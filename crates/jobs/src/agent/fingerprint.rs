@@ -3,6 +3,7 @@
 use crate::agent::cgroups::ParentCgroup;
 use crate::agent::machine_settings::BUILTIN_ATTRIBUTES;
 use crate::model::spec::SERVICES_ATTRIBUTE;
+use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::{Gpu, MachineSettings, NodeOffer, now_ms};
 use std::path::Path;
 use std::time::Duration;
@@ -84,7 +85,8 @@ pub(crate) async fn build_offer(
     let memory =
         || total_memory().min(cgroups.memory_limit().unwrap_or(u64::MAX)) / 10 * OFFERED_TENTHS;
     let own = [node, std::env::consts::OS, std::env::consts::ARCH, cgroups.level().name()];
-    let own = BUILTIN_ATTRIBUTES.into_iter().zip(own).chain([SERVICES_ATTRIBUTE]);
+    let own =
+        BUILTIN_ATTRIBUTES.into_iter().zip(own).chain([SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE]);
     let own = own.map(|(name, value)| (name.into(), value.into()));
     NodeOffer {
         address: address.to_owned(),

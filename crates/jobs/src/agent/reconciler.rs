@@ -3,6 +3,7 @@
 use crate::agent::adopt::{AdoptableRuns, RunManifest};
 use crate::agent::output::{OutputCache, may_be_running};
 use crate::agent::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
+use crate::agent::volumes;
 use crate::model::records::encode;
 use crate::model::runs::run_name;
 use crate::node::AgentStop;
@@ -10,6 +11,7 @@ use crate::{JobEvent, JobSnapshot, Stored, model::keys};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use synod_client::{Change, Error};
 use tokio::sync::mpsc;
@@ -82,8 +84,9 @@ impl Agent {
         let shared = self.shared.clone();
         let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
         let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
-        let mut evicting = JoinSet::new();
-        evicting.spawn(keep_headroom(shared.settings.dir.clone()));
+        let mut background = JoinSet::new();
+        background.spawn(keep_headroom(shared.settings.dir.clone()));
+        background.spawn(volumes::serve_removals(shared.clone()));
         loop {
             let result = tokio::select! {
                 () = shared.session.over() => return,
@@ -115,6 +118,7 @@ impl Agent {
         let is_current =
             |stored: &Stored<_>| stored.session == session && stored.record == self.shared.offer();
         if view.offers.get(name).is_some_and(is_current) {
+            self.shared.settings.offered.store(true, Ordering::Release);
             return Ok(());
         }
         let put = Change::Put(keys::offer(name), encode(&self.shared.offer()), session);

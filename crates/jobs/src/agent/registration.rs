@@ -1,6 +1,7 @@
 //! Registers and health-checks a task as a service instance. Before the task is stopped, its
 //! connections are drained and it is deregistered.
 
+use crate::CheckSettings;
 use std::time::{Duration, Instant};
 use synod_client::{
     Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
@@ -42,6 +43,9 @@ pub(crate) struct InstanceSpec {
     pub port: u16,
     /// The HTTP health check path, or `None` for a TCP check.
     pub path: Option<String>,
+    pub check: CheckSettings,
+    /// Whether its connections may last forever, so that a drain does not wait for them.
+    pub is_tcp: bool,
 }
 
 /// Returns an instance name that is valid in the registry.
@@ -64,6 +68,7 @@ pub(crate) type CheckStatus = Option<Result<(), String>>;
 /// A handle to a running task's registration.
 pub(crate) struct Registration {
     port: u16,
+    is_tcp: bool,
     health: watch::Receiver<CheckStatus>,
     /// Whether it was ever healthy, and so may have requests in flight.
     served: bool,
@@ -88,11 +93,19 @@ impl Registration {
     /// healthy under a previous agent, whose registration may still exist.
     pub fn start(client: Client, spec: InstanceSpec, served: bool) -> Registration {
         let (port, at) = (spec.port, format!("{}:{}", spec.host, spec.port));
-        let check = match &spec.path {
-            Some(path) => Check::Http { authority: at.clone(), path: path.clone() },
+        let (is_tcp, settings) = (spec.is_tcp, &spec.check);
+        let check = match spec.path.clone() {
+            Some(path) => {
+                let host = settings.host.clone().unwrap_or_else(|| at.clone());
+                Check::HttpHost { authority: at.clone(), host, path }
+            }
             None => Check::Tcp(at.clone()),
         };
-        let checks = CheckFlags::with_defaults(vec![check]);
+        let checks = CheckFlags::with_defaults(vec![check]).with_timing(
+            settings.interval(),
+            settings.timeout(),
+            settings.failure_threshold(),
+        );
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
         let record = InstanceRecord { address: at, mode, version, ..Default::default() };
         let (status, health) = watch::channel(None);
@@ -108,7 +121,7 @@ impl Registration {
             status,
             stopped,
         };
-        Registration { port, health, served, stop, registrar: tokio::spawn(agent.run()) }
+        Registration { port, is_tcp, health, served, stop, registrar: tokio::spawn(agent.run()) }
     }
 
     /// Hands the registration over to the next agent. Returns its session, which is renewed until
@@ -134,10 +147,10 @@ impl Registration {
     pub async fn deregister(self, timeout: Duration) {
         if self.served || *self.health.borrow() == Some(Ok(())) {
             let _ = self.stop.send(Directive::Drain);
-            let (port, heard) = (self.port, PROPAGATION_DELAY.min(timeout));
+            let (port, is_tcp, heard) = (self.port, self.is_tcp, PROPAGATION_DELAY.min(timeout));
             let quiet = async {
                 tokio::time::sleep(heard).await;
-                while has_socket(port, ESTABLISHED) {
+                while !is_tcp && has_socket(port, ESTABLISHED) {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
             };
@@ -326,7 +339,9 @@ fn explain_failure(result: Result<(), String>, port: u16) -> String {
     if why.ends_with("refused") || why.contains("refused (os error") {
         why += match has_socket(port, LISTEN) {
             true => ": it listens on that port at another address; have it listen at all, 0.0.0.0",
-            false => ": nothing listens there; programs find their port in $PORT",
+            false => {
+                ": nothing listens there; programs find their port in $PORT, and one without a port needs --no-port"
+            }
         };
     }
     why

@@ -6,11 +6,13 @@
 //! messages can only be added.
 
 use crate::RunEnd;
-use crate::agent::main_process;
 use crate::agent::output::{OutputStream, OutputWriter};
+use crate::agent::run_as::RunAs;
+use crate::agent::{main_process, volumes};
 use rustix::process::{Pid, Signal};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
@@ -19,7 +21,8 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
 use synod_process::{
-    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of, process_tree,
+    EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GRACE_PERIOD, GroupGuard, Program, Tracking, exit_code_of,
+    process_tree,
 };
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -39,6 +42,9 @@ const STDERR_MAX: usize = 4 << 10;
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum sleep, since timers do not count time spent in system suspend.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a task waits for its volumes, beyond the grace period that their last user may need.
+const VOLUME_WAIT: Duration = Duration::from_secs(30);
+const VOLUME_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum message size, bytes. Fits an escaped command and environment.
 const LINE_MAX: u64 = 4 << 20;
 
@@ -74,9 +80,24 @@ pub struct LaunchSpec {
     /// The stop signal, if not TERM.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<i32>,
+    /// The time between the stop signal and `SIGKILL`, if not the default, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub grace_ms: Option<u64>,
+    /// The directories of the volumes to lock, in the order of the job's.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<PathBuf>,
+    /// The user to switch to, for a task without an image.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub run_as: Option<RunAs>,
     /// If the command is a container runtime: the file to which it writes the ID of the main process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pid_file: Option<PathBuf>,
+}
+
+impl LaunchSpec {
+    fn grace_period(&self) -> Duration {
+        self.grace_ms.map_or(GRACE_PERIOD, Duration::from_millis)
+    }
 }
 
 /// A message from a keeper to the agent.
@@ -98,22 +119,33 @@ pub enum ShimReport {
     Alone,
 }
 
-/// Joins the cgroups and execs the command. Returns only on failure.
-pub fn exec_task(procs_files: &[PathBuf], command: &[String]) -> (i32, String) {
+/// Joins the cgroups, switches to the user in `run_as` (a [`RunAs`] in JSON), and execs the command.
+/// Returns only on failure.
+pub fn exec_task(
+    procs_files: &[PathBuf],
+    run_as: Option<&str>,
+    command: &[String],
+) -> (i32, String) {
     for procs_file in procs_files {
         if let Err(e) = std::fs::write(procs_file, "0") {
             return (EXIT_NOT_EXECUTABLE, format!("cannot enter {}: {e}", procs_file.display()));
         }
     }
-    // Die with the keeper, which may have been killed already.
-    let dies = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
-    if dies.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
-        return (EXIT_NOT_EXECUTABLE, "its keeper has ended".into());
-    }
     // Unlike the node's own files, a task's files are world-readable.
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
     // Make the OOM killer prefer tasks to servers. Some kernels lack this file.
     let _ = std::fs::write("/proc/self/oom_score_adj", "500");
+    if let Some(run_as) = run_as {
+        let user = serde_json::from_str::<RunAs>(run_as).map_err(io::Error::from);
+        if let Err(e) = user.and_then(|user| user.assume()) {
+            return (EXIT_NOT_EXECUTABLE, format!("cannot switch to the task's user: {e}"));
+        }
+    }
+    // Die with the keeper, which may have been killed already. Switching users resets this.
+    let dies = rustix::process::set_parent_process_death_signal(Some(Signal::KILL));
+    if dies.is_err() || rustix::process::getppid().is_none_or(|parent| parent == Pid::INIT) {
+        return (EXIT_NOT_EXECUTABLE, "its keeper has ended".into());
+    }
     let Some((program, arguments)) = command.split_first() else {
         return (EXIT_NOT_EXECUTABLE, "there is no command".into());
     };
@@ -132,7 +164,7 @@ pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
     let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));
     let by_hand = |_| "a keeper is told by an agent what to start".to_owned();
     let mut agent = AgentConnection::from_stdin().map_err(by_hand)?;
-    let spec = loop {
+    let mut spec = loop {
         match agent.next().await {
             AgentEvent::Connected => {}
             AgentEvent::Command(ShimCommand::Start(spec)) => break spec,
@@ -141,7 +173,7 @@ pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
         }
     };
     let report =
-        run_task(exec_args, &spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
+        run_task(exec_args, &mut spec, &mut agent).await.unwrap_or_else(|e| ShimReport::Ended {
             end: RunEnd::NotStarted { error: e.to_string() },
             stderr: String::new(),
         });
@@ -215,11 +247,30 @@ impl AgentConnection {
     }
 }
 
+/// Locks the task's volumes, waiting for an earlier run that is still stopping.
+async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io::Result<Vec<File>> {
+    let deadline = tokio::time::Instant::now() + spec.grace_period() + VOLUME_WAIT;
+    loop {
+        let busy = match volumes::lock_for_task(&spec.volumes) {
+            Err(e) if e.kind() == io::ErrorKind::WouldBlock => e,
+            locked => return locked,
+        };
+        match tokio::time::timeout(VOLUME_POLL_INTERVAL, agent.next()).await {
+            Ok(AgentEvent::Command(ShimCommand::Until(later @ 1..))) => spec.until = later,
+            Err(_) if tokio::time::Instant::now() < deadline => {}
+            // The time is up, the task is to stop, or the agent is gone.
+            _ => return Err(busy),
+        }
+    }
+}
+
 async fn run_task(
     exec_args: &[String],
-    spec: &LaunchSpec,
+    spec: &mut LaunchSpec,
     agent: &mut AgentConnection,
 ) -> io::Result<ShimReport> {
+    let _locks = lock_volumes(spec, agent).await?;
+    let spec = &*spec;
     if spec.until <= since_boot_ms() {
         return Ok(ShimReport::Alone);
     }
@@ -227,7 +278,11 @@ async fn run_task(
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
     let mut command = Command::new("/proc/self/exe");
-    command.args(exec_args).args(&spec.entrances).arg("--").args(&spec.command);
+    command.args(exec_args);
+    if let Some(user) = &spec.run_as {
+        command.arg("--run-as").arg(serde_json::to_string(user)?);
+    }
+    command.args(&spec.entrances).arg("--").args(&spec.command);
     command.env_clear().envs(&spec.env).current_dir(&work);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut program = Program::start(&mut command, Tracking::All)?;
@@ -271,6 +326,7 @@ async fn supervise(
     tokio::pin!(time_limit);
     let mut terminate = signal(SignalKind::terminate())?;
     let stop = spec.stop_signal.and_then(Signal::from_named_raw).unwrap_or(Signal::TERM);
+    let grace = spec.grace_period();
     let (mut deadline, mut timed_out, mut terminated) = (spec.until, None, false);
     loop {
         let remaining = Duration::from_millis(deadline.saturating_sub(since_boot_ms()));
@@ -284,18 +340,18 @@ async fn supervise(
                 AgentEvent::Connected => agent.send(&ShimReport::Began).await,
                 AgentEvent::Command(ShimCommand::Until(0)) => return Ok(None),
                 AgentEvent::Command(ShimCommand::Until(later)) => deadline = later,
-                AgentEvent::Command(ShimCommand::Leave) => program.terminate(stop),
+                AgentEvent::Command(ShimCommand::Leave) => program.terminate_within(stop, grace),
                 AgentEvent::Command(ShimCommand::Start(_)) => {}
                 AgentEvent::Disconnected => deadline = deadline.min(since_boot_ms().saturating_add(spec.alone_ms)),
             },
             Some(why) = gaps.recv() => agent.send(&ShimReport::Gap(why)).await,
             _ = terminate.recv() => {
                 terminated = true;
-                program.terminate(stop);
+                program.terminate_within(stop, grace);
             }
             () = &mut time_limit, if timed_out.is_none() => {
                 timed_out = Some(RunEnd::TimeOver { limit_s: spec.run_s.unwrap_or(0) });
-                program.terminate(stop);
+                program.terminate_within(stop, grace);
             }
             () = tokio::time::sleep(remaining.min(POLL_INTERVAL)) => {
                 // If the node's data directory was removed, no agent can find this keeper.

@@ -3,6 +3,7 @@
 use crate::agent::adopt::{self, RunManifest};
 use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
+use crate::agent::launch;
 use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
@@ -33,6 +34,8 @@ const SHUTDOWN_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Connection drain timeouts for a service instance: normally, and at node shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+/// An instance without a port is healthy once it has run this long, so a crash at start is not.
+const PORTLESS_START_MS: u64 = 1_000;
 /// A task's default `DEFAULT_PATH`, used if this process has none.
 const DEFAULT_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 
@@ -65,7 +68,7 @@ pub(crate) struct AgentContext {
 impl AgentContext {
     /// Returns whether to stop retrying, because the session expired or shutdown has timed out.
     /// Without a quorum the session stays alive, so retries continue.
-    fn should_give_up(&self) -> bool {
+    pub fn should_give_up(&self) -> bool {
         *self.session.state().borrow() == SessionState::Expired
             || self.closing.get().is_some_and(|since| since.elapsed() >= SHUTDOWN_WRITE_TIMEOUT)
     }
@@ -290,12 +293,10 @@ impl TaskRunner {
         commands: &mut mpsc::Receiver<TaskCommand>,
         stop_reason: &mut Option<StopReason>,
     ) -> (Option<Container>, Result<Outcome, String>) {
-        let mut env = self.environment(job);
-        match self.read_env(job).await {
-            Ok(secret) => env.extend(secret),
-            Err(why) => return (None, Err(why)),
+        let mut spec = self.launch_spec(job, self.environment(job), cgroup);
+        if let Err(why) = launch::complete(self, job, &mut spec).await {
+            return (None, Err(why));
         }
-        let spec = self.launch_spec(job, env, cgroup);
         match Prepared::wait_for_image(&self.shared, job, cgroup, spec, commands, stop_reason).await
         {
             Prepared::Start(container, spec) => {
@@ -341,7 +342,10 @@ impl TaskRunner {
             run_s: job.run_s,
             until: self.may_run_until_ms(job),
             alone_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
-            stop_signal: None,
+            stop_signal: job.stop.signal_number(),
+            grace_ms: job.stop.grace_ms,
+            volumes: Vec::new(),
+            run_as: None,
             pid_file: None,
         }
     }
@@ -375,6 +379,8 @@ impl TaskRunner {
                 shim.send(&ShimCommand::Until(until)).await;
             }
             let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
+            let is_portless = job.stays && self.grant.more.ports.is_empty();
+            let starting = started.filter(|_| is_portless && health.since_ms.is_none());
             tokio::select! {
                 report = shim.recv() => match report {
                     Some(ShimReport::Began) if started.is_some() || !had_grant => {}
@@ -384,10 +390,6 @@ impl TaskRunner {
                         if !shutting_down && stop_reason.is_none() {
                             instance = self.register(job, &health);
                         }
-                        if job.stays && self.grant.more.ports.is_empty() {
-                            // Without a port to check, running counts as healthy.
-                            health.since_ms = started;
-                        }
                     }
                     Some(ShimReport::Gap(error)) => {
                         let (job, task) = (&*self.job, self.task);
@@ -396,7 +398,7 @@ impl TaskRunner {
                     report => break self.outcome(report, shutting_down || !had_grant, started.is_some()),
                 },
                 () = await_pending(&mut status_write) => status_write = None,
-                checked = next_health(&mut instance) => {
+                checked = next_health(&mut instance, starting) => {
                     (health, is_dirty) = (health.updated(checked), true);
                 }
                 () = await_pending(&mut draining) => {
@@ -508,28 +510,6 @@ impl TaskRunner {
         all
     }
 
-    /// Reads `env_from` values from cluster files, which keeps them out of the job's records.
-    async fn read_env(&self, job: &Job) -> Result<BTreeMap<String, String>, String> {
-        let mut all = BTreeMap::new();
-        for (name, file) in &job.env_from {
-            let describe = |why: String| format!("{name}: the cluster's file {file:?} {why}");
-            let node = self.shared.session.files().get(file).await;
-            let node = node.map_err(|e| describe(format!("was not read: {e}")))?;
-            let node = node.ok_or_else(|| {
-                describe(format!("is not there; `synod file set {file} VALUE --parents` makes it"))
-            })?;
-            let value = String::from_utf8(node.contents.to_vec());
-            let value = value.map_err(|_| describe("is not UTF-8".into()))?;
-            if value.contains('\0') {
-                return Err(describe("has a zero byte, which no variable can have".into()));
-            }
-            // Editors add a trailing newline.
-            let value = value.strip_suffix('\n').unwrap_or(&value);
-            all.insert(name.clone(), value.to_owned());
-        }
-        Ok(all)
-    }
-
     fn log_start(&self) {
         let (job, task) = (self.job.clone(), self.task);
         JobEvent::Started { job, task, node: self.shared.settings.name.clone() }.log();
@@ -546,6 +526,8 @@ impl TaskRunner {
             host: host_of(&settings.address),
             port,
             path: job.check_path.clone(),
+            check: job.check.clone(),
+            is_tcp: job.tcp,
         };
         Some(Registration::start(self.shared.client.clone(), spec, health.since_ms.is_some()))
     }
@@ -660,11 +642,17 @@ impl TaskHealth {
     }
 }
 
-/// Waits for an instance's health to change, or forever if there is no instance.
-async fn next_health(instance: &mut Option<Registration>) -> CheckStatus {
-    match instance {
-        Some(instance) => instance.health_changed().await,
-        None => std::future::pending().await,
+/// Waits for an instance's health to change. `starting` is the start time of an instance without a
+/// port that is not healthy yet.
+async fn next_health(instance: &mut Option<Registration>, starting: Option<u64>) -> CheckStatus {
+    match (instance, starting) {
+        (Some(instance), _) => instance.health_changed().await,
+        (None, Some(since_ms)) => {
+            let left = PORTLESS_START_MS.saturating_sub(now_ms().abs_diff(since_ms));
+            tokio::time::sleep(Duration::from_millis(left)).await;
+            Some(Ok(()))
+        }
+        (None, None) => std::future::pending().await,
     }
 }
 

@@ -4,7 +4,7 @@ use crate::model::records::encode;
 use crate::model::snapshot::reservation_id;
 use crate::{
     Attempt, ExtraAllocation, Grant, JobEvent, JobSnapshot, RunEnd, StopReason, Stored, TaskRecord,
-    TaskState, model::drain, model::keys, model::rollout,
+    TaskState, VolumeKey, VolumeRecord, model::drain, model::keys, model::rollout,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use synod_client::{Change, Condition};
@@ -15,6 +15,8 @@ use synod_jobs_placement::{
 /// Maximum placements per transaction. Each needs two writes and up to three conditions, and a
 /// server accepts 128 of each.
 const PLACEMENTS_MAX: usize = 40;
+/// Maximum volumes per placement transaction. Each may need one more write.
+const VOLUMES_MAX: usize = 40;
 /// Maximum transactions per scheduling round. The rest wait for the next round.
 const TRANSACTIONS_MAX: usize = 200;
 /// A task that ran this long is not what crashes its nodes, so its loss count resets.
@@ -221,12 +223,34 @@ struct PlacementBuilder<'a> {
     expected: BTreeMap<String, i64>,
     changes: Vec<Change>,
     events: Vec<JobEvent>,
+    /// The volumes of the tasks placed so far.
+    volumes: BTreeSet<VolumeKey>,
 }
 
 impl<'a> PlacementBuilder<'a> {
     fn new(view: &'a JobSnapshot, now_ms: u64) -> PlacementBuilder<'a> {
         let expected = BTreeMap::from([(keys::PLACEMENT_FENCE.to_owned(), view.fence_revision)]);
-        PlacementBuilder { view, now_ms, expected, changes: Vec::new(), events: Vec::new() }
+        let (changes, events, volumes) = (Vec::new(), Vec::new(), BTreeSet::new());
+        PlacementBuilder { view, now_ms, expected, changes, events, volumes }
+    }
+
+    /// Assigns volumes to a task, and records the new ones. Returns `false` if the task has to wait
+    /// for the next round.
+    fn claim_volumes(&mut self, names: &[String], number: u32, node: &str) -> bool {
+        let wanted: Vec<VolumeKey> = names.iter().map(|name| (name.clone(), number)).collect();
+        let is_taken = wanted.iter().any(|key| self.volumes.contains(key));
+        if is_taken || self.volumes.len() + wanted.len() > VOLUMES_MAX {
+            return false;
+        }
+        for key in wanted {
+            if !self.view.volumes.contains_key(&key) {
+                let (node, created_ms) = (node.to_owned(), self.now_ms);
+                let record = VolumeRecord { node, created_ms, initialized: false, removing: false };
+                self.changes.push(Change::Put(keys::volume(&key.0, number), encode(&record), 0));
+            }
+            self.volumes.insert(key);
+        }
+        true
     }
 
     /// Places a task on a node.
@@ -242,6 +266,11 @@ impl<'a> PlacementBuilder<'a> {
         else {
             return;
         };
+        let volumes: Vec<String> =
+            stored.record.job.volumes.iter().map(|v| v.name.clone()).collect();
+        if !self.claim_volumes(&volumes, number, node) {
+            return;
+        }
         self.expected.insert(keys::offer(node), offer.modified);
         self.expected.insert(keys::job(job), stored.modified);
         let before = self.view.tasks.get(&(job.clone(), number));
@@ -258,7 +287,7 @@ impl<'a> PlacementBuilder<'a> {
             ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
             leave: None,
             version: stored.record.rollout.version,
-            more: ExtraAllocation::from_allocation(allocation),
+            more: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
         };
         // The grant expires with the agent's session.
         let placement = keys::grant(node, job, number);

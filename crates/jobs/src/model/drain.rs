@@ -3,7 +3,7 @@
 
 use crate::model::decide::{Transaction, request_stop};
 use crate::model::snapshot::GrantKey;
-use crate::{Job, JobSnapshot, StopReason};
+use crate::{JobRecord, JobSnapshot, StopReason};
 use serde::{Deserialize, Serialize};
 use synod_jobs_placement::{
     ClusterState, Constraint, Explanation, Operator, PlacementRequest, explain, plan,
@@ -23,6 +23,9 @@ pub struct Drain {
     /// Whether to also preempt batch tasks, which then restart elsewhere.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub now: bool,
+    /// Whether to stop instances with volumes, which then wait for the drain to end.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub leave_volumes: bool,
 }
 
 /// Returns the attribute that marks a draining node.
@@ -48,12 +51,12 @@ pub(crate) fn transactions(view: &JobSnapshot) -> Vec<Transaction> {
 }
 
 impl JobSnapshot {
-    /// Whether this is an instance of a `once` service on a drained node. It has to stop before its
-    /// replacement starts, so it must not stop unless the replacement has room.
+    /// Whether this is an instance on a drained node that has to stop before its replacement starts.
+    /// It must not stop unless the replacement has room.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let once = |job: &Job| job.stays && job.once;
+        let moves = |r: &JobRecord| r.job.stays && r.job.volumes.is_empty() && self.stops_first(r);
         self.drains.contains_key(node)
-            && self.jobs.get(job).is_some_and(|known| once(&known.record.job))
+            && self.jobs.get(job).is_some_and(|known| moves(&known.record))
     }
 
     /// Whether such an instance is stopping. They move one at a time, or two could count on the same room.

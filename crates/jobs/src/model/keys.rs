@@ -21,6 +21,8 @@ const LICENCES: &str = "synod/job/licence/";
 const QUEUES: &str = "synod/job/queue/";
 const DRAINS: &str = "synod/job/drain/";
 const LOADS: &str = "synod/job/load/";
+/// The prefix of the volume records.
+pub(crate) const VOLUMES: &str = "synod/job/volume/";
 
 /// A parsed key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -49,6 +51,8 @@ pub(crate) enum Key {
     ReservationRequest(String),
     /// A granted reservation, by the same ID.
     Reservation(String),
+    /// A volume, by name and instance number.
+    Volume(String, u32),
 }
 
 pub(crate) fn offer(node: &str) -> String {
@@ -93,6 +97,10 @@ pub(crate) fn load(balancer: &str) -> String {
     format!("{LOADS}{balancer}")
 }
 
+pub(crate) fn volume(name: &str, number: u32) -> String {
+    format!("{VOLUMES}{name}/{number}")
+}
+
 pub(crate) fn reservation_request(id: &str) -> String {
     format!("{RESOURCE_REQUESTS}{id}")
 }
@@ -134,6 +142,10 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     if let Some(id) = key.strip_prefix(RESOURCE_GRANTS) {
         return Some(Key::Reservation(id.into()));
     }
+    if let Some(rest) = key.strip_prefix(VOLUMES) {
+        let (name, number) = rest.rsplit_once('/')?;
+        return Some(Key::Volume(name.into(), number.parse().ok()?));
+    }
     if let Some(rest) = key.strip_prefix(TASKS) {
         let (job, number) = rest.rsplit_once('/')?;
         return Some(Key::Task(job.into(), number.parse().ok()?));
@@ -157,6 +169,7 @@ mod tests {
             (task("a", 3), Key::Task("a".into(), 3)),
             (super::grant("rack/7", "a", 3), grant),
             (licences("x"), Key::Licences("x".into())),
+            (volume("data", 2), Key::Volume("data".into(), 2)),
             (queue("x"), Key::Queue("x".into())),
             (drain("rack/7"), Key::Drain("rack/7".into())),
             (load("a:80"), Key::Load("a:80".into())),

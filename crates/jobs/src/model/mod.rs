@@ -27,4 +27,7 @@ pub(crate) mod runs;
 pub(crate) mod snapshot;
 pub(crate) mod spec;
 pub mod units;
+pub(crate) mod volume;
 pub(crate) mod volume_spec;
+#[cfg(test)]
+mod volume_tests;

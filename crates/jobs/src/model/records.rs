@@ -6,7 +6,8 @@ use crate::model::runs::run_name;
 use crate::model::spec::is_zero;
 use crate::{Job, RestartBackoff, Rollout};
 use serde::de::DeserializeOwned;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 use std::collections::BTreeMap;
 use std::fmt;
 use synod_jobs_placement::{Allocation, Gpu, GpuAllocation, Resources};
@@ -49,9 +50,10 @@ pub struct LicencePool {
 }
 
 /// A stored job.
-#[derive(Serialize, Deserialize, Clone, PartialEq, Debug)]
+#[derive(Deserialize, Clone, PartialEq, Debug)]
 pub struct JobRecord {
     /// The job spec.
+    #[serde(alias = "job_v2")]
     pub job: Job,
     /// The submission time.
     pub submitted_ms: u64,
@@ -59,8 +61,27 @@ pub struct JobRecord {
     #[serde(default)]
     pub stopped: bool,
     /// A service's versions and rollout progress.
-    #[serde(default, skip_serializing_if = "Rollout::is_none")]
+    #[serde(default)]
     pub rollout: Rollout,
+}
+
+impl Serialize for JobRecord {
+    /// Stores a job with volumes or a user under another field name, so that older releases skip the
+    /// record. They would otherwise drop those settings when they rewrite it, and run the job
+    /// without them.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let JobRecord { job, submitted_ms, stopped, rollout } = self;
+        let mut earlier = rollout.before.as_deref().into_iter().chain(&rollout.past);
+        let is_v2 = job.needs_volume_support() || earlier.any(|v| v.job.needs_volume_support());
+        let mut record = serializer.serialize_struct("JobRecord", 4)?;
+        record.serialize_field(if is_v2 { "job_v2" } else { "job" }, job)?;
+        record.serialize_field("submitted_ms", submitted_ms)?;
+        record.serialize_field("stopped", stopped)?;
+        if !rollout.is_none() {
+            record.serialize_field("rollout", rollout)?;
+        }
+        record.end()
+    }
 }
 
 /// Allocated resources besides cores and memory.
@@ -81,6 +102,9 @@ pub struct ExtraAllocation {
     /// Licence counts by pool name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub licences: BTreeMap<String, u64>,
+    /// The names of the task's volumes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<String>,
 }
 
 impl ExtraAllocation {
@@ -91,12 +115,13 @@ impl ExtraAllocation {
             gpus: allocation.gpus.clone(),
             ports: allocation.ports.clone(),
             licences: allocation.licences.clone(),
+            volumes: Vec::new(),
         }
     }
 
     /// Adds cores and memory, and converts to the scheduler's type.
     pub(crate) fn to_allocation(&self, cores: u64, memory: u64) -> Allocation {
-        let ExtraAllocation { disk, bandwidth, gpus, ports, licences } = self;
+        let ExtraAllocation { disk, bandwidth, gpus, ports, licences, .. } = self;
         let in_all = gpus.iter().map(|part| u64::from(part.milli)).sum();
         Allocation {
             amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: in_all },
@@ -399,6 +424,7 @@ mod tests {
             gpus,
             ports: vec![80, 20_000],
             licences,
+            volumes: Vec::new(),
         };
         let grant = Grant {
             cores_milli: 500,

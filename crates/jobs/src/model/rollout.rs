@@ -2,7 +2,8 @@
 //!
 //! A service with N instances has tasks 0 to N-1. During a rollout, an extra task N runs the new
 //! version as a canary. Once the canary is healthy, the others are replaced one by one, each when N
-//! others are healthy.
+//! others are healthy. A service that cannot have an extra task is updated in place instead: each
+//! instance stops before its replacement starts.
 
 use crate::model::canary::CanaryComparison;
 use crate::model::decide::{Transaction, request_stop};
@@ -15,7 +16,7 @@ use crate::{
     model::keys,
 };
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use synod_base::planted;
 use synod_client::{Change, Condition};
 
@@ -186,13 +187,17 @@ struct Instance<'a> {
     key: &'a GrantKey,
     grant: &'a Stored<Grant>,
     record: Option<&'a TaskRecord>,
-    /// Whether its node is draining.
+    /// Whether a drain asks it to leave its node.
     draining: bool,
 }
 
 impl Instance<'_> {
     fn is_stopping(&self) -> bool {
         self.grant.record.leave.is_some()
+    }
+
+    fn has_volumes(&self) -> bool {
+        !self.grant.record.more.volumes.is_empty()
     }
 
     /// Returns the time it became healthy, unless it is unhealthy or stopping.
@@ -226,11 +231,33 @@ impl JobSnapshot {
             let (_, job, number) = key;
             if let Some(instances) = all.get_mut(&**job) {
                 let record = self.task(job, *number);
-                let draining = self.drains.contains_key(&key.0);
+                let draining = (self.drains.get(&key.0)).is_some_and(|drain| {
+                    drain.leave_volumes || grant.record.more.volumes.is_empty()
+                });
                 instances.push(Instance { number: *number, key, grant, record, draining });
             }
         }
         all
+    }
+
+    /// Returns whether a service's instances stop before their replacements start.
+    pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
+        let job = &record.job;
+        if job.once || job.stop_first || !job.volumes.is_empty() {
+            return true;
+        }
+        if !record.rollout.open || job.more.ports.iter().all(|port| port.number.is_none()) {
+            return false;
+        }
+        // With a fixed port, the extra task needs a machine of its own.
+        let constraints = job.constraints();
+        let eligible = self.offers.iter().filter(|(node, offer)| {
+            !self.drains.contains_key(*node)
+                && constraints.iter().all(|c| c.matches(&offer.record.attributes))
+        });
+        let machines: BTreeSet<&String> =
+            eligible.map(|(_, offer)| &offer.record.machine).collect();
+        machines.len() <= job.count as usize
     }
 
     /// Returns each service's current task count, including a rollout's extra task.
@@ -238,7 +265,7 @@ impl JobSnapshot {
         let mut all = BTreeMap::new();
         for (name, instances) in self.instances() {
             let stored = self.jobs.get(name);
-            all.extend(stored.map(|stored| (name, task_count(&stored.record, &instances))));
+            all.extend(stored.map(|stored| (name, task_count(self, &stored.record, &instances))));
         }
         all
     }
@@ -395,14 +422,23 @@ fn is_settled(job: &JobRecord, instance: &Instance<'_>) -> bool {
     is_current(job, instance) && !instance.draining
 }
 
+/// Returns whether an instance of another version can be replaced without a canary: it is not
+/// healthy, and there is no version to go back to. A failed update would otherwise leave two.
+fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
+    job.rollout.before.is_none()
+        && !is_current(job, instance)
+        && instance.record.is_none_or(|record| record.healthy_ms.is_none())
+}
+
 /// Returns a service's current task count: one extra from the start of replacements until all
 /// instances are healthy.
-fn task_count(job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
+fn task_count(view: &JobSnapshot, job: &JobRecord, instances: &[Instance<'_>]) -> u32 {
     let count = job.job.count;
-    if job.job.once && !planted("service: an update makes one too many") {
+    if view.stops_first(job) && !planted("service: an update makes one too many") {
         return count;
     }
-    let old = instances.iter().any(|i| i.number < count && !is_settled(job, i));
+    let is_old = |i: &Instance<'_>| !is_settled(job, i) && !is_expendable(job, i);
+    let old = instances.iter().any(|i| i.number < count && is_old(i));
     let extra = |i: &Instance<'_>| i.number == count && is_settled(job, i) && !i.is_stopping();
     let healthy =
         |i: &&Instance<'_>| i.number < count && is_settled(job, i) && i.healthy_since().is_some();
@@ -467,7 +503,7 @@ fn advance(
             )];
         }
     }
-    let wanted = task_count(record, instances);
+    let wanted = task_count(view, record, instances);
     let surplus = instances.iter().filter(|i| i.number >= wanted && !i.is_stopping());
     let mut steps: Vec<Transaction> = surplus
         .map(|instance| {
@@ -519,14 +555,15 @@ fn next(
     // Replace unhealthy instances first, since they serve no traffic.
     let next = match instances.iter().any(proven) {
         // No extra task: each instance stops before its replacement starts, while the others serve.
-        _ if record.job.once => {
+        _ if view.stops_first(record) => {
             let waits = |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !proven(i);
+            let moves = |i: &Instance<'_>| i.draining && !i.has_volumes();
             let all_there = instances.len() == count as usize && !instances.iter().any(waits);
             let mut due =
                 old().filter(|i| i.healthy_since().is_none()).chain(old().filter(|_| all_there));
             let found =
-                due.find(|i| !i.draining || !*moving && view.has_room_elsewhere(i.key, now_ms));
-            *moving |= found.is_some_and(|i| i.draining);
+                due.find(|i| !moves(i) || !*moving && view.has_room_elsewhere(i.key, now_ms));
+            *moving |= found.is_some_and(moves);
             found
         }
         true => {
@@ -536,7 +573,9 @@ fn next(
         // draining node can also move at once.
         false => old().find(|i| {
             let is_extra = i.number >= count && !is_current(record, i);
-            is_extra && enough || i.healthy_since().is_none() && (is_extra || is_current(record, i))
+            is_extra && enough
+                || is_expendable(record, i)
+                || i.healthy_since().is_none() && (is_extra || is_current(record, i))
         }),
     }?;
     let (job, version) = (record.job.name.clone(), record.rollout.version);

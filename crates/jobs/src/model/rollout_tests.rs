@@ -5,6 +5,8 @@ use crate::model::decide::decide;
 use crate::model::fake_keyspace::FakeKeyspace;
 use crate::model::records::encode;
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
+use crate::model::spec::SERVICES_ATTRIBUTE;
+use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::{
     Drain, ExtraResources, Grant, Job, JobEvent, JobRecord, NodeOffer, Port, RunEnd, Stored,
     TaskRecord, TaskState, model::keys,
@@ -59,16 +61,17 @@ impl World {
         all.insert("sick".into(), Program::NeverHealthy);
         let mut keys = FakeKeyspace::default();
         for node in 0..NODES {
-            let (name, value) = crate::model::spec::SERVICES_ATTRIBUTE;
+            let name = format!("n{node}");
+            let attributes = [SERVICES_ATTRIBUTE, VOLUMES_ATTRIBUTE, ("node", name.as_str())];
             let offer = NodeOffer {
                 machine: node.to_string(),
                 cores_milli: 4_000,
                 memory: 4 << 30,
                 ports: (1_000, 1_100),
-                attributes: [(name.to_owned(), value.to_owned())].into(),
+                attributes: attributes.map(|(k, v)| (k.to_owned(), v.to_owned())).into(),
                 ..NodeOffer::default()
             };
-            keys.put(keys::offer(&format!("n{node}")), encode(&offer), i64::from(node) + 1);
+            keys.put(keys::offer(&name), encode(&offer), i64::from(node) + 1);
         }
         World { keys, now: 1_000, programs: all, runs: BTreeMap::new(), events: Vec::new() }
     }

@@ -4,7 +4,7 @@ use crate::model::keys::{self, Key};
 use crate::model::records::decode;
 use crate::{
     BalancerLoad, Drain, Grant, Job, JobRecord, LicencePool, NodeOffer, TaskRecord, TaskState,
-    model::drain,
+    VolumeKey, VolumeRecord, model::drain,
 };
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -63,6 +63,8 @@ pub struct JobSnapshot {
     pub reservation_requests: BTreeMap<String, Stored<ReservationRequest>>,
     /// Granted reservations, by the same ID.
     pub reservations: BTreeMap<String, Stored<GrantedReservation>>,
+    /// Volumes by name and instance number.
+    pub volumes: BTreeMap<VolumeKey, Stored<VolumeRecord>>,
 }
 
 /// The prefix that marks a scheduler request as a reservation. No job name starts with it.
@@ -108,6 +110,9 @@ impl JobSnapshot {
                 }
                 Some(Key::Reservation(id)) => {
                     view.reservations.extend(decode_entry(entry).map(|k| (id, k)))
+                }
+                Some(Key::Volume(name, n)) => {
+                    view.volumes.extend(decode_entry(entry).map(|k| ((name, n), k)))
                 }
                 None => {}
             }
@@ -223,14 +228,17 @@ impl JobSnapshot {
                 self.is_pending(&stored.record, *number)
                     && self.backoff_ms(&job.name, *number, now_ms) == 0
             });
+            let mut tasks: Vec<u32> = numbers.collect();
+            self.retain_placeable(job, &mut tasks);
             // A batch job's record is written only at submission and when it is stopped.
             let since = stored.modified.unsigned_abs();
             match job.together {
                 true => {
-                    let tasks: Vec<u32> = numbers.collect();
                     Vec::from_iter((!tasks.is_empty()).then(|| self.request(job, tasks, since)))
                 }
-                false => numbers.map(|number| self.request(job, vec![number], since)).collect(),
+                false => {
+                    tasks.into_iter().map(|number| self.request(job, vec![number], since)).collect()
+                }
             }
         });
         let offers = self.offers.iter().map(|(node, stored)| {
@@ -262,6 +270,11 @@ impl JobSnapshot {
 
     /// Builds the placement request for some of a job's tasks.
     pub(crate) fn request(&self, job: &Job, tasks: Vec<u32>, since: u64) -> PlacementRequest {
+        let first = tasks.first().copied().unwrap_or(0);
+        let mut constraints = job.constraints();
+        constraints.extend(self.volume_constraints(job, first));
+        constraints
+            .extend(self.drain_constraint().filter(|_| !self.is_exempt_from_drain(job, first)));
         PlacementRequest {
             job: job.name.clone(),
             preferred_nodes: tasks
@@ -270,7 +283,7 @@ impl JobSnapshot {
                 .unwrap_or_default(),
             tasks,
             needs: job.resources(),
-            constraints: job.constraints().into_iter().chain(self.drain_constraint()).collect(),
+            constraints,
             queue: job.queue.clone(),
             priority: job.priority,
             since,

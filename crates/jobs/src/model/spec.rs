@@ -1,5 +1,6 @@
 //! The job spec.
 
+use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::{CheckSettings, DataLocality, ScalingPolicy, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -324,12 +325,14 @@ impl Job {
     }
 
     /// Returns the job in its stored form, with constraints that exclude nodes lacking support for
-    /// services or images. An older node would run a service only once.
+    /// services, images or volumes. An older node would run a service only once.
     pub(crate) fn to_stored(&self) -> Job {
         let mut job = self.clone();
-        for ((name, value), is_needed) in
-            [(SERVICES_ATTRIBUTE, job.stays), (IMAGES_ATTRIBUTE, job.image.is_some())]
-        {
+        for ((name, value), is_needed) in [
+            (SERVICES_ATTRIBUTE, job.stays),
+            (IMAGES_ATTRIBUTE, job.image.is_some()),
+            (VOLUMES_ATTRIBUTE, job.needs_volume_support()),
+        ] {
             let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));

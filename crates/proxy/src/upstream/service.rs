@@ -22,6 +22,8 @@ const EVENTS_MAX: usize = 20;
 /// Threshold for a slow response. A client that gives up sooner does not count against the
 /// instance.
 pub(crate) const SLOW_RESPONSE: Duration = Duration::from_secs(1);
+/// The words by which an agent of any release reports a health check that timed out.
+const LATE_CHECK: &str = "no result within";
 /// Cap on instance weights.
 const WEIGHT_MAX: u32 = 1_000;
 /// Maximum characters shown of externally supplied text.
@@ -46,6 +48,22 @@ struct State {
     events: VecDeque<(Instant, BalancerEvent)>,
     /// See [`Traffic::latencies`].
     latencies: BTreeMap<u64, u64>,
+}
+
+impl State {
+    /// Returns whether an endpoint is gone, or excluded for another reason than late checks.
+    fn has_failed(&self, id: EndpointId) -> bool {
+        let is_late = |instance: &Instance| {
+            let serves = |(name, _, target): &(String, Option<u64>, Arc<InstancePool>)| {
+                *name == instance.instance
+                    && self.targets.get(&id).is_some_and(|own| Arc::ptr_eq(own, target))
+            };
+            instance.record.mode == ServiceMode::ActiveActive
+                && instance.record.why.contains(LATE_CHECK)
+                && self.named.iter().any(serves)
+        };
+        self.balancer.is_out(id) && !self.instances.iter().any(is_late)
+    }
 }
 
 impl Service {
@@ -320,9 +338,10 @@ impl PickedInstance {
         }
     }
 
-    /// Waits until the registry excludes the instance, for example because its checks fail.
+    /// Waits until the registry excludes the instance, for example because its checks fail. A late
+    /// check does not count, because the instance may be busy with this very request.
     pub async fn until_excluded(&self, mut changes: watch::Receiver<u64>) {
-        while !self.service.lock().balancer.is_out(self.id) {
+        while !self.service.lock().has_failed(self.id) {
             if changes.changed().await.is_err() {
                 std::future::pending().await
             }

@@ -215,6 +215,25 @@ async fn idempotent_request_is_retried_when_its_instance_turns_unhealthy() {
 }
 
 #[tokio::test]
+async fn late_check_does_not_cancel_a_request() {
+    let (a, b) = (Web::start("a", |_| Reply::Silence).await, Web::plain("b").await);
+    let timeouts = Timeouts { first_byte: Duration::from_secs(2), ..Timeouts::default() };
+    let settings = Settings { timeouts, ..Settings::default() };
+    let (proxy, directory) = proxy(settings, vec![a.instance("web")]).await;
+    let at = proxy.address();
+    let waiting = tokio::spawn(async move { get(at, "web", "/").await });
+    while a.seen().is_empty() {
+        tokio::task::yield_now().await;
+    }
+    let mut busy = a.instance("web");
+    (busy.record.active, busy.record.healthy) = (false, Some(false));
+    busy.record.why = "no result within 500 ms".into();
+    directory.set(vec![busy, b.instance("web")]);
+    assert_eq!(waiting.await.expect("an answer").0, 504);
+    assert!(b.seen().is_empty(), "the request ran twice");
+}
+
+#[tokio::test]
 async fn truncated_response_appears_in_the_request_trace() {
     let short = "HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf";
     let a = Web::start("a", move |_| Reply::RawThenClose(short.into())).await;

@@ -162,6 +162,7 @@ job "shop" {
     let wanted = Job {
         command: vec!["web".into()],
         check_path: Some("/up".into()),
+        check: CheckSettings { interval_ms: Some(10_000), ..CheckSettings::default() },
         scaling: Some(sizes),
         env_from: [("DB_URL".to_owned(), "shop/db-url".to_owned())].into(),
         more: ExtraResources {
@@ -174,7 +175,7 @@ job "shop" {
         (&job, job.validate(), &notes.hosts[..]),
         (&wanted, Ok(()), &["shop.example.com".to_owned()][..])
     );
-    assert_eq!(notes.warnings(), ["interval, provider have no effect here"]);
+    assert_eq!(notes.warnings(), ["provider has no effect here"]);
     for (old, new, reason) in [
         (
             "\"http\"\n      provider",
@@ -187,6 +188,21 @@ job "shop" {
         let bad = parse(&text.replacen(old, new, 1), true).map(|(job, _)| job);
         assert!(bad.as_ref().is_err_and(|e| e.contains(reason)), "{reason}: {bad:?}");
     }
+}
+
+#[test]
+fn service_port_user_and_stop_settings_are_obeyed() {
+    let with_port = |label: &str| {
+        let task = "user = \"db\"\n kill_signal = \"SIGINT\"\n kill_timeout = \"8s\"\n run_time";
+        let service = format!("service {{ port = \"{label}\" }}\n count = 3");
+        parse(&GOOD.replacen("run_time", task, 1).replacen("count = 3", &service, 1), false)
+    };
+    let (job, notes) = with_port("db").expect("it is read");
+    assert!(notes.warnings().is_empty());
+    assert_eq!(job.more.ports.iter().map(|port| &*port.name).collect::<Vec<_>>(), ["db", "web"]);
+    assert_eq!((job.user.as_deref(), job.stop.signal.as_deref()), (Some("db"), Some("SIGINT")));
+    assert_eq!(job.stop.grace_ms, Some(8_000));
+    assert!(with_port("admin").is_err_and(|reason| reason.contains("no such port")));
 }
 
 /// These fields appear in `nomad job init` output and most examples.

@@ -1,0 +1,130 @@
+//! Flags for how a task runs, is checked and is stopped.
+
+use clap::Args;
+use synod_jobs::{CheckSettings, Job, Port, StopSettings, VolumeMount};
+
+/// How a task's process runs and stops.
+#[derive(Args)]
+pub(super) struct ProcessArgs {
+    /// The Unix user to run as, by name or number; '' resets it [default: the image's or the node's]
+    #[arg(long, value_name = "USER[:GROUP]")]
+    run_as: Option<String>,
+    /// The signal that asks a task to stop, such as SIGINT [default: the image's, or SIGTERM]
+    #[arg(long, value_name = "SIGNAL")]
+    stop_signal: Option<String>,
+    /// The time between the stop signal and SIGKILL, such as 30s [default: 5s]
+    #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
+    stop_grace_period: Option<u64>,
+}
+
+impl ProcessArgs {
+    /// Overrides the job's settings with the flags that were given.
+    pub fn apply(&self, job: Job) -> Job {
+        let stop = StopSettings {
+            signal: self.stop_signal.clone().or(job.stop.signal),
+            grace_ms: self.stop_grace_period.or(job.stop.grace_ms),
+        };
+        let user = self.run_as.clone().or(job.user).filter(|user| !user.is_empty());
+        Job { stop, user, ..job }
+    }
+}
+
+/// A service's volumes, protocol and health check.
+#[derive(Args)]
+pub(super) struct ServiceArgs {
+    /// Keep data in a local volume. An image mounts it at PATH. A program finds it in
+    /// $SYNOD_VOLUME_NAME, and as the link PATH in its working directory
+    #[arg(long = "volume", value_parser = parse_volume, value_name = "NAME[:PATH]")]
+    volumes: Vec<VolumeMount>,
+    /// Stop using a volume. Its data stays until `synod volume remove`
+    #[arg(long, value_name = "NAME")]
+    unset_volume: Vec<String>,
+    /// It listens on no port, like a queue worker, and is healthy while it runs
+    #[arg(long, conflicts_with_all = PORT_ARG_IDS)]
+    no_port: bool,
+    /// It speaks plain TCP, like a database: stopping it does not wait for connections to close
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    tcp: Option<bool>,
+    /// In an update, stop each instance before its replacement starts
+    #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    stop_first: Option<bool>,
+    /// The time between health checks [default: 2s]
+    #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
+    check_interval: Option<u64>,
+    /// The time one health check may take [default: 5s]
+    #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
+    check_timeout: Option<u64>,
+    /// The number of failed checks in a row that make an instance unhealthy [default: 3]
+    #[arg(long, value_name = "COUNT")]
+    check_failures: Option<u32>,
+    /// The Host header of checks with --check-path [default: the first --host, or the address]
+    #[arg(long, value_name = "HOST")]
+    check_host: Option<String>,
+}
+
+/// Argument IDs of the flags of `synod deploy` that need a port.
+const PORT_ARG_IDS: [&str; 8] = [
+    "ports",
+    "hosts",
+    "check_path",
+    "tcp",
+    "check_interval",
+    "check_timeout",
+    "check_failures",
+    "check_host",
+];
+
+impl ServiceArgs {
+    /// Overrides the job's settings with the flags that were given. `current` is the deployed
+    /// version, and `hosts` are the routes of this deployment.
+    pub fn apply(&self, mut job: Job, current: Option<&Job>, hosts: &[String]) -> Job {
+        // Job files have no volumes, and deploying one must not detach the service from its data.
+        if let Some(current) = current.filter(|_| job.volumes.is_empty()) {
+            job.volumes.clone_from(&current.volumes);
+        }
+        let is_replaced = |name: &String| self.volumes.iter().any(|given| given.name == *name);
+        job.volumes.retain(|v| !is_replaced(&v.name) && !self.unset_volume.contains(&v.name));
+        job.volumes.extend(self.volumes.iter().cloned());
+        // The order must not make a new version.
+        job.volumes.sort_by(|a, b| a.name.cmp(&b.name));
+        job.stop_first = self.stop_first.unwrap_or(job.stop_first);
+        if self.no_port {
+            job.more.ports.clear();
+            return Job { tcp: false, check_path: None, check: CheckSettings::default(), ..job };
+        }
+        job.tcp = self.tcp.unwrap_or(job.tcp);
+        let mut routed = hosts.iter().filter_map(|route| route.split('/').next());
+        let routed = routed.find(|host| !host.starts_with('*') && job.check_path.is_some());
+        job.check = CheckSettings {
+            interval_ms: self.check_interval.or(job.check.interval_ms),
+            timeout_ms: self.check_timeout.or(job.check.timeout_ms),
+            failures: self.check_failures.or(job.check.failures),
+            host: self.check_host.clone().or(job.check.host).or(routed.map(str::to_owned)),
+        };
+        let is_worker = current.is_some_and(|current| current.more.ports.is_empty());
+        let needs_port =
+            job.tcp || job.check_path.is_some() || !job.check.is_default() || !hosts.is_empty();
+        if job.more.ports.is_empty() && (needs_port || !is_worker) {
+            job.more.ports.push(Port { name: "http".into(), number: None });
+        }
+        job
+    }
+}
+
+/// Parses a duration into milliseconds.
+pub(super) fn parse_millis(text: &str) -> Result<u64, String> {
+    let duration = humantime::parse_duration(text).ok();
+    duration
+        .and_then(|duration| u64::try_from(duration.as_millis()).ok())
+        .ok_or_else(|| format!("{text:?} is not a duration such as 500ms or 30s"))
+}
+
+fn parse_volume(text: &str) -> Result<VolumeMount, String> {
+    let (name, path) = text.split_once(':').unwrap_or((text, ""));
+    if name.starts_with(['/', '.', '~']) {
+        return Err(
+            "a volume has a name, such as data; paths of the machine cannot be mounted".into()
+        );
+    }
+    Ok(VolumeMount { name: name.into(), path: path.into() })
+}

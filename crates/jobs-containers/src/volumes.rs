@@ -1,0 +1,68 @@
+//! Makes directories of the node usable by a task's user, inside or outside a container.
+
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_bind_recursive, mount_change};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+use std::collections::BTreeSet;
+use std::fs::{self, File, Metadata, Permissions};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use synod_oci::User;
+
+/// Gives an empty volume the mode and owner of the image's directory at `path`. The container's user
+/// gets it if that directory is missing or belongs to root.
+pub(crate) fn adopt_if_empty(
+    volume: &Path,
+    image: &Path,
+    path: &str,
+    user: &User,
+) -> io::Result<()> {
+    if fs::read_dir(volume)?.next().is_some() {
+        return Ok(());
+    }
+    let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::CLOEXEC;
+    let inside = openat2(File::open(image)?, path, flags, Mode::empty(), ResolveFlags::IN_ROOT);
+    let inside = inside.ok().and_then(|dir| File::from(dir).metadata().ok());
+    let owner = inside.as_ref().filter(|dir| dir.uid() != 0).map(|dir| (dir.uid(), dir.gid()));
+    let (uid, gid) = owner.unwrap_or((user.uid, user.gid));
+    chown(volume, Some(uid), Some(gid))?;
+    let mode = inside.map_or(Permissions::from_mode(0o755), |dir| dir.permissions());
+    fs::set_permissions(volume, mode)
+}
+
+/// Makes `dirs` reachable under their own paths for a user who may not search all their ancestors,
+/// such as the node's data directory. `may_search` says which directories that user can pass.
+///
+/// In a private mount namespace, the topmost closed ancestor is covered with an empty file system
+/// that contains only `dirs`. So the node's other files stay out of reach, and keep their modes.
+#[allow(unsafe_code)]
+pub fn expose_dirs(dirs: &[PathBuf], may_search: impl Fn(&Metadata) -> bool) -> io::Result<()> {
+    let is_closed = |dir: &&Path| fs::metadata(dir).is_ok_and(|found| !may_search(&found));
+    let mut covers = BTreeSet::new();
+    let mut hidden = Vec::new();
+    for dir in dirs {
+        if let Some(cover) = dir.ancestors().skip(1).filter(is_closed).last() {
+            covers.insert(cover);
+            hidden.push(dir);
+        }
+    }
+    if hidden.is_empty() {
+        return Ok(());
+    }
+    let current = std::env::current_dir()?;
+    // SAFETY: this thread unshares only its mount namespace, and keeps its file descriptor table.
+    unsafe { unshare_unsafe(UnshareFlags::NEWNS)? };
+    mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
+    // A bind mount needs a source that was opened in this namespace.
+    let sources: Vec<File> = hidden.iter().map(File::open).collect::<io::Result<_>>()?;
+    for cover in covers {
+        mount("tmpfs", cover, "tmpfs", MountFlags::NOSUID | MountFlags::NODEV, Some(c"mode=755"))?;
+    }
+    for (dir, source) in hidden.into_iter().zip(sources) {
+        fs::create_dir_all(dir)?;
+        mount_bind_recursive(format!("/proc/self/fd/{}", source.as_raw_fd()), dir.as_path())?;
+    }
+    std::env::set_current_dir(current)
+}

@@ -1,0 +1,89 @@
+//! Runs a program without an image as another Unix user.
+
+use rustix::process::{Gid, Uid, geteuid};
+use rustix::thread::{set_thread_groups, set_thread_res_gid, set_thread_res_uid};
+use serde::{Deserialize, Serialize};
+use std::fs::Metadata;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use synod_oci::User;
+
+/// The identity that a task takes on before its program starts.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct RunAs {
+    /// The user ID.
+    pub uid: u32,
+    /// The primary group ID.
+    pub gid: u32,
+    /// The supplementary group IDs.
+    pub groups: Vec<u32>,
+    /// The directories that the user must be able to reach: the working directory and the volumes.
+    pub dirs: Vec<PathBuf>,
+}
+
+impl RunAs {
+    /// Looks up `USER[:GROUP]` on this machine. Returns `None` if a node without privileges already
+    /// runs as that user.
+    pub(crate) fn resolve(user: &str, dirs: Vec<PathBuf>) -> Result<Option<RunAs>, String> {
+        let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
+        let found = RunAs::parse(user, &read("/etc/passwd"), &read("/etc/group"))?;
+        let is_own = found.uid == geteuid().as_raw() && !user.contains(':');
+        match (geteuid().is_root(), is_own) {
+            (true, _) => Ok(Some(RunAs { dirs, ..found })),
+            (false, true) => Ok(None),
+            (false, false) => Err("only a node that runs as root can switch users".into()),
+        }
+    }
+
+    fn parse(user: &str, passwd: &str, group: &str) -> Result<RunAs, String> {
+        let User { uid, gid, groups, .. } = User::resolve(user, passwd, group)?;
+        // A number without an account must not end up in root's group.
+        let gid = if gid == 0 && !user.contains(':') { uid } else { gid };
+        // The kernel reads this ID as "leave unchanged".
+        if [uid, gid].iter().chain(&groups).any(|id| *id == u32::MAX) {
+            return Err(format!("{} is not a valid ID", u32::MAX));
+        }
+        Ok(RunAs { uid, gid, groups, dirs: Vec::new() })
+    }
+
+    fn may_search(&self, dir: &Metadata) -> bool {
+        let bit = if dir.uid() == self.uid {
+            0o100
+        } else if dir.gid() == self.gid || self.groups.contains(&dir.gid()) {
+            0o010
+        } else {
+            0o001
+        };
+        self.uid == 0 || dir.mode() & bit != 0
+    }
+
+    /// Takes on the identity. It applies to the calling thread only, which must `exec` next.
+    pub(crate) fn assume(&self) -> io::Result<()> {
+        synod_jobs_containers::expose_dirs(&self.dirs, |dir| self.may_search(dir))?;
+        let groups: Vec<Gid> = self.groups.iter().copied().map(Gid::from_raw).collect();
+        let (uid, gid) = (Uid::from_raw(self.uid), Gid::from_raw(self.gid));
+        set_thread_groups(&groups)?;
+        set_thread_res_gid(gid, gid, gid)?;
+        Ok(set_thread_res_uid(uid, uid, uid)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn users_never_keep_the_ids_of_root_by_accident() {
+        let ids = |user: &str| {
+            RunAs::parse(user, "db:x:70:71::/:\n", "").map(|found| (found.uid, found.gid))
+        };
+        assert_eq!(
+            (ids("db"), ids("900"), ids("900:0")),
+            (Ok((70, 71)), Ok((900, 900)), Ok((900, 0)))
+        );
+        assert!(
+            ids("nobody").is_err() && ids("4294967295").is_err() && ids("1:4294967295").is_err()
+        );
+    }
+}

@@ -1,0 +1,217 @@
+//! Local volumes: the records that tie an instance to a node, and the rules for placing, draining
+//! and removing them.
+//!
+//! **Invariants**
+//! - A volume is recorded in the transaction that first places its instance, and never moves.
+//! - Placements and removals both write the placement fence, so neither acts on a stale view of
+//!   the other.
+//! - Data is deleted only after a user has marked its record for removal.
+
+use crate::model::decide::Transaction;
+use crate::model::keys;
+use crate::model::records::encode;
+use crate::{Job, JobSnapshot};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use synod_base::planted;
+use synod_client::{Change, Condition};
+use synod_jobs_placement::{Constraint, Operator};
+
+/// The attribute by which a node advertises support for volumes, users, and stop and check settings.
+pub(crate) const VOLUMES_ATTRIBUTE: (&str, &str) = ("synod.volumes", "1");
+/// The attribute that holds a node's name.
+const NODE_ATTRIBUTE: &str = "node";
+
+/// A volume's name, and the number of the instance that it belongs to.
+pub type VolumeKey = (String, u32);
+
+/// One instance's volume. The record outlives its job and its node.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct VolumeRecord {
+    /// The node that holds the data.
+    pub node: String,
+    /// The time of the first placement. It also tells this volume's directory from that of an
+    /// earlier volume of the same name.
+    pub created_ms: u64,
+    /// Whether the directory was created. From then on, a missing directory is an error.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub initialized: bool,
+    /// Whether a user has asked the node to delete the data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub removing: bool,
+}
+
+impl Job {
+    /// Returns whether the job has settings that it must never run without.
+    pub(crate) fn needs_volume_support(&self) -> bool {
+        !self.volumes.is_empty() || self.user.is_some()
+    }
+
+    fn mounts(&self, volume: &str) -> bool {
+        self.volumes.iter().any(|mount| mount.name == volume)
+    }
+}
+
+fn node_constraint(test: Operator, node: &str) -> Constraint {
+    Constraint { attribute: NODE_ATTRIBUTE.into(), test, value: node.into() }
+}
+
+impl JobSnapshot {
+    /// Returns the records of an instance's existing volumes.
+    fn volumes_of<'a>(&'a self, job: &'a Job, task: u32) -> impl Iterator<Item = &'a VolumeRecord> {
+        let find = move |name: &String| self.volumes.get(&(name.clone(), task));
+        job.volumes.iter().filter_map(move |mount| find(&mount.name)).map(|stored| &stored.record)
+    }
+
+    /// Returns the job whose placed instance has the volume.
+    fn volume_holder(&self, volume: &str, number: u32) -> Option<&str> {
+        let found = self.grants.iter().find(|((_, _, task), grant)| {
+            *task == number && grant.record.more.volumes.iter().any(|name| name == volume)
+        });
+        found.map(|((_, job, _), _)| job.as_str())
+    }
+
+    /// Returns the service that uses a volume, or will as soon as its instance starts.
+    pub fn volume_user(&self, (volume, number): &VolumeKey) -> Option<&str> {
+        self.volume_holder(volume, *number).or_else(|| {
+            let mut active = self.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped);
+            let found = active.find(|record| {
+                let rollback = record.rollout.before.as_ref();
+                *number < record.job.count
+                    && (record.job.mounts(volume) || rollback.is_some_and(|v| v.job.mounts(volume)))
+            });
+            found.map(|record| record.job.name.as_str())
+        })
+    }
+
+    /// Removes the pending tasks that their volumes hold back. Only one task without volumes yet is
+    /// kept, because the next one has to avoid its machine.
+    pub(crate) fn retain_placeable(&self, job: &Job, tasks: &mut Vec<u32>) {
+        if job.volumes.is_empty() {
+            return;
+        }
+        let mut has_new = false;
+        tasks.retain(|task| {
+            let is_held = job.volumes.iter().any(|m| self.volume_holder(&m.name, *task).is_some());
+            if is_held || self.volumes_of(job, *task).any(|volume| volume.removing) {
+                return false;
+            }
+            self.volumes_of(job, *task).next().is_some() || !std::mem::replace(&mut has_new, true)
+        });
+    }
+
+    /// Returns the constraints that keep an instance with its volumes. A new instance avoids the
+    /// machines of the others instead.
+    pub(crate) fn volume_constraints(&self, job: &Job, task: u32) -> Vec<Constraint> {
+        if job.volumes.is_empty() {
+            return Vec::new();
+        }
+        let mut own: BTreeSet<&str> = self.volumes_of(job, task).map(|v| v.node.as_str()).collect();
+        if planted("volume: a lost node is not waited for") {
+            own.retain(|node| self.offers.contains_key(*node));
+        }
+        if !own.is_empty() {
+            return own.into_iter().map(|node| node_constraint(Operator::Is, node)).collect();
+        }
+        let others = self.volumes.iter().filter(|((name, n), _)| *n != task && job.mounts(name));
+        let mut nodes: BTreeSet<&str> = others.map(|(_, v)| v.record.node.as_str()).collect();
+        let offers = nodes.iter().filter_map(|node| self.offers.get(*node));
+        let machines: BTreeSet<&str> = offers.map(|offer| offer.record.machine.as_str()).collect();
+        let sharing = self.offers.iter().filter(|(_, o)| machines.contains(&*o.record.machine));
+        nodes.extend(sharing.map(|(node, _)| node.as_str()));
+        nodes.into_iter().map(|node| node_constraint(Operator::IsNot, node)).collect()
+    }
+
+    /// Returns whether an instance may start on a draining node, because its data is there and the
+    /// drain did not ask to stop it.
+    pub(crate) fn is_exempt_from_drain(&self, job: &Job, task: u32) -> bool {
+        let mut drains = self.volumes_of(job, task).filter_map(|v| self.drains.get(&v.node));
+        drains.any(|drain| !drain.leave_volumes)
+    }
+
+    /// Lists the volumes on a node as `NAME/NUMBER`.
+    pub(crate) fn volumes_on(&self, node: &str) -> Vec<String> {
+        let here = self.volumes.iter().filter(|(_, v)| v.record.node == node && !v.record.removing);
+        here.map(|((name, number), _)| format!("{name}/{number}")).collect()
+    }
+
+    /// Returns the nodes of releases that have no volumes, users, or stop and check settings.
+    pub fn nodes_without_volume_support(&self) -> Vec<&str> {
+        let all = self.offers.iter();
+        let old =
+            all.filter(|(_, offer)| !offer.record.attributes.contains_key(VOLUMES_ATTRIBUTE.0));
+        old.map(|(node, _)| node.as_str()).collect()
+    }
+
+    /// Checks that the cluster can give a job its volumes and its user.
+    pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
+        if !job.needs_volume_support() {
+            return Ok(());
+        }
+        // Any node may become the scheduler, and an older one would stop the job.
+        if let Some(node) = self.nodes_without_volume_support().first() {
+            return Err(format!(
+                "volumes and --run-as need every node that takes jobs to be upgraded, and {node:?} \
+                 runs an older release"
+            ));
+        }
+        for mount in &job.volumes {
+            let user = self.volume_user(&(mount.name.clone(), 0));
+            if let Some(other) = user.filter(|user| *user != job.name) {
+                return Err(format!(
+                    "volume {} is in use by service {other:?}, and cannot be shared",
+                    mount.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that a volume can be removed. With `forget`, its node must be lost, and a service may
+    /// be waiting for the volume.
+    pub fn check_volume_removal(&self, key: &VolumeKey, forget: bool) -> Result<(), String> {
+        let label = format!("{}/{}", key.0, key.1);
+        let Some(stored) = self.volumes.get(key) else {
+            return Err(format!("there is no volume {label:?}; `synod volume list` shows all"));
+        };
+        let node = &stored.record.node;
+        let user = if forget { self.volume_holder(&key.0, key.1) } else { self.volume_user(key) };
+        match (self.offers.contains_key(node), forget, user) {
+            (true, true, _) => Err(format!(
+                "volume {label} is on {node:?}, which is up: --forget is only for a lost node"
+            )),
+            (false, false, _) => Err(format!(
+                "volume {label} is on {node:?}, which is down. Start that node, or give the data up \
+                 with `synod volume remove {label} --forget`"
+            )),
+            (_, _, Some(job)) => Err(format!(
+                "volume {label} is in use by service {job:?}; `synod job stop {job}` stops it"
+            )),
+            (_, _, None) => Ok(()),
+        }
+    }
+
+    /// Builds the transaction that marks a volume for removal, or with `forget` deletes its record.
+    pub(crate) fn volume_removal(
+        &self,
+        key: &VolumeKey,
+        forget: bool,
+        now_ms: u64,
+    ) -> Result<Transaction, String> {
+        self.check_volume_removal(key, forget)?;
+        let (stored, key) = (&self.volumes[key], keys::volume(&key.0, key.1));
+        let marked = VolumeRecord { removing: true, ..stored.record.clone() };
+        let change = match forget {
+            true => Change::Delete(key.clone()),
+            false => Change::Put(key.clone(), encode(&marked), 0),
+        };
+        Ok(Transaction {
+            events: Vec::new(),
+            conditions: vec![
+                Condition::Modified(key, stored.modified),
+                Condition::Modified(keys::PLACEMENT_FENCE.into(), self.fence_revision),
+            ],
+            changes: vec![change, Change::Put(keys::PLACEMENT_FENCE.into(), encode(&now_ms), 0)],
+        })
+    }
+}
