@@ -126,7 +126,7 @@ async fn remove(
         let is_gone = |view: &JobSnapshot| {
             view.volumes.get(key).is_none_or(|now| now.created != stored.created)
         };
-        let gone = views.wait_for(|view| is_gone(view));
+        let gone = views.wait_for(is_gone);
         let within = Duration::from_secs(connect.timeout);
         if !tokio::time::timeout(within, gone).await.is_ok_and(|gone| gone.is_ok()) {
             return Err(format!(

@@ -86,7 +86,7 @@ impl Agent {
         let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
         let mut background = JoinSet::new();
         background.spawn(keep_headroom(shared.settings.dir.clone()));
-        background.spawn(volumes::serve_removals(shared.clone()));
+        background.spawn(volumes::serve_removals(shared.client.clone(), shared.settings.clone()));
         loop {
             let result = tokio::select! {
                 () = shared.session.over() => return,

@@ -53,7 +53,7 @@ const LINE_MAX: u64 = 4 << 20;
 #[serde(rename_all = "snake_case")]
 pub enum ShimCommand {
     /// Start the task. Always the first message.
-    Start(LaunchSpec),
+    Start(Box<LaunchSpec>),
     /// Set the task's deadline, on the [`since_boot_ms`] clock.
     Until(u64),
     /// Stop the task gracefully.

@@ -324,8 +324,8 @@ impl TaskRunner {
             return Err(e);
         }
         // Refresh the deadline, since the image pull may have been slow.
-        shim.send(&ShimCommand::Start(LaunchSpec { until: self.may_run_until_ms(job), ..spec }))
-            .await;
+        let spec = LaunchSpec { until: self.may_run_until_ms(job), ..spec };
+        shim.send(&ShimCommand::Start(Box::new(spec))).await;
         Ok(shim)
     }
 

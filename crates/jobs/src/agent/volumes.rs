@@ -7,15 +7,14 @@
 use crate::agent::task_runner::{AgentContext, TaskRunner};
 use crate::model::keys;
 use crate::model::records::encode;
-use crate::{JobSnapshot, Stored, VolumeKey, VolumeRecord};
+use crate::{JobSnapshot, NodeSettings, Stored, VolumeKey, VolumeRecord};
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
-use synod_client::{Change, Condition, Error};
+use synod_client::{Change, Client, Condition, Error};
 
 /// The directory of all volumes, next to the task directories.
 const VOLUMES_DIR: &str = "volumes";
@@ -138,17 +137,17 @@ fn delete_dir(dir: &Path) -> io::Result<()> {
 }
 
 /// Deletes this node's volumes when they are marked for removal. Runs until dropped.
-pub(crate) async fn serve_removals(shared: Arc<AgentContext>) {
+pub(crate) async fn serve_removals(client: Client, settings: NodeSettings) {
     let mut last_error = String::new();
     loop {
         // A new mirror yields the current records at once, which retries what failed.
-        let mut mirror = shared.client.mirror(keys::VOLUMES);
+        let mut mirror = client.mirror(keys::VOLUMES);
         while mirror.changed().await.is_ok() {
             let volumes = JobSnapshot::from_entries(mirror.entries()).volumes;
             let mut errors = Vec::new();
             for (key, stored) in volumes {
-                if stored.record.removing && stored.record.node == shared.settings.name {
-                    errors.extend(remove(&shared, &key, &stored).await.err());
+                if stored.record.removing && stored.record.node == settings.name {
+                    errors.extend(remove(&client, &settings.dir, &key, &stored).await.err());
                 }
             }
             let error = errors.join("; ");
@@ -166,17 +165,18 @@ pub(crate) async fn serve_removals(shared: Arc<AgentContext>) {
 
 /// Deletes a volume's data, and then its record.
 async fn remove(
-    shared: &AgentContext,
+    client: &Client,
+    jobs_dir: &Path,
     key: &VolumeKey,
     stored: &Stored<VolumeRecord>,
 ) -> Result<(), String> {
-    let dir = volume_dir(&shared.settings.dir, key, &stored.record);
+    let dir = volume_dir(jobs_dir, key, &stored.record);
     let file = dir.display().to_string();
     let deleted = tokio::task::spawn_blocking(move || delete_dir(&dir)).await;
     deleted.unwrap_or_else(|e| Err(io::Error::other(e))).map_err(|e| format!("{file}: {e}"))?;
     let key = keys::volume(&key.0, key.1);
     let unchanged = Condition::Modified(key.clone(), stored.modified);
-    let written = shared.client.write_if(vec![unchanged], vec![Change::Delete(key)], None).await;
+    let written = client.write_if(vec![unchanged], vec![Change::Delete(key)], None).await;
     if written.map_err(|e| e.to_string())?.is_some() {
         tracing::info!(file, "deleted a volume, as a user asked");
     }

@@ -65,7 +65,7 @@ fn served() -> (Cluster, String, Process) {
     served_by(3)
 }
 
-fn served_by(nodes: usize) -> (Cluster, String, Process) {
+pub fn served_by(nodes: usize) -> (Cluster, String, Process) {
     let mut ports = free_ports(15);
     let front = format!("127.0.0.1:{}", ports.remove(0));
     let pages = format!("127.0.0.1:{}", ports.remove(0));

@@ -52,6 +52,7 @@ mod services;
 mod slow_requests;
 mod snapshots;
 mod stale_data_dir;
+mod stateful;
 mod storage_client;
 mod takeover;
 mod task_processes;
