@@ -102,8 +102,8 @@ impl Registration {
             None => Check::Tcp(at.clone()),
         };
         let checks = CheckFlags::with_defaults(vec![check]).with_timing(
-            settings.interval(),
-            settings.timeout(),
+            Duration::from_millis(settings.interval_millis()),
+            Duration::from_millis(settings.timeout_millis()),
             settings.failure_threshold(),
         );
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());

@@ -2,7 +2,6 @@
 
 use serde::{Deserialize, Serialize};
 use std::ops::RangeInclusive;
-use std::time::Duration;
 
 /// The signals that can stop a task, with their numbers on Linux.
 const STOP_SIGNALS: [(&str, i32); 10] = [
@@ -91,14 +90,14 @@ impl CheckSettings {
         *self == CheckSettings::default()
     }
 
-    /// Returns the time between checks.
-    pub fn interval(&self) -> Duration {
-        Duration::from_millis(self.interval_ms.unwrap_or(DEFAULT_INTERVAL_MS))
+    /// Returns the time between checks, ms.
+    pub fn interval_millis(&self) -> u64 {
+        self.interval_ms.unwrap_or(DEFAULT_INTERVAL_MS)
     }
 
-    /// Returns the time one check may take.
-    pub fn timeout(&self) -> Duration {
-        Duration::from_millis(self.timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS))
+    /// Returns the time one check may take, ms.
+    pub fn timeout_millis(&self) -> u64 {
+        self.timeout_ms.unwrap_or(DEFAULT_TIMEOUT_MS)
     }
 
     /// Returns the number of consecutive failures that make an instance unhealthy.
