@@ -14,6 +14,8 @@
 //!   offer and task is unchanged since the scheduler read it.
 //! - The transaction that records a task's end also deletes its grant, so resources are freed only
 //!   after the task has stopped.
+//! - An instance with a volume runs only on that volume's node, and only while it holds the
+//!   volume's file lock. Nothing but a user's request deletes a volume.
 //!
 //! **Must not know**: consensus, the keyspace.
 
@@ -40,6 +42,7 @@ pub use model::detail::{FinishedRun, JobDetail, TaskDetail};
 pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
+pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
 pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
@@ -51,6 +54,8 @@ pub use model::report::{
 pub use model::rollout::{Rollout, RolloutFailure, ServiceVersion};
 pub use model::snapshot::{JobSnapshot, Stored};
 pub use model::spec::{ExtraResources, GANG_MAX, Job, JobConstraint, Port, TASKS_MAX};
+pub use model::volume::{VolumeKey, VolumeRecord};
+pub use model::volume_spec::VolumeMount;
 pub use node::{AgentStop, NodeSettings, run_node};
 pub use synod_jobs_containers::PinnedImage;
 pub use synod_jobs_placement::{
