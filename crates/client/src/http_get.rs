@@ -10,13 +10,23 @@ pub type Page = (u16, String, Vec<u8>);
 impl Access {
     /// Sends a GET request to a node.
     pub async fn get(&self, url: &str, path: &str) -> Result<Page> {
+        self.request(url, path, None).await
+    }
+
+    /// Sends a POST request to a node.
+    pub async fn post(&self, url: &str, path: &str, body: &[u8]) -> Result<Page> {
+        self.request(url, path, Some(body)).await
+    }
+
+    async fn request(&self, url: &str, path: &str, body: Option<&[u8]>) -> Result<Page> {
         let authorization =
             self.header_at(url).map(|authorization| format!("Authorization: {authorization}\r\n"));
         let (authorization, address) = (authorization.unwrap_or_default(), address_of(url));
         match self.connect_in_process() {
-            Some(stream) => read_page(stream, address, path, &authorization).await,
+            Some(stream) => exchange(stream, address, path, &authorization, body).await,
             None => {
-                read_page(self.dial(url, "http/1.1").await?, address, path, &authorization).await
+                let stream = self.dial(url, "http/1.1").await?;
+                exchange(stream, address, path, &authorization, body).await
             }
         }
     }
@@ -24,15 +34,33 @@ impl Access {
 
 /// Sends a GET request over `stream`. `who` is an extra header line, or empty.
 pub async fn read_page(
-    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    stream: impl AsyncRead + AsyncWrite + Unpin,
     address: &str,
     path: &str,
     authorization: &str,
 ) -> Result<Page> {
+    exchange(stream, address, path, authorization, None).await
+}
+
+/// Sends a request over `stream`: a POST if it has a body, and otherwise a GET.
+async fn exchange(
+    mut stream: impl AsyncRead + AsyncWrite + Unpin,
+    address: &str,
+    path: &str,
+    authorization: &str,
+    body: Option<&[u8]>,
+) -> Result<Page> {
+    let (method, length) = match body {
+        Some(body) => ("POST", format!("Content-Length: {}\r\n", body.len())),
+        None => ("GET", String::new()),
+    };
     let request = format!(
-        "GET {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}Connection: close\r\n\r\n"
+        "{method} {path} HTTP/1.1\r\nHost: {address}\r\n{authorization}{length}Connection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
+    stream.write_all(body.unwrap_or_default()).await?;
+    // TLS may still hold the end of a large body.
+    stream.flush().await?;
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await?;
     let end = response.windows(4).position(|four| four == b"\r\n\r\n").unwrap_or(response.len());

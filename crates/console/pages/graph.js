@@ -29,7 +29,7 @@ export function short(value) {
 /** @typedef {keyof typeof UNITS} Unit */
 
 /** How values are written. */
-const UNITS = {
+export const UNITS = {
   count: short,
   bytes: size,
   seconds: (/** @type {number} */ value) => (value < 1 ? `${short(value * 1000)} ms` : `${short(value)} s`),

@@ -5,6 +5,7 @@ import { aside, ask } from "./ask.js";
 import { bad, brief, choice, clock, counted, dated, facts, good, link_to, listed, make, paged, quiet, search, section, table, title, warn } from "./base.js";
 import { OF_SERVICES, incidents_section, past, story_of } from "./diagnosis.js";
 import { lanes } from "./graph.js";
+import { usage_charts, usage_table } from "./usage.js";
 
 /**
  * @typedef {import("./base.js").Place} Place
@@ -114,7 +115,7 @@ function one_instance(place, name, one) {
     ["Needs", links(one?.needs ?? [])],
     ["Session", one ? link_to("sessions", "", session, { find: session }) : ""],
   ]);
-  return [title(name, one ? health(one) : bad("not registered")), make("div.halves", section("", about), said), picture];
+  return [title(name, one ? health(one) : bad("not registered")), make("div.halves", section("", about), said), usage_charts(place, name), picture];
 }
 
 /** @param {Place} place */
@@ -139,9 +140,12 @@ async function one_service(place) {
   });
   const is_its = (/** @type {import("./diagnosis.js").Past} */ { cause, node }) => OF_SERVICES.includes(cause) && node === name;
   const [picture = "", said = ""] = checks(place, "");
+  const [usage, slow] = usage_table(place, all.map((one) => one.instance));
   return [
-    title(name, state(all)),
+    title(name, listed([state(all), slow].filter(Boolean))),
     incidents_section(past(place).incidents.filter((one) => is_its(one) && !one.until_ms)),
+    usage,
+    usage_charts(place, ""),
     make("div.halves", section("", about), picture),
     section("Instances", table(["Instance", "Health", "Role", "Release", "Address", "Since"], rows, "None is registered."), pages),
     make("div.halves", story_of(place, ["service", "deployment"], is_its), said),

@@ -27,6 +27,7 @@ mod node;
 mod scheduler;
 
 pub use agent::machine_settings::MachineSettings;
+pub use agent::task_usage::{TaskResources, TaskSample, TaskUsage};
 #[doc(hidden)]
 pub use aliases::*;
 pub use client::{JobClient, JobError};

@@ -48,6 +48,8 @@ pub struct NodeSettings {
     pub adoption_timeout: Duration,
     /// Overrides for the detected resources.
     pub overrides: MachineSettings,
+    /// Where the agent registers its tasks to be measured.
+    pub usage: Arc<crate::TaskUsage>,
 }
 
 /// The reason a node's agent stops.

@@ -37,6 +37,7 @@ mod transport;
 
 pub use api::fanout::Peer;
 pub use ingest::gateway::validate_push;
+pub use ingest::reports::{REPORT_BYTES_MAX, ReportKind};
 pub use metrics::METRICS;
 pub use monitor::{Monitor, Settings, StartError};
 pub use remote_write::{ReceiverStatus, encode_write_request};

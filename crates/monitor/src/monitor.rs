@@ -4,6 +4,7 @@ use crate::api::fanout::{Peer, PeerBackoffs};
 use crate::config::Config;
 use crate::ingest::gateway::{self, Gateway};
 use crate::ingest::otlp::DeltaSums;
+use crate::ingest::reports::{self, Ledgers};
 use crate::metrics::MonitorMetrics;
 use crate::remote_write::{self, ReceiverStatus, WriteQueue};
 use crate::rules::{self, RuleManager, RuleSettings};
@@ -114,6 +115,7 @@ pub(crate) struct Shared {
     metrics: MonitorMetrics,
     gateway: Gateway,
     delta_sums: DeltaSums,
+    pub reports: Ledgers,
     node: String,
     peers: Arc<dyn Fn() -> Vec<Peer> + Send + Sync>,
     peer_backoffs: PeerBackoffs,
@@ -170,6 +172,7 @@ impl Monitor {
             targets: Mutex::default(),
             gateway: Gateway::default(),
             delta_sums: DeltaSums::default(),
+            reports: Ledgers::default(),
             node: cluster.node.clone(),
             metrics: MonitorMetrics::default(),
             peers: cluster.peers.clone(),
@@ -209,6 +212,7 @@ impl Monitor {
         tokio::spawn(rules::manage(monitor.clone(), cluster.clone()));
         tokio::spawn(manager::manage(monitor.clone(), cluster));
         tokio::spawn(gateway::append_loop(monitor.clone()));
+        tokio::spawn(reports::expire_loop(monitor.clone()));
         tokio::spawn(remote_write::manage(monitor.clone()));
         Ok(monitor)
     }

@@ -3,6 +3,7 @@
 use crate::dns::host_cache::HostCache;
 use crate::error::ProxyError;
 use crate::metrics::FrontendCounters;
+use crate::request_series::RequestSeries;
 use crate::route::{RouteMatch, route, without_port};
 use crate::route_table::{ROUTES, RouteTable};
 use crate::settings::{Clock, Settings};
@@ -46,6 +47,7 @@ pub struct Catalog {
     pub(crate) clock: Clock,
     pub(crate) frontend: Arc<FrontendCounters>,
     pub(crate) traces: TraceStore,
+    pub(crate) requests: Arc<RequestSeries>,
     services: RwLock<Arc<Services>>,
     /// Lowercase to original name, for services with capitals: host names are case-insensitive.
     capitalized: RwLock<BTreeMap<String, String>>,
@@ -92,6 +94,7 @@ impl Catalog {
             contact: Mutex::new(Contact { last: Instant::now(), reconnected: None }),
             latest: Mutex::default(),
             hosts: HostCache::default(),
+            requests: Arc::new(RequestSeries::new(&settings)),
             settings,
             clock: Clock::start(),
             frontend: Arc::default(),
@@ -213,7 +216,9 @@ impl Catalog {
         let mut services = Services::new();
         for (name, instances) in by_service {
             let seed = RandomState::new().hash_one(&name);
-            let new = || Service::new(&name, self.settings.balance, seed, self.clock);
+            let new = || {
+                Service::new(&name, self.settings.balance, seed, self.clock, self.requests.clone())
+            };
             let service = before.get(&name).cloned().unwrap_or_else(|| Arc::new(new()));
             service.set(instances);
             services.insert(name, service);
@@ -313,6 +318,12 @@ impl Catalog {
         let all = services.iter().map(|(name, service)| (name, service.traffic()));
         let busy = all.filter(|(_, traffic)| *traffic != Traffic::default());
         busy.map(|(name, traffic)| (name.clone(), traffic)).collect()
+    }
+
+    /// Returns the requests and latency of each instance, in the Prometheus text format. Call it
+    /// every few seconds: it also forgets the instances that are gone.
+    pub fn request_series(&self) -> String {
+        self.requests.render(Instant::now())
     }
 
     /// Returns the table version, which also increases across restarts.

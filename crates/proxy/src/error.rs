@@ -21,6 +21,8 @@ pub(crate) struct ProxyError {
     close: bool,
     /// Redirect location.
     location: Option<String>,
+    /// The service that the request is for, if the error is that it is not registered.
+    pub unregistered: Option<Box<str>>,
 }
 
 /// A failed attempt to get a response from an instance.
@@ -42,7 +44,7 @@ pub(crate) enum FailureKind {
 
 impl ProxyError {
     fn new(status: StatusCode, kind: &'static str, message: String) -> ProxyError {
-        ProxyError { status, kind, message, close: false, location: None }
+        ProxyError { status, kind, message, close: false, location: None, unregistered: None }
     }
 
     /// The request is invalid or ambiguous.
@@ -103,7 +105,9 @@ impl ProxyError {
                 message.push_str(". Name one by the host or by the beginning of the path, /NAME/");
             }
         }
-        ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, "destination_unavailable", message)
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let error = ProxyError::new(status, "destination_unavailable", message);
+        ProxyError { unregistered: named.map(Box::from), ..error }
     }
 
     /// No route matches a request to a public listener.
@@ -123,7 +127,9 @@ impl ProxyError {
             "the route {route} leads to service {service:?}, which is not registered; `synod route list` \
              has all routes"
         );
-        ProxyError::new(StatusCode::SERVICE_UNAVAILABLE, "destination_unavailable", message)
+        let status = StatusCode::SERVICE_UNAVAILABLE;
+        let error = ProxyError::new(status, "destination_unavailable", message);
+        ProxyError { unregistered: Some(service.into()), ..error }
     }
 
     /// The service table is not loaded yet.

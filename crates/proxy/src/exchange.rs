@@ -9,6 +9,7 @@ use crate::headers;
 use crate::http1::server::Connection;
 use crate::listen::Audience;
 use crate::message::{Request, Response};
+use crate::request_series::RequestRecord;
 use crate::settings::HashBy;
 use crate::trace::RequestTrace;
 use crate::tunnel::{TunnelGuards, UpgradedConnection};
@@ -42,10 +43,20 @@ pub(crate) async fn exchange(
             // A gRPC path is the method name, so strip nothing.
             let prefix = if grpc { 0 } else { prefix };
             let to = Destination { catalog, client, service: &service, prefix, interim_to };
-            let result = to.forward(&mut request, body, trace).await;
+            let mut record = RequestRecord::new(&service.unassigned);
+            let result = to.forward(&mut request, body, trace, &mut record).await;
+            record.finish(match &result {
+                Ok((response, _)) => response.status,
+                Err(error) => error.status,
+            });
             (Some(service), result)
         }
-        Err(error) => (None, Err(error)),
+        Err(error) => {
+            if let Some(service) = &error.unregistered {
+                catalog.requests.record_unregistered(service, error.status);
+            }
+            (None, Err(error))
+        }
     };
     let (mut response, body) = result.unwrap_or_else(|error| {
         error.message().clone_into(&mut trace.rejection);
@@ -118,6 +129,7 @@ impl Destination<'_> {
         request: &mut Request,
         body: RequestBody,
         trace: &mut RequestTrace,
+        record: &mut RequestRecord<'_>,
     ) -> Result<(Response, ResponseBody), ProxyError> {
         let &Destination { catalog, client, service, prefix, interim_to } = self;
         if let Some(pick) = headers::trailing_slash_redirect(request, prefix) {
@@ -143,7 +155,7 @@ impl Destination<'_> {
         }
         let _in_flight = service.admit().map_err(|refusal| pick_error(service, refusal))?;
         let mut routing = Dispatcher::new(catalog, service, key, &mut trace.attempts);
-        let (mut response, body, pick) = routing.run(request, body, interim_to).await?;
+        let (mut response, body, pick) = routing.run(request, body, interim_to, record).await?;
         headers::rewrite_response(&mut response);
         if let Some(prefix) = request.fields.text(Name::ForwardedPrefix) {
             let host = request.fields.text(Name::Host).unwrap_or_default();

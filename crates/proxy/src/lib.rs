@@ -31,6 +31,7 @@ mod listing;
 mod message;
 mod metrics;
 mod proxy_protocol;
+mod request_series;
 mod route;
 mod route_table;
 mod settings;

@@ -2,6 +2,7 @@
 
 use crate::job_api::status::JOBS_PATH;
 use crate::security::certificates::own_address;
+use crate::series_reports::Reporter;
 use crate::settings::{Settings, split_list};
 use crate::{Outcome, job_api::logs, sd_notify};
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use http::{Response, StatusCode};
 use std::fs::{File, TryLockError};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use synod_client::Access;
 use synod_http::{Body, Caller, InProcess, ListenConfig, Request, Router};
@@ -111,14 +113,19 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
         dir,
         adoption_timeout: if dies_with_parent() { Duration::ZERO } else { ADOPTION_TIMEOUT },
         overrides,
+        usage: Arc::default(),
         shim_args: vec!["job".into(), "keep".into()],
     };
+    let reporter = Reporter::new(&settings.endpoints, &settings.access);
+    let reporting =
+        tokio::spawn(reporter.report_tasks(settings.usage.clone(), settings.name.clone()));
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(async {
+    let task = tokio::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
         if let Err(e) = run_node(settings, stopped).await {
             tracing::error!(error = %e, "this node takes no part in jobs");
         }
+        reporting.abort();
     });
     Ok(AgentHandle { stop, task, _lock: lock })
 }

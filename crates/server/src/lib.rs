@@ -21,6 +21,7 @@ mod proxy_load;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;
+mod series_reports;
 mod setting_value;
 pub mod settings;
 mod timeline;

@@ -2,7 +2,7 @@
 
 use crate::node::MEMBER_TOKEN;
 use crate::settings::{Settings, split_list};
-use crate::{Outcome, alerts};
+use crate::{Outcome, alerts, series_reports};
 use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -53,6 +53,7 @@ pub fn route(router: &mut Router, monitor: &Monitor, own: (&str, &MemberHandle, 
     let own = Arc::new((own.0.to_owned(), own.1.clone(), own.2.clone()));
     let shown = monitor.clone();
     router.register_metrics(move |page| shown.write_metrics(page));
+    series_reports::route(router, monitor);
     for path in Monitor::PATHS {
         let (monitor, own) = (monitor.clone(), own.clone());
         router.route(path, permission, move |request: Request, _: Caller| {

@@ -1,6 +1,7 @@
 //! `synod proxy`: a load balancer in front of the registered services.
 
 use crate::consul_registrar::ConsulRegistrar;
+use crate::series_reports::Reporter;
 use crate::settings::{LogFormat, Parsed, Settings as NodeSettings};
 use crate::{Outcome, node, proxy_load, sd_notify};
 use clap::Args;
@@ -11,7 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_proxy::{AdminServer, Catalog, DnsServer, HashBy, Proxy, Registrar, Settings, Timeouts};
 use synod_proxy_balance::{BalancerOptions, Policy};
-use synod_supervisor::access::MembersArgs;
+use synod_supervisor::access::{MembersArgs, access};
 use synod_tls::{Tls, TlsOptions};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -190,9 +191,11 @@ async fn serve(args: ProxyArgs) -> Outcome {
     }
     tracing::info!(address = %proxy.address(), "ready to serve requests for services");
     sd_notify::ready();
+    let reporter = Reporter::new(&args.members.endpoints, access());
     tokio::select! {
         () = catalog.follow(&client) => {}
         () = proxy_load::report_load(&client, &catalog, &args.listen, exposed) => {}
+        () = reporter.report_requests(catalog.clone(), proxy.address()) => {}
         () = sweep => {}
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}

@@ -28,6 +28,7 @@ mod service;
 mod status;
 pub(crate) mod table;
 mod top;
+mod top_service;
 mod txn;
 mod txn_parser;
 mod txn_resolve;
@@ -138,7 +139,7 @@ pub enum ClientCommand {
     Query(QueryArgs),
     /// What a node scrapes, and how that goes
     Targets(TargetsArgs),
-    /// Show the cluster live: nodes, load, links, alerts
+    /// Show the cluster live: nodes, load, links, alerts; or the instances of a service
     Top(TopArgs),
     /// Alerts that are pending or firing
     Alerts(AlertsArgs),

@@ -5,6 +5,7 @@ use super::alerts::severity_rank;
 use super::diagnosis::{DiagnosisView, RequestPattern};
 use super::explain::fetch_diagnosis;
 use super::query::{as_text, fetch_with_warnings, sparkline};
+use super::top_service::ServiceUsage;
 use super::{ConnectArgs, table};
 use crate::Outcome;
 use clap::Args;
@@ -35,6 +36,8 @@ const FSYNC_QUERY: &str = "histogram_quantile(0.99, sum by (node, le) \
 /// Arguments of `synod top`.
 #[derive(Args)]
 pub struct TopArgs {
+    /// Show the requests, errors, latency, CPU and memory of each instance of this service
+    service: Option<String>,
     /// Show it once and end, as --output json does too
     #[arg(long)]
     once: bool,
@@ -51,12 +54,14 @@ impl TopArgs {
             return Err("--every must be from 0.1 to 3600 seconds".into());
         }
         if self.connect.is_json() {
-            println!("{}", ClusterMetrics::poll(&self.connect).await?.json());
+            match &self.service {
+                Some(name) => println!("{}", ServiceUsage::poll(&self.connect, name).await?.json()),
+                None => println!("{}", ClusterMetrics::poll(&self.connect).await?.json()),
+            }
             return Ok(());
         }
         if self.once || !std::io::stdout().is_terminal() {
-            let metrics = ClusterMetrics::poll(&self.connect).await?;
-            print!("{}", render_frame(&metrics, table::width()));
+            print!("{}", self.frame().await?);
             return Ok(());
         }
         let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -67,19 +72,24 @@ impl TopArgs {
         loop {
             let poll = async {
                 ticker.tick().await;
-                ClusterMetrics::poll(&self.connect).await
+                self.frame().await
             };
-            let metrics = tokio::select! {
-                metrics = poll => metrics,
+            let frame = tokio::select! {
+                frame = poll => frame,
                 _ = interrupt.recv() => return Ok(()),
                 _ = terminate.recv() => return Ok(()),
                 Some(()) = quit.recv() => return Ok(()),
             };
-            draw(&metrics.map_or_else(
-                |why| format!("{why}\n"),
-                |metrics| render_frame(&metrics, table::width()),
-            ));
+            draw(&frame.unwrap_or_else(|why| format!("{why}\n")));
         }
+    }
+
+    /// Polls the cluster and renders one screen.
+    async fn frame(&self) -> Outcome<String> {
+        Ok(match &self.service {
+            Some(name) => ServiceUsage::poll(&self.connect, name).await?.render(),
+            None => render_frame(&ClusterMetrics::poll(&self.connect).await?, table::width()),
+        })
     }
 }
 
@@ -318,7 +328,7 @@ impl ClusterMetrics {
 type WithWarnings<T> = (T, Vec<String>);
 
 /// Runs an instant query and returns each series' labels and value.
-async fn query_instant(
+pub(super) async fn query_instant(
     connect: &ConnectArgs,
     query: &str,
 ) -> Outcome<WithWarnings<Vec<(Value, f64)>>> {

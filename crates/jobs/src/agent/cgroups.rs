@@ -163,6 +163,11 @@ impl ParentCgroup {
         self.memory_limit
     }
 
+    /// Returns the directory of a task's cgroup that has the memory controller, if there is one.
+    pub(crate) fn memory_dir(&self, task: &str) -> Option<PathBuf> {
+        Some(self.dirs.first()?.join(task))
+    }
+
     /// Creates a task's cgroup.
     pub fn create(&self, task: &str, limits: &ResourceLimits) -> io::Result<Cgroup> {
         let dirs = self.dirs.iter().map(|dir| dir.join(task)).collect();

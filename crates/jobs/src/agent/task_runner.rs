@@ -213,6 +213,9 @@ impl TaskRunner {
         run: RunOutcome,
         stop_reason: Option<StopReason>,
     ) -> TaskRecord {
+        if job.stays && stop_reason.is_none() {
+            self.count_restart();
+        }
         let ran = RunInfo {
             node: self.shared.settings.name.clone(),
             address: self.shared.settings.address.clone(),
@@ -355,6 +358,7 @@ impl TaskRunner {
         commands: &mut mpsc::Receiver<TaskCommand>,
         stop_reason: &mut Option<StopReason>,
     ) -> Outcome {
+        let _measured = self.track_usage(job, shim.pid);
         let (mut started, mut health) = self.recorded_status(previous);
         // A task adopted without a grant only needs to be stopped.
         let had_grant = !commands.is_closed();

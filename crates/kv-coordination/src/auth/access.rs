@@ -51,6 +51,11 @@ impl RequiredAccess {
         RequiredAccess::Api("synod/api/series", KeyPermission::Write);
     /// Permission to see jobs and their output.
     pub const READ_JOBS: RequiredAccess = RequiredAccess::Api(crate::JOBS, KeyPermission::Read);
+    /// Permission to report the series of a balancer, which is that to report its load.
+    pub const REPORT_REQUESTS: RequiredAccess =
+        RequiredAccess::Api("synod/job/load/", KeyPermission::Write);
+    /// Permission to report the series of tasks, which every worker has.
+    pub const REPORT_TASKS: RequiredAccess = RequiredAccess::Api(crate::JOBS, KeyPermission::Write);
 }
 
 /// An API status code, which tells the caller how to handle an error.

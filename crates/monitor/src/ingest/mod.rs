@@ -10,6 +10,7 @@ mod otlp_json;
 mod otlp_names;
 mod otlp_size;
 mod otlp_wire;
+pub(crate) mod reports;
 pub(crate) mod wire;
 
 use crate::api::json::text_response;

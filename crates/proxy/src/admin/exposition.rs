@@ -91,7 +91,7 @@ fn classes(labels: &str, responses: &StatusCounters) -> Vec<(String, u64)> {
 }
 
 /// Escapes a label value.
-fn escape_label(name: &str) -> String {
+pub(crate) fn escape_label(name: &str) -> String {
     name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 

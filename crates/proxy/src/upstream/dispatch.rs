@@ -6,6 +6,7 @@ use crate::error::{AttemptFailure, FailureKind, ProxyError};
 use crate::fields::Name;
 use crate::http1::server::Connection;
 use crate::message::{Request, Response};
+use crate::request_series::RequestRecord;
 use crate::trace::Attempt;
 use crate::upstream::connection::Http1Connection;
 use crate::upstream::service::{PickedInstance, SLOW_RESPONSE, Service, micros};
@@ -95,12 +96,14 @@ impl<'a> Dispatcher<'a> {
         request: &Request,
         mut body: RequestBody,
         interim_to: Option<&Connection>,
+        record: &mut RequestRecord<'_>,
     ) -> Result<(Response, UpstreamBody, PickedInstance), ProxyError> {
         loop {
             let pick = self.pick_instance().await?;
             let attempt = Attempt::start(&pick.target().name);
             let started = attempt.started;
             self.attempts.push(attempt);
+            record.start_attempt(&pick.target().requests, started);
             let waiting = pick.start_waiting();
             let sent = match headers::is_grpc(request) {
                 // Boxed so that other requests do not pay for this large, rare future.

@@ -3,6 +3,7 @@
 use crate::body::RequestBody;
 use crate::error::{AttemptFailure, FailureKind};
 use crate::metrics::ServerCounters;
+use crate::request_series::RequestCounters;
 use crate::settings::{Clock, to_millis};
 use crate::upstream::connection::Http1Connection;
 use http::{Request, Response};
@@ -91,6 +92,8 @@ pub(crate) struct InstancePool {
     /// Whether the instance is draining.
     draining: AtomicBool,
     pub counters: ServerCounters,
+    /// The client requests that ended at this instance.
+    pub requests: Arc<RequestCounters>,
 }
 
 /// Extracts `HOST::PORT` from an instance's registered address.
@@ -106,7 +109,12 @@ pub(crate) fn host_port(address: &str) -> Result<&str, String> {
 }
 
 impl InstancePool {
-    pub fn new(instance: &str, address: &str, clock: Clock) -> InstancePool {
+    pub fn new(
+        instance: &str,
+        address: &str,
+        clock: Clock,
+        requests: Arc<RequestCounters>,
+    ) -> InstancePool {
         InstancePool {
             name: format!("{instance} ({address})"),
             address: address.to_owned(),
@@ -117,6 +125,7 @@ impl InstancePool {
             observed_idle_ms: AtomicU64::new(IDLE_MS),
             draining: AtomicBool::new(false),
             counters: ServerCounters::default(),
+            requests,
         }
     }
 

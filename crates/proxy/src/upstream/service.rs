@@ -2,6 +2,7 @@
 
 use crate::error::{AttemptFailure, FailureKind};
 use crate::metrics::{BOUNDS_US, ServiceCounters};
+use crate::request_series::{RequestCounters, RequestSeries};
 use crate::settings::Clock;
 use crate::traffic::{Traffic, round_latency};
 use crate::upstream::pool::{InstancePool, host_port};
@@ -34,6 +35,9 @@ pub(crate) struct Service {
     pub counters: ServiceCounters,
     /// Latency to the start of the response.
     pub latency: Histogram,
+    series: Arc<RequestSeries>,
+    /// The client requests that reached no instance.
+    pub unassigned: Arc<RequestCounters>,
 }
 
 struct State {
@@ -49,7 +53,13 @@ struct State {
 }
 
 impl Service {
-    pub fn new(name: &str, options: BalancerOptions, seed: u64, clock: Clock) -> Service {
+    pub fn new(
+        name: &str,
+        options: BalancerOptions,
+        seed: u64,
+        clock: Clock,
+        series: Arc<RequestSeries>,
+    ) -> Service {
         let state = State {
             balancer: Balancer::new(options, seed),
             targets: BTreeMap::new(),
@@ -58,9 +68,11 @@ impl Service {
             events: VecDeque::new(),
             latencies: BTreeMap::new(),
         };
+        let unassigned = series.counters(name, "");
         let (name, state) = (name.to_owned(), Mutex::new(state));
         let latency = Histogram::with_bounds(&BOUNDS_US);
-        Service { name, clock, state, counters: ServiceCounters::default(), latency }
+        let counters = ServiceCounters::default();
+        Service { name, clock, state, counters, latency, series, unassigned }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -113,8 +125,11 @@ impl Service {
             state.balancer.set_members(members, exclusive, now);
             let mut before = std::mem::take(&mut state.targets);
             let targets = state.balancer.endpoints(now).map(|e| {
-                let new =
-                    || Arc::new(InstancePool::new(&e.member.name, &e.member.address, self.clock));
+                let new = || {
+                    let (name, address) = (&e.member.name, &e.member.address);
+                    let requests = self.series.counters(&self.name, name);
+                    Arc::new(InstancePool::new(name, address, self.clock, requests))
+                };
                 let target = before.remove(&e.id).unwrap_or_else(new);
                 target.set_draining(e.member.weight == 0);
                 let name = &e.member.name;

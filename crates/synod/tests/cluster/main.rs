@@ -48,6 +48,7 @@ mod restore;
 mod scale;
 mod secure;
 mod secure_bootstrap;
+mod service_series;
 mod services;
 mod slow_requests;
 mod snapshots;

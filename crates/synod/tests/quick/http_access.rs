@@ -79,6 +79,8 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("GET", "/synod/job/ticket?task=a.0.1", "jobs"),
     ("GET", "/synod/jobs", "jobs"),
     ("GET", "/synod/job/logs?job=a", "jobs"),
+    ("POST", "/synod/series/requests", "jobs"),
+    ("POST", "/synod/series/tasks", "jobs"),
     ("POST", "/synod/action/stop?name=a", "jobs"),
     ("POST", "/synod/action/restart?name=a", "jobs"),
     ("POST", "/synod/action/drain?name=a", "jobs"),

@@ -1,0 +1,236 @@
+//! The resources that a node's tasks use, as series.
+
+use crate::agent::cgroups::Enforcement;
+use crate::agent::process_stats::{ProcessTree, Reading};
+use crate::agent::registration::instance_name;
+use crate::agent::task_runner::TaskRunner;
+use crate::model::runs::run_name;
+use crate::{Job, now_ms};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Maximum tasks reported per node. Services come first.
+const TASKS_MAX: usize = 1_000;
+/// Age at which a batch task is first reported. Shorter ones would only fill the series limit.
+const BATCH_AGE_MIN_MS: u64 = 60_000;
+/// How long the restarts of a task that is not running are reported. Exceeds the longest backoff.
+const RESTARTS_RETENTION_MS: u64 = 120_000;
+
+/// The job name and instance name of a task.
+type TaskName = (String, String);
+
+/// What one task uses.
+#[derive(Clone, PartialEq, Debug)]
+pub struct TaskSample {
+    /// The job's name.
+    pub job: String,
+    /// The task's name, as balancers list it.
+    pub instance: String,
+    /// How often the task has ended on this node without being asked to.
+    pub restarts: u64,
+    /// `None` while the task is not running.
+    pub resources: Option<TaskResources>,
+}
+
+/// The resources of a running task.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct TaskResources {
+    /// CPU time of this run.
+    pub cpu_seconds: f64,
+    /// Time that this run has waited for a CPU.
+    pub cpu_waiting_seconds: f64,
+    /// Memory in use.
+    pub memory_bytes: u64,
+    /// The hard memory limit.
+    pub memory_limit_bytes: u64,
+    /// Threads of all its processes.
+    pub threads: u64,
+    /// File descriptors of all its processes.
+    pub open_files: u64,
+}
+
+/// Counters built from readings, which fall when a thread or process ends unobserved.
+#[derive(Default, Debug)]
+struct Totals {
+    last: Reading,
+    cpu_us: u64,
+    waiting_us: u64,
+}
+
+impl Totals {
+    fn update(&mut self, reading: Reading, memory_limit_bytes: u64) -> TaskResources {
+        self.cpu_us += reading.cpu_us.saturating_sub(self.last.cpu_us);
+        for (thread, us) in &reading.waiting_us {
+            self.waiting_us += us.saturating_sub(*self.last.waiting_us.get(thread).unwrap_or(&0));
+        }
+        self.last = reading;
+        TaskResources {
+            cpu_seconds: self.cpu_us as f64 / 1e6,
+            cpu_waiting_seconds: self.waiting_us as f64 / 1e6,
+            memory_bytes: self.last.memory_bytes,
+            memory_limit_bytes,
+            threads: self.last.threads,
+            open_files: self.last.open_files,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Run {
+    keeper: i32,
+    cgroup: Option<(Enforcement, PathBuf)>,
+    memory_limit: u64,
+    totals: Mutex<Totals>,
+}
+
+#[derive(Default, Debug)]
+struct Entry {
+    run: Option<Arc<Run>>,
+    is_batch: bool,
+    /// When the current run was placed, or else when the last one ended.
+    since_ms: u64,
+    restarts: u64,
+}
+
+/// The tasks of a node. The agent registers them, and the owner of the agent samples them.
+#[derive(Default, Debug)]
+pub struct TaskUsage(Mutex<BTreeMap<TaskName, Entry>>);
+
+/// Keeps a run registered until dropped.
+pub(crate) struct TrackedRun<'a> {
+    usage: &'a TaskUsage,
+    name: TaskName,
+    keeper: i32,
+}
+
+impl Drop for TrackedRun<'_> {
+    fn drop(&mut self) {
+        let mut tasks = self.usage.lock();
+        let Some(entry) = tasks.get_mut(&self.name) else { return };
+        // The task's next run may have begun while this one was stopping.
+        if entry.run.take_if(|run| run.keeper == self.keeper).is_some() {
+            entry.since_ms = now_ms();
+        }
+    }
+}
+
+impl TaskUsage {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskName, Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn track(&self, name: TaskName, run: Run, is_batch: bool, since_ms: u64) -> TrackedRun<'_> {
+        let (keeper, mut tasks) = (run.keeper, self.lock());
+        let entry = tasks.entry(name.clone()).or_default();
+        (entry.run, entry.is_batch, entry.since_ms) = (Some(Arc::new(run)), is_batch, since_ms);
+        TrackedRun { usage: self, name, keeper }
+    }
+
+    fn count_restart(&self, name: TaskName, now_ms: u64) {
+        let mut tasks = self.lock();
+        let entry = tasks.entry(name).or_default();
+        (entry.restarts, entry.since_ms) = (entry.restarts + 1, now_ms);
+    }
+
+    /// Measures all tasks. Reads files, so it must not run on an async worker thread.
+    pub fn sample(&self, now_ms: u64) -> Vec<TaskSample> {
+        let mut due = Vec::new();
+        self.lock().retain(|name, entry| {
+            let age_ms = now_ms.saturating_sub(entry.since_ms);
+            let keep = entry.run.is_some() || entry.restarts > 0 && age_ms <= RESTARTS_RETENTION_MS;
+            if keep && (!entry.is_batch || age_ms >= BATCH_AGE_MIN_MS) {
+                due.push((entry.is_batch, name.clone(), entry.restarts, entry.run.clone()));
+            }
+            keep
+        });
+        due.sort_by_key(|(is_batch, ..)| *is_batch);
+        let (mut tree, mut samples) = (None, Vec::new());
+        for (_, (job, instance), restarts, run) in due.into_iter().take(TASKS_MAX) {
+            let resources = run.and_then(|run| run.measure(&mut tree));
+            samples.push(TaskSample { job, instance, restarts, resources });
+        }
+        samples
+    }
+}
+
+impl Run {
+    /// Returns `None` if the run has no process yet, or none left.
+    fn measure(&self, tree: &mut Option<ProcessTree>) -> Option<TaskResources> {
+        let reading = match &self.cgroup {
+            Some((level, dir)) => Reading::of_cgroup(self.keeper, *level, dir),
+            None => {
+                Reading::of_descendants(self.keeper, tree.get_or_insert_with(ProcessTree::scan))
+            }
+        };
+        let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
+        (reading.threads > 0).then(|| totals.update(reading, self.memory_limit))
+    }
+}
+
+impl TaskRunner {
+    fn usage_name(&self) -> TaskName {
+        (self.job.clone(), instance_name(self.task, &self.shared.settings.name))
+    }
+
+    /// Has this run measured until the guard is dropped.
+    pub(crate) fn track_usage(&self, job: &Job, keeper: i32) -> TrackedRun<'_> {
+        let cgroups = &self.shared.cgroups;
+        let dir = cgroups.memory_dir(&run_name(&self.job, self.task, self.token));
+        let run = Run {
+            keeper,
+            cgroup: dir.map(|dir| (cgroups.level(), dir)),
+            memory_limit: job.memory_max.unwrap_or(self.grant.memory),
+            totals: Mutex::default(),
+        };
+        self.shared.settings.usage.track(self.usage_name(), run, !job.stays, self.grant.since_ms)
+    }
+
+    /// Counts an end of a service's instance that nobody asked for.
+    pub(crate) fn count_restart(&self) {
+        self.shared.settings.usage.count_restart(self.usage_name(), now_ms());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counters_never_fall_when_threads_or_processes_end() {
+        let mut totals = Totals::default();
+        let mut update = |cpu_us, waiting: &[(i32, u64)]| {
+            let waiting_us = waiting.iter().copied().collect();
+            totals.update(Reading { cpu_us, waiting_us, ..Reading::default() }, 0);
+            (totals.cpu_us, totals.waiting_us)
+        };
+        assert_eq!(update(100, &[(1, 10), (2, 50)]), (100, 60));
+        assert_eq!(update(40, &[(1, 15)]), (100, 65));
+        assert_eq!(update(70, &[(1, 15), (3, 5)]), (130, 70));
+    }
+
+    #[test]
+    fn tasks_are_reported_while_they_run_or_keep_restarting() {
+        let usage = TaskUsage::default();
+        let name = |job: &str| (job.to_owned(), "0@n1".to_owned());
+        let run = |keeper| Run {
+            keeper,
+            cgroup: Some((Enforcement::CgroupV2, "/nonexistent".into())),
+            memory_limit: 0,
+            totals: Mutex::default(),
+        };
+        let reported = |at_ms| -> Vec<String> {
+            usage.sample(at_ms).iter().map(|s| format!("{} {}", s.job, s.restarts)).collect()
+        };
+        let batch = usage.track(name("batch"), run(1), true, 0);
+        let old = usage.track(name("web"), run(2), false, 0);
+        let new = usage.track(name("web"), run(3), false, 0);
+        drop(old);
+        assert_eq!(reported(1), ["web 0"]);
+        assert_eq!(reported(BATCH_AGE_MIN_MS), ["web 0", "batch 0"]);
+        drop((batch, new));
+        usage.count_restart(name("web"), 5);
+        assert_eq!(reported(RESTARTS_RETENTION_MS), ["web 1"]);
+        assert!(reported(2 * RESTARTS_RETENTION_MS).is_empty());
+    }
+}

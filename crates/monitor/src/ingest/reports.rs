@@ -1,0 +1,390 @@
+//! Reports from balancers and job agents: the series about applications that need no configuration.
+//!
+//! A sender posts all its current values to one node, which stores them and relays them to the
+//! others. Every node thus has the same label sets, which a query merges instead of adding. A series
+//! goes stale when a report lacks it, or when its sender falls silent.
+
+use crate::api::json::text_response;
+use crate::monitor::{Monitor, held, now_ms};
+use crate::scrape::exposition::{SampleLine, parse, parse_labels};
+use bytes::Bytes;
+use http::{Method, Request, Response, StatusCode};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use synod_promql::{Labels, NAME, STALE};
+use synod_tsdb::SeriesId;
+
+/// Maximum size of a report in bytes.
+pub const REPORT_BYTES_MAX: usize = 8 << 20;
+/// Maximum samples in a report.
+const SAMPLES_MAX: usize = 25_000;
+/// Maximum distinct series of each kind within `SERIES_WINDOW`, which is about as long as a series
+/// stays in memory. Short-lived tasks therefore cannot crowd out the node's other series.
+const SERIES_MAX: usize = 40_000;
+const SERIES_WINDOW: Duration = Duration::from_secs(3 * 3_600);
+/// Maximum senders of each kind, and maximum bytes in a sender's name.
+const SENDERS_MAX: usize = 10_000;
+const SENDER_NAME_MAX: usize = 512;
+/// Silence after which a sender's series go stale, and how often that is checked.
+const SENDER_TIMEOUT: Duration = Duration::from_secs(15);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout and maximum response size for relaying a report to another node.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(3);
+const RELAY_RESPONSE_MAX: usize = 64 << 10;
+
+/// What a report is about.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReportKind {
+    /// The requests that a balancer has forwarded.
+    Requests,
+    /// The resources that a node's tasks use.
+    Tasks,
+}
+
+impl ReportKind {
+    /// Returns the HTTP path that accepts such reports.
+    pub fn path(self) -> &'static str {
+        match self {
+            ReportKind::Requests => "/synod/series/requests",
+            ReportKind::Tasks => "/synod/series/tasks",
+        }
+    }
+
+    /// Returns the label that names the sender.
+    fn sender_label(self) -> &'static str {
+        match self {
+            ReportKind::Requests => "balancer",
+            ReportKind::Tasks => "node",
+        }
+    }
+
+    /// Returns whether a metric belongs to this kind. Senders need no right to push series, so they
+    /// must not be able to write any others.
+    fn includes(self, metric: &str) -> bool {
+        match self {
+            ReportKind::Requests => metric.starts_with("synod_service_request"),
+            ReportKind::Tasks => metric.starts_with("synod_task_"),
+        }
+    }
+}
+
+/// The reason a report, or a part of it, is not stored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum ReportError {
+    Malformed(String),
+    /// This node stores nothing at the moment.
+    Unavailable(String),
+    /// A later report under the same name has been stored.
+    Superseded,
+    TooManySenders,
+    /// So many series were left out. The others were stored.
+    TooManySeries(usize),
+}
+
+impl ReportError {
+    fn into_response(self) -> Response<Bytes> {
+        let (status, reason) = match self {
+            ReportError::Malformed(reason) => (StatusCode::BAD_REQUEST, reason),
+            ReportError::Unavailable(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason),
+            ReportError::Superseded => {
+                (StatusCode::CONFLICT, "a newer report has the same sender name".into())
+            }
+            ReportError::TooManySenders => {
+                (StatusCode::TOO_MANY_REQUESTS, format!("the limit is {SENDERS_MAX} senders"))
+            }
+            ReportError::TooManySeries(count) => (
+                StatusCode::TOO_MANY_REQUESTS,
+                format!("{count} new series exceed the limit of {SERIES_MAX} or `monitor-series`"),
+            ),
+        };
+        text_response(status, super::TEXT, reason + "\n")
+    }
+}
+
+/// The query parameters of a report.
+struct Envelope {
+    sender: String,
+    /// When the sending process started, and the report's number within that process.
+    position: (u64, u64),
+    /// Whether another node has relayed it.
+    is_relayed: bool,
+}
+
+impl Envelope {
+    fn parse(query: &str) -> Result<Envelope, ReportError> {
+        let value = |wanted: &str| {
+            let mut all = form_urlencoded::parse(query.as_bytes());
+            all.find(|(name, _)| name == wanted).map(|(_, value)| value.into_owned())
+        };
+        let number = |name: &str| value(name)?.parse::<u64>().ok();
+        let sender = value("sender").filter(|name| (1..=SENDER_NAME_MAX).contains(&name.len()));
+        let Some((sender, position)) = sender.zip(number("started").zip(number("sequence"))) else {
+            return Err(ReportError::Malformed(format!(
+                "a report needs `sender` (at most {SENDER_NAME_MAX} bytes), `started` and `sequence`"
+            )));
+        };
+        Ok(Envelope { sender, position, is_relayed: value("nodes").as_deref() == Some("local") })
+    }
+}
+
+/// A parsed report.
+struct Report<'a> {
+    samples: Vec<(Labels, f64)>,
+    /// Keyword, family and text of each metadata comment.
+    metadata: Vec<(&'a str, &'a str, &'a str)>,
+}
+
+impl<'a> Report<'a> {
+    fn parse(kind: ReportKind, sender: &str, body: &'a [u8]) -> Result<Report<'a>, ReportError> {
+        let page = std::str::from_utf8(body).map_err(|e| ReportError::Malformed(e.to_string()))?;
+        let (mut samples, mut metadata) = (Vec::new(), Vec::new());
+        let on_sample = |line: SampleLine<'a>| {
+            let labels = parse_labels(line.series)?;
+            if !kind.includes(labels.get(NAME)) {
+                return Err(format!("{:?} cannot be reported here", labels.get(NAME)));
+            }
+            if samples.len() >= SAMPLES_MAX {
+                return Err(format!("a report has at most {SAMPLES_MAX} samples"));
+            }
+            samples.push((labels.with(kind.sender_label(), sender), line.value));
+            Ok(())
+        };
+        let on_metadata = |keyword: &'a str, name: &'a str, text: &'a str| {
+            if kind.includes(name) {
+                metadata.push((keyword, name, text));
+            }
+        };
+        parse(page, false, on_sample, on_metadata)
+            .map_err(|e| ReportError::Malformed(e.to_string()))?;
+        Ok(Report { samples, metadata })
+    }
+}
+
+/// A sender's last report.
+struct Sender {
+    position: (u64, u64),
+    received: Instant,
+    series: HashSet<SeriesId>,
+}
+
+/// The senders and series of one kind of report.
+#[derive(Default)]
+struct Ledger {
+    senders: BTreeMap<String, Sender>,
+    /// When each series was last reported, by the hash of its labels.
+    recent: HashMap<u64, Instant>,
+    hasher: RandomState,
+}
+
+impl Ledger {
+    /// Refuses a report that was overtaken, because its lower counters would look like a reset.
+    fn check_sender(&self, envelope: &Envelope) -> Result<(), ReportError> {
+        match self.senders.get(&envelope.sender) {
+            Some(last) if last.position > envelope.position => Err(ReportError::Superseded),
+            None if self.senders.len() >= SENDERS_MAX => Err(ReportError::TooManySenders),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a series is within the limit, and if so counts it.
+    fn admit(&mut self, labels: &Labels, now: Instant) -> bool {
+        let hash = self.hasher.hash_one(labels);
+        let fits = self.recent.len() < SERIES_MAX || self.recent.contains_key(&hash);
+        if fits {
+            self.recent.insert(hash, now);
+        }
+        fits
+    }
+
+    /// Replaces a sender's last report, and returns the series that only the old one had.
+    fn replace(&mut self, name: &str, sender: Sender) -> Vec<SeriesId> {
+        let old = self.senders.remove(name).map(|old| old.series).unwrap_or_default();
+        let ended = old.difference(&sender.series).copied().collect();
+        self.senders.insert(name.to_owned(), sender);
+        ended
+    }
+
+    /// Forgets silent senders and old series, and returns the series that go stale.
+    fn expire(&mut self, now: Instant) -> Vec<SeriesId> {
+        self.recent.retain(|_, seen| now.saturating_duration_since(*seen) <= SERIES_WINDOW);
+        let mut ended = Vec::new();
+        self.senders.retain(|_, sender| {
+            let is_live = now.saturating_duration_since(sender.received) <= SENDER_TIMEOUT;
+            if !is_live {
+                ended.extend(sender.series.drain());
+            }
+            is_live
+        });
+        ended
+    }
+}
+
+/// One ledger for each [`ReportKind`].
+#[derive(Default)]
+pub(crate) struct Ledgers([Mutex<Ledger>; 2]);
+
+impl Monitor {
+    /// Stores a report and relays it to the other nodes. The caller checks permissions.
+    pub async fn handle_report(
+        &self,
+        kind: ReportKind,
+        request: Request<Bytes>,
+    ) -> Response<Bytes> {
+        if request.method() != Method::POST {
+            return text_response(StatusCode::METHOD_NOT_ALLOWED, super::TEXT, "use POST\n".into());
+        }
+        let query = request.uri().query().unwrap_or_default();
+        let envelope = match Envelope::parse(query) {
+            Ok(envelope) => envelope,
+            Err(error) => return error.into_response(),
+        };
+        let (monitor, body) = (self.clone(), request.body().clone());
+        let is_relayed = envelope.is_relayed;
+        let store = move || monitor.store_report(kind, &envelope, &body);
+        let stored = tokio::task::spawn_blocking(store).await;
+        let stored = stored.unwrap_or_else(|e| Err(ReportError::Unavailable(e.to_string())));
+        // The other nodes may have room where this one has none.
+        if !is_relayed
+            && !matches!(stored, Err(ReportError::Malformed(_) | ReportError::Superseded))
+        {
+            self.relay(&format!("{}?nodes=local&{query}", kind.path()), request.body());
+        }
+        match stored {
+            Ok(()) => text_response(StatusCode::NO_CONTENT, super::TEXT, String::new()),
+            Err(error) => error.into_response(),
+        }
+    }
+
+    fn store_report(
+        &self,
+        kind: ReportKind,
+        envelope: &Envelope,
+        body: &[u8],
+    ) -> Result<(), ReportError> {
+        let report = Report::parse(kind, &envelope.sender, body)?;
+        if !self.is_ready() {
+            return Err(ReportError::Unavailable("this node is still loading its series".into()));
+        }
+        self.check_disk_space(false).map_err(ReportError::Unavailable)?;
+        // Held until the samples are appended, so that reports are stored in order.
+        let mut ledger = held(&self.0.reports.0[kind as usize]);
+        ledger.check_sender(envelope)?;
+        let (now, mut samples) = (Instant::now(), Vec::with_capacity(report.samples.len()));
+        for (labels, value) in &report.samples {
+            if ledger.admit(labels, now) {
+                samples.extend(self.series(labels).ok().map(|id| (id, *value)));
+            } else {
+                self.metrics().series_rejected.inc();
+            }
+        }
+        let acquired: Vec<SeriesId> = samples.iter().map(|(id, _)| *id).collect();
+        let series = acquired.iter().copied().collect();
+        let sender = Sender { position: envelope.position, received: now, series };
+        samples.extend(ledger.replace(&envelope.sender, sender).into_iter().map(|id| (id, STALE)));
+        self.append(now_ms(), &samples);
+        drop(ledger);
+        self.release(&acquired);
+        for (keyword, name, text) in report.metadata {
+            self.set_metadata(keyword, name, text);
+        }
+        match report.samples.len() - acquired.len() {
+            0 => Ok(()),
+            count => Err(ReportError::TooManySeries(count)),
+        }
+    }
+
+    /// Sends a report to the other nodes, without waiting or retrying: the next one replaces it.
+    fn relay(&self, path: &str, body: &Bytes) {
+        for peer in self.peers() {
+            let request = Request::post(format!("{}{path}", peer.url)).body(body.clone());
+            let (Ok(request), client) = (request, self.client().clone()) else { continue };
+            tokio::spawn(async move {
+                let sent = client.send(request, RELAY_RESPONSE_MAX);
+                let error = match tokio::time::timeout(RELAY_TIMEOUT, sent).await {
+                    Ok(Ok(response)) if response.status().is_success() => return,
+                    Ok(Ok(response)) => format!("HTTP status {}", response.status()),
+                    Ok(Err(reason)) => reason,
+                    Err(elapsed) => elapsed.to_string(),
+                };
+                tracing::debug!(node = peer.name, error, "cannot relay a report of series");
+            });
+        }
+    }
+}
+
+/// Marks the series of silent senders stale.
+pub(crate) async fn expire_loop(monitor: Monitor) {
+    loop {
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        for ledger in &monitor.0.reports.0 {
+            // A report is being stored. Waiting for it would block the runtime.
+            let Ok(mut ledger) = ledger.try_lock() else { continue };
+            let ended = ledger.expire(Instant::now());
+            let markers: Vec<_> = ended.into_iter().map(|id| (id, STALE)).collect();
+            if !markers.is_empty() {
+                monitor.append(now_ms(), &markers);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use synod_tsdb::{Head, Limits};
+
+    fn task(number: usize) -> Labels {
+        Labels::new([(NAME, "synod_task_threads".to_owned()), ("task", number.to_string())])
+    }
+
+    #[test]
+    fn report_holds_only_its_own_metrics_and_sender() {
+        let page = b"# TYPE up gauge\nsynod_task_threads{task=\"0\",node=\"other\"} 3\n";
+        let report = Report::parse(ReportKind::Tasks, "n1", page).expect("a report");
+        assert_eq!(report.samples, [(task(0).with("node", "n1"), 3.0)]);
+        assert!(report.metadata.is_empty());
+        assert!(Report::parse(ReportKind::Requests, "b", page).is_err());
+        let long = "synod_task_threads 1\n".repeat(SAMPLES_MAX + 1);
+        for bad in [&b"up 1\n"[..], b"synod_task_threads\n", b"\xff", long.as_bytes()] {
+            assert!(Report::parse(ReportKind::Tasks, "n1", bad).is_err());
+        }
+        for bad in ["", "sender=&started=1&sequence=1", "sender=a&started=x&sequence=1"] {
+            assert!(Envelope::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn series_end_when_omitted_or_when_their_sender_is_silent() {
+        let mut head = Head::new(Limits::default());
+        let [a, b] = [0, 1].map(|number| head.series(&task(number)).expect("a series"));
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        let sender = |series: &[SeriesId]| Sender {
+            position: (7, 2),
+            received: now,
+            series: series.iter().copied().collect(),
+        };
+        assert!(ledger.replace("n1", sender(&[a, b])).is_empty());
+        assert_eq!(ledger.replace("n1", sender(&[b])), [a]);
+        let accepts = |ledger: &Ledger, position| {
+            ledger.check_sender(&Envelope { sender: "n1".into(), position, is_relayed: false })
+        };
+        let order = [(6, 9), (7, 1), (7, 3), (8, 0)];
+        assert_eq!(order.map(|at| accepts(&ledger, at).is_ok()), [false, false, true, true]);
+        assert!(ledger.expire(now + SENDER_TIMEOUT).is_empty());
+        assert_eq!(ledger.expire(now + 2 * SENDER_TIMEOUT), [b]);
+        // A sender whose clock was set back is accepted once the old one has expired.
+        assert_eq!(accepts(&ledger, (6, 9)), Ok(()));
+    }
+
+    #[test]
+    fn new_series_beyond_the_limit_wait_for_old_ones_to_expire() {
+        let (mut ledger, now) = (Ledger::default(), Instant::now());
+        assert!((0..SERIES_MAX).all(|number| ledger.admit(&task(number), now)));
+        assert!(!ledger.admit(&task(SERIES_MAX), now) && ledger.admit(&task(0), now));
+        let later = now + 2 * SERIES_WINDOW;
+        ledger.expire(later);
+        assert!(ledger.admit(&task(SERIES_MAX), later));
+    }
+}

@@ -1,0 +1,147 @@
+//! The series that balancers and job agents record without configuration.
+
+use crate::common;
+
+use common::http::try_http;
+use common::shell::{run, synod, text, until};
+use common::{Cluster, free_ports};
+use serde_json::Value;
+use std::fs::File;
+use std::time::Duration;
+use synod_testkit::{Process, wait_for};
+
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// A web server whose task 0 is slow, and which fails requests for `/fail`.
+const SHOP: &str = "
+import http.server, os, time
+class Shop(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        if os.environ['SYNOD_TASK'] == '0' and self.path != '/up':
+            time.sleep(0.6)
+        self.send_response(500 if self.path == '/fail' else 200)
+        self.send_header('Content-Length', '0')
+        self.end_headers()
+    def log_message(self, *args): pass
+http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), Shop).serve_forever()";
+
+struct Proxy {
+    front: String,
+    pages: String,
+    _process: Process,
+}
+
+/// Two nodes that run jobs, and two balancers that each know one of them.
+struct Setup {
+    proxies: Vec<Proxy>,
+    cluster: Cluster,
+}
+
+impl Setup {
+    fn start() -> Setup {
+        let ports = free_ports(16);
+        let (listeners, offered) = ports.split_at(6);
+        let (first, last) = (offered.iter().min(), offered.iter().max());
+        let offer = format!("ports={}-{}", first.expect("ports"), last.expect("ports"));
+        let cluster = Cluster::with_settings(2, &["--jobs", "--job-offer", &offer]);
+        let start_proxy = |i: usize| {
+            let [front, pages, dns] =
+                [0, 1, 2].map(|n| format!("127.0.0.1:{}", listeners[3 * i + n]));
+            let log = File::create(cluster.folder().join(format!("proxy{i}.log"))).expect("a log");
+            let args = ["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns];
+            let mut command = synod(&cluster.endpoint(i), &args);
+            let process = Process::spawn(command.args(["--policy", "round_robin"]).stderr(log));
+            Proxy { front, pages, _process: process }
+        };
+        Setup { proxies: (0..2).map(start_proxy).collect(), cluster }
+    }
+
+    fn synod(&self, args: &[&str]) -> String {
+        let output = run(&self.cluster.endpoints(), args);
+        let (out, err) = (text(&output.stdout), text(&output.stderr));
+        assert!(output.status.success(), "{args:?}: {out}{err}");
+        out
+    }
+
+    fn get(&self, proxy: usize, path: &str) -> u16 {
+        try_http(&self.proxies[proxy].front, "GET", path, "", b"").expect("a response").0
+    }
+
+    /// Waits until a query has this value on each node, both from its own series and from all.
+    fn expect(&self, query: &str, expected: u32) {
+        let encode = |byte: u8| format!("%{byte:02X}");
+        let encoded: String = format!("({query}) or vector(0)").bytes().map(encode).collect();
+        for (node, scope) in [(0, "&nodes=local"), (1, "&nodes=local"), (0, "")] {
+            let address = self.cluster.endpoint(node);
+            let path = format!("/api/v1/query?query={encoded}{scope}");
+            wait_for(&format!("{query} = {expected} on n{node}{scope}"), PATIENCE, || {
+                let (_, body) = try_http(&address, "GET", &path, "", b"").expect("a response");
+                let json: Value = serde_json::from_str(&body).unwrap_or_default();
+                let value = json["data"]["result"][0]["value"][1].as_str();
+                if value.and_then(|v| v.parse().ok()) == Some(expected) {
+                    Ok(())
+                } else {
+                    Err(body)
+                }
+            });
+        }
+    }
+}
+
+impl Drop for Setup {
+    fn drop(&mut self) {
+        for i in (0..2).filter(|_| std::thread::panicking()) {
+            let log = std::fs::read_to_string(self.cluster.folder().join(format!("proxy{i}.log")));
+            eprintln!("proxy {i}:\n{}", log.unwrap_or_default());
+        }
+    }
+}
+
+#[test]
+fn deployed_service_shows_requests_latency_and_resources_per_instance() {
+    let mut setup = Setup::start();
+    until("both nodes", || setup.synod(&["job", "nodes"]).lines().count() == 2);
+    let size = ["--count", "2", "--cores", "0.1", "--memory", "128MiB", "--check-path", "/up"];
+    setup.synod(&[&["deploy", "shop"][..], &size, &["--command", "python3", "-c", SHOP]].concat());
+    // Both balancers have both instances, and have reported zeros from which rates can rise.
+    setup.expect("count(synod_service_request_seconds_count{service='shop'})", 4);
+    for proxy in 0..2 {
+        until("both instances are healthy at the balancer", || {
+            let pages = &setup.proxies[proxy].pages;
+            let (_, page) = try_http(pages, "GET", "/metrics", "", b"").expect("a page");
+            page.contains("haproxy_backend_active_servers{proxy=\"shop\"} 2")
+        });
+        for n in 0..8 {
+            assert_eq!(setup.get(proxy, &format!("/shop/item/{n}")), 200);
+        }
+        assert_eq!(setup.get(proxy, "/shop/fail"), 500);
+    }
+
+    // Two balancers and two nodes count each request once.
+    setup.expect("sum(synod_service_requests_total{service='shop',code_class='2xx'})", 16);
+    setup.expect("sum(synod_service_requests_total{service='shop',code_class='5xx'})", 2);
+    setup.expect("sum(synod_service_request_seconds_count{service='shop'})", 18);
+    setup.expect("count({__name__=~'synod_task_.+',service='shop',node=~'n0|n1'})", 14);
+    setup.expect("count(synod_task_cpu_seconds_total > 0 and synod_task_open_files > 2)", 2);
+
+    let top = wait_for("the slow instance in `synod top`", PATIENCE, || {
+        let json = setup.synod(&["top", "shop", "--output", "json"]);
+        let top: Value = serde_json::from_str(&json).expect("JSON");
+        let has_cpu = (0..2).all(|i| top["instances"][i]["cpu_cores"].is_number());
+        if has_cpu && top["instances"][0]["times_slower"].is_number() { Ok(top) } else { Err(json) }
+    });
+    let (slow, fast) = (&top["instances"][0], &top["instances"][1]);
+    assert!(slow["instance"].as_str().is_some_and(|name| name.starts_with("0@")), "{top}");
+    assert!(slow["p50_seconds"].as_f64() > Some(0.5) && fast["times_slower"].is_null(), "{top}");
+    assert_eq!(fast["memory_limit_bytes"].as_u64(), Some(128 << 20), "{top}");
+    assert!(fast["memory_bytes"].as_u64() > Some(1 << 20), "{top}");
+    let screen = setup.synod(&["top", "shop", "--once"]);
+    assert!(screen.contains("times slower") && screen.contains("128 MiB"), "{screen}");
+
+    // The series of a killed balancer and of stopped instances go stale.
+    setup.proxies.pop();
+    setup.synod(&["job", "stop", "shop"]);
+    setup.expect("count({__name__=~'synod_task_.+|synod_service_request_seconds_.+'})", 0);
+    assert_eq!(setup.get(0, "/shop/"), 503);
+    setup.expect("sum(synod_service_requests_total{service='shop',code_class='5xx'})", 1);
+}
