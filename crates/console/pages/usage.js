@@ -86,7 +86,8 @@ function meter(text, share) {
 function cells(service, { task, slower, requests, errors, p50, p99, cpu, memory, limit }, slowest) {
   const shown = (/** @type {number | undefined} */ value, /** @type {(value: number) => string} */ unit) => (value === undefined ? "" : unit(value));
   const link = task ? link_to("services", service, brief(task), { instance: task }) : bad(NO_INSTANCE);
-  const used = `${shown(memory, size)} of ${shown(limit, size)}`;
+  // On a narrow screen the line may break only around "of".
+  const used = [memory, limit].map((bytes) => shown(bytes, size).replace(" ", "\u00a0")).join(" of ");
   return [
     slower ? make("span.slow", link, " ", bad(`${Math.round(slower)} times slower`)) : link,
     shown(requests, (value) => UNITS.count(+value.toFixed(2))),

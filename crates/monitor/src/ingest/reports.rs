@@ -271,7 +271,8 @@ impl Monitor {
         // Held until the samples are appended, so that reports are stored in order.
         let mut ledger = held(&self.0.reports.0[kind as usize]);
         ledger.check_sender(envelope)?;
-        let (now, mut samples) = (Instant::now(), Vec::with_capacity(report.samples.len()));
+        let now = Instant::now();
+        let mut samples: Vec<(SeriesId, f64)> = Vec::with_capacity(report.samples.len());
         for (labels, value) in &report.samples {
             if ledger.admit(labels, now) {
                 samples.extend(self.series(labels).ok().map(|id| (id, *value)));

@@ -78,7 +78,7 @@ impl Setup {
                 let (_, body) = try_http(&address, "GET", &path, "", b"").expect("a response");
                 let json: Value = serde_json::from_str(&body).unwrap_or_default();
                 let value = json["data"]["result"][0]["value"][1].as_str();
-                if value.and_then(|v| v.parse().ok()) == Some(expected) {
+                if value.and_then(|v| v.parse::<u32>().ok()) == Some(expected) {
                     Ok(())
                 } else {
                     Err(body)
@@ -125,6 +125,8 @@ fn deployed_service_shows_requests_latency_and_resources_per_instance() {
     setup.expect("count(synod_task_cpu_seconds_total > 0 and synod_task_open_files > 2)", 2);
 
     let top = wait_for("the slow instance in `synod top`", PATIENCE, || {
+        // Keeps requests within the window of the rates, however slow the machine is.
+        assert_eq!([setup.get(0, "/shop/"), setup.get(0, "/shop/")], [200, 200]);
         let json = setup.synod(&["top", "shop", "--output", "json"]);
         let top: Value = serde_json::from_str(&json).expect("JSON");
         let has_cpu = (0..2).all(|i| top["instances"][i]["cpu_cores"].is_number());
