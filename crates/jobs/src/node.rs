@@ -51,6 +51,8 @@ pub struct NodeSettings {
     pub overrides: MachineSettings,
     /// Set once the node's first offer is stored, so that tasks can be placed on it.
     pub offered: Arc<AtomicBool>,
+    /// Where the agent registers its tasks to be measured.
+    pub usage: Arc<crate::TaskUsage>,
 }
 
 /// The reason a node's agent stops.

@@ -2,6 +2,7 @@
 
 use crate::job_api::status::JOBS_PATH;
 use crate::security::certificates::own_address;
+use crate::series_reports::Reporter;
 use crate::settings::{Settings, split_list};
 use crate::{Outcome, job_api::logs, sd_notify};
 use bytes::Bytes;
@@ -127,14 +128,19 @@ pub fn spawn_agent(node: AgentConfig, data_dir: &Path) -> Outcome<AgentHandle> {
         adoption_timeout: if dies_with_parent() { Duration::ZERO } else { ADOPTION_TIMEOUT },
         overrides,
         offered,
+        usage: Arc::default(),
         shim_args: vec!["job".into(), "keep".into()],
     };
+    let reporter = Reporter::new(&settings.endpoints, &settings.access);
+    let reporting =
+        tokio::spawn(reporter.report_tasks(settings.usage.clone(), settings.name.clone()));
     let (stop, stopped) = oneshot::channel();
-    let task = tokio::spawn(async {
+    let task = tokio::spawn(async move {
         let stopped = async { stopped.await.unwrap_or(AgentStop::Shutdown) };
         if let Err(e) = run_node(settings, stopped).await {
             tracing::error!(error = %e, "this node takes no part in jobs");
         }
+        reporting.abort();
     });
     Ok(AgentHandle { stop, task, _lock: lock })
 }
