@@ -10,6 +10,7 @@ mod package;
 mod peers;
 mod previous_release;
 mod proto;
+mod rca;
 mod runner;
 mod scripts;
 mod test_selection;
@@ -39,6 +40,7 @@ cargo xtask <command>
   python           write the generated part of python/synod after a change of a .proto file or of python/synod/aio
   manual           write the manual's page of settings
   dashboards       write dashboards/*.json for Grafana
+  rca DIRECTORY    score the root cause ranker on recorded incidents: see docs/internals/ranker.md
   peers            fetch the real clients and servers that the tests use into target/peers
   compare dashboards  measure dashboards' queries beside Prometheus; writes docs/internals/performance.md
   compare deploys  what clients notice of updates and faults, beside Docker Swarm; writes docs/internals/performance.md
@@ -78,6 +80,7 @@ fn main() -> ExitCode {
         ["dashboards"] => dashboards::write(&root(), false),
         ["package", rest @ ..] => package::run(&root(), rest),
         ["release", rest @ ..] => package::release::run(&root(), rest),
+        ["rca", directory] => rca::run(Path::new(directory)),
         ["python"] => scripts::generate(&root()),
         ["peers"] => peers::fetch(&root()).and_then(|_| peers::docker(&root())),
         ["compare", "dashboards"] => compare::dashboards(&root()),

@@ -1,0 +1,25 @@
+//! Ranks the services at which an incident may have begun.
+//!
+//! [`rank`] compares each series with its own past, or with sibling instances if it has none, and
+//! follows the call graph. A [`Tracker`] keeps that past for live signals and words the verdicts.
+//!
+//! **Invariants**
+//! - The ranker knows kinds of signals, never faults or metric names.
+//! - Only harm to clients makes an incident. Any other deviation is merely unusual.
+//! - A value at or above its signal's ceiling never becomes usual, and needs no past to count.
+//!
+//! **Must not know**: clocks, the query language, and where samples are stored.
+
+mod graph;
+mod ranking;
+mod score;
+mod signal;
+mod tracker;
+mod verdict;
+
+pub use graph::CallGraph;
+pub use ranking::{Candidate, Level, Ranking, rank};
+pub use score::{Deviation, Series};
+pub use signal::{Kind, Signal, Thresholds, Unit};
+pub use tracker::{Observation, PAST_ROUNDS, ROUND_MS, Report, SERIES_MAX, Tracker};
+pub use verdict::Verdict;

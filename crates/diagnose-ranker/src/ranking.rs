@@ -1,0 +1,146 @@
+//! Adds up the deviations by service, and follows the call graph.
+
+use crate::graph::CallGraph;
+use crate::score::{Deviation, Series, deviations};
+use crate::signal::Kind;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The score above which a service is worth reporting.
+pub(crate) const ALARM_POINTS: f64 = 3.0;
+/// The weights of a service's strongest pieces of evidence.
+const EVIDENCE_WEIGHTS: [f64; 3] = [1.0, 0.25, 0.0625];
+/// The share of a symptom that is excused if a service below has it too.
+const VICTIM_DISCOUNT: f64 = 0.75;
+/// The share of its callers' unexplained symptoms that counts against a service. A fault on the way
+/// to a service shows only in its callers.
+const CALLEE_SHARE: f64 = 0.75;
+/// Callers decide a service's traffic. A move in it counts against them with this weight, and is
+/// partly excused if their own traffic moved too.
+const DEMAND_WEIGHT: f64 = 1.25;
+const TRAFFIC_DISCOUNT: f64 = 0.5;
+/// The weight of a service that the entry is not known to depend on.
+const UNREACHED_WEIGHT: f64 = 0.5;
+
+/// How much attention a ranking deserves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Level {
+    /// Nothing stands out.
+    Quiet,
+    /// Something stands out, but clients do not suffer.
+    Unusual,
+    /// Clients suffer.
+    Incident,
+}
+
+/// A service at which the trouble may have begun.
+#[derive(Clone, Debug)]
+pub struct Candidate<'a> {
+    /// The service.
+    pub owner: &'a str,
+    /// The weight of the evidence against it.
+    pub score: f64,
+    /// The strongest deviation of each family, strongest first.
+    pub evidence: Vec<Deviation>,
+    /// The strongest deviation that its own clients suffer from.
+    pub harm: Option<Deviation>,
+}
+
+/// The result of [`rank`].
+#[derive(Clone, Debug)]
+pub struct Ranking<'a> {
+    /// How much attention it deserves.
+    pub level: Level,
+    /// The likeliest origin first.
+    pub candidates: Vec<Candidate<'a>>,
+}
+
+/// A service's strongest points of each kind.
+#[derive(Default)]
+struct Points<'a>(BTreeMap<(&'a str, Kind), f64>);
+
+impl<'a> Points<'a> {
+    fn of(&self, owner: &'a str, kind: Kind) -> f64 {
+        self.0.get(&(owner, kind)).copied().unwrap_or(0.0)
+    }
+
+    fn max(&self, owners: impl IntoIterator<Item = &'a str>, kind: Kind) -> f64 {
+        owners.into_iter().map(|owner| self.of(owner, kind)).fold(0.0, f64::max)
+    }
+
+    /// Returns the points of the strongest symptom that `owner` shares with one of `others`.
+    fn shared(&self, owner: &'a str, others: &BTreeSet<&'a str>) -> f64 {
+        let shared = |kind| self.of(owner, kind).min(self.max(others.iter().copied(), kind));
+        shared(Kind::Latency).max(shared(Kind::Errors))
+    }
+}
+
+/// Groups the deviations by service. Every service that has a series gets an entry.
+fn candidates<'a>(series: &[Series<'a>]) -> (BTreeMap<&'a str, Candidate<'a>>, Points<'a>) {
+    let mut all = BTreeMap::new();
+    for &Series { owner, .. } in series {
+        all.entry(owner).or_insert(Candidate { owner, score: 0.0, evidence: vec![], harm: None });
+    }
+    let mut found = deviations(series);
+    found.sort_by(|a, b| b.points.total_cmp(&a.points));
+    let (mut points, mut families) = (Points::default(), BTreeSet::new());
+    for deviation in found {
+        let Series { owner, family, kind, .. } = series[deviation.series];
+        let Some(candidate) = all.get_mut(owner) else { continue };
+        points.0.entry((owner, kind)).or_insert(deviation.points);
+        if families.insert((owner, family)) {
+            candidate.evidence.push(deviation);
+        }
+        if deviation.harms {
+            candidate.harm.get_or_insert(deviation);
+        }
+    }
+    (all, points)
+}
+
+/// Ranks the owners of `series`. `entry` is the service that clients call; with `None`, the clients
+/// of every service count.
+pub fn rank<'a>(series: &[Series<'a>], graph: &CallGraph<'a>, entry: Option<&str>) -> Ranking<'a> {
+    let (all, points) = candidates(series);
+    let suffers = |one: &Candidate<'_>| one.harm.is_some() && entry.is_none_or(|e| e == one.owner);
+    let clients_suffer = all.values().any(suffers);
+    let (mut unexplained, mut excused) = (Points::default(), BTreeMap::new());
+    for &owner in all.keys() {
+        let below = graph.below(owner);
+        for kind in [Kind::Latency, Kind::Errors] {
+            let rest = points.of(owner, kind) - points.max(below.iter().copied(), kind);
+            unexplained.0.insert((owner, kind), rest.max(0.0));
+        }
+        excused.insert(owner, VICTIM_DISCOUNT * points.shared(owner, &below));
+    }
+    let score = |candidate: &Candidate<'a>| {
+        let owner = candidate.owner;
+        let (mut callers, above) = (graph.callers(owner), graph.above(owner));
+        callers.retain(|caller| all.contains_key(caller));
+        let callers_traffic = points.max(callers.iter().copied(), Kind::Traffic);
+        let own = candidate.evidence.iter().map(|one| match series[one.series].kind {
+            Kind::Traffic => one.points - TRAFFIC_DISCOUNT * one.points.min(callers_traffic),
+            _ => one.points,
+        });
+        let inherited = |kind| {
+            let sum: f64 = callers.iter().map(|caller| unexplained.of(caller, kind)).sum();
+            CALLEE_SHARE * sum / callers.len().max(1) as f64
+        };
+        let demand = DEMAND_WEIGHT * points.max(graph.callees(owner), Kind::Traffic);
+        let inherited = inherited(Kind::Latency).max(inherited(Kind::Errors));
+        let mut parts: Vec<f64> = own.chain([demand, inherited]).collect();
+        parts.sort_unstable_by(|a, b| b.total_cmp(a));
+        let sum: f64 = parts.iter().zip(EVIDENCE_WEIGHTS).map(|(part, w)| part * w).sum();
+        let score = sum - excused[owner] + points.shared(owner, &above);
+        let is_reached = entry.is_none_or(|entry| entry == owner || above.contains(entry));
+        if is_reached { score } else { score * UNREACHED_WEIGHT }
+    };
+    let scored = all.values().map(|one| Candidate { score: score(one), ..one.clone() });
+    let mut candidates: Vec<Candidate<'a>> = scored.filter(|one| one.score > 0.0).collect();
+    candidates.sort_by(|a, b| b.score.total_cmp(&a.score));
+    let level = match candidates.first().is_some_and(|first| first.score > ALARM_POINTS) {
+        true if clients_suffer => Level::Incident,
+        true => Level::Unusual,
+        false => Level::Quiet,
+    };
+    Ranking { level, candidates }
+}

@@ -1,0 +1,182 @@
+//! Scores how far each series has moved.
+//!
+//! Values are compared as logarithms, so a move is a ratio. Each point doubles the move relative to
+//! the series' usual spread.
+
+use crate::signal::{Kind, Thresholds};
+use std::collections::BTreeMap;
+
+/// Minimum samples for a past to count.
+const PAST_MIN: usize = 3;
+/// The spread of a series that never moved.
+const SPREAD_MIN: f64 = 0.05;
+/// The spread assumed between the instances of a service.
+const SIBLING_SPREAD: f64 = 0.25;
+/// Minimum series of one name from which their typical spread is taken.
+const POOL_MIN: usize = 5;
+/// The weight of traffic, and of a fall in a resource. Both are more often effects than causes.
+const WEAK_WEIGHT: f64 = 0.5;
+/// The points of a symptom above which clients suffer.
+const HARM_POINTS: f64 = 1.0;
+
+/// The samples of one measurement. A sample that is not finite is a gap.
+#[derive(Clone, Copy, Debug)]
+pub struct Series<'a> {
+    /// The service.
+    pub owner: &'a str,
+    /// The instance, or `None` if the series describes the whole service.
+    pub instance: Option<&'a str>,
+    /// The metric.
+    pub name: &'a str,
+    /// Series of one owner and family say the same, such as two percentiles, and count once.
+    pub family: &'a str,
+    /// What it measures.
+    pub kind: Kind,
+    /// Its absolute bounds.
+    pub thresholds: Thresholds,
+    /// Samples of normal operation.
+    pub past: &'a [f64],
+    /// Samples from shortly before `now`.
+    pub before: &'a [f64],
+    /// The latest samples.
+    pub now: &'a [f64],
+}
+
+/// A series that has moved.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Deviation {
+    /// The index of the series.
+    pub series: usize,
+    /// The strength of the move.
+    pub points: f64,
+    /// The current value.
+    pub now: f64,
+    /// The usual value, if the series has a past.
+    pub usual: Option<f64>,
+    /// The typical current value among the service's instances, if it has several.
+    pub siblings: Option<f64>,
+    /// Whether the service's clients suffer from it.
+    pub harms: bool,
+}
+
+fn sorted(samples: &[f64]) -> Vec<f64> {
+    let mut all: Vec<f64> = samples.iter().filter(|x| x.is_finite()).map(|x| x.max(0.0)).collect();
+    all.sort_unstable_by(f64::total_cmp);
+    all
+}
+
+fn quantile(sorted: &[f64], q: f64) -> Option<f64> {
+    let last = sorted.len().checked_sub(1)?;
+    let at = q * last as f64;
+    let (low, high) = (sorted[at as usize], sorted[last.min(at as usize + 1)]);
+    Some(low + (high - low) * at.fract())
+}
+
+/// The medians of a series' windows.
+struct Summary {
+    now: f64,
+    before: Option<f64>,
+    usual: Option<f64>,
+    /// Added before taking logarithms, so that changes near zero are not huge ratios.
+    offset: f64,
+    /// The distance from `usual` that the past rarely exceeded.
+    distance: f64,
+    /// The share of the latest samples that are not gaps.
+    coverage: f64,
+}
+
+impl Summary {
+    fn new(series: &Series<'_>) -> Option<Summary> {
+        let (past, before, latest) =
+            (sorted(series.past), sorted(series.before), sorted(series.now));
+        let now = quantile(&latest, 0.5)?;
+        let usual = quantile(&past, 0.5).filter(|_| past.len() >= PAST_MIN);
+        let offset = match series.kind {
+            Kind::Latency => 0.001,
+            Kind::Errors => 0.01,
+            Kind::Log => (usual.unwrap_or(0.0) / 10.0).max(0.02),
+            Kind::Traffic | Kind::Other => {
+                let mean = past.iter().sum::<f64>() / past.len().max(1) as f64;
+                let sizes = [usual.unwrap_or(0.0), mean, now];
+                sizes.into_iter().find(|size| *size > 0.0).unwrap_or(1.0) / 10.0
+            }
+        };
+        let offset = offset.max(series.thresholds.resolution);
+        let center = usual.unwrap_or(now) + offset;
+        let distances: Vec<f64> = past.iter().map(|x| ((x + offset) / center).ln().abs()).collect();
+        // Rare log statements come in bursts, which must not widen the spread.
+        let q = if series.kind == Kind::Log { 0.9 } else { 0.95 };
+        Some(Summary {
+            now,
+            before: quantile(&before, 0.5),
+            usual,
+            offset,
+            distance: quantile(&sorted(&distances), q).unwrap_or(0.0),
+            coverage: latest.len() as f64 / series.now.len() as f64,
+        })
+    }
+
+    fn move_from(&self, value: f64) -> f64 {
+        ((self.now + self.offset) / (value + self.offset)).ln()
+    }
+
+    /// Returns the smaller of the moves from `usual` and from just before, so that old trouble does
+    /// not hide new.
+    fn recent_move(&self, usual: f64) -> f64 {
+        let long = self.move_from(usual);
+        match self.before.map(|before| self.move_from(before)) {
+            Some(short) if short * long <= 0.0 => 0.0,
+            Some(short) if short.abs() < long.abs() => short,
+            _ => long,
+        }
+    }
+}
+
+/// Returns the lower median of each group that has at least `min` values.
+fn medians<K: Ord>(values: impl Iterator<Item = (K, f64)>, min: usize) -> BTreeMap<K, f64> {
+    let mut groups: BTreeMap<K, Vec<f64>> = BTreeMap::new();
+    values.for_each(|(key, value)| groups.entry(key).or_default().push(value));
+    let large = groups.into_iter().filter(|(_, all)| all.len() >= min);
+    large.map(|(key, all)| (key, sorted(&all)[(all.len() - 1) / 2])).collect()
+}
+
+/// Returns the series that have moved in a direction that matters.
+pub(crate) fn deviations(all: &[Series<'_>]) -> Vec<Deviation> {
+    let summaries =
+        all.iter().enumerate().filter_map(|(i, one)| Some((i, one, Summary::new(one)?)));
+    let summaries: Vec<(usize, &Series<'_>, Summary)> = summaries.collect();
+    // A short past may be calm by chance, so no series counts as calmer than most of its name.
+    let with_past =
+        summaries.iter().filter(|(_, one, s)| s.usual.is_some() && one.kind != Kind::Log);
+    let pooled = medians(with_past.map(|(_, one, s)| (one.name, s.distance)), POOL_MIN);
+    let instances = summaries.iter().filter(|(_, one, _)| one.instance.is_some());
+    let typical = medians(instances.map(|(_, one, s)| ((one.owner, one.name), s.now)), 2);
+    let score = |(index, series, summary): &(usize, &Series<'_>, Summary)| {
+        let Summary { now, usual, .. } = *summary;
+        let siblings = series.instance.and(typical.get(&(series.owner, series.name)).copied());
+        let is_over = now >= series.thresholds.ceiling;
+        let (moved, spread) = match (usual, siblings) {
+            _ if is_over => (summary.move_from(0.0), SPREAD_MIN),
+            (Some(usual), _) => {
+                let distance = summary.distance.max(*pooled.get(series.name).unwrap_or(&0.0));
+                (summary.recent_move(usual), SPREAD_MIN + distance / 2.0)
+            }
+            (None, Some(siblings)) => (summary.move_from(siblings).max(0.0), SIBLING_SPREAD),
+            (None, None) => return None,
+        };
+        let weight = match series.kind {
+            Kind::Latency | Kind::Errors if moved < 0.0 => return None,
+            Kind::Traffic => WEAK_WEIGHT,
+            Kind::Other if moved < 0.0 => WEAK_WEIGHT,
+            _ => 1.0,
+        };
+        // Unlike a cut at zero, the hypotenuse keeps weak moves in order.
+        let points = (moved / spread).hypot(1.0).log2() * weight * summary.coverage;
+        let harms = series.kind.is_symptom()
+            && series.instance.is_none()
+            && points > HARM_POINTS
+            && (is_over || now - usual.unwrap_or(0.0) >= series.thresholds.harm);
+        (points > 0.0).then_some(Deviation { series: *index, points, now, usual, siblings, harms })
+    };
+    summaries.iter().filter_map(score).collect()
+}

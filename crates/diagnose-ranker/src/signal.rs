@@ -1,0 +1,103 @@
+//! Signals, which subsystems register as data.
+
+/// What a series measures.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Kind {
+    /// Response time in seconds.
+    Latency,
+    /// The share of requests that fail, from 0 to 1.
+    Errors,
+    /// The amount of work that arrives.
+    Traffic,
+    /// The lines of one log statement, relative to the owner's most frequent one.
+    Log,
+    /// Anything else, such as the use of a resource.
+    Other,
+}
+
+impl Kind {
+    /// Returns whether clients feel a rise, which then spreads from a service to its callers.
+    pub fn is_symptom(self) -> bool {
+        matches!(self, Kind::Latency | Kind::Errors)
+    }
+}
+
+/// Absolute bounds on the comparison with the past, in the signal's unit.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Thresholds {
+    /// Differences much smaller than this are noise, even if the usual value is zero.
+    pub resolution: f64,
+    /// The smallest rise of a symptom that harms clients.
+    pub harm: f64,
+    /// The value from which a symptom harms clients whatever its past.
+    pub ceiling: f64,
+}
+
+impl Thresholds {
+    /// No bounds: only the past decides.
+    pub const NONE: Thresholds = Thresholds { resolution: 0.0, harm: 0.0, ceiling: f64::INFINITY };
+}
+
+/// How values are printed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Unit {
+    /// A duration.
+    Seconds,
+    /// A fraction of 1, printed as a percentage.
+    Share,
+    /// A size.
+    Bytes,
+    /// A number followed by this suffix.
+    Number(&'static str),
+}
+
+impl Unit {
+    pub(crate) fn format(self, value: f64) -> String {
+        let (value, suffix) = match self {
+            Unit::Seconds if value < 1.0 => (value * 1e3, " ms"),
+            Unit::Seconds => (value, " s"),
+            Unit::Share => (value * 100.0, " %"),
+            Unit::Bytes => (value / f64::from(1 << 20), " MiB"),
+            Unit::Number(suffix) => (value, suffix),
+        };
+        let scale = match value {
+            ..1.0 => 100.0,
+            1.0..10.0 => 10.0,
+            _ => 1.0,
+        };
+        format!("{}{suffix}", (value * scale).round() / scale)
+    }
+}
+
+/// A source of series.
+#[derive(Clone, Debug)]
+pub struct Signal {
+    /// The name in verdicts, such as "CPU use". Signals of one name say the same and count once.
+    pub name: &'static str,
+    /// The query that yields the current values.
+    pub query: String,
+    /// The label that names the service.
+    pub owner_label: &'static str,
+    /// The label that names the instance, or `None` if the values describe whole services.
+    pub instance_label: Option<&'static str>,
+    /// What it measures.
+    pub kind: Kind,
+    /// How its values are printed.
+    pub unit: Unit,
+    /// Its absolute bounds.
+    pub thresholds: Thresholds,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_printed_with_their_unit() {
+        assert_eq!(Unit::Seconds.format(0.8404), "840 ms");
+        assert_eq!(Unit::Seconds.format(2.54), "2.5 s");
+        assert_eq!(Unit::Share.format(0.0), "0 %");
+        assert_eq!(Unit::Bytes.format(3e8), "286 MiB");
+        assert_eq!(Unit::Number(" cores").format(0.031), "0.03 cores");
+    }
+}

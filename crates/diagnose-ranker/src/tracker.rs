@@ -1,0 +1,235 @@
+//! Keeps the past of live signals, and turns each round of samples into verdicts.
+
+use crate::graph::CallGraph;
+use crate::ranking::{ALARM_POINTS, Candidate, rank};
+use crate::score::Series;
+use crate::signal::Signal;
+use crate::verdict::{Context, RUNNERS_UP_MAX, Verdict};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The time between rounds, ms.
+pub const ROUND_MS: u64 = 10_000;
+/// The rounds in a series' past. A series that has had no sample for as long is forgotten.
+pub const PAST_ROUNDS: usize = 60;
+/// Maximum series, and maximum calls, that are tracked.
+pub const SERIES_MAX: usize = 50_000;
+/// The rounds that a past needs before it counts.
+const PAST_ROUNDS_MIN: usize = 6;
+/// The rounds that make up the present.
+const NOW_ROUNDS: usize = 3;
+/// The rounds between the present and the window just before it.
+const BEFORE_GAP_ROUNDS: usize = 2;
+/// After this long in an incident, a service's values become its usual ones, ms.
+const HOLD_MS_MAX: u64 = 3_600_000;
+/// The time for which a call is remembered, since a failing service may stop making it, ms.
+const CALL_TTL_MS: u64 = 3_600_000;
+/// Services whose clients begin to suffer within this time share an incident, ms.
+const SAME_ONSET_MS: u64 = 60_000;
+/// The advantage of the previous origin, so that a close race does not flip the verdict.
+const INCUMBENT_FACTOR: f64 = 1.1;
+/// Maximum verdicts, and maximum unusual services, in a report.
+const REPORTED_MAX: usize = 20;
+
+/// One current value of a signal.
+#[derive(Clone, Debug)]
+pub struct Observation {
+    /// The index of the signal.
+    pub signal: usize,
+    /// The service.
+    pub owner: String,
+    /// The instance, if the signal has an instance label.
+    pub instance: Option<String>,
+    /// The value.
+    pub value: f64,
+}
+
+/// The result of a round.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Report {
+    /// The incidents, strongest first.
+    pub verdicts: Vec<Verdict>,
+    /// The strongest figure of each service that stands out without harming clients.
+    pub unusual: Vec<String>,
+    /// The known calls from services that suffer, as pairs of caller and callee.
+    pub calls: Vec<(String, String)>,
+    /// The series that were ignored because of [`SERIES_MAX`].
+    pub dropped: usize,
+}
+
+struct Track {
+    past: Vec<f64>,
+    now: [f64; NOW_ROUNDS],
+    silent_rounds: usize,
+}
+
+/// The time during which a service's samples are kept out of its past.
+struct Hold {
+    from_ms: u64,
+    until_ms: u64,
+}
+
+/// The state between rounds.
+pub struct Tracker {
+    signals: Vec<Signal>,
+    /// By signal, owner and instance.
+    tracks: BTreeMap<(usize, String, Option<String>), Track>,
+    /// The time each call was last seen.
+    calls: BTreeMap<(String, String), u64>,
+    /// The time since which each service's clients have suffered.
+    onsets: BTreeMap<String, u64>,
+    holds: BTreeMap<String, Hold>,
+    origins: BTreeSet<String>,
+}
+
+impl Tracker {
+    /// Creates a tracker without a past.
+    pub fn new(signals: Vec<Signal>) -> Tracker {
+        let (tracks, calls, onsets, holds, origins) = Default::default();
+        Tracker { signals, tracks, calls, onsets, holds, origins }
+    }
+
+    /// Returns the signals, in the order that [`Observation::signal`] refers to.
+    pub fn signals(&self) -> &[Signal] {
+        &self.signals
+    }
+
+    /// Takes one round of values, and of calls as pairs of caller and callee. Must be called every
+    /// [`ROUND_MS`].
+    pub fn observe(
+        &mut self,
+        at_ms: u64,
+        values: Vec<Observation>,
+        calls: Vec<(String, String)>,
+    ) -> Report {
+        self.calls.retain(|_, seen_ms| at_ms.abs_diff(*seen_ms) < CALL_TTL_MS);
+        for call in calls {
+            if self.calls.len() < SERIES_MAX || self.calls.contains_key(&call) {
+                self.calls.insert(call, at_ms);
+            }
+        }
+        self.advance(at_ms);
+        let mut dropped = 0;
+        for Observation { signal, owner, instance, value } in values {
+            let key = (signal, owner, instance);
+            if !value.is_finite() || signal >= self.signals.len() {
+                continue;
+            }
+            if self.tracks.len() >= SERIES_MAX && !self.tracks.contains_key(&key) {
+                dropped += 1;
+                continue;
+            }
+            let new = Track { past: Vec::new(), now: [f64::NAN; NOW_ROUNDS], silent_rounds: 0 };
+            let track = self.tracks.entry(key).or_insert(new);
+            (track.now[NOW_ROUNDS - 1], track.silent_rounds) = (value, 0);
+        }
+        Report { dropped, ..self.judge(at_ms) }
+    }
+
+    /// Moves each series' oldest current sample into its past, unless it belongs to an incident.
+    fn advance(&mut self, at_ms: u64) {
+        self.holds.retain(|_, hold| at_ms <= hold.until_ms);
+        self.tracks.retain(|(signal, owner, _), track| {
+            let oldest = std::mem::replace(&mut track.now[0], f64::NAN);
+            track.now.rotate_left(1);
+            let is_held = self.holds.get(owner).is_some_and(|h| at_ms < h.from_ms + HOLD_MS_MAX);
+            // A gap is not below the ceiling either.
+            if !is_held && oldest < self.signals[*signal].thresholds.ceiling {
+                if track.past.len() == PAST_ROUNDS {
+                    track.past.remove(0);
+                }
+                track.past.push(oldest);
+            }
+            track.silent_rounds += 1;
+            track.silent_rounds <= PAST_ROUNDS
+        });
+    }
+
+    fn judge(&mut self, at_ms: u64) -> Report {
+        let signals: Vec<&Signal> = self.tracks.keys().map(|key| &self.signals[key.0]).collect();
+        let tracks = self.tracks.iter().zip(&signals);
+        let series = tracks.map(|(((_, owner, instance), track), signal)| {
+            let past = if track.past.len() < PAST_ROUNDS_MIN { &[][..] } else { &track.past[..] };
+            let before_end = past.len().saturating_sub(BEFORE_GAP_ROUNDS);
+            Series {
+                owner,
+                instance: instance.as_deref(),
+                name: signal.name,
+                family: signal.name,
+                kind: signal.kind,
+                thresholds: signal.thresholds,
+                past,
+                before: &past[before_end.saturating_sub(NOW_ROUNDS)..before_end],
+                now: &track.now,
+            }
+        });
+        let series: Vec<Series<'_>> = series.collect();
+        let graph = CallGraph::new(self.calls.keys().map(|(from, to)| (&from[..], &to[..])));
+        let mut candidates = rank(&series, &graph, None).candidates;
+        let standing = |one: &Candidate<'_>| match self.origins.contains(one.owner) {
+            true => one.score * INCUMBENT_FACTOR,
+            false => one.score,
+        };
+        candidates.sort_by(|a, b| standing(b).total_cmp(&standing(a)));
+        let harmed = candidates.iter().filter(|one| one.harm.is_some()).map(|one| one.owner);
+        let onsets: BTreeMap<&str, u64> =
+            harmed.map(|owner| (owner, *self.onsets.get(owner).unwrap_or(&at_ms))).collect();
+        let context = Context { series: &series, signals: &signals, graph: &graph };
+        let (mut report, mut involved) = (Report::default(), BTreeSet::new());
+        for seed in candidates.iter().filter(|one| one.harm.is_some()) {
+            if involved.contains(seed.owner) || report.verdicts.len() == REPORTED_MAX {
+                continue;
+            }
+            let (related, since_ms) = related(seed.owner, &onsets, &graph);
+            let is_member =
+                |one: &&Candidate<'_>| related.contains(one.owner) && !involved.contains(one.owner);
+            let members: Vec<&Candidate<'_>> = candidates.iter().filter(is_member).collect();
+            if members.first().is_some_and(|first| standing(first) > ALARM_POINTS) {
+                report.verdicts.extend(context.verdict(&members, since_ms));
+                let named = members.iter().enumerate();
+                let named = named.filter(|(i, one)| *i <= RUNNERS_UP_MAX || one.harm.is_some());
+                involved.extend(named.map(|(_, one)| one.owner));
+            }
+        }
+        let rest = candidates.iter().filter(|one| !involved.contains(one.owner));
+        let strongest = rest.filter_map(|one| one.evidence.first());
+        let unusual = strongest.filter(|deviation| deviation.points > ALARM_POINTS);
+        report.unusual = unusual.take(REPORTED_MAX).map(|one| context.figure(one)).collect();
+        let calls = self.calls.keys().filter(|(caller, _)| onsets.contains_key(&caller[..]));
+        report.calls = calls.cloned().collect();
+        for owner in involved {
+            let hold = Hold { from_ms: at_ms, until_ms: at_ms };
+            // The current samples reach the past only after further rounds.
+            self.holds.entry(owner.into()).or_insert(hold).until_ms =
+                at_ms + (NOW_ROUNDS as u64 + 1) * ROUND_MS;
+        }
+        self.onsets = onsets.into_iter().map(|(owner, ms)| (owner.into(), ms)).collect();
+        self.origins = report.verdicts.iter().map(|verdict| verdict.origin.clone()).collect();
+        report
+    }
+}
+
+/// Returns the services that may share an incident with `seed`, and the time at which it began:
+/// those that suffer and are linked to it by calls or by their onset, and their callers and callees.
+fn related<'a>(
+    seed: &'a str,
+    onsets: &BTreeMap<&'a str, u64>,
+    graph: &CallGraph<'a>,
+) -> (BTreeSet<&'a str>, u64) {
+    let (mut related, mut since_ms) = (BTreeSet::new(), u64::MAX);
+    let (mut next, mut rest) = (vec![seed], onsets.clone());
+    rest.remove(seed);
+    while let Some(owner) = next.pop() {
+        let onset_ms = onsets[owner];
+        since_ms = since_ms.min(onset_ms);
+        related.insert(owner);
+        related.extend(graph.below(owner).into_iter().chain(graph.above(owner)));
+        let joins = |other: &&str, ms: &mut u64| {
+            related.contains(*other) || ms.abs_diff(onset_ms) <= SAME_ONSET_MS
+        };
+        next.extend(rest.extract_if(.., joins).map(|(other, _)| other));
+    }
+    (related, since_ms)
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,170 @@
+use super::*;
+use crate::signal::{Kind, Thresholds, Unit};
+
+const ERRORS: usize = 0;
+const LATENCY: usize = 1;
+const CPU: usize = 2;
+
+/// A signal, an owner with an optional `/instance`, and a value.
+type Value = (usize, &'static str, f64);
+
+struct Application {
+    tracker: Tracker,
+    calls: Vec<(String, String)>,
+    now_ms: u64,
+}
+
+impl Application {
+    fn new(calls: &[(&str, &str)]) -> Application {
+        let signal = |name, kind, unit, harm, ceiling| Signal {
+            name,
+            query: String::new(),
+            owner_label: "service",
+            instance_label: None,
+            kind,
+            unit,
+            thresholds: Thresholds { resolution: 0.0, harm, ceiling },
+        };
+        let signals = vec![
+            signal("the error rate", Kind::Errors, Unit::Share, 0.01, 0.05),
+            signal("the latency", Kind::Latency, Unit::Seconds, 0.05, f64::INFINITY),
+            signal("the CPU use", Kind::Other, Unit::Number(" cores"), 0.0, f64::INFINITY),
+        ];
+        let calls = calls.iter().map(|(from, to)| ((*from).into(), (*to).into())).collect();
+        Application { tracker: Tracker::new(signals), calls, now_ms: 0 }
+    }
+
+    /// Runs rounds with these values, and returns the last report.
+    fn run(&mut self, rounds: usize, values: &[Value]) -> Report {
+        let observation = |&(signal, place, value): &Value| {
+            let (owner, instance) =
+                place.split_once('/').map_or((place, None), |p| (p.0, Some(p.1)));
+            Observation { signal, owner: owner.into(), instance: instance.map(Into::into), value }
+        };
+        let mut report = Report::default();
+        for _ in 0..rounds {
+            self.now_ms += ROUND_MS;
+            let values = values.iter().map(observation).collect();
+            report = self.tracker.observe(self.now_ms, values, self.calls.clone());
+        }
+        report
+    }
+}
+
+fn origins(report: &Report) -> Vec<&str> {
+    report.verdicts.iter().map(|verdict| &verdict.origin[..]).collect()
+}
+
+#[test]
+fn service_that_fails_from_the_start_is_an_incident_for_good() {
+    let mut app = Application::new(&[]);
+    let report = app.run(2, &[(ERRORS, "web", 0.26)]);
+    let verdict = &report.verdicts[0];
+    assert_eq!(verdict.summary, "Requests to web fail. It probably begins at web");
+    assert_eq!(verdict.harm, "the error rate of web is 26 %, no usual value is known");
+    assert!(verdict.blind_spots.contains(&"how web behaves when healthy".into()));
+    let later = app.run(1_000, &[(ERRORS, "web", 0.26)]);
+    assert_eq!(later.verdicts[0].since_ms, verdict.since_ms);
+    assert_eq!(app.run(2, &[(ERRORS, "web", 0.0)]), Report::default());
+}
+
+#[test]
+fn slow_callee_is_blamed_until_it_recovers() {
+    let mut app = Application::new(&[("shop", "cart"), ("cart", "pay")]);
+    let state = |delay: f64, cpu| {
+        let latency = |owner, usual: f64| (LATENCY, owner, usual + delay);
+        [latency("shop", 0.09), latency("cart", 0.05), latency("pay", 0.02), (CPU, "pay/0", cpu)]
+    };
+    assert_eq!(app.run(30, &state(0.0, 0.03)), Report::default());
+    // Longer than the past, which must not absorb the incident.
+    let report = app.run(2 * PAST_ROUNDS, &state(0.75, 0.95));
+    let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
+    assert_eq!(verdict.summary, "Requests to shop are slow. It probably begins at pay");
+    assert!(verdict.harm.starts_with("the latency of shop is 840 ms, usually 90 ms"));
+    assert!(
+        verdict
+            .evidence
+            .contains(&"the CPU use of pay (0) is 0.95 cores, usually 0.03 cores".into())
+    );
+    assert_eq!(verdict.suffering, ["shop", "cart", "pay"]);
+    assert!(verdict.runners_up[0].starts_with("cart: the latency"), "{verdict:?}");
+    assert_eq!(app.run(2, &state(0.0, 0.03)), Report::default());
+}
+
+#[test]
+fn lasting_latency_becomes_usual() {
+    let mut app = Application::new(&[]);
+    app.run(30, &[(LATENCY, "web", 0.1)]);
+    assert_eq!(origins(&app.run(350, &[(LATENCY, "web", 0.5)])), ["web"]);
+    assert_eq!(app.run(30, &[(LATENCY, "web", 0.5)]), Report::default());
+}
+
+#[test]
+fn deviation_without_harm_is_only_unusual() {
+    let mut app = Application::new(&[]);
+    app.run(30, &[(LATENCY, "web", 0.002), (CPU, "batch/0", 0.1)]);
+    let report = app.run(3, &[(LATENCY, "web", 0.01), (CPU, "batch/0", 2.0)]);
+    assert_eq!((report.verdicts.len(), report.unusual.len()), (0, 2), "{report:?}");
+}
+
+#[test]
+fn single_bad_round_is_no_incident() {
+    let mut app = Application::new(&[]);
+    app.run(30, &[(ERRORS, "web", 0.0)]);
+    assert_eq!(app.run(1, &[(ERRORS, "web", 0.5)]), Report::default());
+    assert_eq!(app.run(1, &[(ERRORS, "web", 0.0)]), Report::default());
+}
+
+#[test]
+fn unrelated_busy_service_is_not_blamed() {
+    let mut app = Application::new(&[]);
+    app.run(30, &[(LATENCY, "web", 0.1), (CPU, "batch/0", 0.01)]);
+    let report = app.run(3, &[(LATENCY, "web", 0.3), (CPU, "batch/0", 8.0)]);
+    assert_eq!((origins(&report), report.unusual.len()), (vec!["web"], 1));
+}
+
+#[test]
+fn instance_without_a_past_is_compared_with_its_siblings() {
+    let values =
+        [(ERRORS, "web", 0.3), (CPU, "web/0", 0.1), (CPU, "web/1", 2.0), (CPU, "web/2", 0.1)];
+    let report = Application::new(&[]).run(3, &values);
+    let figure = &report.verdicts[0].evidence[1];
+    assert!(figure.starts_with("the CPU use of web (1) is 2 cores"), "{figure}");
+    assert!(figure.ends_with("a typical instance has 0.1 cores"), "{figure}");
+}
+
+#[test]
+fn failures_without_known_calls_are_grouped_by_onset() {
+    let both = [(ERRORS, "a", 1.0), (ERRORS, "b", 0.5)];
+    let report = Application::new(&[]).run(3, &both);
+    let [verdict] = &report.verdicts[..] else { panic!("{report:?}") };
+    assert!(!verdict.is_probable && verdict.blind_spots[0].contains("call each other"));
+    let mut app = Application::new(&[]);
+    app.run(30, &both[..1]);
+    assert_eq!(origins(&app.run(3, &both)), ["a", "b"]);
+}
+
+#[test]
+fn failing_callee_is_blamed_unless_calls_form_a_cycle() {
+    let values = [(ERRORS, "web", 1.0), (ERRORS, "db", 1.0)];
+    let report = Application::new(&[("web", "db")]).run(2, &values);
+    assert_eq!(report.verdicts[0].summary, "Requests to web fail. It probably begins at db");
+    assert_eq!(report.calls, [("web".to_owned(), "db".to_owned())]);
+    let report = Application::new(&[("web", "db"), ("db", "web")]).run(2, &values);
+    assert!(report.verdicts.len() == 1 && !report.verdicts[0].is_probable, "{report:?}");
+}
+
+#[test]
+fn series_are_limited_and_forgotten() {
+    let mut app = Application::new(&[]);
+    let value = |i: usize| Observation {
+        signal: CPU,
+        owner: "web".into(),
+        instance: Some(i.to_string()),
+        value: 1.0,
+    };
+    let report = app.tracker.observe(0, (0..SERIES_MAX + 7).map(value).collect(), Vec::new());
+    assert_eq!(report.dropped, 7);
+    (0..=PAST_ROUNDS).for_each(|_| app.tracker.advance(0));
+    assert!(app.tracker.tracks.is_empty());
+}

@@ -1,0 +1,125 @@
+//! Words a ranking for people.
+
+use crate::graph::CallGraph;
+use crate::ranking::Candidate;
+use crate::score::{Deviation, Series};
+use crate::signal::{Kind, Signal};
+
+/// The origin is probable if its score is this many times the next one's.
+const PROBABLE_RATIO: f64 = 1.5;
+/// Deviations with fewer points are not worth showing.
+const SHOWN_POINTS_MIN: f64 = 1.5;
+/// Maximum figures, and maximum services, in each part of a verdict.
+const SHOWN_MAX: usize = 3;
+/// Maximum other candidates in a verdict.
+pub(crate) const RUNNERS_UP_MAX: usize = 2;
+
+/// An incident with its likeliest origin. A ranking is never certain.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Verdict {
+    /// The service at which it most likely began.
+    pub origin: String,
+    /// Whether the origin is well ahead of the other candidates.
+    pub is_probable: bool,
+    /// The services whose clients suffer, outermost first.
+    pub suffering: Vec<String>,
+    /// The time at which harm was first seen; Unix time, ms.
+    pub since_ms: u64,
+    /// One sentence that names the harm and the origin.
+    pub summary: String,
+    /// What clients see, beside the usual values.
+    pub harm: String,
+    /// The observations that point to the origin.
+    pub evidence: Vec<String>,
+    /// The next candidates, each with its strongest figure.
+    pub runners_up: Vec<String>,
+    /// What the ranking could not take into account.
+    pub blind_spots: Vec<String>,
+}
+
+/// The inputs of a ranking.
+pub(crate) struct Context<'a> {
+    pub series: &'a [Series<'a>],
+    /// The signal of each series.
+    pub signals: &'a [&'a Signal],
+    pub graph: &'a CallGraph<'a>,
+}
+
+impl Context<'_> {
+    /// Describes a deviation beside the values that it was compared with.
+    pub fn figure(&self, deviation: &Deviation) -> String {
+        let (series, signal) = (&self.series[deviation.series], self.signals[deviation.series]);
+        let format = |value| signal.unit.format(value);
+        let (name, owner, now) = (signal.name, series.owner, format(deviation.now));
+        let place = series.instance.map_or(String::new(), |instance| format!(" ({instance})"));
+        let usual = match deviation.usual {
+            Some(usual) => format!("usually {}", format(usual)),
+            None => "no usual value is known".into(),
+        };
+        let siblings = deviation.siblings.map(format).filter(|siblings| *siblings != now);
+        let siblings = siblings.map_or(String::new(), |s| format!("; a typical instance has {s}"));
+        format!("{name} of {owner}{place} is {now}, {usual}{siblings}")
+    }
+
+    fn figures(&self, candidate: &Candidate<'_>) -> Vec<String> {
+        let strong = candidate.evidence.iter().filter(|one| one.points >= SHOWN_POINTS_MIN);
+        strong.take(SHOWN_MAX).map(|one| self.figure(one)).collect()
+    }
+
+    /// Words the incident of `candidates`, which are in rank order. Returns `None` if nobody's
+    /// clients suffer.
+    pub fn verdict(&self, candidates: &[&Candidate<'_>], since_ms: u64) -> Option<Verdict> {
+        let (first, others) = candidates.split_first()?;
+        let origin = first.owner;
+        let mut harmed: Vec<(&str, Deviation)> =
+            candidates.iter().filter_map(|one| Some((one.owner, one.harm?))).collect();
+        harmed.sort_by_cached_key(|(owner, _)| (self.graph.above(owner).len(), *owner));
+        let (outermost, worst) = harmed.first()?;
+        let (above, below) = (self.graph.above(origin), self.graph.below(origin));
+        let victims = || harmed.iter().map(|(owner, _)| *owner).filter(|owner| *owner != origin);
+        let is_unlinked = victims().any(|owner| !above.contains(owner) && !below.contains(owner));
+        let is_probable = first.harm.is_some()
+            && !is_unlinked
+            && others.first().is_none_or(|next| first.score >= PROBABLE_RATIO * next.score);
+        let symptom = match self.series[worst.series].kind {
+            Kind::Latency => "are slow",
+            _ => "fail",
+        };
+        let begins = if is_probable { "probably begins" } else { "may begin" };
+        let mut evidence = self.figures(first);
+        let callers = victims().filter(|owner| above.contains(owner)).take(SHOWN_MAX);
+        evidence.extend(callers.map(|owner| format!("{owner} depends on {origin}, and suffers")));
+        let harms = harmed.iter().take(SHOWN_MAX).map(|(_, harm)| self.figure(harm));
+        let mut harm: Vec<String> = harms.collect();
+        if harmed.len() > SHOWN_MAX {
+            harm.push(format!("and {} more", harmed.len() - SHOWN_MAX));
+        }
+        let runner_up = |one: &&Candidate<'_>| match self.figures(one).first() {
+            Some(figure) => format!("{}: {figure}", one.owner),
+            None => format!("{}: its own signals look normal", one.owner),
+        };
+        Some(Verdict {
+            origin: origin.into(),
+            is_probable,
+            suffering: harmed.iter().map(|(owner, _)| (*owner).into()).collect(),
+            since_ms,
+            summary: format!("Requests to {outermost} {symptom}. It {begins} at {origin}"),
+            harm: harm.join("; "),
+            evidence,
+            runners_up: others.iter().take(RUNNERS_UP_MAX).map(runner_up).collect(),
+            blind_spots: self.blind_spots(origin, is_unlinked),
+        })
+    }
+
+    fn blind_spots(&self, origin: &str, is_unlinked: bool) -> Vec<String> {
+        let own = || self.series.iter().filter(|series| series.owner == origin);
+        let gaps = [
+            (is_unlinked, "whether the services that suffer call each other".into()),
+            (self.graph.callees(origin).is_empty(), format!("what {origin} calls, if anything")),
+            (own().all(|one| one.past.is_empty()), format!("how {origin} behaves when healthy")),
+            (own().all(|one| one.kind != Kind::Other), format!("the resources that {origin} uses")),
+            (own().all(|one| one.kind != Kind::Log), format!("the logs of {origin}")),
+        ];
+        gaps.into_iter().filter(|(applies, _)| *applies).map(|(_, gap)| gap).collect()
+    }
+}
