@@ -21,7 +21,7 @@ import { bad, brief, clock, dated, duration, facts, link_to, make, quiet, sectio
  *   remedy: string, since_ms?: number, change?: Changed}} Incident
  * @typedef {Incident & {from_ms: number, until_ms: number | null}} Past
  * @typedef {{summary: string, incidents: Incident[], warnings: {what: string, remedy: string}[], nodes: Member[],
- *   at_ms?: number, events?: [number, string][]}} Diagnosis
+ *   unusual?: string[], at_ms?: number, events?: [number, string][]}} Diagnosis
  */
 
 const ASIDE_EVERY_MS = 2000;
@@ -29,7 +29,7 @@ const ASIDE_EVERY_MS = 2000;
 const LATEST = 10;
 const RUN_MAX = 3;
 /** Causes whose place is a service. */
-export const OF_SERVICES = ["service down", "bad version", "check flaps", "instance fails requests"];
+export const OF_SERVICES = ["service down", "bad version", "check flaps", "clients suffer", "instance fails requests"];
 
 /** The page of what a change is about. @type {Record<string, string>} */
 const PAGE_OF = { cell: "cells", service: "services", deployment: "jobs", bucket: "objects" };

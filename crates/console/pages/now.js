@@ -110,12 +110,15 @@ export const now = {
   every_ms: 1000,
   past: true,
   async show(place) {
-    const { summary, incidents, warnings, nodes, events = [] } = await diagnosis(place);
-    const is_well = summary.startsWith("All is well");
+    const { summary, incidents, warnings, nodes, unusual = [], events = [] } = await diagnosis(place);
+    const firing = firing_line(place);
+    // The diagnosis knows only this node's alerts, as of a few seconds ago.
+    const is_contradicted = summary.startsWith("All is well") && Boolean(firing);
+    const is_well = summary.startsWith("All is well") && !is_contradicted;
     const sign = incidents.length ? make("span.bad", "✕ ") : is_well ? make("span.good", "✓ ") : make("span.warn", "! ");
     // The sentence ends with how many nodes answer.
     const [, verdict = summary, count = ""] = /^(.*?)(?: \(|: )(\d+ of \d+ nodes answer, .*?)\)?\.$/s.exec(summary) ?? [];
-    const headline = make_with("h1", { "aria-live": "polite" }, sign, brief(verdict));
+    const headline = make_with("h1", { "aria-live": "polite" }, sign, is_contradicted ? "No fault is known" : brief(verdict));
     const more = incidents.length > 1 ? `${counted(incidents.length - 1, "more incident")}; ` : "";
     const { picture, words } = lately(place);
     const wrong = [
@@ -124,8 +127,9 @@ export const now = {
     ];
     const hour = [picture, charts(place, graphs_of("").slice(0, 4))];
     return [
-      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing_line(place)), map(nodes, incidents)),
+      make(incidents.length ? "section.verdict.ill" : "section.verdict", make("div", headline, quiet(more + count), firing), map(nodes, incidents)),
       ...(wrong.some(Boolean) ? [make("div.halves.own", make("div.stack", ...wrong), make("div.stack", ...hour))] : hour),
+      unusual.length ? section("Unusual, without harm to clients", ...unusual.map((figure) => make("p", sentence(figure)))) : "",
       section("Nodes", nodes_table(nodes)),
       make("div.halves", words, askers(nodes)),
       events.length ? section("Decided then", dated(events.map(([ms, text]) => [clock(ms), text]), "")) : "",

@@ -21,7 +21,7 @@ pub use recording::Recording;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
-use synod_diagnose::{JobSignals, SeriesUsage, ZooKeeperSignals};
+use synod_diagnose::{JobSignals, MonitorFindings, SeriesUsage, ZooKeeperSignals};
 use synod_http::ServerStats;
 use synod_kv_runtime::MemberHandle;
 
@@ -55,6 +55,8 @@ pub struct CollectorConfig {
     pub zookeeper: Arc<dyn Fn() -> ZooKeeperSignals + Send + Sync>,
     /// See [`synod_diagnose::Signals::series`].
     pub series: Arc<dyn Fn() -> Option<SeriesUsage> + Send + Sync>,
+    /// Returns the latest findings in the series of this node's monitor.
+    pub findings: Arc<dyn Fn() -> MonitorFindings + Send + Sync>,
     /// See [`synod_diagnose::Signals::lost_copies`].
     pub lost_replicas: Arc<dyn Fn() -> u64 + Send + Sync>,
     /// See [`synod_diagnose::Signals::sealing`].

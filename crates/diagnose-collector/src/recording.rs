@@ -15,7 +15,8 @@ use std::time::{Duration, Instant, SystemTime};
 use synod_base::NodeId;
 use synod_diagnose::{
     ChangeEvent, ClusterRecord, Diagnosis, HealthTransition, IncidentHistory, IncidentRecord,
-    NO_INODES, ServiceSummary, Timeline, analyze, pick_successor, trim_history,
+    MonitorFindings, NO_INODES, ServiceSummary, Timeline, analyze_with, pick_successor,
+    trim_history,
 };
 use synod_diagnose_recorder::Recorder;
 use synod_kv_runtime::MemberHandle;
@@ -66,6 +67,7 @@ struct Shared {
     prior_incidents: Vec<Value>,
     timeline: Mutex<Timeline>,
     registry: ServiceView,
+    findings: Arc<dyn Fn() -> MonitorFindings + Send + Sync>,
     /// Channel to the writer thread, or `None` if recording is disabled.
     writer: Option<SyncSender<WriterMessage>>,
 }
@@ -130,8 +132,18 @@ impl Recording {
         let timeline = Mutex::new(changes::load_timeline(&dir));
         let registry = ServiceView::new(handle.clone());
         let prior_incidents = changes::load_incidents(&dir);
-        let shared =
-            Shared { name, members, dir, history, prior_incidents, timeline, registry, writer };
+        let findings = config.findings.clone();
+        let shared = Shared {
+            name,
+            members,
+            dir,
+            history,
+            prior_incidents,
+            timeline,
+            registry,
+            findings,
+            writer,
+        };
         let recording = Recording(Arc::new(shared));
         tokio::spawn(recording.clone().record_loop(config.heal, config.tracked_objects));
         recording
@@ -171,7 +183,8 @@ impl Recording {
                 }
             }
             self.track_changes(unix_ms(now), seen);
-            let diagnosis = analyze(all, &all_services);
+            let findings = (self.0.findings)();
+            let diagnosis = analyze_with(all, &all_services, &findings);
             let (opened, ended) = self.history().observe(unix_ms(now), &diagnosis);
             let is_due =
                 !diagnosis.incidents.is_empty() && saved_at.elapsed() > INCIDENT_SAVE_INTERVAL;
@@ -208,6 +221,7 @@ impl Recording {
                 by: self.0.name.clone(),
                 nodes: diagnosis.nodes,
                 services: all_services.clone(),
+                findings,
                 events,
                 end: String::new(),
             };
@@ -305,7 +319,8 @@ impl Recording {
         let mut all = self.history().all();
         let timeline = self.timeline();
         for past in &mut all {
-            past.incident.change = timeline.find_suspect(&past.incident, past.from_ms);
+            let began_ms = past.incident.since_ms.unwrap_or(past.from_ms);
+            past.incident.change = timeline.find_suspect(&past.incident, began_ms);
         }
         let config = all.iter().map(|past| serde_json::json!(past));
         let (mut all, over): (Vec<Value>, Vec<Value>) = config
@@ -323,12 +338,12 @@ impl Recording {
 
     /// Diagnoses the cluster now, with each incident's start time and the change that preceded it.
     pub async fn diagnose_now(&self) -> Diagnosis {
-        let mut diagnosis = analyze(self.0.members.nodes().await, &self.0.registry.services());
+        let nodes = self.0.members.nodes().await;
+        let mut diagnosis = analyze_with(nodes, &self.0.registry.services(), &(self.0.findings)());
         let (history, now_ms) = (self.history(), unix_ms(SystemTime::now()));
-        diagnosis
-            .incidents
-            .iter_mut()
-            .for_each(|incident| incident.since_ms = history.since(incident));
+        for incident in &mut diagnosis.incidents {
+            incident.since_ms = incident.since_ms.or(history.since(incident));
+        }
         drop(history);
         self.timeline().attach_suspects(&mut diagnosis, now_ms);
         diagnosis
@@ -352,7 +367,7 @@ impl Recording {
         let record: ClusterRecord =
             serde_json::from_slice(&record.bytes).map_err(|e| e.to_string())?;
         let (at_ms, events) = (record.at_ms, record.events);
-        let mut diagnosis = analyze(record.nodes, &record.services);
+        let mut diagnosis = analyze_with(record.nodes, &record.services, &record.findings);
         self.timeline().attach_suspects(&mut diagnosis, at_ms);
         let mut body = serde_json::to_value(&diagnosis).map_err(|e| e.to_string())?;
         body["at_ms"] = at_ms.into();

@@ -117,6 +117,8 @@ causes! {
     BadVersion = "bad version",
     /// A health check alternates between passing and failing.
     CheckFlaps = "check flaps",
+    /// The clients of a service suffer. The location is the service where it most likely began.
+    ClientsSuffer = "clients suffer",
     /// An instance answers most requests with errors.
     InstanceFailsRequests = "instance fails requests",
     /// Tasks are pending, but no node accepts jobs.

@@ -7,6 +7,9 @@ use crate::timeline::{ChangeEvent, ChangeKind, Timeline};
 
 /// The time a change remains a suspect, ms.
 const SUSPECT_WINDOW_MS: u64 = 15 * 60_000;
+/// The same for a service's first release, and for any change before harm to clients, ms. A service
+/// that has worked for longer since then is not failing because of it.
+const PROMPT_WINDOW_MS: u64 = 2 * 60_000;
 /// The maximum delay between a polled change's effect and its detection, ms.
 const DETECTION_LAG_MS: u64 = 6_000;
 /// A load that ended this long before an incident is not a suspect, ms.
@@ -19,6 +22,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         Cause::ServiceDown
         | Cause::BadVersion
         | Cause::CheckFlaps
+        | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests => (&[Service, Deployment], &[]),
         Cause::NoQuorum | Cause::NoLeader => (&[], &[Stop, Member, Setting, Version, Certificate]),
         Cause::NodeDown | Cause::LeaderDown => (&[Stop, Member], &[]),
@@ -31,11 +35,12 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
         Cause::DataDiffer => (&[], &[Version, Start]),
         Cause::CertificateEnded => (&[Certificate, Clock], &[]),
         Cause::ClockDiffers | Cause::ClocksWentBack => (&[Clock], &[]),
+        // Nothing ties a deployment to these: it may run elsewhere, or use next to nothing.
         Cause::ShortOfCpu
         | Cause::ShortOfMemory
         | Cause::OpenFiles
         | Cause::Overload
-        | Cause::DiskNearlyFull => (&[Setting, Version], &[Load, Deployment]),
+        | Cause::DiskNearlyFull => (&[Setting, Version], &[Load]),
         Cause::SlowDisk => (&[Setting, Version], &[]),
         Cause::QuotaUsedUp => (&[], &[Setting, Cell, Load]),
         Cause::LeasesRenewedLate => (&[Load], &[Deployment]),
@@ -90,7 +95,9 @@ impl Timeline {
                 ChangeKind::Start | ChangeKind::Stop | ChangeKind::Setting | ChangeKind::Version
             );
             let until_ms = began_ms + if is_exact { 0 } else { DETECTION_LAG_MS };
-            (began_ms.saturating_sub(SUSPECT_WINDOW_MS)..=until_ms).contains(&change.at_ms)
+            let is_prompt = incident.cause == Cause::ClientsSuffer || change.is_first_release();
+            let window_ms = if is_prompt { PROMPT_WINDOW_MS } else { SUSPECT_WINDOW_MS };
+            (began_ms.saturating_sub(window_ms)..=until_ms).contains(&change.at_ms)
                 && (anywhere.contains(&change.kind)
                     || here.contains(&change.kind) && is_at(&incident.node, change))
         };
@@ -143,6 +150,21 @@ mod tests {
         assert_eq!(minute(Cause::NodeDown, "n3", 6), Some(5));
         assert_eq!(minute(Cause::NodeDown, "n3", 10), None, "it has run since");
         assert_eq!(minute(Cause::PacketsLost, "n2", 10), None);
+    }
+
+    #[test]
+    fn deployment_is_blamed_only_for_prompt_failures_of_its_service() {
+        let mut timeline = Timeline::default();
+        timeline.observe_objects(0, ChangeKind::Deployment, Vec::new());
+        timeline.observe_objects(0, ChangeKind::Deployment, vec![("web".into(), "v1".into())]);
+        let is_blamed = |cause, node: &str, minute: u64| {
+            let incident = Incident { cause, ..inode_incident(node, String::new(), String::new()) };
+            timeline.find_suspect(&incident, minute * 60_000).is_some()
+        };
+        assert!(is_blamed(Cause::ClientsSuffer, "web", 1));
+        assert!(!is_blamed(Cause::ClientsSuffer, "db", 1));
+        assert!(!is_blamed(Cause::ServiceDown, "web", 13));
+        assert!(!is_blamed(Cause::ShortOfCpu, "n1", 1));
     }
 
     #[test]

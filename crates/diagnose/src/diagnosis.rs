@@ -2,6 +2,7 @@
 
 use crate::cause::Cause;
 use crate::signals::{LeaderChange, Node, ServiceSummary, Signals};
+use crate::suffering::{self, MonitorFindings};
 use crate::timeline::ChangeEvent;
 use crate::{
     addresses, cells, client_errors, exhaustion, jobs, links, load, lost_state, machine, restarts,
@@ -90,12 +91,27 @@ pub struct Diagnosis {
     pub incidents: Vec<Incident>,
     /// Conditions without impact so far.
     pub warnings: Vec<Warning>,
+    /// Figures of services that stand out without harming clients. They need no action.
+    pub unusual: Vec<String>,
+    /// The names of the alerts that fire.
+    pub alerts: Vec<String>,
     /// The member reports that were evaluated.
     pub nodes: Vec<Node>,
 }
 
 /// Diagnoses a cluster from its members' signals and its registered services.
 pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
+    analyze_with(nodes, services, &MonitorFindings::default())
+}
+
+/// Like [`analyze`], but also takes into account what a node found in its monitor's series.
+pub fn analyze_with(
+    nodes: Vec<Node>,
+    services: &[ServiceSummary],
+    found: &MonitorFindings,
+) -> Diagnosis {
+    let linked = (!found.calls.is_empty()).then(|| suffering::with_calls(services, found));
+    let services = linked.as_deref().unwrap_or(services);
     let mut incidents = Vec::new();
     incidents.extend(exhaustion::certificates(&nodes));
     incidents.extend(addresses::incident(&nodes));
@@ -122,6 +138,7 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::service_incidents(&nodes, services));
     incidents.extend(jobs::incidents(&nodes));
+    let mut incidents = suffering::merge(incidents, found);
     incidents.extend(client_errors::incidents(&nodes));
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(&nodes);
@@ -130,7 +147,10 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
     let summary = match incidents.first() {
         None if responding < nodes.len() => format!("No fault is known, but only {count}."),
         None if leader.is_none() => format!("No fault is known yet: {count}."),
-        None => format!("All is well: {count}."),
+        None => match suffering::reservation(found) {
+            Some(reservation) => format!("No fault is known, but {reservation}: {count}."),
+            None => format!("All is well: {count}."),
+        },
         Some(worst) => match incidents.iter().filter(|one| one.cause == worst.cause).count() {
             alike @ SUMMARY_COUNT_MIN.. => {
                 format!("{}, and {} more like it ({count}).", worst.what, alike - 1)
@@ -152,7 +172,9 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
     warnings.extend(services::warnings(services));
     warnings.extend(jobs::warnings(&nodes));
     warnings.extend(crate::proxies::warnings(&nodes));
-    Diagnosis { summary, incidents, warnings, nodes }
+    warnings.extend(suffering::warning(found));
+    let (unusual, alerts) = (found.unusual.clone(), found.alerts.clone());
+    Diagnosis { summary, incidents, warnings, unusual, alerts, nodes }
 }
 
 fn warnings(nodes: &[Node]) -> Vec<Warning> {

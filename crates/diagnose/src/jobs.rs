@@ -82,17 +82,20 @@ pub(crate) fn service_incidents(nodes: &[Node], registered: &[ServiceSummary]) -
         |one: &&FailingInstance| known(&one.service).is_some_and(|service| service.healthy > 0);
     let failing = jobs.failing.iter().filter(passes).map(|one| {
         let FailingInstance { service, instance, requests, failed } = one;
+        // Older balancers can report more failures than requests.
+        let requests = requests.max(failed);
         Incident {
             cause: Cause::InstanceFailsRequests,
             node: service.clone(),
             what: format!("The instance {instance} of {service} answers requests with errors"),
-            certainty: Certainty::Certain,
+            // It may only pass on the errors of a service that it calls.
+            certainty: Certainty::Possible,
             harm: "some clients get these errors, though balancers avoid it for a while".into(),
             evidence: vec![format!(
                 "{failed} of {requests} requests got a status from 500 to 599 within half a minute"
             )],
             remedy: format!(
-                "see the log of {instance}, and restart it; let its check try what requests need"
+                "see in the log of {instance} whether it fails itself, or something that it calls"
             ),
             since_ms: None,
             change: None,

@@ -28,11 +28,14 @@ mod sealing;
 mod services;
 mod signals;
 mod snapshots;
+mod suffering;
 mod timeline;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
-pub use diagnosis::{Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze};
+pub use diagnosis::{
+    Certainty, Diagnosis, GRACEFUL_STOP, Incident, Warning, analyze, analyze_with,
+};
 pub use exhaustion::NO_INODES;
 pub use health_checks::{CheckHistory, CheckResult, HealthTransition};
 pub use history::{IncidentHistory, IncidentRecord, trim_history};
@@ -44,4 +47,5 @@ pub use signals::{
     LeaderChange, LockWait, Node, NodeExit, PeerView, ReleaseSummary, SeriesUsage, ServiceSummary,
     Signals, SnapshotTransfer, ZooKeeperSignals,
 };
+pub use suffering::{MonitorFindings, ServiceVerdict};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};

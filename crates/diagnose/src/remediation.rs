@@ -49,6 +49,7 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::ServiceDown
         | Cause::BadVersion
         | Cause::CheckFlaps
+        | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests
         | Cause::NoWorkers
         | Cause::NoScheduler => false,

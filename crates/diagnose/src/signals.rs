@@ -394,6 +394,9 @@ pub struct ClusterRecord {
     pub nodes: Vec<Node>,
     /// The registered services.
     pub services: Vec<ServiceSummary>,
+    /// What the recording node found in its monitor's series.
+    #[serde(skip_serializing_if = "crate::MonitorFindings::is_empty")]
+    pub findings: crate::MonitorFindings,
     /// Decisions since the previous record: Unix time in ms, and a description.
     pub events: Vec<(u64, String)>,
     /// The process's exit reason; empty if it kept running.

@@ -70,6 +70,14 @@ pub struct ChangeEvent {
     pub what: String,
 }
 
+impl ChangeEvent {
+    /// Returns whether this is the first appearance of a service or deployment.
+    pub(crate) fn is_first_release(&self) -> bool {
+        matches!(self.kind, ChangeKind::Service | ChangeKind::Deployment)
+            && self.what.starts_with(&format!("{:?} {} is new", self.kind, self.thing))
+    }
+}
+
 /// The fields of a node's last report that are tracked for changes.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]

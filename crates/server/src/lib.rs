@@ -21,6 +21,8 @@ mod proxy_load;
 pub mod sd_notify;
 pub mod security;
 mod series_limit;
+mod service_ranking;
+mod service_signals;
 mod setting_value;
 pub mod settings;
 mod timeline;

@@ -324,6 +324,7 @@ fn collector_config(
             zookeeper.as_deref().map(zookeeper::signals).unwrap_or_default()
         }),
         series: crate::series_limit::watch(monitor.cloned()),
+        findings: crate::service_ranking::watch(monitor.cloned(), handle.clone()),
         lost_replicas: {
             let objects = objects.clone();
             Arc::new(move || objects.lost_replicas())

@@ -86,6 +86,9 @@ impl Samples {
             let sum = sums.entry(instance).or_default();
             *sum = sum.plus(RequestCounts { requests, failed });
         }
+        // A request counts when it begins and its failure when it ends, so the window can hold
+        // failures of requests that began before it.
+        sums.values_mut().for_each(|sum| sum.requests = sum.requests.max(sum.failed));
         sums.retain(|_, sum| sum.failed >= ERRORS_MIN && sum.failed * 2 > sum.requests);
         sums.into_iter().take(FAILING_MAX).map(|(name, sum)| (name.clone(), sum)).collect()
     }

@@ -58,8 +58,9 @@ const SAFE_FIELDS: [&str; 30] = [
     "election_ms",
 ];
 /// Causes whose `node` field names a service, a client or a key.
-const USER_DATA_CAUSES: [Cause; 11] = [
+const USER_DATA_CAUSES: [Cause; 12] = [
     Cause::ServiceDown,
+    Cause::ClientsSuffer,
     Cause::InstanceFailsRequests,
     Cause::LargeReads,
     Cause::BadCredentials,

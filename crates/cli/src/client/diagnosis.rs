@@ -17,6 +17,7 @@ pub(super) struct DiagnosisView {
     /// Most severe first.
     pub incidents: Vec<IncidentView>,
     pub warnings: Vec<WarningView>,
+    pub unusual: Vec<String>,
     pub nodes: Vec<NodeView>,
     /// The time of the recording; Unix time, ms.
     pub at_ms: Option<u64>,

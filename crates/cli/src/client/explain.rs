@@ -9,7 +9,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use synod_diagnose::{ClusterRecord, ReportedCause, analyze};
+use synod_diagnose::{ClusterRecord, ReportedCause, analyze_with};
 use synod_server::load_timeline;
 use synod_supervisor::printable;
 use tokio::task::JoinSet;
@@ -253,7 +253,8 @@ fn diagnose_records(dir: &Path, until_ms: u64) -> Outcome<Value> {
     events.dedup_by(|before, event| before.1 == event.1);
     events.truncate(EVENTS_SHOWN);
     events.reverse();
-    let mut diagnosis = analyze(nodes, &services);
+    let findings = last_report.map(|record| record.findings.clone()).unwrap_or_default();
+    let mut diagnosis = analyze_with(nodes, &services, &findings);
     load_timeline(&folder).attach_suspects(&mut diagnosis, last.at_ms);
     let mut diagnosis = serde_json::json!(diagnosis);
     diagnosis["by"] = last.by.clone().into();
@@ -328,6 +329,13 @@ fn format_diagnosis(diagnosis: &DiagnosisView, per_cause: usize) -> String {
     for warning in diagnosis.warnings.iter().filter(|_| is_shown("warnings".into())) {
         let (what, remedy) = (printable(&warning.what), printable(&warning.remedy));
         out += &format!("\n{what} (warning)\n  do    {remedy}\n");
+    }
+    let unusual = diagnosis.unusual.iter().filter(|_| is_shown("unusual figures".into()));
+    for (i, figure) in unusual.enumerate() {
+        if i == 0 {
+            out += "\nUnusual, without harm to clients:\n";
+        }
+        out += &format!("  {}\n", printable(figure));
     }
     for (kind, count) in counts.into_iter().filter(|(_, count)| *count > per_cause) {
         out += &format!("\nThese are {per_cause} of {count} {kind}. `--output json` has all.\n");

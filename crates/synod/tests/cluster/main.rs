@@ -45,6 +45,7 @@ mod prometheus;
 mod proxy;
 mod proxy_protocols;
 mod restore;
+mod root_cause;
 mod scale;
 mod secure;
 mod secure_bootstrap;

@@ -1,0 +1,241 @@
+//! Combines the rules' incidents with what the monitor shows: ranked verdicts about services whose
+//! clients suffer, and firing alerts.
+//!
+//! **Invariant**: a ranked verdict is never certain, and follows the incidents found by rules.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident, Warning};
+use crate::signals::ServiceSummary;
+use serde::{Deserialize, Serialize};
+
+/// Maximum alerts named in the summary.
+const ALERTS_NAMED_MAX: usize = 3;
+
+/// What a node has found in its monitor's series.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct MonitorFindings {
+    /// The incidents of services, strongest first.
+    pub verdicts: Vec<ServiceVerdict>,
+    /// Figures that stand out without harming clients.
+    pub unusual: Vec<String>,
+    /// The known calls from services that suffer, as pairs of caller and callee.
+    pub calls: Vec<(String, String)>,
+    /// The names of the alerts that fire.
+    pub alerts: Vec<String>,
+    /// The reason why some signals could not be judged, if any.
+    pub problem: Option<String>,
+}
+
+impl MonitorFindings {
+    /// Returns whether nothing was found.
+    pub fn is_empty(&self) -> bool {
+        *self == MonitorFindings::default()
+    }
+}
+
+/// An incident in which the clients of services suffer.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceVerdict {
+    /// The service at which it most likely began.
+    pub origin: String,
+    /// Whether the origin is well ahead of the other candidates.
+    pub is_probable: bool,
+    /// The services whose clients suffer.
+    pub suffering: Vec<String>,
+    /// The time at which harm was first seen; Unix time, ms.
+    pub since_ms: u64,
+    /// One sentence that names the harm and the origin.
+    pub summary: String,
+    /// What clients see, beside the usual values.
+    pub harm: String,
+    /// The observations that point to the origin.
+    pub evidence: Vec<String>,
+    /// The next candidates.
+    pub runners_up: Vec<String>,
+    /// What the ranking could not take into account.
+    pub blind_spots: Vec<String>,
+}
+
+/// Returns the services with their observed calls added to the declared dependencies.
+pub(crate) fn with_calls(all: &[ServiceSummary], found: &MonitorFindings) -> Vec<ServiceSummary> {
+    let mut all = all.to_vec();
+    for (caller, callee) in &found.calls {
+        if all.iter().any(|service| service.name == *callee)
+            && let Some(service) = all.iter_mut().find(|service| service.name == *caller)
+            && !service.needs.contains(callee)
+        {
+            service.needs.push(callee.clone());
+        }
+    }
+    all
+}
+
+/// Returns whether a fault of this kind can make any service on the machine slow or unreachable.
+fn is_of_machine(cause: Cause) -> bool {
+    matches!(
+        cause,
+        Cause::NodeDown
+            | Cause::LeaderDown
+            | Cause::NodeEnded
+            | Cause::NodeStandsStill
+            | Cause::NodeStoodStill
+            | Cause::NodeCutOff
+            | Cause::LinkCut
+            | Cause::SlowLink
+            | Cause::PacketsLost
+            | Cause::LargePacketsLost
+            | Cause::SlowDisk
+            | Cause::ShortOfCpu
+            | Cause::ShortOfMemory
+            | Cause::Overload
+    )
+}
+
+fn incident(verdict: &ServiceVerdict, machine: Option<&Incident>) -> Incident {
+    let origin = &verdict.origin;
+    let mut evidence = verdict.evidence.clone();
+    evidence.extend(verdict.runners_up.iter().map(|other| format!("runner-up {other}")));
+    if !verdict.blind_spots.is_empty() {
+        evidence.push(format!("not visible: {}", verdict.blind_spots.join("; ")));
+    }
+    let look = format!("read the output of {origin}: `synod job logs {origin}`, if it is deployed");
+    Incident {
+        cause: Cause::ClientsSuffer,
+        node: origin.clone(),
+        what: verdict.summary.clone(),
+        certainty: match verdict.is_probable && machine.is_none() {
+            true => Certainty::Likely,
+            false => Certainty::Possible,
+        },
+        harm: verdict.harm.clone(),
+        evidence,
+        remedy: match machine {
+            Some(first) => {
+                format!("first fix \"{}\", which may be the cause; then {look}", first.what)
+            }
+            None => look,
+        },
+        since_ms: Some(verdict.since_ms),
+        change: None,
+    }
+}
+
+/// Adds the verdicts to the rules' incidents. Failing instances follow them, except those of
+/// services that only suffer from another one.
+pub(crate) fn merge(rules: Vec<Incident>, found: &MonitorFindings) -> Vec<Incident> {
+    let (instances, mut all): (Vec<Incident>, Vec<Incident>) =
+        rules.into_iter().partition(|one| one.cause == Cause::InstanceFailsRequests);
+    let machine = all.iter().find(|one| is_of_machine(one.cause)).cloned();
+    all.extend(found.verdicts.iter().map(|verdict| incident(verdict, machine.as_ref())));
+    let is_victim = |name: &String| {
+        found.verdicts.iter().any(|one| one.origin != *name && one.suffering.contains(name))
+    };
+    all.extend(instances.into_iter().filter(|one| !is_victim(&one.node)));
+    all
+}
+
+/// Returns the reason why not all is well, although there is no incident.
+pub(crate) fn reservation(found: &MonitorFindings) -> Option<String> {
+    Some(match &found.alerts[..] {
+        [] => return found.problem.as_ref().map(|_| "not all services can be judged".into()),
+        [one] => format!("the alert {one} is firing"),
+        all if all.len() <= ALERTS_NAMED_MAX => format!("the alerts {} are firing", all.join(", ")),
+        all => format!("{} alerts are firing", all.len()),
+    })
+}
+
+pub(crate) fn warning(found: &MonitorFindings) -> Option<Warning> {
+    found.problem.as_ref().map(|problem| Warning {
+        what: format!("Not all services can be judged: {problem}"),
+        remedy: "check the error rate and latency of your services in the console".into(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::diagnosis::analyze_with;
+    use crate::diagnosis::tests::cluster;
+    use crate::signals::FailingInstance;
+
+    fn web_suffers_from_db() -> MonitorFindings {
+        let verdict = ServiceVerdict {
+            origin: "db".into(),
+            is_probable: true,
+            suffering: vec!["web".into(), "db".into()],
+            summary: "Requests to web fail. It probably begins at db".into(),
+            runners_up: vec!["web: errors".into()],
+            blind_spots: vec!["the logs of db".into()],
+            ..ServiceVerdict::default()
+        };
+        let calls = vec![("web".into(), "db".into())];
+        MonitorFindings { verdicts: vec![verdict], calls, ..MonitorFindings::default() }
+    }
+
+    fn services(healthy: u32) -> [ServiceSummary; 2] {
+        ["db", "web"].map(|name| ServiceSummary {
+            name: name.into(),
+            instances: 1,
+            healthy,
+            ..ServiceSummary::default()
+        })
+    }
+
+    fn causes(incidents: &[Incident]) -> Vec<(Cause, &str)> {
+        incidents.iter().map(|one| (one.cause, &one.node[..])).collect()
+    }
+
+    #[test]
+    fn verdict_leads_and_victims_are_not_blamed() {
+        let mut nodes = cluster();
+        let failing = ["db", "web"].map(|name| FailingInstance {
+            service: name.into(),
+            instance: "0".into(),
+            requests: 152,
+            failed: 164,
+        });
+        nodes[0].signals.as_mut().expect("it answers").jobs.failing = failing.into();
+        let found = analyze_with(nodes, &services(1), &web_suffers_from_db());
+        assert!(found.summary.starts_with("Requests to web fail"), "{}", found.summary);
+        let all = found.incidents;
+        assert_eq!(
+            causes(&all),
+            [(Cause::ClientsSuffer, "db"), (Cause::InstanceFailsRequests, "db")]
+        );
+        assert_eq!(all[0].evidence, ["runner-up web: errors", "not visible: the logs of db"]);
+        assert_eq!([all[0].certainty, all[1].certainty], [Certainty::Likely, Certainty::Possible]);
+        assert!(all[1].evidence[0].starts_with("164 of 164 requests"), "{all:?}");
+    }
+
+    #[test]
+    fn caller_of_a_service_that_is_down_has_no_incident_of_its_own() {
+        let all = analyze_with(cluster(), &services(0), &web_suffers_from_db()).incidents;
+        assert_eq!(causes(&all), [(Cause::ServiceDown, "db"), (Cause::ClientsSuffer, "db")]);
+    }
+
+    #[test]
+    fn machine_rules_speak_first() {
+        let mut nodes = cluster();
+        nodes[1].signals.as_mut().expect("it answers").write_ms = 480.0;
+        let all = analyze_with(nodes, &[], &web_suffers_from_db()).incidents;
+        assert_eq!(causes(&all), [(Cause::SlowDisk, "n2"), (Cause::ClientsSuffer, "db")]);
+        assert_eq!(all[1].certainty, Certainty::Possible);
+        assert!(all[1].remedy.contains("n2's disk is slow"), "{all:?}");
+    }
+
+    #[test]
+    fn all_is_not_well_while_alerts_fire_or_signals_are_missed() {
+        let summary = |found: MonitorFindings| analyze_with(cluster(), &[], &found).summary;
+        let alerts = vec!["A".into(), "B".into()];
+        assert_eq!(
+            summary(MonitorFindings { alerts, ..MonitorFindings::default() }),
+            "No fault is known, but the alerts A, B are firing: 3 of 3 nodes answer, n1 leads."
+        );
+        let blind = MonitorFindings { problem: Some("x".into()), ..MonitorFindings::default() };
+        assert!(summary(blind).starts_with("No fault is known, but not all services"));
+        let unusual = MonitorFindings { unusual: vec!["x".into()], ..MonitorFindings::default() };
+        assert!(summary(unusual).starts_with("All is well"));
+    }
+}

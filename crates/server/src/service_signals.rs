@@ -1,0 +1,104 @@
+//! The signals that the ranker judges. A new signal needs only an entry here.
+
+use synod_diagnose_ranker::{Kind, Signal, Thresholds, Unit};
+
+/// The label that names the service in every signal.
+pub(crate) const SERVICE: &str = "service";
+/// The label of [`CALLS`] that names the calling service.
+pub(crate) const CALLER: &str = "caller";
+/// A query for the pairs of services between which requests flow.
+pub(crate) const CALLS: &str =
+    r#"sum by (caller, service) (increase(synod_service_requests_total{caller!=""}[2m])) > 0"#;
+
+const TASK: &str = "task";
+const REQUESTS: &str = "synod_service_requests_total";
+/// The window of rates, and the one used while a service has too few requests for the first.
+const WINDOWS: [&str; 2] = ["20s", "2m"];
+/// Minimum counts in a window, so that a few requests do not make an incident.
+const FAILURES_MIN: u32 = 3;
+const SHARE_REQUESTS_MIN: u32 = 5;
+const LATENCY_REQUESTS_MIN: u32 = 20;
+
+const SERVER_ERRORS: Thresholds = Thresholds { harm: 0.01, ceiling: 0.05, ..Thresholds::NONE };
+/// Clients cause some 4xx responses themselves, so only a large shift counts.
+const CLIENT_ERRORS: Thresholds = Thresholds { harm: 0.2, resolution: 0.05, ..Thresholds::NONE };
+const LATENCY: Thresholds = Thresholds { harm: 0.05, ..Thresholds::NONE };
+
+/// Returns a query for a counter's increase, by service or by instance.
+fn increase(metric: &str, matchers: &str, instance: Option<&str>, window: &str) -> String {
+    // Requests that reached no instance count only for the service.
+    let (by, known) = match instance {
+        Some(label) => (format!("{SERVICE}, {label}"), label),
+        None => (SERVICE.to_owned(), SERVICE),
+    };
+    format!(r#"sum by ({by}) (increase({metric}{{{known}!=""{matchers}}}[{window}]))"#)
+}
+
+/// Returns the signals about requests, either of whole services or of their instances.
+fn request_signals(instance: Option<&'static str>) -> [Signal; 3] {
+    let share = |class: &str| {
+        WINDOWS.map(|window| {
+            let all = increase(REQUESTS, "", instance, window);
+            let some = increase(REQUESTS, &format!(r#", code_class="{class}""#), instance, window);
+            format!("({some} >= {FAILURES_MIN} or 0 * {all}) / ({all} >= {SHARE_REQUESTS_MIN})")
+        })
+    };
+    let latency = WINDOWS.map(|window| {
+        let sum = increase("synod_service_request_seconds_sum", "", instance, window);
+        let count = increase("synod_service_request_seconds_count", "", instance, window);
+        format!("{sum} / ({count} >= {LATENCY_REQUESTS_MIN})")
+    });
+    let signal = |name, [short, long]: [String; 2], kind, unit, thresholds| Signal {
+        name,
+        query: format!("({short}) or ({long})"),
+        owner_label: SERVICE,
+        instance_label: instance,
+        kind,
+        unit,
+        thresholds,
+    };
+    [
+        signal("the 5xx share", share("5xx"), Kind::Errors, Unit::Share, SERVER_ERRORS),
+        signal("the 4xx share", share("4xx"), Kind::Errors, Unit::Share, CLIENT_ERRORS),
+        signal("the mean latency", latency, Kind::Latency, Unit::Seconds, LATENCY),
+    ]
+}
+
+/// Returns the signals about the resources of tasks.
+fn task_signals() -> [Signal; 7] {
+    let signal = |name, value: &str, unit, resolution| Signal {
+        name,
+        query: format!("max by ({SERVICE}, {TASK}) ({value})"),
+        owner_label: SERVICE,
+        instance_label: Some(TASK),
+        kind: Kind::Other,
+        unit,
+        thresholds: Thresholds { resolution, ..Thresholds::NONE },
+    };
+    let (cores, count) = (Unit::Number(" cores"), Unit::Number(""));
+    let of_limit = "synod_task_memory_bytes / (synod_task_memory_limit_bytes > 0)";
+    [
+        signal("the CPU use", "rate(synod_task_cpu_seconds_total[20s])", cores, 0.05),
+        signal("the CPU wait", "rate(synod_task_cpu_waiting_seconds_total[20s])", cores, 0.1),
+        signal("the memory use", "synod_task_memory_bytes", Unit::Bytes, 16e6),
+        signal("the used share of the memory limit", of_limit, Unit::Share, 0.5),
+        signal("the thread count", "synod_task_threads", count, 10.0),
+        signal("the open file count", "synod_task_open_files", count, 20.0),
+        signal("the restart count", "round(increase(synod_task_restarts_total[2m]))", count, 0.2),
+    ]
+}
+
+/// Returns all signals.
+pub(crate) fn all() -> Vec<Signal> {
+    let traffic = Signal {
+        name: "the request rate",
+        query: format!("sum by ({SERVICE}) (rate({REQUESTS}[20s]))"),
+        owner_label: SERVICE,
+        instance_label: None,
+        kind: Kind::Traffic,
+        unit: Unit::Number("/s"),
+        thresholds: Thresholds { resolution: 1.0, ..Thresholds::NONE },
+    };
+    let requests = [None, Some(TASK)].into_iter().flat_map(request_signals);
+    requests.chain([traffic]).chain(task_signals()).collect()
+}

@@ -1,0 +1,102 @@
+//! The diagnosis of an application whose requests fail although its health checks pass.
+
+use crate::common::http::try_http;
+use crate::common::shell::{run, synod, text, until};
+use crate::common::{Cluster, free_ports};
+use serde_json::Value;
+use std::process::Stdio;
+use std::time::Duration;
+use synod_testkit::{Process, wait_for};
+
+/// Without an argument, fails every request. With a balancer's address, calls `db` through it, and
+/// passes on every fourth of its failures. The health check always passes.
+const APP: &str = "
+import http.client, http.server, itertools, os, sys
+calls = itertools.count()
+def status(path):
+    if path == '/up':
+        return 200
+    if len(sys.argv) == 1:
+        return 500
+    db = http.client.HTTPConnection(sys.argv[1], timeout=5)
+    db.request('GET', '/db/')
+    failed = db.getresponse().status >= 500
+    db.close()
+    return 500 if failed and next(calls) % 4 == 0 else 200
+class App(http.server.BaseHTTPRequestHandler):
+    protocol_version = 'HTTP/1.1'
+    def do_GET(self):
+        self.send_response(status(self.path))
+        self.send_header('Content-Length', '0')
+        self.end_headers()
+    def log_message(self, *args): pass
+http.server.ThreadingHTTPServer(('127.0.0.1', int(os.environ['PORT'])), App).serve_forever()";
+
+fn stdout(at: &str, args: &[&str]) -> String {
+    let output = run(at, args);
+    let (out, err) = (text(&output.stdout), text(&output.stderr));
+    assert!(output.status.success(), "synod {args:?}: {out}{err}");
+    out
+}
+
+fn get(address: &str, path: &str) -> String {
+    try_http(address, "GET", path, "", b"").map_or_else(|e| e.to_string(), |(_, body)| body)
+}
+
+/// Returns the ranked incident in a list, if it names `db`.
+fn blames_db(incidents: &Value) -> Option<Value> {
+    let is_it = |one: &&Value| one["cause"] == "clients suffer" && one["node"] == "db";
+    incidents.as_array()?.iter().find(is_it).cloned()
+}
+
+#[test]
+fn service_that_fails_from_its_first_request_is_named_as_the_origin() {
+    let mut ports = free_ports(9);
+    let [front, pages, dns] = [(); 3].map(|()| format!("127.0.0.1:{}", ports.remove(0)));
+    let (first, last) = (ports.iter().min().expect("ports"), ports.iter().max().expect("ports"));
+    let offer = format!("ports={first}-{last}");
+    let cluster = Cluster::with_settings(1, &["--jobs", "--job-offer", &offer]);
+    let at = cluster.endpoints();
+    let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
+    let _proxy = Process::spawn(proxy.stdout(Stdio::null()));
+    until("the node's offer", || text(&run(&at, &["job", "nodes"]).stdout).contains("n0"));
+    let options = ["--cores", "0.3", "--check-path", "/up", "--command", "python3", "-c", APP];
+    stdout(&at, &[&["deploy", "db"][..], &options[..]].concat());
+    stdout(&at, &[&["deploy", "web"][..], &options[..], &[&front[..]][..]].concat());
+
+    let (diagnosis, incident) = wait_for("a verdict on db", Duration::from_secs(50), || {
+        for _ in 0..12 {
+            get(&front, "/web/");
+        }
+        let json = stdout(&at, &["explain", "--output", "json"]);
+        let diagnosis: Value = serde_json::from_str(&json).expect("JSON");
+        let names_both = |one: &Value| one["harm"].to_string().contains("share of web");
+        match blames_db(&diagnosis["incidents"]).filter(names_both) {
+            Some(incident) => Ok((diagnosis, incident)),
+            None => {
+                let series = get(&at, "/api/v1/query?query=synod_service_requests_total");
+                Err(format!("{json}\nseries: {series}\nlog: {}", cluster.log(0)))
+            }
+        }
+    });
+    assert_ne!(incident["certainty"], "certain", "{incident}");
+    assert!(incident["harm"].to_string().contains("5xx share of db is 100 %"), "{incident}");
+    let all = diagnosis["incidents"].as_array().expect("incidents");
+    assert!(all.iter().all(|one| one["node"] != "web"), "web is only a victim: {diagnosis}");
+
+    let report = stdout(&at, &["explain"]);
+    for part in ["at db", "runner-up web", "not visible: "] {
+        assert!(report.contains(part), "{part:?} is missing: {report}");
+    }
+    assert!(!report.contains("All is well") && !report.contains("restart it"), "{report}");
+
+    wait_for("the history", Duration::from_secs(10), || {
+        let history = get(&at, "/synod/incidents");
+        blames_db(&serde_json::from_str::<Value>(&history).unwrap_or_default()).ok_or(history)
+    });
+    let recorded = stdout(&at, &["explain", "--at", "0s"]);
+    assert!(recorded.contains("runner-up web"), "{recorded}");
+    for service in ["web", "db"] {
+        stdout(&at, &["job", "stop", service]);
+    }
+}
