@@ -22,6 +22,8 @@ pub mod sd_notify;
 pub mod security;
 mod series_limit;
 mod series_reports;
+mod service_ranking;
+mod service_signals;
 mod setting_value;
 pub mod settings;
 mod timeline;
