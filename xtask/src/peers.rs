@@ -30,6 +30,12 @@ const S3_TESTS: [&str; 9] = [
 ];
 /// Patroni, in its own virtual environment. PostgreSQL is not included.
 const PATRONI: [&str; 2] = ["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"];
+/// conda-forge's packages. Patroni runs on this Python as the user `postgres`, who may not be
+/// allowed to run the one in `PATH`.
+const CONDA: [&str; 3] = ["consul=1.7.3", "opentofu=1.11.5", "python=3.12"];
+/// Patroni with its Consul client, in its own virtual environment.
+const PATRONI_CONSUL: [&str; 3] =
+    ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
 /// Spark, in its own virtual environment. It needs Java 17.
 const SPARK: &str = "pyspark==4.3.0";
 /// Hadoop Streaming and the local runner.
@@ -155,8 +161,36 @@ pub fn fetch(root: &Path) -> Result<PathBuf, String> {
     for (name, version) in DEBIAN {
         debian(&dir, name, version)?;
     }
+    consul_clients(&dir)?;
     rust(root, &dir)?;
     Ok(dir)
+}
+
+/// Fetches Consul and its clients. Without micromamba, the tests that need them are skipped.
+fn consul_clients(dir: &Path) -> Result<(), String> {
+    if Command::new("micromamba").arg("--version").output().is_err() {
+        eprintln!("micromamba is not installed, so these are not fetched: {}", CONDA.join(", "));
+        return Ok(());
+    }
+    conda(dir, "conda", &CONDA)?;
+    let interpreter = dir.join("conda/bin/python3");
+    virtual_environment(dir, &interpreter.to_string_lossy(), "patroni-consul", &PATRONI_CONSUL)
+}
+
+/// Creates an environment with these packages of conda-forge, unless it is up to date.
+fn conda(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
+    let (prefix, stamp) = (dir.join(name), dir.join(format!("{name}.txt")));
+    let wanted = packages.join("\n");
+    if std::fs::read_to_string(&stamp).is_ok_and(|have| have == wanted) {
+        return Ok(());
+    }
+    eprintln!("fetching from conda-forge into target/peers/{name}: {}", packages.join(", "));
+    let prefix = prefix.to_string_lossy();
+    let mut args = vec!["create", "--yes", "--quiet", "--prefix", &*prefix];
+    args.extend(["--override-channels", "--channel", "conda-forge"]);
+    args.extend(packages);
+    run(dir, "micromamba", &args)?;
+    std::fs::write(&stamp, wanted).map_err(|e| format!("cannot write {}: {e}", stamp.display()))
 }
 
 /// Fetches the reference ZooKeeper if it is missing, and returns its classpath.
@@ -228,13 +262,23 @@ pub fn protox(dir: &Path) -> Result<PathBuf, String> {
 
 /// Creates a virtual environment with these packages, unless it is up to date.
 fn python(dir: &Path, name: &str, packages: &[&str]) -> Result<(), String> {
+    virtual_environment(dir, "python3", name, packages)
+}
+
+/// Like [`python`], with this interpreter.
+fn virtual_environment(
+    dir: &Path,
+    interpreter: &str,
+    name: &str,
+    packages: &[&str],
+) -> Result<(), String> {
     let stamp = dir.join(if name == "py" { "python.txt".into() } else { format!("{name}.txt") });
     let wanted = packages.join("\n");
     if std::fs::read_to_string(&stamp).is_ok_and(|have| have == wanted) {
         return Ok(());
     }
     eprintln!("fetching from PyPI into target/peers/{name}: {}", packages.join(", "));
-    run(dir, "python3", &["-m", "venv", "--clear", name])?;
+    run(dir, interpreter, &["-m", "venv", "--clear", name])?;
     let pip = dir.join(name).join("bin/pip");
     let mut args = vec!["install", "--quiet", "--disable-pip-version-check"];
     args.extend(packages);

@@ -32,6 +32,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-api-etcd", 4, &[]),
     ("synod-monitor", 4, &[]),
     ("synod-api-zookeeper", 4, &[]),
+    ("synod-api-consul", 4, &[]),
     ("synod-sim", 4, &[]),
     ("synod-testkit", 4, &[]),
     ("synod-client", 4, &[]),

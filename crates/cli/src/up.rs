@@ -21,6 +21,7 @@ const CLIENT_PORT: u16 = 2_379;
 const HTTP_PORT: u16 = 7_070;
 const S3_PORT: u16 = 9_000;
 const ZOOKEEPER_PORT: u16 = 2_181;
+const CONSUL_PORT: u16 = 8_500;
 /// Timeout for the S3 keys, which the first node creates once there is a leader.
 const S3_KEYS_TIMEOUT: Duration = Duration::from_secs(5);
 const NODES_MAX: usize = 9;
@@ -68,6 +69,8 @@ struct Node {
     s3: Option<u16>,
     /// The ZooKeeper client port, if it is free.
     zookeeper: Option<u16>,
+    /// The Consul client port, if it is free.
+    consul: Option<u16>,
     dir: PathBuf,
 }
 
@@ -83,7 +86,11 @@ pub fn run(args: UpArgs) -> Outcome {
     if s3_disabled.is_some() {
         nodes.iter_mut().for_each(|node| node.s3 = None);
     }
-    let zookeeper = zookeeper(&args, &mut nodes);
+    let zookeeper_ports = nodes.iter_mut().map(|node| &mut node.zookeeper);
+    let zookeeper = keep_free_ports(&args, "--listen-zookeeper-urls", zookeeper_ports);
+    let consul_ports = nodes.iter_mut().map(|node| &mut node.consul);
+    let consul = keep_free_ports(&args, "--listen-consul-urls", consul_ports);
+    let apis = [("ZooKeeper", zookeeper), ("Consul", consul)];
     let proxy_plan = plan_proxy(args.proxy.as_deref(), offset)?;
     prepare_dirs(&args, &nodes)?;
     let file = args.data_dir.join(OFFSET_FILE);
@@ -93,7 +100,7 @@ pub fn run(args: UpArgs) -> Outcome {
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
-    runtime.block_on(supervise(&args, &nodes, proxy_plan, s3_disabled, &zookeeper))
+    runtime.block_on(supervise(&args, &nodes, proxy_plan, s3_disabled, &apis))
 }
 
 /// Returns why the default S3 ports are not used: one is taken, or the settings override them.
@@ -107,19 +114,24 @@ fn s3_disabled_reason(args: &UpArgs, nodes: &[Node]) -> Option<String> {
     })
 }
 
-/// Disables ZooKeeper ports that are in use, and returns the text for the banner.
-fn zookeeper(args: &UpArgs, nodes: &mut [Node]) -> String {
-    if args.settings.iter().any(|setting| setting.starts_with("--listen-zookeeper-urls")) {
-        nodes.iter_mut().for_each(|node| node.zookeeper = None);
+/// Disables an optional API's ports that are in use, or all of them if the settings have its `flag`.
+/// Returns the text for the banner.
+fn keep_free_ports<'a>(
+    args: &UpArgs,
+    flag: &str,
+    ports: impl Iterator<Item = &'a mut Option<u16>>,
+) -> String {
+    if args.settings.iter().any(|setting| setting.starts_with(flag)) {
+        ports.for_each(|port| *port = None);
         return "where the settings say".into();
     }
     let (mut free, mut taken) = (Vec::new(), Vec::new());
-    for node in nodes {
-        let Some(port) = node.zookeeper else { continue };
+    for slot in ports {
+        let Some(port) = *slot else { continue };
         match TcpListener::bind(("127.0.0.1", port)) {
             Ok(_) => free.push(format!("127.0.0.1:{port}")),
             Err(e) => {
-                node.zookeeper = None;
+                *slot = None;
                 taken.push(format!("(not at {port}: {e})"));
             }
         }
@@ -160,6 +172,7 @@ fn node(i: usize, data_dir: &Path, offset: u16) -> Node {
         http: HTTP_PORT + row + step,
         s3: Some(S3_PORT + row + step),
         zookeeper: Some(ZOOKEEPER_PORT + row + step),
+        consul: Some(CONSUL_PORT + row + step),
         dir: dir(i, data_dir),
         name,
     }
@@ -283,6 +296,9 @@ fn server_args(node: &Node, nodes: &[Node], args: &UpArgs) -> Vec<String> {
     if let Some(port) = node.zookeeper {
         give("listen-zookeeper-urls", format!("http://127.0.0.1:{port}"));
     }
+    if let Some(port) = node.consul {
+        give("listen-consul-urls", format!("http://127.0.0.1:{port}"));
+    }
     give("initial-cluster", members.join(","));
     if let Some(protocol) = args.protocol {
         give("protocol", protocol.to_string());
@@ -362,7 +378,7 @@ async fn supervise(
     nodes: &[Node],
     proxy_plan: ProxyPlan,
     s3_disabled: Option<String>,
-    zookeeper: &str,
+    apis: &[(&str, String)],
 ) -> Outcome {
     let begun = Instant::now();
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|e| e.to_string())?;
@@ -395,7 +411,7 @@ async fn supervise(
         Some(reason) => vec![reason],
         None => s3_banner_lines(nodes).await,
     };
-    let more = (&objects[..], zookeeper);
+    let more = (&objects[..], apis);
     print_banner(args, nodes, &mut children, &proxy_plan, more, after);
     loop {
         report_exits(args, nodes, &mut children, &mut reported);
@@ -502,7 +518,7 @@ fn print_banner(
     nodes: &[Node],
     children: &mut [Child],
     proxy_plan: &ProxyPlan,
-    (objects, zookeeper): (&[String], &str),
+    (objects, apis): (&[String], &[(&str, String)]),
     after: Duration,
 ) {
     let list = |port: fn(&Node) -> u16| {
@@ -532,7 +548,9 @@ fn print_banner(
     for (title, line) in ["objects (S3)", ""].iter().zip(objects) {
         print_line(&format!("  {title:<12}  {line}"));
     }
-    print_line(&format!("  ZooKeeper     {zookeeper}"));
+    for (title, line) in apis {
+        print_line(&format!("  {title:<12}  {line}"));
+    }
     print_line(&format!("  data, logs    {}", args.data_dir.display()));
     let synod = this_program();
     let examples = ["put greeting hello", "watch greeting --from 1", "status"];

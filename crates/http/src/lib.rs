@@ -38,6 +38,6 @@ pub use router::{
 };
 pub use slow::{RequestId, RequestTarget, SlowLog, SlowRequest, TRACE_HEADER};
 pub use stats::{
-    BadCredentials, ClientError, EventFuture, RequestTotals, ServerStats, WRITE_TIMEOUT,
+    BadCredentials, ClientError, EventFuture, IdleTime, RequestTotals, ServerStats, WRITE_TIMEOUT,
 };
 pub use synod_kv_coordination::{Principal, RequiredAccess};

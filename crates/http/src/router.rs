@@ -4,14 +4,14 @@ use crate::body::{Body, drain_body};
 use crate::cors;
 use crate::gzip::{accepts_gzip, compress_response};
 use crate::load;
-use crate::stats::{BadCredentials, ClientError, ServerStats};
+use crate::stats::{BadCredentials, ClientError, IdleTime, ServerStats};
 use http::header::{CONTENT_TYPE, DATE, HOST, WWW_AUTHENTICATE};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, Version};
 use hyper::body::Incoming;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 use synod_kv_coordination::{ClientCertificate, ErrorCode, Principal, RequiredAccess};
 use synod_metrics::{Collector, MetricsPage};
 
@@ -337,7 +337,8 @@ impl Router {
         let (from, user) = (caller.address.ip(), caller.identity.user().cloned());
         let path = request.uri().path().to_owned();
         let response = route.api.handle(request, caller).await;
-        let us = started.elapsed().as_micros() as u64;
+        let idle = response.extensions().get::<IdleTime>().map_or(Duration::ZERO, |idle| idle.0);
+        let us = started.elapsed().saturating_sub(idle).as_micros() as u64;
         self.stats.load().record(us, || Some(load::LoadKey::new(from, user, &path, b"")));
         let api = format!("{}{}", self.name, route.prefix);
         self.stats.record_response(&api, response.status().as_u16(), us);

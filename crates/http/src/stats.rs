@@ -41,6 +41,11 @@ pub enum ClientError {
 #[derive(Clone, Copy)]
 pub struct BadCredentials;
 
+/// A response extension with the time that the client asked to wait, as in a long poll. That time
+/// counts neither as load nor towards a slow request.
+#[derive(Clone, Copy)]
+pub struct IdleTime(pub Duration);
+
 /// Connection, traffic and request counters.
 #[derive(Default)]
 pub struct ServerStats {

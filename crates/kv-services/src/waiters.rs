@@ -52,6 +52,17 @@ impl Keyspace {
     /// Waits until the range may have changed at or after `from`. The caller must recheck. Returns
     /// `false` on timeout.
     pub async fn wait_for_change(&self, range: KeyRange, from: i64, deletes_only: bool) -> bool {
+        self.wait_for_change_within(range, from, deletes_only, RECHECK_INTERVAL).await
+    }
+
+    /// Like [`Keyspace::wait_for_change`], with the caller's own timeout.
+    pub async fn wait_for_change_within(
+        &self,
+        range: KeyRange,
+        from: i64,
+        deletes_only: bool,
+        timeout: Duration,
+    ) -> bool {
         let notify = Arc::new(Notify::new());
         let key = self.waiters().new_key();
         let _leave = WatchGuard(self, key);
@@ -64,7 +75,7 @@ impl Keyspace {
             prev_kv: false,
         };
         match self.waiters().join(key, watcher) {
-            Ok(()) => tokio::time::timeout(RECHECK_INTERVAL, notify.notified()).await.is_ok(),
+            Ok(()) => tokio::time::timeout(timeout, notify.notified()).await.is_ok(),
             Err(_behind) => true,
         }
     }

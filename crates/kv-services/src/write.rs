@@ -31,6 +31,9 @@ fn reserved_key_error(owner: KeyOwner) -> Error {
         KeyOwner::Znodes => {
             "these keys are written by ZooKeeper's clients only; nothing was written".into()
         }
+        KeyOwner::Consul => {
+            "these keys are written by Consul's clients only; nothing was written".into()
+        }
         KeyOwner::Records | KeyOwner::Jobs => {
             "these keys are written by the calls for sessions, locks, services, elections and jobs only, \
              Synod's and etcd's; nothing was written"

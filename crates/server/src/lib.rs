@@ -5,6 +5,7 @@ mod alerts;
 mod cell_listeners;
 pub mod config;
 mod console_actions;
+mod consul;
 mod consul_registrar;
 mod etcd_command;
 mod etcd_log_format;
@@ -44,7 +45,7 @@ use synod_metrics::Family;
 use synod_supervisor::Outcome;
 
 /// All of a node's metric families, grouped by component.
-pub const METRICS: [&[Family]; 8] = [
+pub const METRICS: [&[Family]; 9] = [
     synod_api_etcd::METRICS,
     synod_kv_runtime::METRICS,
     synod_kv_services::METRICS,
@@ -53,4 +54,5 @@ pub const METRICS: [&[Family]; 8] = [
     job_api::status::METRICS,
     object_store::METRICS,
     synod_api_zookeeper::METRICS,
+    synod_api_consul::METRICS,
 ];

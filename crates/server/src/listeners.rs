@@ -22,6 +22,7 @@ pub struct ListenerKind {
 }
 
 const CLIENT_URLS: &str = "listen-client-urls";
+const CONSUL_URLS: &str = "listen-consul-urls";
 const HTTP_URLS: &str = "listen-http-urls";
 const METRICS_URLS: &str = "listen-metrics-urls";
 const PEER_URLS: &str = "listen-peer-urls";
@@ -29,7 +30,7 @@ const S3_URLS: &str = "listen-s3-urls";
 const ZOOKEEPER_URLS: &str = "listen-zookeeper-urls";
 
 /// All kinds of addresses that Synod listens on.
-pub const LISTENER_KINDS: [ListenerKind; 12] = [
+pub const LISTENER_KINDS: [ListenerKind; 13] = [
     ListenerKind {
         setting: CLIENT_URLS,
         port: "2379",
@@ -66,6 +67,12 @@ pub const LISTENER_KINDS: [ListenerKind; 12] = [
         port: "none, 2181 is usual",
         serves: "[ZooKeeper's clients](../use/zookeeper.md)",
         admits: "users, by their certificates alone; without users, as the first",
+    },
+    ListenerKind {
+        setting: CONSUL_URLS,
+        port: "none, 8500 is usual",
+        serves: "[Consul's clients](../use/consul.md)",
+        admits: "users; without users, as the first",
     },
     ListenerKind {
         setting: "`synod cell create --port-offset`",
@@ -245,6 +252,11 @@ impl Settings {
     /// Returns the ZooKeeper listeners.
     pub fn listen_zookeeper(&self) -> Outcome<Vec<ListenConfig>> {
         self.listen_on(&[(ZOOKEEPER_URLS, &self.listen_zookeeper_urls, ServedPaths::All)])
+    }
+
+    /// Returns the Consul listeners.
+    pub fn listen_consul(&self) -> Outcome<Vec<ListenConfig>> {
+        self.listen_on(&[(CONSUL_URLS, &self.listen_consul_urls, ServedPaths::All)])
     }
 
     fn listen_on(

@@ -5,7 +5,7 @@ use crate::job_api::status::{self, JobScanner};
 use crate::security::guard::guard;
 use crate::settings::{LogFormat, ServerArgs, Settings};
 use crate::{
-    Outcome, cell_listeners, config::env_vars, job_agent, listeners, monitor, object_store,
+    Outcome, cell_listeners, config::env_vars, consul, job_agent, listeners, monitor, object_store,
     sd_notify, security::certificates, timeline, zookeeper,
 };
 use std::collections::BTreeSet;
@@ -274,7 +274,8 @@ async fn start_apis(
     let zookeeper_listeners = settings.listen_zookeeper()?;
     let zookeeper = zookeeper::open(&zookeeper_listeners, keyspace, clients).await?;
     zookeeper::route(&mut router, keyspace);
-    let everywhere = [listening, &zookeeper_listeners].concat();
+    let consul_listeners = settings.listen_consul()?;
+    let everywhere = [listening, &zookeeper_listeners, &consul_listeners].concat();
     let load = JobScanner::watch(handle.clone());
     status::route(&mut router, handle.clone());
     crate::job_api::logs::route(&mut router, keyspace, settings);
@@ -294,6 +295,7 @@ async fn start_apis(
         RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
     );
     let limits = connection_limits(settings);
+    consul::start(settings, &consul_listeners, etcd, &router, limits).await?;
     let of_pages = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));

@@ -90,6 +90,8 @@ settings! {
     listen_s3_urls: String = String::new(), "SYNOD_LISTEN_S3_URLS", "URLS";
     /// Addresses for ZooKeeper's clients, separated by commas; https:// for TLS [default: none]
     listen_zookeeper_urls: String = String::new(), "SYNOD_LISTEN_ZOOKEEPER_URLS", "URLS";
+    /// Addresses for Consul's clients, separated by commas; https:// for TLS [default: none]
+    listen_consul_urls: String = String::new(), "SYNOD_LISTEN_CONSUL_URLS", "URLS";
     /// Where the other nodes find this one's objects [default: the first listening address with http://, or else the first]
     advertise_s3_url: String = String::new(), "SYNOD_ADVERTISE_S3_URL", "URL";
     /// Hosts below this domain name buckets: BUCKET.DOMAIN [default: buckets are in the path only]

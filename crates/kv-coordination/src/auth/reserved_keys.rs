@@ -20,6 +20,8 @@ pub enum KeyOwner {
     Objects,
     /// The ZooKeeper API.
     Znodes,
+    /// The Consul API.
+    Consul,
     /// The rotation of secrets.
     Sealing,
 }
@@ -29,7 +31,7 @@ const ROOT: &[u8] = b"synod/";
 
 /// The reserved prefixes. Ordinary locks are not reserved, because clients name them and etcd
 /// clients write their keys directly.
-const RESERVED: [(&str, KeyOwner); 25] = [
+const RESERVED: [(&str, KeyOwner); 28] = [
     (SESSIONS, KeyOwner::Records),
     (CLAIMS, KeyOwner::Records),
     (CANDIDATES, KeyOwner::Records),
@@ -54,11 +56,21 @@ const RESERVED: [(&str, KeyOwner); 25] = [
     (S3_SECRET, KeyOwner::Objects),
     (S3_USERS, KeyOwner::Objects),
     (ZNODES, KeyOwner::Znodes),
+    (CONSUL_KEYS, KeyOwner::Consul),
+    (CONSUL_META, KeyOwner::Consul),
+    (CONSUL_SESSIONS, KeyOwner::Consul),
     (KEYRING, KeyOwner::Sealing),
 ];
 
 /// The encrypted keys with which secrets are sealed.
 pub const KEYRING: &str = "synod/keyring";
+
+/// The prefix of the keys of Consul's clients.
+pub const CONSUL_KEYS: &str = "synod/consul/kv/";
+/// The prefix of their sessions.
+pub const CONSUL_SESSIONS: &str = "synod/consul/session/";
+/// The prefix of the Consul API's bookkeeping, some of which outlasts all keys and sessions.
+pub const CONSUL_META: &str = "synod/consul/meta/";
 
 /// The key prefix of S3 buckets. Objects exist only within buckets.
 pub const S3_BUCKETS: &str = "synod/s3/bucket/";
@@ -95,6 +107,7 @@ fn records() -> impl Iterator<Item = &'static str> {
         KeyOwner::Files | KeyOwner::Sealing => false,
         // Other S3 keys depend on their bucket, and leftovers may be deleted.
         KeyOwner::Objects => *prefix == S3_BUCKETS,
+        KeyOwner::Consul => *prefix != CONSUL_META,
         KeyOwner::Records | KeyOwner::Jobs | KeyOwner::Znodes => true,
     };
     RESERVED.iter().filter(whole).map(|(prefix, _)| *prefix)
@@ -257,6 +270,7 @@ mod tests {
             ("synod/file/x", true, KeyOwner::Files),
             ("synod/s3/object/b/k", true, KeyOwner::Objects),
             ("synod/znode/c/a", true, KeyOwner::Znodes),
+            ("synod/consul/kv/a", true, KeyOwner::Consul),
         ] {
             assert_eq!(affected_reserved(&put(key), jobs), Err(owner), "{key}");
             let txn = TxnRequest { failure: vec![put(key)], ..TxnRequest::default() };
@@ -317,7 +331,7 @@ mod tests {
         let shown = |records, files| {
             AffectedReserved { records, files, keyring: files }.absence_guards().len()
         };
-        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 2, 13]);
+        assert_eq!([shown(false, false), shown(false, true), shown(true, true)], [0, 2, 15]);
     }
 
     #[test]

@@ -136,6 +136,7 @@ fn apply_cluster_file(s: &mut Settings) {
         &mut s.listen_http_urls,
         &mut s.listen_s3_urls,
         &mut s.listen_zookeeper_urls,
+        &mut s.listen_consul_urls,
         &mut s.advertise_s3_url,
         &mut s.advertise_client_urls,
         &mut s.initial_advertise_peer_urls,
@@ -155,6 +156,7 @@ fn hosts(s: &Settings) -> Vec<String> {
         &s.listen_http_urls,
         &s.listen_s3_urls,
         &s.listen_zookeeper_urls,
+        &s.listen_consul_urls,
         &s.advertise_s3_url,
     ];
     let host = |url: String| {

@@ -32,6 +32,14 @@ pub(crate) fn parse_credentials(headers: &HeaderMap) -> Credentials {
     Credentials::Token(rest.trim().into())
 }
 
+/// Interprets the token of a Consul client, which is `NAME:PASSWORD` or a token from a login.
+pub(crate) fn from_consul_token(token: String) -> Credentials {
+    match token.split_once(':') {
+        Some((name, password)) => Credentials::Password(name.into(), password.into()),
+        None => Credentials::Token(token),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

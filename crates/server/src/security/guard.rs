@@ -1,6 +1,6 @@
 //! Authenticates and authorizes every request before it reaches an API.
 
-use crate::security::credentials::{Credentials, parse_credentials};
+use crate::security::credentials::{Credentials, from_consul_token, parse_credentials};
 use std::net::IpAddr;
 use synod_http::{Admission, Caller, Guard, Rejection, Request, is_read_only};
 use synod_kv_services::access::{AuthAction, Principal, RequiredAccess, UserId, authorize_caller};
@@ -12,12 +12,25 @@ pub struct UserGuard {
     keyspace: Keyspace,
     login: Login,
     open_metrics: bool,
+    /// Finds the credentials in a request.
+    credentials: fn(&Request) -> Credentials,
 }
 
 /// Creates a node's guard. With `open_metrics`, anyone may read `/metrics`, regardless of
 /// credentials.
 pub fn guard(keyspace: &Keyspace, login: &Login, open_metrics: bool) -> UserGuard {
-    UserGuard { keyspace: keyspace.clone(), login: login.clone(), open_metrics }
+    let credentials = |request: &Request| parse_credentials(request.headers());
+    UserGuard { keyspace: keyspace.clone(), login: login.clone(), open_metrics, credentials }
+}
+
+/// Creates the guard of the Consul listeners, which also accepts tokens as Consul's clients send them.
+pub(crate) fn consul_guard(keyspace: &Keyspace, login: &Login) -> UserGuard {
+    UserGuard { credentials: consul_credentials, ..guard(keyspace, login, false) }
+}
+
+fn consul_credentials(request: &Request) -> Credentials {
+    let token = synod_api_consul::token(request.uri(), request.headers());
+    token.map_or_else(|| parse_credentials(request.headers()), from_consul_token)
 }
 
 fn rejection(why: Error) -> Rejection {
@@ -45,7 +58,7 @@ impl Guard for UserGuard {
         // A token or password cannot override a revoked certificate.
         let presented = match certificate.is_some_and(|one| one.is_revoked(&users)) {
             true => Credentials::None,
-            false => parse_credentials(request.headers()),
+            false => (self.credentials)(request),
         };
         let who = match presented {
             Credentials::Token(token) => match self.login.verify_token(&users, &token) {

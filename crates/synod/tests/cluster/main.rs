@@ -6,6 +6,8 @@ mod cells;
 mod cgroup_v2;
 mod commands;
 mod common;
+mod consul_clients;
+mod consul_differential;
 mod consul_register;
 mod containers;
 mod dashboards;

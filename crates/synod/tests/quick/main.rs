@@ -4,6 +4,7 @@ mod access_table;
 mod cli_usability;
 #[path = "../cluster/common/mod.rs"]
 mod common;
+mod consul;
 mod error_phrases;
 mod etcdctl;
 mod http_access;

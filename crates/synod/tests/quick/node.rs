@@ -46,7 +46,7 @@ pub struct Site {
 
 impl Site {
     pub fn create() -> Site {
-        Site { dir: Rc::new(tempfile::tempdir().expect("a folder")), ports: free_ports(4) }
+        Site { dir: Rc::new(tempfile::tempdir().expect("a folder")), ports: free_ports(5) }
     }
 
     pub fn dir(&self) -> &Path {
@@ -72,11 +72,11 @@ impl Site {
     }
 
     /// Starts a node on the data directory `data`, with TLS if there is a cluster file. `apis` names
-    /// the optional listeners: `s3` and `zookeeper`.
+    /// the optional listeners: `s3`, `zookeeper` and `consul`.
     pub fn start(&self, data: &str, cluster_file: Option<&'static str>, apis: &[&str]) -> Node {
         let scheme = if cluster_file.is_some() { "https" } else { "http" };
-        let [url, peer, s3_url, zookeeper] =
-            [0, 1, 2, 3].map(|port| format!("{scheme}://{}", self.address(port)));
+        let [url, peer, s3_url, zookeeper, consul_url] =
+            [0, 1, 2, 3, 4].map(|port| format!("{scheme}://{}", self.address(port)));
         let log = format!("{data}.log");
         let mut command = Command::new(SYNOD);
         command
@@ -87,14 +87,14 @@ impl Site {
             .args(cluster_file.into_iter().flat_map(|file| ["--cluster-file", file]))
             .stdin(Stdio::null())
             .stderr(std::fs::File::create(self.dir().join(&log)).expect("a log"));
-        for (api, url) in [("s3", &s3_url), ("zookeeper", &zookeeper)] {
+        for (api, url) in [("s3", &s3_url), ("zookeeper", &zookeeper), ("consul", &consul_url)] {
             if apis.contains(&api) {
                 command.arg(format!("--listen-{api}-urls")).arg(url);
             }
         }
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let (_process, site) = (Process::spawn(&mut command), self.clone());
-        let node = Node { _process, url, s3_url, cluster_file, log, runtime, site };
+        let node = Node { _process, url, s3_url, consul_url, cluster_file, log, runtime, site };
         node.wait_for_log("ready to serve client requests");
         node
     }
@@ -104,6 +104,7 @@ pub struct Node {
     _process: Process,
     pub url: String,
     pub s3_url: String,
+    pub consul_url: String,
     cluster_file: Option<&'static str>,
     log: String,
     runtime: tokio::runtime::Runtime,

@@ -96,6 +96,7 @@ fn up_tolerates_damaged_node_and_stops_nodes_on_exit() {
     up.says("services      http://127.0.0.1:8080/NAME/");
     up.says("objects (S3)  http://127.0.0.1:9000  http://127.0.0.1:29000  http://127.0.0.1:39000");
     up.says("ZooKeeper     127.0.0.1:2181  127.0.0.1:22181  127.0.0.1:32181");
+    up.says("Consul        127.0.0.1:8500  127.0.0.1:28500  127.0.0.1:38500");
     up.says(up.run(&["object", "key"]).trim());
     assert_eq!(up.run(&["status", "--ready"]), "127.0.0.1:2379 is ready\n");
     let value = "v".repeat(400);

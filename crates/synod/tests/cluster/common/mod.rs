@@ -1,6 +1,7 @@
 //! Test harness: multi-process clusters on loopback, and third-party client binaries.
 #![allow(dead_code)]
 
+pub mod consul;
 pub mod http;
 pub mod load;
 pub mod netns;

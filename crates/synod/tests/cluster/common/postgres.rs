@@ -24,7 +24,7 @@ pub fn programs() -> PathBuf {
 }
 
 /// The server refuses to run as root.
-fn as_its_user(program: &Path) -> Command {
+pub fn as_its_user(program: &Path) -> Command {
     if rustix::process::getuid().is_root() {
         let mut command = Command::new("setpriv");
         command.args(["--reuid=postgres", "--regid=postgres", "--clear-groups"]).arg(program);

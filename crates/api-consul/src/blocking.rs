@@ -1,0 +1,178 @@
+//! Reads with an index, and blocking queries.
+//!
+//! A query watches only its own range. Deleted keys leave no record of their own, so a list's index
+//! includes the latest deletion of any key. Whether that deletion was in the range is decided by
+//! counting the range at the client's index.
+
+use crate::error::{Error, Result};
+use crate::kv_store::{State, Store, get};
+use crate::limits::BLOCKING_QUERIES_MAX;
+use crate::request::ReadOptions;
+use std::time::{Duration, Instant};
+use synod_http::ServerStats;
+use synod_kv_state::{KeyRange, KeyValue};
+
+/// How often a waiting query checks that its node still has a leader.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+pub struct Query {
+    pub range: KeyRange,
+    pub keys_only: bool,
+    /// The key that is written whenever a key of this kind is deleted.
+    pub deletion_marker: String,
+    pub options: ReadOptions,
+}
+
+pub struct Listing {
+    pub pairs: Vec<KeyValue>,
+    /// The value of `X-Consul-Index`.
+    pub index: u64,
+    /// The time that the query spent waiting.
+    pub waited: Duration,
+}
+
+/// The revisions that bear on a result.
+#[derive(Clone, Copy, Debug)]
+struct Revisions {
+    current: u64,
+    /// The latest write among the pairs, unless there are none.
+    newest: Option<u64>,
+    /// The latest deletion that may have been in the range.
+    deletion: u64,
+}
+
+#[derive(PartialEq, Eq, Debug)]
+enum Change {
+    Certain,
+    /// The result has changed if it had another number of keys.
+    IfCountDiffers,
+    Impossible,
+}
+
+impl Revisions {
+    fn index(self) -> u64 {
+        self.newest.map_or(self.current, |newest| newest.max(self.deletion)).max(1)
+    }
+
+    fn change_after(self, index: u64) -> Change {
+        // Clients that know no index yet may send 1, and expect an answer.
+        if self.newest.is_some_and(|newest| newest > index) || index == 1 && self.index() > 1 {
+            Change::Certain
+        } else if self.deletion > index {
+            Change::IfCountDiffers
+        } else {
+            Change::Impossible
+        }
+    }
+}
+
+fn revisions(state: &State, query: &Query, pairs: &[KeyValue]) -> Result<Revisions> {
+    let newest = pairs.iter().map(|pair| pair.mod_revision as u64).max();
+    let is_existing_key = query.range.end.is_empty() && newest.is_some();
+    let marker = if is_existing_key { None } else { get(state, query.deletion_marker.clone())? };
+    let deletion = marker.map_or(0, |pair| pair.mod_revision as u64);
+    Ok(Revisions { current: state.revision() as u64, newest, deletion })
+}
+
+impl Store {
+    /// Reads a range. With an index, waits until the range differs from what it was then, the time is
+    /// up, or the node drains its `connections`.
+    pub async fn query(&self, query: &Query, connections: &ServerStats) -> Result<Listing> {
+        let options = query.options;
+        if !options.is_stale {
+            self.keyspace.barrier().await?;
+        }
+        let (started, mut waited, mut is_last) =
+            (Instant::now(), Duration::ZERO, options.index == 0);
+        loop {
+            let state = self.state();
+            let pairs = self.read(&state, query.range.clone(), query.keys_only).await?;
+            let revisions = revisions(&state, query, &pairs)?;
+            let is_due = match revisions.change_after(options.index) {
+                _ if is_last => true,
+                Change::Certain => true,
+                Change::Impossible => false,
+                // If the index is compacted, the query may return without news, as Consul's may.
+                Change::IfCountDiffers => {
+                    let before =
+                        self.count(&state, query.range.clone(), options.index as i64).await;
+                    before != Ok(pairs.len())
+                }
+            };
+            if is_due {
+                return Ok(Listing { pairs, index: revisions.index(), waited });
+            }
+            let from = state.revision() + 1;
+            // Waiting must not keep an old state or a large result in memory.
+            drop((state, pairs));
+            let (paused, left) = (Instant::now(), options.wait.saturating_sub(started.elapsed()));
+            is_last = left.is_zero() || !self.wait(query, from, left, connections).await?;
+            waited += paused.elapsed();
+        }
+    }
+
+    /// Returns whether the range may have changed at or after the revision `from`.
+    async fn wait(
+        &self,
+        query: &Query,
+        from: i64,
+        timeout: Duration,
+        connections: &ServerStats,
+    ) -> Result<bool> {
+        if self.metrics.blocking_queries.get() >= BLOCKING_QUERIES_MAX {
+            return Err(Error::Busy(format!(
+                "this node has {BLOCKING_QUERIES_MAX} blocking queries"
+            )));
+        }
+        let _waiting = self.metrics.blocking_queries.track();
+        let change =
+            self.keyspace.wait_for_change_within(query.range.clone(), from, false, timeout);
+        tokio::select! {
+            is_woken = change => {
+                self.metrics.wakeups.add(u64::from(is_woken));
+                Ok(is_woken)
+            }
+            why = self.lose_quorum(), if !query.options.is_stale => Err(why),
+            () = connections.on_drain() => Ok(false),
+        }
+    }
+
+    /// Resolves when this node is cut off. A lock's holder must learn that it would see no changes.
+    async fn lose_quorum(&self) -> Error {
+        loop {
+            tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            if self.keyspace.handle().leader().is_some() {
+                continue;
+            }
+            let synced = self.keyspace.barrier().await;
+            if let Err(why) = synced {
+                return why.into();
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn index_covers_deletions_and_is_never_zero() {
+        assert_eq!(Revisions { current: 9, newest: Some(4), deletion: 0 }.index(), 4);
+        assert_eq!(Revisions { current: 9, newest: Some(4), deletion: 6 }.index(), 6);
+        assert_eq!(Revisions { current: 9, newest: None, deletion: 6 }.index(), 9);
+        assert_eq!(Revisions { current: 0, newest: None, deletion: 0 }.index(), 1);
+    }
+
+    #[test]
+    fn writes_to_other_keys_are_no_change() {
+        let list = Revisions { current: 9, newest: Some(4), deletion: 6 };
+        assert_eq!(list.change_after(3), Change::Certain);
+        assert_eq!(list.change_after(4), Change::IfCountDiffers);
+        assert_eq!(list.change_after(6), Change::Impossible);
+        assert_eq!(list.change_after(100), Change::Impossible);
+        let missing = Revisions { current: 9, newest: None, deletion: 0 };
+        assert_eq!(missing.change_after(5), Change::Impossible);
+        assert_eq!(missing.change_after(1), Change::Certain);
+    }
+}

@@ -1,0 +1,91 @@
+//! Errors, with the statuses that Consul's clients expect.
+
+use http::StatusCode;
+use std::fmt;
+use synod_kv_services::{Error as KeyspaceError, ErrorCode};
+use synod_kv_state::StoreError;
+
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a request failed. The text is the response's body.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Error {
+    /// The request is malformed.
+    BadRequest(String),
+    /// A well-formed request that Consul's servers refuse, which they report as status 500.
+    Rejected(String),
+    /// The caller lacks a right.
+    Denied,
+    /// The session to renew has ended or never existed.
+    NoSession(String),
+    /// The path does not take this method.
+    Method(String),
+    /// The named thing exceeds a limit, given with its unit.
+    TooLarge(&'static str, usize, &'static str),
+    /// A limit is reached for now.
+    Busy(String),
+    /// Synod has not built the named feature.
+    NotBuilt(String),
+    /// The keyspace failed.
+    Keyspace(KeyspaceError),
+}
+
+impl Error {
+    pub fn status(&self) -> StatusCode {
+        match self {
+            Error::BadRequest(_) => StatusCode::BAD_REQUEST,
+            Error::Denied => StatusCode::FORBIDDEN,
+            Error::NoSession(_) => StatusCode::NOT_FOUND,
+            Error::Method(_) => StatusCode::METHOD_NOT_ALLOWED,
+            Error::TooLarge(..) => StatusCode::PAYLOAD_TOO_LARGE,
+            Error::Busy(_) => StatusCode::TOO_MANY_REQUESTS,
+            Error::NotBuilt(_) => StatusCode::NOT_IMPLEMENTED,
+            // Clients retry 500, which is what Consul answers while it has no leader.
+            Error::Rejected(_) | Error::Keyspace(_) => StatusCode::INTERNAL_SERVER_ERROR,
+        }
+    }
+
+    /// Creates the error for a stored record that cannot be decoded.
+    pub fn corrupt(key: &[u8]) -> Error {
+        let key = String::from_utf8_lossy(key);
+        Error::Keyspace(KeyspaceError::Corrupt(format!("the record {key:?} is malformed")))
+    }
+
+    /// Creates the error for a write that kept losing to others.
+    pub fn conflict() -> Error {
+        Error::Busy("other requests keep changing these keys; nothing was written".into())
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Error::BadRequest(why) | Error::Rejected(why) | Error::Busy(why) => f.write_str(why),
+            Error::Denied => f.write_str("Permission denied"),
+            Error::NoSession(id) => write!(f, "Session id '{}' not found", id.escape_debug()),
+            Error::Method(method) => write!(f, "method {method} not allowed"),
+            // OpenTofu splits its state when it reads "too large".
+            Error::TooLarge(what, max, unit) => {
+                write!(f, "{what} is too large: the limit is {max} {unit}")
+            }
+            Error::NotBuilt(what) => write!(f, "Synod does not implement {what}"),
+            Error::Keyspace(why) => write!(f, "{why}"),
+        }
+    }
+}
+
+impl From<KeyspaceError> for Error {
+    fn from(why: KeyspaceError) -> Error {
+        if why == KeyspaceError::Anonymous || why.kind() == ErrorCode::PermissionDenied {
+            Error::Denied
+        } else {
+            Error::Keyspace(why)
+        }
+    }
+}
+
+impl From<StoreError> for Error {
+    fn from(why: StoreError) -> Error {
+        Error::Keyspace(why.into())
+    }
+}

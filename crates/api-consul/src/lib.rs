@@ -1,0 +1,33 @@
+//! Consul's HTTP API for keys, sessions and locks, translated into transactions on reserved keys.
+//!
+//! A write reads what it depends on, decides in a pure function (`kv`, `session`), and commits a
+//! transaction that fails if any of that has changed. It then starts over. Consul's indexes are
+//! revisions, and `layout` describes the keys.
+//!
+//! **Invariants**
+//! - A key's holder changes only in a transaction that compares the key's previous state and, for a
+//!   new holder, that the session is alive. So a lock never has two holders.
+//! - An answer that writes nothing comes from a state read after a barrier, unless the request asks
+//!   for `stale`.
+//! - A session's record is deleted only together with, or after, the last of its locks.
+//! - What is not built answers 501, never 404, which clients take for an empty result.
+//!
+//! **Must not know**: consensus, the journal, the store, the other APIs.
+
+mod blocking;
+mod error;
+mod kv;
+mod kv_store;
+mod layout;
+mod limits;
+mod metrics;
+mod request;
+mod response;
+mod rights;
+mod server;
+mod session;
+mod session_store;
+
+pub use metrics::METRICS;
+pub use request::token;
+pub use server::{ConsulApi, required_access};

@@ -1,0 +1,32 @@
+//! The API's limits. `docs/reference/limits.md` lists them.
+
+use std::time::Duration;
+
+/// The size of a key.
+pub const KEY_BYTES_MAX: usize = 8 << 10;
+/// The size of a value, as in Consul.
+pub const VALUE_BYTES_MAX: usize = 512 << 10;
+/// The operations of a transaction, as in Consul.
+pub const TXN_OPS_MAX: usize = 128;
+/// The body of a transaction. It has room for the largest value in base64.
+pub const TXN_BYTES_MAX: usize = 1 << 20;
+/// The keys that one request reads.
+pub const READ_KEYS_MAX: usize = 100_000;
+/// The bytes that one request reads.
+pub const READ_BYTES_MAX: usize = 64 << 20;
+/// The sessions of a cluster.
+pub const SESSIONS_MAX: usize = 10_000;
+/// The body of a request that creates a session.
+pub const SESSION_BYTES_MAX: usize = 2 << 10;
+/// The blocking queries that wait on one node.
+pub const BLOCKING_QUERIES_MAX: i64 = 20_000;
+/// The time that a blocking query waits, as in Consul.
+pub const WAIT_MAX: Duration = Duration::from_secs(600);
+/// The shortest TTL of a session, as in Consul.
+pub const TTL_MIN: Duration = Duration::from_secs(10);
+/// The longest TTL of a session, as in Consul.
+pub const TTL_MAX: Duration = Duration::from_secs(24 * 3_600);
+/// The longest lock delay. Consul shortens longer ones, too.
+pub const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The time for which a write starts over because others changed its keys first.
+pub const CONFLICT_TIMEOUT: Duration = Duration::from_secs(5);

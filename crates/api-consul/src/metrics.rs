@@ -1,0 +1,50 @@
+//! Metrics of the Consul API.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use synod_metrics::{Counter, Family, Gauge, MetricsPage, counter, gauge};
+
+/// The metric families of the Consul API.
+pub const METRICS: &[Family] = &[
+    counter("synod_consul_requests_total", "Requests to Consul's API, by operation and status."),
+    gauge("synod_consul_blocking_queries", "Blocking queries that wait on this node."),
+    counter("synod_consul_wakeups_total", "Times that a write woke a blocking query."),
+    counter(
+        "synod_consul_conflicts_total",
+        "Times that a write started over because another changed its keys first.",
+    ),
+    counter(
+        "synod_consul_sessions_expired_total",
+        "Sessions that this node removed because their TTL ran out or their node failed.",
+    ),
+];
+
+/// See [`METRICS`].
+#[derive(Default)]
+pub struct Metrics {
+    pub blocking_queries: Gauge,
+    pub wakeups: Counter,
+    pub conflicts: Counter,
+    pub sessions_expired: Counter,
+    requests: Mutex<BTreeMap<(&'static str, u16), u64>>,
+}
+
+impl Metrics {
+    pub fn record_request(&self, operation: &'static str, status: u16) {
+        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        *requests.entry((operation, status)).or_default() += 1;
+    }
+
+    pub fn write_to(&self, page: &mut MetricsPage) {
+        page.describe(METRICS);
+        let requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let requests = requests.into_iter().map(|((operation, status), count)| {
+            (format!("operation=\"{operation}\",code=\"{status}\""), count)
+        });
+        page.samples("synod_consul_requests_total", requests);
+        page.scalar("synod_consul_blocking_queries", self.blocking_queries.get());
+        page.scalar("synod_consul_wakeups_total", self.wakeups.get());
+        page.scalar("synod_consul_conflicts_total", self.conflicts.get());
+        page.scalar("synod_consul_sessions_expired_total", self.sessions_expired.get());
+    }
+}

@@ -1,0 +1,78 @@
+//! What a call requires of its caller. The common authorizer decides, and audits refusals.
+
+use crate::kv::KvOp;
+use crate::layout::{entry_key, entry_range};
+use crate::session::SessionRecord;
+use std::net::IpAddr;
+use synod_kv_coordination::txn::single_key;
+use synod_kv_coordination::{
+    AuthAction, Principal, RequiredAccess, ResourcePolicy, UserDeletion, check_access,
+};
+use synod_kv_services::Result;
+use synod_kv_services::access::authorize_caller;
+use synod_kv_state::{AuthStore, KeyPermission, KeyRange};
+
+/// The caller of one request.
+pub struct Client {
+    pub principal: Principal,
+    pub address: IpAddr,
+    /// The call's name in the audit log.
+    pub method: String,
+}
+
+/// Returns the stored keys of an entry or of a prefix. Rights on them govern Consul's keys.
+pub fn stored_range(key: &str, is_tree: bool) -> KeyRange {
+    if is_tree { entry_range(key) } else { single_key(entry_key(key)) }
+}
+
+fn session_action<'a>(users: &AuthStore, record: &'a SessionRecord) -> AuthAction<'a> {
+    match &record.owner {
+        None => AuthAction::Call(RequiredAccess::User),
+        // A later user of the same name does not inherit the session.
+        Some((name, number)) => match UserDeletion::last(users, name) {
+            Some(deletion) if *number <= deletion.number => AuthAction::Call(RequiredAccess::Root),
+            _ => AuthAction::OwnedBy(name),
+        },
+    }
+}
+
+impl Client {
+    fn permit(&self, users: &AuthStore, action: AuthAction<'_>) -> Result<()> {
+        let method = Some(self.method.as_str());
+        authorize_caller(users, &self.principal, Some(self.address), method, action)
+    }
+
+    pub fn permit_read(&self, users: &AuthStore, range: &KeyRange) -> Result<()> {
+        self.permit(users, AuthAction::Keys(range, KeyPermission::Read))
+    }
+
+    pub fn permit_ops(&self, users: &AuthStore, ops: &[KvOp]) -> Result<()> {
+        ops.iter().try_for_each(|op| {
+            let right = if op.verb.is_write() { KeyPermission::Write } else { KeyPermission::Read };
+            self.permit(users, AuthAction::Keys(&stored_range(&op.key, op.verb.is_tree()), right))
+        })
+    }
+
+    /// Sessions are limited in number, so only a user who can lock some key gets one.
+    pub fn permit_new_session(&self, users: &AuthStore) -> Result<()> {
+        self.permit(users, AuthAction::AnyKey(&entry_range(""), KeyPermission::Write))
+    }
+
+    pub fn permit_session(&self, users: &AuthStore, record: &SessionRecord) -> Result<()> {
+        self.permit(users, session_action(users, record))
+    }
+
+    /// Like [`Client::permit_session`], for filtering a list. It audits nothing.
+    pub fn sees_session(&self, users: &AuthStore, record: &SessionRecord) -> bool {
+        let action = session_action(users, record);
+        check_access(users, &self.principal, action, ResourcePolicy::Abstains).is_ok()
+    }
+
+    /// Returns the name and number of the user, if there is one.
+    pub fn owner(&self) -> Option<(String, u64)> {
+        match &self.principal {
+            Principal::User(id) => Some((id.name().to_string(), id.number())),
+            Principal::Anonymous | Principal::Member => None,
+        }
+    }
+}

@@ -1,0 +1,264 @@
+//! Serves calls over HTTP.
+
+use crate::blocking::Query;
+use crate::error::{Error, Result};
+use crate::kv::KvOp;
+use crate::kv_store::{Store, size};
+use crate::layout;
+use crate::metrics::Metrics;
+use crate::request::{self, Call, DATACENTER, ReadOptions, SessionFilter, View};
+use crate::response::{self, Response, ok};
+use crate::rights::{Client, stored_range};
+use crate::session::{self, SessionRecord};
+use bytes::Bytes;
+use http::{HeaderValue, StatusCode};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use synod_http::{
+    Api, BadCredentials, BodyError, Caller, IdleTime, Principal, Rejection, Request,
+    RequiredAccess, ResponseFuture, ServerStats, drain_body, read_body,
+};
+use synod_kv_services::access::{run_as, spawn_as_member};
+use synod_kv_services::{ErrorCode, Keyspace};
+use synod_kv_state::MemberInfo;
+use synod_metrics::MetricsPage;
+
+/// The release of Consul with which the answers are compared.
+const CONSUL_VERSION: &str = "1.7.3";
+/// The different missing features that are logged.
+const LOGGED_FEATURES_MAX: usize = 100;
+
+/// Consul's HTTP API on one node. Cheap to clone.
+#[derive(Clone)]
+pub struct ConsulApi(Arc<Inner>);
+
+struct Inner {
+    store: Store,
+    node: String,
+    connections: Arc<ServerStats>,
+    logged_features: Mutex<BTreeSet<String>>,
+}
+
+/// Returns what a request requires before its keys are known. As in Consul, the status is public.
+pub fn required_access(request: &Request) -> RequiredAccess {
+    match request.uri().path() {
+        "/v1/status/leader" | "/v1/status/peers" => RequiredAccess::Public,
+        _ => RequiredAccess::User,
+    }
+}
+
+impl ConsulApi {
+    /// Creates the API of the node with this name, and spawns the background work for sessions.
+    /// Blocking queries return when `connections` begin to drain.
+    pub fn start(keyspace: Keyspace, node: String, connections: Arc<ServerStats>) -> ConsulApi {
+        let store = Store { keyspace, metrics: Metrics::default() };
+        let inner = Arc::new(Inner { store, node, connections, logged_features: Mutex::default() });
+        let (reaper, renewer) = (inner.clone(), inner.clone());
+        spawn_as_member(async move { reaper.store.reap_sessions().await });
+        spawn_as_member(async move { renewer.store.renew_node_leases().await });
+        ConsulApi(inner)
+    }
+
+    /// Writes the API's metrics.
+    pub fn write_metrics(&self, page: &mut MetricsPage) {
+        self.0.store.metrics.write_to(page);
+    }
+}
+
+impl Api for ConsulApi {
+    fn handle(&self, request: Request, caller: Caller) -> ResponseFuture {
+        let inner = self.0.clone();
+        Box::pin(run_as(Principal::Member, async move { inner.serve(request, caller).await }))
+    }
+
+    fn reject(&self, request: &Request, why: &Rejection) -> Response {
+        let mut response = match why.0 {
+            ErrorCode::ResourceExhausted => why.to_response(),
+            _ => response::text(StatusCode::FORBIDDEN, format!("Permission denied: {}", why.1)),
+        };
+        let has_token = request::token(request.uri(), request.headers()).is_some();
+        if has_token && why.0 != ErrorCode::PermissionDenied {
+            response.extensions_mut().insert(BadCredentials);
+        }
+        self.0.store.metrics.record_request("other", response.status().as_u16());
+        response
+    }
+}
+
+/// Returns a member's peer address as `HOST:PORT`.
+fn peer_address(member: &MemberInfo) -> &str {
+    let url = member.peer_urls.first().map_or("", String::as_str);
+    url.split_once("://").map_or(url, |(_, address)| address).trim_end_matches('/')
+}
+
+impl Inner {
+    async fn serve(&self, request: Request, caller: Caller) -> Response {
+        let call = request::parse_call(request.method().as_str(), request.uri());
+        let name = call.as_ref().map_or("other", Call::name);
+        let result = match call {
+            Ok(call) => self.read_and_run(call, request, caller).await,
+            Err(why) => {
+                drain_body(request.into_body()).await;
+                Err(why)
+            }
+        };
+        let response = result.unwrap_or_else(|why| {
+            if let Error::NotBuilt(feature) = &why {
+                self.log_missing(feature);
+            }
+            response::text(why.status(), why.to_string())
+        });
+        self.store.metrics.record_request(name, response.status().as_u16());
+        response
+    }
+
+    fn log_missing(&self, feature: &str) {
+        let mut logged = self.logged_features.lock().unwrap_or_else(PoisonError::into_inner);
+        if logged.len() < LOGGED_FEATURES_MAX && logged.insert(feature.to_owned()) {
+            tracing::warn!(
+                key = feature,
+                "a client needs a part of Consul's API that is not built"
+            );
+        }
+    }
+
+    async fn read_and_run(&self, call: Call, request: Request, caller: Caller) -> Result<Response> {
+        let body = match read_body(request.into_body(), call.body_bytes_max()).await {
+            Ok(body) => body,
+            Err(BodyError::TooLarge(max)) => return Err(Error::TooLarge("the body", max, "bytes")),
+            Err(why) => return Ok(why.into()),
+        };
+        let method = format!("Consul/{}", call.name());
+        let client = Client { principal: caller.identity, address: caller.address.ip(), method };
+        self.run(&client, call, body).await
+    }
+
+    async fn run(&self, client: &Client, call: Call, body: Bytes) -> Result<Response> {
+        let store = &self.store;
+        match call {
+            Call::Read(key, view, options) => self.read_keys(client, key, view, options).await,
+            Call::Write(op) => {
+                let ops = [KvOp { value: body, ..op }];
+                response::write_outcome(store.execute(client, &ops, false).await?)
+            }
+            Call::Txn(options) => {
+                let ops = request::parse_txn(&body)?;
+                let outcome = store.execute(client, &ops, options.is_stale).await?;
+                let bytes: usize = outcome.results.iter().map(|entry| entry.value.len()).sum();
+                let sizes = (outcome.results.len(), bytes);
+                let render = move || response::txn_outcome(&outcome);
+                let response = store.keyspace.run_sized(sizes, render).await?;
+                Ok(self.with_meta(response, store.state().revision() as u64, Duration::ZERO))
+            }
+            Call::CreateSession => {
+                let record = SessionRecord::parse(&body, &self.node)?;
+                let id = store.create_session(client, record).await?;
+                Ok(ok(&json!({"ID": id})))
+            }
+            Call::RenewSession(id) => {
+                let session = store.renew_session(client, &id).await?;
+                Ok(response::sessions(&[session]))
+            }
+            Call::DestroySession(id) => {
+                store.destroy_session(client, &id).await?;
+                Ok(ok(&json!(true)))
+            }
+            Call::ReadSessions(filter, options) => {
+                self.read_sessions(client, filter, options).await
+            }
+            Call::Leader => {
+                let (state, leader) = (store.state(), store.keyspace.handle().leader());
+                let leader = leader.and_then(|id| state.members().get(&id));
+                Ok(ok(&json!(leader.map_or("", peer_address))))
+            }
+            Call::Peers => {
+                let state = store.state();
+                Ok(ok(&state.members().values().map(peer_address).collect::<Value>()))
+            }
+            Call::AgentSelf => Ok(ok(&self.describe_agent())),
+        }
+    }
+
+    async fn read_keys(
+        &self,
+        client: &Client,
+        key: String,
+        view: View,
+        options: ReadOptions,
+    ) -> Result<Response> {
+        let keyspace = &self.store.keyspace;
+        let query = Query {
+            range: stored_range(&key, matches!(view, View::Tree | View::Keys(_))),
+            keys_only: matches!(view, View::Keys(_)),
+            deletion_marker: layout::key_deletion_marker(),
+            options,
+        };
+        client.permit_read(&keyspace.users(), &query.range)?;
+        let listing = self.store.query(&query, &self.connections).await?;
+        // The right may have been revoked in the meantime.
+        client.permit_read(&keyspace.users(), &query.range)?;
+        let pairs = listing.pairs;
+        let sizes = (pairs.len(), size(&pairs));
+        let render = move || response::entries(&key, &view, &pairs);
+        let response = keyspace.run_sized(sizes, render).await??;
+        Ok(self.with_meta(response, listing.index, listing.waited))
+    }
+
+    async fn read_sessions(
+        &self,
+        client: &Client,
+        filter: SessionFilter,
+        options: ReadOptions,
+    ) -> Result<Response> {
+        let range = match &filter {
+            SessionFilter::Id(id) if layout::is_session_id(id) => layout::session_range(id),
+            SessionFilter::Id(_) => return Err(Error::BadRequest("Invalid session ID".into())),
+            SessionFilter::All | SessionFilter::Node(_) => layout::all_sessions(),
+        };
+        let deletion_marker = layout::session_deletion_marker();
+        let query = Query { range, keys_only: false, deletion_marker, options };
+        let listing = self.store.query(&query, &self.connections).await?;
+        let (users, mut sessions) = (self.store.keyspace.users(), session::decode(&listing.pairs)?);
+        sessions.retain(|session| session.is_alive && client.sees_session(&users, &session.record));
+        if let SessionFilter::Node(node) = &filter {
+            sessions.retain(|session| session.record.node == *node);
+        }
+        Ok(self.with_meta(response::sessions(&sessions), listing.index, listing.waited))
+    }
+
+    /// Adds the headers of a read, all of which Consul's Go client parses.
+    fn with_meta(&self, mut response: Response, index: u64, waited: Duration) -> Response {
+        let has_leader = self.store.keyspace.handle().leader().is_some();
+        let known_leader = if has_leader { "true" } else { "false" };
+        let headers = response.headers_mut();
+        headers.insert("x-consul-index", HeaderValue::from(index));
+        headers.insert("x-consul-knownleader", HeaderValue::from_static(known_leader));
+        headers.insert("x-consul-lastcontact", HeaderValue::from_static("0"));
+        response.extensions_mut().insert(IdleTime(waited));
+        response
+    }
+
+    fn describe_agent(&self) -> Value {
+        let (state, id) = (self.store.state(), self.store.keyspace.handle().id());
+        let address = state.members().get(&id).map_or("", peer_address);
+        let (host, port) = address.rsplit_once(':').unwrap_or((address, ""));
+        json!({
+            "Config": {
+                "Datacenter": DATACENTER,
+                "NodeName": self.node,
+                "NodeID": layout::uuid(u128::from(id.0)),
+                "Server": true,
+                "Version": CONSUL_VERSION,
+            },
+            "Member": {
+                "Name": self.node,
+                "Addr": host.trim_start_matches('[').trim_end_matches(']'),
+                "Port": port.parse::<u16>().unwrap_or(0),
+                "Status": 1,
+            },
+            "Meta": {"synod-version": env!("CARGO_PKG_VERSION")},
+        })
+    }
+}
