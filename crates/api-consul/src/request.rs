@@ -17,6 +17,8 @@ use std::time::Duration;
 /// The name of the only datacenter, which is Consul's default.
 pub const DATACENTER: &str = "dc1";
 const DEFAULT_WAIT: Duration = Duration::from_secs(300);
+/// How much of an unknown path is reported and logged.
+const ENDPOINT_CHARS_MAX: usize = 64;
 
 /// How a read is served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -199,7 +201,8 @@ pub fn parse_call(method: &str, uri: &Uri) -> Result<Call> {
         _ => {
             // Later segments can be secrets, such as the IDs of tokens.
             let endpoint = segments[..segments.len().min(3)].join("/");
-            return Err(Error::NotBuilt(format!("/{:.64}", endpoint.escape_debug().to_string())));
+            let endpoint: String = endpoint.escape_debug().take(ENDPOINT_CHARS_MAX).collect();
+            return Err(Error::NotBuilt(format!("/{endpoint}")));
         }
     };
     if method == allowed { Ok(call) } else { Err(Error::Method(method.into())) }

@@ -172,7 +172,8 @@ fn node(i: usize, data_dir: &Path, offset: u16) -> Node {
         http: HTTP_PORT + row + step,
         s3: Some(S3_PORT + row + step),
         zookeeper: Some(ZOOKEEPER_PORT + row + step),
-        consul: Some(CONSUL_PORT + row + step),
+        // The fourth node's port would be that of the proxy's DNS, 8600.
+        consul: (i != 3).then_some(CONSUL_PORT + row + step),
         dir: dir(i, data_dir),
         name,
     }

@@ -295,11 +295,14 @@ async fn start_apis(
         RootRedirect(synod_api_etcd::service(etcd.clone(), router.sources())),
     );
     let limits = connection_limits(settings);
-    consul::start(settings, &consul_listeners, etcd, &router, limits).await?;
+    let consul = (!consul_listeners.is_empty()).then(|| consul::start(settings, etcd, &router));
     let of_pages = (settings.cors.value().clone(), settings.open_metrics);
     let own = (handle.clone(), etcd.clone(), listening.to_vec());
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = listen(router, settings, listening, limits).await?;
+    if let Some(consul) = consul {
+        consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
+    }
     actions.connect(serving.in_process());
     listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording))

@@ -4,6 +4,8 @@ use crate::common::consul::start_cluster;
 use crate::common::http::http;
 use crate::node::Node;
 use serde_json::json;
+use std::fs::File;
+use std::process::Command;
 use std::thread;
 use synod_testkit::wait_until;
 
@@ -116,11 +118,24 @@ fn ended_session_frees_its_keys_after_the_lock_delay() {
     assert!(left[0]["ID"] == next && left[1].is_null(), "{left}");
 }
 
+fn add_user(node: &Node, name: &str, password: &str) {
+    let file = node.path("password");
+    std::fs::write(&file, format!("{password}\n")).expect("a file");
+    let done = Command::new(env!("CARGO_BIN_EXE_synod"))
+        .args(["user", "add", name])
+        .env("SYNOD_ENDPOINTS", node.url.trim_start_matches("https://"))
+        .env("SYNOD_CLUSTER_FILE", node.path("cluster.pem"))
+        .stdin(File::open(&file).expect("a file"))
+        .output()
+        .expect("synod runs");
+    assert!(done.status.success(), "{done:?}");
+}
+
 #[test]
 fn tokens_have_their_users_rights() {
     let node = Node::secure(&["consul"]);
     for user in ["ann", "bob"] {
-        node.admin(&format!("user add {user}:secret"));
+        add_user(&node, user, "secret");
         node.admin(&format!("role add {user}"));
         node.admin(&format!(
             "role grant-permission {user} readwrite synod/consul/kv/{user}/ --prefix"
