@@ -48,6 +48,7 @@ const LAYERS: &[(&str, u8, &[&str])] = &[
     ("synod-oci", 1, &[]),
     ("synod-zstd", 1, &[]),
     ("synod-s3", 4, &["synod-client"]),
+    ("synod-backup", 4, &["synod-s3"]),
     ("synod-mapreduce", 1, &[]),
     ("synod-mapreduce-runner", 4, &["synod-s3"]),
     ("synod-supervisor", 4, &["synod-client"]),

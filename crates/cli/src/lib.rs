@@ -1,5 +1,6 @@
 //! Command-line clients for a cluster, and offline tools for its files.
 
+pub mod backup;
 mod bbolt;
 pub mod certificate;
 pub mod client;

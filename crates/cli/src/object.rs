@@ -299,7 +299,8 @@ pub(crate) async fn call_with_body<T: DeserializeOwned>(
     Err(format!("no node with objects can say it:\n{}", refused.join("\n")))
 }
 
-async fn call_node(
+/// Sends a signed request to one storage node, and returns the status and body.
+pub(crate) async fn call_node(
     access: &KeyPair,
     url: &str,
     method: &Method,

@@ -407,7 +407,7 @@ fn restore(args: &RestoreArgs) -> Outcome {
 
 impl NewNodeArgs {
     /// Returns the node's settings, with the same defaults as `synod server`.
-    fn settings(&self) -> Settings {
+    pub(crate) fn settings(&self) -> Settings {
         let mut settings = Settings { name: self.name.clone(), ..Settings::default() };
         settings.data_dir = self.data_dir.clone().unwrap_or_default();
         settings.initial_cluster = self.initial_cluster.clone().unwrap_or_default();
@@ -435,7 +435,13 @@ impl NewNodeArgs {
         Ok(())
     }
 
-    fn report(&self, done: (i64, Vec<(String, bytes::Bytes)>), keys: u64, output: OutputFormat) {
+    /// Prints the new revision, the cells that start empty, and how to start the node.
+    pub(crate) fn report(
+        &self,
+        done: (i64, Vec<(String, bytes::Bytes)>),
+        keys: u64,
+        output: OutputFormat,
+    ) {
         let Settings { name, data_dir, initial_cluster: cluster, .. } = &self.settings();
         let (revision, empty) = done;
         for (cell, prefix) in &empty {

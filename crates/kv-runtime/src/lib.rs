@@ -42,3 +42,4 @@ pub use revision_feed::RevisionFeed;
 pub use storage::disk::{FileDisk, sync_dir, write_atomically};
 pub use storage::identity::MemberIdentity;
 pub use storage::restore::RestoreTarget;
+pub use storage::restore_editor::StateEditor;

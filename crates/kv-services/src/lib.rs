@@ -20,6 +20,7 @@ pub mod audit;
 pub mod cells;
 mod compaction;
 mod container_reaper;
+pub mod cut;
 pub mod deadlock;
 mod delegation;
 pub mod election;

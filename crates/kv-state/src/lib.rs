@@ -47,7 +47,8 @@ pub use kv::validate::{InvalidTxn, check_put, check_txn};
 pub use lease::LEASE_TTL_MAX;
 pub use reader::{LeaseInfo, PublishedState, StateReader};
 pub use snapshot::{
-    SnapshotCursor, SnapshotError, SnapshotHeader, SnapshotReader, SnapshotWriter, StagedPairs,
+    FORMAT_VERSION as SNAPSHOT_FORMAT, SnapshotCursor, SnapshotError, SnapshotHeader,
+    SnapshotReader, SnapshotWriter, StagedPairs, live_value,
 };
 pub use state::{StateLimits, StateMachine};
 pub use storage::interface::{

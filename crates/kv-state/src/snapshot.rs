@@ -14,7 +14,7 @@
 use crate::meta;
 use crate::reader::PublishedState;
 use crate::storage::interface::{Space, StoreError, StoreView};
-use crate::storage::records::successor_key;
+use crate::storage::records::{LiveRecord, successor_key};
 use bytes::{Buf, Bytes, BytesMut};
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +22,8 @@ use synod_base::codec::{DecodeError, Reader, put_bytes, put_varint};
 use synod_base::crc32c_concat;
 
 const MAGIC: &[u8; 8] = b"SYNODSS1";
-const FORMAT_VERSION: u64 = 2;
+/// The version of the snapshot stream, and of the records in it.
+pub const FORMAT_VERSION: u64 = 2;
 /// Length, checksum, kind.
 const FRAME_HEADER_BYTES: usize = 9;
 /// Maximum accepted payload. It far exceeds any chunk, but keeps a corrupt length from making the
@@ -193,6 +194,11 @@ impl std::error::Error for SnapshotError {}
 
 /// Pairs of a snapshot, for [`crate::Store::stage_put`].
 pub type StagedPairs = Vec<(Space, Bytes, Bytes)>;
+
+/// Returns the user's value in a record of [`Space::Latest`].
+pub fn live_value(record: Bytes) -> Result<Bytes, StoreError> {
+    Ok(LiveRecord::decode(Bytes::new(), record)?.kv.value)
+}
 
 /// Reads a snapshot from pieces of any size.
 #[derive(Default)]

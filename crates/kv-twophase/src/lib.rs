@@ -19,11 +19,13 @@
 //! **Must not know**: clocks, the cells' consensus protocol, protobuf.
 
 mod coordinator;
+mod cut;
 mod read_only;
 mod recovery;
 mod split;
 
 pub use coordinator::{CommittedTxn, DriverStep, ProposalResult, TwoPhaseDriver, TxnFailure};
+pub use cut::{CellMark, freeze_txn, moving_cell};
 pub use read_only::{CellRead, combine_reads, is_consistent};
 pub use recovery::{OrphanTracker, finish_command, forget_command, resolve_command};
 pub use split::{CELLS_PER_TXN_MAX, SplitError, TxnPlan, split};

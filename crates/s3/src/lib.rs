@@ -15,6 +15,7 @@
 mod access;
 mod api;
 mod auth;
+pub mod backup;
 mod body;
 pub mod client;
 mod context;

@@ -2,6 +2,7 @@
 //! `synod proxy` and `synod worker`.
 
 mod alerts;
+mod backup;
 mod cell_listeners;
 pub mod config;
 mod console_actions;

@@ -266,6 +266,7 @@ async fn start_apis(
         monitor::route(&mut router, monitor, (&settings.name, handle, &fetch));
     }
     objects.route(&mut router);
+    crate::backup::route(&mut router, keyspace);
     crate::security::s3_key::route(&mut router, keyspace);
     crate::security::sealing::start(&mut router, keyspace);
     if settings.jobs {

@@ -38,8 +38,8 @@ use std::collections::BTreeSet;
 use std::process::ExitCode;
 use synod_bench::BenchArgs;
 use synod_cli::{
-    certificate, client, config, hadoop, job, journal, manual, mapreduce, object, series, sim,
-    snapshot, takeover, up,
+    backup, certificate, client, config, hadoop, job, journal, manual, mapreduce, object, series,
+    sim, snapshot, takeover, up,
 };
 use synod_server::settings::{self, ServerArgs};
 use synod_server::{ClusterFileArgs, ProxyArgs, WorkerArgs, sd_notify};
@@ -99,6 +99,8 @@ enum Command {
     Series(series::SeriesArgs),
     /// Simulate a cluster under faults, from a seed, and check that nothing is lost
     Sim(sim::SimArgs),
+    /// Back up all cells, users, secrets, objects and images, and restore them
+    Backup(backup::BackupArgs),
     /// Save, look at and restore the state
     Snapshot(snapshot::SnapshotArgs),
     /// Take over a running etcd without losing a write
@@ -169,7 +171,7 @@ fn main() -> ExitCode {
             set_private_umask();
             sd_notify::take_socket();
         }
-        Command::Snapshot(_) | Command::Takeover(_) => set_private_umask(),
+        Command::Backup(_) | Command::Snapshot(_) | Command::Takeover(_) => set_private_umask(),
         Command::Client(command) if command.holds_resource() => {}
         Command::Job(command) if command.holds_resource() => {}
         // Mappers and reducers may exit before they have read all their input.
@@ -193,6 +195,7 @@ fn main() -> ExitCode {
         Command::Journal(args) => journal::run(&args),
         Command::Series(args) => series::run(&args),
         Command::Sim(args) => args.run(),
+        Command::Backup(args) => backup::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Takeover(args) => takeover::run(args),
         Command::Client(command) => command.run(),

@@ -6,3 +6,4 @@ pub(crate) mod journal_backlog;
 pub(crate) mod journal_writer;
 pub(crate) mod rebuild;
 pub(crate) mod restore;
+pub(crate) mod restore_editor;

@@ -4,12 +4,14 @@ use crate::bootstrap::StartError;
 use crate::cells::cell_token;
 use crate::storage::disk::{sync_dir, write_atomically};
 use crate::storage::identity::{MemberIdentity, has_journal, initial_members};
+use crate::storage::restore_editor::StateEditor;
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use synod_base::NodeId;
 use synod_consensus::Protocol;
 use synod_kv_state::{CellInfo, CellsChange, Command, FIRST_CELL, InitialMember, StoreBatch};
 use synod_kv_state::{MemberInfo, Space, StateLimits, StateMachine, Store, StoreError};
+use synod_kv_state::{TwoPhaseStep, TxnId};
 use synod_kv_store::{DiskOptions, DiskStore, DiskView};
 
 /// The directory with the other cells' data, and its name while a restore fills it.
@@ -135,10 +137,22 @@ impl RestoreTarget {
     /// name and target of each cell in `saved`. Returns the new cluster's initial revision, and the
     /// names and prefixes of the cells that start empty.
     pub fn finish_with_cells(
+        self,
+        bump: i64,
+        saved: &[&str],
+        fill: impl FnMut(&str, &mut RestoreTarget) -> Result<(), StartError>,
+    ) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
+        self.finish_with_edit(bump, saved, fill, |_| Ok(()))
+    }
+
+    /// Like [`Self::finish_with_cells`], but lets `edit` change the first cell's keys before the
+    /// directory is complete.
+    pub fn finish_with_edit(
         mut self,
         bump: i64,
         saved: &[&str],
         mut fill: impl FnMut(&str, &mut RestoreTarget) -> Result<(), StartError>,
+        edit: impl FnOnce(&mut StateEditor<'_>) -> Result<(), StartError>,
     ) -> Result<(i64, Vec<(String, Bytes)>), StartError> {
         self.end_staging()?;
         let first = initial_members(&self.initial_cluster, &self.token);
@@ -163,6 +177,7 @@ impl RestoreTarget {
             return Err(StartError(format!("the snapshot lists no cell {name:?} beside main")));
         }
         state.rebase(bump, 1, 1, members);
+        release_read_locks(&mut state)?;
         let (unfinished, mut empty) = (self.dir.join(CELLS_STAGING_DIR), Vec::new());
         for cell in cells.iter() {
             let dir = unfinished.join(cell.number.to_string());
@@ -178,6 +193,7 @@ impl RestoreTarget {
         }
         register_cells(&mut state, cells.iter(), &founders)?;
         state.commit().map_err(fail("cannot write the state"))?;
+        edit(&mut StateEditor(&mut state))?;
         state.store_mut().sync().map_err(fail("cannot sync the state"))?;
         if !cells.is_empty() {
             sync_dir(&unfinished)
@@ -194,6 +210,21 @@ impl RestoreTarget {
         sync_dir(&self.dir).map_err(fail("cannot sync the data directory"))?;
         Ok((state.revision(), empty))
     }
+}
+
+/// Aborts the prepared parts that write nothing, such as the locks that a backup held. The outcome
+/// of their transactions makes no difference to this cell.
+fn release_read_locks(state: &mut StateMachine<DiskStore>) -> Result<(), StartError> {
+    let published = state.reader().published();
+    let parts = published.prepared_txns().prepared().values();
+    let ids: Vec<TxnId> =
+        parts.filter(|part| part.txn.is_read_only()).map(|part| part.id).collect();
+    for id in ids {
+        let abort = Command::TwoPhase(TwoPhaseStep::Finish { id, done: None });
+        let applied = state.apply(1, 1, &abort).map_err(fail("cannot release a lock"))?;
+        applied.map_err(|e| StartError(format!("cannot release a lock: {e:?}")))?;
+    }
+    Ok(())
 }
 
 /// Adds the cells to the cell directory of a rebased state, with their old numbers and new initial

@@ -227,6 +227,12 @@ impl PreparedTxns {
         &self.prepared
     }
 
+    /// Returns the ranges that prepared parts have locked for writing.
+    pub fn write_locks(&self) -> Vec<KeyRange> {
+        let touched = self.prepared.values().flat_map(|part| touched_ranges(&part.txn));
+        touched.filter_map(|(range, writes)| writes.then_some(range)).collect()
+    }
+
     /// Returns whether a read of the latest state must wait for a lock.
     pub fn blocks_read(&self, range: &KeyRange) -> bool {
         !planted("txn: a read does not wait")

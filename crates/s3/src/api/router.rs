@@ -31,7 +31,7 @@ const KEY_BYTES_MAX: usize = 1_024;
 
 /// Subresource parameters that select an operation. Unimplemented ones must be rejected, since
 /// ignoring them would run a different operation.
-const SUBRESOURCES: [&str; 51] = [
+const SUBRESOURCES: [&str; 52] = [
     "abac",
     "accelerate",
     "acl",
@@ -70,6 +70,7 @@ const SUBRESOURCES: [&str; 51] = [
     "retention",
     "select",
     "session",
+    "synod-backup",
     "synod-explain",
     "synod-holders",
     "synod-key",
@@ -218,6 +219,7 @@ async fn route_service(
         ("GET", "") => buckets::list(call).await,
         ("GET", "synod-key") => credentials::get_user_key(call).await,
         ("POST", "synod-rotate") => credentials::rotate(call).await,
+        ("POST", "synod-backup") => crate::backup::handle(call, body).await,
         ("POST", "synod-quarantine") => crate::repair::quarantine::handle(call, body).await,
         ("GET" | "POST", "synod-scrub") => scrub::handle(call).await,
         _ => unsupported(call, "the service", subresource, body).await,

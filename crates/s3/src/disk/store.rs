@@ -76,7 +76,8 @@ impl BlobStore {
         Ok(store)
     }
 
-    fn temp_dir(&self) -> PathBuf {
+    /// Returns the directory of unfinished files.
+    pub fn temp_dir(&self) -> PathBuf {
         self.dir.join("unfinished")
     }
 

@@ -16,6 +16,7 @@
 //! | `repair/NODE/ID` | a replica or shard that the node must rebuild or verify |
 //! | `repair/NODE/x-dead-ID` | a tombstone: dead blobs whose files the node must delete |
 //! | `trash/TIME-ID` | blobs of deleted objects |
+//! | `trash/hold-ID` | a running backup, for which the trash is kept |
 
 use crate::access::{Grant, Owner};
 use crate::api::checksum::ChecksumAlgorithm;

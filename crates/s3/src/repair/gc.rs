@@ -116,8 +116,10 @@ impl StoreContext {
         Ok(())
     }
 
-    /// Deletes the data of objects that were deleted or replaced before this time.
+    /// Deletes the data of objects that were deleted or replaced before this time, unless a
+    /// running backup may need it.
     pub async fn empty_trash(&self, before: u64) -> Result<(), KeyspaceError> {
+        let before = self.limit_by_holds(before).await?;
         let (from, end) = (keys::trash_prefix(), keys::trash(before, BlobId([0; 16])));
         // Notify all nodes, since former holders may still have a file.
         let nodes: Vec<String> = self.peers.nodes().await?.into_iter().map(|node| node.0).collect();

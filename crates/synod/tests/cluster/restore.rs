@@ -86,12 +86,12 @@ impl Backup {
     }
 }
 
-fn parts() -> [String; 2] {
+pub fn parts() -> [String; 2] {
     ["a".repeat(5 << 20), "the end".to_owned()]
 }
 
 /// Sends the last part first, as parallel uploads may.
-fn upload_in_parts(storage: &Storage, path: &str) {
+pub fn upload_in_parts(storage: &Storage, path: &str) {
     let begun = storage.s3("POST", path, &[("uploads", "")], "").expect("an upload");
     let id = begun.split("UploadId>").nth(1).expect("an ID").trim_end_matches("</");
     for (number, part) in ["1", "2"].into_iter().zip(parts()).rev() {

@@ -28,6 +28,11 @@ pub fn digest(content: &[u8]) -> String {
 }
 
 impl Storage {
+    /// Creates a client of the node with this S3 address.
+    pub fn new(address: &str, access: &KeyPair) -> Storage {
+        Storage { address: address.to_owned(), access: access.clone() }
+    }
+
     /// Starts all nodes with objects, and returns a client of the first one.
     pub fn start(cluster: &mut Cluster) -> Storage {
         let ports = free_ports(cluster.nodes.len());

@@ -90,6 +90,7 @@ pub const PAGES: &[(&str, &str, &str)] = &[
     ("POST", "/synod/secrets", "root"),
     ("POST", "/-/reload", "root"),
     ("PUT", "/api/v1/admin/wipe", "root"),
+    ("GET", "/synod/backup", "root"),
     ("GET", "/synod/log", "root"),
     ("GET", "/synod/node/log?name=a", "root"),
     ("GET", "/unheard", "root"),

@@ -4,13 +4,13 @@ export SYNOD_CLUSTER_FILE=~/cluster.pem SYNOD_ENDPOINTS=10.0.0.1:2379
 service_settings 1 n1=https://10.0.0.1:2380
 systemctl start synod
 eventually synod put greeting hello
-## after: snapshot status
+## after: backup list
 synod put greeting later
 ## before: systemctl start
 members=n1=https://10.0.0.1:2380,n2=https://10.0.0.2:2380,n3=https://10.0.0.3:2380
 service_settings 1 $members
 for n in 2 3; do
-  synod snapshot restore backup.db --data-dir n$n --name n$n --initial-cluster $members
+  synod backup restore --from /srv/backups --key-file backup.key --data-dir n$n --name n$n --initial-cluster $members
   node $n --data-dir n$n --initial-cluster $members
 done
 ## after: systemctl start
@@ -22,9 +22,14 @@ rm -r /var/lib/synod
 ## after: systemctl enable
 eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep hello'
 systemctl stop synod
-## before: last.db
+rm -r /var/lib/synod
+## before: snapshot save backup.db
 node 1 --data-dir /var/lib/synod.old
 eventually synod status --ready
+## after: snapshot restore backup.db
+systemctl start synod
+eventually 'synod get greeting --endpoints 10.0.0.4:2379 | grep later'
+systemctl stop synod
 ## before: --cell events
 stop_all
 unset SYNOD_CLUSTER_FILE

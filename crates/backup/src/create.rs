@@ -1,0 +1,124 @@
+//! Creates a backup: the cells, then the blobs that their keys refer to, then the manifest.
+
+use crate::key::random;
+use crate::manifest::{CatalogEntry, CellManifest, Manifest, hex};
+use crate::objects::{ObjectSource, copy_blobs};
+use crate::records::RecordWriter;
+use crate::sorter::Sorter;
+use crate::stream::{CellHeader, StateHeader, read_frame};
+use crate::{BackupError, ProgressFn, Repository, Result};
+use bytes::Bytes;
+use std::io::Read;
+use std::time::SystemTime;
+use synod_kv_coordination::KEYRING;
+use synod_kv_state::{FIRST_CELL, SNAPSHOT_FORMAT, SnapshotReader, Space, live_value};
+use synod_s3::backup::{may_refer_to_blobs, referenced_blobs};
+
+/// The memory for sorting the list of blobs.
+const SORT_RUN_BYTES: usize = 32 << 20;
+
+/// What the pass over the cells has found so far.
+struct Inventory {
+    blobs: Sorter,
+    blob_bytes: u64,
+    state_bytes: u64,
+    sealed: bool,
+}
+
+fn cluster_error(reason: impl std::fmt::Display) -> BackupError {
+    BackupError::Cluster(format!("cannot read the cells from the node: {reason}"))
+}
+
+impl Inventory {
+    /// Notes what a live key of the first cell refers to.
+    fn inspect(&mut self, key: &[u8], record: Bytes) -> Result<()> {
+        self.sealed |= key == KEYRING.as_bytes();
+        if !may_refer_to_blobs(key) {
+            return Ok(());
+        }
+        let value = live_value(record).map_err(cluster_error)?;
+        for blob in referenced_blobs(key, &value).map_err(BackupError::Cluster)? {
+            self.blob_bytes += blob.size;
+            let line =
+                serde_json::to_string(&CatalogEntry::new(blob)).map_err(BackupError::local)?;
+            self.blobs.push(line).map_err(crate::objects::sort_error)?;
+        }
+        Ok(())
+    }
+}
+
+fn copy_cell(
+    repository: &Repository,
+    stream: &mut dyn Read,
+    cell: CellHeader,
+    inventory: &mut Inventory,
+    progress: ProgressFn<'_>,
+) -> Result<CellManifest> {
+    let (mut reader, mut writer) = (SnapshotReader::new(), RecordWriter::new(repository));
+    let mut keys = 0;
+    loop {
+        let piece = read_frame(stream).map_err(cluster_error)?;
+        if piece.is_empty() {
+            break;
+        }
+        for (space, key, record) in reader.feed(&piece).map_err(cluster_error)? {
+            writer.push(space as u8, &key, &record)?;
+            keys += u64::from(space == Space::Latest);
+            if space == Space::Latest && cell.number == FIRST_CELL {
+                inventory.inspect(&key, record)?;
+            }
+        }
+        inventory.state_bytes += piece.len() as u64;
+        progress("saving keys", inventory.state_bytes, None);
+    }
+    let revision = reader.finish().map_err(cluster_error)?.revision;
+    Ok(CellManifest {
+        name: cell.name,
+        number: cell.number,
+        revision,
+        keys,
+        state: writer.finish()?,
+    })
+}
+
+/// Backs up the cells in `stream` (see [`crate::stream`]) and their objects. `began` is the time at
+/// which the stream was requested. After an error, the target has no new backup, and the next run
+/// reuses the chunks of this one.
+pub fn create(
+    repository: &Repository,
+    stream: &mut dyn Read,
+    objects: &mut dyn ObjectSource,
+    began: SystemTime,
+    progress: ProgressFn<'_>,
+) -> Result<Manifest> {
+    let header = read_frame(stream).map_err(cluster_error)?;
+    let header: StateHeader = serde_json::from_slice(&header).map_err(cluster_error)?;
+    repository.initialize()?;
+    repository.take_added_bytes();
+    let blobs = Sorter::new(SORT_RUN_BYTES);
+    let mut inventory = Inventory { blobs, blob_bytes: 0, state_bytes: 0, sealed: false };
+    let mut cells = Vec::new();
+    for cell in header.cells {
+        cells.push(copy_cell(repository, stream, cell, &mut inventory, progress)?);
+    }
+    // The previous backup only saves work, so this one does not depend on its being intact.
+    let previous = repository.manifest(None).map(|manifest| manifest.catalog).unwrap_or_default();
+    let Inventory { blobs, blob_bytes: total, sealed, .. } = inventory;
+    let report = |done: u64| progress("saving objects", done, Some(total));
+    let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, objects, &report)?;
+    let created = humantime::format_rfc3339_millis(began).to_string();
+    let manifest = Manifest {
+        id: format!("{}-{}", created.replace(['-', ':'], ""), hex(&random::<4>()?)),
+        created,
+        release: env!("CARGO_PKG_VERSION").into(),
+        cluster: header.cluster,
+        state_format: SNAPSHOT_FORMAT,
+        sealed,
+        cells,
+        catalog,
+        blob_bytes,
+        added_bytes: repository.take_added_bytes(),
+    };
+    repository.commit(&manifest)?;
+    Ok(manifest)
+}

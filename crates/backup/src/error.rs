@@ -1,0 +1,67 @@
+//! The errors of backups and restores.
+
+use std::{fmt, io};
+
+/// Why a backup or a restore failed.
+#[derive(Debug)]
+pub enum BackupError {
+    /// The key file is unusable.
+    KeyFile(String),
+    /// The target belongs to another key.
+    WrongKey,
+    /// The target cannot be read or written.
+    Target(io::Error),
+    /// A file in the target is missing or damaged.
+    Damaged {
+        /// The file's path in the target.
+        name: String,
+        /// What is wrong with it.
+        reason: String,
+    },
+    /// This release cannot read or write the data.
+    Unsupported(String),
+    /// The backup does not exist.
+    NotFound(String),
+    /// The cluster did not deliver its state.
+    Cluster(String),
+    /// The data of these objects could not be read. Each has its reason.
+    Unreadable(Vec<String>),
+    /// A temporary file, the data directory or the source of entropy failed.
+    Local(String),
+}
+
+impl BackupError {
+    pub(crate) fn damaged(name: &str, reason: impl fmt::Display) -> BackupError {
+        BackupError::Damaged { name: name.to_owned(), reason: reason.to_string() }
+    }
+
+    pub(crate) fn local(reason: impl fmt::Display) -> BackupError {
+        BackupError::Local(reason.to_string())
+    }
+}
+
+impl fmt::Display for BackupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            BackupError::WrongKey => {
+                f.write_str("wrong key: the backups in this target were made with another key file")
+            }
+            BackupError::Target(e) => write!(f, "{e}"),
+            BackupError::Damaged { name, reason } => {
+                write!(f, "the backup is damaged: {name}: {reason}")
+            }
+            BackupError::Cluster(reason) => write!(f, "no backup was made: {reason}"),
+            BackupError::Unreadable(objects) => write!(
+                f,
+                "no backup was made, because at least these objects cannot be read:\n  {}",
+                objects.join("\n  ")
+            ),
+            BackupError::KeyFile(reason)
+            | BackupError::Unsupported(reason)
+            | BackupError::NotFound(reason)
+            | BackupError::Local(reason) => f.write_str(reason),
+        }
+    }
+}
+
+impl std::error::Error for BackupError {}

@@ -1,0 +1,141 @@
+//! The stored descriptions of a backup: its manifest, and the entries of its catalog of blobs.
+
+use serde::{Deserialize, Serialize};
+use synod_s3::BlobId;
+use synod_s3::backup::BlobRef;
+
+pub(crate) fn hex(bytes: &[u8]) -> String {
+    let digits = bytes.iter().flat_map(|byte| [byte >> 4, byte & 15]);
+    digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
+}
+
+pub(crate) fn parse_hex(text: &str) -> Option<[u8; 32]> {
+    let digits: Vec<u32> = text.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
+    let byte = |i: usize| (digits[2 * i] * 16 + digits[2 * i + 1]) as u8;
+    (digits.len() == 64).then(|| std::array::from_fn(byte))
+}
+
+/// The keyed hash of a chunk's content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(into = "String", try_from = "String")]
+pub struct ChunkId(pub(crate) [u8; 32]);
+
+impl ChunkId {
+    /// Returns the path of the chunk's file in the target.
+    pub(crate) fn file_name(self) -> String {
+        format!("chunks/{}/{}", hex(&self.0[..1]), hex(&self.0))
+    }
+}
+
+impl From<ChunkId> for String {
+    fn from(id: ChunkId) -> String {
+        hex(&id.0)
+    }
+}
+
+impl TryFrom<String> for ChunkId {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> Result<ChunkId, &'static str> {
+        parse_hex(&text).map(ChunkId).ok_or("a chunk ID is 64 hexadecimal digits")
+    }
+}
+
+/// A sequence of records, stored in chunks.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RecordList {
+    /// The number of records.
+    pub count: u64,
+    /// The total length of the chunks' contents.
+    pub bytes: u64,
+    /// The chunks, in order.
+    pub chunks: Vec<ChunkId>,
+}
+
+/// One cell of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct CellManifest {
+    /// The cell's name.
+    pub name: String,
+    /// The cell's number.
+    pub number: u32,
+    /// The cell's revision.
+    pub revision: i64,
+    /// The number of live keys.
+    pub keys: u64,
+    /// The records of the cell's state.
+    pub state: RecordList,
+}
+
+/// The root of a complete backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Manifest {
+    /// The backup's ID. IDs sort by time.
+    pub id: String,
+    /// When the backup began, in RFC 3339.
+    pub created: String,
+    /// The release that wrote the backup.
+    pub release: String,
+    /// The cluster's ID in hex.
+    pub cluster: String,
+    /// The format of the cells' records: see [`synod_kv_state::SNAPSHOT_FORMAT`].
+    pub state_format: u64,
+    /// Whether the secrets are sealed, with a key that is not in the backup.
+    pub sealed: bool,
+    /// The cells, beginning with `main`.
+    pub cells: Vec<CellManifest>,
+    /// One entry for each blob, sorted by the blobs' IDs.
+    pub catalog: RecordList,
+    /// The total length of the blobs.
+    pub blob_bytes: u64,
+    /// The bytes of the chunks that this backup added to the target.
+    pub added_bytes: u64,
+}
+
+impl Manifest {
+    /// Returns the number of live keys in all cells.
+    pub fn keys(&self) -> u64 {
+        self.cells.iter().map(|cell| cell.keys).sum()
+    }
+}
+
+/// A range of a chunk's content.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    pub chunk: ChunkId,
+    pub offset: u32,
+    pub length: u32,
+}
+
+/// A blob, and where its data is. `blob` is the first field, so that the JSON sorts by it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct CatalogEntry {
+    pub blob: BlobId,
+    pub size: u64,
+    pub bucket: String,
+    pub key: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub upload: Option<(String, u32)>,
+    pub extents: Vec<Extent>,
+}
+
+impl CatalogEntry {
+    pub fn new(BlobRef { blob, size, bucket, key, upload }: BlobRef) -> CatalogEntry {
+        CatalogEntry { blob, size, bucket, key, upload, extents: Vec::new() }
+    }
+
+    pub fn to_ref(&self) -> BlobRef {
+        let CatalogEntry { blob, size, bucket, key, upload, .. } = self.clone();
+        BlobRef { blob, size, bucket, key, upload }
+    }
+
+    /// Names the blob's object for people.
+    pub fn describe(&self) -> String {
+        match &self.upload {
+            Some((id, part)) if self.bucket.is_empty() => {
+                format!("part {part} of the unfinished upload {id}")
+            }
+            _ => format!("{}/{} (blob {})", self.bucket, self.key.escape_debug(), self.blob),
+        }
+    }
+}

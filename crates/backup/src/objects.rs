@@ -1,0 +1,204 @@
+//! Copies blobs into chunks, and writes the catalog.
+//!
+//! A blob never changes, so one that the previous backup has is not read again. Both lists are
+//! sorted by ID, which makes finding them a merge. Small blobs share chunks.
+
+use crate::manifest::{CatalogEntry, ChunkId, Extent, RecordList};
+use crate::records::{RecordWriter, is_boundary, read_catalog};
+use crate::sorter::Sorter;
+use crate::{BackupError, Repository, Result};
+use synod_s3::backup::{BlobRange, READ_BYTES_MAX, READ_RANGES_MAX};
+
+/// Blobs of at least this size get chunks of their own.
+const LARGE_BLOB_BYTES: u64 = 1 << 20;
+/// The mean length of a chunk of small blobs.
+const PACK_BYTES_MEAN: u64 = 2 << 20;
+/// A smaller blob counts as this long when chunks are cut.
+const PACK_WEIGHT_MIN: u64 = 8 << 10;
+/// A backup gives up after this many unreadable blobs.
+const UNREADABLE_MAX: usize = 10;
+
+/// The cluster's object store.
+pub trait ObjectSource {
+    /// Returns the concatenation of the ranges. An error is final: retries are up to the source.
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String>;
+    /// Keeps the data of deleted objects readable. Called for every blob and every chunk.
+    fn keep_alive(&mut self);
+}
+
+pub(crate) fn sort_error(e: std::io::Error) -> BackupError {
+    BackupError::Local(format!("a temporary file in {}: {e}", std::env::temp_dir().display()))
+}
+
+fn range(entry: &CatalogEntry, from: u64, to: u64) -> BlobRange {
+    BlobRange { blob: entry.blob, size: entry.size, from, to }
+}
+
+struct Copier<'a> {
+    repository: &'a Repository,
+    source: &'a mut dyn ObjectSource,
+    report: &'a dyn Fn(u64),
+    catalog: RecordWriter<'a>,
+    /// Entries that wait for the open chunk of small blobs. Those without extents go into it.
+    pending: Vec<CatalogEntry>,
+    pack_bytes: u64,
+    /// The chunk that was most recently found in the target.
+    confirmed: Option<ChunkId>,
+    done_bytes: u64,
+    unreadable: Vec<String>,
+}
+
+impl Copier<'_> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String> {
+        self.source.keep_alive();
+        let data = self.source.read(ranges)?;
+        let wanted: u64 = ranges.iter().map(|range| range.to - range.from).sum();
+        match data.len() as u64 == wanted {
+            true => Ok(data),
+            false => Err(format!("the cluster sent {} bytes instead of {wanted}", data.len())),
+        }
+    }
+
+    /// Notes an unreadable blob. The backup goes on, so that its error can name several.
+    fn fail(&mut self, entry: &CatalogEntry, reason: &str) -> Result<()> {
+        self.unreadable.push(format!("{}: {reason}", entry.describe()));
+        match self.unreadable.len() < UNREADABLE_MAX {
+            true => Ok(()),
+            false => Err(BackupError::Unreadable(std::mem::take(&mut self.unreadable))),
+        }
+    }
+
+    fn target_has(&mut self, extents: &[Extent]) -> Result<bool> {
+        for extent in extents {
+            if self.confirmed != Some(extent.chunk) && !self.repository.has_chunk(extent.chunk)? {
+                return Ok(false);
+            }
+            self.confirmed = Some(extent.chunk);
+        }
+        Ok(true)
+    }
+
+    fn add(&mut self, mut entry: CatalogEntry, previous: Option<CatalogEntry>) -> Result<()> {
+        self.source.keep_alive();
+        let mut ends_pack = false;
+        if let Some(previous) = previous
+            && previous.size == entry.size
+            && self.target_has(&previous.extents)?
+        {
+            entry.extents = previous.extents;
+        } else if entry.size >= LARGE_BLOB_BYTES {
+            if !self.copy_large(&mut entry)? {
+                return Ok(());
+            }
+        } else {
+            if self.pack_bytes + entry.size > READ_BYTES_MAX {
+                self.flush()?;
+            }
+            self.pack_bytes += entry.size;
+            ends_pack =
+                is_boundary(&entry.blob.0, entry.size.max(PACK_WEIGHT_MIN), PACK_BYTES_MEAN);
+        }
+        self.done_bytes += entry.size;
+        (self.report)(self.done_bytes);
+        self.pending.push(entry);
+        if ends_pack || self.pack_bytes == 0 || self.pending.len() >= READ_RANGES_MAX {
+            self.flush()?;
+        }
+        Ok(())
+    }
+
+    /// Copies a blob into chunks of its own, and returns whether it was readable.
+    fn copy_large(&mut self, entry: &mut CatalogEntry) -> Result<bool> {
+        for from in (0..entry.size).step_by(READ_BYTES_MAX as usize) {
+            let to = entry.size.min(from + READ_BYTES_MAX);
+            let data = match self.read(&[range(entry, from, to)]) {
+                Ok(data) => data,
+                Err(reason) => return self.fail(entry, &reason).map(|()| false),
+            };
+            let chunk = self.repository.put_chunk(&data)?;
+            entry.extents.push(Extent { chunk, offset: 0, length: data.len() as u32 });
+            (self.report)(self.done_bytes + to);
+        }
+        Ok(true)
+    }
+
+    /// Reads small blobs at once, or else one by one to learn which are unreadable. Returns `None`
+    /// if any is.
+    fn read_pack(&mut self, entries: &[&mut CatalogEntry]) -> Result<Option<Vec<u8>>> {
+        let ranges: Vec<BlobRange> =
+            entries.iter().map(|entry| range(entry, 0, entry.size)).collect();
+        if ranges.len() > 1
+            && let Ok(data) = self.read(&ranges)
+        {
+            return Ok(Some(data));
+        }
+        let (mut data, failures) = (Vec::new(), self.unreadable.len());
+        for (entry, range) in entries.iter().zip(ranges) {
+            match self.read(&[range]) {
+                Ok(bytes) => data.extend(bytes),
+                Err(reason) => self.fail(entry, &reason)?,
+            }
+        }
+        Ok((self.unreadable.len() == failures).then_some(data))
+    }
+
+    /// Stores the open chunk of small blobs, and adds the pending entries to the catalog.
+    fn flush(&mut self) -> Result<()> {
+        let mut pending = std::mem::take(&mut self.pending);
+        self.pack_bytes = 0;
+        let lacks_data = |entry: &&mut CatalogEntry| entry.size > 0 && entry.extents.is_empty();
+        let packed: Vec<&mut CatalogEntry> = pending.iter_mut().filter(lacks_data).collect();
+        if !packed.is_empty() {
+            let Some(data) = self.read_pack(&packed)? else { return Ok(()) };
+            let (chunk, mut offset) = (self.repository.put_chunk(&data)?, 0);
+            for entry in packed {
+                let length = entry.size as u32;
+                entry.extents.push(Extent { chunk, offset, length });
+                offset += length;
+            }
+        }
+        for entry in pending {
+            let json = serde_json::to_vec(&entry).map_err(BackupError::local)?;
+            self.catalog.push(0, &entry.blob.0, &json)?;
+        }
+        Ok(())
+    }
+}
+
+/// Copies the blobs whose entries are in `wanted`. Returns the catalog and the blobs' total length.
+pub(crate) fn copy_blobs(
+    repository: &Repository,
+    wanted: Sorter,
+    previous: &RecordList,
+    source: &mut dyn ObjectSource,
+    report: &dyn Fn(u64),
+) -> Result<(RecordList, u64)> {
+    let mut previous = read_catalog(repository, previous).filter_map(Result::ok).peekable();
+    let mut copier = Copier {
+        repository,
+        source,
+        report,
+        catalog: RecordWriter::new(repository),
+        pending: Vec::new(),
+        pack_bytes: 0,
+        confirmed: None,
+        done_bytes: 0,
+        unreadable: Vec::new(),
+    };
+    let mut last = None;
+    for line in wanted.finish().map_err(sort_error)? {
+        let entry: CatalogEntry =
+            serde_json::from_str(&line.map_err(sort_error)?).map_err(BackupError::local)?;
+        let blob = entry.blob;
+        // Several objects may refer to one blob.
+        if last.replace(blob) != Some(blob) {
+            while previous.next_if(|old| old.blob < blob).is_some() {}
+            copier.add(entry, previous.next_if(|old| old.blob == blob))?;
+        }
+    }
+    copier.flush()?;
+    if !copier.unreadable.is_empty() {
+        return Err(BackupError::Unreadable(copier.unreadable));
+    }
+    Ok((copier.catalog.finish()?, copier.done_bytes))
+}

@@ -1,0 +1,181 @@
+//! Verifies a backup, and builds a member's data directory from it.
+
+use crate::manifest::{CellManifest, ChunkId, Extent, Manifest};
+use crate::records::{Record, read_batches, read_catalog};
+use crate::{BackupError, ProgressFn, Repository, Result};
+use bytes::Bytes;
+use std::path::PathBuf;
+use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
+use synod_kv_state::{FIRST_CELL, REVISION_BUMP, SNAPSHOT_FORMAT, Space, StagedPairs};
+use synod_s3::backup::{BlobRestorer, placement_prefixes};
+
+/// The number of blob records per transaction.
+const RECORD_BATCH_SIZE: usize = 1_000;
+/// The number of chunks in memory. Blobs from different backups may alternate in the catalog.
+const CACHED_CHUNKS: usize = 4;
+
+/// The member whose data directory is restored.
+pub struct NewMember {
+    /// The data directory.
+    pub data_dir: PathBuf,
+    /// The member's name.
+    pub name: String,
+    /// The names of all members of the new cluster.
+    pub members: Vec<String>,
+}
+
+/// Reads extents through a cache of the most recently used chunks.
+struct ExtentReader<'a> {
+    repository: &'a Repository,
+    cache: Vec<(ChunkId, Bytes)>,
+}
+
+impl ExtentReader<'_> {
+    fn read(&mut self, extent: &Extent) -> Result<Bytes> {
+        let content = match self.cache.iter().position(|(id, _)| *id == extent.chunk) {
+            Some(at) => self.cache.remove(at).1,
+            None => self.repository.chunk(extent.chunk)?,
+        };
+        self.cache.insert(0, (extent.chunk, content.clone()));
+        self.cache.truncate(CACHED_CHUNKS);
+        let (from, length) = (extent.offset as usize, extent.length as usize);
+        match from + length <= content.len() {
+            true => Ok(content.slice(from..from + length)),
+            false => Err(BackupError::damaged(&extent.chunk.file_name(), "it is too short")),
+        }
+    }
+}
+
+/// Passes a cell's records to `take`, and checks that none is missing.
+fn read_cell(
+    repository: &Repository,
+    cell: &CellManifest,
+    report: &dyn Fn(u64),
+    mut take: impl FnMut(StagedPairs) -> Result<()>,
+) -> Result<()> {
+    let damaged = |reason: &str| BackupError::damaged(&format!("cell {}", cell.name), reason);
+    let (mut count, mut bytes) = (0, 0);
+    for batch in read_batches(repository, &cell.state) {
+        let to_pair = |(kind, key, value): Record| Some((Space::from_u8(kind)?, key, value));
+        let pairs: Option<StagedPairs> = batch?.into_iter().map(to_pair).collect();
+        let pairs = pairs.ok_or_else(|| damaged("a record is of an unknown kind"))?;
+        count += pairs.len() as u64;
+        bytes += pairs.iter().map(|(_, key, value)| (key.len() + value.len()) as u64).sum::<u64>();
+        take(pairs)?;
+        report(bytes);
+    }
+    if count == cell.state.count { Ok(()) } else { Err(damaged("records are missing")) }
+}
+
+/// Reads and authenticates everything that a restore needs.
+pub(crate) fn verify(
+    repository: &Repository,
+    manifest: &Manifest,
+    progress: ProgressFn<'_>,
+) -> Result<()> {
+    if manifest.state_format != SNAPSHOT_FORMAT {
+        return Err(BackupError::Unsupported(format!(
+            "the keys in this backup have format {}: restore it with release {}",
+            manifest.state_format, manifest.release
+        )));
+    }
+    for cell in &manifest.cells {
+        let report = |done: u64| progress("checking keys", done, Some(cell.state.bytes));
+        read_cell(repository, cell, &report, |_| Ok(()))?;
+    }
+    let mut reader = ExtentReader { repository, cache: Vec::new() };
+    let (mut count, mut done) = (0, 0);
+    for entry in read_catalog(repository, &manifest.catalog) {
+        let (entry, before) = (entry?, done);
+        for extent in &entry.extents {
+            done += reader.read(extent)?.len() as u64;
+            progress("checking objects", done, Some(manifest.blob_bytes));
+        }
+        if done - before != entry.size {
+            return Err(BackupError::damaged(&entry.describe(), "its length is wrong"));
+        }
+        count += 1;
+    }
+    match (count, done) == (manifest.catalog.count, manifest.blob_bytes) {
+        true => Ok(()),
+        false => Err(BackupError::damaged("the catalog", "entries are missing")),
+    }
+}
+
+/// Writes this member's files, and replaces the records of where the old cluster kept its files.
+fn restore_objects(
+    repository: &Repository,
+    manifest: &Manifest,
+    member: &NewMember,
+    editor: &mut StateEditor<'_>,
+    progress: ProgressFn<'_>,
+) -> Result<()> {
+    for prefix in placement_prefixes() {
+        editor.delete_prefix(&prefix).map_err(BackupError::local)?;
+    }
+    let old_nodes = editor.delete_prefix(synod_s3::NODES.as_bytes()).map_err(BackupError::local)?;
+    if old_nodes == 0 && manifest.catalog.count == 0 {
+        return Ok(());
+    }
+    let dir = member.data_dir.join("objects");
+    let failed = |e: std::io::Error| BackupError::Local(format!("{}: {e}", dir.display()));
+    let files = BlobRestorer::open(&dir, &member.name, member.members.clone()).map_err(failed)?;
+    let mut reader = ExtentReader { repository, cache: Vec::new() };
+    let (mut records, mut done) = (files.node_records(), 0);
+    for entry in read_catalog(repository, &manifest.catalog) {
+        let entry = entry?;
+        if let Some(mut file) = files.place(&entry.to_ref(), &mut records).map_err(failed)? {
+            let mut written = done;
+            for extent in &entry.extents {
+                file.write(reader.read(extent)?).map_err(failed)?;
+                written += u64::from(extent.length);
+                progress("restoring objects", written, Some(manifest.blob_bytes));
+            }
+            file.finish().map_err(failed)?;
+        }
+        done += entry.size;
+        if records.len() >= RECORD_BATCH_SIZE {
+            editor.put_all(std::mem::take(&mut records)).map_err(BackupError::local)?;
+        }
+    }
+    editor.put_all(records).map_err(BackupError::local)?;
+    files.sync().map_err(failed)
+}
+
+/// Restores one member of a new cluster, and returns the revision at which `main` starts. `begin`
+/// creates the data directory, and is called only if the whole backup is intact.
+pub fn restore(
+    repository: &Repository,
+    manifest: &Manifest,
+    member: &NewMember,
+    begin: impl FnOnce() -> Result<RestoreTarget, String>,
+    progress: ProgressFn<'_>,
+) -> Result<i64> {
+    verify(repository, manifest, progress)?;
+    let (main, others) = match manifest.cells.split_first() {
+        Some((main, others)) if main.number == FIRST_CELL => (main, others),
+        _ => return Err(BackupError::damaged("the manifest", "it lacks the cell main")),
+    };
+    let fill = |cell: &CellManifest, target: &mut RestoreTarget| {
+        let report = |done: u64| progress("restoring keys", done, Some(cell.state.bytes));
+        read_cell(repository, cell, &report, |pairs| target.put(pairs).map_err(BackupError::local))
+    };
+    let mut target = begin().map_err(BackupError::Local)?;
+    // Members restored from different backups must not form one cluster.
+    target.salt_token(synod_base::hash64(&[manifest.id.as_bytes()]));
+    fill(main, &mut target)?;
+    let names: Vec<&str> = others.iter().map(|cell| cell.name.as_str()).collect();
+    let to_start_error = |e: BackupError| StartError(e.to_string());
+    let done = target.finish_with_edit(
+        REVISION_BUMP,
+        &names,
+        |name, target| {
+            let mut cells = others.iter().filter(|cell| cell.name == name);
+            cells.try_for_each(|cell| fill(cell, target)).map_err(to_start_error)
+        },
+        |editor| {
+            restore_objects(repository, manifest, member, editor, progress).map_err(to_start_error)
+        },
+    );
+    done.map(|(revision, _)| revision).map_err(BackupError::local)
+}

@@ -1,0 +1,176 @@
+//! Backups and restores of a state in memory, with a directory as the target.
+
+use crate::restore::verify;
+use crate::stream::{CellHeader, StateHeader, frame};
+use crate::*;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+use synod_consensus::Protocol;
+use synod_kv_coordination::txn::{change_if, put};
+use synod_kv_runtime::RestoreTarget;
+use synod_kv_state::{
+    Command, FIRST_CELL, MemStore, SnapshotCursor, SnapshotWriter, StateLimits, StateMachine,
+};
+use synod_s3::BlobId;
+use synod_s3::backup::BlobRange;
+
+/// A cluster whose bucket `b` has one object for each blob.
+#[derive(Default)]
+struct Cluster {
+    objects: BTreeMap<u64, (BlobId, Vec<u8>)>,
+    lost: Option<BlobId>,
+    read_bytes: u64,
+    clock: u64,
+}
+
+impl ObjectSource for Cluster {
+    fn read(&mut self, ranges: &[BlobRange]) -> Result<Vec<u8>, String> {
+        let mut data = Vec::new();
+        for range in ranges {
+            if Some(range.blob) == self.lost {
+                return Err("no copy is left".into());
+            }
+            let (_, bytes) =
+                self.objects.values().find(|(id, _)| *id == range.blob).expect("a blob");
+            data.extend_from_slice(&bytes[range.from as usize..range.to as usize]);
+        }
+        self.read_bytes += data.len() as u64;
+        Ok(data)
+    }
+
+    fn keep_alive(&mut self) {}
+}
+
+impl Cluster {
+    /// Creates 300 small objects and one that needs two chunks.
+    fn filled() -> Cluster {
+        let mut cluster = Cluster::default();
+        (0..300).for_each(|name| cluster.put(name, 10_000));
+        cluster.put(300, 5 << 20);
+        cluster
+    }
+
+    fn put(&mut self, name: u64, size: usize) {
+        self.clock += 1;
+        // A linear congruential generator, whose output does not compress.
+        let step = |x: &u64| Some(x.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1));
+        let numbers = std::iter::successors(Some(self.clock), step);
+        let data = numbers.take(size).map(|x| (x >> 56) as u8).collect();
+        self.objects.insert(name, (BlobId(u128::from(self.clock).to_be_bytes()), data));
+    }
+
+    fn stream(&self) -> Vec<u8> {
+        let mut state =
+            StateMachine::open(MemStore::default(), StateLimits::default()).expect("a state");
+        let puts = self.objects.iter().map(|(name, (blob, data))| {
+            let size = data.len();
+            let meta =
+                serde_json::json!({ "size": size, "etag": "", "modified": 0, "pieces": [[blob, size]] });
+            put(format!("synod/s3/object/b/{name}"), meta.to_string(), 0)
+        });
+        let txn = Command::Txn(change_if(Vec::new(), puts.collect()));
+        state.apply(1, 1, &txn).expect("a store").expect("a write");
+        state.commit().expect("a store");
+        let cells = vec![CellHeader { name: "main".into(), number: FIRST_CELL }];
+        let header = serde_json::to_vec(&StateHeader { cluster: "1".into(), cells });
+        let mut stream = frame(&header.expect("JSON")).to_vec();
+        let writer = SnapshotWriter::new(state.reader().published(), 64 << 10);
+        let mut cursor = SnapshotCursor::default();
+        while let Some((chunk, next)) = writer.chunk(&cursor).expect("a store") {
+            stream.extend_from_slice(&frame(&chunk));
+            cursor = next;
+        }
+        stream.extend_from_slice(&frame(&[]));
+        stream
+    }
+
+    fn back_up(&mut self, repository: &Repository) -> Result<Manifest> {
+        self.clock += 1;
+        self.read_bytes = 0;
+        let (stream, began) = (self.stream(), UNIX_EPOCH + Duration::from_secs(self.clock));
+        create(repository, &mut &stream[..], self, began, &quiet)
+    }
+}
+
+fn quiet(_: &'static str, _: u64, _: Option<u64>) {}
+
+fn open(dir: &Path, key: u8) -> Result<Repository> {
+    Repository::open(Target::Directory(dir.join("target")), BackupKey::derive(&[key; 32])?)
+}
+
+fn files(dir: &Path) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).expect("a directory").flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}
+
+fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
+    let member = NewMember { data_dir: dir.into(), name: "a".into(), members: vec!["a".into()] };
+    let members = [("a".to_owned(), "http://127.0.0.1:1".to_owned())];
+    let begin = || {
+        RestoreTarget::create(dir, "a", &members, "t", Protocol::Raft).map_err(|e| e.to_string())
+    };
+    restore(repository, &repository.manifest(None)?, &member, begin, &quiet)
+}
+
+#[test]
+fn second_backup_reads_and_sends_only_what_changed() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
+    let repository = open(dir.path(), 1).expect("a target");
+    let first = cluster.back_up(&repository).expect("a backup");
+    assert_eq!((first.catalog.count, first.blob_bytes), (301, cluster.read_bytes));
+    [7, 150, 299].into_iter().for_each(|name| cluster.put(name, 10_000));
+    let second = cluster.back_up(&repository).expect("a backup");
+    assert_eq!(cluster.read_bytes, 30_000);
+    assert!(second.added_bytes * 100 < first.added_bytes * 3, "{}", second.added_bytes);
+    assert_eq!(repository.list().expect("a list"), [first.id.clone(), second.id]);
+    verify(&repository, &first, &quiet).expect("the first is intact");
+
+    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+    let restored = files(&dir.path().join("a/objects"));
+    assert_eq!(restored.len(), 301);
+    for (blob, data) in cluster.objects.values().filter(|(_, data)| data.len() == 10_000) {
+        let path = restored.iter().find(|path| path.ends_with(blob.to_string())).expect("a file");
+        // A checksum and the footer follow the only frame.
+        let file = std::fs::read(path).expect("a read");
+        assert!(file[..file.len() - 20].ends_with(data), "{blob}");
+    }
+}
+
+#[test]
+fn failed_backup_names_the_object_and_is_resumed() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
+    let repository = open(dir.path(), 1).expect("a target");
+    let cut_off = cluster.stream()[..1_000].to_vec();
+    assert!(create(&repository, &mut &cut_off[..], &mut cluster, UNIX_EPOCH, &quiet).is_err());
+    cluster.lost = Some(cluster.objects[&42].0);
+    let error = cluster.back_up(&repository).expect_err("an object is lost").to_string();
+    assert!(error.contains("b/42 ") && !error.contains("b/43 "), "{error}");
+    assert!(repository.list().expect("a list").is_empty());
+    cluster.lost = None;
+    let resumed = cluster.back_up(&repository).expect("a backup");
+    assert!(resumed.added_bytes < resumed.blob_bytes / 2, "{}", resumed.added_bytes);
+    verify(&repository, &resumed, &quiet).expect("it is intact");
+}
+
+#[test]
+fn damage_or_a_wrong_key_is_refused_before_anything_is_written() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    (0..3).for_each(|name| cluster.put(name, 100));
+    let repository = open(dir.path(), 1).expect("a target");
+    cluster.back_up(&repository).expect("a backup");
+    assert!(matches!(open(dir.path(), 2), Err(BackupError::WrongKey)));
+    let (data_dir, chunks) = (dir.path().join("a"), files(&dir.path().join("target/chunks")));
+    assert!(chunks.len() >= 3, "keys, data and the catalog");
+    for path in &chunks {
+        let mut bytes = std::fs::read(path).expect("a read");
+        bytes[30] ^= 1;
+        std::fs::write(path, bytes).expect("a write");
+        assert!(matches!(restore_into(&repository, &data_dir), Err(BackupError::Damaged { .. })));
+        std::fs::remove_file(path).expect("a file");
+        assert!(matches!(restore_into(&repository, &data_dir), Err(BackupError::Damaged { .. })));
+        assert!(!data_dir.exists());
+        let next = cluster.back_up(&repository).expect("a backup");
+        verify(&repository, &next, &quiet).expect("the missing chunk is written again");
+    }
+}

@@ -1,0 +1,230 @@
+//! `synod backup`: creates, lists and restores backups of a whole cluster.
+
+mod cluster;
+
+use crate::Outcome;
+use crate::client::{ConnectArgs, OutputFormat, table};
+use crate::snapshot::NewNodeArgs;
+use clap::{Args, Subcommand};
+use cluster::{ClusterObjects, StateStream};
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant, SystemTime};
+use synod_backup::{BackupKey, Manifest, NewMember, Repository, Target};
+use synod_jobs_placement::format_bytes;
+use synod_supervisor::note;
+
+/// The interval between lines of progress.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Arguments of `synod backup`.
+#[derive(Args)]
+pub struct BackupArgs {
+    #[command(subcommand)]
+    what: BackupCommand,
+}
+
+#[derive(Subcommand)]
+enum BackupCommand {
+    /// Create the key file that encrypts backups
+    Key {
+        /// The file; it must not exist
+        file: PathBuf,
+        /// How to print the answer
+        #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+        output: OutputFormat,
+    },
+    /// Back up a running cluster; sends only what the target does not have yet
+    Create {
+        /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables
+        #[arg(long, value_name = "TARGET")]
+        to: String,
+        #[command(flatten)]
+        key: KeyFileArg,
+        #[command(flatten)]
+        connect: ConnectArgs,
+    },
+    /// List the complete backups in a target, oldest first
+    List(SourceArgs),
+    /// Check a backup, and make the data directory of one member of a new cluster from it
+    Restore {
+        #[command(flatten)]
+        source: SourceArgs,
+        /// The backup, the same for all members [default: the latest]
+        #[arg(long, value_name = "ID")]
+        backup: Option<String>,
+        #[command(flatten)]
+        node: NewNodeArgs,
+    },
+}
+
+#[derive(Args)]
+struct KeyFileArg {
+    /// The key of the backups, from `synod backup key`
+    #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
+    key_file: PathBuf,
+}
+
+#[derive(Args)]
+struct SourceArgs {
+    /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables
+    #[arg(long, value_name = "TARGET")]
+    from: String,
+    #[command(flatten)]
+    key: KeyFileArg,
+    /// How to print the answer
+    #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
+    output: OutputFormat,
+}
+
+/// Runs `synod backup`.
+pub fn run(args: BackupArgs) -> Outcome {
+    match args.what {
+        BackupCommand::Key { file, output } => generate_key(&file, output),
+        BackupCommand::Create { to, key, connect } => create(&to, &key.key_file, &connect),
+        BackupCommand::List(source) => list(&source),
+        BackupCommand::Restore { source, backup, node } => {
+            restore(&source, backup.as_deref(), &node)
+        }
+    }
+}
+
+fn generate_key(file: &Path, output: OutputFormat) -> Outcome {
+    BackupKey::generate(file).map_err(|e| e.to_string())?;
+    match output {
+        OutputFormat::Json => println!("{}", serde_json::json!({ "file": file.to_string_lossy() })),
+        OutputFormat::Text => println!("created {}", file.display()),
+    }
+    note("keep a copy away from the cluster and the backups: without it, no backup can be read");
+    Ok(())
+}
+
+fn open(target: &str, key_file: &Path) -> Outcome<Repository> {
+    let key = BackupKey::read(key_file).map_err(|e| e.to_string())?;
+    let target = Target::parse(target, |name| std::env::var(name).ok())?;
+    Repository::open(target, key).map_err(|e| e.to_string())
+}
+
+/// Returns a callback that prints whole lines, which also suit the log of a nightly job.
+fn progress_printer() -> impl Fn(&'static str, u64, Option<u64>) {
+    let last = Cell::new(Instant::now());
+    move |phase, done, total| {
+        if last.get().elapsed() >= PROGRESS_INTERVAL {
+            last.set(Instant::now());
+            let total = total.map(|total| format!(" of {}", format_bytes(total)));
+            note(&format!("{phase}: {}{}", format_bytes(done), total.unwrap_or_default()));
+        }
+    }
+}
+
+fn to_json(manifest: &Manifest) -> serde_json::Value {
+    let cells = manifest.cells.iter().map(|cell| {
+        serde_json::json!({ "name": cell.name, "revision": cell.revision, "keys": cell.keys })
+    });
+    let cells: Vec<serde_json::Value> = cells.collect();
+    serde_json::json!({
+        "id": manifest.id,
+        "created": manifest.created,
+        "cluster": manifest.cluster,
+        "release": manifest.release,
+        "sealed": manifest.sealed,
+        "cells": cells,
+        "keys": manifest.keys(),
+        "blobs": manifest.catalog.count,
+        "object_bytes": manifest.blob_bytes,
+        "added_bytes": manifest.added_bytes,
+    })
+}
+
+fn create(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outcome {
+    let repository = open(target, key_file)?;
+    if let (Ok(key), Ok(dir)) = (key_file.canonicalize(), Path::new(target).canonicalize())
+        && key.starts_with(dir)
+    {
+        return Err("the key file is inside the target, where it protects nothing: move it".into());
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|e| format!("cannot start a runtime: {e}"))?;
+    let (began, mut objects) = (SystemTime::now(), ClusterObjects::new(&runtime, connect));
+    let mut stream = StateStream::open(&runtime, connect)?;
+    let done =
+        synod_backup::create(&repository, &mut stream, &mut objects, began, &progress_printer());
+    objects.release();
+    let manifest = done.map_err(|e| e.to_string())?;
+    match connect.output {
+        OutputFormat::Json => println!("{}", to_json(&manifest)),
+        OutputFormat::Text => println!(
+            "created backup {}: {} keys and {} of objects; {} added to the target",
+            manifest.id,
+            manifest.keys(),
+            format_bytes(manifest.blob_bytes),
+            format_bytes(manifest.added_bytes)
+        ),
+    }
+    Ok(())
+}
+
+fn list(source: &SourceArgs) -> Outcome {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let ids = repository.list().map_err(|e| e.to_string())?;
+    if ids.is_empty() {
+        note(&format!("{} holds no complete backup", source.from));
+    }
+    let (mut rows, mut errors) = (Vec::new(), Vec::new());
+    for id in &ids {
+        match repository.manifest(Some(id)) {
+            Ok(manifest) if source.output == OutputFormat::Json => {
+                println!("{}", to_json(&manifest))
+            }
+            Ok(manifest) => rows.push([
+                manifest.id.clone(),
+                manifest.cluster.clone(),
+                manifest.cells.len().to_string(),
+                manifest.keys().to_string(),
+                format_bytes(manifest.blob_bytes),
+                format_bytes(manifest.added_bytes),
+            ]),
+            Err(e) => errors.push(e.to_string()),
+        }
+    }
+    if !rows.is_empty() {
+        table::print(["ID", "CLUSTER", "CELLS", "KEYS", "OBJECTS", "ADDED"], &rows);
+    }
+    if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
+}
+
+fn restore(source: &SourceArgs, id: Option<&str>, node: &NewNodeArgs) -> Outcome {
+    let settings = node.settings();
+    let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
+    let member = NewMember {
+        data_dir: settings.data_dir.clone(),
+        name: settings.name.clone(),
+        members: members.into_iter().map(|(name, _)| name).collect(),
+    };
+    // Checking the backup may take hours, so the usual mistakes are caught first.
+    if !member.members.contains(&member.name) {
+        return Err(format!("--initial-cluster has no member {:?}", member.name));
+    }
+    if member.data_dir.join("member.json").exists() {
+        let dir = member.data_dir.display();
+        return Err(format!("{dir} already holds a node's data: name another"));
+    }
+    let repository = open(&source.from, &source.key.key_file)?;
+    let manifest = repository.manifest(id).map_err(|e| e.to_string())?;
+    note(&format!("restoring backup {}", manifest.id));
+    let progress = progress_printer();
+    let done = synod_backup::restore(&repository, &manifest, &member, || node.begin(), &progress);
+    let revision = done.map_err(|e| e.to_string())?;
+    if manifest.sealed {
+        note(
+            "the secrets are sealed: start the node with the old cluster-file or sealing-key-file",
+        );
+    }
+    if manifest.catalog.count > 0 {
+        note("the backup has objects: start every member with --listen-s3-urls");
+    }
+    node.report((revision, Vec::new()), manifest.keys(), source.output);
+    Ok(())
+}

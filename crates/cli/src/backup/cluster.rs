@@ -1,0 +1,208 @@
+//! Blocking access to the cluster that is backed up: the stream of its cells, and its objects.
+
+use crate::Outcome;
+use crate::client::{ConnectArgs, unreachable_message};
+use crate::object::call_node;
+use bytes::{Buf, Bytes};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::Method;
+use hyper::body::Incoming;
+use hyper_util::rt::TokioIo;
+use std::io::{self, Read};
+use std::time::{Duration, Instant};
+use synod_backup::ObjectSource;
+use synod_backup::stream::STATE_PATH;
+use synod_client::address_of;
+use synod_s3::backup::{BACKUP_PARAM, BackupRequest, BlobRange, HOLD_TTL_MS};
+use synod_s3::{BlobId, KeyPair, NODES, NodeRecord};
+use synod_supervisor::access::{access, connect as connect_client};
+use synod_supervisor::note;
+use tokio::runtime::Runtime;
+
+/// How long a node may take for a piece of the stream, or for a chunk of objects.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The pauses before all nodes are tried again, in ms. Together they outlast an election.
+const RETRY_DELAYS_MS: [u64; 4] = [250, 1_000, 2_000, 4_000];
+const HOLD_RENEWAL_INTERVAL: Duration = Duration::from_millis(HOLD_TTL_MS / 6);
+const ERROR_BYTES_MAX: usize = 4 << 10;
+
+/// Runs `work` to completion, or until the timeout.
+fn block_on<T>(
+    runtime: &Runtime,
+    timeout: Duration,
+    work: impl Future<Output = Outcome<T>>,
+) -> Outcome<T> {
+    let done = runtime.block_on(async { tokio::time::timeout(timeout, work).await });
+    done.map_err(|_| format!("no answer within {} s", timeout.as_secs()))?
+}
+
+/// Requests the stream from one node. The inner error is a refusal: a status and its text.
+async fn request_state(endpoint: &str) -> Outcome<Result<Incoming, (u16, String)>> {
+    let stream = access().dial(endpoint, "http/1.1").await.map_err(|e| e.to_string())?;
+    let connected = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
+    let (mut sender, connection) = connected.map_err(|e| e.to_string())?;
+    tokio::spawn(connection);
+    let mut request = hyper::Request::get(STATE_PATH).header("host", address_of(endpoint));
+    if let Some(credentials) = access().header_at(endpoint) {
+        request = request.header("authorization", credentials);
+    }
+    let request = request.body(Empty::<Bytes>::new()).map_err(|e| e.to_string())?;
+    let response = sender.send_request(request).await;
+    let response = response.map_err(|e| format!("it does not speak HTTP as expected: {e}"))?;
+    let status = response.status().as_u16();
+    if status == 200 {
+        return Ok(Ok(response.into_body()));
+    }
+    let text = Limited::new(response.into_body(), ERROR_BYTES_MAX).collect().await;
+    let text = text.map(|text| text.to_bytes()).unwrap_or_default();
+    Ok(Err((status, String::from_utf8_lossy(&text).trim_end().to_owned())))
+}
+
+/// The stream of all cells, from one node.
+pub(super) struct StateStream<'a> {
+    runtime: &'a Runtime,
+    body: Incoming,
+    unread: Bytes,
+}
+
+impl<'a> StateStream<'a> {
+    /// Opens the stream at the first endpoint that serves it.
+    pub(super) fn open(runtime: &'a Runtime, connect: &ConnectArgs) -> Outcome<StateStream<'a>> {
+        let (timeout, mut failures) = (Duration::from_secs(connect.timeout), Vec::new());
+        for endpoint in &connect.endpoints {
+            let reason = match block_on(runtime, timeout, request_state(endpoint)) {
+                Ok(Ok(body)) => return Ok(StateStream { runtime, body, unread: Bytes::new() }),
+                Ok(Err((401 | 403, text))) => {
+                    return Err(format!(
+                        "{text}: a backup holds everything, so it needs the role root"
+                    ));
+                }
+                Ok(Err((404, _))) => {
+                    "this node is too old for `synod backup`: upgrade it".to_owned()
+                }
+                Ok(Err((_, reason))) | Err(reason) => reason,
+            };
+            failures.push(format!("{}: {reason}", address_of(endpoint)));
+        }
+        Err(unreachable_message(&failures))
+    }
+}
+
+impl Read for StateStream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.unread.is_empty() {
+            let body = &mut self.body;
+            let next = async { body.frame().await.transpose().map_err(|e| e.to_string()) };
+            match block_on(self.runtime, TRANSFER_TIMEOUT, next).map_err(io::Error::other)? {
+                Some(frame) => self.unread = frame.into_data().unwrap_or_default(),
+                None => return Ok(0),
+            }
+        }
+        let length = buffer.len().min(self.unread.len());
+        self.unread.copy_to_slice(&mut buffer[..length]);
+        Ok(length)
+    }
+}
+
+/// The cluster's key pair, and the addresses of its storage nodes. The first is used until it fails.
+struct StorageNodes {
+    key_pair: KeyPair,
+    urls: Vec<String>,
+}
+
+async fn find_storage_nodes(connect: &ConnectArgs) -> Outcome<StorageNodes> {
+    let client = connect_client(&connect.endpoints).await?;
+    let key_pair = crate::object::access(&client).await?;
+    let records = client.list(NODES).await.map_err(|e| e.to_string())?;
+    let nodes =
+        records.iter().filter_map(|(_, json)| serde_json::from_slice::<NodeRecord>(json).ok());
+    let urls = nodes.filter(|node| !node.lost && !node.url.is_empty()).map(|node| node.url);
+    Ok(StorageNodes { key_pair, urls: urls.collect() })
+}
+
+/// The cluster's objects. It connects on first use, so a cluster without objects is never asked.
+pub(super) struct ClusterObjects<'a> {
+    runtime: &'a Runtime,
+    connect: &'a ConnectArgs,
+    nodes: Option<StorageNodes>,
+    began: Instant,
+    hold: BlobId,
+    /// When the hold was last requested.
+    renewed: Option<Instant>,
+}
+
+impl<'a> ClusterObjects<'a> {
+    /// Call this before the cells are requested: data is kept from now on.
+    pub(super) fn new(runtime: &'a Runtime, connect: &'a ConnectArgs) -> ClusterObjects<'a> {
+        let (began, hold) = (Instant::now(), BlobId::new(synod_s3::now()));
+        ClusterObjects { runtime, connect, nodes: None, began, hold, renewed: None }
+    }
+
+    /// Tries each node once. After a failure, the next call looks up the nodes and the key pair
+    /// again, because both may have changed.
+    fn send(&mut self, request: &BackupRequest) -> Outcome<Vec<u8>> {
+        let body = serde_json::to_vec(request).map_err(|e| e.to_string())?;
+        let timeout = Duration::from_secs(self.connect.timeout);
+        let mut nodes = match self.nodes.take() {
+            Some(nodes) => nodes,
+            None => block_on(self.runtime, timeout, find_storage_nodes(self.connect))?,
+        };
+        let (method, mut reasons) = (Method::POST, Vec::new());
+        for _ in 0..nodes.urls.len() {
+            let url = nodes.urls[0].clone();
+            let call = call_node(&nodes.key_pair, &url, &method, "/", (BACKUP_PARAM, ""), &body);
+            let response = block_on(self.runtime, TRANSFER_TIMEOUT, call);
+            let reason = match response {
+                Ok((200, data)) => {
+                    self.nodes = Some(nodes);
+                    return Ok(data);
+                }
+                Ok((501, _)) => "this node is too old for `synod backup`".to_owned(),
+                Ok((status, text)) => {
+                    let text = String::from_utf8_lossy(&text);
+                    let message = text.split("<Message>").nth(1).and_then(|t| t.split("</").next());
+                    message.map_or_else(|| format!("status {status}"), str::to_owned)
+                }
+                Err(reason) => reason,
+            };
+            reasons.push(format!("{url}: {reason}"));
+            nodes.urls.rotate_left(1);
+        }
+        Err(if reasons.is_empty() { "no node serves objects".into() } else { reasons.join("; ") })
+    }
+
+    fn send_with_retries(&mut self, request: &BackupRequest) -> Outcome<Vec<u8>> {
+        for delay in RETRY_DELAYS_MS {
+            if let Ok(data) = self.send(request) {
+                return Ok(data);
+            }
+            std::thread::sleep(Duration::from_millis(delay));
+        }
+        self.send(request)
+    }
+
+    /// Ends the hold. If that fails, the hold expires.
+    pub(super) fn release(mut self) {
+        if self.renewed.is_some() {
+            let _ = self.send(&BackupRequest::Release { id: self.hold });
+        }
+    }
+}
+
+impl ObjectSource for ClusterObjects<'_> {
+    fn read(&mut self, ranges: &[BlobRange]) -> Outcome<Vec<u8>> {
+        self.send_with_retries(&BackupRequest::Read { ranges: ranges.to_vec() })
+    }
+
+    fn keep_alive(&mut self) {
+        if self.renewed.is_some_and(|at| at.elapsed() < HOLD_RENEWAL_INTERVAL) {
+            return;
+        }
+        self.renewed = Some(Instant::now());
+        let age_ms = self.began.elapsed().as_millis() as u64;
+        // A cluster that is over its quota rejects the write, and must still be backed up.
+        if let Err(reason) = self.send(&BackupRequest::Hold { id: self.hold, age_ms }) {
+            note(&format!("the data of deleted objects may be kept for only an hour: {reason}"));
+        }
+    }
+}

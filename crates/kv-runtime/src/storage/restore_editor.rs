@@ -1,0 +1,49 @@
+//! Changes the keys of a restored state before its node starts.
+
+use crate::bootstrap::StartError;
+use synod_kv_coordination::prefix_range;
+use synod_kv_coordination::txn::{between, change_if, delete, put};
+use synod_kv_state::{Command, Op, StateMachine};
+use synod_kv_store::DiskStore;
+
+/// The number of keys that one command deletes.
+const DELETE_BATCH_SIZE: usize = 1_000;
+
+/// Writes to a restored state. All members of the new cluster must make the same changes.
+pub struct StateEditor<'a>(pub(crate) &'a mut StateMachine<DiskStore>);
+
+fn failed(reason: impl std::fmt::Display) -> StartError {
+    StartError(format!("cannot change the restored keys: {reason}"))
+}
+
+impl StateEditor<'_> {
+    fn apply(&mut self, ops: Vec<Op>) -> Result<(), StartError> {
+        let command = Command::Txn(change_if(Vec::new(), ops));
+        let command = self.0.reader().published().authorize_internal(command);
+        let applied = self.0.apply(1, 1, &command).map_err(failed)?;
+        applied.map_err(|e| failed(format!("{e:?}")))?;
+        self.0.commit().map(drop).map_err(failed)
+    }
+
+    /// Writes the pairs in one revision.
+    pub fn put_all(&mut self, pairs: Vec<(Vec<u8>, Vec<u8>)>) -> Result<(), StartError> {
+        if pairs.is_empty() {
+            return Ok(());
+        }
+        self.apply(pairs.into_iter().map(|(key, value)| put(key, value, 0)).collect())
+    }
+
+    /// Deletes all keys with this prefix, and returns their number.
+    pub fn delete_prefix(&mut self, prefix: &[u8]) -> Result<usize, StartError> {
+        let (mut rest, mut count) = (prefix_range(prefix), 0);
+        loop {
+            let page = self.0.reader().published().page(&rest, DELETE_BATCH_SIZE, usize::MAX);
+            let page = page.map_err(failed)?;
+            let Some(last) = page.last() else { return Ok(count) };
+            let next = [&last.key[..], &[0]].concat();
+            self.apply(vec![delete(between(rest.key.clone(), next.clone()))])?;
+            rest.key = next.into();
+            count += page.len();
+        }
+    }
+}

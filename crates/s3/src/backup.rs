@@ -1,0 +1,362 @@
+//! What backups need from the object store: the blobs that keys refer to, their data, a hold on the
+//! trash, and the files and records of a restored node.
+
+use crate::api::router::S3Request;
+use crate::context::StoreContext;
+use crate::disk::blob_id::BlobId;
+use crate::disk::format::{BlobLabel, FrameEncoder, encode_header};
+use crate::disk::store::BlobStore;
+use crate::error::{S3Error, S3Result};
+use crate::metadata::keyspace::{
+    self as keys, BlobRecord, KeyspaceError, NodeRecord, ObjectMeta, PartRecord, WriteBatch,
+};
+use crate::replicas::reader::read_range;
+use crate::time;
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use hyper::body::Incoming;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufWriter, Write};
+use std::path::{Path, PathBuf};
+use synod_http::{Body, respond};
+use synod_kv_coordination::txn::{single_key, written_at};
+use synod_s3_placement::{Candidate, Redundancy, choose_holders};
+
+/// The query parameter of a [`BackupRequest`].
+pub const BACKUP_PARAM: &str = "synod-backup";
+/// The maximum number of bytes that one request reads.
+pub const READ_BYTES_MAX: u64 = 4 << 20;
+/// The maximum number of ranges that one request reads.
+pub const READ_RANGES_MAX: usize = 1_000;
+const REQUEST_BYTES_MAX: usize = 256 << 10;
+/// The time after which a hold ends unless it is renewed, in ms.
+pub const HOLD_TTL_MS: u64 = 30 * 60_000;
+/// A hold begins this much earlier than its backup, to allow for clock skew.
+const HOLD_SKEW_MS: u64 = 10 * 60_000;
+const HOLD_PAGE_SIZE: usize = 500;
+
+/// A blob that an object, a version or an uploaded part refers to.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct BlobRef {
+    /// The blob.
+    pub blob: BlobId,
+    /// Its length in bytes.
+    pub size: u64,
+    /// The object's bucket. Empty for a part of an unfinished upload.
+    pub bucket: String,
+    /// The object's key. Empty for a part of an unfinished upload.
+    pub key: String,
+    /// The ID of the multipart upload, and the number of the part.
+    pub upload: Option<(String, u32)>,
+}
+
+/// Returns whether the value of this key may refer to blobs.
+pub fn may_refer_to_blobs(key: &[u8]) -> bool {
+    let rest = key.strip_prefix(keys::ROOT.as_bytes()).unwrap_or_default();
+    ["object/", "version/", "part/"].iter().any(|kind| rest.starts_with(kind.as_bytes()))
+}
+
+/// Returns the blobs that a pair refers to. The key must pass [`may_refer_to_blobs`].
+pub fn referenced_blobs(key: &[u8], value: &[u8]) -> Result<Vec<BlobRef>, String> {
+    let text = String::from_utf8_lossy(key);
+    let invalid = |e: serde_json::Error| format!("the record {text:?} cannot be read: {e}");
+    let rest = text.strip_prefix(keys::ROOT).unwrap_or_default();
+    let (kind, rest) = rest.split_once('/').unwrap_or_default();
+    let (parent, name) = rest.split_once('/').unwrap_or_default();
+    if kind == "part" {
+        let part: PartRecord = serde_json::from_slice(value).map_err(invalid)?;
+        let upload = name.parse::<u32>().ok().map(|number| (parent.to_owned(), number));
+        let (bucket, key, size) = (String::new(), String::new(), part.size);
+        return Ok(Vec::from_iter(part.blob.map(|blob| BlobRef {
+            blob,
+            size,
+            bucket,
+            key,
+            upload,
+        })));
+    }
+    let meta: ObjectMeta = serde_json::from_slice(value).map_err(invalid)?;
+    let name = name.split('\0').next().unwrap_or_default();
+    let pieces = meta.pieces.iter().zip(1_u32..).map(|(&(blob, size), number)| BlobRef {
+        blob,
+        size,
+        bucket: parent.to_owned(),
+        key: name.to_owned(),
+        upload: (!meta.upload.is_empty()).then(|| (meta.upload.clone(), number)),
+    });
+    Ok(pieces.collect())
+}
+
+/// The bytes `from..to` of a blob.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct BlobRange {
+    /// The blob.
+    pub blob: BlobId,
+    /// The length of the whole blob.
+    pub size: u64,
+    /// The first byte.
+    pub from: u64,
+    /// The end, which is exclusive.
+    pub to: u64,
+}
+
+/// The body of `POST /?synod-backup`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupRequest {
+    /// Keeps the data of objects that were deleted since a backup began, for [`HOLD_TTL_MS`].
+    Hold {
+        /// Identifies the hold.
+        id: BlobId,
+        /// How long ago the backup began.
+        age_ms: u64,
+    },
+    /// Ends a hold.
+    Release {
+        /// Identifies the hold.
+        id: BlobId,
+    },
+    /// Reads blobs, even of deleted objects. The response is the concatenation of the ranges.
+    Read {
+        /// At most [`READ_RANGES_MAX`], with at most [`READ_BYTES_MAX`] in all.
+        ranges: Vec<BlobRange>,
+    },
+}
+
+/// A backup's claim on the trash. Times are in Unix ms.
+#[derive(Serialize, Deserialize)]
+struct HoldRecord {
+    since: u64,
+    expires: u64,
+}
+
+/// Returns the prefix of holds. They sort after all trash entries, so older nodes never read them.
+fn hold_prefix() -> Vec<u8> {
+    [keys::trash_prefix(), b"hold-".to_vec()].concat()
+}
+
+fn hold_key(id: BlobId) -> Vec<u8> {
+    [hold_prefix(), id.to_string().into_bytes()].concat()
+}
+
+fn invalid_request(reason: impl std::fmt::Display) -> S3Error {
+    S3Error::bad_request("InvalidRequest", format!("Invalid request: {reason}."))
+}
+
+/// Handles a [`BackupRequest`].
+pub(crate) async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>> {
+    let body = synod_http::read_body(body, REQUEST_BYTES_MAX).await;
+    call.requester.require_root(&call.ctx, "back up objects")?;
+    let body = body.map_err(|e| invalid_request(e.to_string()))?;
+    let request: BackupRequest = serde_json::from_slice(&body).map_err(invalid_request)?;
+    let mut change = WriteBatch::default();
+    match request {
+        BackupRequest::Read { ranges } => return read(call, ranges).await,
+        BackupRequest::Hold { id, age_ms } => {
+            let now = time::now();
+            let since = now.saturating_sub(age_ms).saturating_sub(HOLD_SKEW_MS);
+            change.put(hold_key(id), &HoldRecord { since, expires: now + HOLD_TTL_MS });
+        }
+        BackupRequest::Release { id } => change.deletes.push(single_key(hold_key(id))),
+    }
+    call.ctx.keys.commit(change).await?;
+    Ok(Response::new(Body::empty()))
+}
+
+/// Returns the total length of the ranges, if they are valid and within the limits.
+fn checked_length(ranges: &[BlobRange]) -> Option<u64> {
+    let total = ranges.iter().try_fold(0_u64, |total, range| {
+        total.checked_add(range.to.checked_sub(range.from).filter(|_| range.to <= range.size)?)
+    });
+    total.filter(|total| *total <= READ_BYTES_MAX && ranges.len() <= READ_RANGES_MAX)
+}
+
+async fn read(call: &S3Request, ranges: Vec<BlobRange>) -> S3Result<Response<Body>> {
+    let Some(length) = checked_length(&ranges) else {
+        return Err(invalid_request(format!(
+            "name at most {READ_RANGES_MAX} ranges within their blobs, and {READ_BYTES_MAX} bytes"
+        )));
+    };
+    let ctx = &call.ctx;
+    ctx.keys.barrier().await?;
+    let mut data = Vec::with_capacity(length as usize);
+    for BlobRange { blob, size, from, to } in ranges {
+        let mut stream = read_range(ctx, vec![(blob, size)], from, to, ctx.acquire_transfer()?);
+        while let Some(chunk) = stream.next().await {
+            data.extend_from_slice(&chunk?);
+        }
+    }
+    Ok(respond(StatusCode::OK, "application/octet-stream", data))
+}
+
+impl StoreContext {
+    /// Returns the time before which the trash may be emptied: `before`, or earlier while a backup
+    /// runs. Deletes expired holds.
+    pub(crate) async fn limit_by_holds(&self, mut before: u64) -> Result<u64, KeyspaceError> {
+        let (mut from, end) = (hold_prefix(), keys::prefix_end(&hold_prefix()));
+        loop {
+            let page = self.keys.page(from, end.clone(), HOLD_PAGE_SIZE).await?;
+            let Some(last) = page.last() else { return Ok(before) };
+            from = keys::successor(&last.key);
+            for pair in &page {
+                let hold: HoldRecord = keys::decode(pair)?;
+                let mut change = WriteBatch::default();
+                change.conditions.push(written_at(pair.key.to_vec(), pair.revision));
+                change.deletes.push(single_key(pair.key.to_vec()));
+                if hold.expires > time::now() || !self.keys.commit(change).await? {
+                    before = before.min(hold.since);
+                }
+            }
+        }
+    }
+}
+
+/// Returns the key prefixes that describe the files on the old cluster's disks. A restore from a
+/// backup deletes them, and those below [`crate::NODES`].
+pub fn placement_prefixes() -> [Vec<u8>; 3] {
+    [keys::blobs(), format!("{}repair/", keys::ROOT).into_bytes(), keys::trash_prefix()]
+}
+
+/// Places the blobs of a backup on the members of a new cluster, and writes one member's files.
+pub struct BlobRestorer {
+    dir: PathBuf,
+    store: BlobStore,
+    local: String,
+    members: Vec<String>,
+}
+
+impl BlobRestorer {
+    /// Opens the directory of objects of the member `local`.
+    pub fn open(dir: &Path, local: &str, mut members: Vec<String>) -> io::Result<BlobRestorer> {
+        members.sort();
+        members.dedup();
+        let store = BlobStore::open(dir)?;
+        Ok(BlobRestorer { dir: dir.to_owned(), store, local: local.to_owned(), members })
+    }
+
+    /// Returns a registration without an address for each member. Without them, the first node to
+    /// start would take the others for lost, and assign their blobs to itself.
+    pub fn node_records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let mut batch = WriteBatch::default();
+        for name in &self.members {
+            batch.put(keys::node(name), &NodeRecord::default());
+        }
+        batch.puts
+    }
+
+    /// Appends a blob's new record to `records`. Returns a writer for its data if this member is
+    /// among the holders.
+    pub fn place(
+        &self,
+        blob: &BlobRef,
+        records: &mut Vec<(Vec<u8>, Vec<u8>)>,
+    ) -> io::Result<Option<RestoredFile>> {
+        let candidates: Vec<Candidate<'_>> =
+            self.members.iter().map(|node| Candidate { node, reachable: true }).collect();
+        let replicas = Redundancy::default_for(candidates.len(), None).total_shards();
+        let holders = choose_holders(&blob.blob.0, &candidates, replicas);
+        let nodes: Vec<String> = holders.into_iter().map(str::to_owned).collect();
+        let is_local = nodes.contains(&self.local);
+        let record = BlobRecord { size: blob.size, nodes, data: 1, object: None };
+        records.push((keys::blob(blob.blob), serde_json::to_vec(&record)?));
+        if !is_local {
+            return Ok(None);
+        }
+        let temp = self.store.temp_dir().join(blob.blob.to_string());
+        let mut file = BufWriter::new(File::create(&temp)?);
+        let label = BlobLabel::new(blob.blob, &blob.bucket, &blob.key);
+        file.write_all(&encode_header(&BlobLabel { upload: blob.upload.clone(), ..label }))?;
+        let (encoder, path) = (FrameEncoder::new(blob.blob), self.store.path(blob.blob));
+        Ok(Some(RestoredFile { file, encoder, temp, path }))
+    }
+
+    /// Makes all finished files durable.
+    pub fn sync(&self) -> io::Result<()> {
+        rustix::fs::syncfs(File::open(&self.dir)?).map_err(io::Error::from)
+    }
+}
+
+/// A blob file that a restore is writing.
+pub struct RestoredFile {
+    file: BufWriter<File>,
+    encoder: FrameEncoder,
+    temp: PathBuf,
+    path: PathBuf,
+}
+
+impl RestoredFile {
+    /// Appends data.
+    pub fn write(&mut self, mut data: Bytes) -> io::Result<()> {
+        while !data.is_empty() {
+            if let Some(frame) = self.encoder.feed(&mut data) {
+                self.file.write_all(&frame)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Completes the file and gives it its name. [`BlobRestorer::sync`] makes it durable.
+    pub fn finish(self) -> io::Result<()> {
+        let RestoredFile { mut file, encoder, temp, path } = self;
+        for piece in encoder.finish() {
+            file.write_all(&piece)?;
+        }
+        file.flush()?;
+        if let Some(parent) = path.parent() {
+            std::fs::create_dir_all(parent)?;
+        }
+        std::fs::rename(temp, path)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::replicas::connector::PeerConnector;
+    use crate::test_nodes::TestCluster;
+    use http::Method;
+
+    async fn send(nodes: &TestCluster, request: &BackupRequest) -> (u16, String) {
+        let body = serde_json::to_string(request).expect("JSON");
+        let (status, _, body) = nodes.request_text("POST", "/?synod-backup=", &[], &body).await;
+        (status, body)
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn hold_keeps_deleted_data_readable_until_it_is_released() {
+        let nodes = TestCluster::start().await;
+        let store = BlobStore::open(&nodes.node_dir("e")).expect("a store");
+        let leader = StoreContext::new("e", nodes.keys.clone(), PeerConnector(None), store).0;
+        nodes.put("/b/x", b"data").await;
+        let pair = leader.keys.get(keys::object("b", "x")).await.expect("a read").expect("a pair");
+        assert!(may_refer_to_blobs(&pair.key) && !may_refer_to_blobs(&keys::bucket("b")));
+        let found = referenced_blobs(&pair.key, &pair.value).expect("a record").remove(0);
+        assert_eq!((&*found.bucket, &*found.key, found.size), ("b", "x", 4));
+        let range = BlobRange { blob: found.blob, size: 4, from: 1, to: 4 };
+        let (id, read) = (BlobId::new(0), BackupRequest::Read { ranges: vec![range, range] });
+
+        assert_eq!(send(&nodes, &BackupRequest::Hold { id, age_ms: 0 }).await.0, 200);
+        nodes.request(0, Method::DELETE, "/b/x", &[], b"").await;
+        leader.empty_trash(time::now() + 1).await.expect("emptied");
+        assert_eq!(send(&nodes, &read).await, (200, "ataata".to_owned()));
+
+        assert_eq!(send(&nodes, &BackupRequest::Release { id }).await.0, 200);
+        let mut expired = WriteBatch::default();
+        expired.put(hold_key(id), &HoldRecord { since: 0, expires: 1 });
+        assert!(nodes.keys.apply(expired));
+        leader.empty_trash(time::now() + 1).await.expect("emptied");
+        assert_eq!(send(&nodes, &read).await.0, 500);
+        assert_eq!(nodes.count(&hold_prefix()), 0);
+    }
+
+    #[test]
+    fn ranges_must_be_within_their_blobs_and_the_limits() {
+        let range = |size, from, to| BlobRange { blob: BlobId([0; 16]), size, from, to };
+        assert_eq!(checked_length(&[range(9, 2, 5), range(1, 0, 1)]), Some(4));
+        for bad in [range(9, 5, 2), range(9, 2, 10), range(u64::MAX, 0, READ_BYTES_MAX + 1)] {
+            assert_eq!(checked_length(&[bad]), None, "{bad:?}");
+        }
+        assert_eq!(checked_length(&vec![range(1, 0, 1); READ_RANGES_MAX + 1]), None);
+    }
+}
