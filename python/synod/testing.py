@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import secrets
 import signal
@@ -225,7 +226,8 @@ class Cluster:
         return "--jobs" not in self._settings or self._offers() == self._nodes
 
     def _offers(self) -> int:
-        return len(self.run("job", "nodes", "--output=json").splitlines())
+        nodes = map(json.loads, self.run("job", "nodes", "--output=json").splitlines())
+        return sum(node.get("state") not in ("lost", "stopped", "reloading") for node in nodes)
 
     def _proxy_listens(self) -> bool:
         host, port = self._proxy.split(":")

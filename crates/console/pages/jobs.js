@@ -3,7 +3,7 @@
 
 import { button } from "./actions.js";
 import { ask } from "./ask.js";
-import { choice, clock, counted, link_to, make, paged, quiet, search, section, table, title } from "./base.js";
+import { bad, choice, clock, counted, good, link_to, make, paged, quiet, search, section, table, title, warn } from "./base.js";
 import { charts } from "./graph.js";
 import { one_job, state_of } from "./job.js";
 
@@ -11,8 +11,9 @@ import { one_job, state_of } from "./job.js";
  * @typedef {{cores: number, memory: number, gpus: number}} Amounts
  * @typedef {{job: string, state: string, queue: string, submitted_ms: number, waiting: number,
  *   running: number, unwell?: number, done: number, failed: number, why: string}} Job
+ * @typedef {{node: string, state: string, since_ms: number | null}} NodeStatus
  * @typedef {{nodes: {node: string, whole: Amounts, free: Amounts}[], queues: {queue: string, share: number}[],
- *   jobs: Job[], states: Record<string, number>, drained: string[]}} Report
+ *   jobs: Job[], states: Record<string, number>, drained: string[], node_states: NodeStatus[]}} Report
  */
 
 /**
@@ -32,16 +33,27 @@ function row({ job, state, queue, submitted_ms, waiting, running, unwell = 0, do
   return [link_to("jobs", job), state_of(state, unwell, running), tasks, queue, clock(submitted_ms), why.split("\n")[0] ?? ""];
 }
 
+/** @param {NodeStatus} status */
+const is_faulty = ({ state }) => state === "lost" || state === "full";
+
+/** A worker's state, and since when it has it. @param {NodeStatus} status */
+export function worker_state(status) {
+  const mark = is_faulty(status) ? bad : status.state === "ready" ? good : warn;
+  return mark(status.since_ms ? `${status.state} since ${clock(status.since_ms)}` : status.state);
+}
+
 /** @param {Report} report */
-function machines({ nodes, drained }) {
-  const rows = nodes.map(({ node, whole, free }) => [
-    link_to("nodes", node),
-    part(free.cores / 1000, whole.cores / 1000),
-    part(free.memory / 2 ** 30, whole.memory / 2 ** 30),
-    part(free.gpus / 1000, whole.gpus / 1000),
-    button(drained.includes(node) ? "undrain" : "drain", node),
-  ]);
-  return section("Machines", make("div.scrolls", table(["Node", "Cores free", "GiB free", "GPUs free", ""], rows, "No node takes jobs.")));
+function machines({ nodes, drained, node_states }) {
+  const offers = new Map(nodes.map((offer) => [offer.node, offer]));
+  const faulty_first = [...node_states.filter(is_faulty), ...node_states.filter((status) => !is_faulty(status))];
+  const rows = faulty_first.map((status) => {
+    const { node } = status;
+    const offer = offers.get(node);
+    const free = (/** @type {keyof Amounts} */ kind, /** @type {number} */ unit) => (offer ? part(offer.free[kind] / unit, offer.whole[kind] / unit) : "");
+    const drain = offer || drained.includes(node) ? button(drained.includes(node) ? "undrain" : "drain", node) : "";
+    return [link_to("nodes", node), worker_state(status), free("cores", 1000), free("memory", 2 ** 30), free("gpus", 1000), drain];
+  });
+  return section("Machines", make("div.scrolls", table(["Node", "State", "Cores free", "GiB free", "GPUs free", ""], rows, "No node takes jobs.")));
 }
 
 /**

@@ -6,6 +6,7 @@ import { aside, ask, ask_text } from "./ask.js";
 import { bad, clock, counted, dated, duration, facts, good, link_to, listed, make, quiet, section, size, table, title, warn } from "./base.js";
 import { OF_NODES, OF_SERVICES, diagnosis, incidents_section, story_of } from "./diagnosis.js";
 import { charts } from "./graph.js";
+import { worker_state } from "./jobs.js";
 
 /**
  * @typedef {import("./diagnosis.js").Member} Member
@@ -135,7 +136,12 @@ function one_node(place, { nodes: all, incidents }) {
   const drain = place.at === null && (takes || drained) ? button(drained ? "undrain" : "drain", name) : "";
   const is_its = (/** @type {import("./diagnosis.js").Incident} */ one) => !OF_SERVICES.includes(one.cause) && `-${one.node}-`.includes(`-${name}-`);
   const story = story_of(place, OF_NODES, is_its);
-  if (!node) return [title(name, takes ? "A worker: it runs jobs, and is no member." : "No member has this name.", drain), story];
+  const worker = jobs?.node_states.find((one) => one.node === name);
+  if (!node && worker) {
+    const about_worker = listed([worker_state(worker), "a worker: it runs jobs, and is no member"]);
+    return [title(name, about_worker, drain), incidents_section(incidents.filter(is_its)), story];
+  }
+  if (!node) return [title(name, "No member has this name.", drain), story];
   const lead = place.at === null && node.signals?.votes && node.signals.leader !== node.id ? button("lead", name) : "";
   const [decisions = "", slow = ""] = events(name);
   return [

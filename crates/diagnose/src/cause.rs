@@ -123,6 +123,10 @@ causes! {
     NoWorkers = "no workers",
     /// Tasks are pending, but no scheduler is active.
     NoScheduler = "no scheduler",
+    /// A worker's session ended without a clean stop.
+    WorkerLost = "worker lost",
+    /// A worker has no disk space for the output of tasks.
+    WorkerDiskFull = "worker disk full",
 }
 
 impl fmt::Display for Cause {

@@ -50,6 +50,8 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
             (&[], &[Users, Certificate, Setting])
         }
         Cause::NoWorkers | Cause::NoScheduler => (&[], &[Drain, Stop, Setting]),
+        Cause::WorkerLost => (&[], &[Users, Certificate]),
+        Cause::WorkerDiskFull => (&[], &[Deployment]),
         Cause::NodeStoodStill
         | Cause::SlowLink
         | Cause::PacketsLost

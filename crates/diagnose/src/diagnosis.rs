@@ -122,6 +122,8 @@ pub fn analyze(nodes: Vec<Node>, services: &[ServiceSummary]) -> Diagnosis {
     incidents.extend(services::incidents(services));
     incidents.extend(jobs::service_incidents(&nodes, services));
     incidents.extend(jobs::incidents(&nodes));
+    let workers = crate::workers::incidents(&nodes, &incidents);
+    incidents.extend(workers);
     incidents.extend(client_errors::incidents(&nodes));
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(&nodes);

@@ -10,7 +10,7 @@ const GRACE_S: u64 = 15;
 const LONG_PENDING_S: u64 = 3_600;
 
 /// Returns the leader's job signals, since followers may lag.
-fn leader_jobs(nodes: &[Node]) -> Option<&JobSignals> {
+pub(crate) fn leader_jobs(nodes: &[Node]) -> Option<&JobSignals> {
     let leads = |node: &&Node| {
         let reports = node.signals.as_ref();
         reports.is_some_and(|signals| !signals.leader.is_empty() && signals.leader == node.id)

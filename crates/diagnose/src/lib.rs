@@ -29,6 +29,7 @@ mod services;
 mod signals;
 mod snapshots;
 mod timeline;
+mod workers;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
@@ -45,3 +46,4 @@ pub use signals::{
     Signals, SnapshotTransfer, ZooKeeperSignals,
 };
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};
+pub use workers::FaultyWorkers;

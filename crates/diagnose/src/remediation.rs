@@ -50,6 +50,8 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::BadVersion
         | Cause::CheckFlaps
         | Cause::InstanceFailsRequests
+        | Cause::WorkerLost
+        | Cause::WorkerDiskFull
         | Cause::NoWorkers
         | Cause::NoScheduler => false,
     }

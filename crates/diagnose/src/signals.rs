@@ -249,6 +249,12 @@ pub struct JobSignals {
     /// Instances of any service that answer most requests with errors.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failing: Vec<FailingInstance>,
+    /// Nodes whose session for jobs ended without a clean stop.
+    #[serde(skip_serializing_if = "crate::FaultyWorkers::is_empty")]
+    pub lost_workers: crate::FaultyWorkers,
+    /// Nodes that take no tasks because their disk is full.
+    #[serde(skip_serializing_if = "crate::FaultyWorkers::is_empty")]
+    pub full_workers: crate::FaultyWorkers,
 }
 
 /// A request pattern: one client, method and key prefix.

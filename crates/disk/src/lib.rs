@@ -69,6 +69,14 @@ impl DiskSpace {
         self.free.saturating_sub(self.floor(class))
     }
 
+    /// Returns whether job output cannot be written. A disk that was full stays so until it has a wider
+    /// margin, so that the answer does not flap. [`keep_headroom`] evicts for more than that margin.
+    pub fn is_full(self, was_full: bool) -> bool {
+        // Writes are refused whole, so refusals leave a little more than the reserve free.
+        let margin = reserve(self.total) / if was_full { 16 } else { 128 };
+        self.shortfall(WriteClass::Logs, margin) > 0
+    }
+
     /// Returns how many more bytes must be free for this write. Some network file systems report no size;
     /// they have no budget.
     fn shortfall(self, class: WriteClass, bytes: u64) -> u64 {
@@ -134,9 +142,10 @@ pub fn claim(dir: &Path, class: WriteClass, bytes: u64) -> io::Result<SpaceClaim
     Err(io::Error::new(io::ErrorKind::StorageFull, message))
 }
 
-/// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. May block.
-pub fn keep_headroom(dir: &Path) -> io::Result<()> {
-    make_room(dir, WriteClass::Logs, |space| reserve(space.total) / 8).map(drop)
+/// Evicts cached data ahead of need, for writers in other processes, which cannot evict it. Returns the
+/// space that is left. May block.
+pub fn keep_headroom(dir: &Path) -> io::Result<DiskSpace> {
+    make_room(dir, WriteClass::Logs, |space| reserve(space.total) / 8)
 }
 
 /// Evicts entries on the file system of `dir` until there is enough space or none are left.
@@ -220,6 +229,15 @@ mod tests {
         };
         assert_eq!([fits(121), fits(120), fits(96)], [[true, true], [false, true], [false, false]]);
         assert_eq!(DiskSpace { total: 0, free: 0 }.shortfall(WriteClass::Bulk, MIB), 0);
+    }
+
+    #[test]
+    fn full_disk_needs_a_margin_to_recover() {
+        let is_full =
+            |free: u64, was| DiskSpace { total: 250 * MIB, free: free * MIB }.is_full(was);
+        assert_eq!([96, 97, 102].map(|free| is_full(free, false)), [true, false, false]);
+        assert_eq!([96, 97, 102].map(|free| is_full(free, true)), [true, true, false]);
+        assert!(!DiskSpace { total: 0, free: 0 }.is_full(false));
     }
 
     #[test]

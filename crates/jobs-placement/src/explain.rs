@@ -388,6 +388,9 @@ impl fmt::Display for RejectReason {
                     "that cannot run images: runc is missing or does not work (apt install runc)"
                 )
             }
+            RejectReason::Violates(constraint) if *constraint == crate::disk_not_full() => {
+                write!(f, "with a full disk (see `synod job nodes`)")
+            }
             RejectReason::Violates(constraint) => write!(f, "without {constraint}"),
             RejectReason::NoGpu => write!(f, "without a GPU"),
             RejectReason::UnsuitableGpus => write!(f, "with other GPUs"),

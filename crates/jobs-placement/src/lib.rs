@@ -18,6 +18,7 @@ pub mod benchmark;
 mod capacity;
 mod explain;
 mod fair_share;
+mod health;
 mod limits;
 mod machine;
 mod plan;
@@ -35,6 +36,7 @@ pub use explain::{
     Shortfall, explain,
 };
 pub use fair_share::QueueShare;
+pub use health::{DISK_FULL_ATTRIBUTE, RECOVERING_ATTRIBUTE, disk_not_full};
 pub use limits::memory_high;
 pub use plan::{BackfillReservation, Placement, Plan, Preemption, plan};
 pub use ranking::{Affinity, Input, Preferences, Strategy};

@@ -149,5 +149,7 @@ pub(crate) fn rank_nodes(state: &ClusterState, request: &PlacementRequest) -> Ve
             (estimate_run_ms(offer(node), prefs), Reverse(affinity_score(offer(node), prefs)))
         }),
     }
+    // The load that made a node lose its session would otherwise return to it at once.
+    nodes.sort_by_key(|node| offer(node).is_recovering());
     nodes
 }

@@ -24,6 +24,7 @@ mod clock;
 mod event_log;
 pub mod model;
 mod node;
+mod node_records;
 mod scheduler;
 
 pub use agent::machine_settings::MachineSettings;
@@ -41,6 +42,7 @@ pub use model::drain::Drain;
 pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
+pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
 pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,

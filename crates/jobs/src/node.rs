@@ -2,6 +2,7 @@
 
 use crate::agent::cgroups::{Enforcement, ParentCgroup};
 use crate::agent::container::ContainerSupport;
+use crate::agent::health::{RECOVERY_TIME, record_stop};
 use crate::agent::reconciler::Agent;
 use crate::agent::shim::ShimCommand;
 use crate::agent::task_runner::{AgentContext, Handover};
@@ -12,7 +13,7 @@ use crate::{
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use synod_client::{Access, Client, Error, Session, SessionOptions};
 use synod_jobs_placement::IMAGES_ATTRIBUTE;
 use tokio::task::JoinSet;
@@ -75,6 +76,7 @@ pub async fn run_node(
     log_enforcement(groups.level());
     tokio::pin!(stop);
     let mut machine = None;
+    let mut lost_session = false;
     let stopped = loop {
         let opened = async {
             let found = match machine.take() {
@@ -103,21 +105,33 @@ pub async fn run_node(
         for earlier in granted.into_values().collect::<BTreeSet<_>>() {
             tokio::spawn(close_old_session(client.clone(), earlier));
         }
+        let recovering_until = lost_session.then(|| Instant::now() + RECOVERY_TIME);
         let stopped = tokio::select! {
-            () = agent.run() => None,
+            () = agent.run(recovering_until) => None,
             () = leader::run(&client, &session, &settings) => None,
             stop = &mut stop => Some(stop),
         };
+        let recording = stopped.map(|stop| {
+            tokio::spawn(record_stop(client.clone(), settings.name.clone(), session.id(), stop))
+        });
         let handovers = agent.shut_down(stopped.unwrap_or(AgentStop::Shutdown)).await;
-        if let Some(session) = Arc::into_inner(session) {
-            let released = release_session(&client, &settings.name, session, handovers);
-            if !matches!(tokio::time::timeout(CLOSE_TIMEOUT, released).await, Ok(Ok(()))) {
-                tracing::debug!("the session for jobs ends by itself");
+        let released = async {
+            // The node would count as lost if its offer went before the stop is recorded.
+            if let Some(recording) = recording {
+                let _ = recording.await;
             }
+            match Arc::into_inner(session) {
+                Some(session) => release_session(&client, &settings.name, session, handovers).await,
+                None => Ok(()),
+            }
+        };
+        if !matches!(tokio::time::timeout(CLOSE_TIMEOUT, released).await, Ok(Ok(()))) {
+            tracing::debug!("the session for jobs ends by itself");
         }
         if let Some(stopped) = stopped {
             break stopped;
         }
+        lost_session = true;
         tracing::warn!(node = settings.name, "the session for jobs is over, and a new one begins");
     };
     // Stop the tasks that were found but never adopted.

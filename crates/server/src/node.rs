@@ -284,6 +284,7 @@ async fn start_apis(
     let recording = synod_diagnose_collector::start(handle, fetch, &config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
+    let scanner = load.clone();
     router.register_metrics(move |page| load.write_metrics(page));
     if let Some(zookeeper) = zookeeper {
         router.register_metrics(move |page| zookeeper.write_metrics(page));
@@ -299,6 +300,7 @@ async fn start_apis(
     tokio::spawn(cell_listeners::listen(own.0, own.1, own.2, of_pages, limits));
     let serving = listen(router, settings, listening, limits).await?;
     actions.connect(serving.in_process());
+    scanner.connect(serving.in_process());
     listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording))
 }

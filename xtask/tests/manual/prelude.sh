@@ -40,7 +40,7 @@ up() {
 
 # Waits until so many nodes take jobs.
 takes_jobs() {
-  eventually "test \$(synod job nodes -o json | wc -l) = $1"
+  eventually "test \$(synod job nodes | grep -cE ' (ready|recovering|full) ') = $1"
 }
 
 # Starts a node on the machine 10.0.0.N, with further flags. Its process id is in `node_N`.

@@ -103,8 +103,13 @@ enum JobCommand {
     Drain(drain::DrainArgs),
     /// All jobs
     List,
-    /// What each node offers to jobs, and what of it is free
+    /// Each node's state, what it offers to jobs, and what of it is free
     Nodes,
+    /// Remove a lost or stopped node from `synod job nodes` and from the diagnosis
+    ForgetNode {
+        /// The node's name
+        node: String,
+    },
     /// Take resources of a machine without a job, and run a command here while they are held
     Hold(Box<hold::HoldArgs>),
     /// Which programs have resources without a job, or wait for some
@@ -238,6 +243,11 @@ impl JobArgs {
             JobCommand::Grants => hold::list(&connect, &jobs.client()).await,
             JobCommand::Nodes => {
                 nodes::list(&connect, &with_timeout(&connect, jobs.view()).await?);
+                Ok(())
+            }
+            JobCommand::ForgetNode { node } => {
+                with_timeout(&connect, jobs.forget_node(&node)).await?;
+                nodes::print_forgotten(&connect, &node);
                 Ok(())
             }
             JobCommand::Licence { name: Some(name), count } => {

@@ -2,33 +2,78 @@
 
 use crate::client::{ConnectArgs, table};
 use serde_json::{Value, json};
-use synod_jobs::{JobSnapshot, NodeOffer, now_ms};
+use std::collections::BTreeMap;
+use std::time::{Duration, UNIX_EPOCH};
+use synod_jobs::{JobSnapshot, NodeOffer, NodeStatus, now_ms};
 use synod_jobs_placement::{NodeCapacity, RESOURCE_KINDS, ResourceKind, Resources, free_capacity};
 use synod_supervisor::line;
 
-/// Prints one line per node. Nodes on the same machine share resources and show equal values.
+/// Prints one line per node, including those that are gone. Nodes on the same machine share resources
+/// and show equal values.
 pub(super) fn list(connect: &ConnectArgs, view: &JobSnapshot) {
-    let left = free_capacity(&view.cluster_state(now_ms())).nodes;
-    let nodes = || view.offers.iter().zip(&left).map(|((name, known), left)| (name, known, left));
-    if connect.is_json() {
-        nodes().for_each(|(name, known, left)| {
-            let mut node = node_json(name, &known.record, left);
-            node["drained"] = view.drains.contains_key(name).into();
+    let now_ms = now_ms();
+    let capacity = free_capacity(&view.cluster_state(now_ms)).nodes;
+    let capacity: BTreeMap<&String, &NodeCapacity> = view.offers.keys().zip(&capacity).collect();
+    let mut rows = Vec::new();
+    for status in view.node_statuses(now_ms) {
+        let name = &status.node;
+        let (offer, left) = (last_offer(view, name), capacity.get(name).copied());
+        let is_drained = view.drains.contains_key(name);
+        if connect.is_json() {
+            let mut node = node_json(name, &offer, left);
+            node["drained"] = is_drained.into();
+            node["state"] = status.state.name().into();
+            node["since_ms"] = json!(status.since_ms);
             println!("{node}");
-        });
+            continue;
+        }
+        let drained = if is_drained { "to be empty  " } else { "" };
+        rows.push([
+            name.clone(),
+            format_state(&status, now_ms),
+            left.map_or("-".into(), format_free),
+            format!("{drained}{}", format_attributes(&offer)),
+        ]);
+    }
+    if connect.is_json() {
         return;
     }
-    if left.is_empty() {
+    if rows.is_empty() {
         println!(
             "no node takes jobs; `synod server --jobs` or `synod worker` starts one that does"
         );
     }
-    let row = |(name, known, left): (&String, &synod_jobs::Stored<NodeOffer>, &NodeCapacity)| {
-        let drained = if view.drains.contains_key(name) { "to be empty  " } else { "" };
-        [name.clone(), format_free(left), format!("{drained}{}", format_attributes(&known.record))]
-    };
-    let rows: Vec<[String; 3]> = nodes().map(row).collect();
-    table::print(["node", "free", "attributes"], &rows);
+    table::print(["node", "state", "free", "attributes"], &rows);
+}
+
+/// Returns a node's offer. That of a node that is gone has no resources.
+fn last_offer(view: &JobSnapshot, node: &str) -> NodeOffer {
+    match (view.offers.get(node), view.nodes.get(node)) {
+        (Some(offer), _) => offer.record.clone(),
+        (None, Some(gone)) => NodeOffer {
+            machine: gone.record.machine.clone(),
+            attributes: gone.record.attributes.clone(),
+            ..NodeOffer::default()
+        },
+        (None, None) => NodeOffer::default(),
+    }
+}
+
+/// Formats a state and its start: `lost since 2026-01-31T14:00:00Z`.
+fn format_state(status: &NodeStatus, now_ms: u64) -> String {
+    let state = status.state.name();
+    let Some(since_ms) = status.since_ms else { return state.to_owned() };
+    // The node's clock may be ahead by any amount.
+    let since = UNIX_EPOCH + Duration::from_millis(since_ms.min(now_ms));
+    format!("{state} since {}", humantime::format_rfc3339_seconds(since))
+}
+
+/// Confirms `synod job forget-node`.
+pub(super) fn print_forgotten(connect: &ConnectArgs, node: &str) {
+    match connect.is_json() {
+        true => println!("{}", json!({ "node": node, "forgotten": true })),
+        false => line!("{node} is forgotten"),
+    }
 }
 
 /// Formats a node's nonzero resources: `1 of 2 cores, 3 GiB of 4 GiB of memory, ...`.
@@ -67,12 +112,14 @@ fn amounts_json(amounts: &Resources) -> Value {
     })
 }
 
-fn node_json(name: &str, offer: &NodeOffer, left: &NodeCapacity) -> Value {
+fn node_json(name: &str, offer: &NodeOffer, left: Option<&NodeCapacity>) -> Value {
+    let (total, free) = left.map(|left| (left.total, left.free)).unwrap_or_default();
+    let free_gpus = left.into_iter().flat_map(|left| &left.gpus);
     let gpu = |(gpu, free): (&synod_jobs::Gpu, &u32)| json!({ "id": gpu.id, "model": gpu.model, "memory": gpu.memory, "free_milli": free });
     json!({
         "node": name, "machine": offer.machine, "attributes": offer.attributes,
-        "offers": amounts_json(&left.total), "free": amounts_json(&left.free),
-        "gpus": offer.gpus.iter().zip(&left.gpus).map(gpu).collect::<Vec<_>>(),
+        "offers": amounts_json(&total), "free": amounts_json(&free),
+        "gpus": offer.gpus.iter().zip(free_gpus).map(gpu).collect::<Vec<_>>(),
     })
 }
 

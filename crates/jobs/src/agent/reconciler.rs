@@ -1,18 +1,19 @@
 //! The node agent: publishes the node's offer and runs the tasks it has grants for.
 
 use crate::agent::adopt::{AdoptableRuns, RunManifest};
-use crate::agent::output::{OutputCache, may_be_running};
+use crate::agent::health;
+use crate::agent::output::may_be_running;
 use crate::agent::task_runner::{AgentContext, Handover, TaskCommand, TaskRunner};
 use crate::model::records::encode;
 use crate::model::runs::run_name;
 use crate::node::AgentStop;
-use crate::{JobEvent, JobSnapshot, Stored, model::keys};
+use crate::{JobEvent, JobSnapshot, NodeRecord, Stored, model::keys, now_ms};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 use synod_client::{Change, Error};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 /// Delay before retrying a failed read or write.
@@ -23,24 +24,6 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
 const COMMANDS_MAX: usize = 4;
 /// Maximum number of finished runs whose output is kept.
 const OUTPUT_DIRS_MAX: usize = 500;
-/// How often old output is evicted if the disk is nearly full.
-const EVICT_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Keeps disk space free for the keepers, which write task output. Runs until dropped.
-async fn keep_headroom(dir: PathBuf) {
-    let cache = Arc::new(OutputCache(dir));
-    let registered = cache.clone();
-    // Registering waits for an eviction that is under way.
-    let _ = tokio::task::spawn_blocking(move || synod_disk::register(&registered)).await;
-    loop {
-        let cache = cache.clone();
-        let evict = move || synod_disk::keep_headroom(&cache.0);
-        if let Ok(Err(e)) = tokio::task::spawn_blocking(evict).await {
-            tracing::debug!(error = %e, "cannot measure the free disk space");
-        }
-        tokio::time::sleep(EVICT_INTERVAL).await;
-    }
-}
 
 /// A node's agent, for one session.
 pub(crate) struct Agent {
@@ -78,19 +61,33 @@ impl Agent {
     }
 
     /// Runs tasks until the session ends. Keepers kill the tasks that must not outlive the session.
-    pub async fn run(&mut self) {
+    /// Until `recovering_until`, the scheduler is asked to prefer other nodes.
+    pub async fn run(&mut self, recovering_until: Option<Instant>) {
         let shared = self.shared.clone();
         let mut offers = shared.client.mirror(&keys::offer(&shared.settings.name));
         let mut grants = shared.client.mirror(&keys::grants(&shared.settings.name));
-        let mut evicting = JoinSet::new();
-        evicting.spawn(keep_headroom(shared.settings.dir.clone()));
+        let (sender, mut states) = watch::channel(None);
+        let mut monitoring = JoinSet::new();
+        monitoring.spawn(health::monitor(shared.settings.dir.clone(), recovering_until, sender));
+        // The start of the node's state. No offer is made before the disk has been measured.
+        let mut since_ms: Option<u64> = None;
         loop {
             let result = tokio::select! {
                 () = shared.session.over() => return,
                 Some(_) = self.runners.join_next(), if !self.runners.is_empty() => Ok(()),
-                result = offers.changed() => match result {
+                Ok(()) = states.changed() => {
+                    if let Some(state) = *states.borrow_and_update() {
+                        shared.offer.lock().unwrap_or_else(PoisonError::into_inner).set_state(state);
+                        since_ms = Some(now_ms());
+                    }
+                    // A new mirror triggers a comparison with the stored offer.
+                    offers = shared.client.mirror(&keys::offer(&shared.settings.name));
+                    Ok(())
+                }
+                result = offers.changed(), if since_ms.is_some() => match result {
                     Ok(()) => {
-                        let offered = self.publish_offer(&JobSnapshot::from_entries(offers.entries())).await;
+                        let view = JobSnapshot::from_entries(offers.entries());
+                        let offered = self.publish_offer(&view, since_ms.unwrap_or_default()).await;
                         if offered.is_err() {
                             // A new mirror triggers another read and another attempt.
                             offers = shared.client.mirror(&keys::offer(&shared.settings.name));
@@ -108,8 +105,8 @@ impl Agent {
         }
     }
 
-    /// Publishes the node's offer if the stored one is missing or out of date.
-    async fn publish_offer(&self, view: &JobSnapshot) -> Result<(), Error> {
+    /// Publishes the node's offer and record if the stored offer is missing or out of date.
+    async fn publish_offer(&self, view: &JobSnapshot, since_ms: u64) -> Result<(), Error> {
         let session = self.shared.session.id();
         let name = &self.shared.settings.name;
         let is_current =
@@ -117,8 +114,12 @@ impl Agent {
         if view.offers.get(name).is_some_and(is_current) {
             return Ok(());
         }
-        let put = Change::Put(keys::offer(name), encode(&self.shared.offer()), session);
-        self.shared.client.write_if(Vec::new(), vec![put], None).await.map(drop)
+        let offer = self.shared.offer();
+        let changes = vec![
+            Change::Put(keys::offer(name), encode(&offer), session),
+            Change::Put(keys::node(name), encode(&NodeRecord::new(&offer, session, since_ms)), 0),
+        ];
+        self.shared.client.write_if(Vec::new(), changes, None).await.map(drop)
     }
 
     /// Starts tasks newly granted to this session, and forwards stop requests to running ones.

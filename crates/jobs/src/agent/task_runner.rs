@@ -6,6 +6,7 @@ use crate::agent::container::{Container, ContainerSupport, Prepared};
 use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
+use crate::agent::start_queue;
 use crate::model::records::{decode, encode};
 use crate::model::run_outcome::{self, RestartPolicy, RunInfo, RunOutcome};
 use crate::model::runs::run_name;
@@ -242,7 +243,8 @@ impl TaskRunner {
             memory: self.grant.memory,
             memory_max: job.memory_max.unwrap_or(self.grant.memory),
         };
-        let cgroup = self.shared.cgroups.create(&self.name(), &limits);
+        let (cgroups, name) = (self.shared.cgroups.clone(), self.name());
+        let cgroup = start_queue::run(move || cgroups.create(&name, &limits)).await;
         let cgroup = cgroup.map_err(|e| format!("its limits cannot be set: {e}"))?;
         let (container, done) = match shim {
             Some(shim) => {
@@ -315,7 +317,8 @@ impl TaskRunner {
 
     /// Starts the task under a keeper, and saves the manifest for the next agent.
     async fn start_shim(&self, job: &Job, spec: LaunchSpec) -> std::io::Result<ShimHandle> {
-        let mut shim = ShimHandle::start(&self.shared.settings.shim_args, &spec.folder)?;
+        let (args, dir) = (self.shared.settings.shim_args.clone(), spec.folder.clone());
+        let mut shim = start_queue::run(move || ShimHandle::start(&args, &dir)).await?;
         let (task, token, grant) = (self.task, self.token, self.grant.clone());
         let manifest = RunManifest { job: job.clone(), task, token, grant, keeper: shim.pid };
         if let Err(e) = manifest.save(&spec.folder) {

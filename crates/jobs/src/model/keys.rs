@@ -14,6 +14,7 @@ pub const PLACEMENT_FENCE: &str = "synod/job/turn";
 pub const QUERY_RESULTS: &str = "synod/job/measured";
 
 const OFFERS: &str = "synod/job/offer/";
+const NODES: &str = "synod/job/node/";
 const JOBS: &str = synod_kv_coordination::JOB_RECORDS;
 const TASKS: &str = "synod/job/task/";
 const GRANTS: &str = "synod/job/grant/";
@@ -29,6 +30,8 @@ pub(crate) enum Key {
     PlacementFence,
     /// A node's offer.
     Offer(String),
+    /// A node's record, which outlives its offer.
+    Node(String),
     /// A job, by name.
     Job(String),
     /// A task, by job and number.
@@ -53,6 +56,10 @@ pub(crate) enum Key {
 
 pub(crate) fn offer(node: &str) -> String {
     format!("{OFFERS}{node}")
+}
+
+pub(crate) fn node(node: &str) -> String {
+    format!("{NODES}{node}")
 }
 
 pub(crate) fn job(name: &str) -> String {
@@ -113,6 +120,9 @@ pub(crate) fn parse(key: &[u8]) -> Option<Key> {
     if let Some(node) = key.strip_prefix(OFFERS) {
         return Some(Key::Offer(node.into()));
     }
+    if let Some(node) = key.strip_prefix(NODES) {
+        return Some(Key::Node(node.into()));
+    }
     if let Some(name) = key.strip_prefix(JOBS) {
         return Some(Key::Job(name.into()));
     }
@@ -153,6 +163,7 @@ mod tests {
         let grant = Key::Grant("rack/7".into(), "a".into(), 3);
         let all = [
             (offer("rack/7"), Key::Offer("rack/7".into())),
+            (node("rack/7"), Key::Node("rack/7".into())),
             (job("a"), Key::Job("a".into())),
             (task("a", 3), Key::Task("a".into(), 3)),
             (super::grant("rack/7", "a", 3), grant),

@@ -16,6 +16,7 @@ pub(crate) mod fake_keyspace;
 pub(crate) mod fault_simulation;
 pub(crate) mod keys;
 pub(crate) mod locality;
+pub(crate) mod node_state;
 pub(crate) mod records;
 pub(crate) mod report;
 pub(crate) mod rollout;

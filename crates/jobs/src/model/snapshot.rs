@@ -43,6 +43,8 @@ pub struct JobSnapshot {
     pub fence_revision: i64,
     /// Offers by node name.
     pub offers: BTreeMap<String, Stored<NodeOffer>>,
+    /// Node records by name, including those of nodes that are gone.
+    pub nodes: BTreeMap<String, Stored<crate::NodeRecord>>,
     /// Jobs by name.
     pub jobs: BTreeMap<String, Stored<JobRecord>>,
     /// Task records by job and number. Tasks that were never placed are absent.
@@ -83,6 +85,7 @@ impl JobSnapshot {
                 Some(Key::Offer(node)) => {
                     view.offers.extend(decode_entry(entry).map(|k| (node, k)))
                 }
+                Some(Key::Node(node)) => view.nodes.extend(decode_entry(entry).map(|k| (node, k))),
                 Some(Key::Job(name)) => view.jobs.extend(decode_entry(entry).map(|k| (name, k))),
                 Some(Key::Task(job, n)) => {
                     view.tasks.extend(decode_entry(entry).map(|k| ((job, n), k)))
@@ -255,9 +258,12 @@ impl JobSnapshot {
         }
     }
 
-    /// Returns the constraint that excludes draining nodes, if there are any.
-    fn drain_constraint(&self) -> Option<Constraint> {
-        (!self.drains.is_empty()).then(drain::not_draining)
+    /// Returns the constraints that exclude draining and full nodes, if there are any.
+    fn node_constraints(&self) -> impl Iterator<Item = Constraint> {
+        (!self.drains.is_empty())
+            .then(drain::not_draining)
+            .into_iter()
+            .chain(self.disk_constraint())
     }
 
     /// Builds the placement request for some of a job's tasks.
@@ -270,7 +276,7 @@ impl JobSnapshot {
                 .unwrap_or_default(),
             tasks,
             needs: job.resources(),
-            constraints: job.constraints().into_iter().chain(self.drain_constraint()).collect(),
+            constraints: job.constraints().into_iter().chain(self.node_constraints()).collect(),
             queue: job.queue.clone(),
             priority: job.priority,
             since,
@@ -290,7 +296,7 @@ impl JobSnapshot {
             job: format!("{RESERVATION_PREFIX}{id}"),
             tasks: vec![0],
             needs: ask.needs.clone(),
-            constraints: ask.constraints.iter().cloned().chain(self.drain_constraint()).collect(),
+            constraints: ask.constraints.iter().cloned().chain(self.node_constraints()).collect(),
             queue: ask.queue.clone(),
             priority: ask.priority,
             since: stored.created.unsigned_abs(),

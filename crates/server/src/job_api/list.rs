@@ -18,6 +18,7 @@ pub(crate) fn report(view: &JobSnapshot, now_ms: u64, find: &str, state: &str) -
     });
     let mut report = json!(report);
     report["states"] = json!(states);
+    report["node_states"] = json!(view.node_statuses(now_ms));
     report["drained"] = view.drains.keys().cloned().collect();
     report
 }

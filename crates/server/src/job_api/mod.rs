@@ -4,3 +4,4 @@ pub(crate) mod list;
 pub(crate) mod logs;
 pub(crate) mod status;
 pub mod tickets;
+mod workers;

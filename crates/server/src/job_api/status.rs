@@ -1,16 +1,18 @@
 //! Job status from a node's local replica: metrics, the jobs page, and signals for the diagnosis.
 
-use crate::{job_agent, job_api::list};
+use crate::{job_agent, job_api::list, job_api::workers};
 use bytes::Bytes;
 use http::StatusCode;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 use synod_client::Entry;
 use synod_console::query_param;
 use synod_diagnose::{FailingInstance, JobSignals};
-use synod_http::{Caller, Request, Router, respond};
-use synod_jobs::{JobSnapshot, JobTotals, RequestCounts, now_ms};
+use synod_http::{Caller, InProcess, Request, Router, respond};
+use synod_jobs::{
+    JobSnapshot, JobTotals, NodeState, NodeStatus, NodeUpkeep, RequestCounts, now_ms,
+};
 use synod_jobs_placement::{RESOURCE_KINDS, ResourceKind};
 use synod_kv_coordination::{JOB_LEADER_LOCK, JOBS, prefix_range};
 use synod_kv_runtime::MemberHandle;
@@ -21,6 +23,8 @@ use synod_metrics::{Family, MetricsPage, gauge};
 pub(crate) const JOBS_PATH: &str = "/synod/jobs";
 /// Interval at which the leader scans all jobs.
 const SCAN_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which other members check whether they have become the leader.
+const FOLLOWER_INTERVAL: Duration = Duration::from_millis(500);
 /// Seconds after which an unplaceable service counts as down. Before that, its node may just be
 /// restarting.
 const UNSCHEDULABLE_S: u64 = 15;
@@ -28,6 +32,7 @@ const UNSCHEDULABLE_S: u64 = 15;
 /// Job metrics, exported by the leader.
 pub const METRICS: &[Family] = &[
     gauge("synod_job_nodes", "On a leader: nodes that take jobs."),
+    gauge("synod_job_node_states", "On a leader: known job nodes, by state."),
     gauge("synod_job_placed", "On a leader: whether a node places jobs."),
     gauge("synod_job_tasks", "On a leader: tasks of jobs, by whether they run or wait."),
     gauge("synod_job_waits_seconds", "On a leader: how long the first of those that wait does so."),
@@ -53,11 +58,16 @@ pub const METRICS: &[Family] = &[
 struct Scan {
     totals: JobTotals,
     has_scheduler: bool,
+    nodes: Vec<NodeStatus>,
 }
 
 /// Scans the cluster's jobs while this node is the leader.
 #[derive(Clone)]
-pub(crate) struct JobScanner(Arc<Mutex<Scan>>);
+pub(crate) struct JobScanner {
+    last_scan: Arc<Mutex<Scan>>,
+    /// In-process connection to the APIs, set once the listeners are open.
+    in_process: Arc<OnceLock<InProcess>>,
+}
 
 /// Reads this node's view of all jobs, and whether a scheduler is active.
 pub(crate) fn read_snapshot(handle: &MemberHandle) -> Option<(JobSnapshot, bool)> {
@@ -79,42 +89,57 @@ impl JobScanner {
     pub fn watch(handle: MemberHandle) -> JobScanner {
         let last_scan = Arc::<Mutex<Scan>>::default();
         let watched = Arc::downgrade(&last_scan);
+        let in_process = Arc::<OnceLock<InProcess>>::default();
+        let connection = in_process.clone();
         tokio::spawn(async move {
+            let mut due_ms: Option<u64> = None;
             let (mut seen, mut is_degraded) = (None, false);
             while let Some(last_scan) = watched.upgrade() {
                 // There may be many finished jobs, so skip the scan if nothing was written. But
                 // keep scanning while an instance is unhealthy, since time alone turns that into a
                 // fault.
                 let revision = handle.is_leader().then(|| handle.published().revision());
-                if std::mem::replace(&mut seen, revision) != revision || is_degraded {
+                let is_due = is_degraded || due_ms.is_some_and(|due_ms| due_ms <= now_ms());
+                if std::mem::replace(&mut seen, revision) != revision || is_due {
                     let handle = handle.clone();
                     let scan = move || {
                         let (view, has_scheduler) = read_snapshot(&handle)?;
-                        Some(Scan { totals: view.totals(now_ms()), has_scheduler })
+                        let (totals, nodes) = (view.totals(now_ms()), view.node_statuses(now_ms()));
+                        Some((Scan { totals, has_scheduler, nodes }, view.node_upkeep(now_ms())))
                     };
                     let now = match revision {
                         Some(_) => tokio::task::spawn_blocking(scan).await.ok().flatten(),
                         None => None,
                     };
-                    let now = now.unwrap_or_default();
+                    let (now, upkeep): (Scan, NodeUpkeep) = now.unwrap_or_default();
                     is_degraded =
                         now.totals.services.iter().any(|one| one.healthy < one.desired as usize);
                     *last_scan.lock().unwrap_or_else(PoisonError::into_inner) = now;
+                    due_ms = upkeep.due_ms;
+                    if let Some(in_process) = connection.get().filter(|_| !upkeep.is_empty()) {
+                        tokio::spawn(workers::maintain(in_process.clone(), upkeep));
+                    }
                 }
                 drop(last_scan);
-                tokio::time::sleep(SCAN_INTERVAL).await;
+                let interval = if revision.is_some() { SCAN_INTERVAL } else { FOLLOWER_INTERVAL };
+                tokio::time::sleep(interval).await;
             }
         });
-        JobScanner(last_scan)
+        JobScanner { last_scan, in_process }
+    }
+
+    /// Connects the scanner to the node's APIs, through which it maintains the records of workers.
+    pub fn connect(&self, in_process: InProcess) {
+        let _ = self.in_process.set(in_process);
     }
 
     fn last_scan(&self) -> Scan {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_scan.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Returns the job signals for the diagnosis.
     pub fn signals(&self) -> JobSignals {
-        let Scan { totals, has_scheduler } = self.last_scan();
+        let Scan { totals, has_scheduler, nodes } = self.last_scan();
         let is_stuck = |name: &&String| {
             totals.crashing.iter().any(|(job, _)| job == *name)
                 || totals.unschedulable.iter().any(|(job, _)| job == *name)
@@ -131,6 +156,8 @@ impl JobScanner {
         JobSignals {
             down: none_healthy.filter(is_stuck).cloned().collect(),
             failing: totals.failing.iter().cloned().map(failing).collect(),
+            lost_workers: workers::faulty(&nodes, NodeState::Lost, now_ms()),
+            full_workers: workers::faulty(&nodes, NodeState::Full, now_ms()),
             nodes: totals.nodes as u64,
             placed: has_scheduler,
             waiting: totals.waiting as u64,
@@ -143,12 +170,16 @@ impl JobScanner {
 
     /// Writes the job metrics, unless there are no job nodes and no waiting tasks.
     pub fn write_metrics(&self, page: &mut MetricsPage) {
-        let Scan { totals, has_scheduler } = self.last_scan();
-        if totals.nodes == 0 && totals.waiting == 0 {
+        let Scan { totals, has_scheduler, nodes } = self.last_scan();
+        if nodes.is_empty() && totals.waiting == 0 {
             return;
         }
         page.describe(METRICS);
         page.scalar("synod_job_nodes", totals.nodes);
+        let count = |state: NodeState| nodes.iter().filter(|node| node.state == state).count();
+        let states =
+            NodeState::ALL.map(|state| (format!("state=\"{}\"", state.name()), count(state)));
+        page.samples("synod_job_node_states", states);
         page.scalar("synod_job_placed", u8::from(has_scheduler));
         let tasks = [("state=\"running\"", totals.running), ("state=\"waiting\"", totals.waiting)];
         page.samples("synod_job_tasks", tasks);

@@ -31,7 +31,9 @@ fn chatter(cluster: &Cluster, round: usize) {
     for node in 0..3 {
         wait_for("the end of a job", WITHIN, || {
             let status = text(&run(&cluster.endpoints(), &["job", "status", &name(node)]).stdout);
-            status.contains("task 0  done").then_some(()).ok_or(status)
+            // A node takes no tasks once its journal has grown into the reserve.
+            let is_settled = status.contains("task 0  done") || status.contains("with a full disk");
+            is_settled.then_some(()).ok_or(status)
         });
     }
 }

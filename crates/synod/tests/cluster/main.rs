@@ -56,4 +56,5 @@ mod storage_client;
 mod takeover;
 mod task_processes;
 mod upgrade;
+mod workers;
 mod zookeeper;

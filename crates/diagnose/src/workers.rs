@@ -1,0 +1,169 @@
+//! Detects workers that are lost or have a full disk.
+
+use crate::cause::Cause;
+use crate::diagnosis::{Certainty, Incident};
+use crate::jobs::leader_jobs;
+use crate::signals::Node;
+use serde::{Deserialize, Serialize};
+
+/// The time a member that answers has to register for jobs again, s.
+const MEMBER_GRACE_S: u64 = 30;
+/// A disk with this much free space is not full, even with the largest reserve.
+const FULL_FREE_BYTES_MAX: u64 = 2 << 30;
+
+/// The workers that share one fault.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FaultyWorkers {
+    /// Their number.
+    pub count: u64,
+    /// The most recent ones, each with the duration of its fault, s; 0 if unknown.
+    pub named: Vec<(String, u64)>,
+}
+
+impl FaultyWorkers {
+    /// Returns whether no worker has the fault.
+    pub fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+}
+
+/// Reports lost and full workers, except members whose fault is already among the `known` incidents.
+pub(crate) fn incidents(nodes: &[Node], known: &[Incident]) -> Vec<Incident> {
+    let Some(jobs) = leader_jobs(nodes) else { return Vec::new() };
+    let member = |name: &str| nodes.iter().find(|node| node.name == name);
+    let mut incidents = Vec::new();
+    for (name, for_s) in &jobs.lost_workers.named {
+        // The rules for members know more about one that is silent, restarting or cut off.
+        let is_unexplained = |node: &Node| {
+            let up_s = node.signals.as_ref().map_or(0, |signals| signals.up_ms / 1_000);
+            up_s.min(*for_s) >= MEMBER_GRACE_S && !known.iter().any(|one| hides_loss(one, name))
+        };
+        if member(name).is_none_or(is_unexplained) {
+            incidents.push(lost(name, *for_s, jobs.lost_workers.count));
+        }
+    }
+    for (name, for_s) in &jobs.full_workers.named {
+        let is_same = |one: &Incident| one.node == *name && one.cause == Cause::DiskNearlyFull;
+        // A member's own measurement is more recent than the leader's view.
+        let is_short = |node: &Node| {
+            let disk = node.signals.as_ref().and_then(|signals| signals.disk);
+            disk.is_some_and(|(free, _)| free < FULL_FREE_BYTES_MAX)
+        };
+        if member(name).is_none_or(is_short) && !known.iter().any(is_same) {
+            incidents.push(full(name, *for_s, jobs.full_workers.count));
+        }
+    }
+    incidents
+}
+
+/// Returns whether the incident is about this member or one of its links.
+fn hides_loss(incident: &Incident, member: &str) -> bool {
+    format!("-{}-", incident.node).contains(&format!("-{member}-"))
+}
+
+fn lost(name: &str, for_s: u64, count: u64) -> Incident {
+    let mut evidence = vec![format!("its session ended{} without a clean stop", ago(for_s))];
+    if count > 1 {
+        evidence.push(format!("{count} workers are lost: see whether they share a rack or a link"));
+    }
+    // The command is meant to be pasted into a shell.
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "._-/".contains(c);
+    let argument = if name.chars().all(is_plain) { name } else { "NAME" };
+    Incident {
+        cause: Cause::WorkerLost,
+        node: name.to_owned(),
+        what: format!("The worker {name} is lost: it is dead or cut off"),
+        certainty: Certainty::Certain,
+        harm: "it gets no tasks, and those that it ran need room on other nodes".into(),
+        evidence,
+        remedy: format!(
+            "check {name}'s machine, its log and its network, and start it again; if it is retired, run \
+             `synod job forget-node {argument}`"
+        ),
+        since_ms: None,
+        change: None,
+    }
+}
+
+fn full(name: &str, for_s: u64, count: u64) -> Incident {
+    let mut evidence = vec![format!(
+        "its free space fell to the reserve{}, and it has no old output or images left to evict",
+        ago(for_s)
+    )];
+    if count > 1 {
+        evidence.push(format!("{count} workers have a full disk"));
+    }
+    Incident {
+        cause: Cause::WorkerDiskFull,
+        node: name.to_owned(),
+        what: format!("The worker {name} has a full disk"),
+        certainty: Certainty::Certain,
+        harm: "it gets no new tasks, and the output of those that it runs is lost".into(),
+        evidence,
+        remedy: format!(
+            "free space on the disk with {name}'s data directory; it then takes tasks again by itself"
+        ),
+        since_ms: None,
+        change: None,
+    }
+}
+
+fn ago(seconds: u64) -> String {
+    match seconds {
+        0 => String::new(),
+        1..120 => format!(" {seconds} s ago"),
+        120..7_200 => format!(" {} min ago", seconds / 60),
+        _ => format!(" {} h ago", seconds / 3_600),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{JobSignals, Signals, analyze};
+
+    fn faulty(names: &[&str], for_s: u64) -> FaultyWorkers {
+        let named = names.iter().map(|name| ((*name).to_owned(), for_s)).collect();
+        FaultyWorkers { count: names.len() as u64, named }
+    }
+
+    /// Returns the member `n1`, which leads and has run for an hour.
+    fn leader(lost_workers: FaultyWorkers, full_workers: FaultyWorkers) -> Node {
+        let jobs = JobSignals { lost_workers, full_workers, ..JobSignals::default() };
+        let disk = Some((1 << 30, 10 << 30));
+        let signals =
+            Signals { leader: "1".into(), up_ms: 3_600_000, disk, jobs, ..Signals::default() };
+        Node { id: "1".into(), name: "n1".into(), signals: Some(signals), ..Node::default() }
+    }
+
+    #[test]
+    fn lost_and_full_workers_are_named_with_a_remedy() {
+        let diagnosis = analyze(vec![leader(faulty(&["w1"], 300), faulty(&["w2"], 0))], &[]);
+        let found: Vec<_> = diagnosis.incidents.iter().map(|one| (one.cause, &*one.node)).collect();
+        assert_eq!(found, [(Cause::WorkerLost, "w1"), (Cause::WorkerDiskFull, "w2")]);
+        assert!(diagnosis.summary.starts_with("The worker w1 is lost"), "{}", diagnosis.summary);
+        let incident = &diagnosis.incidents[0];
+        assert_eq!(incident.evidence, ["its session ended 5 min ago without a clean stop"]);
+        assert!(incident.remedy.contains("`synod job forget-node w1`"), "{}", incident.remedy);
+        assert!(lost("a;b", 0, 1).remedy.contains("`synod job forget-node NAME`"));
+    }
+
+    #[test]
+    fn member_that_runs_jobs_is_reported_once() {
+        let silent = Node { id: "2".into(), name: "n2".into(), ..Node::default() };
+        let nodes = [leader(faulty(&["n2"], 300), faulty(&["n1"], 300)), silent];
+        let known = [Incident { cause: Cause::DiskNearlyFull, ..full("n1", 0, 1) }];
+        assert!(incidents(&nodes, &known).is_empty());
+        assert_eq!(incidents(&nodes, &[]), [full("n1", 300, 1)]);
+    }
+
+    #[test]
+    fn healthy_member_without_its_agent_is_reported_after_a_grace_period() {
+        let count = |for_s, known: &[Incident]| {
+            incidents(&[leader(faulty(&["n1"], for_s), FaultyWorkers::default())], known).len()
+        };
+        assert_eq!([count(5, &[]), count(MEMBER_GRACE_S, &[])], [0, 1]);
+        assert_eq!(count(300, &[Incident { cause: Cause::LinkCut, ..lost("n1-n2", 0, 1) }]), 0);
+    }
+}

@@ -1,0 +1,65 @@
+//! Writes to the records of nodes that are gone.
+
+use crate::model::node_state::RecordChange;
+use crate::model::records::encode;
+use crate::{JobClient, JobError, NodeUpkeep, model::keys};
+use synod_client::{Change, Condition};
+
+/// Maximum records changed per transaction. A server accepts 128 conditions.
+const CHANGES_MAX: usize = 100;
+
+impl JobClient {
+    /// Deletes the record and the drain request of a node that is gone. It is listed again if it returns.
+    pub async fn forget_node(&self, node: &str) -> Result<(), JobError> {
+        let view = self.view().await?;
+        if !view.offers.contains_key(node) {
+            if !view.nodes.contains_key(node) {
+                let why = format!("there is no node {node:?}; `synod job nodes` lists all");
+                return Err(JobError::Invalid(why));
+            }
+            let is_gone = vec![Condition::Modified(keys::offer(node), 0)];
+            let changes = vec![Change::Delete(keys::node(node)), Change::Delete(keys::drain(node))];
+            if self.client().write_if(is_gone, changes, None).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(JobError::Invalid(format!(
+            "node {node:?} is still connected; drain and stop it before you forget it"
+        )))
+    }
+
+    /// Applies the changes, except in batches where a record has changed since it was read.
+    pub async fn apply_upkeep(&self, upkeep: &NodeUpkeep) -> Result<(), JobError> {
+        for batch in upkeep.changes.chunks(CHANGES_MAX) {
+            let (mut conditions, mut changes) = (Vec::new(), Vec::new());
+            for (node, modified, change) in batch {
+                conditions.push(Condition::Modified(keys::node(node), *modified));
+                changes.push(match change {
+                    RecordChange::MarkLost(lost) => Change::Put(keys::node(node), encode(lost), 0),
+                    RecordChange::Forget(_) => Change::Delete(keys::node(node)),
+                });
+            }
+            if self.client().write_if(conditions, changes, None).await?.is_some() {
+                batch.iter().for_each(|(node, _, change)| log(node, change));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn log(node: &str, change: &RecordChange) {
+    match change {
+        RecordChange::MarkLost(_) => tracing::warn!(
+            target: "synod::job",
+            event = "worker_lost",
+            node,
+            "a worker is lost: its session ended without a clean stop"
+        ),
+        RecordChange::Forget(why) => tracing::info!(
+            target: "synod::job",
+            event = "worker_forgotten",
+            node,
+            "a worker's record is deleted: {why}"
+        ),
+    }
+}

@@ -1,0 +1,128 @@
+//! Dead, unresponsive and full workers stay listed, are diagnosed, and get no new work.
+
+use crate::common::shell::{run, synod, text};
+use crate::common::{Cluster, Mounted, free_ports};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::time::Duration;
+use synod_testkit::{Process, wait_for};
+
+const NAMES: [&str; 5] = ["dead", "full", "good", "paused", "retired"];
+const TIMEOUT: Duration = Duration::from_secs(40);
+
+fn start_worker(cluster: &Cluster, name: &str, port: u16) -> Process {
+    let log = File::create(cluster.folder().join(format!("{name}.log"))).expect("a log file");
+    let listen = format!("127.0.0.1:{port}");
+    let mut worker = synod(&cluster.endpoints(), &["worker", "--name", name, "--listen", &listen]);
+    Process::spawn(worker.arg("--data-dir").arg(cluster.folder().join(name)).stderr(log))
+}
+
+fn logs(cluster: &Cluster) -> String {
+    let read = |name: &str| {
+        let log = fs::read_to_string(cluster.folder().join(format!("{name}.log")));
+        format!("--- {name}\n{}", log.unwrap_or_default())
+    };
+    format!("{}--- member\n{}", NAMES.map(read).concat(), cluster.log(0))
+}
+
+/// Runs a command line. Returns its output, or its error message if it fails.
+fn command(cluster: &Cluster, line: &str) -> Result<String, String> {
+    let output = run(&cluster.endpoints(), &line.split(' ').collect::<Vec<_>>());
+    if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
+}
+
+fn succeed(cluster: &Cluster, line: &str) -> String {
+    command(cluster, line).unwrap_or_else(|why| panic!("{line}: {why}\n{}", logs(cluster)))
+}
+
+/// Waits until a command's output passes the check, and returns the output.
+fn wait_for_output(cluster: &Cluster, line: &str, check: impl Fn(&str) -> bool) -> String {
+    wait_for(line, TIMEOUT, || match command(cluster, line) {
+        Ok(output) if check(&output) => Ok(output),
+        Ok(output) | Err(output) => Err(format!("{output}\n{}", logs(cluster))),
+    })
+}
+
+/// Waits until the listed nodes are exactly these, and each state has a start time.
+fn wait_for_states(cluster: &Cluster, expected: &[(&str, &str)]) {
+    wait_for_output(cluster, "job nodes --output json", |output| {
+        let nodes: Vec<Value> =
+            output.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
+        nodes.len() == expected.len()
+            && nodes.iter().zip(expected).all(|(node, (name, state))| {
+                node["node"] == *name && node["state"] == *state && node["since_ms"].is_u64()
+            })
+    });
+}
+
+/// Waits until the incidents about workers are exactly these, as node and cause.
+fn wait_for_incidents(cluster: &Cluster, expected: &[(&str, &str)]) {
+    let expected: BTreeMap<&str, &str> = expected.iter().copied().collect();
+    wait_for_output(cluster, "explain --output json", |output| {
+        let diagnosis: Value = serde_json::from_str(output).expect("JSON");
+        let incidents = diagnosis["incidents"].as_array().expect("incidents").iter();
+        let found: BTreeMap<&str, &str> = incidents
+            .filter_map(|one| Some((one["node"].as_str()?, one["cause"].as_str()?)))
+            .filter(|(_, cause)| cause.starts_with("worker "))
+            .collect();
+        found == expected
+    });
+}
+
+#[test]
+fn faulty_workers_stay_listed_are_explained_and_get_no_work() {
+    let cluster = Cluster::start(1);
+    // The reserve of this disk is 8 MiB.
+    let _disk = Mounted::new(&cluster.folder().join("full"), "20m");
+    let ports = free_ports(NAMES.len());
+    let [dead, full, good, paused, retired] =
+        [0, 1, 2, 3, 4].map(|i: usize| start_worker(&cluster, NAMES[i], ports[i]));
+    wait_for_states(&cluster, &NAMES.map(|name| (name, "ready")));
+
+    let filler = cluster.folder().join("full/filler");
+    fs::write(&filler, vec![1_u8; 15 << 20]).expect("a large file");
+    retired.signal("TERM");
+    dead.signal("KILL");
+    // To the cluster, a paused worker looks like one that is cut off.
+    paused.signal("STOP");
+    let states = ["lost", "full", "ready", "lost", "stopped"];
+    wait_for_states(&cluster, &NAMES.into_iter().zip(states).collect::<Vec<_>>());
+    let list = succeed(&cluster, "job nodes");
+    assert!(list.starts_with("dead ") && list.contains(" lost since 2"), "{list}");
+    wait_for_incidents(
+        &cluster,
+        &[("dead", "worker lost"), ("full", "worker disk full"), ("paused", "worker lost")],
+    );
+    let verdict = succeed(&cluster, "explain");
+    assert!(!verdict.contains("All is well") && verdict.contains("forget-node"), "{verdict}");
+
+    let job = "--cores 0.01 --memory 128MiB --command printenv SYNOD_NODE";
+    assert_eq!(succeed(&cluster, &format!("job run --name anywhere {job}")), "good\n");
+    let pinned = format!("--name pinned --where node=full {job}");
+    let refusal = command(&cluster, &format!("job run {pinned}")).expect_err("the disk is full");
+    assert!(refusal.contains("1 node with a full disk"), "{refusal}");
+    succeed(&cluster, &format!("job run --anyway --detach {pinned}"));
+    let status = succeed(&cluster, "job status pinned");
+    assert!(status.contains("1 node with a full disk"), "{status}");
+
+    let refusal = command(&cluster, "job forget-node good").expect_err("it is connected");
+    assert!(refusal.contains("still connected"), "{refusal}");
+    let refusal = command(&cluster, "job forget-node nobody").expect_err("it is unknown");
+    assert!(refusal.contains("there is no node"), "{refusal}");
+    assert_eq!(succeed(&cluster, "job forget-node dead"), "dead is forgotten\n");
+    fs::remove_file(&filler).expect("the large file");
+    paused.signal("CONT");
+    wait_for_states(
+        &cluster,
+        &[("full", "ready"), ("good", "ready"), ("paused", "recovering"), ("retired", "stopped")],
+    );
+    wait_for_output(&cluster, "job logs pinned", |output| output == "full\n");
+    wait_for_incidents(&cluster, &[]);
+
+    // A clean stop removes the workers' control groups.
+    for mut worker in [full, good, paused] {
+        worker.signal("TERM");
+        worker.0.wait().expect("the worker exits");
+    }
+}
