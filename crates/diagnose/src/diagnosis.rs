@@ -139,6 +139,8 @@ pub fn analyze_with(
     incidents.extend(jobs::service_incidents(&nodes, services));
     incidents.extend(jobs::incidents(&nodes));
     let mut incidents = suffering::merge(incidents, found);
+    let workers = crate::workers::incidents(&nodes, &incidents);
+    incidents.extend(workers);
     incidents.extend(client_errors::incidents(&nodes));
     let responding = nodes.iter().filter(|node| node.signals.is_some()).count();
     let leader = leader(&nodes);

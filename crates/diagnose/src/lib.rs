@@ -30,6 +30,7 @@ mod signals;
 mod snapshots;
 mod suffering;
 mod timeline;
+mod workers;
 mod zookeeper;
 
 pub use cause::{Cause, ReportedCause};
@@ -49,3 +50,4 @@ pub use signals::{
 };
 pub use suffering::{MonitorFindings, ServiceVerdict};
 pub use timeline::{ChangeEvent, ChangeKind, Timeline};
+pub use workers::FaultyWorkers;

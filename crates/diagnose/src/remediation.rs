@@ -51,6 +51,8 @@ fn slows_leader(cause: Cause) -> bool {
         | Cause::CheckFlaps
         | Cause::ClientsSuffer
         | Cause::InstanceFailsRequests
+        | Cause::WorkerLost
+        | Cause::WorkerDiskFull
         | Cause::NoWorkers
         | Cause::NoScheduler => false,
     }

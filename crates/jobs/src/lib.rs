@@ -26,6 +26,7 @@ mod clock;
 mod event_log;
 pub mod model;
 mod node;
+mod node_records;
 mod scheduler;
 
 pub use agent::machine_settings::MachineSettings;
@@ -45,6 +46,7 @@ pub use model::dry_run::DryRun;
 pub use model::event::{JobEvent, ScalingSignal};
 pub use model::lifecycle::{CheckSettings, StopSettings};
 pub use model::locality::{DataLocality, S3_URL_VARIABLE};
+pub use model::node_state::{NodeRecord, NodeState, NodeStatus, NodeUpkeep};
 pub use model::records::{
     Attempt, ExtraAllocation, Grant, JobRecord, LicencePool, NodeOffer, RunEnd, StopReason,
     TaskRecord, TaskState,

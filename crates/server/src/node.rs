@@ -287,6 +287,7 @@ async fn start_apis(
     let recording = synod_diagnose_collector::start(handle, fetch, &config);
     synod_console::add_routes(&mut router, &recording);
     etcd.set_disk_space_probe(disk_space_check(settings, &recording));
+    let scanner = load.clone();
     router.register_metrics(move |page| load.write_metrics(page));
     if let Some(zookeeper) = zookeeper {
         router.register_metrics(move |page| zookeeper.write_metrics(page));
@@ -306,6 +307,7 @@ async fn start_apis(
         consul.serve(&consul_listeners, limits).await.map_err(|e| e.to_string())?;
     }
     actions.connect(serving.in_process());
+    scanner.connect(serving.in_process());
     listeners::log_listeners(settings, &everywhere, handle.published().users().enabled);
     Ok((serving, recording))
 }

@@ -43,6 +43,8 @@ pub struct JobSnapshot {
     pub fence_revision: i64,
     /// Offers by node name.
     pub offers: BTreeMap<String, Stored<NodeOffer>>,
+    /// Node records by name, including those of nodes that are gone.
+    pub nodes: BTreeMap<String, Stored<crate::NodeRecord>>,
     /// Jobs by name.
     pub jobs: BTreeMap<String, Stored<JobRecord>>,
     /// Task records by job and number. Tasks that were never placed are absent.
@@ -85,6 +87,7 @@ impl JobSnapshot {
                 Some(Key::Offer(node)) => {
                     view.offers.extend(decode_entry(entry).map(|k| (node, k)))
                 }
+                Some(Key::Node(node)) => view.nodes.extend(decode_entry(entry).map(|k| (node, k))),
                 Some(Key::Job(name)) => view.jobs.extend(decode_entry(entry).map(|k| (name, k))),
                 Some(Key::Task(job, n)) => {
                     view.tasks.extend(decode_entry(entry).map(|k| ((job, n), k)))
@@ -275,6 +278,9 @@ impl JobSnapshot {
         constraints.extend(self.volume_constraints(job, first));
         constraints
             .extend(self.drain_constraint().filter(|_| !self.is_exempt_from_drain(job, first)));
+        // An instance whose volume exists can run nowhere else, so it restarts on a full node too.
+        let is_movable = self.volumes_of(job, first).next().is_none();
+        constraints.extend(self.disk_constraint().filter(|_| is_movable));
         PlacementRequest {
             job: job.name.clone(),
             preferred_nodes: tasks
@@ -303,7 +309,7 @@ impl JobSnapshot {
             job: format!("{RESERVATION_PREFIX}{id}"),
             tasks: vec![0],
             needs: ask.needs.clone(),
-            constraints: ask.constraints.iter().cloned().chain(self.drain_constraint()).collect(),
+            constraints: ask.constraints.iter().cloned().chain(self.drain_constraint()).chain(self.disk_constraint()).collect(),
             queue: ask.queue.clone(),
             priority: ask.priority,
             since: stored.created.unsigned_abs(),

@@ -62,4 +62,5 @@ mod storage_client;
 mod takeover;
 mod task_processes;
 mod upgrade;
+mod workers;
 mod zookeeper;
