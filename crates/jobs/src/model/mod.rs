@@ -14,6 +14,7 @@ pub(crate) mod event;
 pub(crate) mod fake_keyspace;
 #[cfg(test)]
 pub(crate) mod fault_simulation;
+pub(crate) mod isolation;
 pub(crate) mod keys;
 pub(crate) mod locality;
 pub(crate) mod records;

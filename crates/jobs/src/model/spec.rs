@@ -1,5 +1,6 @@
 //! The job spec.
 
+use crate::model::isolation::{ISOLATION_ATTRIBUTE, Isolation, RELAY_PORT};
 use crate::{DataLocality, ScalingPolicy};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -80,6 +81,9 @@ pub struct Job {
     /// A service's autoscaling policy.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub scaling: Option<ScalingPolicy>,
+    /// Gives each container its own namespaces and network. `None` means the machine's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub isolation: Option<Isolation>,
     /// Environment variables read from cluster files: variable name to file path.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub env_from: BTreeMap<String, String>,
@@ -165,6 +169,7 @@ impl Default for Job {
             once: false,
             check_path: None,
             scaling: None,
+            isolation: None,
             env_from: BTreeMap::new(),
             image: None,
         }
@@ -191,6 +196,9 @@ impl Job {
             }
         } else if self.command.first().is_none_or(String::is_empty) {
             return Err(format!("job {:?} has no command", self.name));
+        }
+        if let Some(isolation) = &self.isolation {
+            isolation.validate(self)?;
         }
         let variables = self.env.iter().chain(&self.env_from);
         let variables = variables.flat_map(|(name, value)| [name, value]);
@@ -292,7 +300,21 @@ impl Job {
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
         }
+        job.add_isolation_needs();
         job
+    }
+
+    /// Adds the constraint of an isolated job, and the relay port of an isolated service.
+    fn add_isolation_needs(&mut self) {
+        let (name, value) = ISOLATION_ATTRIBUTE;
+        let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
+        self.constraints.retain(|existing| *existing != supports);
+        self.more.ports.retain(|port| port.name != RELAY_PORT);
+        if self.isolation.is_some() {
+            self.constraints.push(supports);
+            let relay = Port { name: RELAY_PORT.into(), number: None };
+            self.more.ports.extend(self.stays.then_some(relay));
+        }
     }
 
     pub(crate) fn constraints(&self) -> Vec<Constraint> {

@@ -1,0 +1,117 @@
+//! The part of the job spec that gives containers namespaces and a network of their own.
+
+use crate::Job;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use synod_jobs_placement::validate_name;
+
+/// The attribute by which a node advertises that it can isolate containers.
+pub(crate) const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
+/// The name of the dynamic port on which an isolated service accepts connections from the other
+/// containers of its application. It is appended to the job's ports when the job is stored.
+pub const RELAY_PORT: &str = "synod-relay";
+/// Maximum number of names per service.
+const NAMES_MAX: usize = 32;
+/// The kernel's limit on a host name, bytes.
+const HOSTNAME_MAX: usize = 64;
+/// Maximum size of a health check's command, bytes.
+const CHECK_BYTES_MAX: usize = 16 << 10;
+
+/// Runs each task in PID, UTS, IPC and network namespaces of its own. The job needs an image.
+///
+/// The containers of one application reach every TCP port of its services by name, so ports that
+/// only they use (Compose's `expose`) are not declared anywhere.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct Isolation {
+    /// The application, such as a Compose project. Names resolve only within it.
+    pub application: String,
+    /// The names that this service answers to, such as `db` and its aliases. A name that several
+    /// jobs share reaches all of them. A job that is not a service can call, but has no names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub names: Vec<String>,
+    /// The container's host name. The default is `JOB-TASK`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hostname: Option<String>,
+    /// The container port behind each of the job's ports, by the port's name. The job's ports are
+    /// the published ones: Compose's `8080:80` is `Port { name: "p80", number: Some(8080) }` in
+    /// `more.ports` and `"p80" => 80` here. A port that is not listed leads to the lowest TCP port
+    /// of the image's `EXPOSE`, or else to the same number. Only TCP is published.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub published: BTreeMap<String, u16>,
+    /// Overrides of the image's `HEALTHCHECK`. Only services are checked. Without a command from
+    /// either, a service is healthy while its first published port accepts connections (or answers
+    /// `check_path`), or while it runs if it publishes none.
+    #[serde(default, skip_serializing_if = "CommandCheck::is_empty")]
+    pub health_check: CommandCheck,
+}
+
+/// A health check that runs a command in the container. A field that is not set has the value of
+/// the image's `HEALTHCHECK`, or else Docker's default.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct CommandCheck {
+    /// As in Compose: `["CMD", PROGRAM, ARGUMENT...]`, `["CMD-SHELL", SCRIPT]`, `["NONE"]` to
+    /// disable the image's check, or empty to keep it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub test: Vec<String>,
+    /// The time between checks, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub interval_ms: Option<u64>,
+    /// The time limit of one check, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeout_ms: Option<u64>,
+    /// The time after the start during which failures do not count, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_period_ms: Option<u64>,
+    /// The time between checks until the first one passes, ms.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub start_interval_ms: Option<u64>,
+    /// The number of consecutive failures that make the instance unhealthy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retries: Option<u32>,
+}
+
+impl CommandCheck {
+    fn is_empty(&self) -> bool {
+        *self == CommandCheck::default()
+    }
+
+    fn validate(&self) -> Result<(), String> {
+        let words: Vec<&str> = self.test.iter().map(String::as_str).collect();
+        if !matches!(words[..], [] | ["NONE", ..] | ["CMD" | "CMD-SHELL", _, ..]) {
+            return Err("health check: the test is NONE, or CMD or CMD-SHELL and a command".into());
+        }
+        let bytes: usize = words.iter().map(|word| word.len()).sum();
+        if bytes > CHECK_BYTES_MAX || words.iter().any(|word| word.contains('\0')) {
+            return Err(format!(
+                "health check: the test has at most {CHECK_BYTES_MAX} bytes, and no zero byte"
+            ));
+        }
+        Ok(())
+    }
+}
+
+impl Isolation {
+    /// Validates these settings as part of `job`.
+    pub(crate) fn validate(&self, job: &Job) -> Result<(), String> {
+        if job.image.is_none() {
+            return Err(format!("job {:?}: only a job with an image can be isolated", job.name));
+        }
+        validate_name("application", &self.application)?;
+        if self.names.len() > NAMES_MAX {
+            return Err(format!("job {:?}: a service has at most {NAMES_MAX} names", job.name));
+        }
+        for name in &self.names {
+            validate_name("service name", name)?;
+        }
+        if let Some(hostname) = &self.hostname {
+            validate_name("hostname", hostname)?;
+            if hostname.len() > HOSTNAME_MAX {
+                return Err(format!("hostname {hostname:?}: it has at most {HOSTNAME_MAX} bytes"));
+            }
+        }
+        if let Some((name, _)) = self.published.iter().find(|(_, target)| **target == 0) {
+            return Err(format!("port {name:?}: a container port is 1 to 65535"));
+        }
+        self.health_check.validate()
+    }
+}
