@@ -189,10 +189,7 @@ impl Registry {
         let manifest = match read(digest)? {
             Manifest::Index(all) => {
                 let arch = std::env::consts::ARCH;
-                let fits = |image: &&Descriptor| {
-                    image.platform.as_ref().is_some_and(|platform| platform.matches(arch))
-                };
-                let fit = all.iter().find(fits).ok_or_else(|| {
+                let fit = Descriptor::select(&all, arch).ok_or_else(|| {
                     io::Error::other(format!("it is not there for Linux on {arch}"))
                 })?;
                 read(&fit.digest)?

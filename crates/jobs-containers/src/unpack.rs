@@ -7,10 +7,12 @@
 //!   directory.
 
 use ring::digest::{Context, SHA256};
-use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Uid};
+use rustix::fs::{
+    self, AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid,
+};
 use rustix::io::Errno;
 use std::cell::Cell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read};
@@ -239,6 +241,8 @@ impl Layer<'_> {
     fn unpack(&mut self, source: impl Read) -> io::Result<()> {
         let allowance = Cell::new(HEADERS_MAX);
         let mut archive = Archive::new(LimitedReader { source, allowance: &allowance });
+        // Adding an entry changes its directory's time, so those times are set last.
+        let mut dir_times = BTreeMap::new();
         for (number, entry) in archive.entries()?.enumerate() {
             let mut entry = entry?;
             let link_length = entry.link_name_bytes().map_or(0, |target| target.len());
@@ -261,6 +265,17 @@ impl Layer<'_> {
             let done = self.apply_entry(&path, &mut entry);
             allowance.set(HEADERS_MAX);
             done.map_err(|e| io::Error::new(e.kind(), format!("{}: {e}", path.display())))?;
+            if kind == EntryType::Directory && self.added.contains(&path) {
+                dir_times.insert(path, times(&entry));
+            } else {
+                dir_times.remove(&path);
+            }
+        }
+        for (path, times) in dir_times {
+            // A later entry may have replaced one of its ancestors.
+            if let Ok(dir) = self.open(&path) {
+                fs::futimens(dir, &times)?;
+            }
         }
         Ok(())
     }
@@ -329,7 +344,7 @@ impl Layer<'_> {
             EntryType::Symlink => {
                 let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
                 fs::symlinkat(&*to, &location.dir, name)?;
-                set_owner(&location, entry)
+                set_owner_and_times(&location, entry)
             }
             EntryType::Link => {
                 let to = entry.link_name()?.ok_or_else(|| invalid("the link leads nowhere"))?;
@@ -362,6 +377,7 @@ impl Layer<'_> {
             let max = BYTES_MAX >> 30;
             invalid(format!("the image has more than {max} GiB when it is unpacked"))
         })?;
+        fs::futimens(&file, &times(entry))?;
         self.apply_metadata(&file, entry)
     }
 
@@ -400,7 +416,7 @@ impl Layer<'_> {
         match gone.as_bytes() {
             b"" | b"." | b".." => Err(invalid("it names no file")),
             other if other.starts_with(WHITEOUT) => Ok(()),
-            _ => EntryLocation { dir, name: gone.to_owned() }.remove(),
+            _ => self.remove_lower(&parent.join(gone), &EntryLocation { dir, name: gone.into() }),
         }
     }
 
@@ -413,14 +429,20 @@ impl Layer<'_> {
         }
         for name in names {
             let (path, dir) = (path.join(&name), dir.try_clone()?);
-            let location = EntryLocation { dir, name };
-            if !self.added.contains(&path) {
-                location.remove()?;
-            } else if location.is_dir()? == Some(true) {
-                self.apply_opaque_whiteout(&path, self.open(&path)?)?;
-            }
+            self.remove_lower(&path, &EntryLocation { dir, name })?;
         }
         Ok(())
+    }
+
+    /// Removes what lower layers put at or below a path. Whiteouts do not apply to their own layer.
+    fn remove_lower(&self, path: &Path, location: &EntryLocation) -> io::Result<()> {
+        if !self.added.contains(path) {
+            location.remove()
+        } else if location.is_dir()? == Some(true) {
+            self.apply_opaque_whiteout(path, self.open(path)?)
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -430,10 +452,18 @@ fn owner(entry: &Entry<'_, impl Read>) -> io::Result<(Uid, Gid)> {
     Ok((Uid::from_raw(number(header.uid()?)?), Gid::from_raw(number(header.gid()?)?)))
 }
 
-fn set_owner(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
+/// Returns an entry's modification time, which also serves as its access time.
+fn times(entry: &Entry<'_, impl Read>) -> Timestamps {
+    let seconds = entry.header().mtime().ok().and_then(|seconds| i64::try_from(seconds).ok());
+    let time = Timespec { tv_sec: seconds.unwrap_or(0), tv_nsec: 0 };
+    Timestamps { last_access: time, last_modification: time }
+}
+
+fn set_owner_and_times(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io::Result<()> {
     let (uid, gid) = owner(entry)?;
     let flags = AtFlags::SYMLINK_NOFOLLOW;
-    Ok(fs::chownat(&location.dir, &location.name, Some(uid), Some(gid), flags)?)
+    fs::chownat(&location.dir, &location.name, Some(uid), Some(gid), flags)?;
+    Ok(fs::utimensat(&location.dir, &location.name, &times(entry), flags)?)
 }
 
 /// Creates a FIFO or a device node.
@@ -445,11 +475,15 @@ fn create_special(location: &EntryLocation, entry: &Entry<'_, impl Read>) -> io:
         _ => FileType::Fifo,
     };
     let number = |number: io::Result<Option<u32>>| Ok::<_, io::Error>(number?.unwrap_or(0));
-    let device = fs::makedev(number(header.device_major())?, number(header.device_minor())?);
+    let device = match kind {
+        // Archivers may leave a FIFO's device numbers blank.
+        FileType::Fifo => 0,
+        _ => fs::makedev(number(header.device_major())?, number(header.device_minor())?),
+    };
     let mode = Mode::from_raw_mode(header.mode()? & 0o7777);
     match fs::mknodat(&location.dir, &location.name, kind, mode, device) {
         Ok(()) => {
-            set_owner(location, entry)?;
+            set_owner_and_times(location, entry)?;
             Ok(fs::chmodat(&location.dir, &location.name, mode, AtFlags::empty())?)
         }
         // Device nodes can be skipped, since containers get their own `/dev`.

@@ -3,6 +3,9 @@ use flate2::write::GzEncoder;
 use std::os::unix::fs::MetadataExt;
 use tar::{Builder, Header};
 
+/// The modification time of every entry.
+const MODIFIED: u64 = 1_600_000_000;
+
 /// Builds a layer from entries of path, type, and content or link target.
 fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
     let mut archive = Builder::new(Vec::new());
@@ -15,6 +18,7 @@ fn archive_of(files: &[(&str, EntryType, &str)]) -> Vec<u8> {
         header.set_mode(0o750);
         header.set_uid(33);
         header.set_gid(34);
+        header.set_mtime(MODIFIED);
         let is_link = [EntryType::Link, EntryType::Symlink].contains(kind);
         header.set_size(if is_link { 0 } else { content.len() as u64 });
         if is_link {
@@ -165,4 +169,42 @@ fn file_contents_do_not_count_as_headers() {
     // Only root can give the file to its owner, which happens after it is written.
     assert_eq!(done.is_ok(), is_root(), "{done:?}");
     assert_eq!(std::fs::metadata(root.path().join("a")).expect("a file").len(), 2 << 20);
+}
+
+#[test]
+fn files_links_fifos_and_directories_keep_their_times() {
+    if !is_root() {
+        return;
+    }
+    let root = tempfile::tempdir().expect("a folder");
+    // The FIFO's device numbers are blank.
+    let entries = [
+        ("d", Directory, ""),
+        ("d/file", Regular, "x"),
+        ("d/link", Symlink, "missing"),
+        ("d/fifo", EntryType::Fifo, ""),
+    ];
+    unpack(root.path(), &archive_of(&entries)).expect("a layer");
+    for (path, ..) in entries {
+        let metadata = std::fs::symlink_metadata(root.path().join(path)).expect("an entry");
+        assert_eq!(metadata.mtime(), MODIFIED as i64, "{path}");
+    }
+}
+
+#[test]
+fn whiteouts_spare_their_own_layer() {
+    if !is_root() {
+        return;
+    }
+    let root = tempfile::tempdir().expect("a folder");
+    unpack(root.path(), &archive_of(&[("d/old", Regular, "")])).expect("the lower layer");
+    let upper = archive_of(&[
+        ("file", Regular, ""),
+        (".wh.file", Regular, ""),
+        ("d/new", Regular, ""),
+        (".wh.d", Regular, ""),
+    ]);
+    unpack(root.path(), &upper).expect("the upper layer");
+    let exists = ["file", "d/new", "d/old"].map(|path| root.path().join(path).exists());
+    assert_eq!(exists, [true, true, false]);
 }

@@ -17,14 +17,43 @@ pub struct ImageConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 struct ExecConfig {
+    #[serde(deserialize_with = "crate::null_as_default")]
     user: String,
     env: Option<Vec<String>>,
     entrypoint: Option<Vec<String>>,
     cmd: Option<Vec<String>>,
+    #[serde(deserialize_with = "crate::null_as_default")]
     working_dir: String,
     stop_signal: Option<String>,
     /// A JSON object keyed by path. Any shape is accepted, since this field only causes a warning.
     volumes: serde_json::Value,
+    /// A JSON object keyed by `PORT` or `PORT/PROTOCOL`.
+    exposed_ports: serde_json::Value,
+    healthcheck: Option<ImageHealthCheck>,
+}
+
+/// An image's `HEALTHCHECK`. Durations are in nanoseconds, and 0 means unset.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct ImageHealthCheck {
+    /// `CMD` or `CMD-SHELL` followed by the command, `NONE`, or empty.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub test: Vec<String>,
+    /// The time between checks.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub interval: i64,
+    /// The time limit of one check.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub timeout: i64,
+    /// The time after the start during which failures do not count.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub start_period: i64,
+    /// The time between checks while the container starts.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub start_interval: i64,
+    /// The number of consecutive failures that make the container unhealthy.
+    #[serde(deserialize_with = "crate::null_as_default")]
+    pub retries: i64,
 }
 
 /// The stop signals recognized by name, with their numbers.
@@ -97,6 +126,18 @@ impl ImageConfig {
         volumes.as_object().map(|paths| paths.keys().cloned().collect()).unwrap_or_default()
     }
 
+    /// Returns the lowest TCP port declared with `EXPOSE`.
+    pub fn exposed_port(&self) -> Option<u16> {
+        let ports = self.exec_config().exposed_ports;
+        let number = |key: &String| key.strip_suffix("/tcp").unwrap_or(key).parse::<u16>().ok();
+        ports.as_object()?.keys().filter_map(number).filter(|port| *port != 0).min()
+    }
+
+    /// Returns the image's `HEALTHCHECK`, whose test is empty if it has none.
+    pub fn health_check(&self) -> ImageHealthCheck {
+        self.exec_config().healthcheck.unwrap_or_default()
+    }
+
     /// Returns the number of the image's stop signal, if it sets a valid one.
     pub fn stop_signal(&self) -> Option<i32> {
         let text = self.exec_config().stop_signal?;
@@ -153,5 +194,26 @@ mod tests {
         for none in ["{}", r#"{"Volumes":null}"#, r#"{"Volumes":7}"#] {
             assert!(config(none).volumes().is_empty(), "{none}");
         }
+    }
+
+    #[test]
+    fn null_fields_are_unset() {
+        let image = config(
+            r#"{"User":null,"WorkingDir":null,"ExposedPorts":null,"Healthcheck":{"Test":null}}"#,
+        );
+        assert_eq!((&*image.user(), &*image.working_dir()), ("", "/"));
+        assert_eq!((image.exposed_port(), image.health_check()), (None, Default::default()));
+    }
+
+    #[test]
+    fn exposed_port_and_health_check_are_read() {
+        let image = config(
+            r#"{"ExposedPorts":{"53/udp":{},"443/tcp":{},"80":{}},
+                "Healthcheck":{"Test":["CMD","true"],"StartPeriod":2000000000,"Retries":5}}"#,
+        );
+        assert_eq!(image.exposed_port(), Some(80));
+        let check = image.health_check();
+        assert_eq!(check.test, ["CMD", "true"]);
+        assert_eq!((check.start_period, check.interval, check.retries), (2_000_000_000, 0, 5));
     }
 }

@@ -11,8 +11,17 @@ mod reference;
 mod spec;
 mod user;
 
-pub use config::ImageConfig;
+pub use config::{ImageConfig, ImageHealthCheck};
 pub use manifest::{Descriptor, MANIFEST_MAX, MEDIA_TYPES, Manifest, Platform};
 pub use reference::{Digest, ImageReference, validate_name, validate_tag};
-pub use spec::RuntimeSpec;
+pub use spec::{Namespaces, RuntimeSpec};
 pub use user::User;
+
+/// Reads `null` as the default value. Go programs write it for empty lists and unset fields.
+fn null_as_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: serde::Deserializer<'de>,
+    T: serde::Deserialize<'de> + Default,
+{
+    <Option<T> as serde::Deserialize>::deserialize(deserializer).map(Option::unwrap_or_default)
+}

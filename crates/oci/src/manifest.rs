@@ -18,7 +18,7 @@ pub const MEDIA_TYPES: [&str; 4] = [
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
     /// The content's media type.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::null_as_default")]
     pub media_type: String,
     /// The content's digest.
     pub digest: Digest,
@@ -28,7 +28,7 @@ pub struct Descriptor {
     #[serde(default)]
     pub platform: Option<Platform>,
     /// External URLs of content that may not be in the registry.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::null_as_default")]
     pub urls: Vec<String>,
 }
 
@@ -36,10 +36,10 @@ pub struct Descriptor {
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
 pub struct Platform {
     /// The architecture in Go's naming, such as `amd64`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::null_as_default")]
     pub architecture: String,
     /// The operating system, such as `linux`.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::null_as_default")]
     pub os: String,
 }
 
@@ -65,7 +65,7 @@ struct Document {
     media_type: Option<String>,
     #[serde(default)]
     config: Option<Descriptor>,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "crate::null_as_default")]
     layers: Vec<Descriptor>,
     #[serde(default)]
     manifests: Option<Vec<Descriptor>>,
@@ -105,6 +105,14 @@ impl Manifest {
             }
             Manifest::Index(all) => all.iter().collect(),
         }
+    }
+}
+
+impl Descriptor {
+    /// Chooses an index's image for Linux on `arch`, or else one that names no platform.
+    pub fn select<'a>(index: &'a [Descriptor], arch: &str) -> Option<&'a Descriptor> {
+        let fits = |image: &&Descriptor| image.platform.as_ref().is_some_and(|p| p.matches(arch));
+        index.iter().find(fits).or_else(|| index.iter().find(|image| image.platform.is_none()))
     }
 }
 
@@ -160,5 +168,18 @@ mod tests {
         ] {
             assert!(Manifest::parse(MEDIA_TYPES[0], bad.as_bytes()).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn image_without_a_platform_is_the_fallback() {
+        let digest = Digest::from_sha256(&[2; 32]);
+        let any = format!("{{\"digest\":\"{digest}\",\"size\":7,\"urls\":null}}");
+        let text = format!("{{\"schemaVersion\":2,\"manifests\":[{any},{}]}}", descriptor(1));
+        let Ok(Manifest::Index(all)) = Manifest::parse(MEDIA_TYPES[3], text.as_bytes()) else {
+            panic!("no index");
+        };
+        let size = |index: &[Descriptor], arch: &str| Some(Descriptor::select(index, arch)?.size);
+        assert_eq!((size(&all, "aarch64"), size(&all, "x86_64")), (Some(5), Some(7)));
+        assert_eq!(size(&all[1..], "x86_64"), None);
     }
 }

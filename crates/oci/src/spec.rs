@@ -1,5 +1,5 @@
 //! The OCI runtime spec (`config.json`) for runc and crun. Containers get Docker's default
-//! privileges, and share the host's network and PID namespaces.
+//! privileges. They share the host's network, PID and UTS namespaces unless they are isolated.
 
 use crate::User;
 use serde_json::{Value, json};
@@ -51,6 +51,15 @@ const MOUNTS: [(&str, &str, &[&str]); 7] = [
     ("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", "size=65536k"]),
 ];
 
+/// The settings of a container with PID, UTS and network namespaces of its own.
+#[derive(Clone, Debug)]
+pub struct Namespaces {
+    /// The container's host name.
+    pub hostname: String,
+    /// The path of the network namespace to join.
+    pub network: String,
+}
+
 /// The parameters of a container.
 #[derive(Clone, Debug)]
 pub struct RuntimeSpec {
@@ -58,6 +67,8 @@ pub struct RuntimeSpec {
     pub root: String,
     /// The program and its arguments.
     pub command: Vec<String>,
+    /// The container's own namespaces, if it is isolated.
+    pub namespaces: Option<Namespaces>,
     /// The environment variables.
     pub env: BTreeMap<String, String>,
     /// The working directory.
@@ -81,7 +92,7 @@ impl RuntimeSpec {
         let mounts = MOUNTS.iter().map(mount).chain(self.bind_mounts.iter().map(bind));
         let env = self.env.iter().map(|(name, value)| format!("{name}={value}"));
         let User { uid, gid, groups, .. } = &self.user;
-        json!({
+        let mut document = json!({
             "ociVersion": "1.0.2",
             "process": {
                 "terminal": false,
@@ -105,7 +116,20 @@ impl RuntimeSpec {
                 "maskedPaths": MASKED,
                 "readonlyPaths": READ_ONLY,
             },
-        })
+        });
+        if let Some(Namespaces { hostname, network }) = &self.namespaces {
+            document["hostname"] = json!(hostname);
+            document["linux"]["namespaces"] = json!([
+                { "type": "mount" },
+                { "type": "ipc" },
+                { "type": "pid" },
+                { "type": "uts" },
+                { "type": "network", "path": network },
+            ]);
+            // Images whose user is not root expect to listen on port 80, as under Docker.
+            document["linux"]["sysctl"] = json!({ "net.ipv4.ip_unprivileged_port_start": "0" });
+        }
+        document
     }
 }
 
@@ -114,11 +138,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn container_has_its_own_rootfs_and_host_network() {
+    fn container_shares_the_host_network_unless_isolated() {
         let user = User { uid: 33, gid: 34, groups: vec![40], home: "/srv".into() };
         let spec = RuntimeSpec {
             root: "/images/a".into(),
             command: vec!["httpd".into()],
+            namespaces: None,
             env: [("PORT".into(), "80".into())].into(),
             working_dir: "/srv".into(),
             user,
@@ -133,5 +158,11 @@ mod tests {
         let last = document["mounts"].as_array().and_then(|all| all.last()).expect("a mount");
         assert_eq!(last["options"][1], "ro");
         assert_eq!(document["linux"]["cgroupsPath"], "jobs/web.0.7");
+
+        let namespaces = Some(Namespaces { hostname: "web-0".into(), network: "/b/netns".into() });
+        let isolated = RuntimeSpec { namespaces, ..spec }.to_json();
+        assert_eq!(isolated["hostname"], "web-0");
+        assert_eq!(isolated["linux"]["namespaces"][2]["type"], "pid");
+        assert_eq!(isolated["linux"]["namespaces"][4]["path"], "/b/netns");
     }
 }
