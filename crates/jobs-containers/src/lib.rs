@@ -6,16 +6,21 @@
 //! **Invariants**
 //! - An image's directory is complete or absent, and exists as long as a task uses it.
 //! - A task's mounts disappear when its last process exits, for whatever reason.
+//! - An isolated task's network lives in its keeper, and changes no route or firewall rule of the
+//!   machine.
 //!
 //! **Must not know**: jobs, the scheduler.
 
+mod health_command;
 mod image_cache;
+mod network;
 mod registry;
 mod rootfs;
 mod runtime;
 mod unpack;
 
 pub use image_cache::{Image, ImageCache};
+pub use network::{Endpoint, NameTable, Network, NetworkSpec, Services};
 pub use registry::{PinnedImage, Registry};
 pub use rootfs::exec_in_rootfs;
 pub use runtime::{ContainerRuntime, ContainerTask};

@@ -1,6 +1,7 @@
 //! The OCI runtime: runc, with crun as a fallback.
 
 use crate::Image;
+use crate::network::{self, NAMESPACE_LINK};
 use crate::rootfs::{ROOT, UPPER, WORK};
 use crate::unpack::read_in_image;
 use serde::Deserialize;
@@ -11,7 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
-use synod_oci::{RuntimeSpec, User};
+use synod_oci::{Namespaces, RuntimeSpec, User};
 use tokio::process::Command;
 
 /// The runtimes to try, in order.
@@ -40,6 +41,8 @@ pub struct ContainerTask<'a> {
     pub name: &'a str,
     /// The task's bundle directory, which will be created.
     pub bundle_dir: &'a Path,
+    /// The host name, if the container is isolated in a [`crate::Network`].
+    pub hostname: Option<&'a str>,
     /// The command that overrides the image's `CMD`.
     pub command: &'a [String],
     /// Environment variables in addition to the image's.
@@ -48,7 +51,7 @@ pub struct ContainerTask<'a> {
     pub cgroup: &'a str,
 }
 
-fn search_path() -> String {
+pub(crate) fn search_path() -> String {
     let own = std::env::var("PATH").unwrap_or_default();
     if own.is_empty() { EXTRA_PATH.into() } else { format!("{own}:{EXTRA_PATH}") }
 }
@@ -120,6 +123,7 @@ impl ContainerRuntime {
         let spec = RuntimeSpec {
             root: ROOT.into(),
             command: vec![format!("/{PROBE}")],
+            namespaces: None,
             env: BTreeMap::new(),
             working_dir: "/".into(),
             user: User { uid: 0, gid: 0, groups: Vec::new(), home: "/".into() },
@@ -178,15 +182,19 @@ impl ContainerRuntime {
         let user = User::resolve(&config.user(), &inside("etc/passwd"), &inside("etc/group"))?;
         let found =
             |file: &&str| Some((fs::canonicalize(file).ok()?.to_str()?.to_owned(), (*file).into()));
-        let spec = RuntimeSpec {
+        let mut spec = RuntimeSpec {
             root: ROOT.into(),
             command: config.command(task.command)?,
+            namespaces: None,
             env: config.env(task.env, &user.home),
             working_dir: config.working_dir(),
             user,
             cgroup: task.cgroup.into(),
             bind_mounts: HOST_FILES.iter().filter_map(found).collect(),
         };
+        if let Some(hostname) = task.hostname {
+            isolate(&mut spec, task.bundle_dir, hostname);
+        }
         let write = || {
             // Mode 0700 keeps other host users away from the container's setuid programs.
             DirBuilder::new().recursive(true).mode(0o700).create(task.bundle_dir)?;
@@ -201,6 +209,15 @@ impl ContainerRuntime {
         };
         write().map_err(|e| format!("{}: {e}", task.bundle_dir.display()))?;
         Ok((self.args(task.name, task.bundle_dir), [("PATH".to_owned(), search_path())].into()))
+    }
+
+    /// Builds a command that runs `command` in a container, with the user and environment of its
+    /// main process. The runtime writes the new process's PID to `pid_file`.
+    pub(crate) fn exec(&self, name: &str, pid_file: &Path, command: &[String]) -> Command {
+        let mut exec = Command::new(self.program);
+        exec.arg("--root").arg(&self.state_dir).args(["exec", "--pid-file"]).arg(pid_file);
+        exec.arg(name).args(command).env("PATH", search_path());
+        exec
     }
 
     /// Returns the runtime's error if the task failed to start.
@@ -227,6 +244,16 @@ impl ContainerRuntime {
             }
         }
     }
+}
+
+/// Gives a container its own namespaces, and its bundle's name resolution files.
+fn isolate(spec: &mut RuntimeSpec, bundle: &Path, hostname: &str) {
+    let in_bundle = |name: &str| bundle.join(name).display().to_string();
+    let network = in_bundle(NAMESPACE_LINK);
+    spec.namespaces = Some(Namespaces { hostname: hostname.into(), network });
+    spec.bind_mounts.retain(|(_, target)| !HOST_FILES.contains(&target.as_str()));
+    spec.bind_mounts
+        .extend(network::ETC_FILES.map(|name| (in_bundle(name), format!("/etc/{name}"))));
 }
 
 /// One line of the runtime's JSON log.

@@ -13,6 +13,8 @@ use std::fmt;
 
 /// The attribute by which a node advertises support for container images.
 pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
+/// The attribute by which a node advertises that it can isolate containers.
+pub const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
 /// Maximum blocking tasks listed.
 const HOLDERS_MAX: usize = 5;
 
@@ -387,6 +389,11 @@ impl fmt::Display for RejectReason {
                     f,
                     "that cannot run images: runc is missing or does not work (apt install runc)"
                 )
+            }
+            RejectReason::Violates(constraint)
+                if (&*constraint.attribute, &*constraint.value) == ISOLATION_ATTRIBUTE =>
+            {
+                write!(f, "that cannot isolate containers (apt install runc slirp4netns nftables)")
             }
             RejectReason::Violates(constraint) => write!(f, "without {constraint}"),
             RejectReason::NoGpu => write!(f, "without a GPU"),

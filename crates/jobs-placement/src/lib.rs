@@ -31,8 +31,8 @@ mod state;
 
 pub use capacity::{ClusterCapacity, NodeCapacity, free_capacity, unschedulable};
 pub use explain::{
-    ClosestNode, Explanation, Holder, IMAGES_ATTRIBUTE, QueueFull, RejectReason, Resource,
-    Shortfall, explain,
+    ClosestNode, Explanation, Holder, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, QueueFull,
+    RejectReason, Resource, Shortfall, explain,
 };
 pub use fair_share::QueueShare;
 pub use limits::memory_high;

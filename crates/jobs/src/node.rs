@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use synod_client::{Access, Client, Error, Session, SessionOptions};
-use synod_jobs_placement::IMAGES_ATTRIBUTE;
+use synod_jobs_placement::{IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE};
 use tokio::task::JoinSet;
 
 /// The TTL of a node's session, and thus of its grants. Batch tasks are killed before it expires
@@ -139,6 +139,13 @@ async fn detect_machine(
     match &containers {
         Ok(_) => offer.attributes.extend([(IMAGES_ATTRIBUTE.0.into(), IMAGES_ATTRIBUTE.1.into())]),
         Err(why) => tracing::info!(error = why, "no container images run here"),
+    }
+    if containers.is_ok() {
+        let (name, value) = ISOLATION_ATTRIBUTE;
+        match ContainerSupport::detect_isolation(dir).await {
+            Ok(()) => offer.attributes.extend([(name.into(), value.into())]),
+            Err(e) => tracing::info!(error = %e, "containers cannot be isolated here"),
+        }
     }
     (offer, containers.ok())
 }

@@ -329,7 +329,22 @@ fn one_off_job(service: &Job) -> Job {
     let Job { cores_milli, memory, memory_max, .. } = *service;
     let (env, env_from) = (service.env.clone(), service.env_from.clone());
     let (image, constraints) = (service.image.clone(), service.constraints.clone());
-    Job { cores_milli, memory, memory_max, env, env_from, image, constraints, ..Job::default() }
+    // It can call the application's services, but answers to no name.
+    let isolation = service.isolation.as_ref().map(|isolation| synod_jobs::Isolation {
+        application: isolation.application.clone(),
+        ..synod_jobs::Isolation::default()
+    });
+    Job {
+        cores_milli,
+        memory,
+        memory_max,
+        env,
+        env_from,
+        image,
+        isolation,
+        constraints,
+        ..Job::default()
+    }
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! Tasks that run in container images.
 
 use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
+use crate::agent::directory::Directory;
+use crate::agent::isolated::IsolatedTask;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskCommand};
 use crate::model::run_outcome::RunOutcome;
@@ -10,9 +12,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use synod_client::Client;
 use synod_jobs_containers::{
-    ContainerRuntime, ContainerTask, Image, ImageCache, PinnedImage, Registry,
+    ContainerRuntime, ContainerTask, Image, ImageCache, Network, PinnedImage, Registry,
 };
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 
 /// The subcommand that launches a task's container ([`synod_jobs_containers::contain`]).
 const CONTAIN_COMMAND: [&str; 2] = ["job", "contain"];
@@ -42,11 +45,17 @@ pub(crate) async fn pin_image(client: &Client, mut job: Job) -> Result<Job, JobE
     Ok(job)
 }
 
+/// Returns the bundle directory of the task in `run_dir`.
+pub(crate) fn bundle_dir(run_dir: &Path) -> PathBuf {
+    run_dir.join(WORK_DIR).join(LAYER_DIR)
+}
+
 /// A node's image cache and container runtime.
 #[derive(Clone)]
 pub(crate) struct ContainerSupport {
     images: Arc<ImageCache>,
     runtime: ContainerRuntime,
+    directory: Directory,
 }
 
 impl ContainerSupport {
@@ -62,7 +71,21 @@ impl ContainerSupport {
         };
         let images = ImageCache::open(&dir.join(IMAGES_DIR)).map_err(|e| e.to_string())?;
         let runtime = ContainerRuntime::detect(&dir.join(RUNTIME_DIR), &cgroups, adopted).await?;
-        Ok(ContainerSupport { images: Arc::new(images), runtime })
+        Ok(ContainerSupport { images: Arc::new(images), runtime, directory: Directory::default() })
+    }
+
+    /// Checks that a node that can run containers can also isolate them.
+    pub async fn detect_isolation(dir: &Path) -> std::io::Result<()> {
+        Network::probe(&dir.join(RUNTIME_DIR)).await
+    }
+
+    pub fn runtime(&self) -> &ContainerRuntime {
+        &self.runtime
+    }
+
+    /// Keeps an isolated container's service names current until the result is dropped.
+    fn publish_names(&self, client: &Client, job: &Job, bundle: &Path) -> Option<JoinSet<()>> {
+        Some(self.directory.publish(client, &job.isolation.as_ref()?.application, bundle))
     }
 }
 
@@ -113,6 +136,8 @@ pub(crate) struct Container {
     dir: PathBuf,
     /// Pins the image while the task runs.
     _pinned_image: Option<Arc<Image>>,
+    /// Updates the service names of an isolated container.
+    _names: Option<JoinSet<()>>,
 }
 
 impl Container {
@@ -132,19 +157,32 @@ impl Container {
         let registry = async move { Registry::discover(&client, &local_node).await };
         let files = containers.images.get(digest, registry).await.map_err(failed)?;
         let name = spec.folder.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let dir = spec.folder.join(WORK_DIR).join(LAYER_DIR);
+        let dir = bundle_dir(&spec.folder);
         let mut env: BTreeMap<String, String> = std::mem::take(&mut spec.env);
         let is_explicit =
             |name: &String| job.env.contains_key(name) || job.env_from.contains_key(name);
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
+        let isolated = job.isolation.as_ref().map(|isolation| {
+            let node = &shared.settings.address;
+            IsolatedTask::new(job, isolation, &files.config, &dir, node, &mut env)
+        });
+        let isolated = isolated.transpose().map_err(|e| e.to_string())?;
         let task = ContainerTask {
             name: &name,
             bundle_dir: &dir,
+            hostname: isolated.as_ref().map(|isolated| isolated.hostname.as_str()),
             command: &job.command,
             env: &env,
             cgroup: &cgroup.path(),
         };
         let (start, env) = containers.runtime.prepare(&files, &task).map_err(failed)?;
+        if let Some((isolated, isolation)) = isolated.zip(job.isolation.as_ref()) {
+            let services = containers.directory.services(&shared.client, &isolation.application);
+            let saved = isolated.save(&isolation.names, &services.await?);
+            saved.map_err(|e| format!("{}: {e}", dir.display()))?;
+            spec.network = Some(Box::new(isolated.network));
+        }
+        let _names = containers.publish_names(&shared.client, job, &dir);
         let show = |path: &Path| path.display().to_string();
         let contain = ["/proc/self/exe"].into_iter().chain(CONTAIN_COMMAND).map(str::to_owned);
         let paths = [show(&files.root), show(&dir), "--".into()];
@@ -155,7 +193,7 @@ impl Container {
         spec.stop_signal = files.config.stop_signal();
         spec.pid_file = Some(ContainerRuntime::pid_file(&dir));
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
-        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files) }))
+        Ok(Some(Container { runtime, name, image, dir, _pinned_image: Some(files), _names }))
     }
 
     /// Returns the container of an adopted task, if its job has an image.
@@ -166,8 +204,9 @@ impl Container {
         let files = containers.images.get(image.digest.as_ref()?, registry).await.ok();
         let (runtime, image) = (containers.runtime.clone(), image.name.clone());
         let name = task.file_name()?.to_string_lossy().into_owned();
-        let dir = task.join(WORK_DIR).join(LAYER_DIR);
-        Some(Container { runtime, name, image, dir, _pinned_image: files })
+        let dir = bundle_dir(task);
+        let _names = containers.publish_names(&shared.client, job, &dir);
+        Some(Container { runtime, name, image, dir, _pinned_image: files, _names })
     }
 
     /// Translates the runtime's exit status into that of the contained program.

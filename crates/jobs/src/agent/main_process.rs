@@ -1,6 +1,6 @@
 //! Ties a container to its main process, and that process to the keeper.
 //!
-//! Containers have no PID namespace, so the kernel does not end one with its main process. The runtime
+//! Without a PID namespace, the kernel does not end a container with its main process. The runtime
 //! waits for whatever still holds the container's output, and the task would count as running.
 
 use rustix::io::Errno;

@@ -3,7 +3,9 @@
 pub(crate) mod adopt;
 pub mod cgroups;
 pub(crate) mod container;
+pub(crate) mod directory;
 pub(crate) mod fingerprint;
+pub(crate) mod isolated;
 pub(crate) mod machine_settings;
 pub(crate) mod main_process;
 pub mod output;

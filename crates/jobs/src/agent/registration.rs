@@ -1,6 +1,7 @@
 //! Registers and health-checks a task as a service instance. Before the task is stopped, its
 //! connections are drained and it is deregistered.
 
+use crate::agent::isolated::IsolatedInstance;
 use std::time::{Duration, Instant};
 use synod_client::{
     Client, Error, InstanceRecord, LeftSession, Session, SessionOptions, address_of,
@@ -86,7 +87,13 @@ enum Directive {
 impl Registration {
     /// Registers the instance and keeps it registered across session loss. `served` means it was
     /// healthy under a previous agent, whose registration may still exist.
-    pub fn start(client: Client, spec: InstanceSpec, served: bool) -> Registration {
+    pub fn start(
+        client: Client,
+        spec: InstanceSpec,
+        served: bool,
+        isolated: Option<IsolatedInstance>,
+    ) -> Registration {
+        let IsolatedInstance { tags, verdicts } = isolated.unwrap_or_default();
         let (port, at) = (spec.port, format!("{}:{}", spec.host, spec.port));
         let check = match &spec.path {
             Some(path) => Check::Http { authority: at.clone(), path: path.clone() },
@@ -94,10 +101,13 @@ impl Registration {
         };
         let checks = CheckFlags::with_defaults(vec![check]);
         let (mode, version) = (ServiceMode::ActiveActive, spec.version.to_string());
-        let record = InstanceRecord { address: at, mode, version, ..Default::default() };
+        let record = InstanceRecord { address: at, mode, version, tags, ..Default::default() };
         let (status, health) = watch::channel(None);
         let (stop, stopped) = watch::channel(Directive::Run);
-        let (results, checked) = (checks.run(None, None), checks.health());
+        let (results, checked) = match verdicts {
+            Some(verdicts) => (verdicts, HealthTracker::new(1, 1)),
+            None => (checks.run(None, None), checks.health()),
+        };
         let agent = Registrar {
             client,
             spec,

@@ -18,6 +18,7 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::Duration;
 use synod_client::since_boot_ms;
+use synod_jobs_containers::{Network, NetworkSpec};
 use synod_process::{
     EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND, GroupGuard, Program, Tracking, exit_code_of, process_tree,
 };
@@ -65,6 +66,9 @@ pub struct LaunchSpec {
     pub folder: PathBuf,
     /// The `cgroup.procs` files to join before starting.
     pub entrances: Vec<PathBuf>,
+    /// The network that the keeper provides for an isolated container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network: Option<Box<NetworkSpec>>,
     /// The run time limit, s.
     pub run_s: Option<u64>,
     /// The initial deadline.
@@ -220,6 +224,10 @@ async fn run_task(
     spec: &LaunchSpec,
     agent: &mut AgentConnection,
 ) -> io::Result<ShimReport> {
+    let mut network = match &spec.network {
+        Some(network) => Some(Network::start(network).await?),
+        None => None,
+    };
     if spec.until <= since_boot_ms() {
         return Ok(ShimReport::Alone);
     }
@@ -245,12 +253,24 @@ async fn run_task(
     let end = tokio::select! {
         end = supervise(&program, spec, agent, gaps) => end,
         never = main_process::watch(&program, spec.pid_file.as_deref()) => match never {},
+        error = network_failure(&mut network) => Err(error),
     };
     program.kill();
     let _ = program.exited().await;
     let Some(end) = end? else { return Ok(ShimReport::Alone) };
+    if let Some(network) = &network {
+        network.flush().await;
+    }
     let tail = tokio::time::timeout(DRAIN_TIMEOUT, copied).await;
     Ok(ShimReport::Ended { end, stderr: tail.ok().and_then(Result::ok).unwrap_or_default() })
+}
+
+/// Waits until the task's network stops working, or forever if it has none of its own.
+async fn network_failure(network: &mut Option<Network>) -> io::Error {
+    match network {
+        Some(network) => network.failed().await,
+        None => std::future::pending().await,
+    }
 }
 
 fn end_of(status: ExitStatus) -> RunEnd {

@@ -3,6 +3,7 @@
 use crate::agent::adopt::{self, RunManifest};
 use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
+use crate::agent::isolated::IsolatedInstance;
 use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
@@ -338,6 +339,7 @@ impl TaskRunner {
             env,
             folder: self.dir(),
             entrances: cgroup.procs_files(),
+            network: None,
             run_s: job.run_s,
             until: self.may_run_until_ms(job),
             alone_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
@@ -547,7 +549,9 @@ impl TaskRunner {
             port,
             path: job.check_path.clone(),
         };
-        Some(Registration::start(self.shared.client.clone(), spec, health.since_ms.is_some()))
+        let served = health.since_ms.is_some();
+        let isolated = IsolatedInstance::start(&self.shared, &self.dir(), served);
+        Some(Registration::start(self.shared.client.clone(), spec, served, isolated))
     }
 
     /// Records that the task is running, and its health.

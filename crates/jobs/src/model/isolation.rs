@@ -5,8 +5,6 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_jobs_placement::validate_name;
 
-/// The attribute by which a node advertises that it can isolate containers.
-pub(crate) const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
 /// The name of the dynamic port on which an isolated service accepts connections from the other
 /// containers of its application. It is appended to the job's ports when the job is stored.
 pub const RELAY_PORT: &str = "synod-relay";
@@ -39,8 +37,8 @@ pub struct Isolation {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub published: BTreeMap<String, u16>,
     /// Overrides of the image's `HEALTHCHECK`. Only services are checked. Without a command from
-    /// either, a service is healthy while its first published port accepts connections (or answers
-    /// `check_path`), or while it runs if it publishes none.
+    /// either, a service is healthy while one of its published ports accepts connections, or
+    /// while it runs if it publishes none. The job's `check_path` replaces the image's command.
     #[serde(default, skip_serializing_if = "CommandCheck::is_empty")]
     pub health_check: CommandCheck,
 }
@@ -91,6 +89,12 @@ impl CommandCheck {
 }
 
 impl Isolation {
+    /// Returns the host name of one of the job's tasks.
+    pub(crate) fn hostname_of(&self, job: &str, task: &str) -> String {
+        let room = HOSTNAME_MAX.saturating_sub(task.len() + 1);
+        self.hostname.clone().unwrap_or_else(|| format!("{job:.room$}-{task}"))
+    }
+
     /// Validates these settings as part of `job`.
     pub(crate) fn validate(&self, job: &Job) -> Result<(), String> {
         if job.image.is_none() {
@@ -112,6 +116,60 @@ impl Isolation {
         if let Some((name, _)) = self.published.iter().find(|(_, target)| **target == 0) {
             return Err(format!("port {name:?}: a container port is 1 to 65535"));
         }
+        if job.check_path.is_some() {
+            if self.health_check.test.first().is_some_and(|kind| kind != "NONE") {
+                return Err("a service has a check path or a check command, not both".into());
+            }
+            if job.more.ports.iter().all(|port| port.name == RELAY_PORT) {
+                return Err("a check path needs a published port".into());
+            }
+        }
         self.health_check.validate()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PinnedImage;
+
+    fn service(isolation: Isolation) -> Job {
+        let image = Some(PinnedImage { name: "db:1".into(), digest: None });
+        Job { name: "db".into(), stays: true, image, isolation: Some(isolation), ..Job::default() }
+    }
+
+    fn shop() -> Isolation {
+        Isolation { application: "shop".into(), names: vec!["db".into()], ..Isolation::default() }
+    }
+
+    #[test]
+    fn stored_service_has_one_relay_port() {
+        let stored = service(shop()).to_stored();
+        let ports: Vec<&str> = stored.more.ports.iter().map(|port| port.name.as_str()).collect();
+        assert_eq!(ports, [RELAY_PORT]);
+        assert_eq!(stored.validate(), Ok(()));
+        assert_eq!(stored.to_stored(), stored);
+        assert!(Job { stays: false, ..service(shop()) }.to_stored().more.ports.is_empty());
+    }
+
+    #[test]
+    fn invalid_settings_are_refused() {
+        let health_check = CommandCheck { test: vec!["true".into()], ..CommandCheck::default() };
+        for (job, wanted) in [
+            (service(Isolation::default()), "application"),
+            (service(Isolation { names: vec!["a\n1.2.3.4 b".into()], ..shop() }), "service name"),
+            (service(Isolation { published: [("p".into(), 0)].into(), ..shop() }), "1 to 65535"),
+            (service(Isolation { health_check, ..shop() }), "CMD-SHELL"),
+            (Job { image: None, command: vec!["db".into()], ..service(shop()) }, "with an image"),
+        ] {
+            let error = job.validate().expect_err(wanted);
+            assert!(error.contains(wanted), "{error}");
+        }
+    }
+
+    #[test]
+    fn default_hostname_fits_the_kernel() {
+        let hostname = shop().hostname_of(&"x".repeat(64), "12");
+        assert!(hostname.len() == HOSTNAME_MAX && hostname.ends_with("x-12"), "{hostname}");
     }
 }

@@ -1,9 +1,11 @@
 //! The pure core: job specs, records and every decision, with no clock, socket, file or thread.
 
+pub(crate) mod applications;
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod backoff;
 pub(crate) mod canary;
+pub(crate) mod container_check;
 pub(crate) mod custom_metric;
 pub(crate) mod decide;
 pub(crate) mod detail;

@@ -1,13 +1,13 @@
 //! The job spec.
 
-use crate::model::isolation::{ISOLATION_ATTRIBUTE, Isolation, RELAY_PORT};
+use crate::model::isolation::{Isolation, RELAY_PORT};
 use crate::{CheckSettings, DataLocality, ScalingPolicy, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use synod_jobs_containers::PinnedImage;
 use synod_jobs_placement::{
-    Constraint, GpuRequest, IMAGES_ATTRIBUTE, Operator, Preferences, Requirements, Resources,
-    validate_name,
+    Constraint, GpuRequest, IMAGES_ATTRIBUTE, ISOLATION_ATTRIBUTE, Operator, Preferences,
+    Requirements, Resources, validate_name,
 };
 use synod_oci::ImageReference;
 
@@ -354,6 +354,8 @@ impl Job {
         self.more.ports.retain(|port| port.name != RELAY_PORT);
         if self.isolation.is_some() {
             self.constraints.push(supports);
+            // Unpublished services are often databases, whose connections never drain.
+            self.tcp |= self.stays && self.more.ports.is_empty();
             let relay = Port { name: RELAY_PORT.into(), number: None };
             self.more.ports.extend(self.stays.then_some(relay));
         }

@@ -7,6 +7,7 @@ mod cgroup_v2;
 mod commands;
 mod common;
 mod consul_register;
+mod container_network;
 mod containers;
 mod dashboards;
 mod deploy;

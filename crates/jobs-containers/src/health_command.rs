@@ -1,0 +1,66 @@
+//! Runs a health check's command in a container.
+
+use crate::ContainerRuntime;
+use rustix::process::{Pid, Signal, kill_process_group};
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt};
+use tokio::time::timeout;
+
+/// The file in the bundle that holds the PID of the running check.
+const PID_FILE: &str = "check-pid";
+/// How much of each output stream is kept, bytes.
+const OUTPUT_MAX: u64 = 1 << 10;
+/// The time the runtime gets to reap a check that was killed.
+const REAP_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl ContainerRuntime {
+    /// Runs `command` in the container `name`. Fails unless it exits with 0 within `limit`.
+    pub async fn check_health(
+        &self,
+        name: &str,
+        bundle: &Path,
+        command: &[String],
+        limit: Duration,
+    ) -> Result<(), String> {
+        let pid_file = bundle.join(PID_FILE);
+        let _ = std::fs::remove_file(&pid_file);
+        let mut exec = self.exec(name, &pid_file, command);
+        exec.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut child = exec.spawn().map_err(|e| format!("cannot run the health check: {e}"))?;
+        let (stdout, stderr) = (read_start(child.stdout.take()), read_start(child.stderr.take()));
+        let ended = timeout(limit, async { tokio::join!(child.wait(), stdout, stderr) }).await;
+        let Ok((status, stdout, stderr)) = ended else {
+            // The check leads a process group, and would outlive the runtime.
+            if let Some(leader) = read_pid(&pid_file) {
+                let _ = kill_process_group(leader, Signal::KILL);
+            }
+            if timeout(REAP_TIMEOUT, child.wait()).await.is_err() {
+                let _ = child.start_kill();
+            }
+            return Err(format!("the health check took longer than {} ms", limit.as_millis()));
+        };
+        let status = status.map_err(|e| format!("cannot wait for the health check: {e}"))?;
+        let output = format!("{stdout}{stderr}");
+        match status.success() {
+            true => Ok(()),
+            false => Err(format!("the health check failed ({status}): {:?}", output.trim())),
+        }
+    }
+}
+
+/// Reads a pipe to its end, and returns the start.
+async fn read_start(pipe: Option<impl AsyncRead + Unpin>) -> String {
+    let Some(mut pipe) = pipe else { return String::new() };
+    let mut start = Vec::new();
+    let _ = (&mut pipe).take(OUTPUT_MAX).read_to_end(&mut start).await;
+    let _ = tokio::io::copy(&mut pipe, &mut tokio::io::sink()).await;
+    String::from_utf8_lossy(&start).into_owned()
+}
+
+fn read_pid(file: &Path) -> Option<Pid> {
+    let number: i32 = std::fs::read_to_string(file).ok()?.trim().parse().ok()?;
+    // Signalling group 1 would signal every process.
+    (number > 1).then_some(number).and_then(Pid::from_raw)
+}

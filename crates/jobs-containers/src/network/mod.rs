@@ -1,0 +1,160 @@
+//! The network of an isolated container.
+//!
+//! The container has a network namespace that is connected to nothing. slirp4netns carries its
+//! outbound traffic. Each service name has a virtual address, which an nftables rule in the
+//! namespace redirects to the relay. The relay also brings in the connections to published ports,
+//! and those from other containers' relays.
+//!
+//! The task's keeper runs the [`Network`], so it works while no agent does. The agent tells it
+//! where services are through the files of a [`NameTable`].
+
+mod names;
+mod namespace;
+mod relay;
+
+pub use names::{NameTable, Services};
+pub use relay::Endpoint;
+
+use namespace::Namespace;
+use relay::Relay;
+use ring::rand::{SecureRandom, SystemRandom};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, oneshot};
+use tokio::time::timeout;
+
+/// The link in the bundle through which the runtime finds the network namespace.
+pub(crate) const NAMESPACE_LINK: &str = "netns";
+/// The files in the bundle that are mounted in the container's `/etc`.
+pub(crate) const ETC_FILES: [&str; 3] = [names::HOSTS, names::HOSTNAME, names::RESOLV_CONF];
+
+/// The container's link, and the addresses that slirp4netns uses in it. Like the virtual addresses,
+/// they are from the range for benchmarks (RFC 2544), so they hide no private network.
+const LINK_RANGE: &str = "198.19.255.0/24";
+const OWN_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 100);
+const DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 3);
+/// The virtual addresses of service names.
+const VIRTUAL_RANGE: &str = "198.19.0.0/17";
+const FIRST_VIRTUAL_ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 1);
+/// The loopback port in the container to which virtual addresses are redirected. It belongs to the
+/// obsolete TCPMUX protocol.
+const REDIRECT_PORT: u16 = 1;
+
+/// Maximum connections that one container's relay carries at once.
+const CONNECTIONS_MAX: u32 = 8_192;
+/// The limit on open files that the relay asks for, and that the container inherits.
+const OPEN_FILES: u64 = 65_536;
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time connections get to deliver their last bytes after the container has ended.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The settings of a container's network.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct NetworkSpec {
+    /// The container's bundle directory.
+    pub dir: PathBuf,
+    /// The secret that other relays must present.
+    pub key: String,
+    /// The address at which other relays connect, if the container is a service.
+    pub relay: Option<SocketAddr>,
+    /// The published ports, as (host port, container port).
+    pub published: Vec<(u16, u16)>,
+}
+
+impl NetworkSpec {
+    /// Creates settings with a new key and no open ports.
+    pub fn new(dir: &Path) -> io::Result<NetworkSpec> {
+        let mut bytes = [0; 16];
+        SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("no random numbers"))?;
+        let key = format!("{:032x}", u128::from_le_bytes(bytes));
+        Ok(NetworkSpec { dir: dir.to_owned(), key, relay: None, published: Vec::new() })
+    }
+}
+
+/// A running network. It has a thread of its own, which ends when this is dropped.
+pub struct Network {
+    /// One permit for each connection that may still be opened.
+    connections: Arc<Semaphore>,
+    failure: oneshot::Receiver<io::Error>,
+}
+
+impl Network {
+    /// Checks that this machine can isolate containers. The error says what to install.
+    pub async fn probe(dir: &Path) -> io::Result<()> {
+        Network::spawn(NetworkSpec::new(dir)?).await?;
+        std::fs::remove_file(dir.join(NAMESPACE_LINK))
+    }
+
+    /// Sets up the network for a container to join. Raises this process's limit on open files.
+    pub async fn start(spec: &NetworkSpec) -> io::Result<Network> {
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let wanted = maximum.unwrap_or(OPEN_FILES).min(OPEN_FILES);
+        let current = current.map(|current| current.max(wanted));
+        setrlimit(Resource::Nofile, Rlimit { current, maximum })?;
+        let started = Network::spawn(spec.clone()).await;
+        started.map_err(|e| io::Error::other(format!("cannot set up the container's network: {e}")))
+    }
+
+    async fn spawn(spec: NetworkSpec) -> io::Result<Network> {
+        let connections = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
+        let (ready, is_ready) = oneshot::channel();
+        let (mut failed, failure) = oneshot::channel();
+        let permits = connections.clone();
+        // A thread can change its namespace, and keeps traffic away from the keeper's deadline.
+        std::thread::Builder::new().name("network".into()).spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            let ended = runtime.and_then(|runtime| {
+                runtime.block_on(async {
+                    tokio::select! {
+                        ended = run(spec, permits, ready) => ended,
+                        () = failed.closed() => Ok(()),
+                    }
+                })
+            });
+            if let Err(e) = ended {
+                let _ = failed.send(e);
+            }
+        })?;
+        let mut network = Network { connections, failure };
+        match timeout(START_TIMEOUT, is_ready).await {
+            Ok(Ok(())) => Ok(network),
+            Ok(Err(_)) => Err(network.failed().await),
+            Err(_) => Err(io::ErrorKind::TimedOut.into()),
+        }
+    }
+
+    /// Waits until the network stops working. Must not be called again after it has returned.
+    pub async fn failed(&mut self) -> io::Error {
+        (&mut self.failure).await.unwrap_or_else(|_| io::Error::other("the relay has stopped"))
+    }
+
+    /// Waits briefly for open connections to finish, after the container has ended.
+    pub async fn flush(&self) {
+        let _ = timeout(FLUSH_TIMEOUT, self.connections.acquire_many(CONNECTIONS_MAX)).await;
+    }
+}
+
+/// Sets up the network, and runs it until it fails.
+async fn run(
+    spec: NetworkSpec,
+    connections: Arc<Semaphore>,
+    ready: oneshot::Sender<()>,
+) -> io::Result<()> {
+    let namespace = Namespace::create()?;
+    let mut uplink = namespace.connect_uplink().await?;
+    namespace.redirect_services().await?;
+    let link = spec.dir.join(NAMESPACE_LINK);
+    let _ = std::fs::remove_file(&link);
+    std::os::unix::fs::symlink(namespace.path(), link)?;
+    Relay::start(namespace, spec, connections)?;
+    let _ = ready.send(());
+    let error = uplink.exited().await;
+    // The keeper also kills slirp4netns when the container ends, which is no failure.
+    tokio::time::sleep(2 * FLUSH_TIMEOUT).await;
+    Err(error)
+}

@@ -1,0 +1,134 @@
+//! The names that a container resolves, and the instances behind them.
+
+use super::{DNS_ADDRESS, Endpoint, FIRST_VIRTUAL_ADDRESS, OWN_ADDRESS};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write};
+use std::net::Ipv4Addr;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+
+/// Files in the bundle.
+pub(super) const HOSTS: &str = "hosts";
+pub(super) const HOSTNAME: &str = "hostname";
+pub(super) const RESOLV_CONF: &str = "resolv.conf";
+const TABLE: &str = "names.json";
+const NEW_TABLE: &str = "names.json.new";
+/// Maximum number of names that a container learns in its lifetime.
+const NAMES_MAX: usize = 4_096;
+
+/// An application's service names, each with its healthy instances.
+pub type Services = BTreeMap<String, Vec<Endpoint>>;
+
+/// The names that one container knows. The agent writes them, and the relay reads them.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug, Default)]
+pub struct NameTable {
+    /// The names that resolve to the container itself, so that it can listen on them and check
+    /// them before it is healthy.
+    own: Vec<String>,
+    /// The other names. The position determines the virtual address. Programs cache addresses, so
+    /// entries are only ever appended.
+    services: Vec<(String, Vec<Endpoint>)>,
+}
+
+impl NameTable {
+    /// Writes a new container's name resolution files into its bundle `dir`.
+    pub fn create(dir: &Path, hostname: &str, names: &[String]) -> io::Result<NameTable> {
+        let machine = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
+        write_in_place(dir.join(RESOLV_CONF), &resolv_conf(&machine))?;
+        write_in_place(dir.join(HOSTNAME), &format!("{hostname}\n"))?;
+        let own = [hostname.to_owned()].into_iter().chain(names.iter().cloned()).collect();
+        let table = NameTable { own, services: Vec::new() };
+        table.save(dir)?;
+        Ok(table)
+    }
+
+    /// Reads the table from a bundle.
+    pub fn load(dir: &Path) -> io::Result<NameTable> {
+        Ok(serde_json::from_slice(&fs::read(dir.join(TABLE))?)?)
+    }
+
+    /// Writes the table and the container's `/etc/hosts`.
+    pub fn save(&self, dir: &Path) -> io::Result<()> {
+        // The relay must know an address before the container can resolve a name to it.
+        fs::write(dir.join(NEW_TABLE), serde_json::to_vec(self)?)?;
+        fs::rename(dir.join(NEW_TABLE), dir.join(TABLE))?;
+        write_in_place(dir.join(HOSTS), &self.hosts())
+    }
+
+    /// Returns this table with the instances of `services`, and with any new names.
+    pub fn updated(&self, services: &Services) -> NameTable {
+        let known = || self.services.iter().map(|(name, _)| name);
+        let is_new = |name: &&String| !self.own.contains(name) && !known().any(|old| old == *name);
+        let names = known().chain(services.keys().filter(is_new)).take(NAMES_MAX);
+        let entry = |name: &String| (name.clone(), services.get(name).cloned().unwrap_or_default());
+        NameTable { own: self.own.clone(), services: names.map(entry).collect() }
+    }
+
+    /// Returns the healthy instances behind a virtual address, or `None` if no name has it.
+    pub(super) fn instances(&self, address: Ipv4Addr) -> Option<&[Endpoint]> {
+        let index = address.to_bits().checked_sub(FIRST_VIRTUAL_ADDRESS.to_bits())?;
+        self.services.get(index as usize).map(|(_, instances)| instances.as_slice())
+    }
+
+    fn hosts(&self) -> String {
+        let mut text = String::from("127.0.0.1 localhost\n::1 localhost ip6-localhost\n");
+        let own = self.own.iter().map(|name| (OWN_ADDRESS, name));
+        let addresses = (FIRST_VIRTUAL_ADDRESS.to_bits()..).map(Ipv4Addr::from_bits);
+        let others = addresses.zip(self.services.iter().map(|(name, _)| name));
+        text.extend(own.chain(others).map(|(address, name)| format!("{address} {name}\n")));
+        text
+    }
+}
+
+/// Writes a file that is mounted in the container, where a replaced file would not be seen. The
+/// text must begin with the file's old contents, so that readers never see it incomplete.
+fn write_in_place(path: PathBuf, text: &str) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
+    // The node's umask would hide it from a container whose user is not root.
+    file.set_permissions(Permissions::from_mode(0o644))?;
+    file.write_all(text.as_bytes())
+}
+
+/// Returns the machine's resolver settings with slirp4netns as the name server, which can also
+/// reach a resolver on the machine's loopback address.
+fn resolv_conf(machine: &str) -> String {
+    let is_kept = |line: &&str| ["search", "domain", "options"].iter().any(|k| line.starts_with(k));
+    let mut text = format!("nameserver {DNS_ADDRESS}\n");
+    text.extend(machine.lines().filter(is_kept).flat_map(|line| [line, "\n"]));
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn services(names: &[&str]) -> Services {
+        let endpoint = |name: &str| Endpoint { address: format!("{name}:1"), key: String::new() };
+        names.iter().map(|name| (name.to_string(), vec![endpoint(name)])).collect()
+    }
+
+    #[test]
+    fn a_name_keeps_its_address_when_others_come_and_go() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let table = NameTable::create(dir.path(), "web-0", &["web".into()]).expect("the files");
+        let first = table.updated(&services(&["db", "web"]));
+        first.updated(&services(&["cache"])).save(dir.path()).expect("it is saved");
+        let second = NameTable::load(dir.path()).expect("it is loaded");
+        let hosts = fs::read_to_string(dir.path().join(HOSTS)).expect("the hosts file");
+        assert!(hosts.starts_with(&first.hosts()), "{hosts}");
+        assert!(
+            hosts.ends_with("198.19.255.100 web\n198.19.0.1 db\n198.19.0.2 cache\n"),
+            "{hosts}"
+        );
+        let count = |last: u8| second.instances(Ipv4Addr::new(198, 19, 0, last)).map(<[_]>::len);
+        assert_eq!([0, 1, 2, 3].map(count), [None, Some(0), Some(1), None]);
+    }
+
+    #[test]
+    fn search_domains_are_kept_and_name_servers_replaced() {
+        let machine = "# comment\nnameserver 127.0.0.53\nsearch example.com\n";
+        assert_eq!(resolv_conf(machine), "nameserver 198.19.255.3\nsearch example.com\n");
+    }
+}

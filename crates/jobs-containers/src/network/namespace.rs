@@ -1,0 +1,136 @@
+//! A container's network namespace, its uplink and its redirect rules.
+
+use super::{FIRST_VIRTUAL_ADDRESS, LINK_RANGE, REDIRECT_PORT, VIRTUAL_RANGE};
+use crate::runtime::search_path;
+use rustix::thread::{LinkNameSpaceType, UnshareFlags, move_into_link_name_space, unshare_unsafe};
+use std::fs::File;
+use std::io;
+use std::net::{Ipv4Addr, UdpSocket};
+use std::os::fd::{AsFd, AsRawFd};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::process::{Child, Command};
+
+/// The network namespace of the calling thread.
+const CURRENT: &str = "/proc/thread-self/ns/net";
+/// How often a new namespace is checked for its default route.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// The number of slirp4netns's last messages that an error includes.
+const MESSAGES_KEPT: usize = 4;
+
+/// A network namespace. It exists as long as this handle or a process in it does.
+pub(super) struct Namespace {
+    container: File,
+    host: File,
+}
+
+fn join(namespace: &File) -> io::Result<()> {
+    Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
+}
+
+/// Explains why a program from a Debian package did not start.
+fn spawn_error(program: &str, package: &str, error: io::Error) -> io::Error {
+    io::Error::other(match error.kind() {
+        io::ErrorKind::NotFound => format!("{program} is missing: apt install {package}"),
+        _ => format!("cannot run {program}: {error}"),
+    })
+}
+
+impl Namespace {
+    #[allow(unsafe_code)]
+    pub fn create() -> io::Result<Namespace> {
+        let host = File::open(CURRENT)?;
+        // SAFETY: this thread unshares only its network namespace, and keeps its file descriptors.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNET)? };
+        let container = File::open(CURRENT);
+        join(&host)?;
+        Ok(Namespace { container: container?, host })
+    }
+
+    /// Returns a path by which other processes can open the namespace.
+    pub fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.container.as_raw_fd())
+    }
+
+    /// Runs `act` in the namespace. The sockets and processes that it creates stay there.
+    pub fn enter<T>(&self, act: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
+        join(&self.container)?;
+        let result = act();
+        join(&self.host)?;
+        result
+    }
+
+    /// Starts slirp4netns, and waits until it has configured the namespace.
+    pub async fn connect_uplink(&self) -> io::Result<Uplink> {
+        let mut command = Command::new("slirp4netns");
+        // Not `--enable-sandbox`: if /tmp is a shared mount, it mounts over the machine's /tmp.
+        command.args(["--configure", "--mtu=65520", "--disable-host-loopback", "--enable-seccomp"]);
+        command.arg(format!("--cidr={LINK_RANGE}"));
+        // It exits when its stdin closes, so it cannot outlive this process.
+        command.args(["--exit-fd=0", "--netns-type=path"]).arg(self.path()).arg("eth0");
+        command.env("PATH", search_path());
+        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let child = command.spawn().map_err(|e| spawn_error("slirp4netns", "slirp4netns", e))?;
+        let mut uplink = Uplink(child);
+        let routed = async {
+            // Connecting a UDP socket looks up the route, and sends nothing.
+            let look_up = || {
+                let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+                socket.connect((FIRST_VIRTUAL_ADDRESS, REDIRECT_PORT))
+            };
+            while self.enter(look_up).is_err() {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = routed => {}
+            error = uplink.exited() => return Err(error),
+        }
+        Ok(uplink)
+    }
+
+    /// Sends TCP connections to virtual addresses to the relay, and rejects other protocols.
+    pub async fn redirect_services(&self) -> io::Result<()> {
+        let virtual_address = format!("ip daddr {VIRTUAL_RANGE} meta l4proto");
+        let rules = format!(
+            "table ip synod {{ \
+             chain services {{ type nat hook output priority -100; \
+             {virtual_address} tcp redirect to :{REDIRECT_PORT}; }}; \
+             chain others {{ type filter hook output priority 0; \
+             {virtual_address} != tcp reject; }}; }}"
+        );
+        let mut command = Command::new("nft");
+        command.arg(rules).env("PATH", search_path());
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped());
+        let child =
+            self.enter(|| command.spawn()).map_err(|e| spawn_error("nft", "nftables", e))?;
+        let output = child.wait_with_output().await?;
+        if output.status.success() {
+            return Ok(());
+        }
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        let reason = stderr.lines().next().unwrap_or_default();
+        Err(io::Error::other(format!("nft needs a kernel with NAT for nftables: {reason}")))
+    }
+}
+
+/// A running slirp4netns, which exits when this is dropped.
+pub(super) struct Uplink(Child);
+
+impl Uplink {
+    /// Waits until slirp4netns has closed its stderr, and returns its last messages.
+    pub async fn exited(&mut self) -> io::Error {
+        let mut messages = Vec::new();
+        if let Some(stderr) = &mut self.0.stderr {
+            let mut lines = BufReader::new(stderr).split(b'\n');
+            while let Ok(Some(line)) = lines.next_segment().await {
+                if messages.len() == MESSAGES_KEPT {
+                    messages.remove(0);
+                }
+                messages.push(String::from_utf8_lossy(&line).into_owned());
+            }
+        }
+        io::Error::other(format!("slirp4netns has exited: {}", messages.join("; ")))
+    }
+}

@@ -1,0 +1,241 @@
+//! Carries TCP connections into a container, and from it to the services of its application.
+//!
+//! A relay that connects to another sends that relay's key and the container port as two bytes in
+//! network order. The answer is one byte. After [`CONNECTED`], the connection carries the programs'
+//! bytes unchanged. Relays of different releases talk to each other, so this must not change.
+
+use super::namespace::Namespace;
+use super::{NameTable, NetworkSpec, OWN_ADDRESS, REDIRECT_PORT};
+use rustix::net::sockopt;
+use serde::{Deserialize, Serialize};
+use std::io::{self, ErrorKind};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional_with_sizes};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, timeout};
+
+/// A relay's answers.
+const CONNECTED: u8 = 0;
+const REFUSED: u8 = 1;
+/// The time limit for a request to arrive, and for one attempt to reach an instance.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a connection waits for an instance that accepts it. The caller's `connect` has already
+/// succeeded, so a script that waits for the port has moved on.
+const INSTANCE_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The idle time before a keepalive probe, and between probes.
+const KEEPALIVE: Duration = Duration::from_secs(10);
+const KEEPALIVE_PROBES: u32 = 3;
+/// The buffer for each direction of a connection, bytes.
+const BUFFER_BYTES: usize = 16 << 10;
+const BACKLOG: u32 = 4_096;
+
+/// The relay of a service instance.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub struct Endpoint {
+    /// Its `HOST:PORT`.
+    pub address: String,
+    /// Its secret.
+    pub key: String,
+}
+
+impl Endpoint {
+    /// Opens a connection to a port of the instance's container. Port 0 reaches only the relay.
+    pub async fn connect(&self, port: u16) -> io::Result<TcpStream> {
+        let mut stream = TcpStream::connect(self.address.as_str()).await?;
+        let request = [self.key.as_bytes(), &port.to_be_bytes()[..]].concat();
+        stream.write_all(&request).await?;
+        match stream.read_u8().await? {
+            CONNECTED => Ok(stream),
+            _ => Err(io::Error::new(
+                ErrorKind::ConnectionRefused,
+                format!("nothing in the container listens on 0.0.0.0:{port}"),
+            )),
+        }
+    }
+}
+
+/// Reads another relay's request, and returns the container port.
+async fn read_request(stream: &mut TcpStream, key: &str) -> io::Result<u16> {
+    let mut presented = vec![0; key.len()];
+    stream.read_exact(&mut presented).await?;
+    // Compare in constant time.
+    if presented.iter().zip(key.as_bytes()).fold(0_u8, |all, (a, b)| all | (a ^ b)) != 0 {
+        return Err(ErrorKind::PermissionDenied.into());
+    }
+    stream.read_u16().await
+}
+
+/// Where a listener's connections come from.
+#[derive(Clone, Copy)]
+enum Source {
+    /// The container, which called a virtual address.
+    Container,
+    /// Another container's relay.
+    Relay,
+    /// A client of the published port that leads to this container port.
+    Published(u16),
+}
+
+/// One container's relay.
+pub(super) struct Relay {
+    namespace: Namespace,
+    spec: NetworkSpec,
+    connections: Arc<Semaphore>,
+    /// Counts calls, so that they go to a service's instances in turn.
+    turn: AtomicUsize,
+}
+
+impl Relay {
+    /// Opens all listeners, and serves them on the current runtime.
+    pub fn start(
+        namespace: Namespace,
+        spec: NetworkSpec,
+        connections: Arc<Semaphore>,
+    ) -> io::Result<()> {
+        let redirected = namespace.enter(|| listen((Ipv4Addr::LOCALHOST, REDIRECT_PORT).into()))?;
+        let mut listeners = vec![(redirected, Source::Container)];
+        if let Some(address) = spec.relay {
+            listeners.push((listen_on_host(address)?, Source::Relay));
+        }
+        for &(port, target) in &spec.published {
+            let address = SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
+            listeners.push((listen_on_host(address)?, Source::Published(target)));
+        }
+        let relay = Arc::new(Relay { namespace, spec, connections, turn: AtomicUsize::new(0) });
+        for (listener, source) in listeners {
+            tokio::spawn(relay.clone().accept(listener, source));
+        }
+        Ok(())
+    }
+
+    async fn accept(self: Arc<Relay>, listener: TcpListener, source: Source) {
+        loop {
+            let Ok((mut client, _)) = listener.accept().await else {
+                sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let Ok(permit) = self.connections.clone().try_acquire_owned() else {
+                let _ = client.set_zero_linger();
+                continue;
+            };
+            let relay = self.clone();
+            tokio::spawn(async move {
+                if relay.serve(&mut client, source).await.is_err() {
+                    // A reset, so that a failure does not look like the end of the data.
+                    let _ = client.set_zero_linger();
+                }
+                drop(permit);
+            });
+        }
+    }
+
+    async fn serve(&self, client: &mut TcpStream, source: Source) -> io::Result<()> {
+        let mut server = match source {
+            Source::Container => self.connect_to_service(client).await?,
+            Source::Published(port) => self.connect_to_container(port).await?,
+            Source::Relay => {
+                let port = timeout(CONNECT_TIMEOUT, read_request(client, &self.spec.key)).await??;
+                if port == 0 {
+                    return client.write_u8(CONNECTED).await;
+                }
+                let Ok(server) = self.connect_to_container(port).await else {
+                    return client.write_u8(REFUSED).await;
+                };
+                client.write_u8(CONNECTED).await?;
+                server
+            }
+        };
+        tune(client)?;
+        tune(&server)?;
+        let copied =
+            copy_bidirectional_with_sizes(client, &mut server, BUFFER_BYTES, BUFFER_BYTES).await;
+        if copied.is_err() {
+            let _ = server.set_zero_linger();
+        }
+        copied.map(drop)
+    }
+
+    /// Connects to the container's own address. Its loopback address stays private, since servers
+    /// such as PostgreSQL trust the clients there.
+    async fn connect_to_container(&self, port: u16) -> io::Result<TcpStream> {
+        let socket = self.namespace.enter(TcpSocket::new_v4)?;
+        timeout(CONNECT_TIMEOUT, socket.connect((OWN_ADDRESS, port).into())).await?
+    }
+
+    /// Connects to a healthy instance of the service that the container called.
+    async fn connect_to_service(&self, client: &TcpStream) -> io::Result<TcpStream> {
+        let called = sockopt::ip_original_dst(client)?;
+        let turn = self.turn.fetch_add(1, Ordering::Relaxed);
+        let deadline = Instant::now() + INSTANCE_TIMEOUT;
+        while Instant::now() < deadline {
+            let table = NameTable::load(&self.spec.dir)?;
+            let instances = table.instances(*called.ip()).ok_or(ErrorKind::HostUnreachable)?;
+            let (last, first) = instances.split_at(turn % instances.len().max(1));
+            for instance in first.iter().chain(last) {
+                if let Ok(Ok(stream)) =
+                    timeout(CONNECT_TIMEOUT, instance.connect(called.port())).await
+                {
+                    return Ok(stream);
+                }
+            }
+            sleep(RETRY_DELAY).await;
+        }
+        Err(ErrorKind::TimedOut.into())
+    }
+}
+
+/// Forwards small writes at once, and notices a peer whose machine is gone.
+fn tune(stream: &TcpStream) -> io::Result<()> {
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE)?;
+    sockopt::set_tcp_keepcnt(stream, KEEPALIVE_PROBES)?;
+    stream.set_nodelay(true)
+}
+
+fn listen(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    if address.is_ipv6() {
+        sockopt::set_ipv6_v6only(&socket, false)?;
+    }
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}
+
+/// Listens on a port of the machine. The unspecified address includes IPv6 if the machine has it.
+fn listen_on_host(address: SocketAddr) -> io::Result<TcpListener> {
+    let port = address.port();
+    let listener = match address.ip().is_unspecified() {
+        true => listen((Ipv6Addr::UNSPECIFIED, port).into()).or_else(|_| listen(address)),
+        false => listen(address),
+    };
+    listener.map_err(|e| io::Error::other(format!("port {port}: {e}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_right_key_opens_a_port() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("an address").to_string();
+        for (key, wanted) in [("right", Some(5_432)), ("wrong", None)] {
+            let endpoint = Endpoint { address: address.clone(), key: key.into() };
+            let answer = async {
+                let (mut stream, _) = listener.accept().await.expect("a connection");
+                let port = read_request(&mut stream, "right").await.ok()?;
+                stream.write_u8(CONNECTED).await.expect("an answer");
+                Some(port)
+            };
+            let (connected, port) = tokio::join!(endpoint.connect(5_432), answer);
+            assert_eq!((port, connected.is_ok()), (wanted, wanted.is_some()));
+        }
+    }
+}

@@ -1,0 +1,196 @@
+//! The agent's side of an isolated container: its network settings and its health checks.
+
+use crate::agent::container::bundle_dir;
+use crate::agent::registration::host_of;
+use crate::agent::task_runner::AgentContext;
+use crate::model::applications::relay_tag;
+use crate::model::container_check::{CheckHistory, ContainerCheck};
+use crate::model::records::{decode, encode};
+use crate::{Isolation, Job, RELAY_PORT};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
+use synod_oci::ImageConfig;
+use synod_supervisor::health_check::CheckPass;
+use tokio::sync::mpsc;
+
+/// The file in the bundle that holds an [`IsolatedTask`].
+const SETTINGS_FILE: &str = "isolation.json";
+
+/// The settings of an isolated container. Later releases must be able to read them.
+#[derive(Serialize, Deserialize, Debug)]
+pub(crate) struct IsolatedTask {
+    pub hostname: String,
+    pub network: NetworkSpec,
+    check: Option<ContainerCheck>,
+}
+
+impl IsolatedTask {
+    /// Derives the settings from the job and the task's variables `env`, which name its host ports.
+    /// Changes the variables to what holds inside the container.
+    pub fn new(
+        job: &Job,
+        isolation: &Isolation,
+        image: &ImageConfig,
+        bundle: &Path,
+        node_address: &str,
+        env: &mut BTreeMap<String, String>,
+    ) -> io::Result<IsolatedTask> {
+        let mut network = NetworkSpec::new(bundle)?;
+        // The job's first port is usually in `PORT`, but a mapped port is the image's own choice.
+        let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
+        for (index, port) in job.more.ports.iter().enumerate() {
+            let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
+            let host = host.ok_or_else(|| io::Error::other("a port was not allocated"))?;
+            if port.name == RELAY_PORT {
+                network.relay = Some(SocketAddr::new(relay_ip(node_address), host));
+                continue;
+            }
+            let target = isolation.published.get(&port.name).copied().or(image.exposed_port());
+            keeps_port |= index == 0 && target.is_none();
+            let target = target.unwrap_or(host);
+            network.published.push((host, target));
+            env.insert(port.variable(), target.to_string());
+        }
+        if !keeps_port {
+            env.remove("PORT");
+        }
+        let task = env.get("SYNOD_TASK").map_or("0", String::as_str);
+        let hostname = isolation.hostname_of(&job.name, task);
+        env.entry("HOSTNAME".into()).or_insert_with(|| hostname.clone());
+        Ok(IsolatedTask {
+            hostname,
+            network,
+            check: ContainerCheck::of(job, &image.health_check()),
+        })
+    }
+
+    /// Writes the settings and the name resolution files into the bundle.
+    pub fn save(&self, own_names: &[String], services: &Services) -> io::Result<()> {
+        let bundle = &self.network.dir;
+        NameTable::create(bundle, &self.hostname, own_names)?.updated(services).save(bundle)?;
+        std::fs::write(bundle.join(SETTINGS_FILE), encode(self))
+    }
+
+    /// Runs one health check.
+    async fn check_once(
+        &self,
+        check: &ContainerCheck,
+        runtime: &ContainerRuntime,
+        name: &str,
+    ) -> Result<(), String> {
+        let NetworkSpec { dir, key, relay, published } = &self.network;
+        let limit = Duration::from_millis(check.timeout_ms);
+        if !ContainerRuntime::pid_file(dir).exists() {
+            return Err("the container has not started".into());
+        }
+        if !check.command.is_empty() {
+            return runtime.check_health(name, dir, &check.command, limit).await;
+        }
+        // The published ports themselves always accept, so ask the relay about the container's.
+        let address = format!("127.0.0.1:{}", relay.map_or(0, |relay| relay.port()));
+        let endpoint = Endpoint { address, key: key.clone() };
+        let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
+        if ports.is_empty() {
+            ports.push(0);
+        }
+        let mut errors = Vec::new();
+        for port in ports {
+            match tokio::time::timeout(limit, endpoint.connect(port)).await {
+                Ok(Ok(_)) => return Ok(()),
+                Ok(Err(e)) => errors.push(e.to_string()),
+                Err(_) => errors.push(format!("no answer within {} ms", check.timeout_ms)),
+            }
+        }
+        Err(errors.join("; "))
+    }
+}
+
+/// Returns the address on which a relay listens. A node on loopback has no other machines to serve.
+fn relay_ip(node_address: &str) -> IpAddr {
+    match host_of(node_address).as_str() {
+        "127.0.0.1" => Ipv4Addr::LOCALHOST.into(),
+        _ => Ipv4Addr::UNSPECIFIED.into(),
+    }
+}
+
+/// What an isolated container adds to its service registration.
+#[derive(Default)]
+pub(crate) struct IsolatedInstance {
+    /// The tags that tell other containers how to reach it.
+    pub tags: Vec<String>,
+    /// Its health, unless it has the usual HTTP check. Each result is a verdict.
+    pub verdicts: Option<mpsc::Receiver<Result<CheckPass, String>>>,
+}
+
+impl IsolatedInstance {
+    /// Starts checking the task in `run_dir`. Returns `None` if it is not an isolated service.
+    pub fn start(
+        shared: &AgentContext,
+        run_dir: &Path,
+        is_healthy: bool,
+    ) -> Option<IsolatedInstance> {
+        let settings = std::fs::read(bundle_dir(run_dir).join(SETTINGS_FILE)).ok()?;
+        let task: IsolatedTask = decode(&settings)?;
+        let tags = vec![relay_tag(task.network.relay?.port(), &task.network.key)];
+        let Some(check) = task.check.clone() else {
+            return Some(IsolatedInstance { tags, verdicts: None });
+        };
+        let runtime = shared.containers.as_ref()?.runtime().clone();
+        let name = run_dir.file_name()?.to_string_lossy().into_owned();
+        let (sender, verdicts) = mpsc::channel(1);
+        // A check is never cancelled, since that would leave its process in the container.
+        tokio::spawn(async move {
+            let (started, mut history) = (Instant::now(), CheckHistory::new(is_healthy));
+            loop {
+                let result = task.check_once(&check, &runtime, &name).await;
+                let age_ms = started.elapsed().as_millis() as u64;
+                let (decides, pause_ms) = history.record(&check, result.is_ok(), age_ms);
+                if decides {
+                    let _ = sender.send(result.map(|()| CheckPass::All)).await;
+                }
+                let pause = Duration::from_millis(pause_ms);
+                if tokio::time::timeout(pause, sender.closed()).await.is_ok() {
+                    return;
+                }
+            }
+        });
+        Some(IsolatedInstance { tags, verdicts: Some(verdicts) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ExtraResources, Port};
+
+    /// Returns the published ports, and whether `PORT` is set, for a task with two ports.
+    fn ports(published: &[(&str, u16)], image: &str) -> (Vec<(u16, u16)>, bool) {
+        let published = published.iter().map(|&(name, port)| (name.to_owned(), port)).collect();
+        let isolation = Isolation { published, ..Isolation::default() };
+        let ports = ["http", RELAY_PORT].map(|name| Port { name: name.into(), number: None });
+        let variables = [("PORT".into(), 1), (ports[0].variable(), 1), (ports[1].variable(), 2)];
+        let mut env = BTreeMap::from(variables.map(|(name, port)| (name, format!("2000{port}"))));
+        let more = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
+        let job = Job { name: "web".into(), more, ..Job::default() };
+        let image = ImageConfig::parse(image.as_bytes()).expect("a configuration");
+        let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", &mut env);
+        let network = task.expect("settings").network;
+        assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
+        assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());
+        assert_eq!(env["HOSTNAME"], "web-0");
+        (network.published, env.contains_key("PORT"))
+    }
+
+    #[test]
+    fn port_leads_to_its_mapping_then_to_expose_then_to_the_same_number() {
+        let exposes = r#"{"config":{"ExposedPorts":{"80/tcp":{}}}}"#;
+        assert_eq!(ports(&[("http", 81)], exposes), (vec![(20_001, 81)], false));
+        assert_eq!(ports(&[], exposes), (vec![(20_001, 80)], false));
+        assert_eq!(ports(&[], "{}"), (vec![(20_001, 20_001)], true));
+    }
+}

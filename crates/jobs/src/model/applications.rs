@@ -1,0 +1,84 @@
+//! Works out which instances the service names of each application lead to.
+
+use crate::Job;
+use std::collections::BTreeMap;
+use synod_jobs_containers::{Endpoint, Services};
+use synod_kv_coordination::InstanceRecord;
+
+/// The prefix of the instance tag that holds a relay's `PORT/KEY`.
+const RELAY_TAG: &str = "synod-relay=";
+
+/// The services of each application.
+pub(crate) type Applications = BTreeMap<String, Services>;
+
+/// Returns the tag by which an instance announces its relay.
+pub(crate) fn relay_tag(port: u16, key: &str) -> String {
+    format!("{RELAY_TAG}{port}/{key}")
+}
+
+/// Returns an instance's relay, if it has one and takes new connections.
+fn endpoint(instance: InstanceRecord) -> Option<Endpoint> {
+    if !instance.active || instance.weight == Some(0) {
+        return None;
+    }
+    let (host, _) = instance.address.rsplit_once(':')?;
+    let tag = instance.tags.iter().find_map(|tag| tag.strip_prefix(RELAY_TAG))?;
+    let (port, key) = tag.split_once('/')?;
+    Some(Endpoint { address: format!("{host}:{port}"), key: key.into() })
+}
+
+/// Lists the names of the isolated services among `jobs`. `instances` returns a job's instances.
+pub(crate) fn applications(
+    jobs: &[Job],
+    instances: impl Fn(&str) -> Vec<InstanceRecord>,
+) -> Applications {
+    let mut all = Applications::new();
+    for job in jobs.iter().filter(|job| job.stays) {
+        let Some(isolation) = &job.isolation else { continue };
+        let healthy: Vec<Endpoint> =
+            instances(&job.name).into_iter().filter_map(endpoint).collect();
+        let services = all.entry(isolation.application.clone()).or_default();
+        for name in &isolation.names {
+            services.entry(name.clone()).or_default().extend_from_slice(&healthy);
+        }
+    }
+    all
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::Isolation;
+
+    #[test]
+    fn names_lead_to_healthy_instances_of_the_same_application() {
+        let job = |application: &str, name: &str| Job {
+            name: format!("{application}-{name}"),
+            stays: true,
+            isolation: Some(Isolation {
+                application: application.into(),
+                names: vec![name.into()],
+                ..Isolation::default()
+            }),
+            ..Job::default()
+        };
+        let instance = |port: u16, active: bool, weight: Option<u32>| InstanceRecord {
+            address: "[::1]:80".into(),
+            tags: vec!["other".into(), relay_tag(port, "key")],
+            active,
+            weight,
+            ..InstanceRecord::default()
+        };
+        let jobs = [job("shop", "db"), job("blog", "db"), job("blog", "web"), Job::default()];
+        let all = applications(&jobs, |job| match job {
+            "shop-db" => {
+                vec![instance(1, false, None), instance(2, true, Some(0)), instance(3, true, None)]
+            }
+            _ => Vec::new(),
+        });
+        let healthy = Endpoint { address: "[::1]:3".into(), key: "key".into() };
+        assert_eq!(all["shop"], Services::from([("db".into(), vec![healthy])]));
+        assert_eq!(all["blog"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
+        assert_eq!(all.len(), 2);
+    }
+}

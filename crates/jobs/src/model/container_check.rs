@@ -1,0 +1,150 @@
+//! Chooses an isolated container's health check, and turns its results into a verdict.
+
+use crate::Job;
+use serde::{Deserialize, Serialize};
+use synod_oci::ImageHealthCheck;
+
+/// Docker's defaults for a command.
+const INTERVAL_MS: u64 = 30_000;
+const TIMEOUT_MS: u64 = 30_000;
+const RETRIES: u32 = 3;
+/// The default time between checks of a starting container, ms. A rollout waits for the first pass.
+const COMMAND_START_INTERVAL_MS: u64 = 1_000;
+const PORT_START_INTERVAL_MS: u64 = 250;
+/// The shortest time between checks, ms.
+const INTERVAL_MS_MIN: u64 = 100;
+
+/// A health check with all defaults filled in.
+#[derive(Serialize, Deserialize, Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ContainerCheck {
+    /// The command to run in the container. If it is empty, the published ports are tried.
+    pub command: Vec<String>,
+    pub timeout_ms: u64,
+    interval_ms: u64,
+    start_period_ms: u64,
+    start_interval_ms: u64,
+    retries: u32,
+}
+
+/// Returns the program and arguments of a test in Docker's form.
+fn command_of(test: &[String]) -> Vec<String> {
+    match test.split_first() {
+        Some((kind, command)) if kind == "CMD" => command.to_vec(),
+        Some((kind, script)) if kind == "CMD-SHELL" => {
+            vec!["/bin/sh".into(), "-c".into(), script.join(" ")]
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl ContainerCheck {
+    /// Returns the check of an isolated service, or `None` if it has the usual HTTP check.
+    pub fn of(job: &Job, image: &ImageHealthCheck) -> Option<ContainerCheck> {
+        let own = &job.isolation.as_ref().filter(|_| job.check_path.is_none())?.health_check;
+        let command = command_of(if own.test.is_empty() { &image.test } else { &own.test });
+        if command.is_empty() {
+            return Some(ContainerCheck {
+                command,
+                timeout_ms: job.check.timeout().as_millis() as u64,
+                interval_ms: job.check.interval().as_millis() as u64,
+                start_period_ms: 0,
+                start_interval_ms: PORT_START_INTERVAL_MS,
+                retries: job.check.failure_threshold(),
+            });
+        }
+        // As in Docker, 0 means unset.
+        let ms = |own: Option<u64>, image_ns: i64| {
+            let image = u64::try_from(image_ns / 1_000_000).ok();
+            own.into_iter().chain(image).find(|ms| *ms > 0)
+        };
+        let retries = [own.retries, job.check.failures, u32::try_from(image.retries).ok()];
+        Some(ContainerCheck {
+            command,
+            timeout_ms: ms(own.timeout_ms.or(job.check.timeout_ms), image.timeout)
+                .unwrap_or(TIMEOUT_MS),
+            interval_ms: ms(own.interval_ms.or(job.check.interval_ms), image.interval)
+                .unwrap_or(INTERVAL_MS),
+            start_period_ms: ms(own.start_period_ms, image.start_period).unwrap_or(0),
+            start_interval_ms: ms(own.start_interval_ms, image.start_interval)
+                .unwrap_or(COMMAND_START_INTERVAL_MS),
+            retries: retries.into_iter().flatten().find(|count| *count > 0).unwrap_or(RETRIES),
+        })
+    }
+}
+
+/// The history of one container's checks.
+pub(crate) struct CheckHistory {
+    has_passed: bool,
+    failures: u32,
+}
+
+impl CheckHistory {
+    /// Creates a history. `has_passed` is set for a healthy container that was adopted.
+    pub fn new(has_passed: bool) -> CheckHistory {
+        CheckHistory { has_passed, failures: 0 }
+    }
+
+    /// Records a check that ended `age_ms` after the start. Returns whether its result decides the
+    /// container's health, and the time until the next check, ms.
+    pub fn record(&mut self, check: &ContainerCheck, passed: bool, age_ms: u64) -> (bool, u64) {
+        self.has_passed |= passed;
+        self.failures = if passed { 0 } else { self.failures.saturating_add(1) };
+        // The quick checks of a starting container must not use up its retries early.
+        let retries_ms = check.interval_ms.saturating_mul(check.retries.into());
+        let is_starting =
+            !self.has_passed && age_ms < check.start_period_ms.saturating_add(retries_ms);
+        let (decides, pause_ms) = match is_starting {
+            true => (false, check.start_interval_ms.min(check.interval_ms)),
+            false => (passed || self.failures >= check.retries, check.interval_ms),
+        };
+        (decides, pause_ms.max(INTERVAL_MS_MIN))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{CommandCheck, Isolation};
+
+    fn job(health_check: CommandCheck) -> Job {
+        Job {
+            isolation: Some(Isolation { health_check, ..Isolation::default() }),
+            ..Job::default()
+        }
+    }
+
+    fn image() -> ImageHealthCheck {
+        ImageHealthCheck {
+            test: vec!["CMD-SHELL".into(), "pg_isready -q".into()],
+            interval: 5_000_000_000,
+            retries: 2,
+            ..ImageHealthCheck::default()
+        }
+    }
+
+    #[test]
+    fn job_settings_override_the_image_one_by_one() {
+        let of = |own| ContainerCheck::of(&job(own), &image()).expect("a check");
+        let check = of(CommandCheck { retries: Some(7), ..CommandCheck::default() });
+        assert_eq!(check.command, ["/bin/sh", "-c", "pg_isready -q"]);
+        assert_eq!((check.interval_ms, check.timeout_ms, check.retries), (5_000, 30_000, 7));
+        let test = vec!["CMD".into(), "true".into()];
+        assert_eq!(of(CommandCheck { test, ..CommandCheck::default() }).command, ["true"]);
+        let test = vec!["NONE".into()];
+        assert!(of(CommandCheck { test, ..CommandCheck::default() }).command.is_empty());
+        let http = Job { check_path: Some("/up".into()), ..job(CommandCheck::default()) };
+        assert_eq!(ContainerCheck::of(&http, &image()), None);
+    }
+
+    #[test]
+    fn failures_count_only_after_the_start_and_in_a_row() {
+        let check = ContainerCheck::of(&job(CommandCheck::default()), &image()).expect("a check");
+        let mut never = CheckHistory::new(false);
+        let failing = [0, 1_000, 9_000, 10_000].map(|age| never.record(&check, false, age));
+        assert_eq!(failing, [(false, 1_000), (false, 1_000), (false, 1_000), (true, 5_000)]);
+        let mut history = CheckHistory::new(false);
+        let results = [true, false, true, false, false];
+        let decides = results.map(|passed| history.record(&check, passed, 0).0);
+        assert_eq!(decides, [true, false, true, false, true]);
+    }
+}
