@@ -13,6 +13,8 @@ use std::fmt;
 
 /// The attribute by which a node advertises support for container images.
 pub const IMAGES_ATTRIBUTE: (&str, &str) = ("synod.images", "1");
+/// The attribute by which a node advertises that it can isolate containers.
+pub const ISOLATION_ATTRIBUTE: (&str, &str) = ("synod.isolation", "1");
 /// Maximum blocking tasks listed.
 const HOLDERS_MAX: usize = 5;
 
@@ -390,6 +392,11 @@ impl fmt::Display for RejectReason {
             }
             RejectReason::Violates(constraint) if *constraint == crate::disk_not_full() => {
                 write!(f, "with a full disk (see `synod job nodes`)")
+            }
+            RejectReason::Violates(constraint)
+                if (&*constraint.attribute, &*constraint.value) == ISOLATION_ATTRIBUTE =>
+            {
+                write!(f, "that cannot isolate containers (apt install runc slirp4netns nftables)")
             }
             RejectReason::Violates(constraint) => write!(f, "without {constraint}"),
             RejectReason::NoGpu => write!(f, "without a GPU"),

@@ -3,9 +3,11 @@
 pub(crate) mod adopt;
 pub mod cgroups;
 pub(crate) mod container;
+pub(crate) mod directory;
 pub(crate) mod fingerprint;
 pub(crate) mod launch;
 pub(crate) mod health;
+pub(crate) mod isolated;
 pub(crate) mod machine_settings;
 pub(crate) mod main_process;
 pub mod output;

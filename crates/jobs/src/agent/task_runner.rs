@@ -4,6 +4,7 @@ use crate::agent::adopt::{self, RunManifest};
 use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
 use crate::agent::launch;
+use crate::agent::isolated::IsolatedInstance;
 use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;
@@ -345,6 +346,7 @@ impl TaskRunner {
             env,
             folder: self.dir(),
             entrances: cgroup.procs_files(),
+            network: None,
             run_s: job.run_s,
             until: self.may_run_until_ms(job),
             alone_ms: self.shared.settings.adoption_timeout.as_millis() as u64,
@@ -536,7 +538,9 @@ impl TaskRunner {
             check: job.check.clone(),
             is_tcp: job.tcp,
         };
-        Some(Registration::start(self.shared.client.clone(), spec, health.since_ms.is_some()))
+        let served = health.since_ms.is_some();
+        let isolated = IsolatedInstance::start(&self.shared, &self.dir(), served);
+        Some(Registration::start(self.shared.client.clone(), spec, served, isolated))
     }
 
     /// Records that the task is running, and its health.

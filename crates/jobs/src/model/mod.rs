@@ -1,9 +1,11 @@
 //! The pure core: job specs, records and every decision, with no clock, socket, file or thread.
 
+pub(crate) mod applications;
 pub(crate) mod autoscale;
 pub(crate) mod autoscale_latency;
 pub(crate) mod backoff;
 pub(crate) mod canary;
+pub(crate) mod container_check;
 pub(crate) mod custom_metric;
 pub(crate) mod decide;
 pub(crate) mod detail;
@@ -14,6 +16,7 @@ pub(crate) mod event;
 pub(crate) mod fake_keyspace;
 #[cfg(test)]
 pub(crate) mod fault_simulation;
+pub(crate) mod isolation;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod locality;

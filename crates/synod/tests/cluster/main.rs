@@ -10,6 +10,7 @@ mod common;
 mod consul_clients;
 mod consul_differential;
 mod consul_register;
+mod container_network;
 mod containers;
 mod dashboards;
 mod deploy;
