@@ -53,6 +53,13 @@ const DOCKER: [(&str, &str); 4] = [
     ("runc", "1.1."),
     ("busybox-static", "1%3a1.35."),
 ];
+/// Redis and the libraries that it needs beyond Debian's base system, for an image.
+const REDIS: [(&str, &str); 4] = [
+    ("redis-tools", "5%3a7.0."),
+    ("liblzf1", "3.6"),
+    ("libjemalloc2", "5.3."),
+    ("libatomic1", "12."),
+];
 /// The kazoo ZooKeeper client and its test dependencies, in their own virtual environment.
 const KAZOO: [&str; 5] = [
     "kazoo==2.11.0",
@@ -165,11 +172,11 @@ pub fn reference_zookeeper(root: &Path) -> Result<String, String> {
     Ok(format!("{}/zookeeper/lib/*", dir(root).display()))
 }
 
-/// Fetches Docker, if it is missing.
+/// Fetches Docker and the programs for test images, if they are missing.
 pub fn docker(root: &Path) -> Result<(), String> {
     let dir = dir(root);
     std::fs::create_dir_all(&dir).map_err(|e| format!("cannot make {}: {e}", dir.display()))?;
-    DOCKER.iter().try_for_each(|(name, version)| debian(&dir, name, version))
+    DOCKER.iter().chain(&REDIS).try_for_each(|(name, version)| debian(&dir, name, version))
 }
 
 /// Downloads the jars of these packages and their dependencies into `NAME/lib`.

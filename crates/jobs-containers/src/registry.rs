@@ -1,5 +1,7 @@
 //! Pulls images from the cluster's object store.
 
+mod copies;
+
 use serde::{Deserialize, Serialize};
 use std::io::{self, ErrorKind, Read};
 use std::time::Duration;
@@ -118,6 +120,13 @@ impl Registry {
         Registry::object(format!("blobs/sha256/{}", digest.hex()))
     }
 
+    /// Returns whether `host` is an address of this registry.
+    fn is_own(&self, host: &str) -> bool {
+        let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
+        let here = ["localhost", "127.0.0.1"].iter().any(|own| host.starts_with(own));
+        self.hosts.iter().any(|own| own == host || here && port(own) == port(host))
+    }
+
     /// Resolves an image reference to its current digest. Blocks on network I/O.
     pub fn resolve(&self, text: &str) -> Result<Digest, String> {
         let reference: ImageReference = text.parse()?;
@@ -128,16 +137,11 @@ impl Registry {
                  {own}/{reference}"
             )
         };
-        if let Some(host) = &reference.registry {
-            let port = |host: &str| host.rsplit_once(':').map(|(_, port)| port.to_owned());
-            let here = ["localhost", "127.0.0.1"].iter().any(|own| host.starts_with(own));
-            let is_own = |own: &String| own == host || here && port(own) == port(host);
-            if !self.hosts.iter().any(is_own) {
-                return Err(format!(
-                    "{text} is in another registry, and images run from Synod's only: {}",
-                    push()
-                ));
-            }
+        if reference.registry.as_ref().is_some_and(|host| !self.is_own(host)) {
+            return Err(format!(
+                "{text} is in another registry, and images run from Synod's only: {}",
+                push()
+            ));
         }
         let missing = |e: io::Error| match e.kind() {
             ErrorKind::NotFound => format!("Synod's registry has no image {reference}: {}", push()),

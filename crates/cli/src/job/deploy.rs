@@ -1,5 +1,6 @@
 //! `synod deploy`: creates or updates a long-running service.
 
+use super::compose::{self, ComposeArgs, ServiceOptions};
 use super::jobspec_blocks::scaling_metric;
 use super::logs::watch_views;
 use super::scaling::{self, InstanceCount, ScalingTargets, apply_scaling};
@@ -30,8 +31,10 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 /// Arguments of `synod deploy`.
 #[derive(Args)]
 pub struct DeployArgs {
+    #[command(flatten)]
+    given: ServiceOptions,
     /// The name of the job, and of the service that its instances are registered as; or a job file
-    /// (NAME.hcl)
+    /// (NAME.hcl) or a Compose file (compose.yaml)
     #[arg(value_name = "NAME|FILE")]
     name: String,
     /// How many instances it has, or between how many by its load: 5, or 2..10 [default: 1, or as many
@@ -84,6 +87,8 @@ pub struct DeployArgs {
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
+    compose: ComposeArgs,
+    #[command(flatten)]
     connect: ConnectArgs,
     /// The program and its arguments: all that follows. It listens on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
@@ -106,6 +111,20 @@ pub fn run(args: DeployArgs) -> Outcome {
         .enable_all()
         .build()
         .map_err(|e| format!("cannot start a runtime: {e}"))?;
+    if compose::is_compose_file(&args.name, &args.given) {
+        if let Some(option) = args.given.0.first() {
+            return Err(format!("{option} does not apply to a Compose file"));
+        }
+        let file = Path::new(&args.name);
+        return runtime.block_on(compose::run(file, &args.compose, &args.connect, args.anyway));
+    }
+    if args.compose != ComposeArgs::default() {
+        return Err(format!(
+            "{} is not a Compose file, which --dry-run and the other options under \"Compose \
+             files\" in --help need",
+            args.name
+        ));
+    }
     runtime.block_on(args.run())
 }
 

@@ -1,5 +1,6 @@
 //! `synod job`: runs programs on the cluster and shows their status and logs.
 
+mod compose;
 mod deploy;
 mod drain;
 mod hold;

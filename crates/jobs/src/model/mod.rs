@@ -7,6 +7,7 @@ pub(crate) mod canary;
 pub(crate) mod custom_metric;
 pub(crate) mod decide;
 pub(crate) mod detail;
+pub(crate) mod diff;
 pub(crate) mod drain;
 pub(crate) mod dry_run;
 pub(crate) mod event;

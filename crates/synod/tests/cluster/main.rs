@@ -6,6 +6,7 @@ mod cells;
 mod cgroup_v2;
 mod commands;
 mod common;
+mod compose;
 mod consul_register;
 mod containers;
 mod dashboards;

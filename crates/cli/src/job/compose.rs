@@ -1,0 +1,344 @@
+//! `synod deploy compose.yaml`: runs the services of a Compose file.
+
+mod images;
+mod options;
+
+pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
+
+use super::deploy::wait_healthy;
+use super::logs::{wait_ended, watch_views};
+use super::{show, volumes, with_timeout};
+use crate::Outcome;
+use crate::client::ConnectArgs;
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::io::{ErrorKind, Read};
+use std::path::Path;
+use std::time::Duration;
+use synod_compose::{Action, FILE_BYTES_MAX, Finding, Findings, Input, Project, Step, Variables};
+use synod_jobs::{Job, JobClient, JobSnapshot, TaskState, now_ms};
+use synod_supervisor::{line, note, printable};
+
+/// Delay before reporting why a one-off service has not finished.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
+
+/// Deploys or stops an application. With `anyway`, services that fit no node are submitted too.
+pub(super) async fn run(
+    file: &Path,
+    args: &ComposeArgs,
+    connect: &ConnectArgs,
+    anyway: bool,
+) -> Outcome {
+    let mut project = load(file, args)?;
+    // Stopping needs only the application's name.
+    let can_stop = args.down && !project.name.is_empty();
+    if !project.findings.refused.is_empty() && !can_stop {
+        return Err(refusal(connect, &project));
+    }
+    let jobs = JobClient::new(synod_supervisor::access::connect(&connect.endpoints).await?);
+    let view = with_timeout(connect, jobs.view()).await?;
+    if args.down {
+        return down(connect, &jobs, &project, &view, args.dry_run).await;
+    }
+    let conflicts = synod_compose::plan(&project, &view, now_ms()).err();
+    project.findings.refused.extend(conflicts.unwrap_or_default());
+    if !anyway {
+        refuse_unplaceable(&mut project, &view);
+    }
+    if !project.findings.refused.is_empty() {
+        return Err(refusal(connect, &project));
+    }
+    if !connect.is_json() && !project.findings.ignored.is_empty() {
+        note(describe(&project.findings).trim_start());
+    }
+    let missing = images::pin(connect, &jobs, &mut project).await?;
+
+    // Finding the images may have taken a while.
+    let view = with_timeout(connect, jobs.view()).await?;
+    let steps = synod_compose::plan(&project, &view, now_ms())
+        .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))?;
+    let orphans = synod_compose::orphans(&project, &view);
+    print_plan(connect, args, &project, &steps, &orphans, &missing.names);
+    if !missing.names.is_empty() {
+        if !args.dry_run {
+            return Err(format!("nothing was deployed: {}", missing.advice));
+        }
+        note(&missing.advice);
+    }
+    if args.dry_run {
+        return Ok(());
+    }
+    // Orphans go first, because a renamed service needs their ports.
+    if args.remove_orphans {
+        stop_all(connect, &jobs, &orphans).await?;
+    }
+    for stage in steps.chunk_by(|a, b| a.service.stage == b.service.stage) {
+        run_stage(connect, &jobs, &view, stage).await?;
+    }
+    print_ports(connect, &project, &with_timeout(connect, jobs.view()).await?);
+    Ok(())
+}
+
+/// Reads a text file. Returns `None` if it does not exist.
+fn read_text(path: &Path) -> Outcome<Option<String>> {
+    let file = match std::fs::File::open(path) {
+        Err(e) if e.kind() == ErrorKind::NotFound => return Ok(None),
+        file => file.map_err(|e| e.to_string())?,
+    };
+    let mut bytes = Vec::new();
+    file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(|e| e.to_string())?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(format!("the file is larger than {FILE_BYTES_MAX} bytes"));
+    }
+    String::from_utf8(bytes).map(Some).map_err(|_| "the file is not UTF-8".into())
+}
+
+fn load(file: &Path, args: &ComposeArgs) -> Outcome<Project> {
+    let read = |path: &Path| {
+        let text = read_text(path).and_then(|text| text.ok_or_else(|| "no such file".to_owned()));
+        text.map_err(|e| format!("{}: {e}", path.display()))
+    };
+    let text = read(file)?;
+    // The directory's name must not be `..`, and a link to the file must not change it.
+    let directory = file.parent().filter(|parent| !parent.as_os_str().is_empty());
+    let directory = directory.unwrap_or(Path::new("."));
+    let named = match directory.file_name() {
+        Some(_) => directory.to_owned(),
+        None => directory.canonicalize().map_err(|e| format!("{}: {e}", directory.display()))?,
+    };
+    let mut env_paths = args.env_files.clone();
+    if env_paths.is_empty() {
+        env_paths.extend(Some(directory.join(".env")).filter(|path| path.is_file()));
+    }
+    let mut env_files = Vec::new();
+    for path in &env_paths {
+        env_files.push((path.display().to_string(), read(path)?));
+    }
+    let environment: Variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()))
+        .collect();
+    let mut project = synod_compose::read(&Input {
+        file_name: &file.to_string_lossy(),
+        text: &text,
+        directory_name: &named.file_name().unwrap_or_default().to_string_lossy(),
+        project_name: args.project_name.as_deref(),
+        profiles: &args.profiles,
+        environment: &environment,
+        env_files: &env_files,
+        read_file: &|path: &str| read_text(&directory.join(path)),
+    });
+    for extension in ["override.yaml", "override.yml"] {
+        let path = file.with_extension(extension);
+        if path.exists() {
+            let message = "not read; to apply it, deploy what `docker compose config` prints";
+            project.findings.ignore(&path.to_string_lossy(), message);
+        }
+    }
+    Ok(project)
+}
+
+fn refuse_unplaceable(project: &mut Project, view: &JobSnapshot) {
+    for service in &project.services {
+        let reason = view.explain_unplaceable(&service.job).filter(|reason| !reason.fits_empty);
+        if let Some(reason) = reason {
+            let reason = reason.to_string();
+            let reason: Vec<&str> = reason.lines().map(str::trim).collect();
+            let message = format!("no node can run it (--anyway waits): {}", reason.join("; "));
+            project.findings.refuse(&format!("services.{}", service.name), message);
+        }
+    }
+}
+
+fn list(title: &str, findings: &[Finding]) -> String {
+    let lines: Vec<String> = findings.iter().map(|one| printable(&one.to_string())).collect();
+    if lines.is_empty() { String::new() } else { format!("\n{title}:\n  {}", lines.join("\n  ")) }
+}
+
+fn describe(findings: &Findings) -> String {
+    list("refused", &findings.refused) + &list("not obeyed", &findings.ignored)
+}
+
+fn findings_json(project: &Project) -> Value {
+    let Findings { refused, ignored } = &project.findings;
+    json!({ "application": project.name, "refused": refused, "ignored": ignored })
+}
+
+/// Returns the error for a refused file. With `--output json`, also prints the findings.
+fn refusal(connect: &ConnectArgs, project: &Project) -> String {
+    if connect.is_json() {
+        println!("{}", findings_json(project));
+    }
+    format!("nothing was deployed{}", describe(&project.findings))
+}
+
+fn print_plan(
+    connect: &ConnectArgs,
+    args: &ComposeArgs,
+    project: &Project,
+    steps: &[Step<'_>],
+    orphans: &[String],
+    missing_images: &[String],
+) {
+    if connect.is_json() {
+        let step = |Step { service, action, changes }: &Step<'_>| {
+            json!({
+                "service": service.name,
+                "job": service.job.name,
+                "image": service.job.image,
+                "stage": service.stage,
+                "action": action.name(),
+                "changes": changes,
+            })
+        };
+        let mut plan = findings_json(project);
+        plan["dry_run"] = json!(args.dry_run);
+        plan["services"] = steps.iter().map(step).collect();
+        plan["orphans"] = json!(orphans);
+        plan["missing_images"] = json!(missing_images);
+        println!("{plan}");
+        return;
+    }
+    for Step { service, action, changes } in steps {
+        match changes.is_empty() {
+            true => line!("{}: {}", service.job.name, action.name()),
+            false => line!("{}: {} ({})", service.job.name, action.name(), changes.join(", ")),
+        }
+    }
+    for name in orphans {
+        match args.remove_orphans {
+            true => line!("{name}: stop"),
+            false => line!("{name}: no longer in the file; --remove-orphans stops it"),
+        }
+    }
+}
+
+/// Submits services that do not depend on each other, and waits until all of them are ready.
+async fn run_stage(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    view: &JobSnapshot,
+    stage: &[Step<'_>],
+) -> Outcome {
+    let mut versions = Vec::new();
+    for step in stage {
+        let job = &step.service.job;
+        if step.action == Action::Unchanged {
+            versions.push(view.jobs.get(&job.name).map_or(0, |known| known.record.rollout.version));
+            continue;
+        }
+        volumes::warn(connect, jobs, job).await;
+        versions.push(if job.stays {
+            let change = |_: Option<&Job>| Ok(job.clone());
+            with_timeout(connect, jobs.deploy(&job.name, false, change)).await?
+        } else {
+            with_timeout(connect, jobs.submit(job)).await?;
+            0
+        });
+    }
+    for (step, version) in stage.iter().zip(versions) {
+        let job = &step.service.job;
+        let ready = match job.stays {
+            true => wait_healthy(connect, jobs, &job.name, version).await,
+            false => wait_finished(connect, jobs, &job.name).await,
+        };
+        ready.map_err(|error| format!("{error}\nservices of later stages were not changed"))?;
+    }
+    Ok(())
+}
+
+/// Waits until a one-off service has ended, and fails unless all its tasks succeeded.
+async fn wait_finished(connect: &ConnectArgs, jobs: &JobClient, name: &str) -> Outcome {
+    let mut views = watch_views(connect, jobs).await?;
+    let mut reported = BTreeSet::new();
+    loop {
+        let view = views.borrow_and_update().clone();
+        let known = view.jobs.get(name).ok_or_else(|| format!("job {name:?} was deleted"))?;
+        if view.has_ended(&known.record) {
+            for number in 0..known.record.job.count {
+                match view.task(name, number).map(|task| &task.state) {
+                    Some(TaskState::Ended { end, .. }) if end.is_success() => {}
+                    Some(TaskState::Ended { end, stderr, .. }) => {
+                        let stderr = show::printable_lines(stderr, "    ");
+                        return Err(format!("{name}: {end}\n{stderr}").trim_end().to_owned());
+                    }
+                    _ => return Err(format!("job {name:?} was stopped")),
+                }
+            }
+            match connect.is_json() {
+                true => println!("{}", json!({ "job": name, "finished": true })),
+                false => line!("{name}: finished"),
+            }
+            return Ok(());
+        }
+        if tokio::time::timeout(REPORT_DELAY, views.changed()).await.is_err() {
+            let message = match view.explain_pending(known) {
+                Some(why) => format!("{name} waits\n{}", show::indented(&why.to_string(), "  ")),
+                None => format!("waiting for {name} to finish: `synod job logs {name} --follow`"),
+            };
+            if reported.insert(message.clone()) {
+                note(&message);
+            }
+        }
+    }
+}
+
+/// Prints the node and number of each published port.
+fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
+    for service in &project.services {
+        let job = &service.job;
+        let Some(isolation) = &job.isolation else { continue };
+        let grants = view.grants.iter().filter(|((_, name, _), _)| *name == job.name);
+        for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.leave.is_none()) {
+            for (port, number) in job.more.ports.iter().zip(&grant.record.more.ports) {
+                let Some(target) = isolation.published.get(&port.name) else { continue };
+                match connect.is_json() {
+                    true => println!(
+                        "{}",
+                        json!({ "job": job.name, "node": node, "published": number, "target": target })
+                    ),
+                    false => {
+                        line!("{}: port {target} is published as {number} on {node}", job.name)
+                    }
+                }
+            }
+        }
+    }
+}
+
+async fn stop_all(connect: &ConnectArgs, jobs: &JobClient, names: &[String]) -> Outcome {
+    for name in names {
+        with_timeout(connect, jobs.stop(name)).await?;
+        wait_ended(connect, jobs, name).await?;
+    }
+    Ok(())
+}
+
+/// Stops all jobs of the application. Their volumes stay.
+async fn down(
+    connect: &ConnectArgs,
+    jobs: &JobClient,
+    project: &Project,
+    view: &JobSnapshot,
+    dry_run: bool,
+) -> Outcome {
+    let names = synod_compose::active_jobs(project, view);
+    let records = names.iter().filter_map(|name| view.jobs.get(name));
+    let mounts = records.flat_map(|known| &known.record.job.volumes);
+    let kept: Vec<&str> = mounts.map(|mount| mount.name.as_str()).collect();
+    if connect.is_json() {
+        let name = &project.name;
+        let plan =
+            json!({ "application": name, "dry_run": dry_run, "stop": names, "kept_volumes": kept });
+        println!("{plan}");
+    } else if names.is_empty() {
+        line!("{}: nothing is running", project.name);
+    } else {
+        for name in &names {
+            line!("{name}: stop");
+        }
+        for volume in &kept {
+            line!("volume {volume} is kept");
+        }
+    }
+    if dry_run { Ok(()) } else { stop_all(connect, jobs, &names).await }
+}

@@ -1,0 +1,88 @@
+//! The options of `synod deploy` that apply to Compose files.
+
+use crate::client::ConnectArgs;
+use crate::job::DeployArgs;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use std::path::{Path, PathBuf};
+
+// Not a doc comment, which clap would take for the command's description.
+#[derive(Args, Default, PartialEq, Eq)]
+pub(in crate::job) struct ComposeArgs {
+    /// Show what would change and what is not obeyed, and change nothing
+    #[arg(long, help_heading = "Compose files")]
+    pub dry_run: bool,
+    /// Stop all of the application's services, and keep its volumes
+    #[arg(long, help_heading = "Compose files")]
+    pub down: bool,
+    /// Stop services that are no longer in the file
+    #[arg(long, help_heading = "Compose files")]
+    pub remove_orphans: bool,
+    /// The application's name [default: `name` in the file, or the name of its directory]
+    #[arg(long, value_name = "NAME", help_heading = "Compose files")]
+    pub project_name: Option<String>,
+    /// Also run the services of this profile
+    #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
+    pub profiles: Vec<String>,
+    /// Read variables from this file instead of .env
+    #[arg(long = "env-file", value_name = "FILE", help_heading = "Compose files")]
+    pub env_files: Vec<PathBuf>,
+}
+
+/// The given options that describe a single service. It declares no arguments of its own, and must
+/// be the first field of [`DeployArgs`], because later fields remove their values from the matches.
+pub(in crate::job) struct ServiceOptions(pub Vec<String>);
+
+impl FromArgMatches for ServiceOptions {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let all = DeployArgs::augment_args(Command::new("deploy"));
+        let shared = ConnectArgs::augment_args(ComposeArgs::augment_args(Command::new("deploy")));
+        let given = all.get_arguments().filter(|argument| {
+            let id = argument.get_id();
+            id.as_str() != "anyway"
+                && shared.get_arguments().all(|other| other.get_id() != id)
+                && matches.value_source(id.as_str()) == Some(ValueSource::CommandLine)
+        });
+        let names = given.filter_map(|argument| argument.get_long());
+        Ok(ServiceOptions(names.map(|name| format!("--{name}")).collect()))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for ServiceOptions {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+/// Returns whether the argument names a Compose file. A service may be called `app.yaml` too.
+pub(in crate::job) fn is_compose_file(name: &str, options: &ServiceOptions) -> bool {
+    (name.ends_with(".yaml") || name.ends_with(".yml"))
+        && (options.0.is_empty() || Path::new(name).exists())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finds_the_options_that_describe_a_single_service() {
+        let given = |line: &str| {
+            let command = DeployArgs::augment_args(Command::new("deploy"));
+            let matches = command.try_get_matches_from(line.split(' ')).expect("valid arguments");
+            ServiceOptions::from_arg_matches(&matches).expect("options").0
+        };
+        assert!(
+            given("deploy compose.yaml --dry-run --profile a --output json --anyway").is_empty()
+        );
+        assert_eq!(given("deploy compose.yaml --count 2 --memory 1GiB"), ["--count", "--memory"]);
+    }
+}

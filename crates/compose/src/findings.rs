@@ -1,0 +1,160 @@
+//! Tracks which settings were read, so that every other one is reported.
+
+use serde::Serialize;
+use serde_json::{Map, Value};
+use std::fmt;
+
+/// A setting that is not obeyed as written.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Finding {
+    /// Where it is, such as `services.db.privileged`.
+    pub path: String,
+    /// What happens instead, or what to change.
+    pub message: String,
+}
+
+impl fmt::Display for Finding {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.path, self.message)
+    }
+}
+
+/// Everything in a file that is not obeyed as written.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Findings {
+    /// Invalid settings, and unsupported ones that affect data or exposure. Nothing may be deployed
+    /// while there is one.
+    pub refused: Vec<Finding>,
+    /// Settings without which the application can run.
+    pub ignored: Vec<Finding>,
+}
+
+impl Findings {
+    /// Records a reason not to deploy.
+    pub fn refuse(&mut self, path: &str, message: impl Into<String>) {
+        push_once(&mut self.refused, path, message.into());
+    }
+
+    /// Records a setting that is not obeyed.
+    pub fn ignore(&mut self, path: &str, message: impl Into<String>) {
+        push_once(&mut self.ignored, path, message.into());
+    }
+
+    /// Returns the value, or records the error as a refusal.
+    pub(crate) fn check<T>(&mut self, path: &str, result: Result<T, String>) -> Option<T> {
+        result.map_err(|message| self.refuse(path, message)).ok()
+    }
+}
+
+fn push_once(list: &mut Vec<Finding>, path: &str, message: String) {
+    let finding = Finding { path: path.to_owned(), message };
+    if list.last() != Some(&finding) {
+        list.push(finding);
+    }
+}
+
+/// A mapping of the file. Reading a key removes it.
+pub(crate) struct Section {
+    pub path: String,
+    entries: Map<String, Value>,
+}
+
+impl Section {
+    /// Treats null as an empty mapping, and refuses any other value that is not a mapping.
+    pub fn new(path: String, value: Value, findings: &mut Findings) -> Section {
+        let entries = match value {
+            Value::Object(entries) => entries,
+            Value::Null => Map::new(),
+            _ => {
+                findings.refuse(&path, "expected a mapping");
+                Map::new()
+            }
+        };
+        Section { path, entries }
+    }
+
+    pub fn path_of(&self, key: &str) -> String {
+        if self.path.is_empty() { key.to_owned() } else { format!("{}.{key}", self.path) }
+    }
+
+    pub fn take(&mut self, key: &str) -> Option<Value> {
+        self.entries.remove(key).filter(|value| !value.is_null())
+    }
+
+    /// Takes and parses a value. An invalid one is refused.
+    pub fn parse<T>(
+        &mut self,
+        key: &str,
+        findings: &mut Findings,
+        parse: impl FnOnce(&Value) -> Result<T, String>,
+    ) -> Option<T> {
+        let value = self.take(key)?;
+        findings.check(&self.path_of(key), parse(&value))
+    }
+
+    pub fn section(&mut self, key: &str, findings: &mut Findings) -> Section {
+        Section::new(self.path_of(key), self.take(key).unwrap_or_default(), findings)
+    }
+
+    /// Takes a list. A single value counts as a list of one.
+    pub fn list(&mut self, key: &str) -> Vec<Value> {
+        match self.take(key) {
+            Some(Value::Array(items)) => items,
+            other => other.into_iter().collect(),
+        }
+    }
+
+    /// Takes a list of names, or a mapping from names to their settings.
+    pub fn named(&mut self, key: &str, findings: &mut Findings) -> Vec<(String, Section)> {
+        let path = self.path_of(key);
+        let entries: Vec<(String, Value)> = match self.take(key) {
+            Some(Value::Array(names)) => (names.iter())
+                .filter_map(|name| findings.check(&path, crate::syntax::scalar(name)))
+                .map(|name| (name, Value::Null))
+                .collect(),
+            other => {
+                let section = Section::new(path.clone(), other.unwrap_or_default(), findings);
+                section.entries.into_iter().collect()
+            }
+        };
+        let section = |(name, value): (String, Value)| {
+            let section = Section::new(format!("{path}.{name}"), value, findings);
+            (name, section)
+        };
+        entries.into_iter().map(section).collect()
+    }
+
+    /// Reports the keys that nothing has read. Those in `harmless` are ignored. The rest are
+    /// refused, because an unknown setting may protect data or limit exposure.
+    pub fn finish(self, harmless: &[&str], findings: &mut Findings) {
+        for (key, value) in &self.entries {
+            let is_empty = match value {
+                Value::Null => true,
+                Value::Array(items) => items.is_empty(),
+                Value::Object(entries) => entries.is_empty(),
+                _ => false,
+            };
+            let path = self.path_of(key);
+            if is_empty || (key.starts_with("x-") && key != "x-synod") {
+                continue;
+            }
+            if harmless.contains(&key.as_str()) {
+                findings.ignore(&path, "not supported");
+            } else {
+                findings.refuse(&path, advice(key));
+            }
+        }
+    }
+}
+
+fn advice(key: &str) -> &'static str {
+    match key {
+        "secrets" => "not supported; pass the value in `environment` or `env_file`",
+        "configs" => "not supported; copy the file into the image",
+        "extends" | "include" => {
+            "not supported; deploy the file that `docker compose config` prints"
+        }
+        "x-synod" => "Synod has no settings of its own yet",
+        _ => "unknown or not supported, and it may affect data or exposure",
+    }
+}

@@ -1,0 +1,31 @@
+//! Reads a Compose file, translates its services into job specifications, and compares them with
+//! what the cluster runs.
+//!
+//! **Why a crate**: the Compose specification is a language of its own, and nothing else needs it.
+//!
+//! **Invariants**
+//! - Every setting is obeyed or listed in [`Findings`]. One that is not known to be harmless is
+//!   refused.
+//! - No finding quotes the value of an environment variable.
+//!
+//! **Must not know**: files, sockets, the clock, the process's environment.
+
+mod document;
+mod dotenv;
+mod findings;
+mod interpolate;
+mod networks;
+mod plan;
+mod project;
+mod service;
+mod syntax;
+#[cfg(test)]
+mod tests;
+mod volumes;
+
+pub use document::FILE_BYTES_MAX;
+pub use findings::{Finding, Findings};
+pub use interpolate::Variables;
+pub use plan::{Action, Step, active_jobs, orphans, plan};
+pub use project::{Input, Project, read};
+pub use service::{ImageSource, Service};

@@ -1,0 +1,124 @@
+//! Compares an application with what the cluster runs.
+
+use crate::{Finding, Project, Service};
+use synod_jobs::{Job, JobRecord, JobSnapshot};
+
+/// What a deployment does to a service.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Action {
+    /// It does not run, and is started.
+    Start,
+    /// Its specification has changed.
+    Update,
+    /// It is unchanged but has failed, and is started again.
+    Retry,
+    /// It is left alone.
+    Unchanged,
+}
+
+impl Action {
+    /// Returns the action's name in output.
+    pub fn name(self) -> &'static str {
+        match self {
+            Action::Start => "start",
+            Action::Update => "update",
+            Action::Retry => "retry",
+            Action::Unchanged => "unchanged",
+        }
+    }
+}
+
+/// A service, and what happens to it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Step<'a> {
+    /// The service.
+    pub service: &'a Service,
+    /// The action.
+    pub action: Action,
+    /// The fields of the job that an update changes.
+    pub changes: Vec<String>,
+}
+
+fn belongs_to(job: &Job, application: &str) -> bool {
+    job.isolation.as_ref().is_some_and(|isolation| isolation.application == application)
+}
+
+/// Returns a step for each service, in start order. Images should be resolved to digests first.
+/// Fails if jobs or volumes of the application's names belong to something else.
+pub fn plan<'a>(
+    project: &'a Project,
+    view: &JobSnapshot,
+    now_ms: u64,
+) -> Result<Vec<Step<'a>>, Vec<Finding>> {
+    let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
+    for service in &project.services {
+        let mut conflict = |message| conflicts.push(Finding { path: service.path(), message });
+        let name = &service.job.name;
+        let record = view.jobs.get(name).map(|stored| &stored.record);
+        let active = record.filter(|record| !view.has_ended(record));
+        if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
+            conflict(format!("job {name} is not part of this application; use --project-name"));
+        }
+        for other in view.jobs.values().map(|stored| &stored.record) {
+            let is_mounted = |name: &str| service.job.volumes.iter().any(|own| own.name == name);
+            if other.job.name != *name
+                && !view.has_ended(other)
+                && let Some(volume) = other.job.volumes.iter().find(|mount| is_mounted(&mount.name))
+            {
+                conflict(format!(
+                    "job {} uses volume {}; stop it first",
+                    other.job.name, volume.name
+                ));
+            }
+        }
+        let (action, changes) = match record {
+            Some(record) => compare(&service.job, record, view, now_ms),
+            None => (Action::Start, Vec::new()),
+        };
+        steps.push(Step { service, action, changes });
+    }
+    if conflicts.is_empty() { Ok(steps) } else { Err(conflicts) }
+}
+
+fn compare(
+    job: &Job,
+    record: &JobRecord,
+    view: &JobSnapshot,
+    now_ms: u64,
+) -> (Action, Vec<String>) {
+    if record.stopped {
+        return (Action::Start, Vec::new());
+    }
+    let changes = record.changed_fields(job);
+    let [waiting, running, _, failed] = view.task_counts(record);
+    let has_failed = match job.stays {
+        true => view.failure(record, now_ms).is_some(),
+        false => waiting + running == 0 && failed > 0,
+    };
+    match (changes.is_empty(), has_failed) {
+        (false, _) => (Action::Update, changes),
+        (true, true) => (Action::Retry, changes),
+        (true, false) => (Action::Unchanged, changes),
+    }
+}
+
+/// Returns the application's jobs that have not ended, in the order in which to stop them.
+pub fn active_jobs(project: &Project, view: &JobSnapshot) -> Vec<String> {
+    let records = view.jobs.values().map(|stored| &stored.record);
+    let active =
+        records.filter(|record| belongs_to(&record.job, &project.name) && !view.has_ended(record));
+    let mut names: Vec<String> = active.map(|record| record.job.name.clone()).collect();
+    // Jobs that are not in the file come first, then each service before its dependencies.
+    names.sort_by_key(|name| project.services.iter().rev().position(|s| s.job.name == *name));
+    names
+}
+
+/// Returns the application's active jobs whose services are no longer in the file.
+pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
+    let mut names = active_jobs(project, view);
+    names.retain(|name| {
+        !project.disabled_jobs.contains(name)
+            && project.services.iter().all(|service| service.job.name != *name)
+    });
+    names
+}

@@ -1,0 +1,148 @@
+//! Reads a whole file: selects services by profile and orders them by their dependencies.
+
+use crate::document::{self, Document};
+use crate::findings::Section;
+use crate::service::{self, Context};
+use crate::syntax::scalar;
+use crate::{Findings, Service, Variables, networks, volumes};
+use std::collections::BTreeSet;
+
+/// Maximum number of services in a file.
+const SERVICES_MAX: usize = 200;
+
+/// A Compose file and its surroundings.
+pub struct Input<'a> {
+    /// The file's name, for messages.
+    pub file_name: &'a str,
+    /// The file's content.
+    pub text: &'a str,
+    /// The name of the file's directory, which is the default name of the application.
+    pub directory_name: &'a str,
+    /// The name that the user chose, if any.
+    pub project_name: Option<&'a str>,
+    /// The profiles that the user chose. If there are none, `COMPOSE_PROFILES` applies.
+    pub profiles: &'a [String],
+    /// The shell's variables.
+    pub environment: &'a Variables,
+    /// The name and content of `.env`, or of the files that replace it.
+    pub env_files: &'a [(String, String)],
+    /// Reads a file relative to the Compose file. Returns `None` if it does not exist.
+    pub read_file: &'a dyn Fn(&str) -> Result<Option<String>, String>,
+}
+
+/// An application, as its Compose file describes it.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Project {
+    /// The application's name. It is empty if the file could not be read that far.
+    pub name: String,
+    /// The enabled services, each after its dependencies.
+    pub services: Vec<Service>,
+    /// The jobs of services that no active profile enables.
+    pub disabled_jobs: BTreeSet<String>,
+    /// Everything that is not obeyed.
+    pub findings: Findings,
+}
+
+/// Reads a Compose file. The result may be deployed only if its findings refuse nothing.
+pub fn read(input: &Input<'_>) -> Project {
+    let mut findings = Findings::default();
+    let document = document::load(input, &mut findings);
+    let project = document.map(|document| translate(input, document, &mut findings));
+    Project { findings, ..project.unwrap_or_default() }
+}
+
+fn translate(input: &Input<'_>, document: Document, findings: &mut Findings) -> Project {
+    let Document { name, root, variables, unset } = document;
+    let mut root = Section::new(String::new(), root, findings);
+    root.take("name");
+    // The specification calls `version` obsolete.
+    root.take("version");
+    // Declarations have no effect until a service uses them, which is refused there.
+    root.take("secrets");
+    root.take("configs");
+    let mut context = Context {
+        application: &name,
+        variables: &variables,
+        unset,
+        volumes: volumes::declared(&name, &mut root, findings),
+        networks: networks::declared(&mut root, findings),
+        read_file: input.read_file,
+    };
+    let profiles: Vec<&str> = match variables.get("COMPOSE_PROFILES") {
+        Some(list) if input.profiles.is_empty() => list.split(',').map(str::trim).collect(),
+        _ => input.profiles.iter().map(String::as_str).collect(),
+    };
+    let mut sections = root.named("services", findings);
+    root.finish(&[], findings);
+    if sections.len() > SERVICES_MAX {
+        findings.refuse("services", format!("a file has at most {SERVICES_MAX} services"));
+        sections.clear();
+    }
+    let (mut services, mut disabled_jobs) = (Vec::new(), BTreeSet::new());
+    for (service, mut section) in sections {
+        let own = section.list("profiles");
+        let is_active = |own: String| profiles.iter().any(|name| *name == own || *name == "*");
+        if own.is_empty() || own.iter().flat_map(scalar).any(is_active) {
+            services.push(service::translate(&service, section, &mut context, findings));
+        } else {
+            disabled_jobs.insert(service::job_name(&name, &service));
+        }
+    }
+    if services.is_empty() && findings.refused.is_empty() {
+        findings.refuse("services", "there is no service, or no active profile enables one");
+    }
+    for variable in &context.unset {
+        findings.ignore(&format!("${variable}"), "not set, so it is replaced by an empty string");
+    }
+    resolve_dependencies(&mut services, findings);
+    volumes::check_sharing(&services, findings);
+    networks::check_separation(&services, findings);
+    networks::check_ports(&services, findings);
+    for service in &services {
+        findings.check(&service.path(), service.job.validate());
+    }
+    let services = in_start_order(services, findings);
+    Project { name, services, disabled_jobs, findings: Findings::default() }
+}
+
+/// Drops dependencies on absent services, and makes batch jobs of those that others wait to finish.
+fn resolve_dependencies(services: &mut [Service], findings: &mut Findings) {
+    let names: BTreeSet<String> = services.iter().map(|service| service.name.clone()).collect();
+    let mut one_off = BTreeSet::new();
+    for service in services.iter_mut() {
+        let path = format!("{}.depends_on", service.path());
+        for dependency in &service.dependencies {
+            let name = &dependency.service;
+            if dependency.is_required && !names.contains(name) {
+                findings.refuse(&path, format!("{name} is not defined, or its profile is off"));
+            }
+            if dependency.must_finish {
+                one_off.insert(name.clone());
+            }
+        }
+        service.dependencies.retain(|dependency| names.contains(&dependency.service));
+    }
+    for service in services {
+        service.set_lifetime(one_off.contains(&service.name), findings);
+    }
+}
+
+/// Sorts the services into stages, each of which depends only on earlier ones.
+fn in_start_order(mut waiting: Vec<Service>, findings: &mut Findings) -> Vec<Service> {
+    let mut ordered: Vec<Service> = Vec::new();
+    while !waiting.is_empty() {
+        let stage = ordered.last().map_or(0, |last| last.stage + 1);
+        let is_started = |name: &str| ordered.iter().any(|service| service.name == name);
+        let (ready, blocked): (Vec<Service>, Vec<Service>) = waiting
+            .into_iter()
+            .partition(|service| service.dependencies.iter().all(|on| is_started(&on.service)));
+        if ready.is_empty() {
+            let names: Vec<&str> = blocked.iter().map(|service| service.name.as_str()).collect();
+            findings.refuse("services", format!("a dependency cycle blocks {}", names.join(", ")));
+            break;
+        }
+        ordered.extend(ready.into_iter().map(|service| Service { stage, ..service }));
+        waiting = blocked;
+    }
+    ordered
+}

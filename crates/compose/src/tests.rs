@@ -1,0 +1,200 @@
+//! Whole files, from their text to a plan.
+
+use crate::{Action, Finding, ImageSource, Input, Project, Variables, active_jobs, orphans, plan};
+use synod_jobs::{Job, JobRecord, JobSnapshot, Rollout, Stored, VolumeMount};
+
+const SHOP: &str = r#"
+x-common: &common
+  restart: always
+  image: base
+services:
+  web:
+    <<: *common
+    image: web:${TAG}
+    command: serve --title "My shop"
+    ports: ["8080:80", 443, { target: 80, published: "8081" }]
+    env_file: [web.env, { path: absent.env, required: false }]
+    environment: { FLAG: no, RATIO: 1.10, MODE: 010, OVERRIDDEN: own, FROM_SHELL: , DROPPED: }
+    depends_on:
+      db: { condition: service_healthy }
+      migrate: { condition: service_completed_successfully }
+      debug: { condition: service_started, required: false }
+    deploy:
+      resources: { limits: { memory: 128m }, reservations: { cpus: "0.5" } }
+  migrate:
+    build: .
+    depends_on: [db]
+  db:
+    <<: *common
+    container_name: postgres
+    user: "70:70"
+    stop_grace_period: 1m
+    volumes: ["data:/var/lib/db/", /cache]
+    networks: { default: { aliases: [sql, db] } }
+    healthcheck: { test: echo $$HOME, interval: 2s, retries: 5 }
+  debug:
+    image: tools
+    profiles: [debug]
+volumes:
+  data:
+"#;
+
+fn read_with(text: &str, shell: &[(&str, &str)]) -> Project {
+    let environment: Variables =
+        shell.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
+    let web_env = "OVERRIDDEN=file\nDROPPED=file\nVERSION=v$TAG\n";
+    crate::read(&Input {
+        file_name: "compose.yaml",
+        text,
+        directory_name: "My.Shop",
+        project_name: None,
+        profiles: &[],
+        environment: &environment,
+        env_files: &[(".env".into(), "TAG=1\n".into())],
+        read_file: &|path: &str| Ok((path == "web.env").then(|| web_env.to_owned())),
+    })
+}
+
+fn read(text: &str) -> Project {
+    read_with(text, &[("FROM_SHELL", "yes")])
+}
+
+fn paths(findings: &[Finding]) -> Vec<&str> {
+    findings.iter().map(|finding| finding.path.as_str()).collect()
+}
+
+fn job_names(project: &Project) -> Vec<&str> {
+    project.services.iter().map(|service| service.job.name.as_str()).collect()
+}
+
+#[test]
+fn services_become_jobs_in_dependency_order() {
+    let project = read(SHOP);
+    assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+    assert_eq!(paths(&project.findings.ignored), ["services.migrate.build"]);
+    assert_eq!(job_names(&project), ["myshop-db", "myshop-migrate", "myshop-web"]);
+    let [db, migrate, web] = &project.services[..] else { panic!("three services") };
+    assert_eq!([db.stage, migrate.stage, web.stage], [0, 1, 2]);
+    assert!(db.job.stays && !migrate.job.stays && migrate.source == ImageSource::Build);
+
+    let mount = |name: &str, path: &str| VolumeMount { name: name.into(), path: path.into() };
+    let mounts = [mount("myshop_data", "/var/lib/db"), mount("myshop-db_cache", "/cache")];
+    assert_eq!(db.job.volumes, mounts);
+    assert_eq!((db.job.user.as_deref(), db.job.stop.grace_ms), (Some("70:70"), Some(60_000)));
+    let isolation = db.job.isolation.as_ref().expect("isolation");
+    assert_eq!(isolation.names, ["db", "postgres", "sql"]);
+    assert_eq!(isolation.health_check.test, ["CMD-SHELL", "echo $HOME"]);
+    assert!(db.job.more.ports.is_empty());
+
+    let web = &web.job;
+    assert_eq!(web.image.as_ref().map(|image| image.name.as_str()), Some("web:1"));
+    assert_eq!(web.command, ["serve", "--title", "My shop"]);
+    let env: Vec<String> = web.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(env.join(" "), "FLAG=no FROM_SHELL=yes MODE=8 OVERRIDDEN=own RATIO=1.1 VERSION=v1");
+    assert_eq!((web.cores_milli, web.memory, web.memory_max), (500, 128 << 20, Some(128 << 20)));
+    let published = &web.isolation.as_ref().expect("isolation").published;
+    let ports: Vec<_> = web.more.ports.iter().map(|p| (p.number, published[&p.name])).collect();
+    assert_eq!(ports, [(Some(8_080), 80), (None, 443), (Some(8_081), 80)]);
+}
+
+#[test]
+fn byte_order_marks_and_crlf_change_nothing() {
+    assert_eq!(read(&format!("\u{feff}{}", SHOP.replace('\n', "\r\n"))), read(SHOP));
+}
+
+#[test]
+fn the_shell_selects_profiles_and_the_name_and_overrides_dotenv() {
+    let shell = [("COMPOSE_PROFILES", "a,debug"), ("COMPOSE_PROJECT_NAME", "b"), ("TAG", "2")];
+    let project = read_with(SHOP, &shell);
+    assert_eq!(job_names(&project), ["b-db", "b-debug", "b-migrate", "b-web"]);
+    assert_eq!(project.services[3].job.env["VERSION"], "v2");
+}
+
+#[test]
+fn settings_that_affect_data_or_exposure_are_refused() {
+    for (settings, wanted) in [
+        ("volumes: ['./src:/src']", "bind mounts"),
+        ("volumes: [{ type: bind, source: /etc, target: /x }]", "bind mounts"),
+        ("volumes: ['data:/x:ro']", "`ro`"),
+        ("volumes: ['missing:/x']", "not declared"),
+        ("volumes: ['used:/x']", "cannot be shared"),
+        ("volumes: ['data:/x'], scale: 2", "replicas cannot share"),
+        ("ports: ['127.0.0.1:81:80']", "limited to 127.0.0.1"),
+        ("ports: ['53:53/udp']", "only TCP"),
+        ("ports: ['80:81']", "already publishes port 80"),
+        ("ports: ['1000-2000:1000-2000']", "at most 16"),
+        ("networks: [back]", "shares no network"),
+        ("network_mode: host", "data or exposure"),
+        ("volume: ['data:/x']", "unknown"),
+        ("privileged: true", "privileged: not supported"),
+        ("secrets: [password]", "secrets: not supported"),
+        ("entrypoint: []", "set it in the image"),
+        ("env_file: absent.env", "absent.env: no such file"),
+        ("depends_on: [b]", "cycle"),
+        ("depends_on: [c]", "c is not defined"),
+        ("user: '${WHO:?}'", "services.b.user: required variable WHO"),
+        ("stop_grace_period: soon", "not a duration"),
+    ] {
+        let text = format!(
+            "services:\n  a: {{ image: a, ports: ['80:80'], volumes: ['used:/x'] }}\n  \
+             b: {{ image: b, {settings} }}\nvolumes: {{ data: null, used: null }}\n\
+             networks: {{ back: null }}\n"
+        );
+        let refused = read(&text).findings.refused;
+        let is_wanted = |finding: &Finding| finding.to_string().contains(wanted);
+        assert!(refused.len() == 1 && is_wanted(&refused[0]), "{settings}: {refused:?}");
+    }
+}
+
+#[test]
+fn all_findings_are_listed_together() {
+    let text = "services:\n  a: { image: a$NOPE, tty: true, restart: on-failure, pid: host }\n  \
+                b: { image: b, tmpfs: /run, privileged: false, x-note: 1 }\n";
+    let findings = read(text).findings;
+    assert_eq!(paths(&findings.refused), ["services.a.pid", "services.b.tmpfs"]);
+    assert_eq!(paths(&findings.ignored), ["services.a.tty", "$NOPE", "services.a.restart"]);
+}
+
+#[test]
+fn malformed_files_are_refused() {
+    for text in ["", "[]", "services: 7", "services: {}", "services: { a: [", "a: 1\na: 2\n"] {
+        assert!(!read(text).findings.refused.is_empty(), "{text:?}");
+    }
+}
+
+fn cluster(jobs: impl IntoIterator<Item = Job>) -> JobSnapshot {
+    let stored = |job: Job| {
+        let name = job.name.clone();
+        let record =
+            JobRecord { job, submitted_ms: 0, stopped: false, rollout: Rollout::default() };
+        (name, Stored { record, created: 1, modified: 1, session: 0 })
+    };
+    JobSnapshot { jobs: jobs.into_iter().map(stored).collect(), ..JobSnapshot::default() }
+}
+
+#[test]
+fn a_second_deployment_touches_only_what_changed() {
+    let first = read_with(SHOP, &[("COMPOSE_PROFILES", "debug")]);
+    let mut view = cluster(first.services.iter().map(|service| service.job.clone()));
+    let second = read_with(SHOP, &[("TAG", "2")]);
+    view.jobs.remove("myshop-migrate");
+    let steps = plan(&second, &view, 0).expect("no conflict");
+    let actions: Vec<Action> = steps.iter().map(|step| step.action).collect();
+    assert_eq!(actions, [Action::Unchanged, Action::Start, Action::Update]);
+    assert_eq!(steps[2].changes, ["env", "image"]);
+    assert_eq!(active_jobs(&second, &view), ["myshop-debug", "myshop-web", "myshop-db"]);
+    assert!(orphans(&second, &view).is_empty());
+    let smaller = read("services: { db: { image: base } }");
+    assert_eq!(orphans(&smaller, &view), ["myshop-debug", "myshop-web"]);
+}
+
+#[test]
+fn jobs_and_volumes_of_others_are_left_alone() {
+    let project = read(SHOP);
+    let web = Job { name: "myshop-web".into(), ..Job::default() };
+    let other = Job { name: "other".into(), isolation: None, ..project.services[0].job.clone() };
+    let view = cluster([web, other]);
+    let conflicts = plan(&project, &view, 0).expect_err("conflicts");
+    assert_eq!(paths(&conflicts), ["services.db", "services.web"]);
+    assert!(active_jobs(&project, &view).is_empty());
+}

@@ -1,0 +1,75 @@
+//! The cluster's copies of images from other registries.
+
+use super::Registry;
+use std::io::ErrorKind;
+use synod_oci::{Digest, ImageReference};
+
+const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", "registry-1.docker.io"];
+
+/// Returns the repository and tag of an image's copy. The repository begins with the host, so that
+/// equal names in two registries stay apart.
+fn copy_name(reference: &ImageReference) -> (String, String) {
+    let name = &reference.name;
+    let name = match reference.registry.as_deref() {
+        None => name.clone(),
+        Some(host) if DOCKER_HUB_NAMES.contains(&host) => {
+            name.strip_prefix("library/").unwrap_or(name).to_owned()
+        }
+        Some(host) => format!("{}/{name}", host.to_ascii_lowercase().replace(':', "_")),
+    };
+    // A copy may lack some platforms and so have another digest. A tag records the original one.
+    let by_digest = reference.digest.as_ref().map(|digest| format!("sha256-{}", digest.hex()));
+    (name, by_digest.unwrap_or_else(|| reference.tag.clone()))
+}
+
+impl Registry {
+    /// Parses a reference, and drops its host if that is this registry.
+    fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
+        let mut reference: ImageReference = text.parse()?;
+        reference.registry.take_if(|host| self.is_own(host));
+        Ok(reference)
+    }
+
+    /// Returns the digest of an image of any registry, if the cluster has it. Blocks on network I/O.
+    pub fn find_copy(&self, text: &str) -> Result<Option<Digest>, String> {
+        let reference = self.parse_reference(text)?;
+        let (name, tag) = copy_name(&reference);
+        let failed = |e: std::io::Error| format!("image {text}: {e}");
+        match self.buckets.get(&Registry::object(format!("tags/{name}/{tag}"))) {
+            Ok(digest) => return String::from_utf8_lossy(&digest).trim().parse().map(Some),
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            Err(e) => return Err(failed(e)),
+        }
+        let Some(digest) = reference.digest else { return Ok(None) };
+        Ok(self.buckets.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
+    }
+
+    /// Returns the name under which to push an image, so that [`Registry::find_copy`] finds it.
+    pub fn push_target(&self, text: &str) -> Result<String, String> {
+        let (name, tag) = copy_name(&self.parse_reference(text)?);
+        Ok(format!("{}/{name}:{tag}", self.address()))
+    }
+
+    /// Returns the registry's `HOST:PORT`.
+    pub fn address(&self) -> &str {
+        super::host_of(&self.buckets.account().endpoint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_from_different_registries_have_different_names() {
+        let copy = |text: &str| {
+            let (name, tag) = copy_name(&text.parse().expect("a reference"));
+            format!("{name}:{tag}")
+        };
+        assert_eq!(copy("redis"), "redis:latest");
+        assert_eq!(copy("docker.io/library/redis:7"), "redis:7");
+        assert_eq!(copy("example.com:5000/team/redis:7"), "example.com_5000/team/redis:7");
+        let digest = Digest::from_sha256(&[1; 32]);
+        assert_eq!(copy(&format!("redis:7@{digest}")), format!("redis:sha256-{}", digest.hex()));
+    }
+}
