@@ -51,7 +51,7 @@ pub(super) async fn run(
     if !connect.is_json() && !project.findings.ignored.is_empty() {
         note(describe(&project.findings).trim_start());
     }
-    let missing = images::pin(connect, &jobs, &mut project).await?;
+    let missing = images::pin(connect, &jobs, &view, &mut project, args.dry_run).await?;
 
     // Finding the images may have taken a while.
     let view = with_timeout(connect, jobs.view()).await?;
@@ -59,11 +59,11 @@ pub(super) async fn run(
         .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))?;
     let orphans = synod_compose::orphans(&project, &view);
     print_plan(connect, args, &project, &steps, &orphans, &missing.names);
-    if !missing.names.is_empty() {
+    if let Some(advice) = missing.advice {
         if !args.dry_run {
-            return Err(format!("nothing was deployed: {}", missing.advice));
+            return Err(format!("nothing was deployed: {advice}"));
         }
-        note(&missing.advice);
+        note(&advice);
     }
     if args.dry_run {
         return Ok(());

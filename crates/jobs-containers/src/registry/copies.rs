@@ -2,9 +2,21 @@
 
 use super::Registry;
 use std::io::ErrorKind;
-use synod_oci::{Digest, ImageReference};
+use synod_oci::{Descriptor, Digest, ImageReference};
+use synod_s3::client::ImageCopy;
 
-const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", "registry-1.docker.io"];
+const DOCKER_HUB: &str = "registry-1.docker.io";
+const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
+
+/// Returns the host and repository that an image is pulled from, by Docker's rules.
+fn origin(reference: &ImageReference) -> (&str, String) {
+    let name = &reference.name;
+    match reference.registry.as_deref() {
+        Some(host) if !DOCKER_HUB_NAMES.contains(&host) => (host, name.clone()),
+        _ if name.contains('/') => (DOCKER_HUB, name.clone()),
+        _ => (DOCKER_HUB, format!("library/{name}")),
+    }
+}
 
 /// Returns the repository and tag of an image's copy. The repository begins with the host, so that
 /// equal names in two registries stay apart.
@@ -44,6 +56,36 @@ impl Registry {
         Ok(self.buckets.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
     }
 
+    /// Returns the host that an image would be pulled from, or `None` if it names this registry.
+    pub fn origin_host(&self, text: &str) -> Result<Option<String>, String> {
+        let reference: ImageReference = text.parse()?;
+        let (host, _) = origin(&reference);
+        Ok((!self.is_own(host)).then(|| host.to_owned()))
+    }
+
+    /// Copies a public image from its registry for nodes of these architectures, and returns the
+    /// copy's digest. `on_blob` gets the size of each blob that is transferred.
+    pub async fn pull(
+        &self,
+        text: &str,
+        architectures: &[String],
+        on_blob: &dyn Fn(u64),
+    ) -> Result<Digest, String> {
+        let reference: ImageReference = text.parse()?;
+        let (host, repository) = origin(&reference);
+        let (copy_repository, copy_tag) = copy_name(&reference);
+        let copy = ImageCopy {
+            host,
+            repository: &repository,
+            reference: reference.digest.as_ref().map_or(reference.tag.as_str(), Digest::as_str),
+            copy_repository: &copy_repository,
+            copy_tag: &copy_tag,
+            architectures,
+        };
+        let on_blob = |blob: &Descriptor| on_blob(blob.size);
+        copy.run(self.buckets.account(), &on_blob).await
+    }
+
     /// Returns the name under which to push an image, so that [`Registry::find_copy`] finds it.
     pub fn push_target(&self, text: &str) -> Result<String, String> {
         let (name, tag) = copy_name(&self.parse_reference(text)?);
@@ -59,6 +101,18 @@ impl Registry {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn names_without_a_host_refer_to_docker_hub() {
+        let source = |text: &str| {
+            let reference: ImageReference = text.parse().expect("a reference");
+            let (host, repository) = origin(&reference);
+            format!("{host}/{repository}")
+        };
+        assert_eq!(source("redis:7"), "registry-1.docker.io/library/redis");
+        assert_eq!(source("docker.io/team/app"), "registry-1.docker.io/team/app");
+        assert_eq!(source("example.com:5000/app"), "example.com:5000/app");
+    }
 
     #[test]
     fn copies_from_different_registries_have_different_names() {

@@ -6,6 +6,7 @@
 //! - An upload becomes visible atomically on [`S3Client::complete`].
 
 mod account;
+mod images;
 mod nodes;
 mod objects;
 mod reader;
@@ -14,6 +15,7 @@ mod upload;
 mod url;
 
 pub use account::{ENV_VARIABLES, S3Account};
+pub use images::ImageCopy;
 pub use objects::{Listing, ObjectInfo};
 pub use reader::ObjectReader;
 pub use transport::S3Client;

@@ -119,8 +119,21 @@ fn tls_config(ca_bundle: Option<&Path>) -> Result<ClientConfig, String> {
     Ok(config.with_no_client_auth())
 }
 
+/// Returns a connector for HTTP and HTTPS. Without a CA bundle, it trusts the system's roots.
+pub(super) fn connector(ca_bundle: Option<&Path>) -> Result<HttpsConnector<HttpConnector>, String> {
+    let mut tcp = HttpConnector::new();
+    tcp.set_nodelay(true);
+    tcp.enforce_http(false);
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+    Ok(HttpsConnectorBuilder::new()
+        .with_tls_config(tls_config(ca_bundle)?)
+        .https_or_http()
+        .enable_http1()
+        .wrap_connector(tcp))
+}
+
 /// Formats an error with its source chain, whose end has the root cause.
-fn error_chain(e: &dyn std::error::Error) -> String {
+pub(super) fn error_chain(e: &dyn std::error::Error) -> String {
     let mut text = e.to_string();
     let mut inner = e.source();
     while let Some(e) = inner {
@@ -133,15 +146,7 @@ fn error_chain(e: &dyn std::error::Error) -> String {
 impl S3Client {
     /// Creates a client without connecting.
     pub fn open(account: S3Account) -> Result<S3Client, String> {
-        let mut tcp = HttpConnector::new();
-        tcp.set_nodelay(true);
-        tcp.enforce_http(false);
-        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
-        let connector = HttpsConnectorBuilder::new()
-            .with_tls_config(tls_config(account.ca_bundle.as_deref())?)
-            .https_or_http()
-            .enable_http1()
-            .wrap_connector(tcp);
+        let connector = connector(account.ca_bundle.as_deref())?;
         let http = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
             .pool_idle_timeout(IDLE_TIMEOUT)

@@ -1,63 +1,104 @@
-//! Finds an application's images in the cluster's registry.
+//! Finds an application's images in the cluster's registry, and pulls those that it lacks.
 
 use crate::Outcome;
 use crate::client::ConnectArgs;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use synod_compose::{ImageSource, Project};
-use synod_jobs::JobClient;
+use synod_jobs::{JobClient, JobSnapshot};
 use synod_jobs_containers::Registry;
+use synod_jobs_placement::format_bytes;
+use synod_supervisor::{note, printable};
 
-/// The images that the cluster lacks, and how to supply them.
+/// The images that the cluster lacks.
 pub(super) struct Missing {
     pub names: Vec<String>,
-    pub advice: String,
+    /// How to push them, unless a dry run found that all of them would be pulled.
+    pub advice: Option<String>,
 }
 
-/// Pins each service's image to its digest.
+/// Pins each service's image to its digest. A dry run pulls nothing.
 pub(super) async fn pin(
     connect: &ConnectArgs,
     jobs: &JobClient,
+    view: &JobSnapshot,
     project: &mut Project,
+    dry_run: bool,
 ) -> Outcome<Missing> {
     let timeout = Duration::from_secs(connect.timeout);
     let late = |_| format!("the cluster's registry did not answer within {} s", connect.timeout);
     let client = jobs.client();
     let registry = tokio::time::timeout(timeout, Registry::discover(&client, ""));
     let registry = registry.await.map_err(late)??;
-    // A service that builds an image decides its source for all that use it.
-    let mut sources = BTreeMap::new();
-    for service in &project.services {
-        let Some(image) = &service.job.image else { continue };
-        let source = sources.entry(image.name.clone()).or_insert(service.source);
-        if service.source != ImageSource::Registry && *source != ImageSource::Build {
-            *source = service.source;
-        }
-    }
-    let (mut names, mut commands) = (Vec::new(), Vec::new());
-    for (name, source) in sources {
+    let architectures = architectures(view);
+    let (mut names, mut reasons, mut commands) = (Vec::new(), Vec::new(), Vec::new());
+    for (name, source) in sources(project) {
         let (finder, wanted) = (registry.clone(), name.clone());
         let found = tokio::task::spawn_blocking(move || finder.find_copy(&wanted));
         let found = tokio::time::timeout(timeout, found).await.map_err(late)?;
-        let digest = found.map_err(|e| e.to_string())??;
+        let mut digest = found.map_err(|e| e.to_string())??;
+        let mut failure = None;
         if digest.is_none() {
+            match registry.origin_host(&name)?.filter(|_| source == ImageSource::Registry) {
+                None => failure = Some("not in the cluster's registry".to_owned()),
+                Some(host) if dry_run => note(&format!("{name} would be pulled from {host}")),
+                Some(host) => {
+                    note(&format!("pulling {name} from {host}"));
+                    let progress = |size| note(&format!("{name}: copying {}", format_bytes(size)));
+                    match registry.pull(&name, &architectures, &progress).await {
+                        Ok(pulled) => digest = Some(pulled),
+                        Err(error) => failure = Some(format!("cannot pull it: {error}")),
+                    }
+                }
+            }
+        }
+        if let Some(failure) = failure {
+            reasons.push(printable(&format!("{name}: {failure}")));
             commands.extend(push_commands(&name, source, &registry.push_target(&name)?));
-            names.push(name.clone());
         }
         let images = project.services.iter_mut().filter_map(|service| service.job.image.as_mut());
         for image in images.filter(|image| image.name == name) {
             image.digest.clone_from(&digest);
         }
+        if digest.is_none() {
+            names.push(name);
+        }
     }
-    let advice = format!(
-        "the cluster's registry lacks {}. To push:\n  export $(synod object key)\n  \
-         echo $AWS_SECRET_ACCESS_KEY | docker login --username $AWS_ACCESS_KEY_ID \
-         --password-stdin {}\n  {}",
-        names.join(", "),
-        registry.address(),
-        commands.join("\n  ")
-    );
+    let advice = (!reasons.is_empty()).then(|| {
+        format!(
+            "images are missing:\n  {}\nto push them:\n  export $(synod object key)\n  \
+             echo $AWS_SECRET_ACCESS_KEY | docker login --username $AWS_ACCESS_KEY_ID \
+             --password-stdin {}\n  {}",
+            reasons.join("\n  "),
+            registry.address(),
+            commands.join("\n  ")
+        )
+    });
     Ok(Missing { names, advice })
+}
+
+/// Returns each image and its source. An image is pulled only if all services that use it agree.
+fn sources(project: &Project) -> BTreeMap<String, ImageSource> {
+    let mut sources = BTreeMap::new();
+    for service in &project.services {
+        let Some(image) = &service.job.image else { continue };
+        let source = sources.entry(image.name.clone()).or_insert(service.source);
+        if *source == ImageSource::Registry {
+            *source = service.source;
+        }
+    }
+    sources
+}
+
+/// Returns the nodes' architectures, or this machine's if there is no node yet.
+fn architectures(view: &JobSnapshot) -> Vec<String> {
+    let offers = view.offers.values();
+    let all: BTreeSet<&String> =
+        offers.filter_map(|offer| offer.record.attributes.get("arch")).collect();
+    match all.is_empty() {
+        true => vec![std::env::consts::ARCH.to_owned()],
+        false => all.into_iter().cloned().collect(),
+    }
 }
 
 fn push_commands(name: &str, source: ImageSource, target: &str) -> Vec<String> {
