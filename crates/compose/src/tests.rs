@@ -71,7 +71,7 @@ fn job_names(project: &Project) -> Vec<&str> {
 fn services_become_jobs_in_dependency_order() {
     let project = read(SHOP);
     assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
-    assert_eq!(paths(&project.findings.ignored), ["services.migrate.build"]);
+    assert_eq!(paths(&project.findings.ignored), ["services.db.volumes", "services.migrate.build"]);
     assert_eq!(job_names(&project), ["myshop-db", "myshop-migrate", "myshop-web"]);
     let [db, migrate, web] = &project.services[..] else { panic!("three services") };
     assert_eq!([db.stage, migrate.stage, web.stage], [0, 1, 2]);

@@ -52,6 +52,8 @@ pub(crate) fn mounts(
             Some(name) => all.push(VolumeMount { name: name.clone(), path: target }),
             // Docker Compose keeps an anonymous volume across updates, so it needs a stable name.
             None if source.is_empty() => {
+                // Its usual purpose is to preserve files of the image.
+                findings.ignore(&path, format!("{target} starts empty, without the image's files"));
                 let suffix = target.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
                 all.push(VolumeMount { name: format!("{job_name}{suffix}"), path: target });
             }

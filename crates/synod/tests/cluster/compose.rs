@@ -11,7 +11,7 @@ use std::net::TcpListener;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
-use synod_testkit::{Process, free_ports, require_root, scaled, wait_for};
+use synod_testkit::{Process, free_ports, require_program, require_root, scaled, wait_for};
 
 /// `pull_policy` keeps the test away from public registries.
 const COMPOSE_FILE: &str = r#"
@@ -192,6 +192,9 @@ impl Drop for Up {
 #[test]
 fn compose_file_runs_with_names_volumes_and_updates() {
     require_root("run containers");
+    require_program("ip", "apt-get install iproute2");
+    require_program("nft", "apt-get install nftables");
+    require_program("slirp4netns", "apt-get install slirp4netns");
     let (web, postgres, redis) = (images::web(), images::postgres(), images::redis());
     let (up, port) = (Up::start(), free_ports(1)[0]);
     let (registry, login) = (up.address(PORTS[3]), up.login());
