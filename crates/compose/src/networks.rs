@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use synod_jobs::{Isolation, Job, Port};
 
 const DEFAULT_NETWORK: &str = "default";
-/// Maximum number of published ports per service.
-const PORTS_MAX: usize = 16;
+/// Maximum number of published ports per service. A job has 16 ports, and the relay takes one.
+const PORTS_MAX: usize = 15;
 
 /// Reads the top-level `networks`, and returns their names.
 pub(crate) fn declared(root: &mut Section, findings: &mut Findings) -> BTreeSet<String> {

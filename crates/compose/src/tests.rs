@@ -122,7 +122,7 @@ fn settings_that_affect_data_or_exposure_are_refused() {
         ("ports: ['127.0.0.1:81:80']", "limited to 127.0.0.1"),
         ("ports: ['53:53/udp']", "only TCP"),
         ("ports: ['80:81']", "already publishes port 80"),
-        ("ports: ['1000-2000:1000-2000']", "at most 16"),
+        ("ports: ['1000-2000:1000-2000']", "at most 15"),
         ("networks: [back]", "shares no network"),
         ("network_mode: host", "data or exposure"),
         ("volume: ['data:/x']", "unknown"),
