@@ -9,6 +9,7 @@ mod commands;
 mod common;
 mod consul_clients;
 mod consul_differential;
+mod compose;
 mod consul_register;
 mod container_network;
 mod containers;

@@ -1,0 +1,129 @@
+//! The cluster's copies of images from other registries.
+
+use super::Registry;
+use std::io::ErrorKind;
+use synod_oci::{Descriptor, Digest, ImageReference};
+use synod_s3::client::ImageCopy;
+
+const DOCKER_HUB: &str = "registry-1.docker.io";
+const DOCKER_HUB_NAMES: [&str; 3] = ["docker.io", "index.docker.io", DOCKER_HUB];
+
+/// Returns the host and repository that an image is pulled from, by Docker's rules.
+fn origin(reference: &ImageReference) -> (&str, String) {
+    let name = &reference.name;
+    match reference.registry.as_deref() {
+        Some(host) if !DOCKER_HUB_NAMES.contains(&host) => (host, name.clone()),
+        _ if name.contains('/') => (DOCKER_HUB, name.clone()),
+        _ => (DOCKER_HUB, format!("library/{name}")),
+    }
+}
+
+/// Returns the repository and tag of an image's copy. The repository begins with the host, so that
+/// equal names in two registries stay apart.
+fn copy_name(reference: &ImageReference) -> (String, String) {
+    let name = &reference.name;
+    let name = match reference.registry.as_deref() {
+        None => name.clone(),
+        Some(host) if DOCKER_HUB_NAMES.contains(&host) => {
+            name.strip_prefix("library/").unwrap_or(name).to_owned()
+        }
+        Some(host) => format!("{}/{name}", host.to_ascii_lowercase().replace(':', "_")),
+    };
+    // A copy may lack some platforms and so have another digest. A tag records the original one.
+    let by_digest = reference.digest.as_ref().map(|digest| format!("sha256-{}", digest.hex()));
+    (name, by_digest.unwrap_or_else(|| reference.tag.clone()))
+}
+
+impl Registry {
+    /// Parses a reference, and drops its host if that is this registry.
+    fn parse_reference(&self, text: &str) -> Result<ImageReference, String> {
+        let mut reference: ImageReference = text.parse()?;
+        reference.registry.take_if(|host| self.is_own(host));
+        Ok(reference)
+    }
+
+    /// Returns the digest of an image of any registry, if the cluster has it. Blocks on network I/O.
+    pub fn find_copy(&self, text: &str) -> Result<Option<Digest>, String> {
+        let reference = self.parse_reference(text)?;
+        let (name, tag) = copy_name(&reference);
+        let failed = |e: std::io::Error| format!("image {text}: {e}");
+        match self.buckets.get(&Registry::object(format!("tags/{name}/{tag}"))) {
+            Ok(digest) => return String::from_utf8_lossy(&digest).trim().parse().map(Some),
+            Err(e) if e.kind() == ErrorKind::NotFound => {}
+            Err(e) => return Err(failed(e)),
+        }
+        let Some(digest) = reference.digest else { return Ok(None) };
+        Ok(self.buckets.find(&Registry::blob(&digest)).map_err(failed)?.map(|_| digest))
+    }
+
+    /// Returns the host that an image would be pulled from, or `None` if it names this registry.
+    pub fn origin_host(&self, text: &str) -> Result<Option<String>, String> {
+        let reference: ImageReference = text.parse()?;
+        let (host, _) = origin(&reference);
+        Ok((!self.is_own(host)).then(|| host.to_owned()))
+    }
+
+    /// Copies a public image from its registry for nodes of these architectures, and returns the
+    /// copy's digest. `on_blob` gets the size of each blob that is transferred.
+    pub async fn pull(
+        &self,
+        text: &str,
+        architectures: &[String],
+        on_blob: &dyn Fn(u64),
+    ) -> Result<Digest, String> {
+        let reference: ImageReference = text.parse()?;
+        let (host, repository) = origin(&reference);
+        let (copy_repository, copy_tag) = copy_name(&reference);
+        let copy = ImageCopy {
+            host,
+            repository: &repository,
+            reference: reference.digest.as_ref().map_or(reference.tag.as_str(), Digest::as_str),
+            copy_repository: &copy_repository,
+            copy_tag: &copy_tag,
+            architectures,
+        };
+        let on_blob = |blob: &Descriptor| on_blob(blob.size);
+        copy.run(self.buckets.account(), &on_blob).await
+    }
+
+    /// Returns the name under which to push an image, so that [`Registry::find_copy`] finds it.
+    pub fn push_target(&self, text: &str) -> Result<String, String> {
+        let (name, tag) = copy_name(&self.parse_reference(text)?);
+        Ok(format!("{}/{name}:{tag}", self.address()))
+    }
+
+    /// Returns the registry's `HOST:PORT`.
+    pub fn address(&self) -> &str {
+        super::host_of(&self.buckets.account().endpoint)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_without_a_host_refer_to_docker_hub() {
+        let source = |text: &str| {
+            let reference: ImageReference = text.parse().expect("a reference");
+            let (host, repository) = origin(&reference);
+            format!("{host}/{repository}")
+        };
+        assert_eq!(source("redis:7"), "registry-1.docker.io/library/redis");
+        assert_eq!(source("docker.io/team/app"), "registry-1.docker.io/team/app");
+        assert_eq!(source("example.com:5000/app"), "example.com:5000/app");
+    }
+
+    #[test]
+    fn copies_from_different_registries_have_different_names() {
+        let copy = |text: &str| {
+            let (name, tag) = copy_name(&text.parse().expect("a reference"));
+            format!("{name}:{tag}")
+        };
+        assert_eq!(copy("redis"), "redis:latest");
+        assert_eq!(copy("docker.io/library/redis:7"), "redis:7");
+        assert_eq!(copy("example.com:5000/team/redis:7"), "example.com_5000/team/redis:7");
+        let digest = Digest::from_sha256(&[1; 32]);
+        assert_eq!(copy(&format!("redis:7@{digest}")), format!("redis:sha256-{}", digest.hex()));
+    }
+}
