@@ -3,8 +3,8 @@
 use crate::agent::adopt::{self, RunManifest};
 use crate::agent::cgroups::{Cgroup, ParentCgroup, ResourceLimits};
 use crate::agent::container::{Container, ContainerSupport, Prepared};
-use crate::agent::launch;
 use crate::agent::isolated::IsolatedInstance;
+use crate::agent::launch;
 use crate::agent::registration::{CheckStatus, InstanceSpec, Registration, host_of, instance_name};
 use crate::agent::shim::{LaunchSpec, ShimCommand, ShimReport, WORK_DIR};
 use crate::agent::shim_handle::ShimHandle;

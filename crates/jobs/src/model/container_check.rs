@@ -45,8 +45,8 @@ impl ContainerCheck {
         if command.is_empty() {
             return Some(ContainerCheck {
                 command,
-                timeout_ms: job.check.timeout().as_millis() as u64,
-                interval_ms: job.check.interval().as_millis() as u64,
+                timeout_ms: job.check.timeout_millis(),
+                interval_ms: job.check.interval_millis(),
                 start_period_ms: 0,
                 start_interval_ms: PORT_START_INTERVAL_MS,
                 retries: job.check.failure_threshold(),

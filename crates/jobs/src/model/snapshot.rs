@@ -309,7 +309,13 @@ impl JobSnapshot {
             job: format!("{RESERVATION_PREFIX}{id}"),
             tasks: vec![0],
             needs: ask.needs.clone(),
-            constraints: ask.constraints.iter().cloned().chain(self.drain_constraint()).chain(self.disk_constraint()).collect(),
+            constraints: ask
+                .constraints
+                .iter()
+                .cloned()
+                .chain(self.drain_constraint())
+                .chain(self.disk_constraint())
+                .collect(),
             queue: ask.queue.clone(),
             priority: ask.priority,
             since: stored.created.unsigned_abs(),

@@ -1,7 +1,7 @@
 //! The job spec.
 
-use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::model::isolation::{Isolation, RELAY_PORT};
+use crate::model::volume::VOLUMES_ATTRIBUTE;
 use crate::{CheckSettings, DataLocality, ScalingPolicy, StopSettings, VolumeMount};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
