@@ -6,7 +6,7 @@ use crate::{convert, error};
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use synod_api_proto::etcdserverpb as pb;
@@ -49,6 +49,8 @@ pub(crate) struct WatchStream {
     queue: Arc<WatchQueue>,
     watches: BTreeMap<i64, Watch>,
     ids: BTreeMap<WatchKey, i64>,
+    /// Includes every watch that lags, so that no step has to scan all watches.
+    lagging: BTreeSet<i64>,
     /// Total size of all watched range keys.
     watched_bytes: usize,
     next_id: i64,
@@ -73,6 +75,7 @@ impl WatchStream {
             queue,
             watches: BTreeMap::new(),
             ids: BTreeMap::new(),
+            lagging: BTreeSet::new(),
             watched_bytes: 0,
             next_id: 0,
             out,
@@ -99,7 +102,8 @@ impl WatchStream {
         let queue = self.queue.clone();
         let mut changes = self.api.changes();
         loop {
-            let behind = self.watches.values().any(|w| w.behind.is_some());
+            self.lagging.retain(|id| self.watches.get(id).is_some_and(|w| w.behind.is_some()));
+            let behind = !self.lagging.is_empty();
             tokio::select! {
                 request = requests.recv() => match request {
                     Some(request) => self.handle_request(request).await?,
@@ -238,6 +242,7 @@ impl WatchStream {
             behind: Some(next),
         };
         self.watches.insert(id, watch);
+        self.lagging.insert(id);
         self.watched_bytes = watched_bytes;
         self.ids.insert(key, id);
         let created = pb::WatchResponse {
@@ -350,8 +355,11 @@ impl WatchStream {
                     self.send(note).await?;
                 }
                 QueueItem::Behind { watch, next } => {
-                    if let Some(w) = self.ids.get(&watch).and_then(|id| self.watches.get_mut(id)) {
+                    if let Some(&id) = self.ids.get(&watch)
+                        && let Some(w) = self.watches.get_mut(&id)
+                    {
                         w.behind = Some(next);
+                        self.lagging.insert(id);
                     }
                 }
                 QueueItem::Events { watch, mut revision, mut events } => {
@@ -403,9 +411,7 @@ impl WatchStream {
     async fn catch_up(&mut self) -> Result<(), Disconnected> {
         // Events queued before a watch fell behind go first.
         self.deliver().await?;
-        let ids: Vec<i64> =
-            self.watches.iter().filter(|(_, w)| w.behind.is_some()).map(|(id, _)| *id).collect();
-        for id in ids {
+        for id in self.lagging.clone() {
             self.try_join(id);
             self.deliver().await?;
             let Some((watch, next)) =
