@@ -31,8 +31,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
-/// Builds the tonic router. `door` handles this cell, and `first` handles cluster-wide services.
-/// `describes` adds reflection, which takes longer to build than all the rest.
+/// Builds the tonic router. `api` handles this cell, and `first` handles cluster-wide services.
+/// `with_reflection` adds reflection, which takes longer to build than all the rest.
 pub(crate) fn routes(api: &EtcdApi, first: &EtcdApi, with_reflection: bool) -> Routes {
     let max_bytes = api.message_bytes_max();
     let (d, f) = (|| api.clone(), || first.clone());

@@ -156,8 +156,8 @@ fn small_buckets(state: &PublishedState<HostView>) -> Result<Vec<SmallBucket>> {
     Ok(all)
 }
 
-/// Passes the database to `give` in chunks, each with the remaining byte count, then its SHA-256 as
-/// etcd does. Stops if `give` fails. Slow: call it on a blocking thread.
+/// Passes the database to `emit` in chunks, each with the remaining byte count, then its SHA-256 as
+/// etcd does. Stops if `emit` fails. Slow: call it on a blocking thread.
 pub fn export(
     state: &PublishedState<HostView>,
     mut emit: impl FnMut(Bytes, u64) -> Result<()>,

@@ -250,7 +250,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sets one-time watches on nodes that a client read at revision `seen`. Returns the nodes with
+    /// Sets one-time watches on nodes that a client read at revision `seen_zxid`. Returns the nodes with
     /// later changes that were already dispatched; the caller must read those again.
     pub fn watch_once(
         &self,
@@ -297,7 +297,7 @@ impl Dispatcher {
         Ok(dispatched)
     }
 
-    /// Returns whether a client has a matching watch, and removes it if `ends` is set.
+    /// Returns whether a client has a matching watch, and removes it if `remove` is set.
     pub fn check_watches(
         &self,
         client: ConnectionId,

@@ -290,7 +290,7 @@ impl Connection<'_> {
         Ok(())
     }
 
-    /// Sets watches as of revision `seen`, and returns the nodes that must be read again.
+    /// Sets watches as of revision `seen_zxid`, and returns the nodes that must be read again.
     fn watch_once(
         &self,
         nodes: BTreeSet<(WatchAspect, Bytes)>,
@@ -380,7 +380,7 @@ impl RestoredKind {
         }
     }
 
-    /// Returns the change since revision `seen`, if any.
+    /// Returns the change since revision `seen_zxid`, if any.
     fn change_since(self, now: Option<&ZnodeStat>, seen_zxid: i64) -> Option<EventType> {
         match (self, now) {
             (RestoredKind::Exists, now) => now.map(|_| EventType::Created),

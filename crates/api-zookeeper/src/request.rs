@@ -97,7 +97,7 @@ pub enum Operation {
         path: Bytes,
         mode: WatchMode,
     },
-    /// Checks for watches of these types, and removes them if `ends` is set.
+    /// Checks for watches of these types, and removes them if `remove` is set.
     CheckWatches {
         path: Bytes,
         watch_types: WatchTypes,

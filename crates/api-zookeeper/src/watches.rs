@@ -154,7 +154,7 @@ pub struct WatchTable {
 }
 
 impl WatchTable {
-    /// Adds a watch for changes after revision `seen`.
+    /// Adds a watch for changes after revision `seen_zxid`.
     pub fn add(
         &mut self,
         client: ConnectionId,

@@ -174,7 +174,7 @@ impl SeriesArgs {
 /// A series: the host and series numbers that seed its values, and its labels.
 type FleetSeries = (usize, usize, Labels);
 
-/// Pushes this connection's share of the hosts, plus the series in `beside`, in time order.
+/// Pushes this connection's share of the hosts, plus the series in `extra`, in time order.
 async fn push(
     args: Arc<SeriesArgs>,
     number: usize,

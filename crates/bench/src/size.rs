@@ -162,7 +162,7 @@ fn print(cost: &WorkloadCost, output: OutputFormat) {
     );
 }
 
-/// Runs `call` for each number in `0..count`, with at most `at_once` in flight.
+/// Runs `call` for each number in `0..count`, with at most `concurrency` in flight.
 async fn for_each_concurrent<F>(count: u64, concurrency: usize, call: impl Fn(u64) -> F) -> Outcome
 where
     F: Future<Output = Outcome> + Send + 'static,
@@ -307,7 +307,7 @@ impl SizeLoad {
         Ok(self.size)
     }
 
-    /// Waits until a range is empty. Fails with `why` on timeout.
+    /// Waits until a range is empty. Fails with `reason` on timeout.
     async fn wait_empty(&self, range: pb::RangeRequest, reason: String) -> Outcome {
         let count = frame(&pb::RangeRequest { count_only: true, ..range });
         let begun = Instant::now();

@@ -141,7 +141,7 @@ impl Bbolt {
         Ok(found)
     }
 
-    /// Calls `take` for each pair, in key order.
+    /// Calls `visit` for each pair, in key order.
     pub fn for_each(
         &self,
         bucket: &Bucket,
@@ -166,7 +166,7 @@ impl Bbolt {
     }
 }
 
-/// Calls `take` for each pair of a leaf page, or returns the children of a branch page.
+/// Calls `visit` for each pair of a leaf page, or returns the children of a branch page.
 fn visit_page(page: &[u8], visit: &mut impl FnMut(&[u8], &[u8]) -> Outcome) -> Outcome<Vec<u64>> {
     let (kind, count) = (u16_at(page, 8)?, usize::from(u16_at(page, 10)?));
     let room = page.len().checked_sub(PAGE_HEADER_BYTES + count * ENTRY_BYTES);

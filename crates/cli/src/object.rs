@@ -270,7 +270,7 @@ async fn call<T: DeserializeOwned>(
     call_with_body(client, access, (method, path), query, &[]).await
 }
 
-/// Like `ask`, but with a request body.
+/// Like `call`, but with a request body.
 pub(crate) async fn call_with_body<T: DeserializeOwned>(
     client: &Client,
     access: &KeyPair,

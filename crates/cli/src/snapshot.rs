@@ -231,7 +231,7 @@ impl Drop for TempFile {
     }
 }
 
-/// Downloads a snapshot to `part`, the temporary file for `path`, and returns its size.
+/// Downloads a snapshot to `temp`, the temporary file for `path`, and returns its size.
 pub(crate) async fn download(
     server: &Connection,
     request: tonic::Request<pb::SnapshotRequest>,

@@ -126,7 +126,7 @@ impl<'a> Candidate<'a> {
         let sequencer = won?.parse::<Sequencer>().map_err(bad)?;
         let (name, runtime) = (self.name.clone(), self.runtime.clone());
         let leadership = Leadership { session, name, sequencer, leads: true, runtime };
-        // On failure, dropping `office` resigns in the background.
+        // On failure, dropping `leadership` resigns in the background.
         session.relied_on().await.then_some(leadership).ok_or(Error::SessionOver)
     }
 

@@ -32,7 +32,7 @@ impl Access {
     }
 }
 
-/// Sends a GET request over `stream`. `who` is an extra header line, or empty.
+/// Sends a GET request over `stream`. `authorization` is an extra header line, or empty.
 pub async fn read_page(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     address: &str,

@@ -61,7 +61,7 @@ impl Entries {
         some.iter().filter(|e| e.kind == EntryKind::Config)
     }
 
-    /// Returns all but the first `places` entries.
+    /// Returns all but the first `positions` entries.
     pub fn skip(&self, positions: usize) -> Entries {
         self.subrange(positions.min(self.len())..self.len())
     }

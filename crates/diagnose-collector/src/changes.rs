@@ -81,7 +81,7 @@ pub(crate) fn changed_settings(dir: &Path, now: &BTreeMap<String, String>) -> Ve
 }
 
 /// Returns whether this node has applied everything that the members had applied one round ago. A
-/// node that is catching up would report old changes as new. `most` holds the previous round's
+/// node that is catching up would report old changes as new. `max_applied` holds the previous round's
 /// highest applied index and is updated.
 pub(crate) fn is_caught_up(
     handle: &MemberHandle,

@@ -237,7 +237,7 @@ impl Recording {
         }
     }
 
-    /// Adds any changes in `things` to the timeline, and saves the timeline if it changed.
+    /// Adds any changes in `objects` to the timeline, and saves the timeline if it changed.
     fn track_changes(&self, at_ms: u64, objects: TrackedObjects) {
         let mut timeline = self.timeline();
         objects.into_iter().for_each(|(kind, all)| timeline.observe_objects(at_ms, kind, all));

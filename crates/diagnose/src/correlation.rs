@@ -67,7 +67,7 @@ fn suspect_kinds(cause: Cause) -> (&'static [ChangeKind], &'static [ChangeKind])
     }
 }
 
-/// Returns whether `place` is the changed object or one of its links. An empty place means the
+/// Returns whether `location` is the changed object or one of its links. An empty place means the
 /// whole cluster.
 fn is_at(location: &str, change: &ChangeEvent) -> bool {
     let object = &change.thing;

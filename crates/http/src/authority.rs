@@ -84,7 +84,7 @@ fn repair_frame(frame: &[u8]) -> Option<Vec<u8>> {
     Some([&length[1..], &frame[3..FRAME_HEAD], &whole].concat())
 }
 
-/// Returns the byte range of the `authority` value in a header block.
+/// Returns the byte range of the `find_authority` value in a header block.
 fn find_authority(block: &[u8], mut at: usize) -> Option<(usize, usize)> {
     let string = |at: usize| {
         let (length, text) = decode_integer(block, at, 7)?;

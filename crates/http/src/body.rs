@@ -50,7 +50,7 @@ impl Body {
     }
 }
 
-/// Builds a response with the content type `kind`.
+/// Builds a response with the content type `content_type`.
 pub fn respond(
     status: StatusCode,
     content_type: &'static str,
@@ -180,7 +180,7 @@ impl BodyProgress {
     }
 }
 
-/// Reads a whole request body, subject to a limit of `most` bytes and to timeouts.
+/// Reads a whole request body, subject to a limit of `max_bytes` bytes and to timeouts.
 pub async fn read_body(mut body: Incoming, max_bytes: usize) -> Result<Bytes, BodyError> {
     if body.size_hint().lower() > max_bytes as u64 {
         drain_body(body).await;

@@ -193,7 +193,7 @@ pub type MetricSources = Arc<RwLock<Vec<Collector>>>;
 
 impl Router {
     /// Creates an empty router that is protected by `guard`. `cors` lists the allowed origins (`*`
-    /// for all), and `counts` receives the connection metrics.
+    /// for all), and `stats` receives the connection metrics.
     pub fn new(guard: impl Guard, cors: Vec<String>, stats: Arc<ServerStats>) -> Router {
         let (guard, routes, sources) = (Box::new(guard), Vec::new(), MetricSources::default());
         Router { guard, routes, cors, name: "", passes_preflights: false, sources, stats }
@@ -210,7 +210,7 @@ impl Router {
         self.passes_preflights = true;
     }
 
-    /// Routes the paths under `prefix` to `api`. The longest prefix wins. `needs` returns the
+    /// Routes the paths under `prefix` to `api`. The longest prefix wins. `permission` returns the
     /// permission that a request requires.
     pub fn route(
         &mut self,
@@ -324,7 +324,7 @@ impl Router {
         response
     }
 
-    /// Handles a non-gRPC request, records its metrics and, if `packs` is set, compresses the
+    /// Handles a non-gRPC request, records its metrics and, if `compress` is set, compresses the
     /// response for clients that accept gzip.
     async fn handle_http(
         &self,

@@ -191,7 +191,7 @@ impl ServerStats {
 
     /// Admits a connection from this address, unless a limit is reached.
     pub fn admit(self: &Arc<Self>, from: IpAddr) -> Option<ConnectionGuard> {
-        // Increment first, so that only one thread gets the last slot. Dropping `place` undoes the
+        // Increment first, so that only one thread gets the last slot. Dropping `guard` undoes the
         // increment.
         let guard = ConnectionGuard(self.clone(), from);
         let all = self.open.fetch_add(1, Ordering::Relaxed);

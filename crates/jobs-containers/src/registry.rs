@@ -68,7 +68,7 @@ async fn first_reachable(urls: &[String]) -> Option<&String> {
 
 impl Registry {
     /// Discovers the registry from the cluster's keys, or from the AWS environment variables if the
-    /// keys are unreadable. Prefers the node `near`.
+    /// keys are unreadable. Prefers the node `preferred_node`.
     pub async fn discover(client: &Client, preferred_node: &str) -> Result<Registry, String> {
         let variable = |name: &str| std::env::var(name).ok();
         let (pair, nodes) = match (client.get(KEY_PAIR_KEY).await, client.list(NODES).await) {

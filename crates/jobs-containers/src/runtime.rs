@@ -92,9 +92,9 @@ fn probe_executable() -> Option<Vec<u8>> {
 }
 
 impl ContainerRuntime {
-    /// Finds a working runtime by starting a probe container. `folder` holds the runtime's state.
+    /// Finds a working runtime by starting a probe container. `dir` holds the runtime's state.
     /// The probe's cgroup is created under `groups`, relative to this process's cgroup. Containers
-    /// left by an earlier process are removed, except those in `stay`.
+    /// left by an earlier process are removed, except those in `adopted`.
     pub async fn detect(
         dir: &Path,
         groups: &str,
@@ -251,7 +251,7 @@ impl ContainerRuntime {
         }
     }
 
-    /// Deletes the containers left by an earlier process of this node, except those in `stay`.
+    /// Deletes the containers left by an earlier process of this node, except those in `adopted`.
     async fn delete_leftovers(&self, adopted: &BTreeSet<String>) {
         for entry in fs::read_dir(&self.state_dir).into_iter().flatten().flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();

@@ -130,7 +130,7 @@ fn invalid(why: impl Into<String>) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, why.into())
 }
 
-/// Unpacks a layer on top of those in `root`. `left` is the image's remaining size budget in bytes.
+/// Unpacks a layer on top of those in `root`. `remaining` is the image's remaining size budget in bytes.
 pub fn apply_layer(
     root: &Path,
     from: &Descriptor,

@@ -91,7 +91,7 @@ impl<'a> Machine<'a> {
         }
     }
 
-    /// Picks an allocation that fits both `left` and `spare`, the resources a reservation leaves
+    /// Picks an allocation that fits both `free` and `spare`, the resources a reservation leaves
     /// over. Returns `None` if there is none.
     pub fn choose(
         &self,

@@ -121,7 +121,7 @@ impl JobClient {
     }
 
     /// Creates or updates a service, and returns its version. `change` maps the current spec, if
-    /// any, to the new one. `anew` restarts all instances even if the spec is unchanged.
+    /// any, to the new one. `force_restart` restarts all instances even if the spec is unchanged.
     pub async fn deploy(
         &self,
         name: &str,

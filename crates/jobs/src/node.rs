@@ -225,7 +225,7 @@ async fn close_old_session(client: Client, session: i64) -> Result<(), Error> {
     registration::resume_session(&client, session, SessionOptions::default()).await?.close().await
 }
 
-/// Releases the node's offer, leadership and grants. The grants of tasks in `stay` move to an
+/// Releases the node's offer, leadership and grants. The grants of tasks in `handovers` move to an
 /// unrenewed session, where they wait for the next agent.
 async fn release_session(
     client: &Client,

@@ -147,7 +147,7 @@ impl<S: Store> Replica<S> {
         consumed
     }
 
-    /// Returns the number of keys that an entry touches, or `None` if it exceeds `most`.
+    /// Returns the number of keys that an entry touches, or `None` if it exceeds `max_keys`.
     fn cost(
         &self,
         committed: &CommittedEntry,
@@ -185,7 +185,7 @@ impl<S: Store> Replica<S> {
         Ok(())
     }
 
-    /// Responds to the request waiting for an applied entry. `before` is the previous entry's term.
+    /// Responds to the request waiting for an applied entry. `prev_term` is the previous entry's term.
     pub(crate) fn respond_applied(
         &mut self,
         committed: CommittedEntry,

@@ -85,7 +85,7 @@ pub(crate) struct BackgroundState {
 }
 
 impl BackgroundState {
-    /// Records the start of background work on `agreement`.
+    /// Records the start of background work on `committed`.
     pub fn begin<S: Store>(
         &mut self,
         state: &StateMachine<S>,

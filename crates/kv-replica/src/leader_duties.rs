@@ -70,7 +70,7 @@ impl LeaderDuties {
     }
 
     /// Accounts for the time since the last call. The time counts only if leases were `renewable`,
-    /// and for at most `most` ms, because a paused leader serves no renewals.
+    /// and for at most `max_gap_ms` ms, because a paused leader serves no renewals.
     pub fn account_elapsed(&mut self, now: Tick, renewable: bool, max_gap_ms: u64) {
         let gap = now.since(self.accounted_until);
         self.accounted_until = now;

@@ -99,7 +99,7 @@ impl ReplayWindow {
 const INCARNATIONS_MAX: usize = 1_000;
 
 impl PendingRequests {
-    /// Creates an empty set. `life` must differ on each restart.
+    /// Creates an empty set. `incarnation` must differ on each restart.
     pub fn new(incarnation: u64) -> PendingRequests {
         PendingRequests {
             last_forward: ForwardId { incarnation, number: 0 },

@@ -94,17 +94,17 @@ pub fn from() -> Option<IpAddr> {
     CALLER.try_with(|caller| caller.address).unwrap_or_default()
 }
 
-/// Runs a future on behalf of `asker`.
+/// Runs a future on behalf of `caller`.
 pub fn run_as_caller<F: Future>(caller: CallerContext, work: F) -> impl Future<Output = F::Output> {
     CALLER.scope(caller, work)
 }
 
-/// Runs a future as `who`, keeping the current caller's address.
+/// Runs a future as `principal`, keeping the current caller's address.
 pub fn run_as<F: Future>(principal: Principal, work: F) -> impl Future<Output = F::Output> {
     run_as_caller(CallerContext::new(principal, from()), work)
 }
 
-/// Runs a synchronous closure on behalf of `asker`.
+/// Runs a synchronous closure on behalf of `caller`.
 pub fn run_as_caller_sync<T>(caller: &CallerContext, work: impl FnOnce() -> T) -> T {
     CALLER.sync_scope(caller.clone(), work)
 }
@@ -140,7 +140,7 @@ pub(crate) fn unaudited<T>(checks: impl FnOnce() -> T) -> T {
     CALLER.sync_scope(CallerContext { method: None, ..current_caller() }, checks)
 }
 
-/// Refuses an action that `who` may not perform, and audits the refusal under `method`.
+/// Refuses an action that `principal` may not perform, and audits the refusal under `method`.
 pub fn authorize_caller(
     users: &AuthStore,
     principal: &Principal,
@@ -208,12 +208,12 @@ pub fn is_root(users: &AuthStore) -> bool {
 }
 
 impl Keyspace {
-    /// Checks that the caller has `right` on a range.
+    /// Checks that the caller has `permission` on a range.
     pub fn permit(&self, range: &KeyRange, permission: KeyPermission) -> Result<()> {
         permit_in(&self.users(), range, permission)
     }
 
-    /// Checks that the caller has `right` on all keys attached to a lease. For a session, checks
+    /// Checks that the caller has `permission` on all keys attached to a lease. For a session, checks
     /// ownership instead.
     pub fn permit_lease(&self, id: i64, permission: KeyPermission) -> Result<()> {
         let users = &self.users();
@@ -322,7 +322,7 @@ fn puts_outside(txn: &TxnRequest, prefix: &[u8]) -> bool {
     })
 }
 
-/// Checks that the caller has `right` on a range.
+/// Checks that the caller has `permission` on a range.
 fn permit_in(users: &AuthStore, range: &KeyRange, permission: KeyPermission) -> Result<()> {
     if !users.enabled {
         return Ok(());

@@ -59,7 +59,7 @@ fn not_owner_error(e: Error) -> Error {
 }
 
 impl Keyspace {
-    /// Runs `work` with access to any key, provided the user has `needs` and owns `session` (0 for
+    /// Runs `work` with access to any key, provided the user has `required` and owns `session` (0 for
     /// none).
     pub(crate) async fn delegate<T>(
         &self,

@@ -110,7 +110,7 @@ pub async fn renew(cell: &Keyspace, id: i64) -> Result<i64> {
     Ok(ttl)
 }
 
-/// Renews leases in one command, so that they restart at the same moment. `patience` is the maximum
+/// Renews leases in one command, so that they restart at the same moment. `max_delay` is the maximum
 /// batching delay.
 pub(crate) async fn renew_together<const N: usize>(
     cell: &Keyspace,

@@ -26,7 +26,7 @@ const URLS_EXIST: Error =
 const TOO_MANY_LEARNERS: Error =
     Error::Etcd(ErrorCode::FailedPrecondition, "etcdserver: too many learner members in cluster");
 
-/// Adds a member with these peer URLs and returns its ID. With `learns`, it is a learner until
+/// Adds a member with these peer URLs and returns its ID. With `is_learner`, it is a learner until
 /// promoted.
 pub async fn add(cell: &Keyspace, peer_urls: Vec<String>, is_learner: bool) -> Result<NodeId> {
     cell.barrier().await?;

@@ -11,8 +11,8 @@ const CHUNK_BYTES: usize = 64 << 10;
 /// Clients recognize a complete snapshot by its size: a multiple of this, plus a hash.
 const BLOCK_BYTES: u64 = 512;
 
-/// Passes the current state to `give` in chunks, each with the number of bytes remaining. Stops if
-/// `give` fails. This is slow, so call it on a blocking thread.
+/// Passes the current state to `emit` in chunks, each with the number of bytes remaining. Stops if
+/// `emit` fails. This is slow, so call it on a blocking thread.
 ///
 /// The file holds the snapshot stream, zero padding to eight bytes before a block boundary, the
 /// stream's length (u64, little-endian), and the SHA-256 of everything before.

@@ -96,8 +96,8 @@ impl<Q, S: WatchSink<Q> + Default> WatchHub<Q, S> {
         state.watches.leave(key);
     }
 
-    /// Calls `note` to queue a progress notification behind all events of these watches. Returns
-    /// `false` if a watch has not joined or starts in the future, or if `note` fails.
+    /// Calls `notify` to queue a progress notification behind all events of these watches. Returns
+    /// `false` if a watch has not joined or starts in the future, or if `notify` fails.
     pub fn progress(&self, keys: &[WatchKey], notify: impl FnOnce(i64) -> bool) -> bool {
         let mut state = self.lock();
         state.watches.skip_to(self.handle.feed().newest());

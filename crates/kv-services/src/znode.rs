@@ -210,7 +210,7 @@ pub async fn set_auth_ids(cell: &Keyspace, session: &Session, ids: &[AuthId]) ->
     Ok(cell.delegate(RequiredPermissions::new(), 0, written).await?.0.succeeded)
 }
 
-/// Renews the lease, with a batching delay of at most `patience`.
+/// Renews the lease, with a batching delay of at most `max_delay`.
 async fn renew(cell: &Keyspace, id: i64, max_delay: Duration) -> Result<i64> {
     let [ttl] = renew_together(cell, [id], max_delay).await?;
     Ok(ttl)

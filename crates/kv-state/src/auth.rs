@@ -163,7 +163,7 @@ pub enum AuthError {
 }
 
 impl AuthStore {
-    /// Returns whether a user has `right` on the entire range.
+    /// Returns whether a user has `permission` on the entire range.
     pub fn is_permitted(&self, user: &str, range: &KeyRange, permission: KeyPermission) -> bool {
         let Some(user) = self.users.get(user) else { return false };
         if user.roles.contains(ROOT) {

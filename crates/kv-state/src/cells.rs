@@ -319,7 +319,7 @@ impl KeyRange {
     }
 }
 
-/// Returns whether `holds` is true for any range that a transaction may touch.
+/// Returns whether `predicate` is true for any range that a transaction may touch.
 fn any_range(txn: &TxnRequest, predicate: &impl Fn(&KeyRange) -> bool) -> bool {
     txn.compare.iter().any(|compare| predicate(&compare.range))
         || txn.success.iter().chain(&txn.failure).any(|op| match op {

@@ -17,7 +17,7 @@ pub struct ExportedWrite {
 }
 
 impl<V: StoreView> PublishedState<V> {
-    /// Calls `take` for every write, oldest first, including superseded versions that have not been
+    /// Calls `visit` for every write, oldest first, including superseded versions that have not been
     /// swept.
     pub fn for_each_write<E: From<StoreError>>(
         &self,

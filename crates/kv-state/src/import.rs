@@ -31,7 +31,7 @@ impl StateImporter {
         live.into_iter().chain([event]).chain(bound).collect()
     }
 
-    /// Applies a later write or deletion on top of `given`, discarding the previous pair.
+    /// Applies a later write or deletion on top of `existing`, discarding the previous pair.
     pub fn apply_write(
         &mut self,
         existing: &impl StoreRead,
@@ -62,7 +62,7 @@ impl StateImporter {
         self.pairs
     }
 
-    /// Returns the record of a lease granted for `ttl` seconds with `left` seconds remaining.
+    /// Returns the record of a lease granted for `ttl` seconds with `remaining_s` seconds remaining.
     pub fn lease(&self, id: i64, ttl: i64, remaining_s: i64) -> StagedPairs {
         let times = LeaseTimes { ttl, expiry: (remaining_s.max(0) as u64).saturating_mul(1_000) };
         vec![(Space::Leases, records::lease_key(id), times.encode())]

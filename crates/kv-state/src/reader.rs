@@ -145,8 +145,8 @@ impl<V: StoreView> PublishedState<V> {
         self.read_context().range(req)
     }
 
-    /// Executes a range request only if it is cheap: one key, or at most `most` current pairs and
-    /// about `most_bytes` of values.
+    /// Executes a range request only if it is cheap: one key, or at most `max_pairs` current pairs and
+    /// about `max_bytes` of values.
     pub fn range_if_cheap(
         &self,
         req: &RangeRequest,
@@ -156,8 +156,8 @@ impl<V: StoreView> PublishedState<V> {
         self.read_context().range_if_cheap(req, max_pairs, max_bytes)
     }
 
-    /// Returns up to `most` pairs from the start of a range, stopping once their values reach
-    /// `most_bytes`. The rest is not counted, so a page of a large range is cheap.
+    /// Returns up to `max_pairs` pairs from the start of a range, stopping once their values reach
+    /// `max_bytes`. The rest is not counted, so a page of a large range is cheap.
     pub fn page(
         &self,
         range: &KeyRange,

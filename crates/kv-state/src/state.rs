@@ -4,7 +4,7 @@
 //! **Invariants**
 //! - The effect and result of [`StateMachine::apply`] depend only on the state and the command. A rejected
 //!   command changes only the applied index.
-//! - `leases` and `due` mirror [`Space::Leases`] as seen through the buffer, and `hot` mirrors part
+//! - `leases` and `due` mirror [`Space::Leases`] as seen through the buffer, and `hot_keys` mirrors part
 //!   of [`Space::Latest`].
 //! - The state must not be used after a [`StoreError`].
 

@@ -39,7 +39,7 @@ struct Row<T> {
     pairs: Vec<(Bytes, T)>,
 }
 
-/// Returns the eight bytes after the first `skip` as an integer, padded with zeros.
+/// Returns the eight bytes after the first `prefix_len` as an integer, padded with zeros.
 fn head(key: &[u8], prefix_len: usize) -> u64 {
     let rest = key.get(prefix_len..).unwrap_or_default();
     let eight = rest.first_chunk().copied().unwrap_or_else(|| {
@@ -264,7 +264,7 @@ impl<V> PrefixBTree<V> {
         }
     }
 
-    /// Iterates in ascending order from `from`, excluding `from` itself if `behind` is set.
+    /// Iterates in ascending order from `from`, excluding `from` itself if `exclusive` is set.
     pub fn ascend(&self, from: &[u8], exclusive: bool) -> impl Iterator<Item = &(Bytes, V)> {
         let first = self.leaf(from);
         let before = match first.0.find(from) {

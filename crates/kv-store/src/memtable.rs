@@ -201,7 +201,7 @@ impl Memtable {
         self.read_merged(space).all[space as usize].sorted.get(key)?.at(seqno).cloned()
     }
 
-    /// Passes the newest version of every key to `take` for a flush, ordered by space and key.
+    /// Passes the newest version of every key to `consume` for a flush, ordered by space and key.
     /// Older views keep reading from the memtable. Holds the lock, so call it only on a sealed
     /// memtable.
     pub(crate) fn with_newest<R>(
@@ -245,7 +245,7 @@ impl Memtable {
 pub(crate) struct MemtableScan<'a> {
     memtable: &'a Memtable,
     space: Space,
-    /// The remaining range: from `from` (exclusive if `behind`) to `to` (exclusive).
+    /// The remaining range: from `from` (exclusive if `from_exclusive`) to `to` (exclusive).
     from: Bytes,
     from_exclusive: bool,
     to: Option<Bytes>,

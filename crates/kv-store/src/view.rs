@@ -89,7 +89,7 @@ fn table_read_error(e: lsm_tree::Error) -> StoreError {
     }
 }
 
-/// Filters out tombstones, and stops when the `steps` budget is exhausted.
+/// Filters out tombstones, and stops when the `budget` budget is exhausted.
 fn skip_tombstones<'a>(
     mut all: impl Iterator<Item = lsm_tree::Result<InternalValue>> + 'a,
     budget: Option<&'a TombstoneBudget>,

@@ -81,7 +81,7 @@ pub struct TwoPhaseDriver {
 }
 
 impl TwoPhaseDriver {
-    /// Creates the coordinator of a multi-cell transaction. `until` is the deadline for the
+    /// Creates the coordinator of a multi-cell transaction. `deadline_ms` is the deadline for the
     /// decision, in milliseconds of the home cell's lease clock.
     pub fn new(id: TxnId, deadline_ms: u64, plan: TxnPlan) -> TwoPhaseDriver {
         let (votes, results) = (true, BTreeMap::new());
@@ -100,7 +100,7 @@ impl TwoPhaseDriver {
         }
     }
 
-    /// Returns the next step, given the responses to the previous one. `late` means that there is
+    /// Returns the next step, given the responses to the previous one. `is_late` means that there is
     /// no time left to wait for locks.
     pub fn next(&mut self, results: Vec<ProposalResult>, is_late: bool) -> DriverStep {
         let Some(response) = results.into_iter().next() else { return self.next_proposals() };

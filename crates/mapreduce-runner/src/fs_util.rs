@@ -44,7 +44,7 @@ fn current_user() -> String {
     format!("user {}", name.unwrap_or(number))
 }
 
-/// Makes a file or directory tree world-readable. `folders` holds the mode bits to add to
+/// Makes a file or directory tree world-readable. `dir_mode` holds the mode bits to add to
 /// directories.
 pub fn make_readable(path: &Path, dir_mode: u32) -> io::Result<()> {
     let metadata = fs::symlink_metadata(path).map_err(with_path(path))?;

@@ -135,8 +135,8 @@ impl RangeReader<'_> {
     }
 }
 
-/// Streams the lines of `pieces` to `to` in chunks, with LF endings. `offsets` prefixes each line
-/// with its file offset and a tab. `seen` is called with the number of raw bytes read.
+/// Streams the lines of `pieces` to `sink` in chunks, with LF endings. `offsets` prefixes each line
+/// with its file offset and a tab. `on_read` is called with the number of raw bytes read.
 pub fn read(
     pieces: &[FileRange],
     offsets: bool,

@@ -160,7 +160,7 @@ impl BucketWalker<'_> {
         S3Url { bucket: self.bucket.to_owned(), key: key.to_owned() }
     }
 
-    /// Lists a directory's non-hidden direct entries that start with `begin`.
+    /// Lists a directory's non-hidden direct entries that start with `prefix`.
     fn list_entries(&self, dir: &str, prefix: &str) -> Result<Listing, JobError> {
         let url = self.url(&format!("{dir}{prefix}"));
         let mut found = self.s3.list(&url, false).map_err(|e| JobError::Io(e.to_string()))?;

@@ -108,7 +108,7 @@ pub struct MapPartition {
 }
 
 /// Merges one reducer's partition of all map outputs. Beyond the maximum fan-in, intermediate
-/// passes write to files in `folder`.
+/// passes write to files in `dir`.
 pub fn merge(maps: &[MapPartition], dir: &Path) -> Result<Merger, MergeError> {
     let mut all = MergePass { open: Vec::new(), files: Vec::new(), dir };
     for (number, of) in (0..).zip(maps) {

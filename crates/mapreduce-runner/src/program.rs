@@ -140,7 +140,7 @@ impl Program<'_> {
         }
     }
 
-    /// Runs the program. `feed` writes its stdin, `take` receives its stdout, and `log` receives
+    /// Runs the program. `feed` writes its stdin, `on_stdout` receives its stdout, and `log` receives
     /// stderr lines other than reporter messages. Returns its counters and stderr tail.
     pub fn run(
         &self,

@@ -90,7 +90,7 @@ impl RunWriter {
         if self.frame.len() >= FRAME_BYTES { self.flush() } else { Ok(()) }
     }
 
-    /// Starts all parts up to and including `part` at the current offset.
+    /// Starts all parts up to and including `partition` at the current offset.
     fn start_partition(&mut self, partition: u32) -> io::Result<()> {
         self.flush()?;
         while self.next_partition() <= partition {

@@ -202,7 +202,7 @@ impl SharedStore {
     }
 
     /// Returns one reducer's partition of each map output. Outputs in a bucket are downloaded to
-    /// `folder`.
+    /// `dir`.
     pub(crate) fn fetch_partitions(
         &self,
         maps: &[String],

@@ -356,7 +356,7 @@ impl RunningAttempt<'_> {
         AttemptInput { context, attempt, dir, stats, pieces }
     }
 
-    /// Pipes the task's input through its program into `take`.
+    /// Pipes the task's input through its program into `sink`.
     fn process(&self, sink: StdoutSink) -> Result<(), FailureCause> {
         let job = &self.context.plan.job;
         let sink = &mut |bytes: &[u8]| {

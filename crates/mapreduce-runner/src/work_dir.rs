@@ -123,7 +123,7 @@ impl WorkDir {
         self.0.join("parts")
     }
 
-    /// Returns an attempt's working directory. `mark` distinguishes duplicate runs of one attempt.
+    /// Returns an attempt's working directory. `suffix` distinguishes duplicate runs of one attempt.
     pub fn attempt_dir(&self, attempt: &Attempt, suffix: &str) -> PathBuf {
         self.0.join("tries").join(format!("{}.{}{suffix}", attempt.task, attempt.number))
     }

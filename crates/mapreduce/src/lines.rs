@@ -31,9 +31,9 @@ fn normalize_newlines(after_cr: &mut bool, mut bytes: &[u8], out: &mut Vec<u8>) 
 #[derive(Default)]
 pub struct LineSplitter {
     buffer: Vec<u8>,
-    /// Bytes of `held` already returned.
+    /// Bytes of `buffer` already returned.
     consumed: usize,
-    /// Bytes of `held` already scanned for a line ending.
+    /// Bytes of `buffer` already scanned for a line ending.
     scanned: usize,
     after_cr: bool,
 }

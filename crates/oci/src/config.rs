@@ -80,7 +80,7 @@ impl ImageConfig {
         self.config.clone().unwrap_or_default()
     }
 
-    /// Returns the program and its arguments. As with `docker run`, `said` replaces the image's
+    /// Returns the program and its arguments. As with `docker run`, `overrides` replaces the image's
     /// `CMD` and follows its `ENTRYPOINT`.
     pub fn command(&self, overrides: &[String]) -> Result<Vec<String>, String> {
         let start = self.exec_config();
@@ -94,7 +94,7 @@ impl ImageConfig {
         }
     }
 
-    /// Returns the image's environment, overridden by `said`.
+    /// Returns the image's environment, overridden by `overrides`.
     pub fn env(
         &self,
         overrides: &BTreeMap<String, String>,

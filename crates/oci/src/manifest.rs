@@ -72,7 +72,7 @@ struct Document {
 }
 
 impl Manifest {
-    /// Parses a manifest that was sent or stored with the media type `kind`.
+    /// Parses a manifest that was sent or stored with the media type `media_type`.
     pub fn parse(media_type: &str, text: &[u8]) -> Result<Manifest, String> {
         if !MEDIA_TYPES.contains(&media_type) {
             return Err(format!("{media_type:?} is the type of no manifest that is known here"));

@@ -91,7 +91,7 @@ impl Process {
     }
 }
 
-/// Returns the processes whose ancestry (the process, its parent, and so on) matches `by_line`.
+/// Returns the processes whose ancestry (the process, its parent, and so on) matches `is_target`.
 /// Parents come before their children.
 fn find_by_ancestry(is_target: impl Fn(&[&Process]) -> bool) -> Vec<Process> {
     let all = Process::all();

@@ -121,7 +121,7 @@ impl Program {
         state.other_groups.append(&mut new);
     }
 
-    /// Like `ask`, but only once, since many programs treat a second signal as a forced exit. After
+    /// Like `request_stop`, but only once, since many programs treat a second signal as a forced exit. After
     /// [`GRACE_PERIOD`], the next call to [`Program::exited`] kills the program.
     pub fn terminate(&self, signal: Signal) {
         self.terminate_within(signal, GRACE_PERIOD);
@@ -205,7 +205,7 @@ impl Program {
     }
 
     /// After a requested termination, signals the descendants in other groups and waits up to
-    /// [`GRACE_PERIOD`] for them. `typed` is a signal that the terminal sent only to the program's
+    /// [`GRACE_PERIOD`] for them. `terminal_signal` is a signal that the terminal sent only to the program's
     /// group.
     pub async fn wait_for_descendants(&self, terminal_signal: Option<Signal>) {
         let (signal, mut rest) = {

@@ -105,7 +105,7 @@ impl Node {
         }
     }
 
-    /// Calls `take` for each selector, from left to right.
+    /// Calls `visit` for each selector, from left to right.
     pub fn for_each_selector(&self, visit: &mut dyn FnMut(&Selector)) {
         if let Expr::Vector(selector) | Expr::Matrix { selector, .. } = &self.expr {
             visit(selector);

@@ -272,7 +272,7 @@ impl Balancer {
 
     fn round_robin(&mut self, candidates: &[usize], now: Tick) -> Option<usize> {
         let slow_start_ms = self.options.slow_start_ms;
-        // `among` is sorted by endpoint index.
+        // `candidates` is sorted by endpoint index.
         let mut wanted = candidates.iter().copied().peekable();
         let chosen = self.endpoints.iter_mut().enumerate();
         let chosen =

@@ -74,7 +74,7 @@ impl ProxyError {
         }
     }
 
-    /// Redirects the client to `place`.
+    /// Redirects the client to `location`.
     pub fn redirect(location: String) -> ProxyError {
         let message = format!("the service's pages begin at {location}");
         let error = ProxyError::new(StatusCode::TEMPORARY_REDIRECT, "", message);

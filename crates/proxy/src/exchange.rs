@@ -25,7 +25,7 @@ use tokio::time::timeout;
 /// some programs forward all incoming headers.
 const PASSES_MAX: usize = 10;
 
-/// Handles a client request. `hints` is the client's connection, if it accepts 1xx responses.
+/// Handles a client request. `interim_to` is the client's connection, if it accepts 1xx responses.
 pub(crate) async fn exchange(
     catalog: &Arc<Catalog>,
     client: &ClientConnection,

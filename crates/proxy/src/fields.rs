@@ -224,7 +224,7 @@ impl Fields {
         self.values(name).flat_map(|value| value.split(|b| *b == b',')).map(<[u8]>::trim_ascii)
     }
 
-    /// Returns whether a list contains `word`, ignoring case.
+    /// Returns whether a list contains `token`, ignoring case.
     pub fn has_token(&self, name: Name, token: &str) -> bool {
         self.has(name) && self.tokens(name).any(|own| own.eq_ignore_ascii_case(token.as_bytes()))
     }
@@ -237,7 +237,7 @@ impl Fields {
         }
     }
 
-    /// Removes the headers named in header `list`, except those in `stay`.
+    /// Removes the headers named in header `list`, except those in `keep`.
     pub fn remove_listed(&mut self, list: Name, keep: NameSet) {
         let is_standard = |token: &&[u8]| matches!(*token, b"keep-alive" | b"close");
         let listed =

@@ -116,7 +116,7 @@ fn drop_hop_by_hop(fields: &mut Fields) {
     fields.remove(HOP_BY_HOP);
 }
 
-/// Rewrites a request for an instance: HTTP/2 for gRPC, otherwise HTTP/1.1. With `takes_hints`, the
+/// Rewrites a request for an instance: HTTP/2 for gRPC, otherwise HTTP/1.1. With `accepts_interim`, the
 /// instance can answer `Expect: 100-continue`.
 pub(crate) fn rewrite_request(
     request: &mut Request,

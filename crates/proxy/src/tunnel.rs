@@ -60,7 +60,7 @@ pub(crate) struct UpgradedConnection {
 }
 
 impl UpgradedConnection {
-    /// Runs the tunnel after the 101 response was sent. `said` holds any data that the client sent
+    /// Runs the tunnel after the 101 response was sent. `from_client` holds any data that the client sent
     /// early.
     pub async fn tunnel(self, client: ClientStream, from_client: MessageReader) {
         let (from_instance, instance) = self.instance.into_parts();

@@ -109,7 +109,7 @@ pub fn choose_holders<'a>(blob: &[u8], candidates: &[Candidate<'a>], count: usiz
     candidates.into_iter().map(|p| p.node).collect()
 }
 
-/// Returns the order in which node `here` tries a blob's holders: itself first, then reachable
+/// Returns the order in which node `local_node` tries a blob's holders: itself first, then reachable
 /// nodes. The order varies by blob to spread the load.
 pub fn read_order<'a>(blob: &[u8], local_node: &str, holders: &[Candidate<'a>]) -> Vec<&'a str> {
     let mut holders = holders.to_vec();

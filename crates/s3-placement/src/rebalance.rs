@@ -13,7 +13,7 @@ pub enum RebalanceStep<'a> {
 
 /// Returns the next rebalancing step, or `None` if none is needed.
 ///
-/// `held` lists the replica holders, or the shard holders in shard order. `copies` is the target
+/// `holders` lists the replica holders, or the shard holders in shard order. `replicas` is the target
 /// replica count, or `None` for an erasure-coded blob. `all` lists the existing nodes; any other
 /// node is permanently lost.
 ///

@@ -17,7 +17,7 @@ pub enum StrayAction {
     Undecided,
 }
 
-/// Decides what to do with a stray replica on node `here`. `states` has one entry per holder, and
+/// Decides what to do with a stray replica on node `local_node`. `states` has one entry per holder, and
 /// `wanted` is the target replica count.
 pub fn classify_stray_replica(
     local_node: &str,
@@ -35,7 +35,7 @@ pub fn classify_stray_replica(
     StrayAction::Adopt(next)
 }
 
-/// Decides what to do with stray shard `part` on node `here`. `state` is the state at the shard's
+/// Decides what to do with stray shard `shard` on node `local_node`. `state` is the state at the shard's
 /// listed holder.
 pub fn classify_stray_shard(
     local_node: &str,

@@ -26,7 +26,7 @@ impl StreamBody {
         StreamBody { producer: None, first: None, chunks, remaining: None }
     }
 
-    /// Creates a body that `make` feeds. The consumer polls `make` inline and on demand, so the
+    /// Creates a body that `produce` feeds. The consumer polls `produce` inline and on demand, so the
     /// data is still in the CPU cache when it is sent.
     pub fn from_producer<F: Future<Output = ()> + Send + 'static>(
         length: Option<u64>,

@@ -23,7 +23,7 @@ use synod_kv_state::KeyPermission;
 
 const PATH_PREFIX: &str = "/synod/action/";
 const CSRF_HEADER: &str = "synod-action";
-/// Job actions. The only other action is `lead`.
+/// Job actions. The only other action is `transfer_leadership`.
 const JOB_ACTIONS: [&str; 4] = ["stop", "restart", "drain", "undrain"];
 /// Action timeout. A restart waits for tasks, which have five seconds to stop before they are
 /// killed.

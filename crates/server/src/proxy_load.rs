@@ -49,7 +49,7 @@ impl Samples {
         }
     }
 
-    /// Returns whether a request failed during a rollout in the last `counts` samples.
+    /// Returns whether a request failed during a rollout in the last `samples` samples.
     fn has_errors(&self, samples: usize) -> bool {
         let all = self.0.iter().rev().take(samples).flat_map(|(_, all)| all.values());
         all.flat_map(|traffic| traffic.versions.values()).any(|(_, failed)| *failed > 0)

@@ -200,7 +200,7 @@ impl MultiCellSim {
         Some(self.worlds[cell as usize - 1].machines[node].up.as_ref()?.cell.published())
     }
 
-    /// Submits a command, or a read barrier for `None`, to machine `who`'s member of a cell.
+    /// Submits a command, or a read barrier for `None`, to machine `node`'s member of a cell.
     fn submit(&mut self, cell: u32, node: usize, command: Option<Command>, requester: Requester) {
         let world = self.world(cell);
         world.tickets += 1;

@@ -34,7 +34,7 @@ pub enum CommandEnd {
 }
 
 /// Runs the command and returns its exit code (128 plus the signal number if a signal ended it).
-/// Kills the command if `doubt` resolves, and returns that reason as the error. Forwards signals to
+/// Kills the command if `in_doubt` resolves, and returns that reason as the error. Forwards signals to
 /// the command. Without a command, waits for a termination signal.
 pub async fn run_held(
     command: &[String],
@@ -49,7 +49,7 @@ pub async fn run_held(
     }
 }
 
-/// Like `run_held`, but also terminates the command gracefully when `leave` resolves, and kills it
+/// Like `run_held`, but also terminates the command gracefully when `stop` resolves, and kills it
 /// if it takes too long.
 pub async fn run_until(
     command: &[String],

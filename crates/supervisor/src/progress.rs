@@ -12,7 +12,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// Creates a progress line labeled `what`.
+    /// Creates a progress line labeled `label`.
     pub fn new(label: &'static str) -> Progress {
         Progress { label, last_shown: Cell::new(None), visible: std::io::stderr().is_terminal() }
     }

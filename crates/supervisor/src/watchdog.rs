@@ -137,7 +137,7 @@ impl HolderInput {
     }
 }
 
-/// Sleeps until the given milliseconds since boot, or forever if `until` is `None`.
+/// Sleeps until the given milliseconds since boot, or forever if `deadline` is `None`.
 async fn sleep_until_deadline(deadline: Option<u64>) {
     let Some(deadline) = deadline else { return std::future::pending().await };
     loop {

@@ -120,7 +120,7 @@ impl ClusterCa {
         self.cert_pem.clone()
     }
 
-    /// Issues a client certificate for a user or member, valid for `life`. With `hosts`, it is also
+    /// Issues a client certificate for a user or member, valid for `lifetime`. With `hosts`, it is also
     /// a server certificate for them.
     pub fn issue(
         &self,

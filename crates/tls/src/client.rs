@@ -70,7 +70,7 @@ impl ClientTls {
         })
     }
 
-    /// Builds the configuration with `make`, now and whenever one of the files changes.
+    /// Builds the configuration with `build`, now and whenever one of the files changes.
     pub(crate) fn with_builder(
         files: Vec<PathBuf>,
         build: impl Fn() -> Result<ClientConfig, String> + Send + Sync + 'static,

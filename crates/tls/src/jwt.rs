@@ -162,7 +162,7 @@ fn public_key(path: &Path, pem: &[u8]) -> Result<Vec<u8>, String> {
     Ok(own.public_key().subject_public_key.data.to_vec())
 }
 
-/// Converts a DER ECDSA signature to two scalars of `number` bytes each. A DER length here is one
+/// Converts a DER ECDSA signature to two scalars of `scalar_bytes` bytes each. A DER length here is one
 /// byte, or 0x81 and one byte.
 fn der_to_fixed(der: &[u8], scalar_bytes: usize) -> Option<Vec<u8>> {
     let mut rest = der.get(if der.get(1) == Some(&0x81) { 3 } else { 2 }..)?;

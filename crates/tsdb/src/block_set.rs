@@ -309,7 +309,7 @@ impl BlockSet {
         }
     }
 
-    /// Returns the matching series in `from..=to`, one list per block, with at most `most` samples
+    /// Returns the matching series in `from..=to`, one list per block, with at most `max` samples
     /// in total. A corrupt block is moved aside and fails the query.
     pub fn select(
         &self,
@@ -393,7 +393,7 @@ fn supersedes(block: &Block, other: &Block) -> bool {
             && part.sources.iter().all(|source| all.sources.contains(source))
 }
 
-/// Selects series from the head and the blocks, with at most `most` samples. The head is read
+/// Selects series from the head and the blocks, with at most `max` samples. The head is read
 /// first, so a sample that moves to a block meanwhile is seen twice and never missed.
 pub fn select_all(
     head: &RwLock<Head>,

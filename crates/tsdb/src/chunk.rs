@@ -164,7 +164,7 @@ pub fn samples(data: &[u8]) -> Result<Vec<Sample>, CorruptChunk> {
     Ok(all)
 }
 
-/// Calls `take` with each sample of an encoded chunk, in order.
+/// Calls `visit` with each sample of an encoded chunk, in order.
 pub fn for_each_sample(data: &[u8], mut visit: impl FnMut(Sample)) -> Result<(), CorruptChunk> {
     let count = count(data);
     if count == 0 {

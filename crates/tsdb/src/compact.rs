@@ -23,7 +23,7 @@ pub(crate) fn level_ranges(limits: &Limits) -> Vec<i64> {
 }
 
 /// Chooses the blocks to compact: overlapping blocks first, otherwise the oldest group that fills a
-/// larger range or can no longer grow. `metas` must be sorted by time, and `may` can veto a group.
+/// larger range or can no longer grow. `metas` must be sorted by time, and `allowed` can veto a group.
 pub(crate) fn plan(
     metas: &[&BlockMeta],
     spans: &[i64],

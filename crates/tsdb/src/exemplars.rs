@@ -60,7 +60,7 @@ pub struct ExemplarStore {
 }
 
 impl ExemplarStore {
-    /// Creates an empty store with a capacity of `most`.
+    /// Creates an empty store with a capacity of `capacity`.
     pub fn new(capacity: usize) -> ExemplarStore {
         ExemplarStore { capacity, ring: VecDeque::new(), newest: BTreeMap::new() }
     }

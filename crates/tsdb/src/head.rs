@@ -41,7 +41,7 @@ impl SeriesId {
     }
 
     /// Maps an ID in a replay shard to the ID in the full head. See [`Head::merge_shard`].
-    pub(crate) fn from_shard(self, (shard, shards): (usize, usize)) -> SeriesId {
+    pub(crate) fn unshard(self, (shard, shards): (usize, usize)) -> SeriesId {
         SeriesId { slot: (self.slot as usize * shards + shard) as u32, generation: 0 }
     }
 
@@ -484,7 +484,7 @@ impl Head {
         }
     }
 
-    /// Calls `take` for each series in `slots`.
+    /// Calls `visit` for each series in `slots`.
     pub(crate) fn for_each_series(
         &self,
         slots: Range<usize>,

@@ -100,7 +100,7 @@ pub(crate) struct SeriesSnapshot {
 
 impl SeriesSnapshot {
     /// Decodes the floats and histograms in `from..=to` into an unlabelled series. Fails once the
-    /// histograms' weight exceeds `most`.
+    /// histograms' weight exceeds `max`.
     pub fn into_series(mut self, from: i64, to: i64, max: usize) -> Result<Series, BlockError> {
         let native = std::mem::take(&mut self.native);
         let mut series = Series::new(Labels::default(), self.into_samples(from, to)?);
@@ -144,7 +144,7 @@ pub(crate) fn weight_of(histograms: &[HistogramSample]) -> usize {
 }
 
 /// Returns the matching series with their samples in `from..=to`, failing if there are more than
-/// `most` samples. Locks the head only briefly at a time.
+/// `max` samples. Locks the head only briefly at a time.
 pub fn select(
     head: &RwLock<Head>,
     matchers: &[Matcher],

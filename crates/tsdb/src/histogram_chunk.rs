@@ -389,7 +389,7 @@ pub(crate) enum DecodedSample {
     Stale(i64),
 }
 
-/// Calls `take` with each sample of an encoded chunk. Returns whether the schema is known.
+/// Calls `visit` with each sample of an encoded chunk. Returns whether the schema is known.
 pub(crate) fn for_each_histogram(
     kind: u8,
     data: &[u8],

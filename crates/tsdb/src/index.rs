@@ -202,7 +202,7 @@ impl HeadIndex {
         (found, filters)
     }
 
-    /// Returns the pairs of the matcher's label that match, or with `taken` unset, those that do
+    /// Returns the pairs of the matcher's label that match, or with `matching` unset, those that do
     /// not.
     fn ids(&self, matcher: &Matcher, matching: bool) -> Vec<PairId> {
         let Some(values) = self.names.get(&*matcher.name) else { return Vec::new() };

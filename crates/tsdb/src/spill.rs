@@ -140,7 +140,7 @@ impl ChunkSpiller {
         for at in (0..part.slots()).step_by(SCAN_BATCH) {
             let mut pending = pending_chunks(part, at..at + SCAN_BATCH);
             pending.retain(|one| matches!(one.position, ChunkPosition::Sealed(_)));
-            pending.iter_mut().for_each(|one| one.id = one.id.from_shard(shard));
+            pending.iter_mut().for_each(|one| one.id = one.id.unshard(shard));
             let mut spilled = Vec::new();
             let done = self.write(pending, range, &mut spilled);
             spilled.iter_mut().for_each(|(id, ..)| *id = id.to_shard(shard));
@@ -150,7 +150,7 @@ impl ChunkSpiller {
         Ok(())
     }
 
-    /// Returns the series whose labels still need writing: those of `moving`, and those deferred
+    /// Returns the series whose labels still need writing: those of `pending`, and those deferred
     /// earlier.
     fn missing_labels(
         &mut self,

@@ -259,7 +259,7 @@ impl<D: Disk> SeriesLog<D> {
     }
 }
 
-/// Opens a journal and passes each segment's records to `take`, while another thread reads ahead.
+/// Opens a journal and passes each segment's records to `visit`, while another thread reads ahead.
 /// At most three segments are in memory.
 fn read_ahead<D: Disk>(
     disk: D,

@@ -103,7 +103,7 @@ impl<D: Disk> Journal<D> {
         opened.map(|(journal, recovery)| (journal, Recovery { records, ..recovery }))
     }
 
-    /// Opens the journal like [`Journal::open`], but passes each record and its segment to `take`,
+    /// Opens the journal like [`Journal::open`], but passes each record and its segment to `visit`,
     /// so that only one segment is in memory. An error may follow records that were already passed.
     pub fn open_each(
         mut disk: D,

@@ -315,7 +315,7 @@ fn journal(root: &Path, synod: &Path) -> Result<String, String> {
 }
 
 /// Measures the p99 latency of small synced writes to a preallocated file. Meanwhile, three threads
-/// each write `mib_a_second` and sync every 2 MiB.
+/// each write `mib_per_second` and sync every 2 MiB.
 fn disk_p99_ms(dir: &Path, mib_per_second: f64) -> std::io::Result<f64> {
     const DURATION: Duration = Duration::from_secs(8);
     let (journal, piece) = (File::create(dir.join("journal"))?, vec![7; 2 << 20]);

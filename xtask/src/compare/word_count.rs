@@ -86,7 +86,7 @@ fn measure(command: &mut Command, dir: &Path) -> Result<ResourceUsage, String> {
     })
 }
 
-/// Returns each side's command, which counts the file `words` into the directory `out`.
+/// Returns each side's command, which counts the file `word_count` into the directory `out`.
 fn sides(root: &Path, dir: &Path) -> Result<[(&'static str, Command); 4], String> {
     let peers = peers::batch_tools(root)?;
     for (name, text) in [("count.awk", AWK_MAPPER), ("sum.awk", AWK_REDUCER), ("spark.py", SPARK)] {

@@ -96,7 +96,7 @@ pub(super) async fn fetch_diagnosis(connect: &ConnectArgs, path: &str) -> Outcom
     fetch_with_exit_code(connect, path).await.map_err(|(_, reason)| reason)
 }
 
-/// Like `ask`, but errors carry an exit code.
+/// Like `fetch_diagnosis`, but errors carry an exit code.
 async fn fetch_with_exit_code(connect: &ConnectArgs, path: &str) -> Result<Value, (i32, String)> {
     let take =
         |status, text: String| match (status, rejection_message(status, &text, PERMISSION_KEY)) {

@@ -445,7 +445,7 @@ pub(crate) fn display_bytes(bytes: &[u8]) -> String {
     }
 }
 
-/// Like `show`, but also escapes newlines and tabs, so a value cannot forge another row.
+/// Like `display_bytes`, but also escapes newlines and tabs, so a value cannot forge another row.
 pub(crate) fn display_inline(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),

@@ -18,7 +18,7 @@ pub(super) async fn get_body(url: &str, path: &str) -> Option<String> {
 }
 
 /// Sends staggered requests to all nodes, since one may hang. Returns the endpoint and result of
-/// the first response that `take` accepts, or one error per endpoint.
+/// the first response that `accept` accepts, or one error per endpoint.
 pub(crate) async fn get_hedged<T>(
     connect: &ConnectArgs,
     path: &str,
@@ -48,7 +48,7 @@ pub(crate) async fn get_hedged<T>(
     Err(refused)
 }
 
-/// Explains an authorization or rate-limit status. `right` is the key the user must be able to
+/// Explains an authorization or rate-limit status. `permission_key` is the key the user must be able to
 /// read.
 pub(crate) fn rejection_message(status: u16, body: &str, permission_key: &str) -> Option<String> {
     let body = body.trim_end();

@@ -60,7 +60,7 @@ pub(super) async fn fetch_data(
     Ok(data)
 }
 
-/// Like `ask`, but returns the warnings.
+/// Like `fetch_data`, but returns the warnings.
 pub(super) async fn fetch_with_warnings(
     connect: &ConnectArgs,
     path: &str,

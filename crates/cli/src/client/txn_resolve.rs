@@ -128,7 +128,7 @@ impl ResolveArgs {
         }
     }
 
-    /// Runs one pass. `open` tracks the prepared transactions undecided at the last pass.
+    /// Runs one pass. `undecided` tracks the prepared transactions undecided at the last pass.
     async fn resolve_once(
         &self,
         client: &Client,

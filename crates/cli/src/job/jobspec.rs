@@ -54,7 +54,7 @@ pub(super) struct JobFile {
     pub hosts: Vec<String>,
 }
 
-/// Reads a file with one job, and warns where its interpretation differs from Nomad's. If `stays`
+/// Reads a file with one job, and warns where its interpretation differs from Nomad's. If `is_service`
 /// is set, the job type defaults to service.
 pub(super) fn read(path: &Path, is_service: bool) -> Outcome<JobFile> {
     let with_path = |e: &dyn std::fmt::Display| format!("in {}: {e}", path.display());

@@ -7,7 +7,7 @@ use hcl::{Block, Structure};
 use std::path::Path;
 use synod_jobs::{CustomMetric, DEFAULT_TARGET_REQUESTS, Job, Port, ScalingPolicy};
 
-/// Parses a `service` block: hostnames and the health check.
+/// Parses a `parse_service` block: hostnames and the health check.
 pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
     let known = ["name", "port", "host", "check"];
     let in_check = ["type", "path", "interval", "timeout", "failures_before_critical"];

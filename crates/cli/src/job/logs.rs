@@ -326,7 +326,7 @@ fn job_exit_code(view: &JobSnapshot, job: &JobRecord) -> i32 {
     }
 }
 
-/// Prints a job's logs, following them if `goes_on` is set. By default, prints all instances of a
+/// Prints a job's logs, following them if `follow` is set. By default, prints all instances of a
 /// service, or one stream of one task of a batch job.
 pub(super) async fn print_logs(
     connect: &ConnectArgs,

@@ -288,7 +288,7 @@ impl JobArgs {
     }
 }
 
-/// Submits a job. Unless `anyway` is set, rejects a job that no node could run.
+/// Submits a job. Unless `force` is set, rejects a job that no node could run.
 async fn submit(
     connect: &ConnectArgs,
     jobs: &JobClient,

@@ -56,7 +56,7 @@ impl ProgressReporter {
     }
 }
 
-/// Runs this task's attempt in a round. `place` is the location of the job's shared data, or its
+/// Runs this task's attempt in a round. `location` is the location of the job's shared data, or its
 /// parent directory.
 pub fn run(location: &str, round: u32) -> Outcome {
     let dir = std::env::var(JOB_DIR_ENV).map(|dir| format!("{location}/{dir}"));

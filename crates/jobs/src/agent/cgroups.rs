@@ -115,7 +115,7 @@ fn write(dir: &Path, file: &str, value: impl ToString) -> io::Result<()> {
 }
 
 impl ParentCgroup {
-    /// Detects cgroup support and creates the node's parent cgroup. Its name derives from `folder`,
+    /// Detects cgroup support and creates the node's parent cgroup. Its name derives from `dir`,
     /// because node names can repeat across clusters.
     pub fn prepare(dir: &Path) -> ParentCgroup {
         let name = format!("synod-jobs-{:016x}", hash64(&[dir.as_os_str().as_bytes()]));
@@ -183,7 +183,7 @@ impl ParentCgroup {
         Ok(group)
     }
 
-    /// Kills the tasks left by a previous process of this node, except those in `stay`.
+    /// Kills the tasks left by a previous process of this node, except those in `adopted`.
     pub fn kill_leftovers(&self, adopted: &BTreeSet<String>) {
         let Some(dir) = self.dirs.first() else { return };
         for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {

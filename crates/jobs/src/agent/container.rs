@@ -60,7 +60,7 @@ pub(crate) struct ContainerSupport {
 }
 
 impl ContainerSupport {
-    /// Checks that this node can run containers. Leaves the containers of the runs in `stay` alone.
+    /// Checks that this node can run containers. Leaves the containers of the runs in `adopted` alone.
     pub async fn detect(
         dir: &Path,
         cgroups: &ParentCgroup,
@@ -142,7 +142,7 @@ pub(crate) struct Container {
 }
 
 impl Container {
-    /// Pulls the job's image and rewrites `order` to start it. Returns `None` if the job has no
+    /// Pulls the job's image and rewrites `spec` to start it. Returns `None` if the job has no
     /// image.
     async fn prepare(
         shared: &AgentContext,

@@ -165,7 +165,7 @@ impl EvictableCache for OutputCache {
     }
 }
 
-/// Returns whether the task in `folder` may still be running. Its keeper's socket is removed only
+/// Returns whether the task in `dir` may still be running. Its keeper's socket is removed only
 /// after it ends.
 pub(crate) fn may_be_running(dir: &Path) -> bool {
     dir.join(crate::agent::shim::SOCKET).try_exists().unwrap_or(true)

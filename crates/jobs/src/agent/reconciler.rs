@@ -36,7 +36,7 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Creates an agent that adopts the tasks in `left`, and stops those that are no longer
+    /// Creates an agent that adopts the tasks in `adoptable`, and stops those that are no longer
     /// `granted`.
     pub fn new(
         shared: Arc<AgentContext>,

@@ -152,7 +152,7 @@ impl Registration {
         checked
     }
 
-    /// Deregisters the instance, first draining it for at most `within` if it has served. Balancers
+    /// Deregisters the instance, first draining it for at most `timeout` if it has served. Balancers
     /// treat a deregistered instance as lost and retry its requests elsewhere.
     pub async fn deregister(self, timeout: Duration) {
         if self.served || *self.health.borrow() == Some(Ok(())) {

@@ -162,7 +162,7 @@ pub fn exec_task(
     (code, format!("cannot run {program}: {e}{hint}"))
 }
 
-/// Runs a keeper until its task has ended. `start` holds the arguments that invoke [`exec_task`], up to
+/// Runs a keeper until its task has ended. `exec_args` holds the arguments that invoke [`exec_task`], up to
 /// the cgroup paths.
 pub async fn run_shim(exec_args: &[String]) -> Result<(), String> {
     let _ = std::ffi::CString::new(PROCESS_NAME).map(|name| rustix::thread::set_name(&name));

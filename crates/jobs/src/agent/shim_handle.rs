@@ -38,7 +38,7 @@ fn connect(dir: &Path) -> io::Result<UnixStream> {
 }
 
 impl ShimHandle {
-    /// Starts a keeper for the task in `folder` by running this binary with `arguments`.
+    /// Starts a keeper for the task in `dir` by running this binary with `arguments`.
     pub fn start(arguments: &[String], dir: &Path) -> io::Result<ShimHandle> {
         fs::create_dir_all(dir)?;
         let listener = with_socket_path(dir, |socket| UnixListener::bind(socket))?;
@@ -54,7 +54,7 @@ impl ShimHandle {
         Ok(ShimHandle { pid, dir: dir.to_owned(), stream, unread: Vec::new() })
     }
 
-    /// Returns the keeper in `folder`, if it is running or left a final report.
+    /// Returns the keeper in `dir`, if it is running or left a final report.
     pub fn find(dir: &Path, pid: i32) -> Option<ShimHandle> {
         let stream = connect(dir).ok();
         if stream.is_none() {

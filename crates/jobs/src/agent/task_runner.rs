@@ -133,7 +133,7 @@ impl TaskRunner {
         self.execute(&job, previous.as_ref(), Some(shim), commands).await
     }
 
-    /// Runs the task. `asks` closes when the grant is gone, which stops the task.
+    /// Runs the task. `commands` closes when the grant is gone, which stops the task.
     pub async fn run(self, commands: mpsc::Receiver<TaskCommand>) -> Option<Handover> {
         let (job, previous) = self.prepare().await?;
         self.execute(&job, previous.as_ref(), None, commands).await

@@ -71,7 +71,7 @@ pub(crate) struct LatencyProbe {
 }
 
 impl LatencyProbe {
-    /// Recommends a count. `seen` is `None` if no balancer reports or not all `count` instances are
+    /// Recommends a count. `latency` is `None` if no balancer reports or not all `count` instances are
     /// healthy.
     pub fn recommend(
         &mut self,

@@ -317,7 +317,7 @@ impl<'a> PlacementBuilder<'a> {
             since_ms: self.now_ms,
         };
         // Another user's session cannot be named here. The request expires with that session, and
-        // `returned` then deletes this key.
+        // `release_reservations` then deletes this key.
         self.changes.push(Change::Put(keys::reservation(id), encode(&held), 0));
         let (node, extras) = (node.to_owned(), ExtraAllocation::from_allocation(allocation));
         self.events.push(JobEvent::Reserved { owner, node, extras });

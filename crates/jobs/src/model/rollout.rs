@@ -119,7 +119,7 @@ impl Rollout {
 }
 
 impl JobRecord {
-    /// Creates the record of a new job, replacing the finished job `was`.
+    /// Creates the record of a new job, replacing the finished job `previous`.
     pub(crate) fn submitted(job: &Job, previous: Option<&JobRecord>, now_ms: u64) -> JobRecord {
         let version = if job.stays {
             previous.map_or(1, |previous| previous.rollout.next_version())
@@ -131,7 +131,7 @@ impl JobRecord {
     }
 
     /// Returns the record after updating a running service to `job`. A change of size alone keeps
-    /// the version, unless `anew` forces a restart.
+    /// the version, unless `force_restart` forces a restart.
     pub(crate) fn updated(&self, job: &Job, force_restart: bool, now_ms: u64) -> JobRecord {
         let job = job.to_stored();
         if !force_restart && job.with_size_of(&self.job) == self.job {
@@ -211,7 +211,7 @@ impl Instance<'_> {
     }
 }
 
-/// Returns the time left until `since_ms + long_ms`. Clock skew cannot extend it beyond `long_ms`.
+/// Returns the time left until `since_ms + long_ms`. Clock skew cannot extend it beyond `duration_ms`.
 fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
     let remaining = since_ms.saturating_add(duration_ms).saturating_sub(now_ms);
     if remaining > duration_ms { 0 } else { remaining }

@@ -83,7 +83,7 @@ async fn lead(client: &Client, leadership: &Lock, queries: &watch::Sender<Querie
     }
 }
 
-/// Sleeps for `pause`, or forever if it is `None`.
+/// Sleeps for `delay`, or forever if it is `None`.
 async fn sleep_or_pend(delay: Option<Duration>) {
     match delay {
         Some(delay) => tokio::time::sleep(delay).await,

@@ -87,7 +87,7 @@ impl ResourcePolicy {
     }
 }
 
-/// Decides whether `who` may perform an action. While users are off, only the policy can refuse.
+/// Decides whether `principal` may perform an action. While users are off, only the policy can refuse.
 pub fn check_access(
     users: &AuthStore,
     principal: &Principal,

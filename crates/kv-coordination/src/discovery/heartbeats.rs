@@ -61,7 +61,7 @@ impl HeartbeatMonitor {
         });
     }
 
-    /// Stops monitoring the senders for which `stays` returns `false`.
+    /// Stops monitoring the senders for which `keep` returns `false`.
     pub fn retain(&mut self, keep: impl Fn(u64) -> bool) {
         self.senders.retain(|id, _| keep(*id));
     }

@@ -109,7 +109,7 @@ pub enum RegisterError {
     ModeMismatch(String, ServiceMode),
 }
 
-/// Builds a transaction that registers a session as an instance or updates its record. `there`
+/// Builds a transaction that registers a session as an instance or updates its record. `existing`
 /// holds the service's instance pairs at revision `seen`. The transaction fails only on a relevant
 /// change since then, so hundreds of instances can register concurrently.
 pub fn register(

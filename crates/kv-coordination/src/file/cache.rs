@@ -120,7 +120,7 @@ impl FileCache {
         fill
     }
 
-    /// Completes a read. `answer` holds the registration's revision and the value, if a
+    /// Completes a read. `response` holds the registration's revision and the value, if a
     /// registration was made. Returns the registrations to release.
     pub fn finish_fill(
         &mut self,

@@ -151,7 +151,7 @@ impl FileWrite {
     }
 
     /// Builds the transaction that makes the change and removes the writer's marks, assuming that
-    /// the node's existence matches `there`. The failure branch reads what is needed to find the
+    /// the node's existence matches `exists`. The failure branch reads what is needed to find the
     /// cause.
     pub(super) fn attempt(&self, exists: bool, marks: Vec<Bytes>) -> TxnRequest {
         let key = self.path.key();

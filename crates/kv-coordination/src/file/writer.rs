@@ -48,7 +48,7 @@ pub struct FileWriter {
 }
 
 impl FileWriter {
-    /// Starts a write. `there` is a hint of whether the node exists.
+    /// Starts a write. `exists` is a hint of whether the node exists.
     pub fn new(write: FileWrite, exists: bool) -> FileWriter {
         let exists = match write.expect {
             Expect::Absent => false,

@@ -42,7 +42,7 @@ fn is_zero(n: &u64) -> bool {
 const VERSION: u32 = 1;
 
 impl LockClaim {
-    /// Creates a claim requested at `asked_ms`.
+    /// Creates a claim requested at `requested_ms`.
     pub fn new(mode: Mode, owner: &str, requested_ms: u64) -> LockClaim {
         let shared = mode == Mode::Shared;
         LockClaim {

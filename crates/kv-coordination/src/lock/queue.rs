@@ -65,7 +65,7 @@ pub fn read_queue(name: &[u8], kvs: Vec<KeyValue>) -> Vec<Contender> {
 }
 
 /// Removes the guards of live sessions, because a live session that no longer holds a lock has
-/// released it. `lives` reports liveness at the queue's revision.
+/// released it. `is_alive` reports liveness at the queue's revision.
 pub fn without_idle_guards(queue: &mut Vec<Contender>, is_alive: impl Fn(i64) -> bool) {
     queue.retain(|c| !c.claim.guards().is_some_and(&is_alive));
 }

@@ -123,7 +123,7 @@ pub(crate) struct PeerLinks {
 }
 
 impl PeerLinks {
-    /// Creates an empty set of links. [`PeerLinks::poll`] must be called every `look_every`.
+    /// Creates an empty set of links. [`PeerLinks::poll`] must be called every `poll_interval`.
     pub fn new(
         cluster: u64,
         id: NodeId,

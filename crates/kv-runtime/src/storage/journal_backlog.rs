@@ -16,7 +16,7 @@ const RETAINED_BYTES_MAX: u64 = 4 << 30;
 /// Maximum segments deleted between two appends, because deletion blocks appends.
 const TRIM_SEGMENTS_MAX: u64 = 4;
 
-/// Returns how many bytes may be retained, given that `kept` already are: half of the space that
+/// Returns how many bytes may be retained, given that `retained` already are: half of the space that
 /// bulk writers would have without the backlog.
 fn budget(retained: u64, space: DiskSpace) -> u64 {
     let without_backlog = DiskSpace { free: space.free.saturating_add(retained), ..space };

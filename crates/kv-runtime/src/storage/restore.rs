@@ -123,7 +123,7 @@ impl RestoreTarget {
         }
     }
 
-    /// Adds `mark` to the cluster token, so that only members with the same mark form a cluster.
+    /// Adds `salt` to the cluster token, so that only members with the same mark form a cluster.
     pub fn salt_token(&mut self, salt: u64) {
         self.token = format!("{}-{salt:016x}", self.token);
     }

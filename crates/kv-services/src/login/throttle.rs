@@ -52,7 +52,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl LoginThrottle {
-    /// Creates a tracker whose backoff starts after `free` failures and grows to `pause_max_s`
+    /// Creates a tracker whose backoff starts after `free_attempts` failures and grows to `pause_max_s`
     /// seconds.
     pub fn new(free_attempts: u32, pause_max_s: u64) -> LoginThrottle {
         LoginThrottle {

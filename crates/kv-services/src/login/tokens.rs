@@ -23,7 +23,7 @@ fn key(secret: &[u8]) -> hmac::Key {
     hmac::Key::new(hmac::HMAC_SHA256, secret)
 }
 
-/// Creates a simple token that expires at `end`.
+/// Creates a simple token that expires at `expiry`.
 fn sign(secret: &[u8], name: &str, user: &User, expiry: u64) -> String {
     let name = BASE64_URL_SAFE_NO_PAD.encode(name);
     let claims = format!("{name}.{:x}.{expiry:x}", user.number);

@@ -19,7 +19,7 @@ struct CostBudget<'s, S: Store> {
 
 impl<S: Store> StateMachine<S> {
     /// Returns the number of keys that a command writes or examines, or `None` if it exceeds
-    /// `most`. The estimate itself examines no more than `most` keys.
+    /// `max_keys`. The estimate itself examines no more than `max_keys` keys.
     pub fn cost(&self, command: &Command, max_keys: usize) -> Result<Option<usize>, StoreError> {
         let steps = TombstoneBudget::new(SKIPPED_TOMBSTONES_MAX);
         let mut budget = CostBudget { state: self, keys: max_keys, steps: &steps };

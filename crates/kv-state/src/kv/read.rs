@@ -288,8 +288,8 @@ impl<'v, V: StoreRead> ReadContext<'v, V> {
         Ok(Ok(result))
     }
 
-    /// Executes a range request only if it is cheap: one key, or at most `most` current pairs and
-    /// about `most_bytes` of values.
+    /// Executes a range request only if it is cheap: one key, or at most `max_pairs` current pairs and
+    /// about `max_bytes` of values.
     pub(crate) fn range_if_cheap(
         &self,
         req: &RangeRequest,

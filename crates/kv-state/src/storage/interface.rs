@@ -109,7 +109,7 @@ pub(crate) const SKIPPED_TOMBSTONES_MAX: usize = 10_000;
 pub struct TombstoneBudget(Cell<usize>);
 
 impl TombstoneBudget {
-    /// Creates a budget of `most` tombstones.
+    /// Creates a budget of `max` tombstones.
     pub fn new(max: usize) -> TombstoneBudget {
         TombstoneBudget(Cell::new(max))
     }
@@ -133,8 +133,8 @@ pub trait StoreRead {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Bytes>, StoreError>;
 
     /// Iterates from `from` (inclusive) to `to` (exclusive, or the end of the space for `None`),
-    /// backwards if `reverse`. The scan ends early if `steps` runs out. A store without tombstones
-    /// may ignore `steps`.
+    /// backwards if `reverse`. The scan ends early if `budget` runs out. A store without tombstones
+    /// may ignore `budget`.
     fn pairs<'a>(
         &'a self,
         space: Space,

@@ -99,7 +99,7 @@ impl<Q> WatchDispatcher<Q> {
         }
     }
 
-    /// Dispatches the revisions after [`WatchDispatcher::position`]. If `news` is `None`, those revisions
+    /// Dispatches the revisions after [`WatchDispatcher::position`]. If `batch` is `None`, those revisions
     /// were replaced or evicted: all watches must read history, and the position moves to `newest`.
     pub fn dispatch(
         &mut self,

@@ -45,7 +45,7 @@ impl AuthId {
     pub const ANYONE: AuthId =
         AuthId { scheme: Bytes::from_static(b"world"), id: Bytes::from_static(b"anyone") };
 
-    /// Returns whether an ACL entry for this identity applies to `known`.
+    /// Returns whether an ACL entry for this identity applies to `identity`.
     fn covers(&self, identity: &AuthId) -> bool {
         self == identity
             || self.scheme == "ip" && identity.scheme == "ip" && is_in_cidr(&identity.id, &self.id)

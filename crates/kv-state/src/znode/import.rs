@@ -18,7 +18,7 @@ pub fn znode_pairs(
     let pair = |key, value, mod_revision: i64, version| KeyValue {
         key,
         value,
-        create_revision: create_revision,
+        create_revision,
         mod_revision: mod_revision.max(create_revision),
         version,
         lease: 0,

@@ -100,7 +100,7 @@ pub(crate) struct Fanout<'a> {
 
 impl<'a> Fanout<'a> {
     /// Creates a source, restricted to this node if `local`. It gives up when the client
-    /// disconnects or at `until`.
+    /// disconnects or at `deadline`.
     pub fn new(
         monitor: &'a Monitor,
         local: bool,

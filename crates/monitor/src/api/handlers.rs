@@ -407,7 +407,7 @@ fn of_memory(source: &Fanout<'_>, other: ApiError) -> ApiError {
     })
 }
 
-/// Truncates the result to `most` series. Returns whether any were removed.
+/// Truncates the result to `max` series. Returns whether any were removed.
 fn truncate(result: &mut QueryValue, max: usize) -> bool {
     match result {
         QueryValue::Vector(all) | QueryValue::Matrix(all) if all.len() > max => {

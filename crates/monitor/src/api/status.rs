@@ -123,7 +123,7 @@ impl Monitor {
     }
 }
 
-/// Serialises the `most` largest entries as a JSON list of names and values.
+/// Serialises the `max` largest entries as a JSON list of names and values.
 fn top(all: impl IntoIterator<Item = (String, usize)>, max: usize) -> String {
     let mut all: Vec<(String, usize)> = all.into_iter().collect();
     all.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.cmp(&b.0)));

@@ -49,7 +49,7 @@ pub(super) fn http(
     Ok(http)
 }
 
-/// Records which of the unimplemented authentication methods in `ways` is requested, and rejects
+/// Records which of the unimplemented authentication methods in `methods` is requested, and rejects
 /// combinations with other methods.
 pub(super) fn with_unsupported_auth(
     mut http: Http,

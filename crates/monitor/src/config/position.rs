@@ -28,7 +28,7 @@ fn position_of<T>(of: &Spanned<T>) -> Position {
     Position(of.referenced.line(), of.referenced.column())
 }
 
-/// Returns the position of the field, or if possible the value, that the error `why` refers to.
+/// Returns the position of the field, or if possible the value, that the error `reason` refers to.
 /// `section` is a path such as `scrape_configs[0]`, or empty for the whole file.
 pub(super) fn locate(text: &str, base: &Path, section: &str, reason: &str) -> Option<Position> {
     let options = serde_saphyr::options! { with_snippet: false };

@@ -526,7 +526,7 @@ fn optional_size(text: &Option<String>, name: &str) -> Validated<Option<u64>> {
     parse_size(text).map(Some).ok_or_else(|| format!("{name}: {text:?} is no size (such as 10MB)"))
 }
 
-/// Returns the default `usual` if `length` is zero.
+/// Returns the default `default` if `length` is zero.
 fn nonzero_or(length: Duration, default: Duration) -> Duration {
     if length.is_zero() { default } else { length }
 }

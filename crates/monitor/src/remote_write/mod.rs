@@ -157,7 +157,7 @@ impl WriteQueue {
         self.wakeup.notify_one();
     }
 
-    /// Dequeues up to `most` of the oldest samples.
+    /// Dequeues up to `max` of the oldest samples.
     fn take(&self, max: usize) -> Vec<Batch> {
         let mut backlog = self.backlog();
         let taken = take_front(&mut backlog.batches, max);
@@ -165,7 +165,7 @@ impl WriteQueue {
         taken
     }
 
-    /// Waits until `enough` samples are queued, or until the queue has been non-empty for
+    /// Waits until `batch_size` samples are queued, or until the queue has been non-empty for
     /// `deadline`.
     async fn wait(&self, batch_size: usize, deadline: Duration) {
         while self.pending() == 0 {
@@ -181,7 +181,7 @@ impl WriteQueue {
     }
 }
 
-/// Removes up to `most` samples from the front. Histogram batches are not split and may exceed the
+/// Removes up to `max` samples from the front. Histogram batches are not split and may exceed the
 /// limit.
 fn take_front(batches: &mut VecDeque<Batch>, max: usize) -> Vec<Batch> {
     let (mut taken, mut room) = (Vec::new(), max);
@@ -199,7 +199,7 @@ fn take_front(batches: &mut VecDeque<Batch>, max: usize) -> Vec<Batch> {
     taken
 }
 
-/// Splits samples into `ways` shards by series, preserving each series' order.
+/// Splits samples into `shard_count` shards by series, preserving each series' order.
 fn split_by_shard(
     batches: Vec<Batch>,
     shard_count: usize,

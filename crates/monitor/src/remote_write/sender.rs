@@ -46,7 +46,7 @@ pub(super) struct Sender {
     endpoint: Arc<Endpoint>,
     /// Cache of outgoing labels. `None` means that relabelling drops the series.
     label_cache: HashMap<SeriesId, Option<Labels>>,
-    /// The configuration from which `names` was computed.
+    /// The configuration from which `label_cache` was computed.
     config: Arc<Config>,
     /// Time at which each metric's metadata was last sent.
     metadata_sent: HashMap<String, Instant>,

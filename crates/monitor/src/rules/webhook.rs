@@ -26,7 +26,7 @@ pub(super) struct WebhookState {
 }
 
 impl WebhookState {
-    /// Applies `notices` and returns the messages to send, each with its number of alerts.
+    /// Applies `notifications` and returns the messages to send, each with its number of alerts.
     pub fn messages(
         &mut self,
         notifications: Vec<Notification>,

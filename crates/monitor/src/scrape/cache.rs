@@ -42,7 +42,7 @@ pub(crate) struct ScrapeCache {
 }
 
 impl ScrapeCache {
-    /// Returns the predicted successor of `place`, or the first line for `None`.
+    /// Returns the predicted successor of `slot`, or the first line for `None`.
     pub fn successor(&self, slot: Option<Slot>) -> Option<(Slot, &CacheEntry)> {
         let next = match slot {
             None => self.first,
@@ -51,7 +51,7 @@ impl ScrapeCache {
         Some((next, self.get(next)?))
     }
 
-    /// Returns the line in slot `place`.
+    /// Returns the line in slot `slot`.
     pub fn get(&self, slot: Slot) -> Option<&CacheEntry> {
         self.slots.get(slot as usize)?.as_ref()
     }
@@ -82,7 +82,7 @@ impl ScrapeCache {
         (self.round, self.seen, self.last) = (self.round + 1, 0, None);
     }
 
-    /// Marks `place` as the next line of the current scrape and returns its series.
+    /// Marks `slot` as the next line of the current scrape and returns its series.
     pub fn mark_seen(&mut self, slot: Slot) -> Option<SeriesId> {
         match self.last.replace(slot).and_then(|last| self.slots[last as usize].as_mut()) {
             Some(last) => last.next = slot,

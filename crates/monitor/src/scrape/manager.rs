@@ -141,7 +141,7 @@ fn log_failures(failed: &JobFailures, before: &JobFailures) {
 /// Names and errors of the jobs that failed to start.
 type JobFailures = Vec<(String, String)>;
 
-/// Returns one pool per job, reusing the pools of unchanged jobs. `read` means that the
+/// Returns one pool per job, reusing the pools of unchanged jobs. `reloaded` means that the
 /// configuration was reloaded.
 fn sync_pools(
     jobs: &[Job],

@@ -42,7 +42,7 @@ pub(crate) struct DiskGuard {
 }
 
 impl DiskGuard {
-    /// Creates a guard with a reserve of `wanted` bytes. 0 disables it.
+    /// Creates a guard with a reserve of `configured` bytes. 0 disables it.
     pub fn new(disk: DiskUsageFn, configured: u64) -> DiskGuard {
         DiskGuard {
             disk,
@@ -154,7 +154,7 @@ fn level(before: IngestLevel, free: u64, reserve: u64) -> IngestLevel {
 }
 
 impl Monitor {
-    /// Checks that there is disk space for a scrape or push, and counts a rejection. `own` marks a
+    /// Checks that there is disk space for a scrape or push, and counts a rejection. `is_cluster` marks a
     /// scrape of the cluster's own nodes.
     pub(crate) fn check_disk_space(&self, is_cluster: bool) -> Result<(), String> {
         let max = if is_cluster { IngestLevel::ClusterOnly } else { IngestLevel::All };

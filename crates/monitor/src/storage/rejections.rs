@@ -49,7 +49,7 @@ pub(crate) fn explain_rejection(reason: &AppendError, at: i64, now: i64, newest:
 pub(crate) struct RejectionLog(Mutex<(Option<Instant>, u64)>);
 
 impl RejectionLog {
-    /// Counts rejected samples and logs them if a message is due. `why` describes the first
+    /// Counts rejected samples and logs them if a message is due. `reason` describes the first
     /// rejection.
     pub fn record(&self, samples: usize, reason: impl FnOnce() -> String) {
         let mut state = held(&self.0);

@@ -84,7 +84,7 @@ impl Evaluator<'_> {
         }
     }
 
-    /// Collects each selector's effective time modifiers, given the enclosing ones in `around`.
+    /// Collects each selector's effective time modifiers, given the enclosing ones in `outer`.
     /// Adds `None` for a vector without a selector.
     fn collect_times(
         &self,

@@ -391,7 +391,7 @@ impl Evaluator<'_> {
     }
 
     /// Returns whether the query is cancelled, polling the source periodically. Call it before
-    /// processing `samples` more samples. On cancellation, produce no value: the next `take`
+    /// processing `samples` more samples. On cancellation, produce no value: the next `charge`
     /// reports the error.
     pub(crate) fn poll_cancelled(&self, samples: usize) -> bool {
         let looked_at = self.since_check.get() + samples + 1;
@@ -404,7 +404,7 @@ impl Evaluator<'_> {
     }
 
     /// Counts a computed histogram against the limit. Over the limit it is dropped, and the next
-    /// `take` reports the error.
+    /// `charge` reports the error.
     pub(crate) fn charge_histogram(&self, content: StepValue) -> StepValue {
         match &content {
             StepValue::Histogram(h) if self.charge(h.weight()).is_err() => StepValue::Absent,

@@ -376,7 +376,7 @@ impl Evaluator<'_> {
         self.merge_columns(classic)
     }
 
-    /// Evaluates a range function over a window with histograms. `of_numbers` is its float version.
+    /// Evaluates a range function over a window with histograms. `on_floats` is its float version.
     pub(super) fn mixed_range_function(
         &self,
         name: &str,

@@ -293,7 +293,7 @@ fn soa_record(domain: &str) -> Option<Record> {
     Some(Record::from_rdata(zone, TTL, RData::SOA(data)))
 }
 
-/// Encodes the message, truncating it to `room` bytes.
+/// Encodes the message, truncating it to `max_bytes` bytes.
 fn encode_truncated(mut response: Message, max_bytes: usize) -> Option<Vec<u8>> {
     loop {
         let bytes = response.to_vec().ok()?;

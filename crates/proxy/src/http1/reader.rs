@@ -291,7 +291,7 @@ impl MessageReader {
         }))
     }
 
-    /// Takes up to `most` buffered bytes, and returns how many of `most` remain.
+    /// Takes up to `max` buffered bytes, and returns how many of `max` remain.
     fn take_data(&mut self, max: u64) -> (Frame<Bytes>, u64) {
         let count = max.min(self.buffer.len() as u64);
         (Frame::data(self.buffer.split_to(count as usize).freeze()), max - count)

@@ -8,7 +8,7 @@ use std::task::{Context, Waker};
 const FRAMING: NameSet = NameSet::of(&[Name::ContentLength, Name::TransferEncoding]);
 
 /// Re-serializes the complete requests or responses at the start of `bytes`, fed in pieces of size
-/// `piece` and followed by EOF. Each body is written as one frame.
+/// `chunk` and followed by EOF. Each body is written as one frame.
 pub fn reserialize(bytes: &[u8], chunk: usize, are_responses: bool) -> Vec<u8> {
     let mut source =
         Source { reader: MessageReader::default(), chunks: bytes.chunks(chunk.max(1)) };

@@ -138,7 +138,7 @@ impl Http1Connection {
         };
     }
 
-    /// Waits for the response head, forwarding 1xx responses to `hints`. Returns `None` if `within`
+    /// Waits for the response head, forwarding 1xx responses to `interim_to`. Returns `None` if `timeout`
     /// passes without a response or upload progress.
     pub async fn read_response(
         &mut self,

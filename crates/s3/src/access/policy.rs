@@ -357,7 +357,7 @@ impl BucketPolicy {
         self.statements().find(|one| !one.allows && one.matches(request, self.number))
     }
 
-    /// Returns a statement that allows the request and passes the filter `counts`.
+    /// Returns a statement that allows the request and passes the filter `filter`.
     pub fn find_allow(
         &self,
         request: &PolicyRequest<'_>,

@@ -36,7 +36,7 @@ fn parse_entry(object: &Element) -> Option<S3Result<DeleteEntry<'_>>> {
     Some(Preconditions::from_xml(object).map(|conditions| DeleteEntry(name, conditions)))
 }
 
-/// Returns the write for an entry. `passes` bypasses governance retention.
+/// Returns the write for an entry. `bypass` bypasses governance retention.
 fn entry_write<'a>((_, version): &ObjectRef<'a>, bypass: bool) -> ObjectWrite<'a> {
     version.map_or(ObjectWrite::Delete, |version| ObjectWrite::DeleteVersion { version, bypass })
 }

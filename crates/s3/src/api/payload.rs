@@ -113,7 +113,7 @@ impl Payload {
         })
     }
 
-    /// Wraps a body of unknown length, limited to `most` bytes.
+    /// Wraps a body of unknown length, limited to `limit` bytes.
     pub fn with_limit(
         body: Incoming,
         headers: &HeaderMap,
@@ -298,7 +298,7 @@ impl Payload {
         Ok(BodyChecksums { md5, checksums })
     }
 
-    /// Reads and verifies the whole body, which may have at most `most` bytes.
+    /// Reads and verifies the whole body, which may have at most `limit` bytes.
     pub async fn read_all(mut self, limit: usize) -> S3Result<Bytes> {
         if self.remaining > limit as u64 {
             let message = format!("The request has more than {limit} bytes.");
@@ -321,7 +321,7 @@ impl Payload {
     }
 }
 
-/// Drains the unread body of a rejected request, unless the client `waits` for `100 Continue`.
+/// Drains the unread body of a rejected request, unless the client `expects_continue` for `100 Continue`.
 pub async fn drain_rejected(expects_continue: bool, mut body: Incoming) {
     if !expects_continue {
         drain(&mut body).await;

@@ -49,7 +49,7 @@ impl Query {
         self.get(name).is_some()
     }
 
-    /// Parses a numeric parameter that defaults to and is capped at `most`.
+    /// Parses a numeric parameter that defaults to and is capped at `limit`.
     pub fn number(&self, name: &str, limit: usize) -> S3Result<usize> {
         let Some(text) = self.get(name).filter(|text| !text.is_empty()) else { return Ok(limit) };
         let number = text.parse::<u64>().ok().filter(|number| *number <= i32::MAX as u64);

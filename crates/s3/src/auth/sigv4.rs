@@ -147,7 +147,7 @@ pub fn is_signed(head: &Parts, query: &Query) -> bool {
     in_url || sigv2::is_presigned(query) || head.headers.contains_key(AUTHORIZATION)
 }
 
-/// Returns the access key that a request claims. [`check`] verifies the claim.
+/// Returns the access key that a request claims. [`verify_request`] verifies the claim.
 pub fn claimed_key(head: &Parts, query: &Query) -> Option<String> {
     if sigv2::is_presigned(query) {
         return query.get("AWSAccessKeyId").map(str::to_owned);

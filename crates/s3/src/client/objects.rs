@@ -44,7 +44,7 @@ fn key(element: &Element, name: &str, encoded: bool) -> String {
 }
 
 impl S3Client {
-    /// Lists the objects under a prefix: recursively if `flat` is set, otherwise grouped at the
+    /// Lists the objects under a prefix: recursively if `recursive` is set, otherwise grouped at the
     /// next slash.
     pub fn list(&self, prefix: &S3Url, recursive: bool) -> io::Result<Listing> {
         let bucket = S3Url { bucket: prefix.bucket.clone(), key: String::new() };
@@ -93,8 +93,8 @@ impl S3Client {
         Ok(Some(ObjectInfo { key: url.key.clone(), size, etag }))
     }
 
-    /// Opens a reader at offset `from` that prefetches up to `wanted` and reads on demand after
-    /// that. If `tag` is given, the ETag must match.
+    /// Opens a reader at offset `from` that prefetches up to `prefetch_end` and reads on demand after
+    /// that. If `etag` is given, the ETag must match.
     pub fn read(
         &self,
         url: &S3Url,

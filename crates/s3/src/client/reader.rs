@@ -8,7 +8,7 @@ use std::io::{self, ErrorKind, Read};
 
 /// The maximum number of bytes per request.
 const RANGE_BYTES: u64 = 4 << 20;
-/// The request size beyond `wanted`, where the caller only needs the end of a line.
+/// The request size beyond `prefetch_end`, where the caller only needs the end of a line.
 const TAIL_BYTES: u64 = 64 << 10;
 
 /// An object reader that prefetches the next range while the current one is consumed.

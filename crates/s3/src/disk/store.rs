@@ -182,7 +182,7 @@ impl BlobStore {
         })
     }
 
-    /// Opens a blob file and checks that it holds shard `part`, or a full replica for `None`.
+    /// Opens a blob file and checks that it holds shard `shard`, or a full replica for `None`.
     pub fn read_shard(&self, blob: BlobId, shard: Option<usize>) -> io::Result<BlobFileReader> {
         let reader = self.read(blob)?;
         let own = reader.label.part.map(|[shard, ..]| shard);
@@ -390,7 +390,7 @@ impl BlobFileReader {
         }
     }
 
-    /// Reads up to `most` raw bytes at offset `from`. The caller must verify them.
+    /// Reads up to `limit` raw bytes at offset `from`. The caller must verify them.
     pub fn read_raw(&self, from: u64, limit: usize) -> io::Result<Bytes> {
         let left = usize::try_from(self.length.saturating_sub(from)).unwrap_or(limit);
         let mut bytes = vec![0; left.min(limit)];

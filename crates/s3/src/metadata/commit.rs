@@ -112,7 +112,7 @@ pub async fn prepare(
     Ok(WriteResult::default())
 }
 
-/// Commits a write atomically with `more`, if the preconditions hold at commit time.
+/// Commits a write atomically with `extra`, if the preconditions hold at commit time.
 pub async fn commit_write(
     ctx: &StoreContext,
     (bucket, key): (&str, &str),
@@ -129,7 +129,7 @@ pub async fn commit_write(
         if change.is_empty() || ctx.keys.commit(change).await? {
             return Ok(done);
         }
-        // The conditions of `more` may no longer hold.
+        // The conditions of `extra` may no longer hold.
         for condition in &extra.conditions {
             let key = &condition.range.key;
             if *condition == key_exists(key.clone()) && ctx.keys.get(key.to_vec()).await?.is_none()

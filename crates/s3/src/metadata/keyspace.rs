@@ -117,7 +117,7 @@ pub trait Keyspace: Send + Sync + 'static {
 
 /// A point-in-time view of the keyspace.
 pub trait Snapshot: Send + 'static {
-    /// Returns up to `most` pairs in `from..to` in key order, or fewer if they are large. An empty
+    /// Returns up to `limit` pairs in `from..to` in key order, or fewer if they are large. An empty
     /// result means that the range is empty.
     fn page(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<KvPair>, KeyspaceError>;
 }
@@ -198,7 +198,7 @@ pub fn object(bucket: &str, name: &str) -> Vec<u8> {
 }
 
 /// Returns a version's key. NUL terminates the name, which may contain any other character. An
-/// empty `place` gives the prefix of all the object's versions.
+/// empty `position` gives the prefix of all the object's versions.
 pub fn version(bucket: &str, name: &str, position: &str) -> Vec<u8> {
     key("version", &[bucket, &format!("{name}\0{position}")])
 }

@@ -60,7 +60,7 @@ impl VersionCursor {
         self.advance_to(objects, prefix_end(&keys::version(&self.bucket, key, "")));
     }
 
-    /// Skips up to and including the version of `key` at `place`.
+    /// Skips up to and including the version of `key` at `position`.
     pub fn skip_version(&mut self, key: &str, position: &str) {
         let objects = successor(&keys::object(&self.bucket, key));
         self.advance_to(objects, successor(&keys::version(&self.bucket, key, position)));
@@ -80,7 +80,7 @@ impl VersionCursor {
         Ok(entries)
     }
 
-    /// Returns up to `most` further versions. An empty result means the end.
+    /// Returns up to `limit` further versions. An empty result means the end.
     pub fn next(
         &mut self,
         snapshot: &dyn Snapshot,

@@ -81,7 +81,7 @@ fn decode_version(pair: &KvPair) -> Result<VersionRecord, KeyspaceError> {
     Ok(VersionRecord { head: keys::decode(pair)?, key: pair.key.to_vec(), revision: pair.revision })
 }
 
-/// Reads the current object and up to `most` versions in the range `others` from one snapshot.
+/// Reads the current object and up to `limit` versions in the range `noncurrent` from one snapshot.
 async fn read_versions(
     ctx: &StoreContext,
     (bucket, key): (&str, &str),

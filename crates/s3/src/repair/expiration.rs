@@ -65,7 +65,7 @@ struct BucketScan {
     versions: Option<VersionCursor>,
     /// The key from which to resume listing uploads.
     uploads: Vec<u8>,
-    /// The number of noncurrent versions seen for the current key. `written` is the previous
+    /// The number of noncurrent versions seen for the current key. `previous_modified` is the previous
     /// entry's modification time.
     noncurrent: u32,
     previous_modified: u64,

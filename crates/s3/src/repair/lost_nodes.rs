@@ -21,7 +21,7 @@ const REMOVED_AFTER: Duration = Duration::from_secs(60);
 struct ConditionTimers(BTreeMap<String, Instant>);
 
 impl ConditionTimers {
-    /// Records the condition `so`, and returns whether it has held continuously for `long`.
+    /// Records the condition `holds`, and returns whether it has held continuously for `duration`.
     fn has_held_for(&mut self, node: &str, holds: bool, duration: Duration) -> bool {
         if !holds {
             self.0.remove(node);

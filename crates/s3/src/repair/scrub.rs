@@ -59,7 +59,7 @@ impl StoreContext {
         }
     }
 
-    /// Records one scrubbed file. `made` is whether it was rebuilt, or the repair error.
+    /// Records one scrubbed file. `rebuilt` is whether it was rebuilt, or the repair error.
     pub async fn record_scrubbed(
         &self,
         blob: BlobId,

@@ -94,7 +94,7 @@ impl RepairState {
         self.lost().get(&blob).map(Instant::elapsed)
     }
 
-    /// Returns up to `most` failed repairs following `after`, wrapping around.
+    /// Returns up to `limit` failed repairs following `after`, wrapping around.
     pub fn failed_after(&self, after: BlobId, limit: usize) -> Vec<BlobId> {
         let lost = self.lost();
         let (first, next) = (lost.range(..=after), lost.range((Excluded(after), Unbounded)));

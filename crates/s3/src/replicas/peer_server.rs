@@ -256,7 +256,7 @@ fn stream<R: Future<Output = io::Result<(u64, Vec<Bytes>)>> + Send>(
     Response::new(Body::stream(pieces))
 }
 
-/// Receives, verifies and stores a blob file, rate-limited by `pace` if given.
+/// Receives, verifies and stores a blob file, rate-limited by `limiter` if given.
 pub async fn receive_file(
     ctx: &StoreContext,
     blob: BlobId,

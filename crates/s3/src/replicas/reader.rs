@@ -17,7 +17,7 @@ use std::sync::Arc;
 use synod_s3_placement::read_order;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 
-/// Streams bytes `from..to` of an object. Releases the transfer permit `place` at the end.
+/// Streams bytes `from..to` of an object. Releases the transfer permit `permit` at the end.
 pub fn read_range(
     ctx: &Arc<StoreContext>,
     pieces: Vec<(BlobId, u64)>,

@@ -26,7 +26,7 @@ pub struct ShardReader<'a> {
 }
 
 impl<'a> ShardReader<'a> {
-    /// Creates a reader of stripes `next..to`. `without` excludes a shard that is being rebuilt.
+    /// Creates a reader of stripes `next..to`. `excluded` excludes a shard that is being rebuilt.
     pub fn new(
         ctx: &'a StoreContext,
         blob: BlobId,

@@ -115,7 +115,7 @@ impl World {
         self.oracle.check_response(pending.ticket, pending.frontier, &response)
     }
 
-    /// Encodes a command, authorized as `root` at member `who` if access control is enabled.
+    /// Encodes a command, authorized as `root` at member `node` if access control is enabled.
     pub(crate) fn encode_as_root(&self, node: usize, command: Command) -> Bytes {
         match &self.machines[node].up {
             Some(up) => up.cell.published().authorize_internal(command).encode(),

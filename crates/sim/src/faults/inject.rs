@@ -293,7 +293,7 @@ impl World {
         }
     }
 
-    /// Returns whether `who` may lose its disk. Only a minority may, and no further machine until
+    /// Returns whether `node` may lose its disk. Only a minority may, and no further machine until
     /// the cluster has recovered.
     pub fn may_lose_disk(&mut self, node: usize) -> bool {
         let whole = |m: &crate::machine::Machine| {

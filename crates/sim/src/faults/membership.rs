@@ -44,7 +44,7 @@ impl World {
         }
     }
 
-    /// Starts removing member `who`, or the current leader if `leader` is set.
+    /// Starts removing member `node`, or the current leader if `leader` is set.
     pub fn retire(&mut self, node: usize, leader: bool) {
         let node = self.leader().filter(|_| leader).unwrap_or(node);
         if self.may_lose_disk(node) {

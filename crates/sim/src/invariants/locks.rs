@@ -40,7 +40,7 @@ impl LockChecker {
         }
     }
 
-    /// Records that a client holds a lock from `now` to `until`. `closed` is the end of the
+    /// Records that a client holds a lock from `now` to `until`. `delay_until` is the end of the
     /// lock-delay if the lock is lost.
     pub fn on_hold(
         &mut self,

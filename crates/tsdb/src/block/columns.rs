@@ -165,7 +165,7 @@ pub(crate) fn pack(data: &[u8]) -> Option<Vec<u8>> {
     put_column(&mut out, &times)?;
     out.put(decimals as u64, 4);
     put_column(&mut out, &values)?;
-    let same = ColumnDecoder::default().to_xor_chunk(&out.bytes).is_ok_and(|again| *again == *data);
+    let same = ColumnDecoder::default().decode_xor_chunk(&out.bytes).is_ok_and(|again| *again == *data);
     (same && out.bytes.len() < data.len()).then_some(out.bytes)
 }
 
@@ -199,7 +199,7 @@ impl ColumnDecoder {
     }
 
     /// Reconstructs the original XOR chunk from its columns.
-    pub fn to_xor_chunk(&mut self, data: &[u8]) -> Result<Box<[u8]>, CorruptChunk> {
+    pub fn decode_xor_chunk(&mut self, data: &[u8]) -> Result<Box<[u8]>, CorruptChunk> {
         let mut samples = Vec::new();
         self.read(data, (i64::MIN, i64::MAX), &mut samples)?;
         let (first, rest) = samples.split_first().ok_or(CorruptChunk)?;
@@ -237,7 +237,7 @@ mod tests {
     fn packed(samples: &[(i64, f64)]) -> Option<usize> {
         let data = chunk_of(samples);
         let packed = pack(&data)?;
-        assert_eq!(ColumnDecoder::default().to_xor_chunk(&packed), Ok(data));
+        assert_eq!(ColumnDecoder::default().decode_xor_chunk(&packed), Ok(data));
         Some(packed.len())
     }
 
@@ -263,7 +263,7 @@ mod tests {
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = ColumnDecoder::default().to_xor_chunk(&bytes);
+            let _ = ColumnDecoder::default().decode_xor_chunk(&bytes);
         }
     }
 

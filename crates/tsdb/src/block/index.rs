@@ -173,7 +173,7 @@ impl<R: ReadAt> IndexReader<R> {
         read(&self.source, self.table + u64::from(begin), u64::from(end.saturating_sub(begin)))
     }
 
-    /// Calls `take` with each value of a label, in order, and the offset of its postings.
+    /// Calls `visit` with each value of a label, in order, and the offset of its postings.
     pub fn values(&self, name: &str, mut visit: impl FnMut(&str, u64)) -> Result<(), BlockError> {
         let Some(values) = self.names.get(name) else { return Ok(()) };
         let bytes = self.entries(values.sampled[0].1, values.end)?;

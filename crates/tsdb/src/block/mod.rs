@@ -167,7 +167,7 @@ impl Block {
         }
     }
 
-    /// Calls `take` with the reference, encoding and data of each packed chunk, in order. Does
+    /// Calls `visit` with the reference, encoding and data of each packed chunk, in order. Does
     /// nothing for a plain block.
     pub(crate) fn each_packed(
         &self,
@@ -189,7 +189,7 @@ impl Block {
         self.meta.min_time <= to && self.meta.max_time > from
     }
 
-    /// Calls `take` with the reference, labels and index entry of each matching series.
+    /// Calls `visit` with the reference, labels and index entry of each matching series.
     fn matching(
         &self,
         matchers: &[Matcher],
@@ -219,7 +219,7 @@ impl Block {
         Ok(())
     }
 
-    /// Returns the matching series with their samples in `from..=to`. `most` is the remaining
+    /// Returns the matching series with their samples in `from..=to`. `budget` is the remaining
     /// sample budget, and is reduced by the samples returned.
     pub fn select(
         &self,

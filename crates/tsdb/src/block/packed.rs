@@ -69,13 +69,13 @@ fn restore<'a>(
     match stored {
         StoredChunk::Plain(encoding, data) => Ok((encoding, data)),
         StoredChunk::Columns(data) => {
-            *buffer = columns.to_xor_chunk(data)?;
+            *buffer = columns.decode_xor_chunk(data)?;
             Ok((XOR, buffer))
         }
     }
 }
 
-/// Calls `take` for each chunk in a group's bytes (without the checksum), passing whether it is
+/// Calls `visit` for each chunk in a group's bytes (without the checksum), passing whether it is
 /// stored unpacked, its encoding and its data.
 pub fn decode_group(
     bytes: &[u8],
@@ -163,7 +163,7 @@ impl<R: ReadAt> PackedFile<R> {
         Ok(bytes)
     }
 
-    /// Calls `take` with the reference, encoding and data of each chunk, in order.
+    /// Calls `visit` with the reference, encoding and data of each chunk, in order.
     pub fn for_each_chunk(
         &self,
         mut visit: impl FnMut(u64, u8, &[u8]) -> Result<(), BlockError>,
@@ -214,7 +214,7 @@ struct ChunkLocator<'a, R> {
     /// Index of the group in `bytes`.
     number: usize,
     bytes: Vec<u8>,
-    /// Reference of the next chunk. `place` is its offset in the group.
+    /// Reference of the next chunk. `offset` is its offset in the group.
     at: u64,
     offset: usize,
 }

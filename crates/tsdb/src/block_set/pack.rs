@@ -51,7 +51,7 @@ impl BlockSet {
         Ok(true)
     }
 
-    /// Writes the `packed` file and renames the directory to `ULID.packed`. On error the block is
+    /// Writes the `pack_block` file and renames the directory to `ULID.packed`. On error the block is
     /// unchanged.
     fn pack_block(&self, block: &Block) -> Result<Block, BlockError> {
         let (dir, file) = (block.dir(), block.dir().join(packed::FILE_NAME));
