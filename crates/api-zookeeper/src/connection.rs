@@ -7,16 +7,18 @@ use crate::dispatcher::Notification;
 use crate::four_letter;
 use crate::jute::JuteWrite;
 use crate::metrics;
-use crate::permissions::AuditTarget;
+use crate::permissions::{self, AuditTarget};
 use crate::problems::ClientProblem;
 use crate::request::{self, ConnectRequest, Operation, Request, ResultShape, code, failing_op};
 use crate::response;
 use crate::server::ServerState;
+use crate::traffic::Meter;
 use crate::watches::ConnectionId;
-use bytes::{Buf, BufMut, Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use std::collections::VecDeque;
 use std::future::pending;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_kv_services::access::ResourcePolicy;
@@ -53,6 +55,7 @@ pub struct Transport {
     pub large_response: Option<OwnedSemaphorePermit>,
     message_bytes: usize,
     io_timeout: Duration,
+    meter: Meter,
 }
 
 impl Transport {
@@ -77,11 +80,13 @@ impl Transport {
             return Ok(None);
         }
         self.input.advance(4);
+        self.meter.on_request();
         Ok(Some(self.input.split_to(length).freeze()))
     }
 
     async fn flush(&mut self) -> io::Result<()> {
         if !self.output.is_empty() {
+            self.meter.on_output(&self.output);
             timeout(self.io_timeout, self.stream.write_all(&self.output)).await??;
             self.output.clear();
             if self.output.capacity() > MAX_RETAINED_BYTES {
@@ -95,11 +100,16 @@ impl Transport {
 }
 
 /// Serves a connection on behalf of the current task's caller.
-pub async fn serve(server: &Arc<ServerState>, stream: Stream) -> io::Result<()> {
+pub async fn serve(
+    server: &Arc<ServerState>,
+    stream: Stream,
+    address: SocketAddr,
+) -> io::Result<()> {
     let (message_bytes, io_timeout) = (server.limits.message_bytes, server.limits.io_timeout);
     let (input, output) = (BytesMut::new(), BytesMut::new());
+    let (large_response, meter) = (None, server.traffic.track(address));
     let mut wire =
-        Transport { stream, input, output, large_response: None, message_bytes, io_timeout };
+        Transport { stream, input, output, large_response, message_bytes, io_timeout, meter };
     let Some(connect) = timeout(io_timeout, read_first_message(server, &mut wire)).await?? else {
         return Ok(());
     };
@@ -133,20 +143,29 @@ pub async fn serve(server: &Arc<ServerState>, stream: Stream) -> io::Result<()> 
     served
 }
 
-/// Reads the first message. Returns `None` after answering a four-letter command.
+/// Reads the first message. Returns `None` after answering a four-letter command, which needs no
+/// user, and if the caller may not have a session.
 async fn read_first_message(
     server: &ServerState,
     wire: &mut Transport,
 ) -> io::Result<Option<Bytes>> {
-    loop {
-        if let Some(head) = wire.input.first_chunk::<4>()
-            && four_letter::is_command(*head)
-        {
-            wire.output.put_slice(four_letter::respond(server, *head).as_bytes());
-            wire.flush().await?;
-            wire.stream.shutdown().await?;
-            return Ok(None);
+    let head = loop {
+        match wire.input.first_chunk::<4>().copied() {
+            Some(head) => break head,
+            None => wire.fill().await?,
         }
+    };
+    if four_letter::is_command(head) {
+        let response = four_letter::respond(server, head).await;
+        wire.stream.write_all(response.as_bytes()).await?;
+        wire.stream.shutdown().await?;
+        return Ok(None);
+    }
+    if !permissions::admit(&server.cell.users()) {
+        server.problems.record_for_caller(ClientProblem::Unauthenticated);
+        return Ok(None);
+    }
+    loop {
         if let Some(connect) = wire.next_message()? {
             return Ok(Some(connect));
         }
@@ -206,6 +225,7 @@ async fn establish_session(
     let welcome = found.map(|(session, password)| (session.id, session.timeout_ms, password));
     response::write_connect(&mut wire.output, welcome, connect.has_read_only);
     wire.flush().await?;
+    wire.meter.on_answered(0);
     Ok(found.map(|(session, _)| session))
 }
 
@@ -313,6 +333,7 @@ impl Connection<'_> {
                 self.check_user()?;
                 let then = self.handle_next().await?;
                 self.wire.flush().await?;
+                self.wire.meter.on_answered(self.queued.len());
                 if then == NextStep::Close {
                     return Ok(());
                 }

@@ -27,6 +27,7 @@ mod reads;
 mod request;
 mod response;
 mod server;
+mod traffic;
 mod watches;
 
 pub use metrics::METRICS;

@@ -4,17 +4,15 @@ use crate::budget::LARGE_RESPONSES;
 use crate::connection;
 use crate::dispatcher::Dispatcher;
 use crate::metrics::Metrics;
-use crate::permissions;
 use crate::problems::{ClientProblem, ProblemLog};
+use crate::traffic::Traffic;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use synod_http::{ListenConfig, ServerStats};
 use synod_kv_services::Keyspace;
-use synod_kv_services::access::{
-    CallerContext, ClientCertificate, Principal, run_as_caller, run_as_caller_sync,
-};
+use synod_kv_services::access::{CallerContext, ClientCertificate, Principal, run_as_caller};
 use synod_metrics::MetricsPage;
 use synod_tls::Tls;
 use tokio::net::{TcpListener, TcpStream};
@@ -50,6 +48,13 @@ impl Default for Limits {
     }
 }
 
+/// The ports of the first listener without TLS and of the first with it.
+#[derive(Default)]
+pub struct Ports {
+    pub plain: Option<u16>,
+    pub secure: Option<u16>,
+}
+
 /// State shared by all connections.
 pub struct ServerState {
     pub cell: Keyspace,
@@ -57,6 +62,8 @@ pub struct ServerState {
     pub metrics: Metrics,
     pub problems: ProblemLog,
     pub limits: Limits,
+    pub ports: Ports,
+    pub traffic: Arc<Traffic>,
     pub counts: Arc<ServerStats>,
     /// One permit for each large response that may be built or wait for its client.
     pub large_responses: Arc<Semaphore>,
@@ -85,8 +92,18 @@ impl Server {
         counts: Arc<ServerStats>,
         limits: Limits,
     ) -> io::Result<Server> {
+        let (mut listeners, mut ports) = (Vec::new(), Ports::default());
+        for listen in listening {
+            let listener = TcpListener::bind(listen.address).await.map_err(|e| {
+                let (setting, address) = (listen.setting, listen.address);
+                io::Error::new(e.kind(), format!("{setting}: cannot listen on {address}: {e}"))
+            })?;
+            let port = if listen.tls.is_some() { &mut ports.secure } else { &mut ports.plain };
+            port.get_or_insert(listener.local_addr()?.port());
+            listeners.push((listener, listen.tls.clone()));
+        }
         let dispatcher = Dispatcher::new(cell.handle().feed().newest(), limits.watches);
-        let (metrics, problems) = Default::default();
+        let (metrics, problems, traffic) = Default::default();
         let large_responses = Arc::new(Semaphore::new(LARGE_RESPONSES.max));
         let inner = Arc::new(ServerState {
             cell,
@@ -94,16 +111,14 @@ impl Server {
             metrics,
             problems,
             limits,
+            ports,
+            traffic,
             counts,
             large_responses,
         });
         let mut tasks = JoinSet::new();
-        for listen in listening {
-            let listener = TcpListener::bind(listen.address).await.map_err(|e| {
-                let (setting, address) = (listen.setting, listen.address);
-                io::Error::new(e.kind(), format!("{setting}: cannot listen on {address}: {e}"))
-            })?;
-            tasks.spawn(accept(inner.clone(), listener, listen.tls.clone()));
+        for (listener, tls) in listeners {
+            tasks.spawn(accept(inner.clone(), listener, tls));
         }
         let follower = inner.clone();
         tasks.spawn(async move {
@@ -173,10 +188,6 @@ async fn serve(
             .principal(&server.cell.users())
     });
     let caller = CallerContext::new(who, Some(address.ip()));
-    if !run_as_caller_sync(&caller, || permissions::admit(&server.cell.users())) {
-        server.problems.record(address.ip(), ClientProblem::Unauthenticated);
-        return Ok(());
-    }
     let revoked = async {
         match &tls {
             Some(tls) => tls.revoked(&peer_cert).await,
@@ -184,7 +195,7 @@ async fn serve(
         }
     };
     tokio::select! {
-        served = run_as_caller(caller, connection::serve(server, stream)) => served,
+        served = run_as_caller(caller, connection::serve(server, stream, address)) => served,
         () = revoked => {
             tracing::info!(%address, "a client's certificate was revoked: its connection ends");
             Ok(())

@@ -57,3 +57,4 @@ mod takeover;
 mod task_processes;
 mod upgrade;
 mod zookeeper;
+mod zookeeper_probes;

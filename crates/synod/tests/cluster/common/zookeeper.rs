@@ -38,6 +38,15 @@ pub fn create(xid: i32, path: &str, flags: i32) -> Message {
     open.text("world").text("anyone").int(flags)
 }
 
+/// Sends a four-letter command, and returns the response.
+pub fn four_letter(at: &str, command: &str) -> std::io::Result<String> {
+    let (mut stream, mut response) = (TcpStream::connect(at)?, String::new());
+    stream.set_read_timeout(Some(scaled(Duration::from_secs(20))))?;
+    stream.write_all(command.as_bytes())?;
+    stream.read_to_string(&mut response)?;
+    Ok(response)
+}
+
 /// A response, consumed from the start.
 pub struct Answer(pub Vec<u8>);
 

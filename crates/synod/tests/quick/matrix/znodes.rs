@@ -2,7 +2,7 @@
 
 use super::users::{delete_users, node_with_users};
 use super::{CALLERS, Effect};
-use crate::common::zookeeper::{Client, Message, batch, create, get_data, set_data};
+use crate::common::zookeeper::{Client, Message, batch, create, four_letter, get_data, set_data};
 use crate::node::Node;
 use std::net::TcpStream;
 
@@ -61,6 +61,30 @@ fn every_opcode_with_arguments_has_a_row() {
         let has_row = rows.iter().any(|(row, _)| row.0.starts_with(&bare));
         let has_arguments = !synod_api_zookeeper::is_request(bare.into());
         assert_eq!(has_row, has_arguments, "{opcode}");
+    }
+}
+
+#[test]
+fn four_letter_commands_follow_roles() {
+    let node = node_with_users();
+    delete_users(&node);
+    for caller in CALLERS {
+        let ask = |command: &str| four_letter(&node.relay(caller), command).expect("a response");
+        let (is_user, is_root) = (Effect::AnyUser.is_allowed(caller), caller == "root");
+        assert_eq!([ask("ruok"), ask("isro")], ["imok", "rw"], "{caller}");
+        for (command, part, is_shown) in [
+            ("envi", env!("CARGO_PKG_VERSION"), is_user),
+            ("srvr", "Mode: standalone", is_user),
+            ("conf", "serverId=", is_user),
+            ("mntr", "zk_server_state", is_user),
+            ("mntr", "zk_packets_received", is_root),
+            ("srvr", "Node count", is_root),
+            ("stat", "/127.0.0.1:", is_root),
+        ] {
+            let response = ask(command);
+            assert_eq!(response.contains(part), is_shown, "{caller}, {command}: {response}");
+            assert!(is_user || command == "envi" || response.lines().count() == 1, "{response}");
+        }
     }
 }
 
