@@ -1,20 +1,26 @@
 """Lets blocking code use `synod.aio`, whose event loop runs on one thread of this process.
 
-That thread also renews sessions, whatever the program's own threads do meanwhile.
+That thread also renews sessions, whatever the program's own threads do meanwhile. It is a native
+thread under gevent, too: asyncio marks its running loop per native thread, so a loop in a greenlet
+would seem to run in all the others.
 """
 
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
+import contextlib
+import enum
+import functools
 import inspect
 import os
+import queue
 import sys
 import threading
 from collections.abc import Awaitable, Coroutine
-from typing import Any, Callable, ClassVar, Optional
+from typing import Any, Callable, ClassVar, Optional, Union
 
-from . import aio
+from . import _gevent, aio
+from .aio._tasks import IN_CALLER
 
 #: How long an interrupted call may take to give back what it holds, in seconds.
 CLEAN_UP_WITHIN = 3.0
@@ -23,80 +29,191 @@ CLEAN_UP_WITHIN = 3.0
 BEGINS = ("__aenter__", "__anext__", "next")
 ENDS = ("__aexit__", "close")
 
-_lock = threading.Lock()
+_lock = _gevent.native_lock()
 _loop: Optional[asyncio.AbstractEventLoop] = None
+#: A loop refers to its tasks only weakly.
+_detached: set[asyncio.Task[Any]] = set()
+
+
+def _start_thread(name: str, function: Callable[[], None]) -> None:
+    if _gevent.is_active():
+        _gevent.start_native_thread(function, ())
+    else:
+        threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def _resolve(future: asyncio.Future[Any], result: Any) -> None:
+    """Completes a future from any thread, unless it has been cancelled."""
+
+    def on_the_loop() -> None:
+        if not future.done():
+            future.set_result(result)
+
+    future.get_loop().call_soon_threadsafe(on_the_loop)
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """Looks up names and runs users' functions on threads of their own.
+    """Looks up names on threads of their own.
 
     The standard pool refuses work once the main thread has ended, although other threads go on.
     """
 
-    def run_in_executor(  # type: ignore[override]
-        self, executor: object, function: Callable[..., Any], *arguments: Any
-    ) -> asyncio.Future[Any]:
-        done: concurrent.futures.Future[Any] = concurrent.futures.Future()
+    async def getaddrinfo(self, host: Any, port: Any, **hints: Any) -> Any:
+        done = self.create_future()
+        # gevent's version would create a hub for each of these threads.
+        getaddrinfo = _gevent.original("socket", "getaddrinfo")
 
-        def run() -> None:
-            if done.set_running_or_notify_cancel():
-                try:
-                    done.set_result(function(*arguments))
-                except BaseException as error:
-                    done.set_exception(error)
+        def look_up() -> None:
+            try:
+                _resolve(done, getaddrinfo(host, port, **hints))
+            except Exception as error:
+                _resolve(done, error)
 
-        threading.Thread(target=run, name="synod helper", daemon=True).start()
-        return asyncio.wrap_future(done, loop=self)
+        _start_thread("synod resolver", look_up)
+        found = await done
+        if isinstance(found, Exception):
+            raise found
+        return found
 
 
 def _forget_loop() -> None:
     """A forked child has no thread for its parent's loop, and must not touch its sockets."""
     global _lock, _loop
-    _lock, _loop = threading.Lock(), None
+    _lock, _loop = _gevent.native_lock(), None
 
 
 os.register_at_fork(after_in_child=_forget_loop)
+
+
+def _start_loop() -> _Loop:
+    """Creates the loop on its own thread: gevent ties sockets to the thread that creates them."""
+    created: list[Union[_Loop, Exception]] = []
+    ready = _gevent.native_lock()
+
+    def run() -> None:
+        try:
+            loop = _Loop()
+            created.append(loop)
+        except Exception as error:
+            created.append(error)
+            return
+        finally:
+            ready.release()
+        loop.run_forever()
+
+    ready.acquire()
+    _start_thread("synod", run)
+    ready.acquire()
+    outcome = created[0]
+    if isinstance(outcome, Exception):
+        raise outcome
+    return outcome
 
 
 def _running_loop() -> asyncio.AbstractEventLoop:
     global _loop
     with _lock:
         if _loop is None:
-            loop = _Loop()
-            threading.Thread(target=loop.run_forever, name="synod", daemon=True).start()
-            _loop = loop
+            _loop = _start_loop()
         return _loop
 
 
-def _run(work: Coroutine[Any, Any, Any]) -> Any:
-    over = threading.Event()
+def _detach(work: Coroutine[Any, Any, Any]) -> None:
+    """Runs a coroutine on the loop, and does not wait for it."""
 
-    async def to_its_end() -> Any:
+    def start() -> None:
+        task = asyncio.create_task(work)
+        _detached.add(task)
+        task.add_done_callback(_detached.discard)
+
+    _running_loop().call_soon_threadsafe(start)
+
+
+class _Signal(enum.Enum):
+    DONE = enum.auto()
+    CLEANED_UP = enum.auto()
+
+
+#: What the loop sends to a waiting caller: a signal, or a function that the caller has to run.
+_Message = Union[_Signal, Callable[[], None]]
+
+
+def _in_caller(send: Callable[[_Message], None], function: Callable[[], Any]) -> Awaitable[Any]:
+    """If the function raises, the error interrupts the caller, which cancels the call."""
+    result = asyncio.get_running_loop().create_future()
+    send(lambda: _resolve(result, function()))
+    return result
+
+
+class _Call:
+    """One blocking call. The caller can be interrupted at any point, by Ctrl-C or by gevent."""
+
+    def __init__(self, inner: Any, method: str, work: Coroutine[Any, Any, Any]) -> None:
+        self._inner, self._method, self._work = inner, method, work
+        self._task: Optional[asyncio.Task[Any]] = None
+        self._inbox: Union[_gevent.Inbox[_Message], queue.SimpleQueue[_Message]]
+        self._inbox = _gevent.Inbox() if _gevent.is_active() else queue.SimpleQueue()
+
+    def wait(self) -> Any:
         try:
-            return await work
+            _running_loop().call_soon_threadsafe(self._start)
+            while callable(message := self._inbox.get()):
+                message()
+        except BaseException:
+            self._interrupt()
+            raise
         finally:
-            over.set()
+            if isinstance(self._inbox, _gevent.Inbox):
+                self._inbox.close()
+        assert self._task is not None
+        return self._task.result()
 
-    future = asyncio.run_coroutine_threadsafe(to_its_end(), _running_loop())
-    try:
-        return future.result()
-    except BaseException:
-        # After Ctrl-C, a call that waits for a lock has to leave the queue.
-        if future.cancel():
-            over.wait(CLEAN_UP_WITHIN)
-        raise
+    def _interrupt(self) -> None:
+        if sys.is_finalizing():
+            return
+        # The clean-up goes on even if the caller is interrupted again.
+        _detach(self._abandon())
+        with contextlib.suppress(queue.Empty):
+            while self._inbox.get(timeout=CLEAN_UP_WITHIN) is not _Signal.CLEANED_UP:
+                pass
+
+    def _start(self) -> asyncio.Task[Any]:
+        if self._task is None:
+            # Tasks that outlive the call inherit this variable, so it must not refer to `self`.
+            send = self._inbox.put
+            IN_CALLER.set(functools.partial(_in_caller, send))
+            self._task = asyncio.create_task(self._work)
+            self._task.add_done_callback(lambda _: send(_Signal.DONE))
+        return self._task
+
+    async def _abandon(self) -> None:
+        """Cancels the call. If it has succeeded already, gives back what the caller never got."""
+        try:
+            task = self._start()
+            if self._method not in ENDS:
+                task.cancel()
+            await asyncio.wait([task])
+            if task.cancelled() or task.exception() is not None:
+                return
+            if self._method == "__aenter__":
+                await self._inner.__aexit__()
+            elif self._method in ("__anext__", "next") and task.result() is not None:
+                self._inner._put_back(task.result())
+        finally:
+            self._inbox.put(_Signal.CLEANED_UP)
 
 
 def _can_wait() -> bool:
-    """The loop's thread is gone while Python exits, and it cannot wait for itself.
+    """The loop's thread is gone while Python exits. Neither it nor gevent's hub can wait.
 
     A generator that stopped inside a `with` block leaves it wherever it is collected: there, too.
     """
+    if sys.is_finalizing() or _gevent.in_hub():
+        return False
     try:
-        on_the_loop = asyncio.get_running_loop() is _loop
+        return asyncio.get_running_loop() is not _loop
     except RuntimeError:
-        on_the_loop = False
-    return not on_the_loop and not sys.is_finalizing()
+        return True
 
 
 def _end_later(work: Coroutine[Any, Any, Any]) -> None:
@@ -104,12 +221,12 @@ def _end_later(work: Coroutine[Any, Any, Any]) -> None:
         # The cluster ends the session when its time is over.
         work.close()
     else:
-        asyncio.run_coroutine_threadsafe(work, _running_loop())
+        _detach(work)
 
 
 def _off_the_loop(function: Callable[..., Any]) -> Callable[..., Awaitable[Any]]:
     """A user's function may block, or call the client. So may a generator that it returns."""
-    return lambda *arguments: asyncio.to_thread(lambda: list(function(*arguments)))
+    return lambda *arguments: IN_CALLER.get()(lambda: list(function(*arguments)))
 
 
 class Blocking:
@@ -153,10 +270,10 @@ class Blocking:
                 return _end_later(result)
             result.close()
             raise RuntimeError(
-                "the client cannot be called while Python exits, or on the client's own thread: "
-                "call it outside of finalizers and log handlers"
+                "the client cannot be called while Python exits, on the client's own thread, or "
+                "in gevent's hub: call it outside of finalizers and log handlers"
             )
-        result = _run(result)
+        result = _Call(self._inner, method, result).wait()
         if method in BEGINS + ENDS and not isinstance(self._inner, aio.Client):
             self._process = os.getpid() if method in BEGINS else 0
         return self._wrap(result)

@@ -3,20 +3,28 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import ipaddress
 import select
 import socket
 import ssl
-from typing import Optional
+from typing import Any, Optional
 
+from .. import _gevent
 from .._settings import Endpoint
-from ._tasks import first
+from ._tasks import first, stop
 
 #: Seconds in which a machine has to accept a connection.
 CONNECT_WITHIN = 3.0
+#: Seconds after which a host's next address is tried as well (RFC 8305).
+NEXT_ADDRESS_AFTER = 0.25
 #: Bytes that are read at once, and the longest head of an answer.
 PIECE_BYTES = 1 << 16
 #: A machine that is gone never ends a connection, so the kernel has to ask. Seconds, and a count.
 KEEPALIVE = (("TCP_KEEPIDLE", 5), ("TCP_KEEPINTVL", 2), ("TCP_KEEPCNT", 3))
+
+# gevent's version switches to other greenlets.
+_poll = _gevent.original("select", "poll")
 
 
 class Connection:
@@ -33,15 +41,32 @@ class Connection:
 
     @staticmethod
     async def open(endpoint: Endpoint, tls: Optional[ssl.SSLContext]) -> Connection:
+        """Connects to the first of the host's addresses that accepts."""
+        attempts: list[asyncio.Task[Connection]] = []
+        winner: Optional[Connection] = None
+
+        def close_loser(attempt: asyncio.Task[Connection]) -> None:
+            if _succeeded(attempt) and attempt.result() is not winner:
+                attempt.result().close()
+
+        try:
+            winner = await first(_race(endpoint, tls, attempts), timeout=CONNECT_WITHIN)
+            return winner
+        finally:
+            for attempt in attempts:
+                attempt.add_done_callback(close_loser)
+
+    @staticmethod
+    async def open_at(ip: str, endpoint: Endpoint, tls: Optional[ssl.SSLContext]) -> Connection:
         # No StreamWriter: in a forked child its destructor would act on the parent's loop.
         reader = asyncio.StreamReader(PIECE_BYTES)
-        opening = asyncio.get_running_loop().create_connection(
+        transport, _ = await asyncio.get_running_loop().create_connection(
             lambda: asyncio.StreamReaderProtocol(reader),
-            endpoint.host,
+            ip,
             endpoint.port,
             ssl=tls if endpoint.secure else None,
+            server_hostname=endpoint.host if endpoint.secure and tls else None,
         )
-        transport, _ = await first(opening, timeout=CONNECT_WITHIN)
         if transport.is_closing():
             raise ConnectionResetError("the connection was closed at once")
         connection = Connection(transport, reader)
@@ -58,7 +83,7 @@ class Connection:
         if not whole or self._transport.is_closing() or self._reader.at_eof():
             return False
         # A loop that was kept busy has not seen the end yet. A write sent there would be in doubt.
-        news = select.poll()
+        news = _poll()
         news.register(self._socket, select.POLLIN)
         return not news.poll(0)
 
@@ -109,3 +134,43 @@ class Connection:
 
     def close(self) -> None:
         self._transport.abort()
+
+
+async def _addresses(endpoint: Endpoint) -> list[str]:
+    with contextlib.suppress(ValueError):
+        return [str(ipaddress.ip_address(endpoint.host))]
+    loop = asyncio.get_running_loop()
+    found = await loop.getaddrinfo(endpoint.host, endpoint.port, type=socket.SOCK_STREAM)
+    addresses: list[tuple[Any, ...]] = [one[4] for one in found]
+    # A link-local IPv6 address needs its interface.
+    return [f"{ip}%{rest[-1]}" if rest and rest[-1] else ip for ip, _, *rest in addresses]
+
+
+def _succeeded(attempt: asyncio.Task[Connection]) -> bool:
+    return attempt.done() and not attempt.cancelled() and attempt.exception() is None
+
+
+async def _race(
+    endpoint: Endpoint, tls: Optional[ssl.SSLContext], attempts: list[asyncio.Task[Connection]]
+) -> Connection:
+    """Starts staggered attempts, and records them so that the caller can close the losers.
+
+    uvloop lacks asyncio's `happy_eyeballs_delay`.
+    """
+    untried = await _addresses(endpoint)
+    try:
+        while untried or not all(attempt.done() for attempt in attempts):
+            if untried:
+                opening = Connection.open_at(untried.pop(0), endpoint, tls)
+                attempts.append(asyncio.create_task(opening))
+            running = [attempt for attempt in attempts if not attempt.done()]
+            delay = NEXT_ADDRESS_AFTER if untried else None
+            await asyncio.wait(running, timeout=delay, return_when=asyncio.FIRST_COMPLETED)
+            for attempt in filter(_succeeded, attempts):
+                return attempt.result()
+    finally:
+        await stop(*attempts)
+    # A failed handshake explains more than a refusal at another address.
+    handshake = (ssl.SSLError, ConnectionResetError)
+    reached = (attempt for attempt in attempts if isinstance(attempt.exception(), handshake))
+    return next(reached, attempts[0]).result()

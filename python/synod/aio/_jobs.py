@@ -10,13 +10,15 @@ import asyncio
 import contextlib
 import json
 import os
+import subprocess
 from collections.abc import Mapping, Sequence
 from typing import Optional, Union
 
+from .. import _gevent
 from .._errors import Busy, Conflict, Denied, Error, Refused, Unavailable
 from .._jobs import JobStatus, status_of
 from .._program import program
-from ._tasks import now
+from ._tasks import IN_CALLER, now
 from ._transport import Transport
 
 #: Seconds between two looks at a job: at first, and at most.
@@ -32,19 +34,16 @@ _BY_WORDS: tuple[tuple[str, type[Error]], ...] = (
 )
 
 
-async def _synod(transport: Transport, command: Sequence[str], *arguments: str) -> bytes:
-    """What the command prints. It asks the same cluster as the same user."""
-    variables = {**os.environ, **transport.settings.variables()}
+async def _execute(words: list[str], env: dict[str, str]) -> tuple[Optional[int], bytes, bytes]:
+    """Runs a program; its exit code, its output and its errors."""
+    if _gevent.is_active() and (in_caller := IN_CALLER.get(None)) is not None:
+        # gevent can wait for a child process only on the main thread.
+        done = await in_caller(
+            lambda: subprocess.run(words, env=env, stdin=subprocess.DEVNULL, capture_output=True)
+        )
+        return done.returncode, done.stdout, done.stderr
     process = await asyncio.create_subprocess_exec(
-        program(),
-        *command,
-        f"--endpoints={','.join(transport.endpoints)}",
-        f"--timeout={max(round(transport.timeout), 1)}",
-        *arguments,
-        env={name: value for name, value in variables.items() if value is not None},
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
+        *words, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     try:
         out, errors = await process.communicate()
@@ -53,13 +52,28 @@ async def _synod(transport: Transport, command: Sequence[str], *arguments: str) 
             process.kill()
         await process.wait()
         raise
-    if process.returncode == 0:
+    return process.returncode, out, errors
+
+
+async def _synod(transport: Transport, command: Sequence[str], *arguments: str) -> bytes:
+    """What the command prints. It asks the same cluster as the same user."""
+    variables = {**os.environ, **transport.settings.variables()}
+    words = [
+        program(),
+        *command,
+        f"--endpoints={','.join(transport.endpoints)}",
+        f"--timeout={max(round(transport.timeout), 1)}",
+        *arguments,
+    ]
+    env = {name: value for name, value in variables.items() if value is not None}
+    code, out, errors = await _execute(words, env)
+    if code == 0:
         return out
     text = errors.decode(errors="replace").strip().removeprefix("synod: ")
     # Later lines have a program's own last words.
     reason = text.partition("\n")[0]
     kind = next((kind for words, kind in _BY_WORDS if words in reason), Refused)
-    raise kind(text or f"synod {' '.join(command)} ended with code {process.returncode}")
+    raise kind(text or f"synod {' '.join(command)} ended with code {code}")
 
 
 def _flags(env: Optional[Mapping[str, str]], **given: object) -> list[str]:

@@ -11,7 +11,7 @@ from typing import NoReturn, Optional, TypeVar
 
 from .. import api
 from .._errors import Error, Lost, Unavailable
-from ._tasks import PAUSE, first, happens, now, stop
+from ._tasks import PAUSE, finish, first, happens, now, stop
 from ._transport import Transport
 
 S = TypeVar("S", bound="Lease")
@@ -22,6 +22,8 @@ MARGIN = 0.01
 RENEWALS = 3
 #: Seconds for giving it back. After that the cluster ends it when its time is over.
 CLOSE_WITHIN = 3.0
+#: Seconds for each step of ending one whose caller was cancelled while it was being granted.
+DISCARD_WITHIN = CLOSE_WITHIN / 2
 
 log = logging.getLogger("synod")
 
@@ -104,18 +106,32 @@ class Lease:
                 "`with client.lock(name):`"
             )
         self._in_use, sent = True, now()
+        opening = asyncio.create_task(self._open())
         try:
-            self._id, ttl = await self._open()
-        except BaseException:
+            self._id, ttl = await asyncio.shield(opening)
+        except BaseException as error:
             self._in_use = False
+            if isinstance(error, asyncio.CancelledError):
+                await finish(self._discard(opening))
             raise
         self._safe_until, self._process = sent + ttl * (1 - MARGIN), os.getpid()
         self._keeper = asyncio.create_task(self._keep(sent, ttl))
         return self
 
+    async def _discard(self, opening: asyncio.Task[tuple[int, int]]) -> None:
+        """The cluster may grant a lease although its caller has been cancelled."""
+        if opening.cancelled():
+            return
+        with contextlib.suppress(Error, TimeoutError):
+            number, _ = await first(opening, timeout=DISCARD_WITHIN)
+            await first(self._close(number), timeout=DISCARD_WITHIN)
+
     async def __aexit__(self, *error: object) -> None:
         keeper, number = self._keeper, self._id
         self._keeper, self._id, self._safe_until = None, 0, 0.0
+        await finish(self._give_back(keeper, number))
+
+    async def _give_back(self, keeper: Optional[asyncio.Task[None]], number: int) -> None:
         try:
             await stop(keeper)
         finally:

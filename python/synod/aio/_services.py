@@ -15,7 +15,7 @@ from . import _keys
 from ._holds import lock_lost, new_attempt
 from ._leases import Session, log, own_name
 from ._stream import Stream
-from ._tasks import PAUSE, first, happens, now, stop
+from ._tasks import PAUSE, finish, first, happens, now, stop
 from ._transport import Transport
 
 S = TypeVar("S", bound="Instance")
@@ -210,7 +210,7 @@ class Instance:
 
     async def __aexit__(self, *error: object) -> None:
         agent, self._agent = self._agent, None
-        await stop(agent)
+        await finish(stop(agent))
 
 
 class Service:

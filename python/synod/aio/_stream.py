@@ -83,6 +83,12 @@ class Stream(Generic[T]):
                 break
         return None
 
+    def _put_back(self, event: T) -> None:
+        """Keeps an event for the next reader, because its own was interrupted."""
+        feed, _ = self._start()
+        feed.events.appendleft(event)
+        feed.filled.set()
+
     async def close(self) -> None:
         """Ends the stream, also for another thread or task that iterates over it."""
         self._closed = True

@@ -10,12 +10,17 @@ import asyncio
 import sys
 import time
 from collections.abc import Awaitable
-from typing import Any, Optional, TypeVar
+from contextvars import ContextVar
+from typing import Any, Callable, Optional, TypeVar
 
 T = TypeVar("T")
 
 #: The pause after a failure, before the next try, in seconds.
 PAUSE = 0.1
+
+#: Set during a call of the blocking client. It runs a function in the thread or greenlet that
+#: waits for the call.
+IN_CALLER: ContextVar[Callable[[Callable[[], Any]], Awaitable[Any]]] = ContextVar("in_caller")
 
 
 def now() -> float:
@@ -33,6 +38,20 @@ async def stop(*tasks: Optional[asyncio.Future[Any]]) -> None:
         task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
     if running := [task for task in given if task.cancel()]:
         await asyncio.wait(running)
+
+
+async def finish(clean_up: Awaitable[None]) -> None:
+    """Runs a short clean-up to its end. A cancellation that arrives meanwhile is raised then."""
+    task = asyncio.ensure_future(clean_up)
+    cancelled: Optional[asyncio.CancelledError] = None
+    while not task.done():
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError as error:
+            cancelled = error
+    task.result()
+    if cancelled is not None:
+        raise cancelled
 
 
 async def first(main: Awaitable[T], *others: Awaitable[T], timeout: Optional[float] = None) -> T:

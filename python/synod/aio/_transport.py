@@ -194,7 +194,9 @@ class Transport:
                     exchange.close()
                     raise
             # Where nobody ever answered, the addresses are more likely wrong than the nodes down.
-            if not any(node.heard for node in self._given):
+            # Silence proves neither, so it gets the whole time.
+            silent = any(isinstance(one.__cause__ or one, TimeoutError) for one in causes.values())
+            if not silent and not any(node.heard for node in self._given):
                 raise _none_answers(causes)
             await asyncio.sleep(min(pause, until - now()))
             pause = min(2 * pause, PAUSE_MAX)
