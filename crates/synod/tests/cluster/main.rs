@@ -66,3 +66,4 @@ mod task_processes;
 mod upgrade;
 mod workers;
 mod zookeeper;
+mod zookeeper_probes;
