@@ -289,7 +289,7 @@ impl Settings {
                         return Err(format!("{setting}: {url} needs cert-file and key-file"));
                     }
                 };
-                all.push(ListenConfig { address, tls, setting: setting, serves: *serves });
+                all.push(ListenConfig { address, tls, setting, serves: *serves });
             }
         }
         Ok(all)
