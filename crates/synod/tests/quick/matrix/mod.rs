@@ -2,6 +2,7 @@
 //! test covers the first access check of each gRPC method and HTTP endpoint, before a resource is
 //! known.
 
+mod consul;
 mod gateway;
 mod identity;
 mod objects;
@@ -26,6 +27,10 @@ enum Effect {
     Writes,
     /// Touches no resource of the team. Every user may do it.
     AnyUser,
+    /// Needs no user.
+    Public,
+    /// Needs the right to write some key, of whichever team.
+    AnyWriter,
     /// Needs the role `root`, or a resource that only root has.
     RootOnly,
 }
@@ -40,6 +45,8 @@ impl Effect {
             Effect::Reads => matches!(caller, "reader" | "owner" | "root"),
             Effect::Writes => matches!(caller, "owner" | "root"),
             Effect::AnyUser => !matches!(caller, "anonymous" | "removed" | "recreated"),
+            Effect::Public => true,
+            Effect::AnyWriter => matches!(caller, "other" | "owner" | "root"),
             Effect::RootOnly => caller == "root",
         }
     }

@@ -2,25 +2,27 @@
 
 use crate::node::Node;
 
-const TEAM: [&str; 6] = [
+const TEAM: [&str; 7] = [
     "team/",
     "synod/file/team",
     "synod/service/team/",
     "synod/s3/team",
     "synod/s3/synod-images/",
     "synod/zookeeper/team",
+    "synod/consul/kv/team/",
 ];
-const OTHER_TEAM: [&str; 5] = [
+const OTHER_TEAM: [&str; 6] = [
     "other/",
     "synod/file/other",
     "synod/service/other/",
     "synod/s3/other/",
     "synod/zookeeper/other",
+    "synod/consul/kv/other/",
 ];
 
 /// Starts a secure node with the users. Each certificate is issued before its user exists.
 pub fn node_with_users() -> Node {
-    let node = Node::secure(&["s3", "zookeeper"]);
+    let node = Node::secure(&["s3", "zookeeper", "consul"]);
     for user in ["norole", "other", "removed", "recreated", "reader", "owner"] {
         node.admin(&format!("certificate {user}"));
         node.admin(&format!("user add {user} --no-password"));
