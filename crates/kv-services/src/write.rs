@@ -50,8 +50,8 @@ fn reserved_delete_error(files: bool) -> Error {
              was deleted"
         ),
         false => {
-            "sessions, what they hold, buckets, znodes or the keyring are in the range, and only the \
-             calls for them end them; nothing was deleted"
+            "sessions, what they hold, buckets, znodes, Consul's keys or the keyring are in the range, \
+             and only the calls for them end them; nothing was deleted"
                 .into()
         }
     })
