@@ -197,8 +197,7 @@ pub fn run(args: JobArgs) -> Outcome {
 impl JobArgs {
     async fn run(self) -> Outcome {
         if let JobCommand::Keep = self.command {
-            let start = ["job".to_owned(), "enter".to_owned()];
-            return shim::run_shim(&start).await;
+            return shim::run_shim(&["job".to_owned(), "enter".to_owned()]).await;
         }
         let connect = self.connect;
         if let JobCommand::Trial(trial) = &self.command {
@@ -238,9 +237,7 @@ impl JobArgs {
                 logs::wait_ended(&connect, &jobs, &job).await
             }
             JobCommand::Scale { job, count } => deploy::scale(&connect, &jobs, &job, count).await,
-            JobCommand::Revert { job, number: to } => {
-                deploy::revert(&connect, &jobs, &job, to).await
-            }
+            JobCommand::Revert { job, number } => deploy::revert(&connect, &jobs, &job, number).await,
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,
             JobCommand::List => {
