@@ -18,15 +18,15 @@ use tokio::process::Command;
 pub struct DetectorArgs {
     #[command(flatten)]
     cluster: NodesArgs,
-    /// How long each of the three conditions lasts, in seconds
+    /// Duration of each of the three conditions, in seconds
     #[arg(long, default_value_t = 60.0)]
     seconds: f64,
-    /// Time between reports
+    /// Interval between reports
     #[arg(long, default_value_t = 100, value_name = "MS")]
     every: u64,
 }
 
-/// Arguments of the process that reports.
+/// Arguments of the reporter process.
 #[derive(Args, Clone)]
 pub struct ReporterArgs {
     service: String,

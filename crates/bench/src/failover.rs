@@ -17,16 +17,16 @@ use synod_api_proto::etcdserverpb as pb;
 pub struct FailoverArgs {
     #[command(flatten)]
     cluster: NodesArgs,
-    /// How long, in seconds
+    /// Duration in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// A request that takes longer is given up and tried anew, ms
+    /// Timeout after which a request is retried, in milliseconds
     #[arg(long, default_value_t = 2_000)]
     timeout_ms: u64,
-    /// Pause between two writes of a client, ms
+    /// Pause between each client's writes, in milliseconds
     #[arg(long, default_value_t = 2)]
     pause_ms: u64,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -35,69 +35,69 @@ pub struct BenchArgs {
 
 #[derive(Subcommand)]
 enum Workload {
-    /// Write one key a request
+    /// Write one key per request
     Put(CommonArgs),
-    /// Read one key a request (writes the keys first)
+    /// Read one key per request (writes the keys first)
     Get(CommonArgs),
-    /// Read --limit keys a request (writes the keys first)
+    /// Read --limit keys per request (writes the keys first)
     Range(CommonArgs),
-    /// Compare, then write, one transaction a request
+    /// Run one compare-and-write transaction per request
     Txn(CommonArgs),
-    /// Write 100 neighbouring keys a request; --keys counts these hundreds
+    /// Write 100 adjacent keys per request; --keys is the number of batches
     Batch(CommonArgs),
-    /// Write bench/N and bench-too/N at once: in two cells, if one has the prefix bench-too/
+    /// Write bench/N and bench-too/N atomically; spans two cells if one has the prefix bench-too/
     Transfer(CommonArgs),
-    /// Grant and revoke a lease, as one request
+    /// Grant and revoke a lease, counted as one request
     Lease(CommonArgs),
-    /// Take and give back one of --keys locks, by etcd's interface
+    /// Acquire and release one of --keys locks through the etcd API
     Lock(CommonArgs),
-    /// The same by Synod's own interface, with sequencers
+    /// Acquire and release one of --keys locks through the Synod API, with sequencers
     FencedLock(CommonArgs),
-    /// The locks of a ZooKeeper, by its recipe, with a connection for each client
+    /// Benchmark ZooKeeper's lock recipe, with one connection per client
     #[command(hide = true)]
     ZookeeperLock(CommonArgs),
-    /// Ask any ZooKeeper endpoint, with a session and a connection for each client
+    /// Benchmark any ZooKeeper endpoint, with one session and connection per client
     Zookeeper {
-        /// What each request does
+        /// Operation to benchmark
         #[arg(value_enum)]
         kind: zookeeper::ZkOperation,
         #[command(flatten)]
         common: CommonArgs,
     },
-    /// Keep many sessions that do nothing, and see what they cost the servers
+    /// Measure the server cost of many idle sessions
     Session(session::SessionArgs),
-    /// Kill the active instance of a service again and again, and time the switch
+    /// Repeatedly kill a service's active instance and measure the failover time
     Service(service::ServiceArgs),
-    /// What the instances of that service do
+    /// Run an instance for the service benchmark
     #[command(hide = true)]
     Worker(service::WorkerArgs),
-    /// Judge an instance's reports: false suspicions, and time to a true one
+    /// Measure the failure detector's false positives and detection time
     Detector(detector::DetectorArgs),
-    /// The process that reports
+    /// Run the reporter process for the detector benchmark
     #[command(hide = true)]
     Reporter(detector::ReporterArgs),
-    /// A server that does nothing, to compare with
+    /// Run a no-op server as a baseline
     #[command(hide = true)]
     Nothing(noop_server::NoopArgs),
-    /// Push the series of a made-up fleet by remote-write
+    /// Push the time series of a synthetic fleet through remote write
     Series(series::SeriesArgs),
-    /// Show them as a page to scrape
+    /// Serve the time series of a synthetic fleet as a scrape target
     #[command(hide = true)]
     Page(series::PageArgs),
-    /// Deliver each write to many watchers
+    /// Measure the delivery of writes to many watchers
     Watch(watch::WatchArgs),
-    /// Have much of something, or ask for much at once, and see how long others wait
+    /// Measure how large data sets or large requests delay other clients
     Size(size::SizeArgs),
-    /// Write, read or list the objects of an S3 store
+    /// Write, read or list objects in an S3 store
     Object(objects::ObjectArgs),
-    /// Write steadily and report the longest time without a success
+    /// Write continuously and report the longest gap between successful writes
     Failover(failover::FailoverArgs),
 }
 
-/// The cluster of three that a load is put on.
+/// The three-node cluster under test.
 #[derive(Args, Clone)]
 struct NodesArgs {
-    /// Endpoints, separated by commas; clients are spread over them
+    /// Comma-separated endpoints; clients are distributed across them
     #[arg(
         long,
         default_value = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379",
@@ -107,10 +107,10 @@ struct NodesArgs {
     endpoints: Vec<String>,
 }
 
-/// What all loads share.
+/// Options common to all workloads.
 #[derive(Args, Clone)]
 pub struct CommonArgs {
-    /// Endpoints, separated by commas; clients are spread over them
+    /// Comma-separated endpoints; clients are distributed across them
     #[arg(
         long,
         env = "SYNOD_ENDPOINTS",
@@ -119,51 +119,51 @@ pub struct CommonArgs {
         value_name = "HOST:PORT"
     )]
     pub endpoints: Vec<String>,
-    /// Clients, each with one request in flight
+    /// Number of clients, each with one request in flight
     #[arg(long, default_value_t = 64)]
     pub clients: usize,
-    /// Connections to each endpoint that the clients share
+    /// Number of connections per endpoint, shared by the clients
     #[arg(long, default_value_t = 4)]
     pub connections: usize,
-    /// How long, in seconds
+    /// Duration in seconds
     #[arg(long, default_value_t = 10.0)]
     pub seconds: f64,
-    /// Stop after so many requests (0: after --seconds only)
+    /// Stop after this many requests (0 to stop only after --seconds)
     #[arg(long, default_value_t = 0)]
     pub requests: u64,
-    /// Requests per second at fixed times (0: as fast as answers come)
+    /// Fixed rate in requests per second (0 to send as fast as responses arrive)
     #[arg(long, default_value_t = 0.0)]
     pub rate: f64,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 256)]
     pub value_bytes: usize,
-    /// Different keys
+    /// Number of distinct keys
     #[arg(long, default_value_t = 10_000)]
     pub keys: u64,
     /// Write every key once, in order, and stop
     #[arg(long)]
     pub fill: bool,
-    /// The keys are there already: do not write them before reading
+    /// Assume that the keys exist, and skip writing them before reading
     #[arg(long)]
     pub filled: bool,
-    /// Keys of a range
+    /// Number of keys per range request
     #[arg(long, default_value_t = 100)]
     pub limit: i64,
-    /// Read what the member has, without asking the others
+    /// Read the member's local state without contacting other members
     #[arg(long)]
     pub serializable: bool,
-    /// Seconds before counting starts
+    /// Warm-up time before measuring, in seconds
     #[arg(long, default_value_t = 1.0)]
     pub warmup: f64,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     pub output: OutputFormat,
 }
 
-/// How a result is printed.
+/// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// For people
+    /// Human-readable text
     Text,
     /// One JSON object on one line
     Json,

@@ -12,7 +12,7 @@ use tonic::{Request, Response, Status};
 /// Arguments of `synod bench nothing`.
 #[derive(Args)]
 pub struct NoopArgs {
-    /// Where it listens
+    /// Address to listen on
     #[arg(
         long,
         env = "SYNOD_ENDPOINTS",

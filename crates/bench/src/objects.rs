@@ -24,51 +24,51 @@ const OBJECTS_PER_PREFIX: u64 = 1_000;
 /// Bytes of an error response after which the rest is dropped.
 const MAX_ERROR_BYTES: usize = 300;
 
-/// What a request does.
+/// Operation to benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ObjectOperation {
-    /// Writes an object
+    /// Write an object
     Put,
-    /// Reads one, after all were written
+    /// Read an object (writes all objects first)
     Get,
-    /// Lists 1,000 keys from anywhere on, after all were written
+    /// List 1,000 keys from a random position (writes all objects first)
     List,
-    /// Lists 1,000 folders from anywhere on
+    /// List 1,000 folders from a random position
     Folders,
 }
 
 /// Arguments of `synod bench object`.
 #[derive(Args, Clone)]
 pub struct ObjectArgs {
-    /// What a request does
+    /// Operation to benchmark
     what: ObjectOperation,
-    /// Endpoints of S3, separated by commas; clients are spread over them
+    /// Comma-separated S3 endpoints; clients are distributed across them
     #[arg(long, default_value = "127.0.0.1:9000", value_delimiter = ',', value_name = "HOST:PORT")]
     endpoints: Vec<String>,
-    /// The key pair
+    /// Access key ID of the S3 key pair
     #[arg(long, env = "AWS_ACCESS_KEY_ID")]
     access_key: String,
     #[arg(long, env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
     secret_key: String,
-    /// It is made if it is missing
+    /// Bucket to use; created if missing
     #[arg(long, default_value = "bench")]
     bucket: String,
-    /// Clients, each with a connection and one request in flight
+    /// Number of clients, each with one connection and one request in flight
     #[arg(long, default_value_t = 16)]
     clients: usize,
-    /// How long, in seconds
+    /// Duration in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// Bytes of an object
+    /// Object size in bytes
     #[arg(long, default_value_t = 4_096)]
     bytes: usize,
-    /// Different objects
+    /// Number of distinct objects
     #[arg(long, default_value_t = 1_000)]
     keys: u64,
-    /// The objects are there already
+    /// Assume that the objects exist, and skip writing them first
     #[arg(long)]
     filled: bool,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -31,21 +31,21 @@ const PAGES: usize = 4;
 /// Arguments of `synod bench series`.
 #[derive(Args)]
 pub struct SeriesArgs {
-    /// Where remote-write is taken
+    /// Remote write URL
     #[arg(long, default_value = "http://127.0.0.1:7070/api/v1/write", value_name = "URL")]
     url: Uri,
     #[command(flatten)]
     fleet: Fleet,
-    /// Samples of each series; the last one is now
+    /// Number of samples per series; the last is at the current time
     #[arg(long, default_value_t = 180)]
     samples: usize,
-    /// Between two samples
+    /// Interval between samples
     #[arg(long, default_value_t = 60, value_name = "SECONDS")]
     step: i64,
-    /// Connections that push
+    /// Number of connections to push over
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// A page of metrics whose series a cluster of three has beside the fleet's
+    /// Metrics page whose series are added to the fleet's, for each node of a three-node cluster
     #[arg(long, value_name = "FILE")]
     cluster: Option<PathBuf>,
 }
@@ -53,20 +53,20 @@ pub struct SeriesArgs {
 /// Arguments of `synod bench page`.
 #[derive(Args)]
 pub struct PageArgs {
-    /// Where it is shown
+    /// Address to listen on
     #[arg(long, value_name = "HOST:PORT")]
     listen: SocketAddr,
     #[command(flatten)]
     fleet: Fleet,
 }
 
-/// How large the fleet is.
+/// Size of the synthetic fleet.
 #[derive(Args, Clone, Copy)]
 pub struct Fleet {
-    /// Hosts
+    /// Number of hosts
     #[arg(long, default_value_t = 1_000)]
     hosts: usize,
-    /// Series of each host
+    /// Number of series per host
     #[arg(long, default_value_t = 100)]
     series: usize,
 }

@@ -25,16 +25,16 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct ServiceArgs {
     #[command(flatten)]
     cluster: NodesArgs,
-    /// How often the active instance fails
+    /// Number of times to fail the active instance
     #[arg(long, default_value_t = 200)]
     kills: usize,
-    /// What fails of it
+    /// Failure to inject
     #[arg(long, value_enum, default_value_t = FailureMode::Agent)]
     kill: FailureMode,
-    /// Instances of the service, each with an agent of its own
+    /// Number of service instances, each with its own agent
     #[arg(long, default_value_t = 3)]
     instances: usize,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }
@@ -43,16 +43,16 @@ pub struct ServiceArgs {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum FailureMode {
-    /// Its agent is killed (kill -9)
+    /// Kill the instance's agent (kill -9)
     Agent,
-    /// Nobody listens any more where its check (tcp) connects to
+    /// Close the port that the instance's TCP check connects to
     Check,
 }
 
-/// Arguments of what the agents run.
+/// Arguments of the process that the agents run.
 #[derive(Args, Clone)]
 pub struct WorkerArgs {
-    /// Where it notes that it began
+    /// File in which the process records its start
     log: PathBuf,
 }
 

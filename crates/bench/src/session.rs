@@ -19,19 +19,19 @@ const SETTLE: Duration = Duration::from_secs(3);
 pub struct SessionArgs {
     #[command(flatten)]
     cluster: NodesArgs,
-    /// Sessions, each with a stream of renewals of its own
+    /// Number of sessions, each with its own keep-alive stream
     #[arg(long, default_value_t = 10_000)]
     sessions: usize,
-    /// Connections to each endpoint that the sessions share
+    /// Number of connections per endpoint, shared by the sessions
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Time to live of a session
+    /// Session time to live
     #[arg(long, default_value_t = 12, value_name = "SECONDS")]
     ttl: u64,
-    /// How long to measure, in seconds, without sessions and with them
+    /// Duration of each measurement, without and with sessions, in seconds
     #[arg(long, default_value_t = 48.0)]
     seconds: f64,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -21,44 +21,44 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// What there is much of.
+/// Workload to scale up.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 enum SizeWorkload {
-    /// Keys, written in transactions of 100
+    /// Write keys in transactions of 100
     Keys,
-    /// Keys, of which the first page of 100 is read
+    /// Read the first page of 100 keys
     Page,
-    /// Keys that are counted
+    /// Count the keys
     Count,
-    /// Keys, read by one request
+    /// Read all keys in one request
     Read,
-    /// Keys, deleted by one request
+    /// Delete all keys in one request
     Delete,
-    /// Watchers of a key each, 1,000 on a stream
+    /// Create watchers on one key each, 1,000 per stream
     Watchers,
-    /// Leases of 10 s that one stream renews
+    /// Renew 10-second leases over one stream
     Leases,
-    /// Clients that wait for one lock
+    /// Queue clients on one lock
     Waiters,
-    /// Instances of one service
+    /// Register instances of one service
     Instances,
 }
 
 /// Arguments of `synod bench size`.
 #[derive(Args, Clone)]
 pub struct SizeArgs {
-    /// What there is much of
+    /// Workload to scale up
     what: SizeWorkload,
-    /// How many
+    /// Number of keys, watchers, leases, waiters or instances
     #[arg(long, default_value_t = 10_000)]
     size: u64,
-    /// Bytes of a value
+    /// Value size in bytes
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
     #[command(flatten)]
     cluster: NodesArgs,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -14,7 +14,7 @@ use tonic::transport::Endpoint;
 /// Arguments of `synod bench watch`.
 #[derive(Args, Clone)]
 pub struct WatchArgs {
-    /// Endpoints, separated by commas; watchers are spread over them
+    /// Comma-separated endpoints; watchers are distributed across them
     #[arg(
         long,
         env = "SYNOD_ENDPOINTS",
@@ -23,22 +23,22 @@ pub struct WatchArgs {
         value_name = "HOST:PORT"
     )]
     endpoints: Vec<String>,
-    /// Watchers of the one key, each with a stream of its own
+    /// Number of watchers on the key, each with its own stream
     #[arg(long, default_value_t = 100)]
     watchers: usize,
-    /// Connections to each endpoint that the watchers share
+    /// Number of connections per endpoint, shared by the watchers
     #[arg(long, default_value_t = 4)]
     connections: usize,
-    /// Writers, each with one request in flight
+    /// Number of writers, each with one request in flight
     #[arg(long, default_value_t = 4)]
     clients: usize,
-    /// How long, in seconds
+    /// Duration in seconds
     #[arg(long, default_value_t = 10.0)]
     seconds: f64,
-    /// Bytes of a value (at least 8: the time of the write stands in it)
+    /// Value size in bytes (at least 8, to hold the write timestamp)
     #[arg(long, default_value_t = 64)]
     value_bytes: usize,
-    /// How to print the result
+    /// Output format
     #[arg(long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -33,16 +33,16 @@ const SESSION_MS: i32 = 40_000;
 /// Maximum response size.
 const PACKET_MAX: usize = 16 << 20;
 
-/// What a request does.
+/// Operation to benchmark.
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum ZkOperation {
-    /// Make a new node
+    /// Create a znode
     Create,
-    /// Read the client's own node
+    /// Read the client's own znode
     Get,
-    /// Write the client's own node
+    /// Write the client's own znode
     Set,
-    /// Take and give back one of --keys locks, by ZooKeeper's recipe
+    /// Acquire and release one of --keys locks with ZooKeeper's lock recipe
     Lock,
 }
 

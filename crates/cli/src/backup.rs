@@ -28,15 +28,15 @@ pub struct BackupArgs {
 enum BackupCommand {
     /// Create the key file that encrypts backups
     Key {
-        /// The file; it must not exist
+        /// Path of the key file; must not exist
         file: PathBuf,
-        /// How to print the answer
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
         output: OutputFormat,
     },
-    /// Back up a running cluster; sends only what the target does not have yet
+    /// Back up a running cluster, sending only data that the target does not have yet
     Create {
-        /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables
+        /// Backup target: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
         #[arg(long, value_name = "TARGET")]
         to: String,
         #[command(flatten)]
@@ -46,11 +46,11 @@ enum BackupCommand {
     },
     /// List the complete backups in a target, oldest first
     List(SourceArgs),
-    /// Check a backup, and make the data directory of one member of a new cluster from it
+    /// Verify a backup and restore it into the data directory of one member of a new cluster
     Restore {
         #[command(flatten)]
         source: SourceArgs,
-        /// The backup, the same for all members [default: the latest]
+        /// Backup to restore; use the same one for all members [default: the latest]
         #[arg(long, value_name = "ID")]
         backup: Option<String>,
         #[command(flatten)]
@@ -60,19 +60,19 @@ enum BackupCommand {
 
 #[derive(Args)]
 struct KeyFileArg {
-    /// The key of the backups, from `synod backup key`
+    /// Backup encryption key file, from `synod backup key`
     #[arg(long, env = "SYNOD_BACKUP_KEY_FILE", value_name = "FILE")]
     key_file: PathBuf,
 }
 
 #[derive(Args)]
 struct SourceArgs {
-    /// A directory, or s3://BUCKET/PREFIX with the AWS_* variables
+    /// Backup location: a directory, or s3://BUCKET/PREFIX (uses the AWS_* variables)
     #[arg(long, value_name = "TARGET")]
     from: String,
     #[command(flatten)]
     key: KeyFileArg,
-    /// How to print the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }

@@ -25,10 +25,10 @@ pub enum CertificateCommand {
 /// Arguments of `synod certificate revoke`.
 #[derive(Args)]
 pub struct RevokeArgs {
-    /// The certificate (PEM)
+    /// Certificate to revoke (PEM)
     #[arg(required_unless_present_any = ["serial", "list"], conflicts_with_all = ["serial", "list"])]
     file: Option<PathBuf>,
-    /// Name the certificate by its serial number, as `openssl x509 -serial` prints it
+    /// Select the certificate by serial number, as printed by `openssl x509 -serial`
     #[arg(long, value_name = "HEX", value_parser = parse_serial, conflicts_with = "list")]
     serial: Option<String>,
     /// List the serial numbers of revoked certificates instead
@@ -55,7 +55,7 @@ impl FromArgMatches for CertificateCommand {
 impl Args for CertificateCommand {
     fn augment_args(command: Command) -> Command {
         let revoke = RevokeArgs::augment_args(Command::new("revoke")).about(
-            "Revoke a user's certificate in the whole cluster, or list those that are revoked",
+            "Revoke a user's certificate across the whole cluster, or list revoked certificates",
         );
         CertificateArgs::augment_args(command)
             .subcommand(revoke)

@@ -15,10 +15,10 @@ pub struct ConfigArgs {
 
 #[derive(Subcommand)]
 enum ConfigCommand {
-    /// Check a prometheus.yml and the files that it names, as promtool does; tell what has no
-    /// effect in Synod
+    /// Validate a prometheus.yml and the files it references, like promtool, and report options
+    /// that have no effect in Synod
     Check {
-        /// Files in the form of Prometheus's configuration
+        /// Prometheus configuration files
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },

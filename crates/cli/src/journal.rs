@@ -17,12 +17,12 @@ pub struct JournalArgs {
 enum JournalCommand {
     /// Print every record
     Dump {
-        /// The node's data directory
+        /// Path to the node's data directory
         data_dir: PathBuf,
     },
-    /// Check every checksum, and tell what is wrong and where
+    /// Verify all checksums and report any damage and its location
     Verify {
-        /// The node's data directory
+        /// Path to the node's data directory
         data_dir: PathBuf,
     },
 }

@@ -9,14 +9,14 @@ use std::path::PathBuf;
 /// Arguments of `synod completion`.
 #[derive(Args)]
 pub struct CompletionArgs {
-    /// The shell that reads it. For bash: eval "$(synod completion bash)"
+    /// Shell to generate the script for. For bash: eval "$(synod completion bash)"
     shell: clap_complete::Shell,
 }
 
 /// Arguments of `synod manual`.
 #[derive(Args)]
 pub struct ManualArgs {
-    /// The directory for the pages: synod.1 and one for each command
+    /// Output directory for synod.1 and one page per command
     dir: PathBuf,
 }
 

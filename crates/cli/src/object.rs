@@ -40,31 +40,31 @@ pub struct ObjectArgs {
 
 #[derive(Subcommand)]
 enum ObjectCommand {
-    /// Print the key pair that S3's clients need, as variables for a shell
+    /// Print the key pair for S3 clients as shell variables
     Key {
-        /// A user of the cluster, whose pair may do what his roles may do with the keys
-        /// synod/s3/BUCKET/. Without one, root gets the cluster's pair, which may do everything, and
+        /// User whose key pair to print; it has that user's permissions on the keys
+        /// synod/s3/BUCKET/. If omitted, root gets the cluster's pair, which has full access, and
         /// other users get their own
         name: Option<String>,
-        /// Replace the cluster's pair and the secret behind all users' pairs, and print the new pair.
-        /// All earlier pairs and presigned URLs stop working
+        /// Replace the cluster's key pair and the secret from which all user pairs derive, and
+        /// print the new pair. Invalidates all earlier pairs and presigned URLs
         #[arg(long, conflicts_with = "name")]
         rotate: bool,
     },
-    /// Which nodes keep objects, how full they are, and which copies are still to be made
+    /// Show the storage nodes, their usage and pending replication
     Status,
-    /// Read every copy on all nodes, and make those again that are missing or damaged
+    /// Verify every replica on all nodes and repair missing or damaged ones
     Scrub,
-    /// List, recover or discard the files that no object refers to, as after a restore
+    /// List, recover or discard files that no object refers to, such as after a restore
     #[command(subcommand)]
     Quarantine(crate::quarantine::QuarantineCommand),
-    /// Which nodes hold the copies of an object, whether their checksums are right, and who may do what
-    /// with it
+    /// Show which nodes hold an object's replicas, whether their checksums match, and who can
+    /// access it
     Explain {
-        /// BUCKET/KEY
+        /// Object, as BUCKET/KEY
         object: String,
-        /// Say what this user of the cluster may do with the object, and which rule decides that. Without
-        /// one it is what everybody may do, without a signature
+        /// Show this user's permissions on the object and the rule that decides them. If omitted,
+        /// show those of anonymous (unsigned) requests
         #[arg(long = "as", value_name = "USER")]
         who: Option<String>,
     },

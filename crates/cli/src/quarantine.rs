@@ -25,22 +25,22 @@ const PART_MIN: u64 = 5 << 20;
 pub enum QuarantineCommand {
     /// List the quarantined blobs, with the bucket and key in their headers
     List {
-        /// Only those whose BUCKET/KEY begins with this
+        /// List only blobs whose BUCKET/KEY has this prefix
         prefix: Option<String>,
     },
-    /// Make objects of quarantined blobs again, the newest of each key. Content types, metadata, tags, ACLs
-    /// and locks are not recovered
+    /// Recreate objects from the newest quarantined blob of each key. Content types, metadata,
+    /// tags, ACLs and locks are not recovered
     Recover {
         #[command(flatten)]
         selection: Selection,
-        /// Put the objects into this existing bucket instead of their own
+        /// Recover into this existing bucket instead of the original one
         #[arg(long, value_name = "BUCKET")]
         into: Option<String>,
-        /// Replace objects that exist
+        /// Overwrite existing objects
         #[arg(long)]
         replace: bool,
     },
-    /// Delete quarantined blobs on all nodes, for good
+    /// Permanently delete quarantined blobs on all nodes
     Discard {
         #[command(flatten)]
         selection: Selection,
@@ -51,12 +51,13 @@ pub enum QuarantineCommand {
 #[derive(Args)]
 #[group(required = true, multiple = false)]
 pub struct Selection {
-    /// Those whose BUCKET/KEY begins with this
+    /// Select blobs whose BUCKET/KEY has this prefix
     prefix: Option<String>,
-    /// This blob; may be repeated. `recover` joins them into one object, in the given order
+    /// Select this blob; may be repeated. `recover` joins the blobs into one object, in the given
+    /// order
     #[arg(long = "blob", value_name = "ID")]
     blobs: Vec<BlobId>,
-    /// All quarantined blobs
+    /// Select all quarantined blobs
     #[arg(long)]
     all: bool,
 }

@@ -16,12 +16,12 @@ pub struct SeriesArgs {
 
 #[derive(Subcommand)]
 enum SeriesCommand {
-    /// Write blocks as Prometheus and its tools read them, packed ones and others, into
-    /// another folder. The node may run meanwhile
+    /// Export packed and unpacked blocks to another directory, in the format that Prometheus and
+    /// its tools read. Safe while the node is running
     Unpack {
-        /// A node's data directory, a folder of blocks, or one block
+        /// A node's data directory, a directory of blocks, or a single block
         dir: PathBuf,
-        /// Where to, made if need be; blocks that it has already stay as they are
+        /// Output directory, created if missing; blocks already in it are left unchanged
         #[arg(long, value_name = "OUT")]
         to: PathBuf,
     },

@@ -10,46 +10,47 @@ use synod_sim::{Faults, Report, Scenario, run, run_traced, shrink};
 /// Arguments of `synod sim`.
 #[derive(Args)]
 pub struct SimArgs {
-    /// How the cell agrees: raft, paxos or zab
+    /// Consensus protocol: raft, paxos or zab
     #[arg(long, default_value_t)]
     protocol: Protocol,
-    /// Machines, 1 to 9; a real cluster has 1, 3, 5 or 7
+    /// Number of nodes, from 1 to 9; a real cluster has 1, 3, 5 or 7
     #[arg(long, default_value_t = 3)]
     nodes: u64,
-    /// Whence all that is random; the same seed gives the same run
+    /// Random seed; the same seed reproduces the same run
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Kinds of fault: all, none, light, or some of storm, slow-link, isolate, cut, crash,
-    /// ambush, blackout, pause, clock, slow-disk, bad-disk, full-disk, rot, state-rot, astray,
-    /// upgrade, replace, transfer, close, partial, minority, drift,
-    /// members
+    /// Faults to inject: all, none, light, or any of storm, slow-link, isolate, cut, crash, ambush,
+    /// blackout, pause, clock, slow-disk, bad-disk, full-disk, rot, state-rot, astray, upgrade,
+    /// replace, transfer, close, partial, minority, drift, members
     #[arg(long, default_value_t = Faults::light())]
     faults: Faults,
-    /// Clients, each with one request at a time
+    /// Number of clients, each with one request in flight
     #[arg(long, default_value_t = 5)]
     clients: u64,
-    /// Clients of small files, each with a cache
+    /// Number of small-file clients, each with a cache
     #[arg(long, default_value_t = 0)]
     file_clients: u64,
-    /// Users who write while their rights are withdrawn and given back
+    /// Number of users that write while their permissions are revoked and granted again
     #[arg(long, default_value_t = 0)]
     writers: u64,
-    /// How long the faults go on, simulated ms
+    /// Duration of fault injection, in simulated milliseconds
     #[arg(long, default_value_t = 10_000)]
     ms: u64,
-    /// Numbers of scheduled faults to leave out
+    /// Scheduled faults to skip, by number
     #[arg(long, value_delimiter = ',')]
     without: Vec<usize>,
-    /// Run this many seeds, from --seed on, and print no lines; the first failing one is shrunk
+    /// Run this many seeds, starting at --seed, without printing traces; the first failing run is
+    /// minimised
     #[arg(long)]
     seeds: Option<u64>,
     /// Write a space-time diagram to this file
     #[arg(long, value_name = "FILE")]
     svg: Option<PathBuf>,
-    /// The diagram's first moment, simulated ms
+    /// Start time of the diagram, in simulated milliseconds
     #[arg(long, default_value_t = 0)]
     from: u64,
-    /// The diagram's last moment, simulated ms, after the first [default: half a second after it]
+    /// End time of the diagram, in simulated milliseconds; must be after --from [default: half a
+    /// second after --from]
     #[arg(long)]
     to: Option<u64>,
 }

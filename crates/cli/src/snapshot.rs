@@ -41,55 +41,56 @@ pub struct SnapshotArgs {
 
 #[derive(Subcommand)]
 enum SnapshotCommand {
-    /// Write the state of a running cluster to a file
+    /// Save a snapshot of a running cluster to a file
     Save {
-        /// The file, made anew
+        /// Snapshot file to create
         file: PathBuf,
         #[command(flatten)]
         cell: CellFlag,
         #[command(flatten)]
         connect: ConnectArgs,
     },
-    /// Check a file and tell what it holds
+    /// Verify a snapshot file and summarise its contents
     Status {
-        /// The file
+        /// Snapshot file
         file: PathBuf,
-        /// How to print the answer
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
         output: OutputFormat,
     },
-    /// Write the tree of a running ZooKeeper to a file, for `synod snapshot restore`
+    /// Save the data tree of a running ZooKeeper to a file, for `synod snapshot restore`
     Zookeeper {
-        /// Where one of its servers listens for clients, as 127.0.0.1:2181
+        /// Client address of a ZooKeeper server, such as 127.0.0.1:2181
         server: String,
-        /// The file, made anew
+        /// Snapshot file to create
         file: PathBuf,
-        /// NAME:PASSWORD of somebody whom ACLs let read and change nodes; may be repeated
+        /// NAME:PASSWORD of a user that the ACLs allow to read and modify znodes; may be repeated
         #[arg(long)]
         auth: Vec<String>,
-        /// Replace an id in ACLs, as in `sasl:kafka digest:kafka:HASH`; `sasl:*` matches all; may be repeated
+        /// Replace an ID in ACLs, as in `sasl:kafka digest:kafka:HASH`; `sasl:*` matches all; may
+        /// be repeated
         #[arg(long, num_args = 2, value_names = ["FROM", "TO"])]
         map_acl: Vec<String>,
     },
-    /// Make a data directory of a new cluster from a file
+    /// Restore a snapshot into a data directory for a new cluster
     Restore(RestoreArgs),
 }
 
 #[derive(Args)]
 struct RestoreArgs {
-    /// The file
+    /// Snapshot file
     file: PathBuf,
     #[command(flatten)]
     node: NewNodeArgs,
-    /// The snapshot of another cell, from `snapshot save --cell NAME`; may be repeated. Cells without
+    /// Snapshot of another cell, from `snapshot save --cell NAME`; may be repeated. Cells without
     /// one start empty
     #[arg(long = "cell", value_name = "NAME=FILE", value_parser = cell_and_file)]
     cells: Vec<(String, PathBuf)>,
-    /// How far the revision moves up, so that none that clients may have seen after
-    /// the snapshot comes again
+    /// Amount to increase the revision by, so that revisions that clients may have seen after the
+    /// snapshot are not reused
     #[arg(long, default_value_t = synod_kv_state::REVISION_BUMP)]
     bump_revision: i64,
-    /// How to print the answer
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = OutputFormat::Text)]
     output: OutputFormat,
 }
@@ -102,20 +103,20 @@ fn cell_and_file(text: &str) -> Result<(String, PathBuf), &'static str> {
 /// A member of a new cluster.
 #[derive(Args)]
 pub(crate) struct NewNodeArgs {
-    /// The node's data directory; must not hold one yet [default: NAME.synod]
+    /// Path to the node's data directory; must not already contain node data [default: NAME.synod]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// The node's name
+    /// Node name
     #[arg(long, default_value = "default")]
     name: String,
-    /// The members of the new cluster, NAME=URL separated by commas; do the
-    /// same for each of them [default: this node alone, at http://127.0.0.1:2380]
+    /// Members of the new cluster, as comma-separated NAME=URL pairs; repeat the command for each
+    /// member [default: this node only, at http://127.0.0.1:2380]
     #[arg(long)]
     initial_cluster: Option<String>,
-    /// Tells apart clusters with equal addresses
+    /// Token that distinguishes clusters with the same addresses
     #[arg(long, default_value = "synod-cluster")]
     initial_cluster_token: String,
-    /// How the new cell agrees: raft, paxos or zab; need not be what the old one ran
+    /// Consensus protocol of the new cell: raft, paxos or zab; may differ from the original
     #[arg(long, env = "SYNOD_PROTOCOL", default_value_t)]
     protocol: Protocol,
 }

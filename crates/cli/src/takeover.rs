@@ -53,9 +53,10 @@ pub struct TakeoverArgs {
 
 #[derive(Subcommand)]
 enum TakeoverCommand {
-    /// Copy a running etcd into the data directory of a new node, and follow it until the switch
+    /// Copy a running etcd into a new node's data directory, and replicate changes until the switch
     Follow(NewNodeArgs),
-    /// Make that etcd refuse all writes, so that the copies finish; `etcdctl alarm disarm` undoes it
+    /// Make the source etcd reject all writes so that the copies can finish; undo with `etcdctl
+    /// alarm disarm`
     Switch,
 }
 

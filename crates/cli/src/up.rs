@@ -32,30 +32,30 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Arguments of `synod up`.
 #[derive(Args)]
 pub struct UpArgs {
-    /// How many nodes (an odd number survives more than the even one above it)
+    /// Number of nodes (prefer an odd number: the next even number tolerates no more failures)
     #[arg(long, default_value_t = 3, value_name = "COUNT")]
     nodes: usize,
-    /// Where the nodes keep their data; found again at the next start
+    /// Directory for the nodes' data; reused on the next start
     #[arg(long, default_value = "synod-data", value_name = "DIR")]
     data_dir: PathBuf,
-    /// Start over: remove what earlier runs left in the data directory
+    /// Delete the data of earlier runs from the data directory before starting
     #[arg(long)]
     fresh: bool,
-    /// What the cell runs: raft, paxos or zab; for a new one raft, for one that is
-    /// there what it was made with
+    /// Consensus protocol: raft, paxos or zab. Defaults to raft for a new cell; an existing cell
+    /// keeps its protocol
     #[arg(long, value_name = "NAME")]
     protocol: Option<synod_consensus::Protocol>,
-    /// Place jobs and run them on the nodes (`synod job run`)
+    /// Schedule and run jobs on the nodes (see `synod job run`)
     #[arg(long)]
     jobs: bool,
-    /// Where the load balancer for registered services listens, or `off`
-    /// [default: 127.0.0.1:8080, if that is free]
+    /// Listen address of the load balancer for registered services, or `off` [default:
+    /// 127.0.0.1:8080, if available]
     #[arg(long, value_name = "HOST:PORT")]
     proxy: Option<String>,
-    /// Move all ports up by this, to run beside another cluster; kept with the data
+    /// Add this offset to all ports, to run alongside another cluster; saved with the data
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u16).range(..=20_000))]
     port_offset: Option<u16>,
-    /// Further settings for every node, as `synod server` takes them (after --)
+    /// Additional `synod server` flags for every node (after --)
     #[arg(last = true, value_name = "SETTINGS")]
     settings: Vec<String>,
 }

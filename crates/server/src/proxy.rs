@@ -30,74 +30,76 @@ const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ProxyArgs {
     #[command(flatten)]
     members: MembersArgs,
-    /// Where it listens for trusted clients, which can reach every service by its name
+    /// Address to listen on for trusted clients, which can reach any service by name
     #[arg(long, default_value = DEFAULT_LISTEN, value_name = "HOST:PORT")]
     listen: String,
-    /// Where it listens for untrusted clients: only routes are served there, and errors name no service
+    /// Address to listen on for untrusted clients. Serves only routes, and omits service names from
+    /// errors
     #[arg(long, conflicts_with = "service", value_name = "HOST:PORT")]
     public_listen: Option<String>,
-    /// Send all requests to this service; otherwise the host (NAME or NAME.service.synod) or the
-    /// beginning of the path (/NAME/) says which one is meant
+    /// Send all requests to this service. By default, the host (NAME or NAME.service.synod) or the
+    /// path prefix (/NAME/) selects the service
     #[arg(long, value_name = "NAME")]
     service: Option<String>,
-    /// Carry connections to that service as they are, for protocols other than HTTP
+    /// Forward raw TCP connections to --service, for protocols other than HTTP
     #[arg(long, requires = "service")]
     tcp: bool,
-    /// Which instance gets a request: random, round_robin, least (the one with the fewest open
-    /// requests), peak_ewma (the one that is expected to answer first) or hash
+    /// Load balancing policy: random, round_robin, least (fewest in-flight requests), peak_ewma
+    /// (lowest expected latency) or hash
     #[arg(long, default_value_t, value_name = "NAME")]
     policy: Policy,
-    /// What requests have in common that `--policy hash` sends to the same instance: address,
-    /// header:NAME or cookie:NAME
+    /// Request attribute that `--policy hash` uses to pick an instance: address, header:NAME or
+    /// cookie:NAME
     #[arg(long, default_value = "address", value_name = "WHAT")]
     hash_by: HashBy,
-    /// Requests that a service may have open; more are answered with 503
+    /// Maximum in-flight requests per service; further requests get a 503
     #[arg(
         long, default_value_t = 16_384, value_name = "COUNT",
         value_parser = clap::value_parser!(u32).range(1..)
     )]
     open_max: u32,
-    /// How long an instance that is new gets less than its share; 0: it gets it at once
+    /// Ramp-up period during which a new instance gets a reduced share of requests; 0 disables it
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     slow_start: u32,
-    /// How long a request waits when no instance is active, for a failover say
+    /// How long a request waits when no instance is active, such as during a failover
     #[arg(long, default_value_t = 1_000, value_name = "MS")]
     wait: u32,
-    /// Speak TLS with clients and show them this certificate (PEM); read again when it changes
+    /// TLS certificate to present to clients (PEM); enables TLS and is reloaded when it changes
     #[arg(long, requires = "tls_key", value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// The key to it (PEM)
+    /// Private key for --tls-cert (PEM)
     #[arg(long, requires = "tls_cert", value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// Each connection begins with the PROXY protocol (version 1 or 2): another load balancer in front
-    /// says so who its client is
+    /// Require a PROXY protocol header (version 1 or 2) on every connection, in which an upstream
+    /// load balancer passes the client's address
     #[arg(long)]
     proxy_protocol: bool,
-    /// Where /metrics is, a page for people at /, and services for Prometheus and for clients of Consul
-    /// [default: 127.0.0.1:8404, if that is free]
+    /// Address for /metrics, the status page at /, and service discovery for Prometheus and Consul
+    /// clients [default: 127.0.0.1:8404, if available]
     #[arg(long, value_name = "HOST:PORT")]
     pages: Option<String>,
-    /// Let programs register services at the pages, as they do with Consul's API, and keep what they say
-    /// in this folder
+    /// Accept service registrations through the Consul API on the --pages address, and store them
+    /// in this directory
     #[arg(long, value_name = "DIR")]
     register: Option<PathBuf>,
-    /// Where DNS knows services as NAME.service.synod [default: 127.0.0.1:8600, if that is free]
+    /// Address of the DNS server that resolves NAME.service.synod [default: 127.0.0.1:8600, if
+    /// available]
     #[arg(long, value_name = "HOST:PORT")]
     dns: Option<String>,
-    /// What these names end with instead of `synod`: one word, `consul` say
+    /// DNS domain for service names: a single label, such as `consul`
     #[arg(long, default_value = "synod", value_name = "WORD", value_parser = parse_dns_label)]
     dns_domain: String,
-    /// The datacenter that this cluster is for Consul's clients, in DNS and at the pages [default: synod, and
-    /// dc1 is taken for it]
+    /// Datacenter name for Consul clients, in DNS and on the --pages address [default: synod, with
+    /// dc1 as an alias]
     #[arg(long, value_name = "WORD", value_parser = parse_dns_label)]
     datacenter: Option<String>,
-    /// How much is logged, to standard error
+    /// Log level; logs go to standard error
     #[arg(long, env = "SYNOD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]
     log_level: String,
-    /// text or json
+    /// Log format: text or json
     #[arg(long, env = "SYNOD_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     log_format: Parsed<LogFormat>,
-    /// End when the process that started this one does
+    /// Exit when the parent process exits
     #[arg(long, hide = true)]
     with_parent: bool,
 }

@@ -24,16 +24,16 @@ use synod_tls::{CipherPolicy, JwtSigner};
 /// Arguments of `synod server`.
 #[derive(Args, Default)]
 pub struct ServerArgs {
-    /// TOML file with any of the settings below
+    /// TOML configuration file; accepts any of the settings below
     #[arg(long, env = "SYNOD_CONFIG", value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Print the resulting configuration as TOML and exit
+    /// Print the effective configuration as TOML and exit
     #[arg(long)]
     pub print_config: bool,
-    /// End when the process that started this one does
+    /// Exit when the parent process exits
     #[arg(long, hide = true)]
     pub with_parent: bool,
-    /// What the command line and the environment say.
+    /// Settings from the command line and the environment.
     #[command(flatten)]
     pub settings: PartialSettings,
 }
@@ -74,189 +74,189 @@ macro_rules! settings {
 }
 
 settings! {
-    /// The node's name, as in the initial cluster
+    /// Name of this node, as listed in the initial cluster
     name: String = "default".into(), "SYNOD_NAME", "NAME";
-    /// Where it keeps its data [default: NAME.synod]
+    /// Path to the data directory [default: NAME.synod]
     data_dir: PathBuf = PathBuf::new(), "SYNOD_DATA_DIR", "DIR";
-    /// Addresses for clients (gRPC, JSON, health, metrics), separated by commas [default: http://127.0.0.1:2379]
+    /// Comma-separated URLs to listen on for client traffic (gRPC, JSON, health, metrics) [default: http://127.0.0.1:2379]
     listen_client_urls: String = "http://127.0.0.1:2379".into(), "SYNOD_LISTEN_CLIENT_URLS", "URLS";
-    /// Addresses for peers, separated by commas [default: http://127.0.0.1:2380]
+    /// Comma-separated URLs to listen on for peer traffic [default: http://127.0.0.1:2380]
     listen_peer_urls: String = "http://127.0.0.1:2380".into(), "SYNOD_LISTEN_PEER_URLS", "URLS";
-    /// Further addresses with the same APIs, for people and monitoring, separated by commas; empty: none [default: http://127.0.0.1:7070 or https://]
+    /// Additional comma-separated URLs that serve the same APIs, for browsers and monitoring; empty disables them [default: http://127.0.0.1:7070 or https://]
     listen_http_urls: String = "http://127.0.0.1:7070".into(), "SYNOD_LISTEN_HTTP_URLS", "URLS";
-    /// Addresses that answer /metrics, /health, /livez and /readyz alone, and those to everybody, separated by commas [default: none]
+    /// Comma-separated URLs that serve only /metrics, /health, /livez and /readyz, without authentication [default: none]
     listen_metrics_urls: String = String::new(), "SYNOD_LISTEN_METRICS_URLS", "URLS";
-    /// Addresses for objects, by the S3 protocol, separated by commas [default: none]
+    /// Comma-separated URLs to listen on for the S3 API [default: none]
     listen_s3_urls: String = String::new(), "SYNOD_LISTEN_S3_URLS", "URLS";
-    /// Addresses for ZooKeeper's clients, separated by commas; https:// for TLS [default: none]
+    /// Comma-separated URLs to listen on for ZooKeeper clients; use https:// for TLS [default: none]
     listen_zookeeper_urls: String = String::new(), "SYNOD_LISTEN_ZOOKEEPER_URLS", "URLS";
-    /// Addresses for Consul's clients, separated by commas; https:// for TLS [default: none]
+    /// Comma-separated URLs to listen on for Consul clients; use https:// for TLS [default: none]
     listen_consul_urls: String = String::new(), "SYNOD_LISTEN_CONSUL_URLS", "URLS";
-    /// Where the other nodes find this one's objects [default: the first listening address with http://, or else the first]
+    /// S3 URL to advertise to other nodes [default: the first http:// listen URL, or else the first listen URL]
     advertise_s3_url: String = String::new(), "SYNOD_ADVERTISE_S3_URL", "URL";
-    /// Hosts below this domain name buckets: BUCKET.DOMAIN [default: buckets are in the path only]
+    /// Base domain for virtual-hosted-style bucket addressing: BUCKET.DOMAIN [default: path-style only]
     s3_domain: String = String::new(), "SYNOD_S3_DOMAIN", "DOMAIN";
-    /// In how many parts large objects are kept, with data and with parity, such as 2+2 [default: as many as fit the number of nodes]
+    /// Number of data and parity shards for erasure coding of large objects, such as 2+2 [default: as many as fit the number of nodes]
     s3_parts: Parsed<Option<Redundancy>> = Parsed::default(), "SYNOD_S3_PARTS", "DATA+PARITY";
-    /// What clients are told to connect to [default: the listening addresses]
+    /// URLs to advertise to clients [default: the listen URLs]
     advertise_client_urls: String = String::new(), "SYNOD_ADVERTISE_CLIENT_URLS", "URLS";
-    /// What peers are told to connect to [default: the listening addresses]
+    /// URLs to advertise to peers [default: the listen URLs]
     initial_advertise_peer_urls: String = String::new(), "SYNOD_INITIAL_ADVERTISE_PEER_URLS", "URLS";
-    /// The first members, NAME=URL separated by commas [default: this node alone]
+    /// Initial cluster members, as comma-separated NAME=URL pairs [default: this node only]
     initial_cluster: String = String::new(), "SYNOD_INITIAL_CLUSTER", "MEMBERS";
-    /// `new` to make the cluster, `existing` to join one that has added this node [default: new]
+    /// `new` to bootstrap a cluster, or `existing` to join one that this node has been added to [default: new]
     initial_cluster_state: Parsed<ClusterState> = Parsed::new("new", ClusterState::New), "SYNOD_INITIAL_CLUSTER_STATE", "STATE";
-    /// Tells apart clusters with equal addresses [default: synod-cluster]
+    /// Token that distinguishes clusters with the same addresses [default: synod-cluster]
     initial_cluster_token: String = "synod-cluster".into(), "SYNOD_INITIAL_CLUSTER_TOKEN", "TOKEN";
-    /// Makes a new cluster secure: the file of `synod cluster-file`, the same on all nodes; all addresses speak TLS [default: none]
+    /// File from `synod cluster-file`, identical on all nodes; secures a new cluster and enables TLS on all addresses [default: none]
     cluster_file: PathBuf = PathBuf::new(), "SYNOD_CLUSTER_FILE", "FILE";
-    /// Seals secrets in a cluster without a cluster file: random keys, one on each line, the same on all nodes [default: none]
+    /// File of random keys, one per line and identical on all nodes, that seals secrets in a cluster without a cluster file [default: none]
     sealing_key_file: PathBuf = PathBuf::new(), "SYNOD_SEALING_KEY_FILE", "FILE";
-    /// The certificate that clients are shown, PEM; needed for https:// addresses [default: none]
+    /// TLS certificate presented to clients (PEM); required for https:// URLs [default: none]
     cert_file: PathBuf = PathBuf::new(), "SYNOD_CERT_FILE", "FILE";
-    /// The key to it, PEM [default: none]
+    /// Private key for cert-file (PEM) [default: none]
     key_file: PathBuf = PathBuf::new(), "SYNOD_KEY_FILE", "FILE";
-    /// Clients must show a certificate of this authority, PEM; the name in it is their user's [default: none is asked for]
+    /// Require client certificates signed by this CA (PEM); the name in a certificate identifies the user [default: no certificate is requested]
     trusted_ca_file: PathBuf = PathBuf::new(), "SYNOD_TRUSTED_CA_FILE", "FILE";
-    /// The name in a client's certificate is his user's [default: true]
+    /// Use the name in a client certificate as the user name [default: true]
     client_cert_users: bool = true, "SYNOD_CLIENT_CERT_USERS", "BOOL";
-    /// Clients whose certificates are in this revocation list are refused, PEM or DER [default: none]
+    /// Revocation list for client certificates (PEM or DER) [default: none]
     client_crl_file: PathBuf = PathBuf::new(), "SYNOD_CLIENT_CRL_FILE", "FILE";
-    /// Clients' certificates must be for one of these hosts, separated by commas [default: for any]
+    /// Comma-separated hosts; a client certificate must be valid for one of them [default: any]
     client_cert_allowed_hostname: List = List::default(), "SYNOD_CLIENT_CERT_ALLOWED_HOSTNAME", "HOSTS";
-    /// The certificate that members show each other, PEM; needed for https:// addresses [default: none]
+    /// TLS certificate presented to peers (PEM); required for https:// URLs [default: none]
     peer_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CERT_FILE", "FILE";
-    /// The key to it, PEM [default: none]
+    /// Private key for peer-cert-file (PEM) [default: none]
     peer_key_file: PathBuf = PathBuf::new(), "SYNOD_PEER_KEY_FILE", "FILE";
-    /// The certificate that this member shows when it calls another, PEM [default: peer-cert-file]
+    /// TLS certificate presented on outgoing peer connections (PEM) [default: peer-cert-file]
     peer_client_cert_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CLIENT_CERT_FILE", "FILE";
-    /// The key to that certificate, PEM [default: peer-key-file]
+    /// Private key for peer-client-cert-file (PEM) [default: peer-key-file]
     peer_client_key_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CLIENT_KEY_FILE", "FILE";
-    /// Members must show a certificate of this authority, PEM [default: none]
+    /// Require peer certificates signed by this CA (PEM) [default: none]
     peer_trusted_ca_file: PathBuf = PathBuf::new(), "SYNOD_PEER_TRUSTED_CA_FILE", "FILE";
-    /// Members whose certificates are in this revocation list are refused, PEM or DER [default: none]
+    /// Revocation list for peer certificates (PEM or DER) [default: none]
     peer_crl_file: PathBuf = PathBuf::new(), "SYNOD_PEER_CRL_FILE", "FILE";
-    /// Members' certificates must have one of these common names, separated by commas [default: any]
+    /// Comma-separated common names; a peer certificate must have one of them [default: any]
     peer_cert_allowed_cn: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_CN", "NAMES";
-    /// Members' certificates must be for one of these hosts, separated by commas [default: for any]
+    /// Comma-separated hosts; a peer certificate must be valid for one of them [default: any]
     peer_cert_allowed_hostname: List = List::default(), "SYNOD_PEER_CERT_ALLOWED_HOSTNAME", "HOSTS";
-    /// Without cert-file, https:// addresses for clients show a certificate that this node makes and nobody has signed [default: false]
+    /// Generate a self-signed certificate for https:// client URLs if cert-file is not set [default: false]
     auto_tls: bool = false, "SYNOD_AUTO_TLS", "BOOL";
-    /// The same between members: nobody can listen, but whoever reaches a peer port can speak as a member [default: false]
+    /// Generate a self-signed certificate for https:// peer URLs; this encrypts traffic, but anyone who can reach a peer port can impersonate a member [default: false]
     peer_auto_tls: bool = false, "SYNOD_PEER_AUTO_TLS", "BOOL";
-    /// How long such certificates are good, years [default: 1]
+    /// Validity period of self-signed certificates, in years [default: 1]
     self_signed_cert_validity: u32 = 1, "SYNOD_SELF_SIGNED_CERT_VALIDITY", "YEARS";
-    /// Ciphers for TLS 1.2, as etcd names them, separated by commas [default: all that are built]
+    /// Comma-separated TLS 1.2 cipher suites, using etcd's names [default: all supported]
     cipher_suites: List = List::default(), "SYNOD_CIPHER_SUITES", "NAMES";
-    /// TLS1.2 or TLS1.3 [default: TLS1.2]
+    /// Minimum TLS version: TLS1.2 or TLS1.3 [default: TLS1.2]
     tls_min_version: String = String::new(), "SYNOD_TLS_MIN_VERSION", "VERSION";
-    /// TLS1.2 or TLS1.3 [default: TLS1.3]
+    /// Maximum TLS version: TLS1.2 or TLS1.3 [default: TLS1.3]
     tls_max_version: String = String::new(), "SYNOD_TLS_MAX_VERSION", "VERSION";
-    /// https:// addresses also take connections without TLS, while a cluster moves to it [default: false]
+    /// Also accept plaintext connections on https:// URLs, while a cluster migrates to TLS [default: false]
     allow_plain: bool = false, "SYNOD_ALLOW_PLAIN", "BOOL";
-    /// Whoever reaches this node may read and write, and `status` does not warn of it [default: false]
+    /// Confirm that anyone who can reach this node may read and write, so that `status` does not warn about it [default: false]
     allow_everybody: bool = false, "SYNOD_ALLOW_EVERYBODY", "BOOL";
-    /// /metrics needs no user at the clients' addresses either [default: false]
+    /// Serve /metrics without authentication on the client URLs too [default: false]
     open_metrics: bool = false, "SYNOD_OPEN_METRICS", "BOOL";
-    /// Tokens that users get: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m [default: simple]
+    /// Authentication token type: simple, or jwt,sign-method=METHOD,priv-key=FILE,pub-key=FILE,ttl=5m [default: simple]
     auth_token: Parsed<AuthToken> = Parsed::new("simple", AuthToken::Simple), "SYNOD_AUTH_TOKEN", "KIND";
-    /// For how long after its last use a simple token is good, s [default: 86400]
+    /// Lifetime of a simple token after its last use, in seconds [default: 86400]
     auth_token_ttl_s: u64 = LoginConfig::default().token_ttl_s, "SYNOD_AUTH_TOKEN_TTL_S", "SECONDS";
-    /// Work of a password's hash, 4 to 31: one more doubles it [default: 10]
+    /// bcrypt cost for password hashes, from 4 to 31; each step doubles the work [default: 10]
     bcrypt_cost: u32 = LoginConfig::default().bcrypt_cost, "SYNOD_BCRYPT_COST", "COST";
-    /// Wrong passwords in a row that a user may send from one address before he has to pause [default: 3]
+    /// Consecutive failed logins allowed per user and address before backoff starts [default: 3]
     password_attempts: u32 = LoginConfig::default().attempts, "SYNOD_PASSWORD_ATTEMPTS", "COUNT";
-    /// The longest such pause, s; it begins with one second and doubles each time; 0: none [default: 30]
+    /// Maximum login backoff, in seconds; it starts at one second and doubles each time; 0 disables it [default: 30]
     password_pause_s: u64 = LoginConfig::default().backoff_max_s, "SYNOD_PASSWORD_PAUSE_S", "SECONDS";
-    /// How the cell agrees, fixed when it is made: raft, paxos or zab [default: as it was made, a new one: raft]
+    /// Consensus protocol, fixed when the cell is created: raft, paxos or zab [default: the cell's existing protocol, or raft for a new cell]
     protocol: Parsed<Option<Protocol>> = Parsed::default(), "SYNOD_PROTOCOL", "NAME";
-    /// A leader's heartbeat, ms. 10 to 1000 [default: 20]
+    /// Leader heartbeat interval, in milliseconds, from 10 to 1000 [default: 20]
     heartbeat_ms: u64 = Limits::default().heartbeat_ms, "SYNOD_HEARTBEAT_MS", "MS";
-    /// Silence after which a follower campaigns (up to twice this), ms. At least 3 heartbeats [default: 150]
+    /// Election timeout, in milliseconds: a follower campaigns after one to two times this without hearing from a leader; at least 3 heartbeats [default: 150]
     election_ms: u64 = Limits::default().election_ms, "SYNOD_ELECTION_MS", "MS";
-    /// A leader whose journal write takes longer hands over, ms. At least election-ms [default: 1000]
+    /// Journal write latency above which a leader transfers leadership, in milliseconds; at least election-ms [default: 1000]
     disk_stall_ms: u64 = Limits::default().disk_stall_ms, "SYNOD_DISK_STALL_MS", "MS";
-    /// Answer linearizable reads within a leader's lease; assumes clocks that differ in rate by less than 10 % [default: false]
+    /// Serve linearizable reads under the leader's lease; assumes that clock rates differ by less than 10% [default: false]
     lease_reads: bool = false, "SYNOD_LEASE_READS", "BOOL";
-    /// Bytes of keyspace at which writes are refused; 0: no quota [default: 0]
+    /// Keyspace size at which writes are rejected, in bytes; 0 disables the quota [default: 0]
     quota_bytes: u64 = 0, "SYNOD_QUOTA_BYTES", "BYTES";
-    /// Largest request, bytes [default: 1572864]
+    /// Maximum request size, in bytes [default: 1572864]
     max_request_bytes: usize = EtcdConfig::default().request_bytes_max, "SYNOD_MAX_REQUEST_BYTES", "BYTES";
-    /// Most operations in one list of a transaction [default: 128]
+    /// Maximum number of operations in each list of a transaction [default: 128]
     max_txn_ops: usize = EtcdConfig::default().txn_ops_max, "SYNOD_MAX_TXN_OPS", "COUNT";
-    /// Interval of progress notes on idle watches that ask for them, ms [default: 600000]
+    /// Interval between progress notifications on idle watches that request them, in milliseconds [default: 600000]
     watch_progress_ms: u64 = EtcdConfig::default().progress_ms, "SYNOD_WATCH_PROGRESS_MS", "MS";
-    /// Keep this much history and compact what is older, s; 0: never [default: 0]
+    /// History to retain before automatic compaction, in seconds; 0 disables it [default: 0]
     auto_compaction_s: u64 = 0, "SYNOD_AUTO_COMPACTION_S", "SECONDS";
-    /// Keep this many revisions and compact what is older; 0: never [default: 0]
+    /// Number of revisions to retain before automatic compaction; 0 disables it [default: 0]
     auto_compaction_revisions: u64 = 0, "SYNOD_AUTO_COMPACTION_REVISIONS", "COUNT";
-    /// Compare all members' data this often, s; 0: only after elections [default: 3600]
+    /// Interval between corruption checks that compare all members' data, in seconds; 0 checks only after elections [default: 3600]
     corrupt_check_s: u64 = 3_600, "SYNOD_CORRUPT_CHECK_S", "SECONDS";
-    /// Memory for the state's cache, bytes [default: 67108864]
+    /// Size of the state cache, in bytes [default: 67108864]
     cache_bytes: u64 = 64 << 20, "SYNOD_CACHE_BYTES", "BYTES";
-    /// Size of a journal segment, bytes; larger than the largest request [default: 16777216]
+    /// Journal segment size, in bytes; must exceed the maximum request size [default: 16777216]
     segment_bytes: u64 = 16 << 20, "SYNOD_SEGMENT_BYTES", "BYTES";
-    /// Memory for recent revisions that watches follow, bytes [default: 33554432]
+    /// Memory for buffering recent revisions for watches, in bytes [default: 33554432]
     feed_bytes: usize = 32 << 20, "SYNOD_FEED_BYTES", "BYTES";
-    /// Connections that clients may have; 0: as the limit on open files allows [default: 0]
+    /// Maximum number of client connections; 0 derives it from the open file limit [default: 0]
     max_connections: usize = 0, "SYNOD_MAX_CONNECTIONS", "COUNT";
-    /// Connections that one address may have, so that it keeps nobody else out; 0: half of all [default: 0]
+    /// Maximum number of connections from one address, so that it cannot lock out others; 0 means half of the total [default: 0]
     max_connections_per_address: usize = 0, "SYNOD_MAX_CONNECTIONS_PER_ADDRESS", "COUNT";
-    /// Concurrent streams of one HTTP/2 connection [default: 4294967295]
+    /// Maximum number of concurrent streams per HTTP/2 connection [default: 4294967295]
     max_concurrent_streams: u32 = u32::MAX, "SYNOD_MAX_CONCURRENT_STREAMS", "COUNT";
-    /// Threads that serve clients; 0: by the number of cores [default: 0]
+    /// Number of threads that serve clients; 0 derives it from the number of cores [default: 0]
     door_threads: usize = 0, "SYNOD_DOOR_THREADS", "COUNT";
-    /// Watch this node and its peers: series of the last hours, Prometheus's HTTP API [default: true]
+    /// Monitor this node and its peers: store recent time series and serve the Prometheus HTTP API [default: true]
     monitor: bool = true, "SYNOD_MONITOR", "BOOL";
-    /// How long series are kept, s [default: 1296000]
+    /// Time series retention, in seconds [default: 1296000]
     monitor_retention_s: u64 = 1_296_000, "SYNOD_MONITOR_RETENTION_S", "SECONDS";
-    /// Bytes of series on disk, beyond which the oldest are dropped; 0: any [default: 1073741824]
+    /// Maximum size of time series on disk, in bytes; the oldest are dropped first; 0 means no limit [default: 1073741824]
     monitor_retention_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RETENTION_BYTES", "BYTES";
-    /// Bytes of the disk that monitoring leaves free for the keyspace, less on a disk below 10 GiB: with less, it takes no samples; 0: none [default: 1073741824]
+    /// Free disk space reserved for the keyspace, in bytes (less on disks under 10 GiB); monitoring stops ingesting samples below it; 0 reserves none [default: 1073741824]
     monitor_reserve_bytes: u64 = 1 << 30, "SYNOD_MONITOR_RESERVE_BYTES", "BYTES";
-    /// Take samples that come so much later than newer ones, s; 0: none [default: 0]
+    /// Window for accepting out-of-order samples, in seconds; 0 rejects them [default: 0]
     monitor_out_of_order_s: u64 = 0, "SYNOD_MONITOR_OUT_OF_ORDER_S", "SECONDS";
-    /// Time that the smallest blocks of series span, s; only tests have a use for another [default: 7200]
+    /// Time range of the smallest time series blocks, in seconds; change it only in tests [default: 7200]
     monitor_block_s: u64 = 7_200, "SYNOD_MONITOR_BLOCK_S", "SECONDS";
-    /// Blocks of series are packed into a third of their bytes when all in them is so old, s; Prometheus's tools read them after `synod series unpack`; 0: never [default: 21600]
+    /// Pack a time series block to a third of its size once all its samples are this old, in seconds; Prometheus tools can read it after `synod series unpack`; 0 disables packing [default: 21600]
     monitor_pack_after_s: u64 = 21_600, "SYNOD_MONITOR_PACK_AFTER_S", "SECONDS";
-    /// Series in memory beyond which no new one is taken [default: 200000]
+    /// Maximum number of time series in memory; new series beyond it are rejected [default: 200000]
     monitor_series: usize = 200_000, "SYNOD_MONITOR_SERIES", "COUNT";
-    /// What was scraped or pushed is durable after so long, ms [default: 5000]
+    /// Time until scraped or pushed samples are durable, in milliseconds [default: 5000]
     monitor_sync_ms: u64 = 5_000, "SYNOD_MONITOR_SYNC_MS", "MS";
-    /// How often this node scrapes itself, ms; its peers five times less often [default: 1000]
+    /// Interval at which this node scrapes itself, in milliseconds; peers are scraped at five times this interval [default: 1000]
     monitor_scrape_ms: u64 = 1_000, "SYNOD_MONITOR_SCRAPE_MS", "MS";
-    /// A prometheus.yml: what is scraped, evaluated and sent on besides; read again on SIGHUP [default: none]
+    /// Path to a prometheus.yml with additional scrape, rule and forwarding configuration; reloaded on SIGHUP [default: none]
     monitor_config: PathBuf = PathBuf::new(), "SYNOD_MONITOR_CONFIG", "FILE";
-    /// Rule files, as patterns separated by commas; read again on SIGHUP [default: none]
+    /// Comma-separated glob patterns of rule files; reloaded on SIGHUP [default: none]
     monitor_rules: List = List::default(), "SYNOD_MONITOR_RULES", "PATTERNS";
-    /// Evaluate the alerts about the cluster itself that are part of the program [default: true]
+    /// Evaluate the built-in alerting rules for the cluster itself [default: true]
     monitor_shipped_rules: bool = true, "SYNOD_MONITOR_SHIPPED_RULES", "BOOL";
-    /// Alertmanagers that are told of alerts, URLs separated by commas [default: none]
+    /// Comma-separated URLs of Alertmanagers to send alerts to [default: none]
     monitor_alertmanagers: List = List::default(), "SYNOD_MONITOR_ALERTMANAGERS", "URLS";
-    /// Addresses that get alerts as Alertmanager's webhooks do, separated by commas [default: none]
+    /// Comma-separated URLs that receive alerts in Alertmanager's webhook format [default: none]
     monitor_webhooks: List = List::default(), "SYNOD_MONITOR_WEBHOOKS", "URLS";
-    /// Labels that alerts get, NAME=VALUE separated by commas [default: none]
+    /// Labels to add to alerts, as comma-separated NAME=VALUE pairs [default: none]
     monitor_external_labels: List = List::default(), "SYNOD_MONITOR_EXTERNAL_LABELS", "LABELS";
-    /// Place jobs and run them on this node: whoever reaches the clients' port can run any program as this process's user [default: false]
+    /// Schedule jobs and run them on this node; anyone who can reach the client port can run any program as this process's user [default: false]
     jobs: bool = false, "SYNOD_JOBS", "BOOL";
-    /// What this node offers to jobs in place of what is found, NAME=VALUE separated by commas: cores, memory, disk, bandwidth, ports, gpus [default: what the machine has]
+    /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores, memory, disk, bandwidth, ports, gpus [default: the machine's resources]
     job_offer: String = String::new(), "SYNOD_JOB_OFFER", "LIST";
-    /// Attributes of this node that jobs can ask for, NAME=VALUE separated by commas [default: none]
+    /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs [default: none]
     job_attributes: String = String::new(), "SYNOD_JOB_ATTRIBUTES", "LIST";
-    /// Tell of requests that take so long, ms: a line in the log, an event, an exemplar; 0: of none [default: 100]
+    /// Threshold for reporting a slow request with a log line, an event and an exemplar, in milliseconds; 0 disables it [default: 100]
     slow_request_ms: u64 = EtcdConfig::default().slow_ms, "SYNOD_SLOW_REQUEST_MS", "MS";
-    /// Room on the disk for what the nodes told each second of late, which `synod explain` reads when they are gone; 0: nothing is recorded; at most 1 % of the disk [default: 67108864]
+    /// Disk space for recent per-second node reports, in bytes, capped at 1% of the disk; `synod explain` reads them when the nodes are down; 0 disables recording [default: 67108864]
     recorder_bytes: u64 = 64 << 20, "SYNOD_RECORDER_BYTES", "BYTES";
-    /// Hand leadership over when this node's disk, processors or memory are sick and another node's are not [default: false]
+    /// Transfer leadership when this node's disk, CPU or memory is degraded and another node's is not [default: false]
     heal: bool = false, "SYNOD_HEAL", "BOOL";
-    /// Origins whose pages a browser may let ask over HTTP, separated by commas; *: all [default: none]
+    /// Comma-separated origins allowed to make cross-origin (CORS) requests; * allows all [default: none]
     cors: List = List::default(), "SYNOD_CORS", "ORIGINS";
-    /// error, warn, info, debug or trace [default: info]
+    /// Log level: error, warn, info, debug or trace [default: info]
     log_level: String = "info".into(), "SYNOD_LOG_LEVEL", "LEVEL";
-    /// text, json, or etcd: JSON with the names that etcd gives its fields [default: text]
+    /// Log format: text, json, or etcd (JSON with etcd's field names) [default: text]
     log_format: Parsed<LogFormat> = Parsed::new("text", LogFormat::Text), "SYNOD_LOG_FORMAT", "FORMAT";
-    /// If the data are damaged (all are read), set them aside and fetch everything from the peers [default: false]
+    /// Read all local data and, if it is corrupt, move it aside and fetch everything from the peers [default: false]
     rebuild: bool = false, "SYNOD_REBUILD", "BOOL";
 }
 

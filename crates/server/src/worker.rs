@@ -22,29 +22,29 @@ const STREAMS_MAX: u32 = 100;
 pub struct WorkerArgs {
     #[command(flatten)]
     members: MembersArgs,
-    /// Its name: one that no other machine of the cluster has
+    /// Name of this worker; must be unique in the cluster
     #[arg(long, env = "SYNOD_NAME", value_name = "NAME")]
     name: String,
-    /// Where others read what its jobs write; with --cert and --key by TLS
+    /// Address on which job output is served; uses TLS if --cert and --key are set
     #[arg(long, default_value = "127.0.0.1:2378", value_name = "HOST:PORT")]
     listen: SocketAddr,
-    /// Where others find that address, if they need another one
+    /// URL to advertise, if it differs from the --listen address
     #[arg(long, value_name = "URL")]
     advertise_url: Option<String>,
-    /// What it offers to jobs in place of what is found, NAME=VALUE separated by commas: cores,
+    /// Override the detected resources offered to jobs, as comma-separated NAME=VALUE pairs: cores,
     /// memory, disk, bandwidth, ports, gpus
     #[arg(long, env = "SYNOD_JOB_OFFER", default_value = "", value_name = "LIST")]
     job_offer: String,
-    /// Attributes that jobs can ask for, NAME=VALUE separated by commas
+    /// Node attributes that jobs can select on, as comma-separated NAME=VALUE pairs
     #[arg(long, env = "SYNOD_JOB_ATTRIBUTES", default_value = "", value_name = "LIST")]
     job_attributes: String,
-    /// Where it keeps what jobs write
+    /// Directory for job output
     #[arg(long, default_value = "synod-worker", value_name = "DIR")]
     data_dir: PathBuf,
-    /// How much is logged, to standard error
+    /// Log level; logs go to standard error
     #[arg(long, env = "SYNOD_LOG_LEVEL", default_value = "info", value_name = "LEVEL")]
     log_level: String,
-    /// text or json
+    /// Log format: text or json
     #[arg(long, env = "SYNOD_LOG_FORMAT", default_value = "text", value_name = "FORMAT")]
     log_format: Parsed<LogFormat>,
 }

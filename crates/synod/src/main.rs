@@ -56,66 +56,66 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a cluster on this machine, each node a process of its own
+    /// Start a local cluster, with each node in its own process
     Up(up::UpArgs),
-    /// Put load on any etcd endpoint and measure it
+    /// Benchmark any etcd-compatible endpoint
     Bench(BenchArgs),
-    /// Run one node of a cluster, with etcd's flags and ETCD_* variables
+    /// Run a cluster node configured with etcd's flags and ETCD_* variables
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Etcd {
-        /// As etcd takes them; --help lists what becomes of each
+        /// etcd flags; --help lists how each one is handled
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         flags: Vec<String>,
     },
-    /// Make the file by which a new cluster is secure: all its nodes get a copy
+    /// Create the cluster file that secures a new cluster; copy it to every node
     ClusterFile(ClusterFileArgs),
-    /// Make a certificate with which a user asks a cluster that has such a file
+    /// Issue a user certificate for a cluster that has a cluster file
     Certificate(certificate::CertificateCommand),
-    /// Check a prometheus.yml without a server
+    /// Validate a prometheus.yml offline
     Config(config::ConfigArgs),
-    /// Keep a program up on the cluster, or update it without losing a request
+    /// Deploy a service, or update it without dropping requests
     #[command(mut_args(job::service_help))]
     Deploy(Box<job::DeployArgs>),
     /// Run, list and stop jobs on the cluster
     Job(job::JobArgs),
-    /// List and remove the volumes in which services keep their data
+    /// List and remove the volumes that store service data
     Volume(job::VolumeArgs),
-    /// Run scripts for Hadoop's streaming: takes the words of the command hadoop
+    /// Run Hadoop Streaming scripts; accepts the same arguments as the hadoop command
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Hadoop {
-        /// jar, fs or version, and what follows there
+        /// Subcommand (jar, fs or version) and its arguments
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         words: Vec<String>,
     },
-    /// Run two programs of yours as mapper and reducer: here, on the cluster, or on Spark
+    /// Run your mapper and reducer programs locally, on the cluster or on Spark
     Mapreduce(mapreduce::MapreduceArgs),
-    /// Balance load over the instances of registered services
+    /// Run a load balancer for registered services
     Proxy(ProxyArgs),
-    /// Run jobs of a cluster on a machine that has no vote and keeps no keys
+    /// Run a worker node, which runs jobs but does not vote or store keys
     Worker(WorkerArgs),
-    /// Objects behind S3: the keys to them, and where their copies are
+    /// Manage S3 object storage: access keys and replicas
     Object(object::ObjectArgs),
-    /// Look at a node's journal
+    /// Inspect a node's journal
     Journal(journal::JournalArgs),
-    /// Look at a node's blocks of series without a server
+    /// Work with a node's time series blocks offline
     Series(series::SeriesArgs),
-    /// Simulate a cluster under faults, from a seed, and check that nothing is lost
+    /// Run a seeded fault simulation of a cluster and verify that no data is lost
     Sim(sim::SimArgs),
     /// Back up all cells, users, secrets, objects and images, and restore them
     Backup(backup::BackupArgs),
-    /// Save, look at and restore the state
+    /// Save, inspect and restore snapshots
     Snapshot(snapshot::SnapshotArgs),
-    /// Take over a running etcd without losing a write
+    /// Migrate from a running etcd without losing writes
     Takeover(takeover::TakeoverArgs),
     #[command(flatten)]
     Client(client::ClientCommand),
-    /// Print the script by which a shell completes the commands
+    /// Print a shell completion script
     Completion(manual::CompletionArgs),
-    /// Write the manual's pages for `man`
+    /// Generate man pages
     Manual(manual::ManualArgs),
-    /// Print the version of this program
+    /// Print the version
     Version,
-    /// Run one node of a cluster
+    /// Run a cluster node
     #[command(mut_args(settings::allow_bare_bool))]
     Server(Box<ServerArgs>),
 }

@@ -20,9 +20,9 @@ pub struct AlarmArgs {
 
 #[derive(Subcommand)]
 enum AlarmCommand {
-    /// Those that are raised
+    /// List active alarms
     List,
-    /// Take all of them back: the cluster accepts requests again
+    /// Clear all alarms, so that the cluster accepts requests again
     Disarm,
 }
 

@@ -33,24 +33,24 @@ pub struct RulesArgs {
 
 #[derive(Subcommand)]
 enum RulesCommand {
-    /// The rules of a node, and how their last evaluation went
+    /// List a node's rules and the result of their last evaluation
     List,
-    /// Check rule files, as promtool does
+    /// Validate rule files, like promtool
     Check {
-        /// Rule files; - is standard input
+        /// Rule files; use - for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// What is right but doubtful (rules that are there twice) is an error: exit code 3
+        /// Treat lint warnings (duplicate rules) as errors and exit with 3
         #[arg(long)]
         lint_fatal: bool,
     },
-    /// Run the unit tests of rule files, written for promtool
+    /// Run rule unit tests written in promtool's format
     Test {
-        /// Files of tests
+        /// Test files
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
-    /// Print the rules that are part of this program
+    /// Print the built-in rules
     Shipped,
 }
 

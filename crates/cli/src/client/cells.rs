@@ -17,41 +17,43 @@ pub struct CellArgs {
 
 #[derive(Subcommand)]
 enum CellCommand {
-    /// All cells: their keys, leader, revision and size
+    /// List cells with their keys, leader, revision and size
     List,
-    /// Give all keys with a prefix a log, a leader and revisions of their own
+    /// Create a cell: a key prefix with its own log, leader and revisions
     Create {
-        /// Its name: a-z, 0-9 and -
+        /// Cell name; may contain a-z, 0-9 and -
         name: String,
-        /// All keys that begin so; there are none yet
+        /// Key prefix that the cell owns; no keys may exist under it yet
         #[arg(long)]
         prefix: String,
-        /// What it runs: raft, paxos or zab; as cell main if not said
+        /// Consensus protocol: raft, paxos or zab. Defaults to that of the main cell
         #[arg(long, default_value = "", hide_default_value = true)]
         protocol: String,
-        /// Bytes of keys and values at which writes are refused; as cell main if not said
+        /// Size of keys and values at which writes are rejected, in bytes. Defaults to the quota of
+        /// the main cell
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "BYTES")]
         quota_bytes: u64,
-        /// Also make it an etcd of its own, at each node's ports for clients plus this number
+        /// Also serve the cell as a separate etcd, on each node's client ports plus this offset
         #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "NUMBER")]
         port_offset: u32,
     },
-    /// Give a cell another quota or other ports; what is not said stays
+    /// Change a cell's quota or ports; omitted options stay unchanged
     Change {
-        /// Which
+        /// Cell name
         name: String,
-        /// Bytes of keys and values at which writes are refused; 0: no quota
+        /// Size of keys and values at which writes are rejected, in bytes; 0 disables the quota
         #[arg(long, value_name = "BYTES")]
         quota_bytes: Option<u64>,
-        /// Make it an etcd of its own, at each node's ports for clients plus this number; 0: no longer
+        /// Serve the cell as a separate etcd, on each node's client ports plus this offset; 0 turns
+        /// this off
         #[arg(long, value_name = "NUMBER")]
         port_offset: Option<u32>,
     },
     /// Remove a cell
     Remove {
-        /// Which
+        /// Cell name
         name: String,
-        /// Also if it has keys; they are lost
+        /// Remove the cell even if it has keys, and delete them
         #[arg(long)]
         with_keys: bool,
     },

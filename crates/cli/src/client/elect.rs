@@ -20,18 +20,19 @@ use tokio::sync::mpsc;
 /// Arguments of `synod elect`.
 #[derive(Args)]
 pub struct ElectArgs {
-    /// The election's name
+    /// Election name
     name: String,
-    /// What to proclaim when elected [default, with a command: host and process id];
-    /// without it and without a command, follow who leads
+    /// Value to publish when elected [default, with a command: host and process id]. With neither a
+    /// value nor a command, watch the leader
     value: Option<String>,
-    /// The greatest wins when the office is free; of equal ones, who stands longer
+    /// Candidate priority. When there is no leader, the highest wins; ties go to the earliest
+    /// candidate
     #[arg(long, default_value_t = 0, allow_negative_numbers = true, value_name = "N")]
     priority: i64,
-    /// Take the office over from a leader with a smaller priority: it resigns
+    /// Make a leader with a lower priority resign, and take over
     #[arg(long)]
     preempt: bool,
-    /// Do not stand: show who leads and who stands
+    /// Show the leader and the candidates without campaigning
     #[arg(long, conflicts_with_all = ["value", "preempt", "check", "command"])]
     show: bool,
     #[command(flatten)]
@@ -40,7 +41,7 @@ pub struct ElectArgs {
     session: SessionFlags,
     #[command(flatten)]
     connect: ConnectArgs,
-    /// What to run while elected (after --); without it, stay until interrupted
+    /// Command to run while leader (after --). If omitted, stay in the election until interrupted
     #[arg(last = true)]
     command: Vec<String>,
 }

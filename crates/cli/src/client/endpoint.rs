@@ -24,9 +24,9 @@ pub struct EndpointArgs {
 
 #[derive(Subcommand)]
 enum EndpointCommand {
-    /// Read through each endpoint; exit with 1 if one does not answer
+    /// Check each endpoint with a read; exit with 1 if any does not respond
     Health {
-        /// Ask all members of the cluster, also if endpoints were given
+        /// Check all cluster members, even if endpoints are specified
         #[arg(long)]
         cluster: bool,
     },

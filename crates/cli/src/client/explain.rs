@@ -29,20 +29,21 @@ const PERMISSION_KEY: &str = "synod/api/metrics";
 /// Arguments of `synod explain`.
 #[derive(Args)]
 pub struct ExplainArgs {
-    /// One thing instead of the cluster: `job NAME`, `object BUCKET/KEY`, `request ID` (as the header
-    /// X-Request-Id of a load balancer's answer has it) or `txn ID`
+    /// Explain one item instead of the cluster: `job NAME`, `object BUCKET/KEY`, `request ID` (from
+    /// the X-Request-Id header of a load balancer response) or `txn ID`
     #[arg(num_args = 1..=2, value_names = ["KIND", "NAME"], conflicts_with_all = ["at", "data_dir", "changes"])]
     about: Vec<String>,
-    /// How it was then: a time such as 2026-01-31T14:00:00Z, or how long ago, such as 10m
+    /// Explain the state at a past time: a timestamp such as 2026-01-31T14:00:00Z, or an age such
+    /// as 10m
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     at: Option<u64>,
-    /// List what was changed instead: members, settings, restarts, deployments, certificates and more
+    /// List changes instead: members, settings, restarts, deployments, certificates and more
     #[arg(long, conflicts_with = "at")]
     changes: bool,
-    /// Read the record in the data directory of a node, which need not run
+    /// Read the recording in a node's data directory; the node need not be running
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Where the load balancer shows its pages, for `request ID`
+    /// Address of the load balancer's status pages, for `request ID`
     #[arg(long, default_value = "127.0.0.1:8404", value_name = "HOST:PORT")]
     proxy: String,
     #[command(flatten)]
@@ -52,8 +53,8 @@ pub struct ExplainArgs {
 /// Arguments of `synod doctor`.
 #[derive(Args)]
 pub struct DoctorArgs {
-    /// Instead, write what others need to find out what is wrong into a new file: numbers of the nodes, now
-    /// and in the last hour, without keys, values, addresses and names of services
+    /// Write a support bundle to a new file instead. It has the nodes' current metrics and those of
+    /// the last hour, but no keys, values, addresses or service names
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
     #[command(flatten)]

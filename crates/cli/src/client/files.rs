@@ -30,39 +30,39 @@ pub struct FileArgs {
 enum FileCommand {
     /// Print a file
     Get {
-        /// Its path, NAME/NAME/...
+        /// File path, as NAME/NAME/...
         #[arg(value_parser = path)]
         path: String,
-        /// What is known of it instead of its contents
+        /// Print the file's metadata instead of its contents
         #[arg(long)]
         stat: bool,
     },
-    /// Write a file, or make it
+    /// Create or overwrite a file
     Set(SetArgs),
-    /// Delete a file that has none below it
+    /// Delete a file that has no children
     Del {
-        /// Its path
+        /// File path
         #[arg(value_parser = path)]
         path: String,
-        /// Only if its contents are of this generation
+        /// Delete only if the contents have this generation
         #[arg(long, default_value_t = 0)]
         generation: i64,
-        /// Only while the lock of this sequencer is held
+        /// Delete only while this sequencer's lock is held
         #[arg(long, value_name = "TOKEN:MODE:SESSION:NAME")]
         sequencer: Option<Sequencer>,
     },
-    /// The files below one, or the topmost
+    /// List a file's children, or the top-level files
     List {
-        /// Its path
+        /// Path of the parent file
         #[arg(default_value = "", value_parser = path)]
         path: String,
     },
-    /// Follow what happens to a file, to those below it and to its lock
+    /// Watch a file, its children and its lock for changes
     Watch {
-        /// Its path
+        /// File path
         #[arg(value_parser = path)]
         path: String,
-        /// Stop after so many events (0: never)
+        /// Exit after this many events (0 for no limit)
         #[arg(long, default_value_t = 0)]
         events: u64,
     },
@@ -70,28 +70,28 @@ enum FileCommand {
 
 #[derive(Args)]
 struct SetArgs {
-    /// Its path, NAME/NAME/...
+    /// File path, as NAME/NAME/...
     #[arg(value_parser = path)]
     path: String,
-    /// Its contents; without them, what comes on standard input
+    /// File contents; read from standard input if omitted
     contents: Option<String>,
-    /// Store it encrypted. It stays secret until it is deleted
+    /// Store the file encrypted. It stays secret until it is deleted
     #[arg(long)]
     secret: bool,
-    /// Only if there is none yet
+    /// Write only if the file does not exist
     #[arg(long, conflicts_with = "generation")]
     new: bool,
-    /// Only if its contents are of this generation
+    /// Write only if the contents have this generation
     #[arg(long, default_value_t = 0)]
     generation: i64,
-    /// Create the files above it, if they are missing
+    /// Create missing parent files
     #[arg(long)]
     parents: bool,
-    /// Make one that ends with this session (hexadecimal, as `lock` passes it in
-    /// SYNOD_SESSION and `session list` prints it)
+    /// Create an ephemeral file that is deleted when this session ends (hexadecimal ID, from
+    /// SYNOD_SESSION under `lock` or from `session list`)
     #[arg(long, value_name = "SESSION")]
     session: Option<String>,
-    /// Only while the lock of this sequencer is held
+    /// Write only while this sequencer's lock is held
     #[arg(long, value_name = "TOKEN:MODE:SESSION:NAME")]
     sequencer: Option<Sequencer>,
 }

@@ -15,29 +15,29 @@ use tokio_stream::StreamExt;
 /// Arguments of `synod get`.
 #[derive(Args)]
 pub struct GetArgs {
-    /// The key, or the start of a range
+    /// Key, or start of a range
     key: String,
-    /// The end of the range (not included)
+    /// End of the range (exclusive)
     end: Option<String>,
-    /// All keys that start with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// At most so many (0: all)
+    /// Maximum number of keys (0 for no limit)
     #[arg(long, default_value_t = 0)]
     limit: i64,
-    /// As of this revision (0: now)
+    /// Read at this revision (0 for the latest)
     #[arg(long, default_value_t = 0)]
     rev: i64,
-    /// Keys only
+    /// Print only the keys
     #[arg(long)]
     keys_only: bool,
-    /// Values only
+    /// Print only the values
     #[arg(long, conflicts_with = "keys_only")]
     print_value_only: bool,
-    /// Only how many
+    /// Print only the number of keys
     #[arg(long, alias = "count-only")]
     count: bool,
-    /// What the member has, without asking the others
+    /// Read the member's local state without contacting other members
     #[arg(long)]
     serializable: bool,
     #[command(flatten)]
@@ -85,9 +85,9 @@ impl GetArgs {
 /// Arguments of `synod list`.
 #[derive(Args)]
 pub struct ListArgs {
-    /// Only keys that start with this [default: all but Synod's own, which start with synod/]
+    /// List only keys with this prefix [default: all except Synod's internal keys under synod/]
     prefix: Option<String>,
-    /// At most so many (0: all)
+    /// Maximum number of keys (0 for no limit)
     #[arg(long, default_value_t = 0)]
     limit: i64,
     #[command(flatten)]
@@ -129,11 +129,11 @@ impl ListArgs {
 /// Arguments of `synod put`.
 #[derive(Args)]
 pub struct PutArgs {
-    /// The key
+    /// Key to write
     key: String,
-    /// The value
+    /// Value to write
     value: String,
-    /// Bind it to this lease (hexadecimal, as `lease grant` prints it)
+    /// Attach the key to this lease (hexadecimal ID, as printed by `lease grant`)
     #[arg(long)]
     lease: Option<String>,
     #[command(flatten)]
@@ -167,11 +167,11 @@ impl PutArgs {
 /// Arguments of `synod del`.
 #[derive(Args)]
 pub struct DelArgs {
-    /// The key, or the start of a range
+    /// Key, or start of a range
     key: String,
-    /// The end of the range (not included)
+    /// End of the range (exclusive)
     end: Option<String>,
-    /// All keys that start with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
     #[command(flatten)]
@@ -224,17 +224,17 @@ impl WatchError {
 /// Arguments of `synod watch`.
 #[derive(Args)]
 pub struct WatchArgs {
-    /// The key, or the start of a range
+    /// Key, or start of a range
     key: String,
-    /// The end of the range (not included)
+    /// End of the range (exclusive)
     end: Option<String>,
-    /// All keys that start with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// From this revision on (0: from now)
+    /// Start at this revision (0 to watch from now)
     #[arg(long, alias = "rev", default_value_t = 0)]
     from: i64,
-    /// Stop after so many events (0: never)
+    /// Exit after this many events (0 for no limit)
     #[arg(long, default_value_t = 0)]
     events: u64,
     #[command(flatten)]

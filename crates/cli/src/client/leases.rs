@@ -29,30 +29,30 @@ pub struct LeaseArgs {
 
 #[derive(Subcommand)]
 enum LeaseCommand {
-    /// Make a lease
+    /// Create a lease
     Grant {
-        /// Its time to live
+        /// Time to live, in seconds
         seconds: i64,
     },
-    /// End a lease and delete its keys
+    /// Revoke a lease and delete its keys
     Revoke {
-        /// Which
+        /// Lease ID
         id: String,
     },
     /// Keep a lease alive until interrupted
     KeepAlive {
-        /// Which
+        /// Lease ID
         id: String,
-        /// Once only
+        /// Renew the lease once and exit
         #[arg(long)]
         once: bool,
     },
-    /// How long a lease has left, and its keys
+    /// Show a lease's remaining time and its keys
     Show {
-        /// Which
+        /// Lease ID
         id: String,
     },
-    /// All leases
+    /// List leases
     List,
 }
 

@@ -33,24 +33,23 @@ const EXIT_USAGE: i32 = 2;
 /// Environment variable that passes the holder's session ID to the command.
 const SESSION_ENV: &str = "SYNOD_SESSION";
 
-/// How a session is opened for a command.
+/// Session options for a command.
 #[derive(Args, Clone)]
 pub struct SessionFlags {
-    /// For how long the cluster keeps what is held without a sign of life from here
+    /// Session TTL: how long the cluster keeps what this client holds without a keep-alive
     #[arg(
         long, default_value_t = 10, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     pub ttl: u64,
-    /// For how long the lock stays closed when it is lost (not when it is given back)
+    /// How long the lock stays unavailable after it is lost (does not apply when it is released)
     #[arg(long, default_value_t = 0, value_name = "SECONDS")]
     lock_delay: u64,
-    /// For how long a place in the queue is not given up when the cluster does not answer
-    /// and the ttl is over. A command never runs on so long: it is killed before the ttl
-    /// is over
+    /// How long to keep waiting in the queue after the TTL expires while the cluster is
+    /// unreachable. Does not apply to a running command, which is killed before the TTL expires
     #[arg(long, default_value_t = 45, value_name = "SECONDS")]
     grace: u64,
-    /// What to call this holder, for people who look [default: host and process id]
+    /// Display name of this holder [default: host and process id]
     #[arg(long, value_name = "NAME")]
     owner: Option<String>,
 }
@@ -87,25 +86,25 @@ pub(crate) fn default_owner() -> String {
 /// Arguments of `synod lock`.
 #[derive(Args)]
 pub struct LockArgs {
-    /// The lock's name
+    /// Lock name
     name: String,
-    /// Hold it together with others that share it
+    /// Acquire the lock in shared mode
     #[arg(long)]
     shared: bool,
-    /// Fail if it is not free
+    /// Fail immediately if the lock is unavailable
     #[arg(long = "try", conflicts_with = "wait")]
     try_only: bool,
-    /// Wait for it: as long as it takes (the default), or with =SECONDS at most so long
+    /// Wait for the lock indefinitely (the default), or for at most =SECONDS
     #[arg(long, num_args = 0..=1, require_equals = true, value_name = "SECONDS")]
     wait: Option<Option<u64>>,
-    /// Do not take it: show who holds it and who waits
+    /// Show the holders and waiters without acquiring the lock
     #[arg(long, conflicts_with_all = ["shared", "try_only", "wait", "command"])]
     show: bool,
     #[command(flatten)]
     session: SessionFlags,
     #[command(flatten)]
     connect: ConnectArgs,
-    /// What to run while it is held, with all that follows; without it, hold it until interrupted
+    /// Command and arguments to run while holding the lock. If omitted, hold it until interrupted
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
 }
@@ -408,7 +407,7 @@ pub struct SessionArgs {
 
 #[derive(Subcommand)]
 enum SessionCommand {
-    /// All sessions, what is left of their time and what they hold
+    /// List sessions with their remaining time and what they hold
     List,
 }
 

@@ -22,38 +22,38 @@ pub struct MemberArgs {
 
 #[derive(Subcommand)]
 enum MemberCommand {
-    /// All members
+    /// List members
     List,
     /// Add a member; then start it with --initial-cluster-state existing
     Add {
-        /// Where peers will reach it
+        /// Peer URL of the new member
         #[arg(value_parser = parse_peer_url)]
         peer_url: String,
-        /// As a learner, to be promoted once it is in sync (safer)
+        /// Add it as a learner, to be promoted once it has caught up (safer)
         #[arg(long)]
         learner: bool,
     },
-    /// Let a learner count
+    /// Promote a learner to a voting member
     Promote {
-        /// Its ID or name
+        /// Member ID or name
         id: String,
     },
-    /// Change where peers reach a member
+    /// Update a member's peer URL
     Update {
-        /// Its ID or name
+        /// Member ID or name
         id: String,
-        /// The new address
+        /// New peer URL
         #[arg(value_parser = parse_peer_url)]
         peer_url: String,
     },
-    /// Hand the leadership to a member, for example before you stop the leader
+    /// Transfer leadership to a member, for example before stopping the leader
     Lead {
-        /// Its ID or name
+        /// Member ID or name
         id: String,
     },
     /// Remove a member
     Remove {
-        /// Its ID or name
+        /// Member ID or name
         id: String,
     },
 }
@@ -199,7 +199,7 @@ fn print(c: &ConnectArgs, members: &[pb::Member]) {
 /// Arguments of `synod compact`.
 #[derive(Args)]
 pub struct CompactArgs {
-    /// Forget superseded versions at and below this revision
+    /// Discard superseded versions at and below this revision
     revision: i64,
     #[command(flatten)]
     cell: CellFlag,

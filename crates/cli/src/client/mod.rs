@@ -79,71 +79,71 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Exit code for contention, such as a lock that is already held (`EX_TEMPFAIL`).
 const EXIT_TEMPFAIL: i32 = 75;
 
-/// The client's commands.
+/// Client commands.
 #[derive(Subcommand)]
 pub enum ClientCommand {
     /// Read keys
     Get(GetArgs),
-    /// List the names of keys
+    /// List key names
     List(ListArgs),
     /// Write a key
     Put(PutArgs),
     /// Delete keys
     Del(DelArgs),
-    /// Compare, then do one thing or the other, at once
+    /// Run an atomic if/then/else transaction
     Txn(TxnArgs),
-    /// Follow changes of keys
+    /// Watch keys for changes
     Watch(WatchArgs),
-    /// Leases: keys that vanish when nobody keeps them alive
+    /// Manage leases, which delete their keys unless kept alive
     Lease(LeaseArgs),
     /// Run a command while holding a lock
     Lock(LockArgs),
-    /// Take part in an election
+    /// Campaign in or observe a leader election
     Elect(ElectArgs),
-    /// Sessions: who is there, and what they hold
+    /// List sessions and what they hold
     Session(SessionArgs),
-    /// Small files: read, write, list and follow them
+    /// Read, write, list and watch small files
     File(FileArgs),
-    /// Services: instances, their health, and which of them is active
+    /// Manage service instances, their health and failover
     Service(ServiceArgs),
-    /// Routes of the load balancer: which service gets the requests for a host or a path
+    /// Manage load balancer routes, which map hosts and paths to services
     Route(RouteArgs),
-    /// Ends a command whose holder died
+    /// Terminate a command whose lock holder has died
     #[command(hide = true)]
     Watchdog(WatchdogArgs),
-    /// Members of the cluster
+    /// Manage cluster members
     Member(MemberArgs),
-    /// Users: add them, give them roles and passwords
+    /// Manage users, their roles and passwords
     User(UserArgs),
-    /// Roles: which keys their users may read and write
+    /// Manage roles and their key permissions
     Role(RoleArgs),
-    /// Whether requests need a user
+    /// Enable, disable or check authentication
     Auth(AuthArgs),
-    /// The cluster's own secrets: seal and rotate them
+    /// Seal and rotate the cluster's internal secrets
     Secrets(SecretsArgs),
-    /// Cells: keyspaces with a log and a leader of their own
+    /// Manage cells: keyspaces with their own log and leader
     Cell(CellArgs),
-    /// Whether all is well, and each member with its role, indexes and lag
+    /// Show cluster health and each member's role, indexes and lag
     Status(StatusArgs),
-    /// Whether each endpoint serves
+    /// Check the health of endpoints
     Endpoint(EndpointArgs),
-    /// What is wrong with the cluster, where, why, and what to do
+    /// Diagnose cluster problems: location, cause and remedy
     Explain(ExplainArgs),
-    /// The same with what may become wrong; exits with 1 if there is something to do
+    /// Show all incidents and warnings; exit with 1 if action is needed
     Doctor(DoctorArgs),
-    /// Forget superseded versions up to a revision
+    /// Discard superseded versions up to a revision
     Compact(CompactArgs),
-    /// Alarms because of which the cluster refuses requests
+    /// Manage alarms that make the cluster reject requests
     Alarm(AlarmArgs),
-    /// Ask the series that the nodes keep, in PromQL
+    /// Query the nodes' time series with PromQL
     Query(QueryArgs),
-    /// What a node scrapes, and how that goes
+    /// List a node's scrape targets and their status
     Targets(TargetsArgs),
-    /// Show the cluster live: nodes, load, links, alerts; or the instances of a service
+    /// Show a live view of the cluster (nodes, load, links, alerts) or of a service's instances
     Top(TopArgs),
-    /// Alerts that are pending or firing
+    /// List pending and firing alerts
     Alerts(AlertsArgs),
-    /// Recording and alerting rules: list a node's, check files, run their tests
+    /// List, validate and test recording and alerting rules
     Rules(RulesArgs),
 }
 
@@ -211,10 +211,10 @@ impl ClientCommand {
     }
 }
 
-/// Where to connect and how to print.
+/// Connection and output options.
 #[derive(Args, Clone)]
 pub struct ConnectArgs {
-    /// Endpoints, separated by commas; the first that answers is used
+    /// Comma-separated endpoints; the first that responds is used
     #[arg(
         long,
         global = true,
@@ -224,22 +224,22 @@ pub struct ConnectArgs {
         value_name = "HOST:PORT"
     )]
     pub endpoints: Vec<String>,
-    /// How to print the answer
+    /// Output format
     #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Text)]
     pub output: OutputFormat,
-    /// Give up after so many seconds
+    /// Timeout in seconds
     #[arg(long, global = true, default_value_t = 10, value_name = "SECONDS")]
     pub timeout: u64,
     #[command(flatten)]
     _access: access::AccessArgs,
 }
 
-/// How an answer is printed.
+/// Output format.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum OutputFormat {
-    /// For people
+    /// Human-readable text
     Text,
-    /// JSON, one value a line
+    /// JSON, one value per line
     Json,
 }
 
@@ -355,10 +355,10 @@ impl ConnectArgs {
     }
 }
 
-/// For which cell a command is.
+/// Selects the cell that a command applies to.
 #[derive(Args, Clone)]
 pub struct CellFlag {
-    /// Do it in this cell instead of main
+    /// Use this cell instead of main
     #[arg(long, global = true, value_name = "NAME")]
     cell: Option<String>,
 }
@@ -400,11 +400,10 @@ impl CellFlag {
     }
 }
 
-/// The proof that a lock is held, for a command that writes.
+/// Fencing option for commands that write.
 #[derive(Args, Clone)]
 pub struct FenceFlag {
-    /// Write only while the lock of this sequencer is held (as `lock` passes it in
-    /// SYNOD_SEQUENCER)
+    /// Write only while this sequencer's lock is held (`lock` passes it in SYNOD_SEQUENCER)
     #[arg(long, value_name = "TOKEN:MODE:SESSION:NAME")]
     sequencer: Option<Sequencer>,
 }

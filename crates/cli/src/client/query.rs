@@ -17,16 +17,16 @@ const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█']
 /// Arguments of `synod query`.
 #[derive(Args)]
 pub struct QueryArgs {
-    /// What is asked, in PromQL
+    /// PromQL expression
     #[arg(value_name = "PROMQL")]
     query: String,
-    /// Not only now, but over so long until now (such as 10m)
+    /// Run a range query over this duration, ending now (such as 10m)
     #[arg(long, value_parser = parse_seconds, value_name = "DURATION")]
     range: Option<f64>,
-    /// Between two values of a range (such as 15s) [default: a sixtieth of the range]
+    /// Resolution of a range query (such as 15s) [default: 1/60 of the range]
     #[arg(long, value_parser = parse_seconds, value_name = "DURATION", requires = "range")]
     step: Option<f64>,
-    /// At this time instead of now: Unix seconds, or RFC 3339
+    /// Evaluate at this time instead of now: Unix seconds or RFC 3339
     #[arg(long, value_name = "TIME", conflicts_with = "range")]
     time: Option<String>,
     #[command(flatten)]

@@ -19,22 +19,22 @@ pub struct RouteArgs {
 
 #[derive(Subcommand)]
 enum RouteCommand {
-    /// All routes
+    /// List routes
     List,
-    /// Send the requests for a host, or for a part of its paths, to a service
+    /// Route requests for a host, or a path prefix on it, to a service
     Set {
-        /// Host and path; * is any host
+        /// Host and optional path prefix; * matches any host
         #[arg(value_name = "HOST[/PATH]")]
         place: String,
-        /// The service
+        /// Service name
         service: String,
-        /// Its instances see the path without that of the route
+        /// Strip the route's path prefix before forwarding requests
         #[arg(long)]
         strip: bool,
     },
     /// Remove a route
     Remove {
-        /// Host and path, as they were set
+        /// Host and path of the route, as given to `route set`
         #[arg(value_name = "HOST[/PATH]")]
         place: String,
     },

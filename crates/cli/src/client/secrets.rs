@@ -26,10 +26,10 @@ pub struct SecretsArgs {
 enum SecretsCommand {
     /// Print whether the secrets are sealed: sealed, unsealed, no-key or wrong-key
     Status,
-    /// Replace and seal all of Synod's own secrets. S3 key pairs and login tokens stop working
+    /// Replace and seal all of Synod's internal secrets. Invalidates S3 key pairs and login tokens
     Rotate {
-        /// The file that sealed the secrets is lost: go on with the one that the node has now.
-        /// Secret files stay unreadable until you write them again
+        /// Continue with the node's current sealing file because the original is lost. Secret files
+        /// stay unreadable until you write them again
         #[arg(long)]
         lost_key: bool,
     },

@@ -28,42 +28,42 @@ pub struct ServiceArgs {
 
 #[derive(Subcommand)]
 enum ServiceCommand {
-    /// Be the agent of one instance: register it, check its health, and make it
-    /// active or passive, until interrupted
+    /// Run the agent for one instance until interrupted: register it, check its health, and promote
+    /// or demote it
     Register(Box<RegisterArgs>),
-    /// All instances, or those of one service
+    /// List the instances of all services, or of one
     List {
-        /// The service
+        /// Service name
         name: Option<String>,
     },
-    /// Whether a service has an active instance (exit code 0) or not (1); 69: the cluster
-    /// does not answer
+    /// Exit with 0 if a service has an active instance, 1 if not, or 69 if the cluster is
+    /// unreachable
     Health {
-        /// The service
+        /// Service name
         name: String,
     },
-    /// Report an instance's health from within it, for its check of kind ttl
+    /// Report an instance's own health to its ttl check
     Report {
-        /// The service
+        /// Service name
         name: String,
-        /// The instance
+        /// Instance name
         #[arg(long)]
         instance: String,
-        /// How it is
+        /// Health status
         #[arg(value_enum)]
         health: ReportedHealth,
-        /// What is wrong, for people who look
+        /// Human-readable description of the problem
         #[arg(long, default_value = "")]
         why: String,
     },
-    /// Ask the active instance to step down for another
+    /// Ask the active instance to step down so that another takes over
     Failover {
-        /// The service
+        /// Service name
         name: String,
-        /// The instance that shall follow; otherwise, whichever is next
+        /// Instance to fail over to; defaults to the next in line
         #[arg(long, value_name = "INSTANCE")]
         to: Option<String>,
-        /// Seconds to wait for it
+        /// Seconds to wait for the failover
         #[arg(long, default_value_t = 10, value_name = "SECONDS")]
         within: u64,
     },
@@ -72,46 +72,45 @@ enum ServiceCommand {
 /// Which instances are active.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Mode {
-    /// Exactly one of the healthy ones
+    /// Exactly one healthy instance is active
     #[value(name = "active/passive")]
     ActivePassive,
-    /// All healthy ones
+    /// All healthy instances are active
     #[value(name = "active/active")]
     ActiveActive,
 }
 
-/// What an instance says of itself.
+/// Health status that an instance reports.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum ReportedHealth {
-    /// It is well
+    /// The instance is healthy
     Healthy,
-    /// It is not
+    /// The instance is unhealthy
     Unhealthy,
 }
 
 /// Arguments of `synod service register`.
 #[derive(Args)]
 struct RegisterArgs {
-    /// The service
+    /// Service name
     name: String,
-    /// What to call this instance [default: host and process id]
+    /// Instance name [default: host and process id]
     #[arg(long)]
     instance: Option<String>,
-    /// Where clients find it
+    /// Address at which clients reach the instance
     #[arg(long, default_value = "")]
     address: String,
-    /// Its share of the requests that a load balancer gets, beside the others' [default: 1];
-    /// 0: no new ones
+    /// Relative load balancing weight; 0 stops new requests [default: 1]
     #[arg(long, value_name = "SHARE", value_parser = clap::value_parser!(u32).range(..=1_000))]
     weight: Option<u32>,
-    /// Its release; `synod explain` then says if only one release fails
+    /// Release version, so that `synod explain` can report failures limited to one release
     #[arg(long, value_name = "VERSION", default_value = "")]
     release: String,
-    /// A tag, by which other programs choose instances; may be given several times
+    /// Tag that other programs can select instances by; may be repeated
     #[arg(long, value_name = "WORD")]
     tag: Vec<String>,
-    /// A service that it needs; `synod explain` then names the one that causes a failure. May be given
-    /// several times
+    /// Service that this one depends on, so that `synod explain` can name the cause of a failure;
+    /// may be repeated
     #[arg(long, value_name = "SERVICE")]
     needs: Vec<String>,
     /// Which instances are active
@@ -121,25 +120,27 @@ struct RegisterArgs {
     checks: CheckFlags,
     #[command(flatten)]
     phi: PhiFlags,
-    /// Run by `sh -c` when it becomes active; if it fails, another instance takes over
+    /// Command to run with `sh -c` when the instance becomes active; if it fails, another instance
+    /// takes over
     #[arg(long, value_name = "COMMAND")]
     on_promote: Option<String>,
-    /// Run by `sh -c` when it becomes passive
+    /// Command to run with `sh -c` when the instance becomes passive
     #[arg(long, value_name = "COMMAND")]
     on_demote: Option<String>,
-    /// Time after which an instance whose agent is silent is replaced
+    /// Time after which an instance with an unresponsive agent is replaced
     #[arg(
         long, default_value_t = 1, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     ttl: u64,
-    /// How often the agent says that it lives, so that it is seen to be silent before that
+    /// Interval between agent heartbeats, which allow a failure to be detected before the TTL
+    /// expires
     #[arg(
         long, default_value_t = 333, value_name = "MS",
         value_parser = clap::value_parser!(u64).range(10..)
     )]
     heartbeat: u64,
-    /// What to run while it is active (after --); when it ends, another instance takes over
+    /// Command to run while active (after --); when it exits, another instance takes over
     #[arg(last = true)]
     command: Vec<String>,
 }

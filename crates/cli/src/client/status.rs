@@ -15,8 +15,8 @@ use synod_supervisor::line;
 /// Arguments of `synod status`.
 #[derive(Args)]
 pub struct StatusArgs {
-    /// Check one node instead: exit with 0 if the first endpoint that can be reached is ready to
-    /// serve, else with 1
+    /// Check a single node instead: exit with 0 if the first reachable endpoint is ready to serve,
+    /// otherwise with 1
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

@@ -38,10 +38,10 @@ const FSYNC_QUERY: &str = "histogram_quantile(0.99, sum by (node, le) \
 pub struct TopArgs {
     /// Show the requests, errors, latency, CPU and memory of each instance of this service
     service: Option<String>,
-    /// Show it once and end, as --output json does too
+    /// Print once and exit; implied by --output json
     #[arg(long)]
     once: bool,
-    /// Seconds between two looks
+    /// Refresh interval in seconds
     #[arg(long, default_value_t = 1.0, value_name = "SECONDS")]
     every: f64,
     #[command(flatten)]

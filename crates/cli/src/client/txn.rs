@@ -17,22 +17,22 @@ use synod_kv_twophase::CROSS_CELL_HEADER;
 /// A condition is `value(KEY)=X`, `version(KEY)>N`, `create(KEY)=N`, `mod(KEY)<N` or
 /// `lease(KEY)!=N`; an operation is `put KEY VALUE`, `get KEY` or `del KEY`.
 ///
-/// Without any of them it reads the text that etcdctl's `txn` reads, from standard input.
+/// If none are given, the transaction is read from standard input in etcdctl's `txn` format.
 #[derive(Args)]
 #[command(verbatim_doc_comment, args_conflicts_with_subcommands = true)]
 pub struct TxnArgs {
     #[command(subcommand)]
     what: Option<TxnCommand>,
-    /// A condition, such as 'mod(KEY)=0'; all must hold
+    /// Condition, such as 'mod(KEY)=0'; all conditions must hold
     #[arg(long = "if", value_name = "CONDITION")]
     conditions: Vec<String>,
-    /// Done when all conditions hold, such as 'put KEY VALUE'
+    /// Operation to run if all conditions hold, such as 'put KEY VALUE'
     #[arg(long = "then", value_name = "OPERATION")]
     success: Vec<String>,
-    /// Done otherwise
+    /// Operation to run if any condition fails
     #[arg(long = "else", value_name = "OPERATION")]
     failure: Vec<String>,
-    /// Exit with 75 if not all conditions hold
+    /// Exit with 75 if any condition fails
     #[arg(long)]
     exit_code: bool,
     #[command(flatten)]
@@ -46,9 +46,10 @@ const ID_DIGITS: usize = 32;
 
 #[derive(Subcommand)]
 enum TxnCommand {
-    /// Transactions over several cells that wait for a decision, with the keys they hold
+    /// List undecided cross-cell transactions and the keys they hold
     List,
-    /// Commit or roll back what a PostgreSQL database has prepared, as the cluster has decided
+    /// Commit or roll back a PostgreSQL database's prepared transactions according to the cluster's
+    /// decisions
     Resolve(txn_resolve::ResolveArgs),
 }
 

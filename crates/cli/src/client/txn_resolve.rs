@@ -23,16 +23,16 @@ use tokio::process::Command;
 /// Arguments of `synod txn resolve`.
 #[derive(Args)]
 pub struct ResolveArgs {
-    /// The database, as psql takes it: 'host=/run/postgresql dbname=stock'. It is asked by psql
+    /// Connection string passed to psql, such as 'host=/run/postgresql dbname=stock'
     #[arg(long, value_name = "CONNINFO")]
     postgres: String,
-    /// What transactions call this database
+    /// Name that identifies this database in transactions
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Where the transactions have their keys
+    /// Key prefix under which the transactions are recorded
     #[arg(long, default_value = "outside/", value_name = "PREFIX")]
     prefix: String,
-    /// Do it again every so many seconds, without an end
+    /// Repeat indefinitely at this interval
     #[arg(long, value_name = "SECONDS")]
     every: Option<u64>,
 }

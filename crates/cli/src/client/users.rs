@@ -20,44 +20,44 @@ pub struct UserArgs {
 
 #[derive(Subcommand)]
 enum UserCommand {
-    /// All users
+    /// List users
     List,
-    /// The roles of a user
+    /// Show a user's roles
     Get {
-        /// The user
+        /// User name
         name: String,
     },
-    /// Add a user; the password is read from the terminal, or from standard input
+    /// Add a user, reading the password from the terminal or standard input
     Add {
-        /// The user's name
+        /// User name
         #[arg(value_parser = without_password)]
         name: String,
-        /// The user logs in with a certificate only
+        /// Create the user without a password, for certificate authentication only
         #[arg(long)]
         no_password: bool,
     },
-    /// Change a user's password; it is read from the terminal, or from standard input
+    /// Change a user's password, reading it from the terminal or standard input
     Passwd {
-        /// The user
+        /// User name
         name: String,
     },
     /// Delete a user
     Delete {
-        /// The user
+        /// User name
         name: String,
     },
-    /// Give a user a role
+    /// Grant a role to a user
     GrantRole {
-        /// The user
+        /// User name
         name: String,
-        /// The role
+        /// Role name
         role: String,
     },
-    /// Take a role from a user
+    /// Revoke a role from a user
     RevokeRole {
-        /// The user
+        /// User name
         name: String,
-        /// The role
+        /// Role name
         role: String,
     },
 }
@@ -133,35 +133,35 @@ pub struct RoleArgs {
 
 #[derive(Subcommand)]
 enum RoleCommand {
-    /// All roles
+    /// List roles
     List,
-    /// The rights of a role
+    /// Show a role's permissions
     Get {
-        /// The role
+        /// Role name
         role: String,
     },
-    /// Add a role without rights
+    /// Add a role with no permissions
     Add {
-        /// The role's name
+        /// Role name
         role: String,
     },
     /// Delete a role
     Delete {
-        /// The role
+        /// Role name
         role: String,
     },
-    /// Give a role a right on keys
+    /// Grant a role a permission on keys
     GrantPermission {
-        /// The role
+        /// Role name
         role: String,
-        /// What its users may do
+        /// Permission type
         right: PermissionKind,
         #[command(flatten)]
         keys: KeyRangeArgs,
     },
-    /// Take a right on keys from a role
+    /// Revoke a role's permission on keys
     RevokePermission {
-        /// The role
+        /// Role name
         role: String,
         #[command(flatten)]
         keys: KeyRangeArgs,
@@ -177,12 +177,12 @@ enum PermissionKind {
 
 #[derive(Args)]
 struct KeyRangeArgs {
-    /// The key, or the start of a range
+    /// Key, or start of a range
     key: String,
-    /// The end of the range (not included)
+    /// End of the range (exclusive)
     #[arg(conflicts_with = "prefix")]
     end: Option<String>,
-    /// All keys that start with KEY
+    /// Match all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
 }
@@ -282,11 +282,11 @@ pub struct AuthArgs {
 
 #[derive(Subcommand)]
 enum AuthCommand {
-    /// Whether requests need a user
+    /// Show whether authentication is enabled
     Status,
-    /// From now on every request needs a user. Add the user root first
+    /// Require authentication for every request. Add the root user first
     Enable,
-    /// From now on whoever reaches the cluster may do everything
+    /// Disable authentication, giving full access to anyone who can reach the cluster
     Disable,
 }
 

@@ -33,39 +33,38 @@ const REPORT_DELAY: Duration = Duration::from_secs(5);
 pub struct DeployArgs {
     #[command(flatten)]
     given: ServiceOptions,
-    /// The name of the job, and of the service that its instances are registered as; or a job file
-    /// (NAME.hcl) or a Compose file (compose.yaml)
+    /// Name of the job and of the service that its instances register as, or a job file (NAME.hcl)
+    /// or Compose file (compose.yaml)
     #[arg(value_name = "NAME|FILE")]
     name: String,
-    /// How many instances it has, or between how many by its load: 5, or 2..10 [default: 1, or as many
-    /// as it has]
+    /// Number of instances, or a range to autoscale within: 5, or 2..10 [default: 1, or the current
+    /// count]
     #[arg(long, value_parser = scaling::parse_count, value_name = "INSTANCES")]
     count: Option<InstanceCount>,
-    /// With --count MIN..MAX: open requests that an instance is to have [default: 20]
+    /// With --count MIN..MAX: target number of in-flight requests per instance [default: 20]
     #[arg(long, value_name = "NUMBER")]
     requests: Option<u32>,
-    /// With --count MIN..MAX: 95 of 100 answers are to begin within this time, such as 200ms; 0s: the size
-    /// does not follow the latency
+    /// With --count MIN..MAX: target 95th percentile of the time until a response starts, such as
+    /// 200ms; 0s disables scaling on latency
     #[arg(long, value_parser = scaling::parse_latency, value_name = "DURATION")]
     latency: Option<u32>,
-    /// With --count MIN..MAX: a query in PromQL for one number that the size is to follow, too
+    /// With --count MIN..MAX: PromQL query that returns a single number to also scale on
     #[arg(long, value_name = "PROMQL", requires = "target")]
     query: Option<String>,
-    /// So much of the query's number is for one instance
+    /// Target value of the query per instance
     #[arg(long, value_name = "NUMBER", requires = "query")]
     target: Option<f64>,
-    /// Send the requests for this host, or for a part of its paths, there (`synod route`)
+    /// Route requests for this host, or a path prefix on it, to the service (see `synod route`)
     #[arg(long = "host", value_name = "HOST[/PATH]")]
     hosts: Vec<String>,
-    /// The page by which an instance's health is checked, such as /up [default: its port accepts
-    /// connections]
+    /// HTTP health check path, such as /up [default: check that the port accepts connections]
     #[arg(long, value_name = "PATH")]
     check_path: Option<String>,
-    /// End an instance whose node does not reach the cluster before another one may take its place, so that
-    /// there are never two. Otherwise it goes on
+    /// Stop an instance whose node cannot reach the cluster before a replacement may start, so that
+    /// two never run at once. By default, it keeps running
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     once: Option<bool>,
-    /// The container image that has the program, such as shop:1.8, from Synod's registry
+    /// Container image from Synod's registry, such as shop:1.8
     #[arg(long, value_name = "IMAGE")]
     image: Option<String>,
     #[command(flatten)]
@@ -74,27 +73,27 @@ pub struct DeployArgs {
     process: ProcessArgs,
     #[command(flatten)]
     service: ServiceArgs,
-    /// A variable of its environment
+    /// Set an environment variable
     #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE")]
     env: Vec<(String, String)>,
-    /// A variable of its environment whose value is in a file of the cluster (`synod file set`): no record of
-    /// the job has it
+    /// Set an environment variable from a file stored in the cluster (`synod file set`); the value
+    /// is not saved in the job's records
     #[arg(long, value_parser = parse_variable, value_name = "NAME=FILE")]
     env_from: Vec<(String, String)>,
-    /// A variable that it is to have no more
+    /// Remove an environment variable
     #[arg(long, value_name = "NAME")]
     unset: Vec<String>,
-    /// Submit it though no node could run it now: one that can may come
+    /// Submit even if no current node can run it, in case a suitable node joins
     #[arg(long)]
     anyway: bool,
-    /// Return at once, and do not wait until all instances are well
+    /// Return immediately instead of waiting for all instances to become healthy
     #[arg(long)]
     detach: bool,
     #[command(flatten)]
     compose: ComposeArgs,
     #[command(flatten)]
     connect: ConnectArgs,
-    /// The program and its arguments: all that follows. It listens on the port in $PORT
+    /// Program to run; takes all remaining arguments. It must listen on the port in $PORT
     #[arg(long, num_args = 1.., allow_hyphen_values = true, value_name = "PROGRAM")]
     command: Vec<String>,
 }
@@ -102,9 +101,10 @@ pub struct DeployArgs {
 /// Overrides the help of options shared with `synod job run`: services have lower defaults.
 pub fn service_help(argument: clap::Arg) -> clap::Arg {
     match argument.get_id().as_str() {
-        "cores" => argument.help("Cores that each instance needs, such as 0.5 [default: 0.1]"),
-        "memory" => argument
-            .help("Memory that each instance needs and may use, such as 2GiB [default: 256MiB]"),
+        "cores" => argument.help("CPU cores per instance, such as 0.5 [default: 0.1]"),
+        "memory" => {
+            argument.help("Memory request and limit per instance, such as 2GiB [default: 256MiB]")
+        }
         _ => argument,
     }
 }

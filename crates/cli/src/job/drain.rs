@@ -19,18 +19,18 @@ const TASKS_SHOWN: usize = 5;
 /// Arguments of `synod job drain`.
 #[derive(Args)]
 pub(super) struct DrainArgs {
-    /// The node's name (`synod job nodes`)
+    /// Node name (see `synod job nodes`)
     node: String,
-    /// Jobs do not run to their end there: their tasks begin anew elsewhere
+    /// Restart job tasks on other nodes instead of letting them finish
     #[arg(long, conflicts_with = "off")]
     now: bool,
-    /// Drain it although it holds volumes: their instances stop, and wait until --off
+    /// Drain even if the node holds volumes; their instances stop and wait until --off
     #[arg(long, conflicts_with = "off")]
     leave_volumes: bool,
-    /// The node takes tasks again
+    /// Stop draining, so that the node accepts tasks again
     #[arg(long)]
     off: bool,
-    /// Return at once, and do not wait until it is empty
+    /// Return immediately instead of waiting for the node to empty
     #[arg(long)]
     detach: bool,
 }

@@ -23,22 +23,23 @@ const REPORT_DELAY: Duration = Duration::from_secs(1);
 pub(super) struct HoldArgs {
     #[command(flatten)]
     resources: ResourceArgs,
-    /// Give up after so long [default: wait until there is room]
+    /// Maximum time to wait [default: wait until the resources are available]
     #[arg(long, value_parser = super::parse_seconds, value_name = "DURATION")]
     wait: Option<u64>,
-    /// Ask for it though no node has so much at all: one that does may come
+    /// Request the resources even if no current node is large enough, in case one joins
     #[arg(long)]
     anyway: bool,
-    /// For how long the cluster keeps it without a sign of life from here
+    /// How long the cluster keeps the reservation without a keep-alive from this client
     #[arg(
         long, default_value_t = 10, value_name = "SECONDS",
         value_parser = clap::value_parser!(u64).range(1..)
     )]
     ttl: u64,
-    /// What to call this holder, for people who look [default: host and process id]
+    /// Display name of this holder [default: host and process id]
     #[arg(long, value_name = "NAME")]
     owner: Option<String>,
-    /// What to run while it is held (after --); without it, hold it until interrupted
+    /// Command to run while holding the resources (after --). If omitted, hold them until
+    /// interrupted
     #[arg(last = true)]
     command: Vec<String>,
 }

@@ -6,13 +6,13 @@ use synod_jobs::{CheckSettings, Job, Port, StopSettings, VolumeMount};
 /// How a task's process runs and stops.
 #[derive(Args)]
 pub(super) struct ProcessArgs {
-    /// The Unix user to run as, by name or number; '' resets it [default: the image's or the node's]
+    /// Unix user to run as, by name or ID; '' resets it [default: the image's or the node's user]
     #[arg(long, value_name = "USER[:GROUP]")]
     run_as: Option<String>,
-    /// The signal that asks a task to stop, such as SIGINT [default: the image's, or SIGTERM]
+    /// Signal sent to stop a task, such as SIGINT [default: the image's stop signal, or SIGTERM]
     #[arg(long, value_name = "SIGNAL")]
     stop_signal: Option<String>,
-    /// The time between the stop signal and SIGKILL, such as 30s [default: 5s]
+    /// Time between the stop signal and SIGKILL, such as 30s [default: 5s]
     #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
     stop_grace_period: Option<u64>,
 }
@@ -32,32 +32,33 @@ impl ProcessArgs {
 /// A service's volumes, protocol and health check.
 #[derive(Args)]
 pub(super) struct ServiceArgs {
-    /// Keep data in a local volume. An image mounts it at PATH. A program finds it in
-    /// $SYNOD_VOLUME_NAME, and as the link PATH in its working directory
+    /// Store data in a local volume. Containers mount it at PATH; other programs find it in
+    /// $SYNOD_VOLUME_NAME and through the link PATH in their working directory
     #[arg(long = "volume", value_parser = parse_volume, value_name = "NAME[:PATH]")]
     volumes: Vec<VolumeMount>,
-    /// Stop using a volume. Its data stays until `synod volume remove`
+    /// Detach a volume. Its data is kept until `synod volume remove`
     #[arg(long, value_name = "NAME")]
     unset_volume: Vec<String>,
-    /// It listens on no port, like a queue worker, and is healthy while it runs
+    /// The service listens on no port, like a queue worker, and is healthy while it runs
     #[arg(long, conflicts_with_all = PORT_ARG_IDS)]
     no_port: bool,
-    /// It speaks plain TCP, like a database: stopping it does not wait for connections to close
+    /// The service uses plain TCP, like a database; stopping it does not wait for connections to
+    /// close
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     tcp: Option<bool>,
-    /// In an update, stop each instance before its replacement starts
+    /// During an update, stop each instance before its replacement starts
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
     stop_first: Option<bool>,
-    /// The time between health checks [default: 2s]
+    /// Interval between health checks [default: 2s]
     #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
     check_interval: Option<u64>,
-    /// The time one health check may take [default: 5s]
+    /// Timeout for each health check [default: 5s]
     #[arg(long, value_parser = parse_millis, value_name = "DURATION")]
     check_timeout: Option<u64>,
-    /// The number of failed checks in a row that make an instance unhealthy [default: 3]
+    /// Number of consecutive failed checks that mark an instance unhealthy [default: 3]
     #[arg(long, value_name = "COUNT")]
     check_failures: Option<u32>,
-    /// The Host header of checks with --check-path [default: the first --host, or the address]
+    /// Host header for --check-path requests [default: the first --host, or the address]
     #[arg(long, value_name = "HOST")]
     check_host: Option<String>,
 }

@@ -42,110 +42,112 @@ pub struct JobArgs {
 
 #[derive(Subcommand)]
 enum JobCommand {
-    /// Run a job and show what it writes, until it has ended
+    /// Run a job and stream its output until it finishes
     Run {
         #[command(flatten)]
         what: Box<JobSpecArgs>,
-        /// Do not wait for its end
+        /// Return without waiting for the job to finish
         #[arg(long)]
         detach: bool,
-        /// Submit it though no node could run it now: one that can may come
+        /// Submit even if no current node can run it, in case a suitable node joins
         #[arg(long)]
         anyway: bool,
     },
-    /// Where a job would run, and what it would have to wait for; nothing is started
+    /// Show where a job would run and what it would wait for, without starting it
     Plan(Box<JobSpecArgs>),
-    /// How a job is, each of its tasks, and why it waits
+    /// Show the status of a job and its tasks, and why it is waiting
     Status {
-        /// The job's name
+        /// Job name
         job: String,
     },
-    /// What a job's task wrote, from whichever node has it
+    /// Print a task's output, from whichever node has it
     Logs {
-        /// The job's name
+        /// Job name
         job: String,
-        /// The task's number [default: 0; all instances of a service]
+        /// Task number [default: 0, or all instances of a service]
         #[arg(long, value_name = "NUMBER")]
         task: Option<u32>,
-        /// What it wrote to its standard error
+        /// Print the task's standard error
         #[arg(long)]
         stderr: bool,
-        /// Go on until it has ended
+        /// Keep streaming output until the task exits
         #[arg(long, short)]
         follow: bool,
-        /// What its earlier runs wrote instead, such as those that failed: the last eight, the oldest first
+        /// Print the output of earlier runs instead, such as failed ones: the last eight, oldest
+        /// first
         #[arg(long, conflicts_with = "follow")]
         earlier: bool,
     },
-    /// End a job's tasks, and wait for that: they are asked to, and killed after their grace period
+    /// Stop a job and wait for its tasks to exit; they are signalled, then killed after their grace
+    /// period
     Stop {
-        /// The job's name
+        /// Job name
         job: String,
     },
-    /// Give a service so many instances, and wait until they are well
+    /// Set a service's instance count and wait until the instances are healthy
     Scale {
-        /// The service's name (`synod deploy`)
+        /// Service name, as given to `synod deploy`
         job: String,
-        /// How many, or between how many by its load: 5, or 2..10
+        /// Number of instances, or a range to autoscale within: 5, or 2..10
         #[arg(value_parser = scaling::parse_count)]
         count: scaling::InstanceCount,
     },
-    /// Have a service run an earlier version again, as a new one, and wait until it is well
+    /// Redeploy an earlier version of a service as a new version, and wait until it is healthy
     Revert {
-        /// The service's name (`synod deploy`)
+        /// Service name, as given to `synod deploy`
         job: String,
-        /// The version's number [default: the one before the last change]
+        /// Version number [default: the version before the last change]
         #[arg(value_name = "VERSION")]
         number: Option<u64>,
     },
-    /// Have all instances of a service begin anew, one after the other; or stop a job and run it again
+    /// Restart a service's instances one at a time, or stop a job and run it again
     Restart {
-        /// The name of the service or job
+        /// Service or job name
         job: String,
     },
-    /// Have a node be empty: services go elsewhere first, jobs run to their end, and nothing new begins
+    /// Drain a node: move services elsewhere first, let jobs finish, and start no new tasks
     Drain(drain::DrainArgs),
-    /// All jobs
+    /// List jobs
     List,
-    /// Each node's state, what it offers to jobs, and what of it is free
+    /// List nodes with their state and their offered and free resources
     Nodes,
     /// Remove a lost or stopped node from `synod job nodes` and from the diagnosis
     ForgetNode {
-        /// The node's name
+        /// Node name
         node: String,
     },
-    /// Take resources of a machine without a job, and run a command here while they are held
+    /// Reserve resources on a node without a job, and run a local command while holding them
     Hold(Box<hold::HoldArgs>),
-    /// Which programs have resources without a job, or wait for some
+    /// List programs that hold or are waiting for resources without a job
     Grants,
-    /// The licences that the cluster's jobs share, or how many there are of one from now on
+    /// List the licences that jobs share, or set a licence's count
     Licence {
-        /// The licence's name
+        /// Licence name
         #[arg(requires = "count")]
         name: Option<String>,
-        /// How many tasks may have one at a time; 0: it is forgotten
+        /// Number of tasks that may hold the licence at once; 0 removes it
         count: Option<u64>,
     },
-    /// What queues have of the cluster, or what one is to have from now on
+    /// Show each queue's share of the cluster, or configure a queue
     Queue {
-        /// The queue's name
+        /// Queue name
         name: Option<String>,
-        /// Beside the others': with 2 it gets twice as much as with 1 [default: 1]
+        /// Relative weight: a queue with 2 gets twice the share of a queue with 1 [default: 1]
         #[arg(long, requires = "name", value_name = "NUMBER")]
         weight: Option<u32>,
-        /// So much of the cluster is its own when it wants it, such as 20% [default: 0%]
+        /// Share of the cluster guaranteed to the queue when it needs it, such as 20% [default: 0%]
         #[arg(long, requires = "name", value_parser = spec_args::parse_percent, value_name = "PERCENT")]
         min: Option<u32>,
-        /// It never has more, such as 50% [default: 100%]
+        /// Maximum share of the cluster, such as 50% [default: 100%]
         #[arg(long, requires = "name", value_parser = spec_args::parse_percent, value_name = "PERCENT")]
         max: Option<u32>,
     },
-    /// Place a generated load in this process: how fast that is, and how full the cluster gets
+    /// Benchmark placement speed and cluster utilisation with a generated workload, in this process
     Trial(placement_bench::TrialArgs),
-    /// Keeps a task of this node
+    /// Supervise a task on this node
     #[command(hide = true)]
     Keep,
-    /// Becomes what starts a task's container
+    /// Execute the runtime that starts a task's container
     #[command(hide = true)]
     Contain {
         image: PathBuf,
@@ -153,7 +155,7 @@ enum JobCommand {
         #[arg(last = true)]
         command: Vec<String>,
     },
-    /// Becomes a task's program
+    /// Execute a task's program
     #[command(hide = true)]
     Enter {
         #[arg(long)]

@@ -13,13 +13,13 @@ const DEMAND_PERCENT: u64 = 130;
 /// Arguments of `synod job trial`.
 #[derive(Args)]
 pub(super) struct TrialArgs {
-    /// Nodes of the cluster
+    /// Number of simulated nodes
     #[arg(long, default_value_t = 1_500, value_name = "COUNT")]
     nodes: usize,
-    /// Tasks that wait
+    /// Number of pending tasks
     #[arg(long, default_value_t = 8_000, value_name = "COUNT")]
     tasks: u64,
-    /// How many clusters are filled; the table has the mean
+    /// Number of simulated clusters to fill; the table shows the mean
     #[arg(long, default_value_t = 3, value_name = "COUNT")]
     seeds: u64,
 }

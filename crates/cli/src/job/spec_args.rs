@@ -16,61 +16,62 @@ use synod_jobs_placement::{Affinity, Input};
 /// A job from a file, or from the command line.
 #[derive(Args)]
 pub(super) struct JobSpecArgs {
-    /// A job file: Nomad's words, as far as docs/use/jobs.md has them
+    /// Job file, in the subset of Nomad's syntax described in docs/use/jobs.md
     #[arg(
         value_name = "FILE",
         required_unless_present_any = ["command", "image"],
         conflicts_with_all = RESOURCE_ARG_IDS
     )]
     file: Option<PathBuf>,
-    /// The job's name [default: the program's, and some digits]
+    /// Job name [default: the program's name followed by digits]
     #[arg(long, value_name = "NAME", conflicts_with = "file")]
     name: Option<String>,
-    /// The container image that has the program, such as shop:1.8, from Synod's registry
+    /// Container image from Synod's registry, such as shop:1.8
     #[arg(long, value_name = "IMAGE", conflicts_with = "file")]
     image: Option<String>,
-    /// With the image, the environment and the resources of this service: a command for its data, say
+    /// Use the image, environment and resources of this service, for example to run a command on
+    /// its data
     #[arg(long, value_name = "SERVICE", requires = "command", conflicts_with = "file")]
     like: Option<String>,
     #[command(flatten)]
     resources: ResourceArgs,
     #[command(flatten)]
     process: ProcessArgs,
-    /// How many tasks it has [default: 1]
+    /// Number of tasks [default: 1]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     count: Option<u32>,
-    /// All tasks begin together, or none
+    /// Start all tasks together or not at all (gang scheduling)
     #[arg(long, conflicts_with = "file")]
     together: bool,
-    /// End a task that runs for longer, such as 90s or 2h
+    /// Stop any task that runs longer than this, such as 90s or 2h
     #[arg(long, value_parser = parse_seconds, value_name = "DURATION", conflicts_with = "file")]
     run_time: Option<u64>,
-    /// How often a task runs again when its node was lost [default: 10]
+    /// Maximum number of times a task is rerun after its node is lost [default: 10]
     #[arg(long, value_name = "TIMES", conflicts_with = "file")]
     reruns: Option<u32>,
-    /// So many of its tasks are never asked to make room for others [default: 0]
+    /// Number of tasks that are protected from preemption [default: 0]
     #[arg(long, value_name = "TASKS", conflicts_with = "file")]
     keep: Option<u32>,
-    /// dense: the cluster gets most done; fast: each task has ended first, even if it has to wait for
-    /// the right node [default: dense]
+    /// Placement strategy: dense maximises cluster throughput; fast minimises each task's
+    /// completion time, even if it must wait for the best node [default: dense]
     #[arg(long, value_parser = strategy, value_name = "NAME", conflicts_with = "file")]
     strategy: Option<Strategy>,
-    /// Rather on nodes whose attribute has this value, or has not: disk=ssd, rack!=r7
+    /// Prefer nodes whose attribute has, or does not have, this value: disk=ssd, rack!=r7
     #[arg(long = "prefer", value_parser = parse_constraint, value_name = "NAME=VALUE", conflicts_with = "file")]
     affinities: Vec<JobConstraint>,
-    /// Its kind of work: nodes say in the attribute speed.KIND how fast they are at it
+    /// Kind of work; nodes declare their speed for it in the attribute speed.KIND
     #[arg(long, value_name = "KIND", conflicts_with = "file")]
     kind: Option<String>,
-    /// How long a task takes at the speed 1, for --strategy fast
+    /// Duration of a task on a node with speed 1, for --strategy fast
     #[arg(long, value_parser = parse_seconds, value_name = "DURATION", conflicts_with = "file")]
     work: Option<u64>,
-    /// What a task reads, and which nodes have it, for --strategy fast: 10GiB@rack=r7
+    /// Size of a task's input and the nodes that hold it, for --strategy fast: 10GiB@rack=r7
     #[arg(long = "input", value_parser = input, value_name = "BYTES@NAME=VALUE", conflicts_with = "file")]
     inputs: Vec<Input>,
-    /// A variable of its environment
+    /// Set an environment variable
     #[arg(long, value_parser = parse_variable, value_name = "NAME=VALUE", conflicts_with = "file")]
     env: Vec<(String, String)>,
-    /// The program and its arguments: all that follows
+    /// Program to run; takes all remaining arguments
     #[arg(
         long,
         num_args = 1..,
@@ -101,46 +102,48 @@ const RESOURCE_ARG_IDS: [&str; 16] = [
     "queue",
 ];
 
-/// What is asked for, and how it compares with what others ask for.
+/// Resource requests, constraints and priority.
 #[derive(Args)]
 pub(super) struct ResourceArgs {
-    /// Cores that each task needs, such as 0.5 [default: 1]
+    /// CPU cores per task, such as 0.5 [default: 1]
     #[arg(long, value_parser = units::parse_cores, value_name = "COUNT")]
     cores: Option<u64>,
-    /// Memory that each task needs and may use, such as 300MiB or 2GiB [default: 512MiB]
+    /// Memory request and limit per task, such as 300MiB or 2GiB [default: 512MiB]
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     memory: Option<u64>,
-    /// GPUs that each task needs
+    /// Number of GPUs per task
     #[arg(long, value_name = "COUNT")]
     gpus: Option<u32>,
-    /// Only a part of each GPU, such as 0.5: others may have the rest [default: 1]
+    /// Fraction of each GPU, such as 0.5; other tasks may use the rest [default: 1]
     #[arg(long, value_parser = units::parse_share, value_name = "SHARE")]
     gpu_share: Option<u32>,
-    /// Only GPUs with this in their model's name: V100, or 'V100|A100'
+    /// Require GPUs whose model name contains this: V100, or 'V100|A100'
     #[arg(long, value_name = "MODEL")]
     gpu_model: Option<String>,
-    /// Only GPUs with so much memory, such as 15GiB
+    /// Require GPUs with at least this much memory, such as 15GiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     gpu_memory: Option<u64>,
-    /// Disk space that each task needs, such as 10GiB
+    /// Disk space per task, such as 10GiB
     #[arg(long, value_parser = parse_bytes, value_name = "BYTES")]
     disk: Option<u64>,
-    /// Bandwidth that each task needs, such as 100Mbit
+    /// Network bandwidth per task, such as 100Mbit
     #[arg(long, value_parser = units::parse_bandwidth, value_name = "BITS")]
     bandwidth: Option<u64>,
-    /// A port that each task listens on: this one, or any. The task finds it in SYNOD_PORT_NAME
+    /// Port that each task listens on: NUMBER, or any free port. Passed to the task in
+    /// SYNOD_PORT_NAME
     #[arg(long = "port", value_parser = port, value_name = "NAME[=NUMBER]")]
     ports: Vec<Port>,
-    /// Licences of the cluster that each task needs (`synod job licence`)
+    /// Cluster licences that each task needs (see `synod job licence`)
     #[arg(long = "licence", value_parser = licence, value_name = "NAME[=COUNT]")]
     licences: Vec<(String, u64)>,
-    /// Only on nodes whose attribute has this value, or has not: node=n1, node!=n1
+    /// Require nodes whose attribute has, or does not have, this value: node=n1, node!=n1
     #[arg(long = "where", value_parser = parse_constraint, value_name = "NAME=VALUE")]
     constraints: Vec<JobConstraint>,
-    /// 0 to 100: who comes first in a queue; with ten more, others make room [default: 50]
+    /// Priority within the queue, from 0 to 100; can preempt jobs whose priority is at least 10
+    /// lower [default: 50]
     #[arg(long, value_name = "NUMBER")]
     priority: Option<u8>,
-    /// Queues share the cluster fairly [default: default]
+    /// Queue to submit to; queues share the cluster fairly [default: default]
     #[arg(long, value_name = "NAME")]
     queue: Option<String>,
 }

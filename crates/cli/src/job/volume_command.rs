@@ -25,11 +25,11 @@ enum VolumeCommand {
     List,
     /// Delete a volume and its data. Refused while a service uses it
     Remove {
-        /// The volume: NAME for those of all instances, or NAME/NUMBER for one instance's
+        /// Volume to delete: NAME for all instances, or NAME/NUMBER for one instance
         #[arg(value_name = "NAME[/NUMBER]")]
         volume: String,
-        /// Give up a volume whose node is lost, so that its instance starts empty elsewhere. The
-        /// files on that machine are not deleted
+        /// Abandon a volume whose node is lost, so that its instance starts elsewhere with an empty
+        /// one. The files on that machine are not deleted
         #[arg(long)]
         forget: bool,
     },

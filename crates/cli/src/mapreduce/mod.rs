@@ -44,42 +44,42 @@ pub struct MapreduceArgs {
 enum MapreduceCommand {
     /// Run a job
     Run {
-        /// A job file: docs/use/mapreduce.md has an example
+        /// Job file; see docs/use/mapreduce.md for an example
         file: PathBuf,
-        /// Where: local, cluster (its nodes run with --jobs), spark://HOST:PORT, or spark:MASTER
-        /// with any master that Spark knows, such as spark:local[2]
+        /// Where to run: local, cluster (nodes must run with --jobs), spark://HOST:PORT, or
+        /// spark:MASTER with any Spark master, such as spark:local[2]
         #[arg(long, value_name = "WHERE", default_value = "local")]
         on: Backend,
-        /// Tasks that run at once on this machine [default: one a core]
+        /// Number of concurrent tasks on this machine [default: one per core]
         #[arg(long, value_name = "COUNT")]
         tasks: Option<usize>,
     },
-    /// Run one task of a failed job again, on this machine, with the programs as they are now
+    /// Rerun one task of a failed job locally, with the current versions of the programs
     Replay {
-        /// The job's output: a folder, or s3://BUCKET/PREFIX
+        /// Job output: a directory, or s3://BUCKET/PREFIX
         #[arg(id = "job-output", value_name = "OUTPUT")]
         output: String,
-        /// The task, such as m-00017
+        /// Task ID, such as m-00017
         task: TaskId,
-        /// Print the lines that its program gets, and run nothing
+        /// Print the task's input lines instead of running it
         #[arg(long)]
         input: bool,
     },
-    /// Find out about a job that is done, or runs
+    /// Analyse a finished or running job
     Explain {
         #[command(subcommand)]
         what: ExplainCommand,
     },
-    /// Runs one task of a job on a node of the cluster
+    /// Run one task of a job on a cluster node
     #[command(hide = true)]
     Task { place: String, round: u32 },
 }
 
 #[derive(Subcommand)]
 enum ExplainCommand {
-    /// What has cost the most time, and what to do about it
+    /// Show what took the most time and how to improve it
     Slow {
-        /// The job's file, or its output: a folder, or s3://BUCKET/PREFIX
+        /// Job file, or job output: a directory, or s3://BUCKET/PREFIX
         #[arg(id = "job-output", value_name = "JOB")]
         output: String,
     },

@@ -27,22 +27,23 @@ const PEER_FILES: (&str, &str) = ("peers.pem", "peers.key");
 /// Arguments of `synod cluster-file`.
 #[derive(Args)]
 pub struct ClusterFileArgs {
-    /// The new file. Whoever can read it can do everything in the cluster
+    /// Path of the file to create. Anyone who can read it has full access to the cluster
     file: PathBuf,
 }
 
 /// Arguments of `synod certificate`.
 #[derive(Args)]
 pub struct CertificateArgs {
-    /// The user who will ask with it
+    /// User to issue the certificate for
     user: String,
-    /// The cluster's file
+    /// Path to the cluster file
     #[arg(long, env = "SYNOD_CLUSTER_FILE", value_name = "FILE")]
     cluster_file: PathBuf,
-    /// How many days it is good
+    /// Validity period in days
     #[arg(long, default_value_t = 365, value_name = "DAYS")]
     days: u32,
-    /// It is good for a server at these hosts, too, such as a worker: names or IP addresses
+    /// Host names or IP addresses for which it is also valid as a server certificate, such as for a
+    /// worker
     #[arg(long, value_delimiter = ',', value_name = "HOSTS")]
     hosts: Vec<String>,
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 // Not a doc comment, which clap would take for the command's description.
 #[derive(Args, Default, PartialEq, Eq)]
 pub(in crate::job) struct ComposeArgs {
-    /// Show what would change and what is not obeyed, and change nothing
+    /// Show what would change and which options are ignored, without changing anything
     #[arg(long, help_heading = "Compose files")]
     pub dry_run: bool,
     /// Stop all of the application's services, and keep its volumes
@@ -18,10 +18,10 @@ pub(in crate::job) struct ComposeArgs {
     /// Stop services that are no longer in the file
     #[arg(long, help_heading = "Compose files")]
     pub remove_orphans: bool,
-    /// The application's name [default: `name` in the file, or the name of its directory]
+    /// Application name [default: `name` in the file, or the name of its directory]
     #[arg(long, value_name = "NAME", help_heading = "Compose files")]
     pub project_name: Option<String>,
-    /// Also run the services of this profile
+    /// Also run the services in this profile
     #[arg(long = "profile", value_name = "NAME", help_heading = "Compose files")]
     pub profiles: Vec<String>,
     /// Read variables from this file instead of .env
