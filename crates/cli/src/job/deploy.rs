@@ -406,8 +406,10 @@ impl RolloutProgress {
             return;
         }
         let mut message = Vec::new();
-        if let Some(reason) =
-            view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
+        if let Some(reason) = view
+            .explain_pending(known)
+            .or_else(|| view.explain_blocked_drain(name, now_ms()))
+            .or_else(|| view.explain_blocked_update(name, now_ms()))
         {
             message.push(format!("{name} waits\n{}", show::indented(&reason.to_string(), "  ")));
         }

@@ -238,6 +238,9 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
     if let Some(reason) = view.explain_blocked_drain(name, now_ms()) {
         let reason = indented(&reason.to_string(), "    ");
         println!("  it stays on a drained node until there is room elsewhere:\n{reason}");
+    } else if let Some(reason) = view.explain_blocked_update(name, now_ms()) {
+        let reason = indented(&reason.to_string(), "    ");
+        println!("  the old version runs until there is room for the new one:\n{reason}");
     }
     Ok(())
 }

@@ -91,6 +91,30 @@ impl JobSnapshot {
         (placed || preempts) && plan.placements.len() >= others + usize::from(placed)
     }
 
+    /// Whether the desired version would be placed if this instance stopped now.
+    pub(crate) fn has_room_for_update(&self, place: &GrantKey, now_ms: u64) -> bool {
+        let Some((mut state, request)) = self.state_after_stop(place, now_ms) else { return false };
+        let own = state.pending.len();
+        state.pending.push(request);
+        let plan = plan(&state, usize::MAX);
+        plan.placements.iter().any(|place| place.request == own)
+            || plan.preemptions.iter().any(|preemption| preemption.request == own)
+    }
+
+    /// Why an update in place leaves an old instance running, if the new version has no room.
+    pub fn explain_blocked_update(&self, job: &str, now_ms: u64) -> Option<Explanation> {
+        let record = &self.jobs.get(job).filter(|known| self.stops_first(&known.record))?.record;
+        let (place, _) = self.grants.iter().find(|(place, grant)| {
+            place.1 == job
+                && grant.record.version != record.rollout.version
+                && grant.record.leave.is_none()
+                && !self.has_room_for_update(place, now_ms)
+        })?;
+        let (mut state, request) = self.state_after_stop(place, now_ms)?;
+        state.pending.push(request.clone());
+        explain(&state, &request)
+    }
+
     /// Why an instance of a `once` service keeps running on a drained node, if there is no room elsewhere.
     pub fn explain_blocked_drain(&self, job: &str, now_ms: u64) -> Option<Explanation> {
         let (place, _) = self.grants.iter().find(|(place, grant)| {

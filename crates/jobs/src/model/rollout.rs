@@ -559,8 +559,10 @@ fn next(
             let waits = |i: &Instance<'_>| i.is_stopping() || is_settled(record, i) && !proven(i);
             let moves = |i: &Instance<'_>| i.draining && !i.has_volumes();
             let all_there = instances.len() == count as usize && !instances.iter().any(waits);
-            let mut due =
-                old().filter(|i| i.healthy_since().is_none()).chain(old().filter(|_| all_there));
+            // A replacement that is never placed would never fail, so nothing would roll it back.
+            let fits = |i: &Instance<'_>| i.draining || view.has_room_for_update(i.key, now_ms);
+            let replaceable = old().filter(|i| all_there && fits(i));
+            let mut due = old().filter(|i| i.healthy_since().is_none()).chain(replaceable);
             let found =
                 due.find(|i| !moves(i) || !*moving && view.has_room_elsewhere(i.key, now_ms));
             *moving |= found.is_some_and(moves);

@@ -101,6 +101,23 @@ fn lost_instance_blocks_no_other_and_starts_afresh_only_when_forgotten() {
 }
 
 #[test]
+fn instance_is_not_stopped_for_a_version_that_has_no_room() {
+    let mut world = World::new();
+    world.deploy(&database("v1", 1), false);
+    world.settle();
+    let before: Vec<i64> = world.keys.snapshot().grants.values().map(|g| g.created).collect();
+    world.deploy(&Job { memory: 8 << 30, ..database("v2", 1) }, false);
+    run(&mut world, 50);
+    let view = world.keys.snapshot();
+    assert_eq!(view.grants.values().map(|g| g.created).collect::<Vec<_>>(), before);
+    assert!(view.explain_blocked_update("web", world.now).is_some());
+
+    world.deploy(&database("v2", 1), false);
+    world.settle();
+    assert_eq!(world.commands(), ["v2"]);
+}
+
+#[test]
 fn nodes_of_one_machine_get_one_instance() {
     let mut world = World::new();
     for (node, stored) in world.keys.snapshot().offers {
