@@ -66,13 +66,13 @@ pub struct JobRecord {
 }
 
 impl Serialize for JobRecord {
-    /// Stores a job with volumes or a user under another field name, so that older releases skip the
-    /// record. They would otherwise drop those settings when they rewrite it, and run the job
-    /// without them.
+    /// Stores a job with volumes, a user or isolation under another field name, so that older releases
+    /// skip the record. They would otherwise drop those settings when they rewrite it, and the job
+    /// would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout } = self;
         let mut earlier = rollout.before.as_deref().into_iter().chain(&rollout.past);
-        let is_v2 = job.needs_volume_support() || earlier.any(|v| v.job.needs_volume_support());
+        let is_v2 = job.needs_v2_record() || earlier.any(|v| v.job.needs_v2_record());
         let mut record = serializer.serialize_struct("JobRecord", 4)?;
         record.serialize_field(if is_v2 { "job_v2" } else { "job" }, job)?;
         record.serialize_field("submitted_ms", submitted_ms)?;

@@ -42,7 +42,13 @@ pub struct VolumeRecord {
 }
 
 impl Job {
-    /// Returns whether the job has settings that it must never run without.
+    /// Returns whether the job has settings that it must never run without, and that an older release
+    /// would drop from its record.
+    pub(crate) fn needs_v2_record(&self) -> bool {
+        self.needs_volume_support() || self.isolation.is_some()
+    }
+
+    /// Returns whether the job has volumes or a user.
     pub(crate) fn needs_volume_support(&self) -> bool {
         !self.volumes.is_empty() || self.user.is_some()
     }
@@ -143,16 +149,16 @@ impl JobSnapshot {
         old.map(|(node, _)| node.as_str()).collect()
     }
 
-    /// Checks that the cluster can give a job its volumes and its user.
+    /// Checks that the cluster can give a job its volumes, its user and its isolation.
     pub(crate) fn admit(&self, job: &Job) -> Result<(), String> {
-        if !job.needs_volume_support() {
+        if !job.needs_v2_record() {
             return Ok(());
         }
         // Any node may become the scheduler, and an older one would stop the job.
         if let Some(node) = self.nodes_without_volume_support().first() {
             return Err(format!(
-                "volumes and --run-as need every node that takes jobs to be upgraded, and {node:?} \
-                 runs an older release"
+                "volumes, --run-as and isolated containers need every node that takes jobs to be \
+                 upgraded, and {node:?} runs an older release"
             ));
         }
         for mount in &job.volumes {

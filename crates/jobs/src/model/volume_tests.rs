@@ -182,6 +182,8 @@ fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
         decode::<serde_json::Value>(&encode(record)).expect("JSON").get("job").is_some()
     };
     assert!(is_readable(&JobRecord::submitted(&job("v1", 1), None, 0)));
+    let isolated = Job { isolation: Some(crate::Isolation::default()), ..job("v1", 1) };
+    assert!(!is_readable(&JobRecord::submitted(&isolated, None, 0)));
     let mut record = JobRecord::submitted(&database("v1", 1), None, 0);
     assert!(!is_readable(&record));
     record.rollout.open = false;
