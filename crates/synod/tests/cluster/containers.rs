@@ -156,7 +156,9 @@ fn with_runc(nodes: usize) -> Cluster {
     }
     cluster.start_all();
     let at = cluster.endpoints();
-    until("the nodes", || text(&run(&at, &["job", "nodes"]).stdout).lines().count() == nodes);
+    until("the nodes", || {
+        text(&run(&at, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
+    });
     cluster
 }
 

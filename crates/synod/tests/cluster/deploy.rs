@@ -76,7 +76,9 @@ pub fn served_by(nodes: usize) -> (Cluster, String, Process) {
     let at = cluster.endpoints();
     let mut proxy = synod(&at, &["proxy", "--listen", &front, "--pages", &pages, "--dns", &dns]);
     let proxy = proxy.stdout(Stdio::null()).stderr(Stdio::null()).spawn().map(Process);
-    until("all nodes", || text(&run(&at, &["job", "nodes"]).stdout).lines().count() == nodes);
+    until("all nodes", || {
+        text(&run(&at, &["job", "nodes"]).stdout).matches("arch=").count() == nodes
+    });
     (cluster, front, proxy.expect("it starts"))
 }
 
