@@ -101,6 +101,23 @@ fn lost_instance_blocks_no_other_and_starts_afresh_only_when_forgotten() {
 }
 
 #[test]
+fn instance_is_not_stopped_for_a_version_that_has_no_room() {
+    let mut world = World::new();
+    world.deploy(&database("v1", 1), false);
+    world.settle();
+    let before: Vec<i64> = world.keys.snapshot().grants.values().map(|g| g.created).collect();
+    world.deploy(&Job { memory: 8 << 30, ..database("v2", 1) }, false);
+    run(&mut world, 50);
+    let view = world.keys.snapshot();
+    assert_eq!(view.grants.values().map(|g| g.created).collect::<Vec<_>>(), before);
+    assert!(view.explain_blocked_update("web", world.now).is_some());
+
+    world.deploy(&database("v2", 1), false);
+    world.settle();
+    assert_eq!(world.commands(), ["v2"]);
+}
+
+#[test]
 fn nodes_of_one_machine_get_one_instance() {
     let mut world = World::new();
     for (node, stored) in world.keys.snapshot().offers {
@@ -165,6 +182,8 @@ fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
         decode::<serde_json::Value>(&encode(record)).expect("JSON").get("job").is_some()
     };
     assert!(is_readable(&JobRecord::submitted(&job("v1", 1), None, 0)));
+    let isolated = Job { isolation: Some(crate::Isolation::default()), ..job("v1", 1) };
+    assert!(!is_readable(&JobRecord::submitted(&isolated, None, 0)));
     let mut record = JobRecord::submitted(&database("v1", 1), None, 0);
     assert!(!is_readable(&record));
     record.rollout.open = false;
