@@ -18,19 +18,19 @@ pub const DEFAULT_ENDPOINTS: &str = "127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32
 /// Settings of all commands that ask a cluster.
 #[derive(Args, Clone, Default)]
 pub struct AccessArgs {
-    /// Ask a cluster with a cluster file, by a certificate for the user: for root unless --user names another
+    /// Authenticate with a certificate made from this cluster file, as root unless --user is given
     #[arg(long, global = true, env = "SYNOD_CLUSTER_FILE", value_name = "FILE")]
     cluster_file: Option<PathBuf>,
-    /// Speak TLS, with servers whose certificates this authority has signed (PEM)
+    /// Use TLS, and verify servers against this CA certificate (PEM)
     #[arg(long, global = true, env = "SYNOD_CACERT", value_name = "FILE")]
     cacert: Option<PathBuf>,
-    /// The certificate to show them (PEM)
+    /// Client certificate (PEM)
     #[arg(long = "cert", global = true, env = "SYNOD_CERT", value_name = "FILE")]
     own_cert: Option<PathBuf>,
-    /// The key to that certificate (PEM)
+    /// Private key of the client certificate (PEM)
     #[arg(long = "key", global = true, env = "SYNOD_KEY", value_name = "FILE")]
     own_key: Option<PathBuf>,
-    /// Ask as this user: NAME:PASSWORD, or NAME with the password in SYNOD_PASSWORD
+    /// Authenticate as this user: NAME:PASSWORD, or NAME with the password in SYNOD_PASSWORD
     #[arg(
         long,
         global = true,
@@ -44,7 +44,7 @@ pub struct AccessArgs {
 /// The cluster that a program of its own works for.
 #[derive(Args)]
 pub struct MembersArgs {
-    /// Members of the cluster, separated by commas; some are enough
+    /// Comma-separated addresses of cluster members; a subset is enough
     #[arg(
         long,
         env = "SYNOD_ENDPOINTS",

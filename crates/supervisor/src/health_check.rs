@@ -82,13 +82,13 @@ pub struct CheckFlags {
     /// without any it is healthy as long as this process runs
     #[arg(long, value_name = "CHECK")]
     pub check: Vec<Check>,
-    /// Time between checks (half of it while one fails that has passed), and for one check (less then)
+    /// Interval and timeout of the checks; both are shorter while a healthy instance fails them
     #[arg(long, default_value_t = DEFAULT_INTERVAL_MS, value_name = "MS")]
     every: u64,
-    /// Checks in a row that must pass before it is healthy
+    /// Consecutive passed checks after which the instance is healthy
     #[arg(long, default_value_t = DEFAULT_RISE, value_name = "COUNT")]
     rise: u32,
-    /// Checks in a row that must fail before it is not
+    /// Consecutive failed checks after which the instance is unhealthy
     #[arg(long, default_value_t = DEFAULT_FALL, value_name = "COUNT")]
     fall: u32,
     #[arg(skip)]
