@@ -10,7 +10,7 @@ use crate::{Isolation, Job, RELAY_PORT};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use synod_jobs_containers::{ContainerRuntime, Endpoint, NameTable, NetworkSpec, Services};
@@ -92,8 +92,11 @@ impl IsolatedTask {
             return runtime.check_health(name, dir, &check.command, limit).await;
         }
         // The published ports themselves always accept, so ask the relay about the container's.
-        let address = format!("127.0.0.1:{}", relay.map_or(0, |relay| relay.port()));
-        let endpoint = Endpoint { address, key: key.clone() };
+        let mut address = relay.ok_or("the container has no relay")?;
+        if address.ip().is_unspecified() {
+            address.set_ip(Ipv4Addr::LOCALHOST.into());
+        }
+        let endpoint = Endpoint { address: address.to_string(), key: key.clone() };
         let mut ports: Vec<u16> = published.iter().map(|(_, target)| *target).collect();
         if ports.is_empty() {
             ports.push(0);
@@ -110,10 +113,13 @@ impl IsolatedTask {
     }
 }
 
-/// Returns the address on which a relay listens. A node on loopback has no other machines to serve.
+/// Returns the address on which a relay listens: the node's, which is the one that callers use. If
+/// that is a name or belongs to a NAT gateway, the relay listens on all addresses.
 fn relay_ip(node_address: &str) -> IpAddr {
-    match host_of(node_address).as_str() {
-        "127.0.0.1" => Ipv4Addr::LOCALHOST.into(),
+    let host = host_of(node_address);
+    match host.trim_matches(['[', ']']).parse::<IpAddr>() {
+        Ok(ip) if ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok() => ip,
+        _ if host == "localhost" => Ipv4Addr::LOCALHOST.into(),
         _ => Ipv4Addr::UNSPECIFIED.into(),
     }
 }
@@ -184,6 +190,14 @@ mod tests {
         assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());
         assert_eq!(env["HOSTNAME"], "web-0");
         (network.published, env.contains_key("PORT"))
+    }
+
+    #[test]
+    fn relay_of_a_loopback_node_stays_on_loopback() {
+        for node in ["http://localhost:2379", "127.0.0.2:2379", "https://[::1]:2379"] {
+            assert!(relay_ip(node).is_loopback(), "{node}");
+        }
+        assert!(relay_ip("n1.example:2379").is_unspecified());
     }
 
     #[test]
