@@ -17,6 +17,7 @@ pub use relay::Endpoint;
 
 use namespace::Namespace;
 use relay::Relay;
+use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::{Deserialize, Serialize};
@@ -69,10 +70,23 @@ pub struct NetworkSpec {
 impl NetworkSpec {
     /// Creates settings with a new key and no open ports.
     pub fn new(dir: &Path) -> io::Result<NetworkSpec> {
+        let key = NetworkSpec::random_key()?;
+        Ok(NetworkSpec { dir: dir.to_owned(), key, relay: None, published: Vec::new() })
+    }
+
+    /// Returns 128 random bits in hexadecimal.
+    pub fn random_key() -> io::Result<String> {
         let mut bytes = [0; 16];
         SystemRandom::new().fill(&mut bytes).map_err(|_| io::Error::other("no random numbers"))?;
-        let key = format!("{:032x}", u128::from_le_bytes(bytes));
-        Ok(NetworkSpec { dir: dir.to_owned(), key, relay: None, published: Vec::new() })
+        Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+    }
+
+    /// Derives a relay's key from the cluster's secret and the relay's public ID. Relays of
+    /// different releases talk to each other, so this must not change.
+    pub fn derive_key(secret: &str, id: &str) -> String {
+        let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, secret.as_bytes()), id.as_bytes());
+        let start = tag.as_ref().iter().take(16);
+        format!("{:032x}", start.fold(0_u128, |all, byte| (all << 8) | u128::from(*byte)))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Tasks that run in container images.
 
 use crate::agent::cgroups::{Cgroup, Enforcement, ParentCgroup};
-use crate::agent::directory::Directory;
+use crate::agent::directory::{Directory, relay_secret};
 use crate::agent::isolated::IsolatedTask;
 use crate::agent::shim::{LaunchSpec, WORK_DIR};
 use crate::agent::task_runner::{AgentContext, TaskCommand};
@@ -165,10 +165,13 @@ impl Container {
         env.retain(|name, _| is_explicit(name) || !HOST_ONLY_VARIABLES.contains(&&**name));
         let mounts = spec.volumes.iter().zip(&job.volumes);
         let volumes: Vec<_> = mounts.map(|(dir, v)| (dir.join(DATA_DIR), v.path.clone())).collect();
-        let isolated = job.isolation.as_ref().map(|isolation| {
-            let node = &shared.settings.address;
-            IsolatedTask::new(job, isolation, &files.config, &dir, node, &mut env)
-        });
+        let mut isolated = None;
+        if let Some(isolation) = &job.isolation {
+            let (node, secret) = (&shared.settings.address, relay_secret(&shared.client).await?);
+            let image = &files.config;
+            isolated =
+                Some(IsolatedTask::new(job, isolation, image, &dir, node, &secret, &mut env));
+        }
         let isolated = isolated.transpose().map_err(|e| e.to_string())?;
         let task = ContainerTask {
             name: &name,

@@ -1,14 +1,15 @@
 //! Follows the services of all applications, and keeps each isolated container's names current.
 
 use crate::model::applications::{Applications, applications};
-use crate::model::records::decode;
+use crate::model::keys::RELAY_SECRET;
+use crate::model::records::{decode, encode};
 use crate::{Job, JobRecord};
 use bytes::Bytes;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use synod_client::{Client, InstanceRecord, Mirror};
-use synod_jobs_containers::{NameTable, Services};
+use synod_client::{Change, Client, Condition, InstanceRecord, Mirror};
+use synod_jobs_containers::{NameTable, NetworkSpec, Services};
 use synod_kv_coordination::{JOB_RECORDS, SERVICES, instance_key};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -60,6 +61,22 @@ impl Directory {
     }
 }
 
+/// Returns the cluster's relay secret, and creates it on first use.
+pub(crate) async fn relay_secret(client: &Client) -> Result<String, String> {
+    let failed = |e: synod_client::Error| format!("{RELAY_SECRET}: {e}");
+    let mut value = client.get(RELAY_SECRET).await.map_err(failed)?;
+    if value.is_none() {
+        let secret = NetworkSpec::random_key().map_err(|e| e.to_string())?;
+        let absent = Condition::Modified(RELAY_SECRET.into(), 0);
+        let put = Change::Put(RELAY_SECRET.into(), encode(&secret), 0);
+        client.write_if(vec![absent], vec![put], None).await.map_err(failed)?;
+        // Another node may have been first.
+        value = client.get(RELAY_SECRET).await.map_err(failed)?;
+    }
+    let secret = value.and_then(|value: Bytes| decode::<String>(&value));
+    secret.ok_or_else(|| format!("{RELAY_SECRET} is invalid"))
+}
+
 fn services_of(updates: &mut Updates, application: &str) -> Option<Services> {
     let all = updates.borrow_and_update();
     all.as_ref().map(|all| all.get(application).cloned().unwrap_or_default())
@@ -68,17 +85,24 @@ fn services_of(updates: &mut Updates, application: &str) -> Option<Services> {
 /// Mirrors the jobs and their instances. While the cluster is unreachable, the last list stays.
 async fn follow(client: &Client, sender: &watch::Sender<Option<Applications>>) {
     let (mut records, mut instances) = (client.mirror(JOB_RECORDS), client.mirror(SERVICES));
+    let mut secrets = client.mirror(RELAY_SECRET);
     let mut jobs = Vec::new();
     loop {
         let changed = tokio::select! {
             changed = records.changed() => changed.map(|()| jobs = isolated_jobs(&records)),
             changed = instances.changed() => changed,
+            changed = secrets.changed() => changed,
         };
+        let secret = secrets.entries().get(RELAY_SECRET.as_bytes());
+        let secret = secret.and_then(|entry| decode::<String>(&entry.value));
         if let Err(e) = changed {
             tracing::debug!(error = %e, "cannot follow the services of applications");
             tokio::time::sleep(RETRY_DELAY).await;
-        } else if records.revision() > 0 && instances.revision() > 0 {
-            let all = Some(applications(&jobs, |job| instances_of(&instances, job)));
+        } else if let Some(secret) = secret
+            && records.revision() > 0
+            && instances.revision() > 0
+        {
+            let all = Some(applications(&jobs, &secret, |job| instances_of(&instances, job)));
             if *sender.borrow() != all {
                 sender.send_replace(all);
             }

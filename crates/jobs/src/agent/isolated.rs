@@ -26,6 +26,8 @@ const SETTINGS_FILE: &str = "isolation.json";
 pub(crate) struct IsolatedTask {
     pub hostname: String,
     pub network: NetworkSpec,
+    /// The public ID from which the relay's key is derived.
+    relay_id: String,
     check: Option<ContainerCheck>,
 }
 
@@ -38,9 +40,12 @@ impl IsolatedTask {
         image: &ImageConfig,
         bundle: &Path,
         node_address: &str,
+        secret: &str,
         env: &mut BTreeMap<String, String>,
     ) -> io::Result<IsolatedTask> {
-        let mut network = NetworkSpec::new(bundle)?;
+        let relay_id = NetworkSpec::random_key()?;
+        let key = NetworkSpec::derive_key(secret, &relay_id);
+        let mut network = NetworkSpec { key, ..NetworkSpec::new(bundle)? };
         // The job's first port is usually in `PORT`, but a mapped port is the image's own choice.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
         for (index, port) in job.more.ports.iter().enumerate() {
@@ -65,6 +70,7 @@ impl IsolatedTask {
         Ok(IsolatedTask {
             hostname,
             network,
+            relay_id,
             check: ContainerCheck::of(job, &image.health_check()),
         })
     }
@@ -142,7 +148,7 @@ impl IsolatedInstance {
     ) -> Option<IsolatedInstance> {
         let settings = std::fs::read(bundle_dir(run_dir).join(SETTINGS_FILE)).ok()?;
         let task: IsolatedTask = decode(&settings)?;
-        let tags = vec![relay_tag(task.network.relay?.port(), &task.network.key)];
+        let tags = vec![relay_tag(task.network.relay?.port(), &task.relay_id)];
         let Some(check) = task.check.clone() else {
             return Some(IsolatedInstance { tags, verdicts: None });
         };
@@ -184,7 +190,7 @@ mod tests {
         let more = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
         let job = Job { name: "web".into(), more, ..Job::default() };
         let image = ImageConfig::parse(image.as_bytes()).expect("a configuration");
-        let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", &mut env);
+        let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", "s", &mut env);
         let network = task.expect("settings").network;
         assert_eq!(network.relay, Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 20_002))));
         assert_eq!(env["SYNOD_PORT_HTTP"], network.published[0].1.to_string());

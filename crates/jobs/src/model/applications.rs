@@ -2,41 +2,43 @@
 
 use crate::Job;
 use std::collections::BTreeMap;
-use synod_jobs_containers::{Endpoint, Services};
+use synod_jobs_containers::{Endpoint, NetworkSpec, Services};
 use synod_kv_coordination::InstanceRecord;
 
-/// The prefix of the instance tag that holds a relay's `PORT/KEY`.
+/// The prefix of the instance tag that holds a relay's `PORT/ID`. Tags are widely readable, so the
+/// relay's key is derived from the ID and a secret.
 const RELAY_TAG: &str = "synod-relay=";
 
 /// The services of each application.
 pub(crate) type Applications = BTreeMap<String, Services>;
 
 /// Returns the tag by which an instance announces its relay.
-pub(crate) fn relay_tag(port: u16, key: &str) -> String {
-    format!("{RELAY_TAG}{port}/{key}")
+pub(crate) fn relay_tag(port: u16, id: &str) -> String {
+    format!("{RELAY_TAG}{port}/{id}")
 }
 
 /// Returns an instance's relay, if it has one and takes new connections.
-fn endpoint(instance: InstanceRecord) -> Option<Endpoint> {
+fn endpoint(instance: InstanceRecord, secret: &str) -> Option<Endpoint> {
     if !instance.active || instance.weight == Some(0) {
         return None;
     }
     let (host, _) = instance.address.rsplit_once(':')?;
     let tag = instance.tags.iter().find_map(|tag| tag.strip_prefix(RELAY_TAG))?;
-    let (port, key) = tag.split_once('/')?;
-    Some(Endpoint { address: format!("{host}:{port}"), key: key.into() })
+    let (port, id) = tag.split_once('/')?;
+    Some(Endpoint { address: format!("{host}:{port}"), key: NetworkSpec::derive_key(secret, id) })
 }
 
 /// Lists the names of the isolated services among `jobs`. `instances` returns a job's instances.
 pub(crate) fn applications(
     jobs: &[Job],
+    secret: &str,
     instances: impl Fn(&str) -> Vec<InstanceRecord>,
 ) -> Applications {
     let mut all = Applications::new();
     for job in jobs.iter().filter(|job| job.stays) {
         let Some(isolation) = &job.isolation else { continue };
         let healthy: Vec<Endpoint> =
-            instances(&job.name).into_iter().filter_map(endpoint).collect();
+            instances(&job.name).into_iter().filter_map(|one| endpoint(one, secret)).collect();
         let services = all.entry(isolation.application.clone()).or_default();
         for name in &isolation.names {
             services.entry(name.clone()).or_default().extend_from_slice(&healthy);
@@ -64,19 +66,21 @@ mod tests {
         };
         let instance = |port: u16, active: bool, weight: Option<u32>| InstanceRecord {
             address: "[::1]:80".into(),
-            tags: vec!["other".into(), relay_tag(port, "key")],
+            tags: vec!["other".into(), relay_tag(port, "id")],
             active,
             weight,
             ..InstanceRecord::default()
         };
         let jobs = [job("shop", "db"), job("blog", "db"), job("blog", "web"), Job::default()];
-        let all = applications(&jobs, |job| match job {
+        let all = applications(&jobs, "secret", |job| match job {
             "shop-db" => {
                 vec![instance(1, false, None), instance(2, true, Some(0)), instance(3, true, None)]
             }
             _ => Vec::new(),
         });
-        let healthy = Endpoint { address: "[::1]:3".into(), key: "key".into() };
+        let key = NetworkSpec::derive_key("secret", "id");
+        assert_ne!(key, NetworkSpec::derive_key("other", "id"));
+        let healthy = Endpoint { address: "[::1]:3".into(), key };
         assert_eq!(all["shop"], Services::from([("db".into(), vec![healthy])]));
         assert_eq!(all["blog"], Services::from([("db".into(), vec![]), ("web".into(), vec![])]));
         assert_eq!(all.len(), 2);
