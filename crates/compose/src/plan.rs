@@ -1,5 +1,6 @@
 //! Compares an application with what the cluster runs.
 
+use crate::service::Dependency;
 use crate::{Finding, Project, Service};
 use synod_jobs::{Job, JobRecord, JobSnapshot};
 
@@ -50,7 +51,7 @@ pub fn plan<'a>(
     view: &JobSnapshot,
     now_ms: u64,
 ) -> Result<Vec<Step<'a>>, Vec<Finding>> {
-    let (mut steps, mut conflicts) = (Vec::new(), Vec::new());
+    let (mut steps, mut conflicts) = (Vec::<Step<'a>>::new(), Vec::new());
     for service in &project.services {
         let mut conflict = |message| conflicts.push(Finding { path: service.path(), message });
         let name = &service.job.name;
@@ -71,10 +72,22 @@ pub fn plan<'a>(
                 ));
             }
         }
-        let (action, changes) = match record {
+        let (mut action, changes) = match record {
             Some(record) => compare(&service.job, record, view, now_ms),
             None => (Action::Start, Vec::new()),
         };
+        // A dependency that starts afresh may have an empty volume, which needs its migration again.
+        let starts = |dependency: &Dependency| {
+            let mut steps = steps.iter();
+            steps
+                .any(|step| step.service.name == dependency.service && step.action == Action::Start)
+        };
+        if action == Action::Unchanged
+            && active.is_none()
+            && service.dependencies.iter().any(starts)
+        {
+            action = Action::Start;
+        }
         steps.push(Step { service, action, changes });
     }
     if conflicts.is_empty() { Ok(steps) } else { Err(conflicts) }
