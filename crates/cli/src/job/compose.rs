@@ -59,6 +59,9 @@ pub(super) async fn run(
         .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))?;
     let orphans = synod_compose::orphans(&project, &view);
     print_plan(connect, args, &project, &steps, &orphans, &missing.names);
+    for step in steps.iter().filter(|step| step.action != Action::Unchanged) {
+        volumes::warn(connect, &jobs, &step.service.job).await;
+    }
     if let Some(advice) = missing.advice {
         if !args.dry_run {
             return Err(format!("nothing was deployed: {advice}"));
@@ -226,7 +229,6 @@ async fn run_stage(
             versions.push(view.jobs.get(&job.name).map_or(0, |known| known.record.rollout.version));
             continue;
         }
-        volumes::warn(connect, jobs, job).await;
         versions.push(if job.stays {
             let change = |_: Option<&Job>| Ok(job.clone());
             with_timeout(connect, jobs.deploy(&job.name, false, change)).await?
