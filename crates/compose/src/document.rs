@@ -1,6 +1,6 @@
 //! Parses the YAML, substitutes variables and determines the project's name.
 
-use crate::interpolate::{Scope, Variables};
+use crate::interpolate::{Scope, TOTAL_BYTES_MAX, Variables};
 use crate::syntax::scalar;
 use crate::{Findings, Input, dotenv};
 use serde_json::Value;
@@ -34,7 +34,12 @@ pub(crate) fn load(input: &Input<'_>, findings: &mut Findings) -> Option<Documen
     variables.insert(PROJECT_NAME.into(), name.clone());
 
     let mut scope = Scope { sets: &[&variables], unset: &mut unset };
-    interpolate_all("", &mut root, &mut scope, findings);
+    let mut total = 0;
+    interpolate_all("", &mut root, &mut scope, &mut total, findings);
+    if total > TOTAL_BYTES_MAX {
+        let message = format!("its values together are larger than {TOTAL_BYTES_MAX} bytes");
+        findings.refuse(input.file_name, message);
+    }
     findings.refused.is_empty().then_some(Document { name, root, variables, unset })
 }
 
@@ -74,22 +79,33 @@ fn project_name(
     }
 }
 
-/// Substitutes variables in all values. Keys stay as they are.
-fn interpolate_all(path: &str, value: &mut Value, scope: &mut Scope<'_>, findings: &mut Findings) {
+/// Substitutes variables in all values. Keys stay as they are. Adds the values' sizes to `total`,
+/// and stops when that exceeds its limit.
+fn interpolate_all(
+    path: &str,
+    value: &mut Value,
+    scope: &mut Scope<'_>,
+    total: &mut usize,
+    findings: &mut Findings,
+) {
     match value {
+        _ if *total > TOTAL_BYTES_MAX => {}
         Value::String(text) => match scope.interpolate(text) {
-            Ok(result) => *text = result,
+            Ok(result) => {
+                *total += result.len();
+                *text = result;
+            }
             Err(error) => findings.refuse(path, error.to_string()),
         },
         Value::Array(items) => {
             for item in items {
-                interpolate_all(path, item, scope, findings);
+                interpolate_all(path, item, scope, total, findings);
             }
         }
         Value::Object(entries) => {
             for (key, item) in entries {
                 let path = if path.is_empty() { key.clone() } else { format!("{path}.{key}") };
-                interpolate_all(&path, item, scope, findings);
+                interpolate_all(&path, item, scope, total, findings);
             }
         }
         _ => {}

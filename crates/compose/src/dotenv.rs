@@ -1,6 +1,6 @@
 //! The format of `.env` and of the files in `env_file`.
 
-use crate::interpolate::{Scope, Variables};
+use crate::interpolate::{Scope, TOTAL_BYTES_MAX, Variables};
 use std::collections::BTreeSet;
 
 /// Removes a byte order mark and turns CRLF into LF.
@@ -16,13 +16,17 @@ pub(crate) fn parse(
     unset: &mut BTreeSet<String>,
 ) -> Result<(), String> {
     let text = normalize(text);
-    let mut rest = text.trim_start();
+    let (mut rest, mut total) = (text.trim_start(), 0);
     while !rest.is_empty() {
         let mut scope = Scope { sets: &[outer, &*into], unset: &mut *unset };
         let (variable, after) = statement(rest, &mut scope).map_err(|error| {
             let line = text[..text.len() - rest.len()].matches('\n').count() + 1;
             format!("line {line}: {error}")
         })?;
+        total += variable.as_ref().map_or(0, |(_, value)| value.len());
+        if total > TOTAL_BYTES_MAX {
+            return Err(format!("its values together are larger than {TOTAL_BYTES_MAX} bytes"));
+        }
         into.extend(variable);
         rest = after.trim_start();
     }
@@ -126,5 +130,7 @@ BARE
         assert_eq!(read("my secret"), Err("line 1: expected NAME=VALUE".into()));
         let doubling = format!("A=x\n{}", "A=$A$A\n".repeat(40));
         assert!(read(&doubling).is_err_and(|error| error.contains("larger than")));
+        let copies = format!("A={}\n{}", "x".repeat(100_000), "B=$A\n".repeat(50));
+        assert!(read(&copies).is_err_and(|error| error.contains("together")));
     }
 }

@@ -6,6 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const DEPTH_MAX: usize = 32;
 /// Maximum size of a value after substitution, bytes.
 const VALUE_BYTES_MAX: usize = 256 << 10;
+/// Maximum size of all values of a file after substitution, bytes.
+pub(crate) const TOTAL_BYTES_MAX: usize = 4 << 20;
 
 /// Variables by name.
 pub type Variables = BTreeMap<String, String>;
