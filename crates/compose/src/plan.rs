@@ -76,7 +76,7 @@ pub fn plan<'a>(
             Some(record) => compare(&service.job, record, view, now_ms),
             None => (Action::Start, Vec::new()),
         };
-        // A dependency that starts afresh may have an empty volume, which needs its migration again.
+        // A dependency that starts may have an empty volume, which needs its migration again.
         let starts = |dependency: &Dependency| {
             let mut steps = steps.iter();
             steps
