@@ -6,11 +6,13 @@ use crate::*;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
+use synod_base::NodeId;
 use synod_consensus::Protocol;
 use synod_kv_coordination::txn::{change_if, put};
 use synod_kv_runtime::RestoreTarget;
 use synod_kv_state::{
-    Command, FIRST_CELL, MemStore, SnapshotCursor, SnapshotWriter, StateLimits, StateMachine,
+    AlarmKind, Command, FIRST_CELL, MemStore, SnapshotCursor, SnapshotWriter, StateLimits,
+    StateMachine,
 };
 use synod_s3::BlobId;
 use synod_s3::backup::BlobRange;
@@ -20,6 +22,7 @@ use synod_s3::backup::BlobRange;
 struct Cluster {
     objects: BTreeMap<u64, (BlobId, Vec<u8>)>,
     lost: Option<BlobId>,
+    alarm: Option<AlarmKind>,
     read_bytes: u64,
     clock: u64,
 }
@@ -71,6 +74,10 @@ impl Cluster {
         });
         let txn = Command::Txn(change_if(Vec::new(), puts.collect()));
         state.apply(1, 1, &txn).expect("a store").expect("a write");
+        if let Some(kind) = self.alarm {
+            let alarm = Command::Alarm { raise: true, member: NodeId(0), kind };
+            state.apply(2, 1, &alarm).expect("a store").expect("an alarm");
+        }
         state.commit().expect("a store");
         let cells = vec![CellHeader { name: "main".into(), number: FIRST_CELL }];
         let header = serde_json::to_vec(&StateHeader { cluster: "1".into(), cells });
@@ -173,4 +180,15 @@ fn damage_or_a_wrong_key_is_refused_before_anything_is_written() {
         let next = cluster.back_up(&repository).expect("a backup");
         verify(&repository, &next, &quiet).expect("the missing chunk is written again");
     }
+}
+
+#[test]
+fn alarm_that_names_no_member_does_not_prevent_a_restore() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut cluster = Cluster { alarm: Some(AlarmKind::NoSpace), ..Cluster::default() };
+    cluster.put(0, 100);
+    let repository = open(dir.path(), 1).expect("a target");
+    cluster.back_up(&repository).expect("a backup");
+    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+    assert_eq!(files(&dir.path().join("a/objects")).len(), 1);
 }

@@ -18,6 +18,11 @@ fn failed(reason: impl std::fmt::Display) -> StartError {
 
 impl StateEditor<'_> {
     fn apply(&mut self, ops: Vec<Op>) -> Result<(), StartError> {
+        // An alarm that names no member survives the change of members, and would reject the write.
+        for (member, kind) in self.0.alarms().clone() {
+            let cleared = self.0.apply(1, 1, &Command::Alarm { raise: false, member, kind });
+            cleared.map_err(failed)?.map_err(|e| failed(format!("{e:?}")))?;
+        }
         let command = Command::Txn(change_if(Vec::new(), ops));
         let command = self.0.reader().published().authorize_internal(command);
         let applied = self.0.apply(1, 1, &command).map_err(failed)?;
