@@ -239,7 +239,9 @@ impl JobArgs {
                 logs::wait_ended(&connect, &jobs, &job).await
             }
             JobCommand::Scale { job, count } => deploy::scale(&connect, &jobs, &job, count).await,
-            JobCommand::Revert { job, number } => deploy::revert(&connect, &jobs, &job, number).await,
+            JobCommand::Revert { job, number } => {
+                deploy::revert(&connect, &jobs, &job, number).await
+            }
             JobCommand::Restart { job } => deploy::restart(&connect, &jobs, &job).await,
             JobCommand::Drain(args) => args.run(&connect, &jobs).await,
             JobCommand::List => {

@@ -64,7 +64,11 @@ fn node_constraint(test: Operator, node: &str) -> Constraint {
 
 impl JobSnapshot {
     /// Returns the records of an instance's existing volumes.
-    pub(crate) fn volumes_of<'a>(&'a self, job: &'a Job, task: u32) -> impl Iterator<Item = &'a VolumeRecord> {
+    pub(crate) fn volumes_of<'a>(
+        &'a self,
+        job: &'a Job,
+        task: u32,
+    ) -> impl Iterator<Item = &'a VolumeRecord> {
         let find = move |name: &String| self.volumes.get(&(name.clone(), task));
         job.volumes.iter().filter_map(move |mount| find(&mount.name)).map(|stored| &stored.record)
     }

@@ -195,6 +195,11 @@ fn compose_file_runs_with_names_volumes_and_updates() {
     require_program("ip", "apt-get install iproute2");
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
+    // A published port listens on all of the node's addresses.
+    crate::container_network::in_own_network(deploy_and_update);
+}
+
+fn deploy_and_update() {
     let (web, postgres, redis) = (images::web(), images::postgres(), images::redis());
     let (up, port) = (Up::start(), free_ports(1)[0]);
     let (registry, login) = (up.address(PORTS[3]), up.login());

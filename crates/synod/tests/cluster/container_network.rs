@@ -192,20 +192,27 @@ fn serve_outside() -> (String, mpsc::Receiver<String>) {
 }
 
 #[test]
-#[allow(unsafe_code)]
 fn isolated_services_find_each_other_by_name() {
     require_root("run containers");
     require_program("ip", "apt-get install iproute2");
     require_program("nft", "apt-get install nftables");
     require_program("slirp4netns", "apt-get install slirp4netns");
     let (runc, busybox) = (peer("runc/usr/sbin/runc"), peer("busybox-static/bin/busybox"));
+    in_own_network(move || {
+        succeed(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
+        run_applications(start_cluster(&runc, &busybox));
+    });
+}
+
+/// Runs a test in a new network namespace that has only a loopback interface.
+#[allow(unsafe_code)]
+pub fn in_own_network(test: impl FnOnce() + Send + 'static) {
     // The threads and processes that this thread starts inherit its namespace.
     let test = std::thread::spawn(move || {
         // SAFETY: this thread unshares only its network namespace, and keeps its file descriptors.
         unsafe { unshare_unsafe(UnshareFlags::NEWNET) }.expect("a network namespace");
         succeed(Command::new("ip").args(["link", "set", "lo", "up"]));
-        succeed(Command::new("ip").args(["address", "add", OUTSIDE, "dev", "lo"]));
-        run_applications(start_cluster(&runc, &busybox));
+        test();
     });
     test.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
