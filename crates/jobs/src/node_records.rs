@@ -59,7 +59,8 @@ fn log(node: &str, change: &RecordChange) {
             target: "synod::job",
             event = "worker_forgotten",
             node,
-            "a worker's record is deleted: {why}"
+            reason = %why,
+            "deleted the record of a worker"
         ),
     }
 }

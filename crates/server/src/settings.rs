@@ -46,7 +46,9 @@ macro_rules! settings {
         #[serde(rename_all = "kebab-case", deny_unknown_fields)]
         pub struct PartialSettings {
             $($(#[doc = $doc])*
-            #[arg(long, env = $env, value_name = $value)]
+            #[arg(long, env = $env, hide_env = true, value_name = $value)]
+            // A line of its own keeps the variable in one piece for those who search the help.
+            #[arg(help = concat!($($doc,)* "\n[env: ", $env, "=]").trim_start())]
             pub $name: Option<$type>,)*
         }
 

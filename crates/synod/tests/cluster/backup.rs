@@ -60,10 +60,11 @@ impl Site {
             cluster
                 .spawn_with(i, &["--listen-s3-urls", &s3, "--listen-zookeeper-urls", &zookeeper]);
         }
-        cluster.wait_ready();
+        // A restored cluster has users, and refuses the anonymous status call of `wait_ready`.
         for i in 0..cluster.nodes.len() {
-            let is_ready = || cluster.log(i).contains("ready to serve objects");
-            wait_for("objects", WITHIN, || is_ready().then_some(()).ok_or("not ready"));
+            let lines = ["ready to serve objects", "ready to serve client requests"];
+            let is_ready = || lines.iter().all(|line| cluster.log(i).contains(line));
+            wait_for("the node", WITHIN, || is_ready().then_some(()).ok_or_else(|| cluster.log(i)));
         }
         let (s3, zookeeper) = (addresses[0].clone(), addresses[1].clone());
         Site { endpoints: cluster.endpoints(), cluster, s3, zookeeper }

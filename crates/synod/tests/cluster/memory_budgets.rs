@@ -7,6 +7,7 @@ mod s3;
 mod zookeeper;
 
 use crate::common::{Cluster, free_ports};
+use std::cell::RefCell;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
@@ -51,19 +52,28 @@ impl Drop for MemoryCap {
     }
 }
 
-/// Asserts for each limit that one request is served, that the other is refused in time, and that
+thread_local! {
+    /// The limits that did not hold, so that one run reports them all.
+    static FAILURES: RefCell<Vec<String>> = const { RefCell::new(Vec::new()) };
+}
+
+/// Checks for each limit that one request is served, that the other is refused in time, and that
 /// another client is still served.
 fn check(node: &Cluster, limits: &[Limit<'_>]) {
     for &(name, served, refused, text, send) in limits {
         eprintln!("checking the limit on {name}");
+        let fail =
+            |why: String| FAILURES.with_borrow_mut(|all| all.push(format!("{name}: {why:.400}")));
         if let Err(why) = send(served) {
-            panic!("{name}: {served} is refused: {why:.300}");
+            fail(format!("{served} is refused: {why}"));
         }
         let begun = Instant::now();
-        let Err(why) = send(refused) else { panic!("{name}: {refused} is served") };
-        let took = begun.elapsed();
-        assert!(why.contains(text), "{name}: expected {text:?} in {why:.300}");
-        assert!(took < scaled(Duration::from_secs(1)), "{name}: the refusal took {took:?}");
+        match send(refused) {
+            Ok(()) => fail(format!("{refused} is served")),
+            Err(why) if !why.contains(text) => fail(format!("expected {text:?} in {why}")),
+            Err(_) if begun.elapsed() < scaled(Duration::from_secs(1)) => {}
+            Err(_) => fail(format!("the refusal took {:?}", begun.elapsed())),
+        }
         etcd::assert_serving(node);
     }
 }
@@ -115,4 +125,6 @@ fn memory_capped_node_enforces_request_size_limits() {
     prometheus::writes_and_reads(&node);
     prometheus::pushes(&node);
     etcd::large_ranges(&node);
+    let failures = FAILURES.take();
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
 }

@@ -36,9 +36,9 @@ pub fn requests(node: &Cluster) {
         outcome(block_on(async { ServiceClient::new(node.channel(0)).register(request).await }))
     };
     let session_name = |bytes: usize| outcome(open("s".repeat(bytes)));
-    let contents = |bytes: usize| set("/file".into(), bytes);
-    let path = |bytes: usize| set(format!("/{}", "p".repeat(bytes)), 1);
-    let depth = |names: usize| set("/d".repeat(names), 1);
+    let contents = |bytes: usize| set("file".into(), bytes);
+    let path = |bytes: usize| set("p".repeat(bytes), 1);
+    let depth = |names: usize| set(vec!["d"; names].join("/"), 1);
     let lock = |bytes: usize| {
         let name = "l".repeat(bytes).into();
         let request = v1::LockAcquireRequest { name, session, ..Default::default() };
