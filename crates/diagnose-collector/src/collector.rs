@@ -129,7 +129,10 @@ impl SignalCollector {
                 let by =
                     node.signals.as_ref().map_or(String::new(), |_| relays[&node.id].0.clone());
                 let instead = direct.get(&node.id).cloned().unwrap_or_default();
-                Node { by, instead, ..node }
+                // Peers hear from this member, so an old shutdown reason no longer applies.
+                let is_recent =
+                    |end: &NodeExit| Duration::from_millis(end.ago_ms) <= SHUTDOWN_GRACE;
+                Node { by, instead, ended: node.ended.clone().filter(is_recent), ..node }
             });
             nodes = relayed.chain(others).collect();
             nodes.sort_by(|a, b| a.name.cmp(&b.name));

@@ -177,11 +177,12 @@ fn every_planted_bug_is_found() {
     all.sort_by_key(|(bug, _)| BUGS.iter().position(|(b, ..)| b == bug));
     let _ = std::panic::take_hook();
     let mut table = String::from(
-        "# Planted bugs\n\nEach is compiled in on purpose (feature `planted`), one at a time, and \
-         looked for in simulated\nclusters under all faults, a few under those that show them. A \
-         bug that is not found within 4,000\nseeds fails the run. Written by\n`SYNOD_REWRITE=1 \
-         cargo test --profile sim -p synod-sim --features planted --test planted`.\n\n\
-         | planted | cell runs | seeds needed | rule that was seen broken |\n|---|---|---|---|\n",
+        "# Planted bugs\n\nThe feature `planted` compiles in each of these bugs, one at a time. The test \
+         searches for the bug in simulated\nclusters under all faults or, for a few bugs, under the \
+         faults that expose them. It fails if a bug is not found\nwithin 4,000 seeds. This command \
+         writes the table:\n`SYNOD_REWRITE=1 cargo test --profile sim -p synod-sim --features planted \
+         --test planted`.\n\n\
+         | planted bug | protocol | seeds needed | violated invariant |\n|---|---|---|---|\n",
     );
     let mut missed = Vec::new();
     for (bug, seen) in all {
