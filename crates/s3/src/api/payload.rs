@@ -14,13 +14,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use ring::digest::{self, SHA256};
-use std::time::Duration;
-use synod_http::BODY_IDLE_TIMEOUT;
-
-/// The limits for draining a rejected body. Most clients read the response only after sending
-/// everything.
-const MAX_DRAIN_BYTES: u64 = 64 << 20;
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+use synod_http::{BODY_IDLE_TIMEOUT, drain_body};
 
 /// A body's framing.
 enum Framing {
@@ -316,27 +310,14 @@ impl Payload {
     /// Drains the body within limits, so that the client gets to read the response.
     pub async fn drain(&mut self) {
         if !self.expects_continue && !self.ended {
-            drain(&mut self.body).await;
+            drain_body(&mut self.body).await;
         }
     }
 }
 
 /// Drains the unread body of a rejected request, unless the client `expects_continue` for `100 Continue`.
-pub async fn drain_rejected(expects_continue: bool, mut body: Incoming) {
+pub async fn drain_rejected(expects_continue: bool, body: Incoming) {
     if !expects_continue {
-        drain(&mut body).await;
+        drain_body(body).await;
     }
-}
-
-async fn drain(body: &mut Incoming) {
-    let mut left = MAX_DRAIN_BYTES;
-    let draining = async {
-        while let Some(Ok(frame)) = body.frame().await {
-            left = left.saturating_sub(frame.data_ref().map_or(0, Bytes::len) as u64);
-            if left == 0 {
-                return;
-            }
-        }
-    };
-    let _ = tokio::time::timeout(DRAIN_TIMEOUT, draining).await;
 }

@@ -24,6 +24,8 @@ pub fn requests(node: &Cluster) {
         outcome(block_on(async { FileClient::new(node.channel(0)).set(request).await }))
     };
     let register = |service: String, instance: String, tags: Vec<String>| {
+        // A session is one instance.
+        let session = open(String::new()).expect("a session").into_inner().session;
         let address = node.endpoint(0);
         let request = v1::ServiceRegisterRequest {
             service,
