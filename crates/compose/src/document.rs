@@ -8,6 +8,9 @@ use std::collections::BTreeSet;
 
 /// Maximum size of a Compose file or an environment file, bytes.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
+/// Maximum number of YAML nodes, and bytes of their text, after aliases are expanded.
+const EXPANDED_NODES_MAX: usize = 250_000;
+const EXPANDED_BYTES_MAX: usize = 64 << 20;
 const PROJECT_NAME: &str = "COMPOSE_PROJECT_NAME";
 
 /// A Compose file after interpolation.
@@ -49,6 +52,12 @@ fn parse_yaml(text: &str) -> Result<Value, String> {
         with_snippet: false,
         strict_booleans: true,
         legacy_octal_numbers: true,
+        // Every service may refer to the same anchor, so only the expanded size is limited.
+        budget: serde_saphyr::budget! {
+            enforce_alias_anchor_ratio: false,
+            max_nodes: EXPANDED_NODES_MAX,
+            max_total_scalar_bytes: EXPANDED_BYTES_MAX,
+        },
     };
     let root: Value = serde_saphyr::from_str_with_options(&dotenv::normalize(text), options)
         .map_err(|error| format!("invalid YAML: {error}"))?;

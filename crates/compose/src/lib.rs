@@ -29,3 +29,4 @@ pub use interpolate::Variables;
 pub use plan::{Action, Step, active_jobs, orphans, plan};
 pub use project::{Input, Project, read};
 pub use service::{ImageSource, Service};
+pub use volumes::add_image_volumes;

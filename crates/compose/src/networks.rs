@@ -99,7 +99,12 @@ pub(crate) fn publish(
             Ok(text) => PortEntry::from_short(&text),
             Err(_) => long_syntax(Section::new(path.clone(), entry, findings), findings),
         };
-        for (number, target) in findings.check(&path, expand(&entry)).unwrap_or_default() {
+        let ports = findings.check(&path, expand(&entry)).unwrap_or_default();
+        if entry.host_ip == "0.0.0.0" && !ports.is_empty() {
+            let message = format!("{}: 0.0.0.0 also opens the port on IPv6", entry.target);
+            findings.ignore(&path, message);
+        }
+        for (number, target) in ports {
             if job.more.ports.len() == PORTS_MAX {
                 findings.refuse(&path, format!("a service publishes at most {PORTS_MAX} ports"));
                 return;

@@ -45,7 +45,8 @@ fn belongs_to(job: &Job, application: &str) -> bool {
 }
 
 /// Returns a step for each service, in start order. Images should be resolved to digests first.
-/// Fails if jobs or volumes of the application's names belong to something else.
+/// Fails if jobs or volumes of the application's names belong to something else, or if an active
+/// job would change between a service and a one-off job.
 pub fn plan<'a>(
     project: &'a Project,
     view: &JobSnapshot,
@@ -59,6 +60,14 @@ pub fn plan<'a>(
         let active = record.filter(|record| !view.has_ended(record));
         if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
             conflict(format!("job {name} is not part of this application; use --project-name"));
+        } else if active.is_some_and(|record| record.job.stays != service.job.stays) {
+            let change = match service.job.stays {
+                true => "a one-off job, and cannot become a service",
+                false => "a service, and cannot become a one-off job",
+            };
+            conflict(format!(
+                "job {name} is {change} until it has ended; `synod job stop {name}` stops it"
+            ));
         }
         for other in view.jobs.values().map(|stored| &stored.record) {
             let is_mounted = |name: &str| service.job.volumes.iter().any(|own| own.name == name);
@@ -126,11 +135,13 @@ pub fn active_jobs(project: &Project, view: &JobSnapshot) -> Vec<String> {
     names
 }
 
-/// Returns the application's active jobs whose services are no longer in the file.
+/// Returns the application's active services that are no longer in the file. One-off jobs are left
+/// to finish, because those of `synod job run --like` belong to the application too.
 pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
     let mut names = active_jobs(project, view);
     names.retain(|name| {
-        !project.disabled_jobs.contains(name)
+        view.jobs.get(name).is_some_and(|stored| stored.record.job.stays)
+            && !project.disabled_jobs.contains(name)
             && project.services.iter().all(|service| service.job.name != *name)
     });
     names

@@ -106,6 +106,9 @@ impl Service {
             }
             (false, _) => findings.ignore(&path, "the service is restarted whenever it exits"),
         }
+        // A published port may be a database's, whose connections never drain. Docker does not wait
+        // for connections either. A service without ports is marked when it is stored.
+        self.job.tcp = !is_one_off && !self.job.more.ports.is_empty();
         if is_one_off {
             self.job.stays = false;
             self.job.stop_first = false;
@@ -293,7 +296,11 @@ fn health_check(mut section: Section, findings: &mut Findings) -> CommandCheck {
 fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     let mut deploy = service.section("deploy", findings);
     let scale = service.parse("scale", findings, count);
-    job.count = deploy.parse("replicas", findings, count).or(scale).unwrap_or(1);
+    let replicas = deploy.parse("replicas", findings, count);
+    if scale.zip(replicas).is_some_and(|(scale, replicas)| scale != replicas) {
+        findings.refuse(&service.path_of("scale"), conflict(&deploy.path_of("replicas")));
+    }
+    job.count = replicas.or(scale).unwrap_or(1);
     if deploy.parse("mode", findings, scalar).is_some_and(|mode| mode != "replicated") {
         findings.refuse(&deploy.path_of("mode"), "only `replicated` is supported");
     }
@@ -306,19 +313,15 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     });
     job.stop_first = starts_first != Some(true) || !job.volumes.is_empty();
     if starts_first == Some(true) && job.stop_first {
-        findings.ignore(&update.path_of("order"), "a service with a volume stops first");
+        findings.ignore(&update.path_of("order"), volumes::STOPS_FIRST);
     }
     let pacing = ["delay", "failure_action", "max_failure_ratio", "monitor", "parallelism"];
     update.finish(&pacing, findings);
 
     let mut resources = deploy.section("resources", findings);
-    let mut limits = resources.section("limits", findings);
-    let mut reservations = resources.section("reservations", findings);
-    let mut size = |section: &mut Section, key: &str| {
-        section.parse(key, findings, bytes).filter(|size| *size > 0)
-    };
-    let limit = size(&mut limits, "memory").or(size(service, "mem_limit"));
-    let reserved = size(&mut reservations, "memory").or(size(service, "mem_reservation"));
+    let (limit, limits) = memory(service, "mem_limit", &mut resources, "limits", findings);
+    let (reserved, mut reservations) =
+        memory(service, "mem_reservation", &mut resources, "reservations", findings);
     let limit = limit.unwrap_or(UNLIMITED_MEMORY);
     job.memory = reserved.unwrap_or(DEFAULT_MEMORY.min(limit));
     job.memory_max = Some(limit);
@@ -328,6 +331,31 @@ fn deployment(service: &mut Section, job: &mut Job, findings: &mut Findings) {
     reservations.finish(&[], findings);
     resources.finish(&[], findings);
     deploy.finish(&["endpoint_mode", "labels", "restart_policy", "rollback_config"], findings);
+}
+
+fn conflict(other: &str) -> String {
+    format!("it differs from {other}; set only that, or give both the same value")
+}
+
+/// Reads a size that is the service's `key`, or `memory` in a `group` of `deploy.resources`.
+/// Returns it, and the rest of the group.
+fn memory(
+    service: &mut Section,
+    key: &str,
+    resources: &mut Section,
+    group: &str,
+    findings: &mut Findings,
+) -> (Option<u64>, Section) {
+    let value = resources.take(group);
+    let has_group = value.is_some();
+    let mut group = Section::new(resources.path_of(group), value.unwrap_or_default(), findings);
+    let nested = group.parse("memory", findings, bytes).filter(|size| *size > 0);
+    let direct = service.parse(key, findings, bytes).filter(|size| *size > 0);
+    // For Docker Compose, a group without `memory` conflicts too.
+    if has_group && direct.is_some() && direct != nested {
+        findings.refuse(&service.path_of(key), conflict(&group.path_of("memory")));
+    }
+    (nested.or(direct), group)
 }
 
 fn dependencies(service: &mut Section, findings: &mut Findings) -> Vec<Dependency> {

@@ -1,6 +1,7 @@
 //! Whole files, from their text to a plan.
 
 use crate::{Action, Finding, ImageSource, Input, Project, Variables, active_jobs, orphans, plan};
+use std::collections::BTreeMap;
 use synod_jobs::{Job, JobRecord, JobSnapshot, Rollout, Stored, VolumeMount};
 
 const SHOP: &str = r#"
@@ -197,4 +198,169 @@ fn jobs_and_volumes_of_others_are_left_alone() {
     let conflicts = plan(&project, &view, 0).expect_err("conflicts");
     assert_eq!(paths(&conflicts), ["services.db", "services.web"]);
     assert!(active_jobs(&project, &view).is_empty());
+}
+
+/// Reads a file whose only service is `a`, with the image `a`.
+fn read_service(settings: &str) -> Project {
+    read(&format!("services: {{ a: {{ image: a, {settings} }} }}\nvolumes: {{ data: null }}\n"))
+}
+
+/// Adds the volumes of the image `a`, which declares `paths`.
+fn with_image_volumes(mut project: Project, paths: &[&str]) -> Project {
+    let paths: Vec<String> = paths.iter().map(|path| (*path).to_owned()).collect();
+    let declared = BTreeMap::from([("a".to_owned(), paths)]);
+    crate::add_image_volumes(&mut project, &declared, &JobSnapshot::default());
+    project
+}
+
+fn mounts(project: &Project) -> Vec<String> {
+    let all = project.services.iter().flat_map(|service| &service.job.volumes);
+    all.map(|mount| format!("{}:{}", mount.name, mount.path)).collect()
+}
+
+fn only_refusal(project: &Project) -> String {
+    let [finding] = &project.findings.refused[..] else { panic!("{:?}", project.findings) };
+    finding.to_string()
+}
+
+#[test]
+fn uncovered_image_volumes_get_stable_names() {
+    let declared = ["/db", "/db/wal", "/db2/", "logs", "/logs"];
+    let project = with_image_volumes(read_service("volumes: ['data:/db']"), &declared);
+    assert_eq!(mounts(&project), ["myshop_data:/db", "myshop-a_db2:/db2", "myshop-a_logs:/logs"]);
+    assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+    assert_eq!(paths(&project.findings.ignored), ["services.a", "services.a"]);
+    // Listing the paths in the file selects the same volumes.
+    assert_eq!(mounts(&read_service("volumes: ['data:/db', /db2, /logs]")), mounts(&project));
+}
+
+#[test]
+fn an_image_volume_overrides_start_first() {
+    let project = read_service("deploy: { update_config: { order: start-first } }");
+    let project = with_image_volumes(project, &["/db"]);
+    assert!(project.services[0].job.stop_first);
+    let wanted = ["services.a", "services.a.deploy.update_config.order"];
+    assert_eq!(paths(&project.findings.ignored), wanted);
+}
+
+#[test]
+fn replicas_must_list_image_volumes() {
+    let refusal = only_refusal(&with_image_volumes(read_service("scale: 2"), &["/db"]));
+    assert!(refusal.contains("add `/db` to the service's `volumes`"), "{refusal}");
+    let listed = with_image_volumes(read_service("scale: 2, volumes: [/db]"), &["/db"]);
+    assert!(listed.findings.refused.is_empty(), "{:?}", listed.findings);
+    assert_eq!(mounts(&listed), ["myshop-a_db:/db"]);
+}
+
+#[test]
+fn image_volumes_without_a_usable_name_are_refused() {
+    let long = "/directory".repeat(7);
+    let refusal = only_refusal(&with_image_volumes(read_service("scale: 1"), &[long.as_str()]));
+    assert!(refusal.contains("mount a named volume"), "{refusal}");
+    let project = read("services: { a: { image: a }, a_b: { image: b, volumes: [/c] } }");
+    let refusal = only_refusal(&with_image_volumes(project, &["/b/c"]));
+    assert!(refusal.contains("myshop-a_b_c, which cannot be shared"), "{refusal}");
+}
+
+/// `b` waits until `a` has finished.
+const ONE_OFF: &str = "
+services:
+  a: { image: a, ports: [80] }
+  b: { image: b, depends_on: { a: { condition: service_completed_successfully } } }
+";
+
+#[test]
+fn a_one_off_service_gets_no_image_volume() {
+    let project = with_image_volumes(read(ONE_OFF), &["/db"]);
+    assert!(project.findings.refused.is_empty() && mounts(&project).is_empty());
+    assert_eq!(paths(&project.findings.ignored), ["services.a"]);
+}
+
+#[test]
+fn a_service_keeps_its_anonymous_volumes_while_its_image_is_unknown() {
+    let first = with_image_volumes(read_service("volumes: ['data:/old']"), &["/db"]);
+    let view = cluster([first.services[0].job.clone()]);
+    let mut second = read_service("scale: 1");
+    crate::add_image_volumes(&mut second, &BTreeMap::new(), &view);
+    assert_eq!(mounts(&second), ["myshop-a_db:/db"]);
+}
+
+#[test]
+fn published_services_stop_without_draining() {
+    for (project, is_tcp) in [(read_service("ports: ['5432:5432']"), true), (read(ONE_OFF), false)]
+    {
+        assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+        assert_eq!(project.services[0].job.tcp, is_tcp);
+    }
+}
+
+#[test]
+fn an_ipv4_wildcard_reports_that_ipv6_is_open() {
+    let ports = "ports: ['0.0.0.0:80:80', '81:81', { host_ip: '0.0.0.0', target: 82 }]";
+    let findings = read_service(ports).findings;
+    assert!(findings.refused.is_empty(), "{findings:?}");
+    let messages: Vec<&str> = findings.ignored.iter().map(|one| one.message.as_str()).collect();
+    let wanted = [80, 82].map(|port| format!("{port}: 0.0.0.0 also opens the port on IPv6"));
+    assert_eq!(messages, wanted);
+}
+
+#[test]
+fn one_off_jobs_are_not_orphans() {
+    let project = read_service("scale: 1");
+    let service = project.services[0].job.clone();
+    let removed = Job { name: "myshop-old".into(), ..service.clone() };
+    let backup = Job { name: "myshop-backup".into(), stays: false, ..service.clone() };
+    let view = cluster([service, removed, backup]);
+    assert_eq!(orphans(&project, &view), ["myshop-old"]);
+    assert_eq!(active_jobs(&project, &view), ["myshop-backup", "myshop-old", "myshop-a"]);
+}
+
+#[test]
+fn an_active_job_cannot_change_between_service_and_one_off() {
+    let (service, one_off) = (read_service("scale: 1"), read(ONE_OFF));
+    for (before, after) in [(&service, &one_off), (&one_off, &service)] {
+        let mut view = cluster([before.services[0].job.clone()]);
+        let conflicts = plan(after, &view, 0).expect_err("a conflict");
+        assert_eq!(paths(&conflicts), ["services.a"]);
+        assert!(conflicts[0].message.contains("`synod job stop myshop-a`"), "{conflicts:?}");
+        view.jobs.get_mut("myshop-a").expect("the job").record.stopped = true;
+        assert_eq!(plan(after, &view, 0).expect("no conflict")[0].action, Action::Start);
+    }
+}
+
+#[test]
+fn conflicting_settings_are_refused_as_by_docker_compose() {
+    let resources = |old: &str, new: &str| format!("{old}, deploy: {{ resources: {{ {new} }} }}");
+    for (settings, refused) in [
+        ("scale: 2, deploy: { replicas: 3 }".to_owned(), Some("scale")),
+        ("scale: 2, deploy: { replicas: 2 }".to_owned(), None),
+        (resources("mem_limit: 1g", "limits: { memory: 2g }"), Some("mem_limit")),
+        (resources("mem_limit: 1g", "limits: { cpus: '1' }"), Some("mem_limit")),
+        (resources("mem_limit: 1g", "limits: { memory: 1024m }"), None),
+        (resources("mem_limit: 0", "limits: { memory: 1024m }"), None),
+        (resources("mem_limit: 1g", "reservations: { memory: 1m }"), None),
+        (resources("mem_reservation: 1g", "reservations: { memory: 2g }"), Some("mem_reservation")),
+    ] {
+        let findings = read_service(&settings).findings;
+        let wanted: Vec<String> = refused.iter().map(|key| format!("services.a.{key}")).collect();
+        assert_eq!(paths(&findings.refused), wanted, "{settings}");
+    }
+}
+
+#[test]
+fn many_services_may_share_one_anchor() {
+    let services: Vec<String> = (0..150).map(|n| format!("  s{n}: {{ <<: *base }}")).collect();
+    let text = format!("x-base: &base {{ image: a }}\nservices:\n{}\n", services.join("\n"));
+    let project = read(&text);
+    assert!(project.findings.refused.is_empty(), "{:?}", project.findings);
+    assert_eq!(project.services.len(), 150);
+}
+
+#[test]
+fn the_expansion_of_aliases_is_bounded() {
+    let (items, aliases) = (["x"; 600].join(", "), ["*items"; 600].join(", "));
+    let text =
+        format!("x-a: &items [{items}]\nx-b: [{aliases}]\nservices: {{ a: {{ image: a }} }}");
+    let refusal = only_refusal(&read(&text));
+    assert!(refusal.contains("invalid YAML") && refusal.contains("Nodes"), "{refusal}");
 }

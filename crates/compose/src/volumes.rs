@@ -2,13 +2,16 @@
 
 use crate::findings::Section;
 use crate::syntax::{boolean, scalar};
-use crate::{Findings, Service};
+use crate::{Findings, Project, Service};
 use serde_json::Value;
-use std::collections::BTreeMap;
-use synod_jobs::VolumeMount;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use synod_jobs::{Job, JobSnapshot, VolumeMount};
 
 /// Options of the short syntax that make no difference to a local volume.
 const NEUTRAL_OPTIONS: [&str; 7] = ["", "rw", "z", "Z", "cached", "consistent", "delegated"];
+/// The finding for `order: start-first` on a service with a volume.
+pub(crate) const STOPS_FIRST: &str = "a service with a volume stops first";
 
 /// Reads the top-level `volumes`, and returns the name of each in the cluster.
 pub(crate) fn declared(
@@ -50,17 +53,97 @@ pub(crate) fn mounts(
         let target = target.trim_end_matches('/').to_owned();
         match declared.get(&source) {
             Some(name) => all.push(VolumeMount { name: name.clone(), path: target }),
-            // Docker Compose keeps an anonymous volume across updates, so it needs a stable name.
             None if source.is_empty() => {
                 // Its usual purpose is to preserve files of the image.
                 findings.ignore(&path, format!("{target} starts empty, without the image's files"));
-                let suffix = target.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-                all.push(VolumeMount { name: format!("{job_name}{suffix}"), path: target });
+                all.push(anonymous(job_name, &target));
             }
             None => findings.refuse(&path, format!("{source} is not declared under `volumes`")),
         }
     }
     all
+}
+
+/// Docker Compose keeps an anonymous volume across updates, so it needs a stable name.
+fn anonymous(job_name: &str, path: &str) -> VolumeMount {
+    let suffix = path.replace(|c: char| !c.is_ascii_alphanumeric(), "_");
+    VolumeMount { name: format!("{job_name}{suffix}"), path: path.to_owned() }
+}
+
+fn is_anonymous(job: &Job, mount: &VolumeMount) -> bool {
+    *mount == anonymous(&job.name, &mount.path)
+}
+
+/// Gives an anonymous volume to each `VOLUME` of an image that the file does not cover. `declared`
+/// has the paths by image name. A service whose image is not listed keeps the anonymous volumes
+/// that it has in `view`. The project may be deployed only if its findings still refuse nothing.
+pub fn add_image_volumes(
+    project: &mut Project,
+    declared: &BTreeMap<String, Vec<String>>,
+    view: &JobSnapshot,
+) {
+    for service in &mut project.services {
+        let job = &service.job;
+        let known = job.image.as_ref().and_then(|image| declared.get(&image.name));
+        let mut paths: BTreeSet<String> = match known {
+            Some(paths) => paths.iter().map(|path| absolute(path)).collect(),
+            None => {
+                let stored = view.jobs.get(&job.name).into_iter();
+                let mounts = stored.flat_map(|stored| &stored.record.job.volumes);
+                mounts.filter(|m| is_anonymous(job, m)).map(|m| m.path.clone()).collect()
+            }
+        };
+        // A volume above the path is enough, because nothing else is mounted there.
+        paths.retain(|path| !job.volumes.iter().any(|own| Path::new(path).starts_with(&own.path)));
+        for path in &paths {
+            add_image_volume(service, path, &mut project.findings);
+        }
+    }
+    check_owners(&project.services, &mut project.findings);
+}
+
+/// Normalizes the path of a `VOLUME`, which may be relative or end with a slash.
+fn absolute(path: &str) -> String {
+    let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
+    format!("/{}", parts.join("/"))
+}
+
+fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
+    let (at, subject) = (service.path(), format!("the image's VOLUME {path}"));
+    let job = &mut service.job;
+    if !job.stays {
+        findings.ignore(&at, format!("{subject} is not kept, because the service runs once"));
+        return;
+    }
+    // Replicas with volumes need a machine each, which should not come as a surprise.
+    if job.count > 1 {
+        let message = format!(
+            "{subject} would be lost at each update; add `{path}` to the service's `volumes`, \
+             which needs a machine for each replica, or run one replica"
+        );
+        findings.refuse(&at, message);
+        return;
+    }
+    let mount = anonymous(&job.name, path);
+    let name = mount.name.clone();
+    job.volumes.push(mount);
+    if let Err(error) = job.validate() {
+        job.volumes.pop();
+        let message = format!(
+            "{subject} cannot get a volume ({error}); mount a named volume at or above it, as in \
+             `volumes: [data:{path}]`"
+        );
+        findings.refuse(&at, message);
+        return;
+    }
+    let message = format!(
+        "{subject} is kept on one node in volume {name}, which starts without the image's files"
+    );
+    findings.ignore(&at, message);
+    if !job.stop_first {
+        job.stop_first = true;
+        findings.ignore(&format!("{at}.deploy.update_config.order"), STOPS_FIRST);
+    }
 }
 
 fn bind_error(source: &str) -> String {
@@ -100,12 +183,23 @@ fn long_syntax(mut entry: Section, findings: &mut Findings) -> Result<(String, S
 
 /// Refuses volumes that several containers would share. Each would get its own directory instead.
 pub(crate) fn check_sharing(services: &[Service], findings: &mut Findings) {
+    for service in services.iter().filter(|service| service.job.count > 1) {
+        let (job, path) = (&service.job, format!("{}.volumes", service.path()));
+        // In Docker too, each replica has its own anonymous volumes.
+        if job.volumes.iter().any(|mount| !is_anonymous(job, mount)) {
+            findings.refuse(&path, "replicas cannot share a volume");
+        } else if !job.volumes.is_empty() {
+            findings.ignore(&path, "replicas with volumes need a machine each");
+        }
+    }
+    check_owners(services, findings);
+}
+
+/// Refuses a volume that several services mount.
+fn check_owners(services: &[Service], findings: &mut Findings) {
     let mut owners = BTreeMap::new();
     for service in services {
         let path = format!("{}.volumes", service.path());
-        if service.job.count > 1 && !service.job.volumes.is_empty() {
-            findings.refuse(&path, "replicas cannot share a volume");
-        }
         for VolumeMount { name, .. } in &service.job.volumes {
             if let Some(owner) = owners.insert(name, &service.name) {
                 findings.refuse(&path, format!("{owner} mounts {name}, which cannot be shared"));

@@ -7,7 +7,7 @@ pub(super) use options::{ComposeArgs, ServiceOptions, is_compose_file};
 
 use super::deploy::wait_healthy;
 use super::logs::{wait_ended, watch_views};
-use super::{show, volumes, with_timeout};
+use super::{show, with_timeout};
 use crate::Outcome;
 use crate::client::ConnectArgs;
 use serde_json::{Value, json};
@@ -51,7 +51,15 @@ pub(super) async fn run(
     if !connect.is_json() && !project.findings.ignored.is_empty() {
         note(describe(&project.findings).trim_start());
     }
+    let reported = project.findings.ignored.len();
     let missing = images::pin(connect, &jobs, &view, &mut project, args.dry_run).await?;
+    if !project.findings.refused.is_empty() {
+        return Err(refusal(connect, &project));
+    }
+    let unreported = &project.findings.ignored[reported..];
+    if !connect.is_json() && !unreported.is_empty() {
+        note(list("not obeyed", unreported).trim_start());
+    }
 
     // Finding the images may have taken a while.
     let view = with_timeout(connect, jobs.view()).await?;
@@ -59,9 +67,6 @@ pub(super) async fn run(
         .map_err(|conflicts| format!("nothing was deployed{}", list("refused", &conflicts)))?;
     let orphans = synod_compose::orphans(&project, &view);
     print_plan(connect, args, &project, &steps, &orphans, &missing.names);
-    for step in steps.iter().filter(|step| step.action != Action::Unchanged) {
-        volumes::warn(connect, &jobs, &step.service.job).await;
-    }
     if let Some(advice) = missing.advice {
         if !args.dry_run {
             return Err(format!("nothing was deployed: {advice}"));

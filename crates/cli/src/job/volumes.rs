@@ -52,7 +52,7 @@ fn warning(image: &str, paths: &[String]) -> Option<String> {
     Some(printable(&format!(
         "warning: image {image} declares VOLUME {shown}{more}, but no volume is mounted there: \
          all data there is lost each time a task restarts, is updated or moves. A service keeps it \
-         with --volume NAME:PATH, or with `volumes` in a Compose file"
+         with --volume NAME:PATH"
     )))
 }
 

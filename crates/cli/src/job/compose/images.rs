@@ -17,7 +17,8 @@ pub(super) struct Missing {
     pub advice: Option<String>,
 }
 
-/// Pins each service's image to its digest. A dry run pulls nothing.
+/// Pins each service's image to its digest, and adds the volumes that the image declares, which may
+/// add findings. A dry run pulls nothing.
 pub(super) async fn pin(
     connect: &ConnectArgs,
     jobs: &JobClient,
@@ -64,6 +65,9 @@ pub(super) async fn pin(
             names.push(name);
         }
     }
+    let is_foreign = !architectures.iter().any(|arch| arch == std::env::consts::ARCH);
+    let declared = declared_volumes(&registry, project, is_foreign, timeout).await?;
+    synod_compose::add_image_volumes(project, &declared, view);
     let advice = (!reasons.is_empty()).then(|| {
         format!(
             "images are missing:\n  {}\nto push them:\n  export $(synod object key)\n  \
@@ -75,6 +79,39 @@ pub(super) async fn pin(
         )
     });
     Ok(Missing { names, advice })
+}
+
+/// Returns the `VOLUME` paths of each pinned image, by its name. Images are read for this machine's
+/// architecture, so a failure is only reported if that `is_foreign` to the cluster.
+async fn declared_volumes(
+    registry: &Registry,
+    project: &mut Project,
+    is_foreign: bool,
+    timeout: Duration,
+) -> Outcome<BTreeMap<String, Vec<String>>> {
+    let mut declared = BTreeMap::new();
+    for service in &project.services {
+        let Some(image) = &service.job.image else { continue };
+        if image.digest.is_none() || declared.contains_key(&image.name) {
+            continue;
+        }
+        let (reader, wanted) = (registry.clone(), image.clone());
+        let read = tokio::task::spawn_blocking(move || reader.volumes(&wanted));
+        let failure = |why: &str| format!("cannot read the VOLUME paths of {}: {why}", image.name);
+        let read = tokio::time::timeout(timeout, read).await;
+        let read = read.map_err(|_| failure("the cluster's registry did not answer in time"))?;
+        match read.map_err(|e| e.to_string())? {
+            Ok(paths) => {
+                declared.insert(image.name.clone(), paths);
+            }
+            Err(error) if is_foreign => {
+                let message = format!("{}; list them in `volumes` to keep them", failure(&error));
+                project.findings.ignore(&format!("services.{}.image", service.name), message);
+            }
+            Err(error) => return Err(format!("nothing was deployed: {}", failure(&error))),
+        }
+    }
+    Ok(declared)
 }
 
 /// Returns each image and its source. An image is pulled only if all services that use it agree.
