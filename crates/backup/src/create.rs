@@ -101,8 +101,7 @@ pub fn create(
     for cell in header.cells {
         cells.push(copy_cell(repository, stream, cell, &mut inventory, progress)?);
     }
-    // The previous backup only saves work, so this one does not depend on its being intact.
-    let previous = repository.manifest(None).map(|manifest| manifest.catalog).unwrap_or_default();
+    let previous = repository.previous_catalog(&header.cluster);
     let Inventory { blobs, blob_bytes: total, sealed, .. } = inventory;
     let report = |done: u64| progress("saving objects", done, Some(total));
     let (catalog, blob_bytes) = copy_blobs(repository, blobs, &previous, objects, &report)?;

@@ -22,6 +22,8 @@ pub enum BackupError {
     Unsupported(String),
     /// The backup does not exist.
     NotFound(String),
+    /// The target holds backups of several clusters. Lists each cluster's ID and latest backup.
+    SeveralClusters(Vec<(String, String)>),
     /// The cluster did not deliver its state.
     Cluster(String),
     /// The data of these objects could not be read. Each has its reason.
@@ -49,6 +51,15 @@ impl fmt::Display for BackupError {
             BackupError::Target(e) => write!(f, "{e}"),
             BackupError::Damaged { name, reason } => {
                 write!(f, "the backup is damaged: {name}: {reason}")
+            }
+            BackupError::SeveralClusters(clusters) => {
+                f.write_str(
+                    "the target holds backups of several clusters: choose with --cluster ID or \
+                     --backup ID",
+                )?;
+                clusters.iter().try_for_each(|(cluster, backup)| {
+                    write!(f, "\n  cluster {cluster}: latest backup {backup}")
+                })
             }
             BackupError::Cluster(reason) => write!(f, "no backup was made: {reason}"),
             BackupError::Unreadable(objects) => write!(

@@ -6,13 +6,15 @@
 //!
 //! **Invariants**
 //! - A manifest is written last, once every chunk that it needs is durable in the target.
-//! - No chunk or manifest is ever changed or deleted, so a backup cannot damage an earlier one.
+//! - No file is deleted, and only a chunk that is proven damaged is replaced, so a backup cannot
+//!   damage an earlier one.
 //! - Nothing that is read from a target is used before it is authenticated.
 //! - A restore reads the whole backup before it writes anything.
 //! - Memory use does not grow with the size or number of objects, apart from lists of chunk IDs.
 //!
 //! **Must not know**: how the cluster is reached, consensus.
 
+mod check;
 mod create;
 mod error;
 mod key;
@@ -27,12 +29,13 @@ mod target;
 #[cfg(test)]
 mod tests;
 
+pub use check::{Damage, check};
 pub use create::create;
 pub use error::BackupError;
 pub use key::BackupKey;
 pub use manifest::{CellManifest, ChunkId, Manifest, RecordList};
 pub use objects::ObjectSource;
-pub use repository::Repository;
+pub use repository::{Repository, Selection};
 pub use restore::{NewMember, restore};
 pub use target::Target;
 

@@ -105,6 +105,9 @@ pub(crate) struct Extent {
     pub chunk: ChunkId,
     pub offset: u32,
     pub length: u32,
+    /// The length of the chunk's file, if it was recorded.
+    #[serde(default)]
+    pub stored: Option<u64>,
 }
 
 /// A blob, and where its data is. `blob` is the first field, so that the JSON sorts by it.

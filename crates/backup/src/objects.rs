@@ -42,8 +42,8 @@ struct Copier<'a> {
     /// Entries that wait for the open chunk of small blobs. Those without extents go into it.
     pending: Vec<CatalogEntry>,
     pack_bytes: u64,
-    /// The chunk that was most recently found in the target.
-    confirmed: Option<ChunkId>,
+    /// The chunk that was most recently found in the target, and the length of its file.
+    confirmed: Option<(ChunkId, u64)>,
     done_bytes: u64,
     unreadable: Vec<String>,
 }
@@ -68,12 +68,15 @@ impl Copier<'_> {
         }
     }
 
+    /// Returns whether the extents' chunks exist and have the recorded lengths.
     fn target_has(&mut self, extents: &[Extent]) -> Result<bool> {
         for extent in extents {
-            if self.confirmed != Some(extent.chunk) && !self.repository.has_chunk(extent.chunk)? {
+            let Some(stored) = extent.stored else { return Ok(false) };
+            let expected = Some((extent.chunk, stored));
+            if self.confirmed != expected && !self.repository.has_chunk(extent.chunk, stored)? {
                 return Ok(false);
             }
-            self.confirmed = Some(extent.chunk);
+            self.confirmed = expected;
         }
         Ok(true)
     }
@@ -115,8 +118,9 @@ impl Copier<'_> {
                 Ok(data) => data,
                 Err(reason) => return self.fail(entry, &reason).map(|()| false),
             };
-            let chunk = self.repository.put_chunk(&data)?;
-            entry.extents.push(Extent { chunk, offset: 0, length: data.len() as u32 });
+            let (chunk, stored) = self.repository.put_chunk(&data)?;
+            let length = data.len() as u32;
+            entry.extents.push(Extent { chunk, offset: 0, length, stored: Some(stored) });
             (self.report)(self.done_bytes + to);
         }
         Ok(true)
@@ -150,10 +154,11 @@ impl Copier<'_> {
         let packed: Vec<&mut CatalogEntry> = pending.iter_mut().filter(lacks_data).collect();
         if !packed.is_empty() {
             let Some(data) = self.read_pack(&packed)? else { return Ok(()) };
-            let (chunk, mut offset) = (self.repository.put_chunk(&data)?, 0);
+            let (chunk, stored) = self.repository.put_chunk(&data)?;
+            let mut offset = 0;
             for entry in packed {
                 let length = entry.size as u32;
-                entry.extents.push(Extent { chunk, offset, length });
+                entry.extents.push(Extent { chunk, offset, length, stored: Some(stored) });
                 offset += length;
             }
         }

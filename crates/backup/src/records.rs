@@ -43,7 +43,8 @@ impl<'a> RecordWriter<'a> {
 
     fn flush(&mut self) -> Result<()> {
         if !self.buffer.is_empty() {
-            self.list.chunks.push(self.repository.put_chunk(&self.buffer)?);
+            let (chunk, _) = self.repository.put_chunk(&self.buffer)?;
+            self.list.chunks.push(chunk);
             self.list.bytes += self.buffer.len() as u64;
             self.buffer.clear();
         }

@@ -1,10 +1,13 @@
 //! A target together with its key: chunks and manifests.
 
-use crate::manifest::{ChunkId, Manifest};
+use crate::manifest::{ChunkId, Manifest, RecordList};
+use crate::target::FILE_BYTES_MAX;
 use crate::{BackupError, BackupKey, FORMAT_VERSION, Result, Target};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
 
 /// The only file that is not encrypted. It tells a wrong key from damage.
 const MARKER: &str = "synod-backup.json";
@@ -17,12 +20,24 @@ struct Marker {
     key: String,
 }
 
+/// Which backup to read.
+#[derive(Clone, Copy, Debug)]
+pub enum Selection<'a> {
+    /// The backup with this ID.
+    Backup(&'a str),
+    /// The latest backup of the cluster with this ID.
+    LatestOf(&'a str),
+    /// The latest backup, provided that all backups are of one cluster.
+    Latest,
+}
+
 /// The backups in one target.
 pub struct Repository {
     target: Target,
     key: BackupKey,
     has_marker: bool,
     added_bytes: Cell<u64>,
+    replaced_chunks: Cell<u64>,
 }
 
 /// Tells IDs from other files, such as those that a file manager leaves.
@@ -31,10 +46,19 @@ fn is_backup_id(name: &str) -> bool {
         && name.chars().all(|c| c.is_ascii_hexdigit() || "TZ.-".contains(c))
 }
 
+fn read_file(target: &Target, name: &str) -> Result<Option<Vec<u8>>> {
+    target.get(name).map_err(|e| match e.kind() {
+        ErrorKind::FileTooLarge => {
+            BackupError::damaged(name, format!("it is longer than {FILE_BYTES_MAX} bytes"))
+        }
+        _ => BackupError::Target(e),
+    })
+}
+
 impl Repository {
     /// Opens a target, which may be empty. Checks its format and the key, and writes nothing.
     pub fn open(target: Target, key: BackupKey) -> Result<Repository> {
-        let found = target.get(MARKER).map_err(BackupError::Target)?;
+        let found = read_file(&target, MARKER)?;
         if let Some(bytes) = &found {
             let marker: Marker = serde_json::from_slice(bytes).map_err(|e| {
                 BackupError::damaged(MARKER, format!("{e}; the backups work without this file"))
@@ -49,7 +73,13 @@ impl Repository {
                 return Err(BackupError::WrongKey);
             }
         }
-        Ok(Repository { target, key, has_marker: found.is_some(), added_bytes: Cell::new(0) })
+        Ok(Repository {
+            target,
+            key,
+            has_marker: found.is_some(),
+            added_bytes: Cell::new(0),
+            replaced_chunks: Cell::new(0),
+        })
     }
 
     /// Binds a new target to the key.
@@ -58,7 +88,7 @@ impl Repository {
             return Ok(());
         }
         if let Some(id) = self.list()?.last() {
-            self.manifest(Some(id))?;
+            self.manifest(id)?;
         }
         let marker = Marker { format: FORMAT_VERSION.into(), key: self.key.fingerprint().into() };
         let json = serde_json::to_vec(&marker).map_err(BackupError::local)?;
@@ -73,16 +103,68 @@ impl Repository {
         Ok(ids)
     }
 
-    /// Reads the manifest of a backup, or that of the latest one for `None`.
-    pub fn manifest(&self, id: Option<&str>) -> Result<Manifest> {
-        let none = || BackupError::NotFound("the target holds no complete backup".into());
-        let id = match id {
-            Some(id) => id.to_owned(),
-            None => self.list()?.pop().ok_or_else(none)?,
-        };
+    /// Reads the manifest of the selected backup.
+    pub fn select(&self, selection: Selection<'_>) -> Result<Manifest> {
+        match selection {
+            Selection::Backup(id) => self.manifest(id),
+            Selection::LatestOf(cluster) => {
+                for id in self.list()?.iter().rev() {
+                    let manifest = self.candidate(id)?;
+                    if manifest.cluster == cluster {
+                        return Ok(manifest);
+                    }
+                }
+                Err(BackupError::NotFound(format!(
+                    "there is no backup of cluster {cluster:?}: see `synod backup list`"
+                )))
+            }
+            Selection::Latest => {
+                let (mut clusters, mut latest) = (BTreeMap::new(), None);
+                for id in self.list()? {
+                    let manifest = self.candidate(&id)?;
+                    clusters.insert(manifest.cluster.clone(), id);
+                    latest = Some(manifest);
+                }
+                if clusters.len() > 1 {
+                    return Err(BackupError::SeveralClusters(clusters.into_iter().collect()));
+                }
+                latest.ok_or_else(|| {
+                    BackupError::NotFound("the target holds no complete backup".into())
+                })
+            }
+        }
+    }
+
+    /// Reads a manifest during a search. A damaged one ends the search, because it may be the
+    /// backup that the user wants.
+    fn candidate(&self, id: &str) -> Result<Manifest> {
+        self.manifest(id).map_err(|e| match e {
+            BackupError::Damaged { name, reason } => {
+                BackupError::damaged(&name, format!("{reason}; --backup ID selects another backup"))
+            }
+            other => other,
+        })
+    }
+
+    /// Returns the catalog of the cluster's latest backup. Without one, it returns that of any
+    /// cluster, since a restored cluster has a new ID and the old blobs. The catalog only saves
+    /// work, so unreadable manifests are skipped.
+    pub(crate) fn previous_catalog(&self, cluster: &str) -> RecordList {
+        let (ids, mut fallback) = (self.list().unwrap_or_default(), None);
+        for manifest in ids.iter().rev().filter_map(|id| self.manifest(id).ok()) {
+            if manifest.cluster == cluster {
+                return manifest.catalog;
+            }
+            fallback = fallback.or(Some(manifest.catalog));
+        }
+        fallback.unwrap_or_default()
+    }
+
+    /// Reads the manifest of a backup.
+    pub fn manifest(&self, id: &str) -> Result<Manifest> {
         let name = format!("{MANIFESTS}/{id}");
-        let file = match is_backup_id(&id) {
-            true => self.target.get(&name).map_err(BackupError::Target)?,
+        let file = match is_backup_id(id) {
+            true => read_file(&self.target, &name)?,
             false => None,
         };
         let Some(file) = file else {
@@ -103,25 +185,46 @@ impl Repository {
         self.target.sync().map_err(BackupError::Target)
     }
 
-    pub(crate) fn has_chunk(&self, id: ChunkId) -> Result<bool> {
-        self.target.contains(&id.file_name()).map_err(BackupError::Target)
+    /// Returns whether a chunk's file exists and has this length.
+    pub(crate) fn has_chunk(&self, id: ChunkId, stored: u64) -> Result<bool> {
+        let length = self.target.length(&id.file_name()).map_err(BackupError::Target)?;
+        Ok(length == Some(stored))
     }
 
-    /// Stores a chunk, unless the target has it.
-    pub(crate) fn put_chunk(&self, content: &[u8]) -> Result<ChunkId> {
+    /// Authenticates a file, and returns its length if it exists.
+    fn authenticate(&self, name: &str) -> Result<Option<u64>> {
+        let Some(file) = read_file(&self.target, name)? else { return Ok(None) };
+        let length = file.len() as u64;
+        self.key.open(name, file).map(|_| Some(length))
+    }
+
+    /// Stores a chunk, unless the target has it intact. Returns its ID and the length of its file.
+    pub(crate) fn put_chunk(&self, content: &[u8]) -> Result<(ChunkId, u64)> {
         let id = self.key.chunk_id(content);
-        if !self.has_chunk(id)? {
-            let file = self.key.seal(&id.file_name(), content)?;
-            self.added_bytes.set(self.added_bytes.get() + file.len() as u64);
-            self.target.put(&id.file_name(), file).map_err(BackupError::Target)?;
-        }
-        Ok(id)
+        let name = id.file_name();
+        let is_damaged = match self.authenticate(&name) {
+            Ok(Some(stored)) => return Ok((id, stored)),
+            Ok(None) => false,
+            Err(BackupError::Damaged { .. }) => true,
+            Err(e) => return Err(e),
+        };
+        let file = self.key.seal(&name, content)?;
+        let stored = file.len() as u64;
+        self.target.put(&name, file).map_err(BackupError::Target)?;
+        self.added_bytes.set(self.added_bytes.get() + stored);
+        self.replaced_chunks.set(self.replaced_chunks.get() + u64::from(is_damaged));
+        Ok((id, stored))
+    }
+
+    /// Returns the number of damaged chunks that were replaced since the target was opened.
+    pub fn replaced_chunks(&self) -> u64 {
+        self.replaced_chunks.get()
     }
 
     /// Reads and authenticates a chunk.
     pub(crate) fn chunk(&self, id: ChunkId) -> Result<Bytes> {
         let name = id.file_name();
-        let file = self.target.get(&name).map_err(BackupError::Target)?;
+        let file = read_file(&self.target, &name)?;
         let file = file.ok_or_else(|| BackupError::damaged(&name, "it is missing"))?;
         self.key.open(&name, file).map(Bytes::from)
     }

@@ -1,12 +1,13 @@
-//! Verifies a backup, and builds a member's data directory from it.
+//! Builds a member's data directory from a backup.
 
+use crate::check::verify;
 use crate::manifest::{CellManifest, ChunkId, Extent, Manifest};
 use crate::records::{Record, read_batches, read_catalog};
 use crate::{BackupError, ProgressFn, Repository, Result};
 use bytes::Bytes;
 use std::path::PathBuf;
 use synod_kv_runtime::{RestoreTarget, StartError, StateEditor};
-use synod_kv_state::{FIRST_CELL, REVISION_BUMP, SNAPSHOT_FORMAT, Space, StagedPairs};
+use synod_kv_state::{FIRST_CELL, REVISION_BUMP, Space, StagedPairs};
 use synod_s3::backup::{BlobRestorer, placement_prefixes};
 
 /// The number of blob records per transaction.
@@ -25,13 +26,17 @@ pub struct NewMember {
 }
 
 /// Reads extents through a cache of the most recently used chunks.
-struct ExtentReader<'a> {
+pub(crate) struct ExtentReader<'a> {
     repository: &'a Repository,
     cache: Vec<(ChunkId, Bytes)>,
 }
 
-impl ExtentReader<'_> {
-    fn read(&mut self, extent: &Extent) -> Result<Bytes> {
+impl<'a> ExtentReader<'a> {
+    pub fn new(repository: &'a Repository) -> ExtentReader<'a> {
+        ExtentReader { repository, cache: Vec::new() }
+    }
+
+    pub fn read(&mut self, extent: &Extent) -> Result<Bytes> {
         let content = match self.cache.iter().position(|(id, _)| *id == extent.chunk) {
             Some(at) => self.cache.remove(at).1,
             None => self.repository.chunk(extent.chunk)?,
@@ -47,7 +52,7 @@ impl ExtentReader<'_> {
 }
 
 /// Passes a cell's records to `take`, and checks that none is missing.
-fn read_cell(
+pub(crate) fn read_cell(
     repository: &Repository,
     cell: &CellManifest,
     report: &dyn Fn(u64),
@@ -67,38 +72,11 @@ fn read_cell(
     if count == cell.state.count { Ok(()) } else { Err(damaged("records are missing")) }
 }
 
-/// Reads and authenticates everything that a restore needs.
-pub(crate) fn verify(
-    repository: &Repository,
-    manifest: &Manifest,
-    progress: ProgressFn<'_>,
-) -> Result<()> {
-    if manifest.state_format != SNAPSHOT_FORMAT {
-        return Err(BackupError::Unsupported(format!(
-            "the keys in this backup have format {}: restore it with release {}",
-            manifest.state_format, manifest.release
-        )));
-    }
-    for cell in &manifest.cells {
-        let report = |done: u64| progress("checking keys", done, Some(cell.state.bytes));
-        read_cell(repository, cell, &report, |_| Ok(()))?;
-    }
-    let mut reader = ExtentReader { repository, cache: Vec::new() };
-    let (mut count, mut done) = (0, 0);
-    for entry in read_catalog(repository, &manifest.catalog) {
-        let (entry, before) = (entry?, done);
-        for extent in &entry.extents {
-            done += reader.read(extent)?.len() as u64;
-            progress("checking objects", done, Some(manifest.blob_bytes));
-        }
-        if done - before != entry.size {
-            return Err(BackupError::damaged(&entry.describe(), "its length is wrong"));
-        }
-        count += 1;
-    }
-    match (count, done) == (manifest.catalog.count, manifest.blob_bytes) {
-        true => Ok(()),
-        false => Err(BackupError::damaged("the catalog", "entries are missing")),
+/// Returns the cell `main` and the others.
+pub(crate) fn split_cells(manifest: &Manifest) -> Result<(&CellManifest, &[CellManifest])> {
+    match manifest.cells.split_first() {
+        Some((main, others)) if main.number == FIRST_CELL => Ok((main, others)),
+        _ => Err(BackupError::damaged("the manifest", "it lacks the cell main")),
     }
 }
 
@@ -120,7 +98,7 @@ fn restore_objects(
     let dir = member.data_dir.join("objects");
     let failed = |e: std::io::Error| BackupError::Local(format!("{}: {e}", dir.display()));
     let files = BlobRestorer::open(&dir, &member.name, member.members.clone()).map_err(failed)?;
-    let mut reader = ExtentReader { repository, cache: Vec::new() };
+    let mut reader = ExtentReader::new(repository);
     let (mut records, mut done) = (files.node_records(), 0);
     for entry in read_catalog(repository, &manifest.catalog) {
         let entry = entry?;
@@ -152,10 +130,7 @@ pub fn restore(
     progress: ProgressFn<'_>,
 ) -> Result<i64> {
     verify(repository, manifest, progress)?;
-    let (main, others) = match manifest.cells.split_first() {
-        Some((main, others)) if main.number == FIRST_CELL => (main, others),
-        _ => return Err(BackupError::damaged("the manifest", "it lacks the cell main")),
-    };
+    let (main, others) = split_cells(manifest)?;
     let fill = |cell: &CellManifest, target: &mut RestoreTarget| {
         let report = |done: u64| progress("restoring keys", done, Some(cell.state.bytes));
         read_cell(repository, cell, &report, |pairs| target.put(pairs).map_err(BackupError::local))

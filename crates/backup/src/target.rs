@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use synod_s3::client::{S3Account, S3Client, S3Url};
 
 /// No valid file is longer.
-const FILE_BYTES_MAX: u64 = 64 << 20;
+pub(crate) const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Where files are written before they get their names.
 const TEMP_DIR: &str = "unfinished";
 
@@ -29,9 +29,12 @@ fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+fn read_limited(file: impl Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    File::open(path)?.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+    file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(ErrorKind::FileTooLarge.into());
+    }
     Ok(bytes)
 }
 
@@ -61,28 +64,31 @@ impl Target {
         }
     }
 
-    /// Reads a file, if it exists.
+    /// Reads a file, if it exists. Fails with [`ErrorKind::FileTooLarge`] beyond [`FILE_BYTES_MAX`].
     pub(crate) fn get(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         if_exists(match self {
             Target::Directory(root) => {
                 let path = root.join(name);
-                read_file(&path).map_err(|e| with_path(&path, &e))
+                File::open(&path).and_then(read_limited).map_err(|e| with_path(&path, &e))
             }
-            Target::S3(client, root) => client.get(&root.join(name)),
+            Target::S3(client, root) => {
+                read_limited(client.read(&root.join(name), 0, FILE_BYTES_MAX + 1, None))
+            }
         })
     }
 
-    /// Returns whether a file exists and is not empty.
-    pub(crate) fn contains(&self, name: &str) -> io::Result<bool> {
-        let length = match self {
+    /// Returns the length of a file, if it exists.
+    pub(crate) fn length(&self, name: &str) -> io::Result<Option<u64>> {
+        match self {
             Target::Directory(root) => {
                 let path = root.join(name);
                 let found = if_exists(path.metadata()).map_err(|e| with_path(&path, &e))?;
-                found.map(|file| file.len())
+                Ok(found.map(|file| file.len()))
             }
-            Target::S3(client, root) => client.find(&root.join(name))?.map(|object| object.size),
-        };
-        Ok(length.is_some_and(|length| length > 0))
+            Target::S3(client, root) => {
+                Ok(client.find(&root.join(name))?.map(|object| object.size))
+            }
+        }
     }
 
     /// Writes a file. Its name is durable after [`Target::sync`].
@@ -125,5 +131,51 @@ impl Target {
         // The parent matters only if the target is new, and it may be unreadable otherwise.
         let _ = synod_kv_runtime::sync_dir(&root.join(".."));
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::{BufRead, BufReader};
+    use std::net::{TcpListener, TcpStream};
+
+    /// Answers a range request for an object of zeros whose key is its length.
+    fn serve_zeros(mut stream: TcpStream) -> io::Result<()> {
+        let lines = BufReader::new(&stream).lines().map_while(Result::ok);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let number = |text: &str| text.parse::<u64>().expect("a number");
+        let key = head[0].strip_prefix("GET /b/").and_then(|rest| rest.split(' ').next());
+        let size = number(key.expect("a key"));
+        let range = head.iter().find_map(|line| line.strip_prefix("range: bytes="));
+        let (first, last) = range.and_then(|range| range.split_once('-')).expect("a range");
+        let (first, last) = (number(first), number(last).min(size - 1));
+        let length = last + 1 - first;
+        write!(
+            stream,
+            "HTTP/1.1 206 Partial Content\r\nconnection: close\r\ncontent-length: {length}\r\n\
+             content-range: bytes {first}-{last}/{size}\r\n\r\n"
+        )?;
+        stream.write_all(&vec![0; length as usize])
+    }
+
+    #[test]
+    fn s3_reads_stop_at_the_size_limit() {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let endpoint = format!("http://{}", listener.local_addr().expect("an address"));
+        std::thread::spawn(move || listener.incoming().try_for_each(|stream| serve_zeros(stream?)));
+        let variable = |name: &str| match name {
+            "AWS_ENDPOINT_URL" => Some(endpoint.clone()),
+            "AWS_ACCESS_KEY_ID" | "AWS_SECRET_ACCESS_KEY" => Some("test".to_owned()),
+            _ => None,
+        };
+        let target = Target::parse("s3://b", variable).expect("a target");
+        let read = |size: u64| {
+            let file = target.get(&size.to_string()).map_err(|e| e.kind());
+            file.map(|file| file.map(|bytes| bytes.len() as u64))
+        };
+        assert_eq!(read(100), Ok(Some(100)));
+        assert_eq!(read(FILE_BYTES_MAX), Ok(Some(FILE_BYTES_MAX)));
+        assert_eq!(read(1 << 40), Err(ErrorKind::FileTooLarge));
     }
 }

@@ -1,6 +1,6 @@
 //! Backups and restores of a state in memory, with a directory as the target.
 
-use crate::restore::verify;
+use crate::check::verify;
 use crate::stream::{CellHeader, StateHeader, frame};
 use crate::*;
 use std::collections::BTreeMap;
@@ -20,6 +20,7 @@ use synod_s3::backup::BlobRange;
 /// A cluster whose bucket `b` has one object for each blob.
 #[derive(Default)]
 struct Cluster {
+    id: u64,
     objects: BTreeMap<u64, (BlobId, Vec<u8>)>,
     lost: Option<BlobId>,
     alarm: Option<AlarmKind>,
@@ -80,7 +81,7 @@ impl Cluster {
         }
         state.commit().expect("a store");
         let cells = vec![CellHeader { name: "main".into(), number: FIRST_CELL }];
-        let header = serde_json::to_vec(&StateHeader { cluster: "1".into(), cells });
+        let header = serde_json::to_vec(&StateHeader { cluster: self.id.to_string(), cells });
         let mut stream = frame(&header.expect("JSON")).to_vec();
         let writer = SnapshotWriter::new(state.reader().published(), 64 << 10);
         let mut cursor = SnapshotCursor::default();
@@ -117,7 +118,7 @@ fn restore_into(repository: &Repository, dir: &Path) -> Result<i64> {
     let begin = || {
         RestoreTarget::create(dir, "a", &members, "t", Protocol::Raft).map_err(|e| e.to_string())
     };
-    restore(repository, &repository.manifest(None)?, &member, begin, &quiet)
+    restore(repository, &repository.select(Selection::Latest)?, &member, begin, &quiet)
 }
 
 #[test]
@@ -191,4 +192,114 @@ fn alarm_that_names_no_member_does_not_prevent_a_restore() {
     cluster.back_up(&repository).expect("a backup");
     restore_into(&repository, &dir.path().join("a")).expect("a restore");
     assert_eq!(files(&dir.path().join("a/objects")).len(), 1);
+}
+
+fn damaged_files(repository: &Repository, manifest: &Manifest, dir: &Path) -> Vec<PathBuf> {
+    let damage = check(repository, manifest, &quiet).expect("a check");
+    damage.iter().map(|damage| dir.join("target").join(&damage.name)).collect()
+}
+
+fn flip_bit(path: &Path) {
+    let mut bytes = std::fs::read(path).expect("a read");
+    bytes[30] ^= 1;
+    std::fs::write(path, bytes).expect("a write");
+}
+
+#[test]
+fn chunk_of_the_wrong_length_is_replaced_by_the_next_backup() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    cluster.put(0, 100);
+    cluster.put(1, 1 << 20);
+    let repository = open(dir.path(), 1).expect("a target");
+    let first = cluster.back_up(&repository).expect("a backup");
+    let chunks = files(&dir.path().join("target/chunks"));
+    assert!(chunks.len() >= 4, "keys, two blobs and the catalog");
+    for path in &chunks {
+        for length in [0, 40, target::FILE_BYTES_MAX + 1] {
+            let file = std::fs::File::options().write(true).open(path).expect("a file");
+            file.set_len(length).expect("a new length");
+            assert_eq!(damaged_files(&repository, &first, dir.path()), std::slice::from_ref(path));
+            let before = repository.replaced_chunks();
+            let next = cluster.back_up(&repository).expect("a backup");
+            assert_eq!(repository.replaced_chunks(), before + 1);
+            verify(&repository, &next, &quiet).expect("the new backup is intact");
+            verify(&repository, &first, &quiet).expect("the first is repaired");
+        }
+    }
+}
+
+#[test]
+fn check_names_every_damaged_chunk_and_deleting_them_recovers() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::filled());
+    let repository = open(dir.path(), 1).expect("a target");
+    let first = cluster.back_up(&repository).expect("a backup");
+    assert!(damaged_files(&repository, &first, dir.path()).is_empty());
+    let mut chunks = files(&dir.path().join("target/chunks"));
+    chunks.retain(|path| !first.catalog.chunks.iter().any(|id| path.ends_with(id.file_name())));
+    chunks.sort();
+    for path in &chunks {
+        flip_bit(path);
+    }
+    assert_eq!(damaged_files(&repository, &first, dir.path()), chunks);
+
+    // A backup replaces the chunks of keys, but does not read those of unchanged objects.
+    let second = cluster.back_up(&repository).expect("a backup");
+    let left = damaged_files(&repository, &second, dir.path());
+    assert_eq!(left.len(), chunks.len() - first.cells[0].state.chunks.len());
+    for path in &left {
+        std::fs::remove_file(path).expect("a file");
+    }
+    let third = cluster.back_up(&repository).expect("a backup");
+    assert!(damaged_files(&repository, &third, dir.path()).is_empty());
+    restore_into(&repository, &dir.path().join("a")).expect("a restore");
+}
+
+#[test]
+fn target_of_several_clusters_needs_a_choice_and_stays_incremental() {
+    let (dir, mut old) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    old.put(0, 100);
+    let repository = open(dir.path(), 1).expect("a target");
+    assert!(matches!(repository.select(Selection::Latest), Err(BackupError::NotFound(_))));
+    let first = old.back_up(&repository).expect("a backup");
+    assert_eq!(repository.select(Selection::Latest).expect("one cluster"), first);
+
+    // A restored cluster has a new ID and the old blobs.
+    let objects = old.objects.clone();
+    let mut restored = Cluster { id: 1, objects, clock: 100, ..Cluster::default() };
+    restored.back_up(&repository).expect("a backup");
+    assert_eq!(restored.read_bytes, 0);
+    let mut other = Cluster { id: 2, clock: 200, ..Cluster::default() };
+    other.put(0, 100);
+    let foreign = other.back_up(&repository).expect("a backup");
+    restored.clock = 300;
+    let latest = restored.back_up(&repository).expect("a backup");
+    assert_eq!(restored.read_bytes, 0);
+    verify(&repository, &latest, &quiet).expect("it is intact");
+
+    let error = repository.select(Selection::Latest).expect_err("three clusters").to_string();
+    for manifest in [first, latest, foreign] {
+        let Manifest { id, cluster, .. } = &manifest;
+        assert!(error.contains(&format!("cluster {cluster}: latest backup {id}")), "{error}");
+        assert_eq!(repository.select(Selection::LatestOf(cluster)).expect("a backup"), manifest);
+        assert_eq!(repository.select(Selection::Backup(id)).expect("a backup"), manifest);
+    }
+    assert!(matches!(repository.select(Selection::LatestOf("3")), Err(BackupError::NotFound(_))));
+}
+
+#[test]
+fn damaged_manifest_is_never_skipped_in_silence() {
+    let (dir, mut cluster) = (tempfile::tempdir().expect("a directory"), Cluster::default());
+    cluster.put(0, 100);
+    let repository = open(dir.path(), 1).expect("a target");
+    let [first, second] = [(); 2].map(|()| cluster.back_up(&repository).expect("a backup"));
+    let path = dir.path().join("target/backups").join(&second.id);
+    flip_bit(&path);
+    for selection in [Selection::Latest, Selection::LatestOf("0")] {
+        let error = repository.select(selection).expect_err("it is damaged").to_string();
+        assert!(error.contains(&second.id) && error.contains("--backup"), "{error}");
+    }
+    assert_eq!(repository.select(Selection::Backup(&first.id)).expect("a backup"), first);
+    let third = cluster.back_up(&repository).expect("a backup");
+    std::fs::remove_file(path).expect("a file");
+    assert_eq!(repository.select(Selection::Latest).expect("a backup"), third);
 }

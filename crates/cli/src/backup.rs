@@ -1,4 +1,4 @@
-//! `synod backup`: creates, lists and restores backups of a whole cluster.
+//! `synod backup`: creates, lists, checks and restores backups of a whole cluster.
 
 mod cluster;
 
@@ -10,9 +10,11 @@ use cluster::{ClusterObjects, StateStream};
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
-use synod_backup::{BackupKey, Manifest, NewMember, Repository, Target};
+use synod_backup::{
+    BackupError, BackupKey, Damage, Manifest, NewMember, Repository, Selection, Target,
+};
 use synod_jobs_placement::format_bytes;
-use synod_supervisor::note;
+use synod_supervisor::{note, printable};
 
 /// The interval between lines of progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
@@ -46,13 +48,19 @@ enum BackupCommand {
     },
     /// List the complete backups in a target, oldest first
     List(SourceArgs),
+    /// Read and authenticate all data of a backup without restoring it, and list damaged files
+    Check {
+        #[command(flatten)]
+        source: SourceArgs,
+        #[command(flatten)]
+        selection: SelectionArgs,
+    },
     /// Verify a backup and restore it into the data directory of one member of a new cluster
     Restore {
         #[command(flatten)]
         source: SourceArgs,
-        /// Backup to restore; use the same one for all members [default: the latest]
-        #[arg(long, value_name = "ID")]
-        backup: Option<String>,
+        #[command(flatten)]
+        selection: SelectionArgs,
         #[command(flatten)]
         node: NewNodeArgs,
     },
@@ -77,14 +85,36 @@ struct SourceArgs {
     output: OutputFormat,
 }
 
+#[derive(Args)]
+struct SelectionArgs {
+    /// Backup to read; restore all members from the same one [default: the latest, if the target
+    /// holds backups of only one cluster]
+    #[arg(long, value_name = "ID")]
+    backup: Option<String>,
+    /// Read the latest backup of this cluster, as shown by `synod backup list`
+    #[arg(long, value_name = "ID", conflicts_with = "backup")]
+    cluster: Option<String>,
+}
+
+impl SelectionArgs {
+    fn get(&self) -> Selection<'_> {
+        match (&self.backup, &self.cluster) {
+            (Some(id), _) => Selection::Backup(id),
+            (None, Some(cluster)) => Selection::LatestOf(cluster),
+            (None, None) => Selection::Latest,
+        }
+    }
+}
+
 /// Runs `synod backup`.
 pub fn run(args: BackupArgs) -> Outcome {
     match args.what {
         BackupCommand::Key { file, output } => generate_key(&file, output),
         BackupCommand::Create { to, key, connect } => create(&to, &key.key_file, &connect),
         BackupCommand::List(source) => list(&source),
-        BackupCommand::Restore { source, backup, node } => {
-            restore(&source, backup.as_deref(), &node)
+        BackupCommand::Check { source, selection } => check(&source, selection.get()),
+        BackupCommand::Restore { source, selection, node } => {
+            restore(&source, selection.get(), &node)
         }
     }
 }
@@ -152,6 +182,10 @@ fn create(target: &str, key_file: &Path, connect: &ConnectArgs) -> Outcome {
     let done =
         synod_backup::create(&repository, &mut stream, &mut objects, began, &progress_printer());
     objects.release();
+    let replaced = repository.replaced_chunks();
+    if replaced > 0 {
+        note(&format!("damaged chunks replaced: {replaced}; `synod backup check` looks for more"));
+    }
     let manifest = done.map_err(|e| e.to_string())?;
     match connect.output {
         OutputFormat::Json => println!("{}", to_json(&manifest)),
@@ -174,7 +208,7 @@ fn list(source: &SourceArgs) -> Outcome {
     }
     let (mut rows, mut errors) = (Vec::new(), Vec::new());
     for id in &ids {
-        match repository.manifest(Some(id)) {
+        match repository.manifest(id) {
             Ok(manifest) if source.output == OutputFormat::Json => {
                 println!("{}", to_json(&manifest))
             }
@@ -195,7 +229,43 @@ fn list(source: &SourceArgs) -> Outcome {
     if errors.is_empty() { Ok(()) } else { Err(errors.join("\n")) }
 }
 
-fn restore(source: &SourceArgs, id: Option<&str>, node: &NewNodeArgs) -> Outcome {
+fn describe(manifest: &Manifest) -> String {
+    format!("backup {} of cluster {}, created {}", manifest.id, manifest.cluster, manifest.created)
+}
+
+fn check(source: &SourceArgs, selection: Selection<'_>) -> Outcome {
+    let repository = open(&source.from, &source.key.key_file)?;
+    let (backup, damage) = match repository.select(selection) {
+        Ok(manifest) => {
+            note(&format!("checking {}", describe(&manifest)));
+            let found = synod_backup::check(&repository, &manifest, &progress_printer());
+            (Some(to_json(&manifest)), found.map_err(|e| e.to_string())?)
+        }
+        Err(BackupError::Damaged { name, reason }) => (None, vec![Damage { name, reason }]),
+        Err(e) => return Err(e.to_string()),
+    };
+    let intact = damage.is_empty();
+    match source.output {
+        OutputFormat::Json => println!(
+            "{}",
+            serde_json::json!({ "backup": backup, "intact": intact, "damaged": damage })
+        ),
+        OutputFormat::Text if intact => println!("the backup is intact"),
+        OutputFormat::Text => {
+            for Damage { name, reason } in &damage {
+                println!("{}: {}", printable(name), printable(reason));
+            }
+        }
+    }
+    if intact {
+        return Ok(());
+    }
+    Err("found damage: if the cluster still has its data, delete the listed files from the target, \
+         create a new backup, and check it"
+        .into())
+}
+
+fn restore(source: &SourceArgs, selection: Selection<'_>, node: &NewNodeArgs) -> Outcome {
     let settings = node.settings();
     let members = synod_server::settings::parse_initial_cluster(&settings.initial_cluster)?;
     let member = NewMember {
@@ -212,8 +282,8 @@ fn restore(source: &SourceArgs, id: Option<&str>, node: &NewNodeArgs) -> Outcome
         return Err(format!("{dir} already holds a node's data: name another"));
     }
     let repository = open(&source.from, &source.key.key_file)?;
-    let manifest = repository.manifest(id).map_err(|e| e.to_string())?;
-    note(&format!("restoring backup {}", manifest.id));
+    let manifest = repository.select(selection).map_err(|e| e.to_string())?;
+    note(&format!("restoring {}", describe(&manifest)));
     let progress = progress_printer();
     let done = synod_backup::restore(&repository, &manifest, &member, || node.begin(), &progress);
     let revision = done.map_err(|e| e.to_string())?;

@@ -280,6 +280,8 @@ fn busy_cluster_is_restored_from_a_directory_and_from_s3() {
         lines.lines().map(|line| json(Ok(line.to_owned()))).collect::<Vec<_>>()
     };
     assert_eq!(list(&directory), [first, second]);
+    let checked = json(synod(&env, &["backup", "check", "--from", bucket, "-o", "json"]));
+    assert_eq!(checked, serde_json::json!({ "backup": remote, "intact": true, "damaged": [] }));
     assert_eq!(list(bucket), [remote]);
     let (unused, with_wrong_key) =
         (dir.path().join("unused"), [("SYNOD_BACKUP_KEY_FILE", wrong_key.as_str())]);

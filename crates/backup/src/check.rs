@@ -1,0 +1,120 @@
+//! Reads and authenticates everything that a restore needs, and writes nothing.
+
+use crate::manifest::{CellManifest, Manifest};
+use crate::records::read_catalog;
+use crate::restore::{ExtentReader, read_cell, split_cells};
+use crate::{BackupError, ProgressFn, Repository, Result};
+use serde::Serialize;
+use std::collections::BTreeMap;
+use synod_kv_state::SNAPSHOT_FORMAT;
+
+/// A missing or damaged part of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct Damage {
+    /// A file's path in the target, or the part of the backup that is inconsistent.
+    pub name: String,
+    /// What is wrong with it.
+    pub reason: String,
+}
+
+struct Checker<'a> {
+    repository: &'a Repository,
+    progress: ProgressFn<'a>,
+    /// Whether damage is collected. Otherwise it is an error.
+    keep_going: bool,
+    /// The reasons by name.
+    damage: BTreeMap<String, String>,
+}
+
+impl Checker<'_> {
+    /// Returns `None` for damage that was collected.
+    fn collect<T>(&mut self, result: Result<T>) -> Result<Option<T>> {
+        match result {
+            Err(BackupError::Damaged { name, reason }) if self.keep_going => {
+                self.damage.insert(name, reason);
+                Ok(None)
+            }
+            other => other.map(Some),
+        }
+    }
+
+    fn require(&mut self, holds: bool, error: impl FnOnce() -> BackupError) -> Result<()> {
+        if holds { Ok(()) } else { self.collect::<()>(Err(error())).map(drop) }
+    }
+
+    fn check_cell(&mut self, cell: &CellManifest) -> Result<()> {
+        let (repository, progress) = (self.repository, self.progress);
+        let report = |done: u64| progress("checking keys", done, Some(cell.state.bytes));
+        if self.collect(read_cell(repository, cell, &report, |_| Ok(())))?.is_none() {
+            // Reading the records has stopped at the first damaged chunk.
+            for id in &cell.state.chunks {
+                self.collect(repository.chunk(*id))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_objects(&mut self, manifest: &Manifest) -> Result<()> {
+        let repository = self.repository;
+        let mut reader = ExtentReader::new(repository);
+        let (mut count, mut done, mut has_gaps) = (0_u64, 0_u64, false);
+        for entry in read_catalog(repository, &manifest.catalog) {
+            let Some(entry) = self.collect(entry)? else {
+                has_gaps = true;
+                continue;
+            };
+            let before = done;
+            for extent in &entry.extents {
+                // Many blobs may share a damaged chunk, which is read only once.
+                if self.damage.is_empty() || !self.damage.contains_key(&extent.chunk.file_name()) {
+                    self.collect(reader.read(extent))?;
+                }
+                done += u64::from(extent.length);
+                (self.progress)("checking objects", done, Some(manifest.blob_bytes));
+            }
+            self.require(done - before == entry.size, || {
+                BackupError::damaged(&entry.describe(), "its length is wrong")
+            })?;
+            count += 1;
+        }
+        let adds_up = (count, done) == (manifest.catalog.count, manifest.blob_bytes);
+        self.require(has_gaps || adds_up, || {
+            BackupError::damaged("the catalog", "entries are missing")
+        })
+    }
+
+    fn run(mut self, manifest: &Manifest) -> Result<Vec<Damage>> {
+        if manifest.state_format != SNAPSHOT_FORMAT {
+            return Err(BackupError::Unsupported(format!(
+                "the keys in this backup have format {}: restore it with release {}",
+                manifest.state_format, manifest.release
+            )));
+        }
+        self.collect(split_cells(manifest))?;
+        for cell in &manifest.cells {
+            self.check_cell(cell)?;
+        }
+        self.check_objects(manifest)?;
+        Ok(self.damage.into_iter().map(|(name, reason)| Damage { name, reason }).collect())
+    }
+}
+
+/// Returns all damage in a backup, sorted by name. A damaged chunk of the catalog hides the chunks
+/// that it lists.
+pub fn check(
+    repository: &Repository,
+    manifest: &Manifest,
+    progress: ProgressFn<'_>,
+) -> Result<Vec<Damage>> {
+    Checker { repository, progress, keep_going: true, damage: BTreeMap::new() }.run(manifest)
+}
+
+/// Like [`check`], but fails at the first damage.
+pub(crate) fn verify(
+    repository: &Repository,
+    manifest: &Manifest,
+    progress: ProgressFn<'_>,
+) -> Result<()> {
+    let checker = Checker { repository, progress, keep_going: false, damage: BTreeMap::new() };
+    checker.run(manifest).map(drop)
+}
