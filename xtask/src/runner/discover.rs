@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 /// Prefixes of cluster tests that run while no other test does. They saturate the machine, measure
-/// CPU shares, or expect the diagnosis to find nothing but the fault that they inject.
-const EXCLUSIVE: [&str; 5] = [
+/// CPU shares or delays, or expect the diagnosis to find nothing but the fault that they inject.
+const EXCLUSIVE: [&str; 6] = [
     "explain::injected_faults",
     "explain::postmortems::",
     "cgroup_v2::",
+    "memory_budgets::",
     "objects_faults::",
     "scale::ten_thousand_locks",
 ];

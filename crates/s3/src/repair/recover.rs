@@ -63,17 +63,27 @@ async fn locate(
     nodes: &[String],
     blob: BlobId,
 ) -> S3Result<(BlobRecord, (String, String))> {
-    let mut files = Vec::new();
+    let (mut files, mut silent) = (Vec::new(), String::new());
     for node in nodes {
-        files.extend(ctx.probe(node, blob, ProbeDepth::Header).await.ok());
+        // Unlike background work, an operator's request also tries nodes that failed recently.
+        let report = match *node == ctx.name {
+            true => ctx.probe(node, blob, ProbeDepth::Header).await,
+            false => ctx.peers.report(node, blob, ProbeDepth::Header).await,
+        };
+        match report {
+            Ok(report) => files.extend(Some(report).filter(|report| report.node == *node)),
+            Err(reason) => silent += &format!(" Node {node} did not respond: {reason}."),
+        }
     }
     files.retain(|file| file.label.is_some());
     if ctx.blob_record(blob).await?.is_some() || !files.iter().any(|file| file.settled) {
-        return Err(conflict(format!("The blob {blob} is not quarantined.")));
+        return Err(conflict(format!("The blob {blob} is not quarantined.{silent}")));
     }
     let name = first_label(&files).map(|label| (label.bucket.clone(), label.key.clone()));
     let found = record_from_files(&files).zip(name);
-    found.ok_or_else(|| conflict(format!("Too few intact files of the blob {blob} were found.")))
+    found.ok_or_else(|| {
+        conflict(format!("Too few intact files of the blob {blob} were found.{silent}"))
+    })
 }
 
 /// Recovers one object by concatenating these blobs.
