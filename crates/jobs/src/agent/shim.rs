@@ -268,20 +268,32 @@ async fn lock_volumes(spec: &mut LaunchSpec, agent: &mut AgentConnection) -> io:
     }
 }
 
+/// Returns whether the task may start. A slow start can outlast the first deadline while the agent
+/// has already sent later ones.
+async fn renew_deadline(until: &mut u64, agent: &mut AgentConnection) -> bool {
+    while *until <= since_boot_ms() {
+        match tokio::time::timeout(POLL_INTERVAL, agent.next()).await {
+            Ok(AgentEvent::Command(ShimCommand::Until(later @ 1..))) => *until = later,
+            _ => return false,
+        }
+    }
+    true
+}
+
 async fn run_task(
     exec_args: &[String],
     spec: &mut LaunchSpec,
     agent: &mut AgentConnection,
 ) -> io::Result<ShimReport> {
     let _locks = lock_volumes(spec, agent).await?;
-    let spec = &*spec;
     let mut network = match &spec.network {
         Some(network) => Some(Network::start(network).await?),
         None => None,
     };
-    if spec.until <= since_boot_ms() {
+    if !renew_deadline(&mut spec.until, agent).await {
         return Ok(ShimReport::Alone);
     }
+    let spec = &*spec;
     let work = spec.folder.join(WORK_DIR);
     std::fs::create_dir_all(&work)
         .map_err(|e| io::Error::other(format!("{}: {e}", work.display())))?;
@@ -404,4 +416,26 @@ async fn copy_output(
         tail.drain(..old);
     }
     String::from_utf8_lossy(tail.make_contiguous()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn slow_start_uses_the_deadlines_that_were_sent_meanwhile() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let listener = UnixListener::bind(dir.path().join(SOCKET)).expect("a socket");
+        let (mut sender, stream) = UnixStream::pair().expect("a connection");
+        let stream = Some(BufReader::new(stream));
+        let mut agent = AgentConnection { listener, stream, line: Vec::new() };
+        let later = since_boot_ms() + 3_600_000;
+        for command in [ShimCommand::Until(2), ShimCommand::Until(later), ShimCommand::Until(0)] {
+            let line = serde_json::to_string(&command).expect("JSON") + "\n";
+            sender.write_all(line.as_bytes()).await.expect("it is sent");
+        }
+        let mut until = 1;
+        assert!(renew_deadline(&mut until, &mut agent).await && until == later);
+        assert!(!renew_deadline(&mut 1, &mut agent).await, "the agent has withdrawn the task");
+    }
 }
