@@ -35,7 +35,7 @@ pub enum Selection<'a> {
 pub struct Repository {
     target: Target,
     key: BackupKey,
-    has_marker: bool,
+    has_marker: Cell<bool>,
     added_bytes: Cell<u64>,
     replaced_chunks: Cell<u64>,
 }
@@ -76,7 +76,7 @@ impl Repository {
         Ok(Repository {
             target,
             key,
-            has_marker: found.is_some(),
+            has_marker: Cell::new(found.is_some()),
             added_bytes: Cell::new(0),
             replaced_chunks: Cell::new(0),
         })
@@ -84,7 +84,7 @@ impl Repository {
 
     /// Binds a new target to the key.
     pub(crate) fn initialize(&self) -> Result<()> {
-        if self.has_marker {
+        if self.has_marker.get() {
             return Ok(());
         }
         if let Some(id) = self.list()?.last() {
@@ -92,7 +92,9 @@ impl Repository {
         }
         let marker = Marker { format: FORMAT_VERSION.into(), key: self.key.fingerprint().into() };
         let json = serde_json::to_vec(&marker).map_err(BackupError::local)?;
-        self.target.put(MARKER, json).map_err(BackupError::Target)
+        self.target.put(MARKER, json).map_err(BackupError::Target)?;
+        self.has_marker.set(true);
+        Ok(())
     }
 
     /// Returns the IDs of the complete backups, oldest first.
