@@ -73,8 +73,12 @@ fn every_node_scrapes_all_and_serves_without_quorum() {
     let (_, ready) = http(&cluster.endpoint(0), "GET", "/-/ready", "");
     assert_eq!(ready, "Synod is Ready.\n");
 
-    let top = synod(&cluster, 1, &["top", "--once"]);
-    assert!(top.contains("3 of 3 nodes up, leader n") && top.contains("reads/s"), "{top}");
+    // On a busy machine, a scrape can time out and show its node as down until the next one.
+    let top = synod_testkit::wait_for("all nodes to be up", Duration::from_secs(20), || {
+        let top = synod(&cluster, 1, &["top", "--once"]);
+        if top.contains("3 of 3 nodes up, leader n") { Ok(top) } else { Err(top) }
+    });
+    assert!(top.contains("reads/s"), "{top}");
     assert!(top.lines().any(|l| l.starts_with("n0 ") && l.contains("n1 n2")), "{top}");
 
     let json = synod(&cluster, 1, &["top", "--output", "json"]);
