@@ -67,7 +67,7 @@ class LoginExpired(Denied):
 #: Servers' words, the error that they mean, and what to do. Many share a code, so the words decide.
 _BY_WORDS: tuple[tuple[str, type[Error], str], ...] = (
     ("etcdserver: no leader", NotDone, "start a majority of the nodes"),
-    ("rpc not supported for learner", NotDone, "ask a member that votes"),
+    ("rpc not supported for learner", NotDone, "use a voting member"),
     ("is starting on this node", NotDone, ""),
     ("etcdserver: too many requests", NotDone, "send fewer at a time"),
     ("the sequencer is stale", Lost, "stop the work that relies on the lock, and take it again"),

@@ -23,7 +23,7 @@ class Holder(Protocol):
 def sequencer_of(holder: Optional[Holder]) -> str:
     if holder is not None and not hasattr(holder, "sequencer"):
         kind = type(holder).__name__
-        raise TypeError(f"holder is a lock, an office or an instance of a service, not a {kind}")
+        raise TypeError(f"holder is a lock, a leadership or an instance of a service, not a {kind}")
     return "" if holder is None else holder.sequencer
 
 

@@ -164,7 +164,7 @@ impl Access {
             (Some(false), _) | (None, None) => None,
             (_, Some(tls)) => Some(tls),
             (Some(true), None) => {
-                return Err(io::Error::other("it speaks TLS: say whose certificates you believe"));
+                return Err(io::Error::other("it requires TLS: specify a trusted CA certificate"));
             }
         };
         let stream = TcpStream::connect(address).await?;
@@ -189,7 +189,7 @@ impl Access {
             return Err(Error::BadEndpoint(reason));
         }
         let bad =
-            |_| Error::BadEndpoint(format!("endpoint {endpoint:?} is no address: say HOST:PORT"));
+            |_| Error::BadEndpoint(format!("endpoint {endpoint:?} is not an address: expected HOST:PORT"));
         let transport = Endpoint::from_shared(format!("http://{address}")).map_err(bad)?;
         let transport = settings(transport);
         if let Some(connect) = self.inside.clone() {

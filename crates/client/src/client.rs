@@ -314,7 +314,7 @@ impl Client {
 
 /// Returns the status for a call abandoned because the client failed over.
 pub(crate) fn failed_over_status() -> Status {
-    Status::unavailable("others found that it does not answer")
+    Status::unavailable("other requests found it unreachable")
 }
 
 /// A watch on the writes to one key.

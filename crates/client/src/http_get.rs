@@ -75,6 +75,6 @@ async fn exchange(
     }
     match status {
         Some(status) if end < response.len() => Ok((status, head, response.split_off(end + 4))),
-        _ => Err(Error::other("it does not speak HTTP in the plain: does it want TLS?")),
+        _ => Err(Error::other("it does not speak plaintext HTTP: it may require TLS")),
     }
 }

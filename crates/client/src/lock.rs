@@ -159,7 +159,7 @@ impl Acquisitions {
         let done = match until.and_then(|until| until.checked_add(TIMEOUT_SLACK)) {
             None => asking.await,
             Some(end) => tokio::time::timeout_at(end, asking).await.unwrap_or_else(|_| {
-                Err(Error::Unavailable("the lock's queue could not be entered in time".into()))
+                Err(Error::Unavailable("timed out joining the lock's queue".into()))
             }),
         };
         // A call that a server decided needs no cleanup.

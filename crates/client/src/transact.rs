@@ -66,7 +66,7 @@ impl Client {
             }
             found = entries(done);
         }
-        Err(Error::Unavailable(format!("others wrote these keys {TRIES_MAX} times meanwhile")))
+        Err(Error::Unavailable(format!("the keys were modified concurrently {TRIES_MAX} times")))
     }
 
     async fn run(&self, txn: pb::TxnRequest) -> Result<v1::TransactionResponse, Error> {

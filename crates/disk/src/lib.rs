@@ -267,7 +267,7 @@ mod tests {
 
         fn evict(&self, entry: &Path) -> io::Result<bool> {
             let unused = entry != Path::new("2");
-            self.1.lock().expect("no panic").extend(unused.then(|| entry.to_owned()));
+            self.1.lock().expect("the lock is not poisoned").extend(unused.then(|| entry.to_owned()));
             Ok(unused)
         }
     }
@@ -278,8 +278,8 @@ mod tests {
         let cache = |used| Arc::new(Fake(used, evicted.clone())) as Arc<dyn EvictableCache>;
         let caches = [cache(&[6, 1, 4]), cache(&[5, 3, 2])];
         assert_eq!(evict_oldest(&caches, WriteClass::Bulk, || 7), 0, "all of them are not enough");
-        let shortfall = || 3 - evicted.lock().expect("no panic").len() as u64;
+        let shortfall = || 3 - evicted.lock().expect("the lock is not poisoned").len() as u64;
         assert_eq!(evict_oldest(&caches, WriteClass::Bulk, shortfall), 3);
-        assert_eq!(*evicted.lock().expect("no panic"), ["1", "3", "4"].map(PathBuf::from));
+        assert_eq!(*evicted.lock().expect("the lock is not poisoned"), ["1", "3", "4"].map(PathBuf::from));
     }
 }

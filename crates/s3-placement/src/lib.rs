@@ -81,8 +81,8 @@ impl std::str::FromStr for Redundancy {
         })
         .ok_or_else(|| {
             format!(
-                "{text:?} does not say how objects are kept: write DATA+PARITY, such as 2+2, \
-                 with 2 to {MAX_DATA_SHARDS} parts with data and not more with parity"
+                "invalid erasure code {text:?}: expected DATA+PARITY, such as 2+2, \
+                 with 2 to {MAX_DATA_SHARDS} data shards and at most as many parity shards"
             )
         })
     }

@@ -105,7 +105,7 @@ impl StoreContext {
         let mut logged = false;
         while let Err(e) = self.try_register(url).await {
             if !std::mem::replace(&mut logged, true) {
-                tracing::info!(error = ?e, "objects wait for the keyspace");
+                tracing::info!(error = ?e, "the object store is waiting for the keyspace");
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
@@ -114,7 +114,7 @@ impl StoreContext {
     async fn try_register(&self, url: &str) -> Result<(), KeyspaceError> {
         self.keys.barrier().await?;
         if !self.keys.is_member(&self.name) {
-            return Err(KeyspaceError::Unavailable("the cluster does not have this node".into()));
+            return Err(KeyspaceError::Unavailable("this node is not a member of the cluster".into()));
         }
         let secret_key = hex(&random::<20>());
         let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());

@@ -61,12 +61,12 @@ impl S3Error {
     }
 
     pub fn not_implemented(what: &str) -> S3Error {
-        let message = format!("Synod does not have {what} yet.");
+        let message = format!("Synod does not support {what}.");
         S3Error::new(StatusCode::NOT_IMPLEMENTED, "NotImplemented", message)
     }
 
     pub fn precondition_failed(header: &str) -> S3Error {
-        let message = format!("The object is not what {header} asks for.");
+        let message = format!("The precondition {header} does not hold.");
         S3Error::new(StatusCode::PRECONDITION_FAILED, "PreconditionFailed", message)
     }
 
@@ -120,7 +120,7 @@ impl From<KeyspaceError> for S3Error {
     fn from(fault: KeyspaceError) -> S3Error {
         match fault {
             KeyspaceError::Unavailable(reason) => {
-                S3Error::unavailable(format!("The keyspace says: {reason}."))
+                S3Error::unavailable(format!("The keyspace is unavailable: {reason}."))
             }
             KeyspaceError::QuotaExceeded => S3Error::new(
                 StatusCode::INSUFFICIENT_STORAGE,
@@ -128,7 +128,7 @@ impl From<KeyspaceError> for S3Error {
                 "The keyspace has used up its quota. Delete objects or keys, or raise quota-bytes.",
             ),
             KeyspaceError::Forbidden => {
-                let message = "The right to do this was withdrawn meanwhile.";
+                let message = "The permission was revoked during the request.";
                 S3Error::denied("AccessDenied", message)
             }
             KeyspaceError::Corrupt(reason) => {

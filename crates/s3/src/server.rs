@@ -123,7 +123,7 @@ pub async fn start(
         listening.min_by_key(|(listen, _)| listen.tls.is_some()).map(|(listen, address)| {
             format!("{}://{address}", if listen.tls.is_some() { "https" } else { "http" })
         });
-    let url = settings.url.or(first).ok_or("objects need an address")?;
+    let url = settings.url.or(first).ok_or("the object store has no listen address")?;
     let own = ctx.clone();
     tokio::spawn(async move {
         own.register(&url).await;

@@ -42,7 +42,7 @@ impl MemoryKeyspace {
     /// Sets a user's permissions on a bucket. An empty bucket name only creates the user, and
     /// `None` deletes the user.
     pub fn allow(&self, user: &str, bucket: &str, permissions: Option<Rights>) {
-        let mut all = self.1.lock().expect("no panic");
+        let mut all = self.1.lock().expect("the lock is not poisoned");
         match permissions {
             Some(permissions) => {
                 let none = Rights { number: permissions.number, ..Rights::default() };
@@ -55,7 +55,7 @@ impl MemoryKeyspace {
 
     /// Applies a change, and returns whether its conditions held.
     pub fn apply(&self, change: WriteBatch) -> bool {
-        let mut all = self.0.lock().expect("no panic");
+        let mut all = self.0.lock().expect("the lock is not poisoned");
         let (pairs, revision) = &mut *all;
         let inside = |range: &KeyRange, key: &[u8]| match range.end.is_empty() {
             true => *key == range.key[..],
@@ -70,7 +70,7 @@ impl MemoryKeyspace {
                 }
                 (CompareTarget::Create(0), CompareResult::Greater) => !all.is_empty(),
                 (CompareTarget::Create(1), CompareResult::Less) => all.is_empty(),
-                other => panic!("nobody asks for {other:?}"),
+                other => panic!("unexpected condition {other:?}"),
             }
         };
         if !change.conditions.iter().all(holds) {
@@ -103,18 +103,18 @@ impl Keyspace for MemoryKeyspace {
     }
     fn get(&self, key: Vec<u8>) -> KeyspaceFuture<'_, Option<KvPair>> {
         Box::pin(
-            async move { Ok(self.0.lock().expect("no panic").0.get_key_value(&key).map(pair)) },
+            async move { Ok(self.0.lock().expect("the lock is not poisoned").0.get_key_value(&key).map(pair)) },
         )
     }
     fn snapshot(&self) -> Box<dyn Snapshot> {
-        Box::new(self.0.lock().expect("no panic").0.clone())
+        Box::new(self.0.lock().expect("the lock is not poisoned").0.clone())
     }
     fn commit(&self, change: WriteBatch) -> KeyspaceFuture<'_, bool> {
         Box::pin(async move { Ok::<_, KeyspaceError>(self.apply(change)) })
     }
     fn users(&self) -> Arc<AuthStore> {
         let mut users = AuthStore::default();
-        for ((name, bucket), permissions) in self.1.lock().expect("no panic").iter() {
+        for ((name, bucket), permissions) in self.1.lock().expect("the lock is not poisoned").iter() {
             let (user, role) = (users.users.entry(name.clone()).or_default(), format!("of {name}"));
             if bucket.is_empty() {
                 user.number = permissions.number;
@@ -128,7 +128,7 @@ impl Keyspace for MemoryKeyspace {
         Arc::new(users)
     }
     fn is_member(&self, node: &str) -> bool {
-        !self.2.lock().expect("no panic").contains(node)
+        !self.2.lock().expect("the lock is not poisoned").contains(node)
     }
 }
 
@@ -147,7 +147,7 @@ impl TestCluster {
 
     pub async fn named(names: &[&str]) -> TestCluster {
         let (keys, dir) =
-            (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a folder"));
+            (Arc::new(MemoryKeyspace::default()), tempfile::tempdir().expect("a directory"));
         let client = Client::builder(TokioExecutor::new()).build_http();
         let access = KeyPair { access_key: "key".into(), secret_key: "secret".into() };
         let mut change = WriteBatch::default();
@@ -190,7 +190,7 @@ impl TestCluster {
     }
 
     pub fn count(&self, prefix: &[u8]) -> usize {
-        self.keys.0.lock().expect("no panic").0.keys().filter(|key| key.starts_with(prefix)).count()
+        self.keys.0.lock().expect("the lock is not poisoned").0.keys().filter(|key| key.starts_with(prefix)).count()
     }
 
     pub async fn request(

@@ -37,7 +37,7 @@ impl Entry<'_> {
             code = self.code,
             error = reason,
             left_out = Some(left_out).filter(|count| *count > 0),
-            "refused a request because of who asks"
+            "request denied"
         );
     }
 
@@ -51,7 +51,7 @@ impl Entry<'_> {
             method = self.method,
             key = self.key,
             code = self.code,
-            "changed who may do what, or takes part"
+            "changed permissions or membership"
         );
     }
 }

@@ -98,7 +98,7 @@ impl ClusterCa {
         if mode & 0o007 != 0 {
             return Err(format!("everybody on this machine can read {at}: chmod 600 {at}"));
         }
-        let not_one = |e: &dyn fmt::Display| format!("{at} is no cluster file: {e}");
+        let not_one = |e: &dyn fmt::Display| format!("{at} is not a cluster file: {e}");
         // Keep only the certificate blocks.
         let cert_pem = String::from_utf8_lossy(&pem);
         let cert_pem: String = cert_pem

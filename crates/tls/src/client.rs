@@ -146,7 +146,7 @@ fn explain_error(e: &io::Error) -> io::Error {
     let why = match e.get_ref().and_then(|e| e.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::InvalidMessage(_)) => "it does not speak TLS".into(),
         Some(rustls::Error::AlertReceived(_)) => {
-            "it refuses us: does it want a certificate, or another one?".into()
+            "it rejected the handshake: the client certificate may be missing or not trusted".into()
         }
         Some(rustls::Error::InvalidCertificate(bad)) => match bad {
             Bad::Expired | Bad::ExpiredContext { .. } => "its certificate has expired".into(),
@@ -154,11 +154,11 @@ fn explain_error(e: &io::Error) -> io::Error {
                 "its certificate is signed by an authority that we do not trust".into()
             }
             Bad::NotValidForName | Bad::NotValidForNameContext { .. } => {
-                "its certificate is for other hosts than this address".into()
+                "its certificate is not valid for this address".into()
             }
             _ => "its certificate cannot be used".into(),
         },
-        Some(_) => "no TLS that both sides speak".into(),
+        Some(_) => "no TLS version or cipher suite in common".into(),
         None => e.to_string(),
     };
     io::Error::new(e.kind(), why)

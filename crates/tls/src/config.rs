@@ -278,10 +278,10 @@ async fn watch_files(tls: Weak<Tls>) {
         match tls.reload() {
             Ok(false) => {}
             Ok(true) => {
-                tracing::info!(file, "new connections use the certificate that is there now");
+                tracing::info!(file, "reloaded the TLS certificate");
                 tls.warn_if_expired();
             }
-            Err(error) => tracing::warn!(file, error, "the certificate stays as it was"),
+            Err(error) => tracing::warn!(file, error, "cannot reload the TLS certificate; keeping the previous one"),
         }
     }
 }
@@ -299,7 +299,7 @@ fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
 fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> {
     let TlsOptions { cert: cert_file, key: key_file, ca: ca_file, crl: crl_file, .. } = options;
     let [cert, key, dialling_cert, dialling_key, ca, crl] = &contents[..] else {
-        return Err("TLS needs a certificate and the key to it".into());
+        return Err("TLS needs a certificate and its private key".into());
     };
     let named = |path: &Path, pem: &[u8]| {
         parse_certificates(pem).map_err(|e| format!("{}: {e}", path.display()))
@@ -311,7 +311,7 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
         let expires = expiry(&chain);
         let fitted = crate::pem::certified_key(chain, &secret).map_err(|e| {
             let why = crate::pem::explain_mismatch(&e);
-            format!("{} and {} do not fit: {why}", cert_file.display(), key_file.display())
+            format!("{} and {} do not match: {why}", cert_file.display(), key_file.display())
         })?;
         Ok::<_, String>((fitted, expires))
     };
@@ -380,5 +380,5 @@ pub(crate) const DAMAGED_CERTIFICATE: &str = "a certificate in it is damaged";
 pub(crate) fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.map_err(|_| DAMAGED_CERTIFICATE.to_owned())?;
-    if all.is_empty() { Err("there is no certificate in PEM".into()) } else { Ok(all) }
+    if all.is_empty() { Err("it contains no PEM certificate".into()) } else { Ok(all) }
 }

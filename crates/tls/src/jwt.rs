@@ -74,7 +74,7 @@ impl JwtSigner {
         else {
             let known: Vec<_> = ALGORITHMS.iter().map(|m| m.0).collect();
             let known = known.join(", ");
-            return Err(format!("there is no method {method:?}: say HS256, HS384, HS512, {known}"));
+            return Err(format!("unknown signing method {method:?}: expected HS256, HS384, HS512, {known}"));
         };
         let own = private
             .map(|path| load_private_key(path, &crate::pem::read(path)?, scheme))
@@ -84,7 +84,7 @@ impl JwtSigner {
         let given = public.map(|path| public_key(path, &crate::pem::read(path)?)).transpose()?;
         let public = match (given, of_own) {
             (Some(given), Some(own)) if given != own => {
-                return Err("pub-key and priv-key do not belong together".into());
+                return Err("pub-key does not match priv-key".into());
             }
             (given, own) => given.or(own).ok_or("it needs priv-key, or pub-key to only verify")?,
         };
@@ -136,12 +136,12 @@ fn load_private_key(
     pem: &[u8],
     scheme: SignatureScheme,
 ) -> Result<Arc<dyn SigningKey>, String> {
-    let bad = |e: &dyn std::fmt::Display| format!("{} has no key for this: {e}", path.display());
+    let bad = |e: &dyn std::fmt::Display| format!("{} has no key for this signing method: {e}", path.display());
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
     let key = any_key(&key).map_err(|e| bad(&e))?;
     match key.choose_scheme(&[scheme]) {
         Some(_) => Ok(key),
-        None => Err(bad(&"it is of another kind")),
+        None => Err(bad(&"wrong key type")),
     }
 }
 
@@ -241,7 +241,7 @@ mod tests {
                 let signature = vec![byte; 2 * scalar_bytes];
                 assert_eq!(
                     der_to_fixed(&fixed_to_der(&signature, scalar_bytes), scalar_bytes)
-                        .expect("it"),
+                        .expect("the path exists"),
                     signature
                 );
             }

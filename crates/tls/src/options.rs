@@ -66,7 +66,7 @@ impl CipherPolicy {
             "" => Ok(default),
             "TLS1.2" => Ok(2),
             "TLS1.3" => Ok(3),
-            other => Err(format!("{what} is {other:?}; say TLS1.2 or TLS1.3")),
+            other => Err(format!("{what} is {other:?}; expected TLS1.2 or TLS1.3")),
         };
         let min = level("tls-min-version", &self.min, 2)?;
         let max = level("tls-max-version", &self.max, 3)?;

@@ -26,7 +26,7 @@ pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, St
             true => {
                 "its key has a password; `openssl pkey -in FILE -out NEW` writes it without one"
             }
-            false => "there is no key in PEM",
+            false => "it contains no PEM private key",
         }
         .into()
     })
@@ -52,7 +52,7 @@ pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
     match e {
         rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",
         _ => {
-            "the key or the certificate is of a kind that is not known: RSA, ECDSA and Ed25519 are"
+            "unsupported key type: use RSA, ECDSA or Ed25519"
         }
     }
 }

@@ -30,7 +30,7 @@ fn write_secret(path: &Path, text: &str) {
 
 impl Files {
     fn new() -> Files {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         write_secret(
             &dir.path().join("cluster.pem"),
             &ClusterCa::generate().expect("an authority"),

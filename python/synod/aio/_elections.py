@@ -58,7 +58,7 @@ class Office(Lock):
             won = await first(self._transport.wait(lambda: campaign), timeout=left)
         except TimeoutError:
             raise Busy(
-                f"the office {self._name!r} was not free within {self._timeout} s: "
+                f"the election {self._name!r} was not won within {self._timeout} s: "
                 f"`synod elect {shlex.quote(self._name)} --show` says who leads"
             ) from None
         self._sequencer, self._key = won.sequencer, won.key

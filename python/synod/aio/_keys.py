@@ -139,4 +139,4 @@ async def transact(transport: Transport, keys: list[Data], decide: Decide, seque
         outcome = await txn(transport, unchanged, writes, reads, sequencer)
         if outcome:
             return found
-    raise Busy(f"others changed these keys {TRIES_MAX} times meanwhile: take a lock for them")
+    raise Busy(f"the keys were modified concurrently {TRIES_MAX} times: use a lock")

@@ -116,7 +116,7 @@ fn grantee_from_id(id: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
         id if user_exists(id) => Ok(Grantee::User(id.to_owned())),
         id => {
             let message = format!(
-                "{id:?} is no ID: the cluster has no user of that name, and its own is {OWNER}."
+                "Invalid ID {id:?}: use a user's name, or {OWNER} for the cluster."
             );
             Err(S3Error::bad_request("InvalidArgument", message))
         }
@@ -127,7 +127,7 @@ fn grantee_from_email(address: &str, user_exists: UserExists<'_>) -> S3Result<Gr
     match user_exists(address) {
         true => Ok(Grantee::User(address.to_owned())),
         false => {
-            let message = format!("The cluster has no user who is named {address:?}.");
+            let message = format!("The user {address:?} does not exist.");
             Err(S3Error::bad_request("UnresolvableGrantByEmailAddress", message))
         }
     }
@@ -138,9 +138,9 @@ fn grantee_from_group(uri: &str) -> S3Result<Grantee> {
         Some("global/AllUsers") => Ok(Grantee::Everybody),
         Some("global/AuthenticatedUsers") => Ok(Grantee::Users),
         Some("s3/LogDelivery") => {
-            Err(S3Error::not_implemented("logs of buckets, which this ACL is for"))
+            Err(S3Error::not_implemented("grants for server access logging"))
         }
-        _ => Err(S3Error::bad_request("InvalidArgument", format!("{uri:?} is no group."))),
+        _ => Err(S3Error::bad_request("InvalidArgument", format!("Invalid group URI {uri:?}."))),
     }
 }
 
@@ -161,7 +161,7 @@ fn canned_grants(name: &str, owner: &Owner, is_object: bool) -> S3Result<Option<
             return Err(S3Error::not_implemented(&format!("{CANNED_ACL_HEADER}: {name}")));
         }
         _ => {
-            let message = format!("{CANNED_ACL_HEADER} is {name:?}, which is no canned ACL.");
+            let message = format!("{CANNED_ACL_HEADER}: unknown canned ACL {name:?}.");
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
     };
@@ -188,7 +188,7 @@ fn parse_grant_header(
             "emailaddress" => grantee_from_email(value, user_exists)?,
             _ => {
                 let message =
-                    format!("{text:?} names nobody: it is not id=, uri= or emailAddress=.");
+                    format!("Invalid grantee {text:?}: expected id=, uri= or emailAddress=.");
                 return Err(S3Error::bad_request("InvalidArgument", message));
             }
         };
@@ -232,7 +232,7 @@ pub fn from_headers(
         (None, false) => check_grant_count(grants).map(Some).map(HeaderAcl::Acl),
         (Some(_), false) => {
             let message = format!(
-                "There are both {CANNED_ACL_HEADER} and {GRANT_HEADER_PREFIX}... in the headers."
+                "{CANNED_ACL_HEADER} cannot be combined with {GRANT_HEADER_PREFIX}* headers."
             );
             Err(S3Error::bad_request("InvalidRequest", message))
         }
@@ -262,7 +262,7 @@ pub fn from_xml(
         let name = element.get("Permission").unwrap_or_default();
         let permission = Permission::ALL.into_iter().find(|known| known.name() == name);
         let permission =
-            permission.ok_or_else(|| malformed(&format!("{name:?} is no Permission")))?;
+            permission.ok_or_else(|| malformed(&format!("unknown Permission {name:?}")))?;
         let who = element.child("Grantee").ok_or_else(|| malformed("a grant has no Grantee"))?;
         let to = match (who.get("ID"), who.get("URI"), who.get("EmailAddress")) {
             (Some(id), ..) => grantee_from_id(id, user_exists)?,

@@ -173,7 +173,7 @@ impl Condition {
                 Comparison::Address => Cidr::parse(value).is_some(),
             };
             if !good {
-                return Err(malformed(&format!("{value:?} is no value for {operator}")));
+                return Err(malformed(&format!("{value:?} is not a valid value for {operator}")));
             }
         }
         Ok(Condition { comparison, negated, if_exists, set_operator, key, values })

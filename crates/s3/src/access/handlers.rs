@@ -78,7 +78,7 @@ async fn update_rules(
             return Ok(());
         }
     }
-    let message = format!("The rules of {:?} are being changed; try again.", call.bucket);
+    let message = format!("The access rules of {:?} were modified concurrently; try again.", call.bucket);
     Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 
@@ -115,11 +115,11 @@ impl AccessRules {
     fn check_acl(&self, grants: Option<&[Grant]>) -> S3Result<()> {
         if self.ownership == Some(Ownership::BucketOwnerEnforced) {
             let message =
-                "The bucket's owner owns all objects (BucketOwnerEnforced): no ACL counts.";
+                "The bucket does not allow ACLs: its object ownership is BucketOwnerEnforced.";
             return Err(S3Error::bad_request("AccessControlListNotSupported", message));
         }
         if self.block.unwrap_or_default().acls && grants.is_some_and(acl::is_public) {
-            let message = "The bucket's public access block refuses ACLs for everybody.";
+            let message = "The bucket's public access block prohibits public ACLs.";
             return Err(S3Error::denied("AccessDenied", message));
         }
         Ok(())
@@ -193,19 +193,19 @@ fn requested_acl(
             let (grants, named) = acl::from_xml(list, &user_exists)?;
             let own = owner.as_deref().unwrap_or(crate::api::buckets::OWNER);
             if let Some(other) = named.filter(|named| named != own) {
-                let message = format!("The owner is {own:?}, and an ACL cannot make it {other:?}.");
+                let message = format!("An ACL cannot change the owner from {own:?} to {other:?}.");
                 return Err(S3Error::denied("AccessDenied", message));
             }
             Ok(bind_grants(&call.ctx, Some(grants)))
         }
         (HeaderAcl::Absent, None) => {
             let message =
-                format!("There is no ACL, neither in {CANNED_ACL_HEADER} nor in the body.");
+                format!("Specify an ACL in {CANNED_ACL_HEADER} or in the body.");
             Err(S3Error::bad_request("MissingSecurityHeader", message))
         }
         (HeaderAcl::Acl(_), Some(_)) => Err(S3Error::bad_request(
             "UnexpectedContent",
-            "There are ACLs in the headers and in the body.",
+            "Specify the ACL in the headers or in the body, not in both.",
         )),
     }
 }
@@ -261,14 +261,14 @@ pub async fn put_policy(
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
     let text = String::from_utf8(text.to_vec());
-    let text = text.map_err(|_| policy::malformed("it is no text"))?;
+    let text = text.map_err(|_| policy::malformed("it is not UTF-8"))?;
     // The policy may name users that were just created through another node.
     call.ctx.keys.barrier().await?;
     let policy = BucketPolicy::parse_new(&call.bucket, &text, |name| user_number(&call.ctx, name))?;
     let is_public = policy.statements().any(policy::Statement::is_public);
     let set = |rules: &mut AccessRules| {
         if is_public && rules.block.unwrap_or_default().policies {
-            let message = "The bucket's public access block refuses policies for everybody.";
+            let message = "The bucket's public access block prohibits public policies.";
             return Err(S3Error::denied("AccessDenied", message));
         }
         (rules.policy, rules.policy_number) = (Some(text.clone()), Some(policy.number));
@@ -368,7 +368,7 @@ fn parse_ownership(text: &str) -> S3Result<Ownership> {
         [Ownership::ObjectWriter, Ownership::BucketOwnerPreferred, Ownership::BucketOwnerEnforced];
     let found = all.into_iter().find(|known| format!("{known:?}") == text);
     found.ok_or_else(|| {
-        let message = format!("{text:?} does not say who owns the objects: {all:?} can be.");
+        let message = format!("Invalid ObjectOwnership {text:?}: expected one of {all:?}.");
         S3Error::bad_request("InvalidArgument", message)
     })
 }
@@ -382,7 +382,7 @@ pub async fn put_ownership(
     let request = read_xml_body(call, body, verified, "OwnershipControls").await?;
     let named = request.child("Rule").and_then(|rule| rule.get("ObjectOwnership"));
     let named = named.ok_or_else(|| {
-        S3Error::bad_request("MalformedXML", "There is no Rule with an ObjectOwnership in it.")
+        S3Error::bad_request("MalformedXML", "A Rule with an ObjectOwnership is required.")
     })?;
     let ownership = parse_ownership(named)?;
     let set = |rules: &mut AccessRules| {

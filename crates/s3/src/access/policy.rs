@@ -72,7 +72,7 @@ pub struct PolicyRequest<'a> {
 }
 
 pub fn malformed(reason: &str) -> S3Error {
-    S3Error::bad_request("MalformedPolicy", format!("The policy cannot be taken: {reason}."))
+    S3Error::bad_request("MalformedPolicy", format!("Invalid policy: {reason}."))
 }
 
 /// Parses a string or an array of strings.
@@ -94,7 +94,7 @@ fn parse_principal(text: &str) -> S3Result<Principal> {
         (_, Some(user)) if !user.contains('*') => Ok(Principal::User(user.to_owned())),
         _ => {
             let what = format!(
-                "the principal {text:?} in a policy: it knows \"*\", a user's name and {IAM_ARN_PREFIX}ACCOUNT{USER_ARN_INFIX}NAME"
+                "the principal {text:?} in a policy: use \"*\", a user's name and {IAM_ARN_PREFIX}ACCOUNT{USER_ARN_INFIX}NAME"
             );
             Err(S3Error::not_implemented(&what))
         }
@@ -113,7 +113,7 @@ fn parse_principals(value: &Value) -> S3Result<Vec<Principal>> {
         value => string_list(value).filter(|all| all.iter().all(|one| one == "*")),
     };
     let all = all.filter(|all| !all.is_empty());
-    let all = all.ok_or_else(|| malformed("a statement's Principal names nobody"))?;
+    let all = all.ok_or_else(|| malformed("a statement's Principal is empty"))?;
     all.iter().map(|text| parse_principal(text)).collect()
 }
 
@@ -147,7 +147,7 @@ fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
         let name = resource.strip_prefix(S3_ARN_PREFIX).or((resource == "*").then_some("*"));
         let name =
             name.filter(|name| wildcard_match(name.split('/').next().unwrap_or_default(), bucket));
-        let message = format!("{resource:?} is no resource of this bucket");
+        let message = format!("{resource:?} is not a resource of this bucket");
         name.map(str::to_owned).ok_or_else(|| malformed(&message))
     };
     all.iter().map(own).collect()
@@ -155,7 +155,7 @@ fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
 
 impl Statement {
     fn parse(bucket: &str, value: &Value, number: usize) -> S3Result<Statement> {
-        let fields = value.as_object().ok_or_else(|| malformed("a statement is no object"))?;
+        let fields = value.as_object().ok_or_else(|| malformed("a statement must be a JSON object"))?;
         if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
             return Err(malformed(&format!("a statement has the field {name:?}")));
         }
@@ -172,7 +172,7 @@ impl Statement {
         };
         let (names_principals, who) = either("Principal")?;
         if allows && !names_principals {
-            return Err(malformed("NotPrincipal goes with the Effect Deny alone"));
+            return Err(malformed("NotPrincipal requires the Effect Deny"));
         }
         let (names_actions, what) = either("Action")?;
         let patterns = string_list(what).filter(|all| !all.is_empty());
@@ -185,7 +185,7 @@ impl Statement {
             all.iter().any(|(_, object)| resources.iter().any(|r| can_match(r, *object)))
         };
         if names_actions && names_resources && !found.iter().all(applies) {
-            return Err(malformed("an Action does not go with any Resource of its statement"));
+            return Err(malformed("an Action does not apply to any Resource of its statement"));
         }
         let named = |action: &str| found.iter().flatten().any(|(name, _)| *name == action);
         let actions = actions::all().map(|(name, _)| name).filter(|n| named(n) == names_actions);
@@ -265,7 +265,7 @@ impl Statement {
                 Some(last) => *name = last.to_owned(),
                 None => {
                     self.applies_to_all = true;
-                    self.name += &format!(", which binds all but root because {name:?} is no user");
+                    self.name += &format!(", which applies to all but root because {name:?} is not a user");
                 }
             }
         }
@@ -320,7 +320,7 @@ impl BucketPolicy {
         let mut number = 0;
         for name in statements.iter().flat_map(Statement::users) {
             let unknown = format!(
-                "the principal {name:?} is no user of the cluster (accounts and paths are not supported)"
+                "the principal {name:?} is not a user of the cluster (accounts and paths are not supported)"
             );
             number = number.max(number_of(name).ok_or_else(|| malformed(&unknown))?);
         }

@@ -26,7 +26,7 @@ pub async fn get(call: &S3Request) -> S3Result<Response<Body>> {
     let requested: Vec<&str> = requested.flat_map(|list| list.split(',')).map(str::trim).collect();
     if requested.is_empty() || requested.iter().any(|name| !ATTRIBUTE_NAMES.contains(name)) {
         let message = format!(
-            "The header {ATTRIBUTES_HEADER} does not name some of {}.",
+            "The header {ATTRIBUTES_HEADER} must list one or more of {}.",
             ATTRIBUTE_NAMES.join(", ")
         );
         return Err(S3Error::bad_request("InvalidArgument", message));

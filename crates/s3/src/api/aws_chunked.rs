@@ -38,14 +38,14 @@ pub struct ChunkedDecoder {
 fn malformed(reason: &str) -> S3Error {
     S3Error::bad_request(
         "IncompleteBody",
-        format!("The body is not what aws-chunked is: {reason}."),
+        format!("Invalid aws-chunked body: {reason}."),
     )
 }
 
 fn signature_mismatch() -> S3Error {
     S3Error::denied(
         "SignatureDoesNotMatch",
-        "A part of the body has not the signature it came with.",
+        "The signature of a chunk does not match its data.",
     )
 }
 
@@ -126,7 +126,7 @@ impl ChunkedDecoder {
                     return Ok(false);
                 }
                 if self.buffer.split_to(2) != b"\r\n"[..] {
-                    return Err(malformed("a chunk is longer than it says"));
+                    return Err(malformed("a chunk exceeds its declared length"));
                 }
                 let signature = std::mem::take(signature);
                 self.check_chunk(&signature)?;
@@ -137,7 +137,7 @@ impl ChunkedDecoder {
                 self.parse_trailer(&line)?;
             }
             State::End if self.buffer.is_empty() => return Ok(false),
-            State::End => return Err(malformed("something follows its end")),
+            State::End => return Err(malformed("there is data after the last chunk")),
         }
         Ok(true)
     }
@@ -148,7 +148,7 @@ impl ChunkedDecoder {
             return if too_long { Err(malformed("a line is too long")) } else { Ok(None) };
         };
         let line = self.buffer.split_to(end + 2);
-        let line = std::str::from_utf8(&line[..end]).map_err(|_| malformed("a line is no text"))?;
+        let line = std::str::from_utf8(&line[..end]).map_err(|_| malformed("a line is not UTF-8"))?;
         Ok(Some(line.to_owned()))
     }
 
@@ -163,13 +163,13 @@ impl ChunkedDecoder {
         let (name, value) =
             line.split_once(':').ok_or_else(|| malformed("a header has no colon"))?;
         if self.trailers_signed {
-            return Err(malformed("a header follows the signature of the headers"));
+            return Err(malformed("a trailer follows the trailer signature"));
         }
         let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
         if name != TRAILER_SIGNATURE {
             self.trailers.push((name, value));
             let many = self.trailers.len() > TRAILERS_MAX;
-            return if many { Err(malformed("too many headers follow it")) } else { Ok(()) };
+            return if many { Err(malformed("it has too many trailers")) } else { Ok(()) };
         }
         if let Some(chain) = &mut self.chain {
             let lines = self.trailers.iter().map(|(name, value)| format!("{name}:{value}\n"));

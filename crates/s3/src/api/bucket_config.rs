@@ -49,7 +49,7 @@ pub async fn update_bucket(
             return Ok(());
         }
     }
-    let message = format!("The bucket {:?} is being changed; try again.", call.bucket);
+    let message = format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
     Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 

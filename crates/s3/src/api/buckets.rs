@@ -45,7 +45,7 @@ fn check_name(name: &str) -> S3Result<()> {
         false => Err(S3Error::bad_request(
             "InvalidBucketName",
             format!(
-                "{name:?} cannot be a bucket's name: 3 to 63 lower-case letters, digits, dots and \
+                "Invalid bucket name {name:?}: use 3 to 63 lower-case letters, digits, dots and \
                  hyphens, with a letter or digit at both ends and beside each dot, and no IP address."
             ),
         )),
@@ -89,7 +89,7 @@ pub async fn create(
         // In us-east-1, S3 accepts re-creating a bucket and applies the new ACL.
         if !is_in_region(&old, "us-east-1") || locks && old.lock.is_none() || !tags.is_empty() {
             let message =
-                format!("The bucket {:?} is there already, and it is yours.", call.bucket);
+                format!("The bucket {:?} already exists, and you own it.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyOwnedByYou", message));
         }
         access::reapply_bucket_acl(call, &rules).await?;
@@ -164,14 +164,14 @@ pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
         for (what, all) in [
             ("objects", objects),
             ("versions or delete markers of objects", versions),
-            ("uploads that were not completed", uploads),
+            ("incomplete multipart uploads", uploads),
         ] {
             if !call.ctx.keys.page(all.clone(), keys::prefix_end(&all), 1).await?.is_empty() {
                 kept.push(what);
             }
         }
         if kept.is_empty() {
-            let message = format!("The bucket {:?} was changed meanwhile; try again.", call.bucket);
+            let message = format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
         }
         let message = format!("The bucket {:?} still has {}.", call.bucket, kept.join(", and "));

@@ -101,7 +101,7 @@ async fn copy_range(
     algorithm: Option<ChecksumAlgorithm>,
 ) -> S3Result<(Option<WrittenBlob>, BodyChecksums)> {
     if to - from > MAX_PUT_BYTES {
-        let message = format!("More than {MAX_PUT_BYTES} bytes at once: copy it in parts.");
+        let message = format!("The source exceeds {MAX_PUT_BYTES} bytes: use a multipart copy.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
     let (mut md5, mut sum) = (EtagHasher::new(), algorithm.map(ChecksumHasher::new));
@@ -207,7 +207,7 @@ fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
         false => last.is_none_or(|last| last < size),
     };
     if !is_there {
-        let message = format!("The source has {size} bytes, and {text:?} asks for more.");
+        let message = format!("The range {text:?} exceeds the source's {size} bytes.");
         return Err(S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "InvalidRange", message));
     }
     Ok(found)

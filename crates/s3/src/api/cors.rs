@@ -72,7 +72,7 @@ impl CorsRule {
             let number = age.parse().map_err(|_| {
                 S3Error::bad_request(
                     "MalformedXML",
-                    format!("MaxAgeSeconds is {age:?}, no number."),
+                    format!("MaxAgeSeconds must be a number, not {age:?}."),
                 )
             })?;
             rule.max_age = Some(number);
@@ -189,7 +189,7 @@ fn header_text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
 /// Handles a preflight request, which is never signed.
 pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Body>> {
     let needed = |name: HeaderName| {
-        let message = format!("The request has no {name}: it is none of a browser's.");
+        let message = format!("A preflight request needs the header {name}.");
         header_text(&head.headers, name).ok_or_else(|| S3Error::bad_request("BadRequest", message))
     };
     let (origin, method) = (needed(ORIGIN)?, needed(ACCESS_CONTROL_REQUEST_METHOD)?);
@@ -202,7 +202,7 @@ pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Bo
         bucket_config::read(ctx, &bucket, SETTING).await?.unwrap_or_default();
     let rule = rules.iter().find(|rule| rule.allows(origin, method, &headers));
     let rule = rule.ok_or_else(|| {
-        let message = format!("No CORS rule of the bucket lets {origin} ask for {method} so.");
+        let message = format!("No CORS rule of the bucket allows this {method} request from {origin}.");
         S3Error::denied("AccessForbidden", message)
     })?;
     let mut response = Response::new(Body::empty());

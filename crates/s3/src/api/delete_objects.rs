@@ -54,7 +54,7 @@ pub async fn handle(
     let entries = objects.filter_map(parse_entry).collect::<S3Result<Vec<_>>>()?;
     let names: Vec<ObjectRef<'_>> = entries.iter().map(|entries| entries.0).collect();
     if names.is_empty() || names.len() > OBJECTS_MAX {
-        let message = format!("There must be 1 to {OBJECTS_MAX} objects with their keys.");
+        let message = format!("The request must list 1 to {OBJECTS_MAX} objects, each with a Key.");
         return Err(S3Error::bad_request("MalformedXML", message));
     }
     require_bucket(&call.ctx, &call.bucket).await?;

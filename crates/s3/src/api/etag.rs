@@ -61,7 +61,7 @@ impl EtagHasher {
             Some(pending) => pending.await.ok(),
             None => self.sum.take(),
         };
-        sum.ok_or_else(|| S3Error::internal("MD5 sums are not computed any more"))
+        sum.ok_or_else(|| S3Error::internal("the MD5 thread has stopped"))
     }
 
     /// Returns the digest.
@@ -79,7 +79,7 @@ fn hash_queue() -> &'static Sender<HashJob> {
         let (jobs, taken) = channel();
         let work = move || run_hasher(&taken);
         if let Err(e) = std::thread::Builder::new().name("objects-md5".into()).spawn(work) {
-            tracing::warn!(error = %e, "no uploads are taken: their sums cannot be computed");
+            tracing::warn!(error = %e, "cannot start the MD5 thread: uploads will fail");
         }
         jobs
     })

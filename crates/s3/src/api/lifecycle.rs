@@ -88,9 +88,9 @@ fn invalid(reason: impl Into<String>) -> S3Error {
 /// Parses a positive number of days or versions.
 fn parse_positive(element: &Element, name: &str) -> S3Result<Option<u32>> {
     let Some(text) = element.get(name) else { return Ok(None) };
-    let number = text.parse::<i64>().map_err(|_| malformed(format!("{name} is no number.")))?;
+    let number = text.parse::<i64>().map_err(|_| malformed(format!("{name} must be a number.")))?;
     let number = i32::try_from(number).ok().filter(|number| *number > 0);
-    let number = number.ok_or_else(|| invalid(format!("{name} is {text}, not from 1 on.")))?;
+    let number = number.ok_or_else(|| invalid(format!("{name} must be positive, not {text}.")))?;
     Ok(Some(number.unsigned_abs()))
 }
 
@@ -99,7 +99,7 @@ impl Filter {
         let bytes = |name: &str| {
             let text = element.get(name);
             let number = text.map(|text| text.parse::<u64>());
-            number.transpose().map_err(|_| malformed(format!("{name} is no number of bytes.")))
+            number.transpose().map_err(|_| malformed(format!("{name} must be a number of bytes.")))
         };
         let tags = element.children.iter().filter(|child| child.name == "Tag");
         let tags =
@@ -153,7 +153,7 @@ impl Expiration {
         let date = match element.get("Date") {
             None => None,
             Some(text) => {
-                let date = time::parse_iso(text).ok_or_else(|| malformed("The Date is none."))?;
+                let date = time::parse_iso(text).ok_or_else(|| malformed("The Date is not a valid ISO 8601 date."))?;
                 if date % DAY_MS != 0 {
                     return Err(invalid("The Date is not at midnight, UTC."));
                 }
@@ -166,7 +166,7 @@ impl Expiration {
             (Some(expiration), None, None)
             | (None, Some(expiration), None)
             | (None, None, Some(expiration)) => Ok(expiration),
-            _ => Err(malformed("An Expiration has one of Days, Date, ExpiredObjectDeleteMarker.")),
+            _ => Err(malformed("An Expiration needs exactly one of Days, Date, ExpiredObjectDeleteMarker.")),
         }
     }
 }
@@ -176,7 +176,7 @@ impl LifecycleRule {
         for name in ["Transition", "NoncurrentVersionTransition"] {
             if element.child(name).is_some() {
                 return Err(S3Error::not_implemented(
-                    "other storage classes, which a Transition needs",
+                    "transitions to other storage classes",
                 ));
             }
         }
@@ -195,7 +195,7 @@ impl LifecycleRule {
                 Some(and) if filter.children.len() == 1 => {
                     (Filter::from_xml(and)?, FilterForm::And)
                 }
-                Some(_) => return Err(malformed("Beside And there is something in a Filter.")),
+                Some(_) => return Err(malformed("A Filter with And cannot have other conditions.")),
                 None => (Filter::from_xml(filter)?, FilterForm::One),
             },
             _ => return Err(malformed("A rule needs a Filter, which may be empty.")),
@@ -216,7 +216,7 @@ impl LifecycleRule {
             None => None,
             Some(old) => {
                 let days = parse_positive(old, "NoncurrentDays")?;
-                let days = days.ok_or_else(|| malformed("There are no NoncurrentDays."))?;
+                let days = days.ok_or_else(|| malformed("NoncurrentDays is required."))?;
                 let newer = parse_positive(old, "NewerNoncurrentVersions")?.unwrap_or_default();
                 if newer > MAX_NEWER_NONCURRENT {
                     let message =
@@ -230,7 +230,7 @@ impl LifecycleRule {
             None => None,
             Some(uploads) => {
                 let days = parse_positive(uploads, "DaysAfterInitiation")?;
-                Some(days.ok_or_else(|| malformed("There are no DaysAfterInitiation."))?)
+                Some(days.ok_or_else(|| malformed("DaysAfterInitiation is required."))?)
             }
         };
         let objects = element.child("Expiration").map(Expiration::from_xml).transpose()?;
@@ -245,7 +245,7 @@ impl LifecycleRule {
         }
         let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());
         if of_objects && (self.uploads.is_some() || self.objects == Some(Expiration::LoneMarkers)) {
-            return reject("Uploads and delete markers have no tags and no size to go by.");
+            return reject("A rule for incomplete uploads or delete markers cannot filter by tag or size.");
         }
         Ok(())
     }

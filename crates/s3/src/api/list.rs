@@ -115,7 +115,7 @@ pub fn wants_url_encoding(call: &S3Request) -> S3Result<bool> {
         "" => Ok(false),
         "url" => Ok(true),
         other => {
-            let message = format!("encoding-type={other} is not url.");
+            let message = format!("Invalid encoding-type {other}: expected url.");
             Err(S3Error::bad_request("InvalidArgument", message))
         }
     }
@@ -144,7 +144,7 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
             text.and_then(|text| String::from_utf8(text).ok()).ok_or_else(|| {
                 S3Error::bad_request(
                     "InvalidArgument",
-                    "The continuation-token is none that was given out.",
+                    "The continuation-token is invalid.",
                 )
             })?
         }

@@ -74,7 +74,7 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
             Some((algorithm, false))
         }
         (_, other) => {
-            let message = format!("x-amz-checksum-type {other:?} does not go with the algorithm.");
+            let message = format!("x-amz-checksum-type {other:?} is not valid for the checksum algorithm.");
             return Err(S3Error::bad_request("InvalidRequest", message));
         }
     };
@@ -230,7 +230,7 @@ fn select_parts(
     let numbers =
         numbers.ok_or_else(|| S3Error::bad_request("MalformedXML", "A part has no number."))?;
     if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1]) {
-        let message = format!("Part {} is listed behind part {}.", pair[1], pair[0]);
+        let message = format!("Parts must be in ascending order: part {} follows part {}.", pair[1], pair[0]);
         return Err(S3Error::bad_request("InvalidPartOrder", message));
     }
     let mut parts: Vec<PartRecord> = Vec::new();
@@ -243,7 +243,7 @@ fn select_parts(
             part.etag != etag || part.sums.iter().any(other)
         };
         let Some(part) = uploaded.remove(&number).filter(|part| !wrong(part)) else {
-            let message = format!("Part {number} was not sent, or with another ETag or checksum.");
+            let message = format!("Part {number} was not uploaded, or its ETag or checksum does not match.");
             return Err(S3Error::bad_request("InvalidPart", message));
         };
         if part.size < MIN_PART_BYTES && parts.len() + 1 < listed.len() {

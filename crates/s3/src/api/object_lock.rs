@@ -70,7 +70,7 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
         (Some(mode), Some(until)) => Some(parse_retention(mode, until).map_err(invalid)?),
         _ => {
             return Err(invalid(format!(
-                "{MODE_HEADER} and {RETAIN_UNTIL_HEADER} must come together."
+                "{MODE_HEADER} and {RETAIN_UNTIL_HEADER} must be specified together."
             )));
         }
     };
@@ -89,7 +89,7 @@ fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
     let read = RetentionMode::parse(mode)
         .ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
     let at =
-        time::parse_iso(until).ok_or(format!("{until:?} is no date as 2030-01-31T00:00:00Z."))?;
+        time::parse_iso(until).ok_or(format!("Invalid date {until:?}: expected the form 2030-01-31T00:00:00Z."))?;
     match at > time::now() {
         true => Ok(Retention { mode: read?, until: at }),
         false => Err(format!("{until} is not in the future.")),
@@ -121,7 +121,7 @@ pub fn bypasses_governance(call: &S3Request) -> S3Result<bool> {
     let requested = call.header("x-amz-bypass-governance-retention");
     let requested = requested.is_some_and(|text| text.eq_ignore_ascii_case("true"));
     if requested && !call.requester.is_root(&call.ctx) {
-        let message = "Only who may do everything can remove what is kept in governance mode.";
+        let message = "Only root can bypass governance retention.";
         return Err(S3Error::denied("AccessDenied", message));
     }
     Ok(requested)
@@ -130,7 +130,7 @@ pub fn bypasses_governance(call: &S3Request) -> S3Result<bool> {
 /// Rejects the deletion of a locked version.
 pub fn check_deletable(head: &ObjectMeta, bypass: bool, now: u64) -> S3Result<()> {
     let reason = match head.kept {
-        LockState { hold: Some(true), .. } => "while there is a legal hold on it".to_owned(),
+        LockState { hold: Some(true), .. } => "by a legal hold".to_owned(),
         LockState { retention: Some(Retention { mode, until }), .. }
             if until > now && !(bypass && mode == RetentionMode::Governance) =>
         {
@@ -138,7 +138,7 @@ pub fn check_deletable(head: &ObjectMeta, bypass: bool, now: u64) -> S3Result<()
         }
         _ => return Ok(()),
     };
-    let message = format!("The version {:?} is kept {reason}.", head.version());
+    let message = format!("The version {:?} is locked {reason}.", head.version());
     Err(S3Error::denied("AccessDenied", message))
 }
 
@@ -164,7 +164,7 @@ pub async fn put_config(
     };
     let set = |bucket: &mut BucketRecord| {
         if bucket.versions != Some(VersioningState::Enabled) {
-            let message = "Object lock needs a bucket that keeps versions.";
+            let message = "Object lock requires versioning to be enabled.";
             return Err(S3Error::new(StatusCode::CONFLICT, "InvalidBucketState", message));
         }
         bucket.lock = Some(ObjectLockConfig { default });
@@ -181,9 +181,9 @@ fn parse_default_retention(element: &Element) -> S3Result<(RetentionMode, Retent
     let (text, limit) = match (element.get("Days"), element.get("Years")) {
         (Some(days), None) => (days, DAYS_MAX),
         (None, Some(years)) => (years, YEARS_MAX),
-        _ => return Err(malformed("There must be Days or Years.")),
+        _ => return Err(malformed("Specify either Days or Years.")),
     };
-    let number = text.parse::<i64>().map_err(|_| malformed("Days or Years are no number."))?;
+    let number = text.parse::<i64>().map_err(|_| malformed("Days or Years must be a number."))?;
     let number = u32::try_from(number).ok().filter(|number| (1..=limit).contains(number));
     let number = number.ok_or_else(|| {
         S3Error::bad_request("InvalidRetentionPeriod", format!("{text} is not from 1 to {limit}."))

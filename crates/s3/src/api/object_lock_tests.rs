@@ -54,7 +54,7 @@ async fn retention_prevents_deletion() {
             ("PUT", &retention, &until("GOVERNANCE", HOUR), 403, "AccessDenied"),
             ("PUT", &retention, &until("COMPLIANCE", 3 * HOUR), 403, "AccessDenied"),
             ("PUT", &retention, "<Retention/>", 403, "AccessDenied"),
-            ("DELETE", &one, "", 403, "is kept until"),
+            ("DELETE", &one, "", 403, "is locked until"),
             // This adds a delete marker and removes nothing.
             ("DELETE", "/locked/x", "", 204, ""),
             ("GET", &one, "", 200, "data"),

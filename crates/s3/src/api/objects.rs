@@ -42,7 +42,7 @@ pub fn reject_unsupported(headers: &HeaderMap) -> S3Result<()> {
     if let Some(name) =
         names.find(|name| UNSUPPORTED_HEADERS.iter().any(|known| name.starts_with(known)))
     {
-        return Err(S3Error::not_implemented(&format!("what the header {name} asks for")));
+        return Err(S3Error::not_implemented(&format!("the header {name}")));
     }
     let class = headers.get("x-amz-storage-class");
     if let Some(class) = class.filter(|class| *class != "STANDARD") {
@@ -81,7 +81,7 @@ pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>>
         }
     }
     if metadata > METADATA_MAX {
-        let message = format!("The metadata have {metadata} bytes, more than {METADATA_MAX}.");
+        let message = format!("The metadata has {metadata} bytes, more than {METADATA_MAX}.");
         return Err(S3Error::bad_request("MetadataTooLarge", message));
     }
     Ok(kept)
@@ -95,7 +95,7 @@ pub async fn store_body(
     let _permit = call.ctx.acquire_transfer()?;
     let received = async {
         if payload.remaining().is_some_and(|left| left > MAX_PUT_BYTES) {
-            let message = format!("More than {MAX_PUT_BYTES} bytes at once: send it in parts.");
+            let message = format!("The object exceeds {MAX_PUT_BYTES} bytes: use a multipart upload.");
             return Err(S3Error::bad_request("EntityTooLarge", message));
         }
         let (name, size) = ((&*call.bucket, &*call.key), payload.remaining());

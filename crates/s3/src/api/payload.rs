@@ -63,7 +63,7 @@ impl Payload {
         let remaining = headers.get(length).and_then(|length| length.to_str().ok()?.parse().ok());
         let remaining = remaining.or((!encoded && body.is_end_stream()).then_some(0));
         let remaining = remaining.ok_or_else(|| {
-            let message = format!("The request has no {length}, or it is no number.");
+            let message = format!("The header {length} is missing or not a number.");
             S3Error::new(StatusCode::LENGTH_REQUIRED, "MissingContentLength", message)
         })?;
         let md5_claimed = match headers.get("content-md5") {
@@ -72,7 +72,7 @@ impl Payload {
                 let sum = checksum::decode(text.to_str().unwrap_or_default());
                 let sum = sum.filter(|sum| sum.len() == 16);
                 Some(sum.ok_or_else(|| {
-                    S3Error::bad_request("InvalidDigest", "Content-MD5 is no MD5.")
+                    S3Error::bad_request("InvalidDigest", "Content-MD5 is not a valid MD5 digest.")
                 })?)
             }
         };
@@ -195,13 +195,13 @@ impl Payload {
         self.expects_continue = false;
         loop {
             let Ok(frame) = tokio::time::timeout(BODY_IDLE_TIMEOUT, self.body.frame()).await else {
-                let message = format!("Nothing more came for {} s.", BODY_IDLE_TIMEOUT.as_secs());
+                let message = format!("No data was received for {} s.", BODY_IDLE_TIMEOUT.as_secs());
                 return Err(S3Error::bad_request("RequestTimeout", message));
             };
             match frame {
                 None => return Ok(None),
                 Some(Err(e)) => {
-                    let message = format!("The connection ended within the body: {e}.");
+                    let message = format!("The connection closed before the end of the body: {e}.");
                     return Err(S3Error::bad_request("IncompleteBody", message));
                 }
                 // Ignore HTTP trailers.
@@ -222,11 +222,11 @@ impl Payload {
                 format!("The file has more than {limit} bytes."),
             ),
             Framing::Unsized => {
-                let message = "The body is longer than is taken at once.";
+                let message = "The body exceeds the size limit of one request.";
                 S3Error::new(StatusCode::PAYLOAD_TOO_LARGE, "EntityTooLarge", message)
             }
             _ => {
-                S3Error::bad_request("IncompleteBody", "The body is longer than the request says.")
+                S3Error::bad_request("IncompleteBody", "The body exceeds its declared length.")
             }
         })?;
         self.md5.update(&data).await?;
@@ -246,18 +246,18 @@ impl Payload {
                 return Err(S3Error::bad_request("EntityTooSmall", message));
             }
         } else if self.remaining > 0 && !matches!(self.framing, Framing::Unsized) {
-            let message = format!("{} bytes of the body did not come.", self.remaining);
+            let message = format!("The body is {} bytes shorter than its declared length.", self.remaining);
             return Err(S3Error::bad_request("IncompleteBody", message));
         }
         if let Some((context, claimed)) = self.sha256
             && hex(context.finish().as_ref()) != claimed
         {
-            let message = "The body has not the SHA-256 that x-amz-content-sha256 says.";
+            let message = "The body does not match x-amz-content-sha256.";
             return Err(S3Error::bad_request("XAmzContentSHA256Mismatch", message));
         }
         let md5 = self.md5.finish().await?;
         if self.md5_claimed.is_some_and(|claimed| claimed != md5) {
-            let message = "The body has not the MD5 that Content-MD5 says.";
+            let message = "The body does not match Content-MD5.";
             return Err(S3Error::bad_request("BadDigest", message));
         }
         let trailers = match self.framing {
@@ -270,7 +270,7 @@ impl Payload {
             DeclaredChecksum::InTrailer(kind) => {
                 let sum = trailers.into_iter().find(|(name, _)| *name == kind.header());
                 let (_, sum) = sum.ok_or_else(|| {
-                    let message = format!("{} does not follow the body.", kind.header());
+                    let message = format!("The trailer {} is missing.", kind.header());
                     S3Error::bad_request("MalformedTrailerError", message)
                 })?;
                 Some((kind, sum))
@@ -282,7 +282,7 @@ impl Payload {
             let found = checksums.iter().find(|(known, _)| *known == kind).map(|(_, sum)| sum);
             if found != checksum::decode(&claimed).as_ref() {
                 let message = format!(
-                    "The body's {} is {}, not {claimed} as the request says.",
+                    "The body's {} is {}, but the request declares {claimed}.",
                     kind.name(),
                     found.map(|sum| checksum::encode(sum)).unwrap_or_default()
                 );

@@ -45,7 +45,7 @@ pub fn is_form(head: &Parts) -> bool {
 fn malformed(reason: &str) -> S3Error {
     S3Error::bad_request(
         "MalformedPOSTRequest",
-        format!("The body is no form with a file: {reason}."),
+        format!("Malformed multipart/form-data body: {reason}."),
     )
 }
 
@@ -138,7 +138,7 @@ impl FormFileDecoder {
         if self.ended {
             self.trailing_bytes += data.len();
             return match self.trailing_bytes > MAX_TRAILING_BYTES {
-                true => Err(malformed("there is too much behind the file, which must be last")),
+                true => Err(malformed("the file must be the last field")),
                 false => Ok(()),
             };
         }
@@ -175,7 +175,7 @@ async fn read_fields(body: &mut Incoming, boundary: &[u8]) -> S3Result<(FormFiel
         let found = parse_fields(&buffer, boundary)?;
         let length = found.as_ref().map_or(buffer.len(), |(_, length)| *length);
         if length > MAX_FIELDS_BYTES {
-            let message = format!("Before the file stand more than {MAX_FIELDS_BYTES} bytes.");
+            let message = format!("The fields before the file exceed {MAX_FIELDS_BYTES} bytes.");
             return Err(S3Error::bad_request("MaxPostPreDataLengthExceeded", message));
         }
         if let Some((fields, length)) = found {
@@ -183,7 +183,7 @@ async fn read_fields(body: &mut Incoming, boundary: &[u8]) -> S3Result<(FormFiel
         }
         let frame = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
         let frame =
-            frame.map_err(|_| S3Error::bad_request("RequestTimeout", "Nothing more came."))?;
+            frame.map_err(|_| S3Error::bad_request("RequestTimeout", "Timed out reading the form."))?;
         let frame =
             frame.and_then(Result::ok).ok_or_else(|| malformed("it ends before the file"))?;
         if let Ok(data) = frame.into_data() {

@@ -60,7 +60,7 @@ impl Preconditions {
         written: Option<&str>,
     ) -> S3Result<Preconditions> {
         let bad = |text: &str| {
-            let message = format!("{text:?} is no size or time of an object.");
+            let message = format!("{text:?} is not a valid size or time.");
             S3Error::bad_request("InvalidArgument", message)
         };
         let second =
@@ -154,7 +154,7 @@ pub fn parse_range(text: &str, size: u64) -> S3Result<Option<(u64, u64)>> {
         _ => return Ok(None),
     };
     if found.0 >= found.1 {
-        let message = format!("The object has {size} bytes, and {text:?} has none of them.");
+        let message = format!("The range {text:?} is outside the object's {size} bytes.");
         let status = http::StatusCode::RANGE_NOT_SATISFIABLE;
         let error = S3Error::new(status, "InvalidRange", message);
         return Err(error.with_header("content-range", format!("bytes */{size}")));

@@ -22,7 +22,7 @@ pub fn encode_path(text: &str) -> String {
 pub fn decode(text: &str) -> S3Result<String> {
     let decoded = percent_decode_str(text).decode_utf8();
     decoded.map(Into::into).map_err(|_| {
-        S3Error::bad_request("InvalidURI", format!("{text:?} is not UTF-8 in percent-encoding."))
+        S3Error::bad_request("InvalidURI", format!("{text:?} is not percent-encoded UTF-8."))
     })
 }
 
@@ -56,7 +56,7 @@ impl Query {
         let number = number.ok_or_else(|| {
             S3Error::bad_request(
                 "InvalidArgument",
-                format!("{name}={text} is not a number from 0 on."),
+                format!("{name}={text} is not a non-negative integer."),
             )
         })?;
         Ok(usize::try_from(number).unwrap_or(limit).min(limit))

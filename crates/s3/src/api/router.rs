@@ -162,7 +162,7 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
             attempt.log_denial(&refused);
             if refused.status.is_server_error() && refused.status != StatusCode::NOT_IMPLEMENTED {
                 let (code, error) = (refused.code, &refused.message);
-                tracing::warn!(path, code, error, "a request for an object failed");
+                tracing::warn!(path, code, error, "S3 request failed");
             }
             match is_registry {
                 true => registry::error_response(&refused, with_body),
@@ -352,7 +352,7 @@ async fn authenticate(
     };
     query_headers::copy_to_headers(&query, &mut head.headers)?;
     if let Some(id) = query.get("versionId").filter(|id| !id.is_empty() && !is_version_id(id)) {
-        let message = format!("versionId={id} cannot be a version.");
+        let message = format!("Invalid versionId {id}.");
         return Err(S3Error::bad_request("InvalidArgument", message));
     }
     Ok((access::authorize(S3Request { ctx, head, query, bucket, key, requester }).await?, checked))

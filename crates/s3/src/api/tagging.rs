@@ -37,13 +37,13 @@ fn validate(pairs: Vec<(String, String)>, limit: usize) -> S3Result<Tags> {
         let (length, value_length) = (name.chars().count(), value.chars().count());
         if length == 0 || length > NAME_MAX || value_length > VALUE_MAX {
             return Err(invalid(format!(
-                "The tag {name:?} has a name of {length} characters and a value of {value_length}: 1 to \
-                 {NAME_MAX} and up to {VALUE_MAX} can be."
+                "The tag {name:?} has a name of {length} characters and a value of {value_length}; the limits are 1 to \
+                 {NAME_MAX} and {VALUE_MAX}."
             )));
         }
         if !name.chars().chain(value.chars()).all(allowed) {
             return Err(invalid(format!(
-                "The tag {name:?} with the value {value:?} has other characters than letters, digits, blanks and + - = . _ : / @."
+                "The tag {name:?} with the value {value:?} may contain only letters, digits, spaces and + - = . _ : / @."
             )));
         }
         if name.starts_with("aws:") {

@@ -34,11 +34,11 @@ pub async fn put_versioning(
         }
     };
     if request.get("MfaDelete") == Some("Enabled") {
-        return Err(S3Error::not_implemented("deletes that need a second factor (MfaDelete)"));
+        return Err(S3Error::not_implemented("MFA delete (MfaDelete)"));
     }
     let set = |bucket: &mut BucketRecord| {
         if bucket.lock.is_some() && versions == VersioningState::Suspended {
-            let message = "A bucket with object lock must keep versions.";
+            let message = "Versioning cannot be suspended in a bucket with object lock.";
             return Err(S3Error::new(StatusCode::CONFLICT, "InvalidBucketState", message));
         }
         bucket.versions = Some(versions);
@@ -78,7 +78,7 @@ async fn start_cursor(call: &S3Request, prefix: &str, delimiter: &str) -> S3Resu
     match (key, id) {
         ("", "") => {}
         ("", _) => {
-            let message = "There is a version-id-marker, and no key-marker.";
+            let message = "version-id-marker requires key-marker.";
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
         (key, "") => cursor.skip_key(key),
@@ -90,7 +90,7 @@ async fn start_cursor(call: &S3Request, prefix: &str, delimiter: &str) -> S3Resu
         }
         (key, position) if is_version_id(position) => cursor.skip_version(key, position),
         (_, other) => {
-            let message = format!("version-id-marker={other} is no version.");
+            let message = format!("Invalid version-id-marker {other}.");
             return Err(S3Error::bad_request("InvalidArgument", message));
         }
     }

@@ -163,24 +163,24 @@ fn parse(mut rest: &str) -> Result<Element, String> {
     let mut open = vec![Element::default()];
     while let Some(at) = rest.find('<') {
         let (text, tag) = rest.split_at(at);
-        let top = open.last_mut().ok_or("too many ends of elements")?;
+        let top = open.last_mut().ok_or("too many closing tags")?;
         unescape(text, &mut top.text)?;
         if let Some(comment) = tag.strip_prefix("<!--") {
-            rest = comment.split_once("-->").ok_or("a comment does not end")?.1;
+            rest = comment.split_once("-->").ok_or("unterminated comment")?.1;
             continue;
         }
-        let (tag, after) = tag[1..].split_once('>').ok_or("a tag does not end")?;
+        let (tag, after) = tag[1..].split_once('>').ok_or("unterminated tag")?;
         rest = after;
         if tag.starts_with('?') {
             continue;
         }
         if tag.starts_with('!') {
-            return Err("declarations and CDATA are not taken".into());
+            return Err("declarations and CDATA are not supported".into());
         }
         if let Some(name) = tag.strip_prefix('/') {
-            let done = open.pop().ok_or("too many ends of elements")?;
+            let done = open.pop().ok_or("too many closing tags")?;
             if open.is_empty() || done.name != local_name(name) {
-                return Err(format!("</{name}> ends nothing that is open"));
+                return Err(format!("unexpected closing tag </{name}>"));
             }
             open.last_mut().ok_or("no root")?.children.push(done);
             continue;
@@ -197,10 +197,10 @@ fn parse(mut rest: &str) -> Result<Element, String> {
     }
     let mut document = match (open.pop(), open.is_empty()) {
         (Some(document), true) => document,
-        _ => return Err("an element does not end".into()),
+        _ => return Err("unclosed element".into()),
     };
     if document.children.len() != 1 || !document.text.trim().is_empty() || !rest.trim().is_empty() {
-        return Err("there must be one element with all others in it".into());
+        return Err("there must be exactly one root element".into());
     }
     document.children.pop().ok_or_else(|| "there is no element".into())
 }
@@ -214,7 +214,7 @@ fn local_name(tag: &str) -> &str {
 fn unescape(mut text: &str, out: &mut String) -> Result<(), String> {
     while let Some((plain, rest)) = text.split_once('&') {
         out.push_str(plain);
-        let (name, rest) = rest.split_once(';').ok_or("a bare & in a text")?;
+        let (name, rest) = rest.split_once(';').ok_or("unescaped & in text")?;
         let number = match name.strip_prefix("#x") {
             Some(digits) => u32::from_str_radix(digits, 16).ok(),
             None => name.strip_prefix('#').and_then(|digits| digits.parse().ok()),
@@ -225,7 +225,7 @@ fn unescape(mut text: &str, out: &mut String) -> Result<(), String> {
             "gt" => '>',
             "quot" => '"',
             "apos" => '\'',
-            _ => number.and_then(char::from_u32).ok_or(format!("&{name}; is not known"))?,
+            _ => number.and_then(char::from_u32).ok_or(format!("unknown entity &{name};"))?,
         });
         text = rest;
     }

@@ -412,7 +412,7 @@ mod tests {
         let nodes = TestCluster::start().await;
         let both = Rights { number: 5, read: true, write: true };
         nodes.keys.allow("ann", "b", Some(both));
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = crate::disk::store::BlobStore::open(dir.path()).expect("a store");
         let (ctx, _damaged) = StoreContext::new(
             "d",

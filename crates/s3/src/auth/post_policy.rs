@@ -36,9 +36,9 @@ impl PostPolicy {
     pub fn parse(text: &[u8], now: u64) -> S3Result<PostPolicy> {
         let all: Value = serde_json::from_slice(text).map_err(|e| malformed(e.to_string()))?;
         let until = all["expiration"].as_str().and_then(time::parse_iso);
-        let until = until.ok_or_else(|| malformed("expiration is not as 2030-01-31T00:00:00Z"))?;
+        let until = until.ok_or_else(|| malformed("expiration must have the form 2030-01-31T00:00:00Z"))?;
         if now > until {
-            let message = format!("The form's policy was good until {}.", time::iso(until));
+            let message = format!("The form's policy expired at {}.", time::iso(until));
             return Err(S3Error::denied("AccessDenied", message));
         }
         let conditions = all["conditions"].as_array().filter(|all| !all.is_empty());
@@ -90,7 +90,7 @@ impl PostPolicy {
                 }
             };
             if !holds {
-                let message = format!("The form's policy wants {name:?} to be {wanted:?}.");
+                let message = format!("The form's policy requires {name:?} to be {wanted:?}.");
                 return Err(S3Error::denied("AccessDenied", message));
             }
         }
@@ -105,7 +105,7 @@ impl PostPolicy {
         match fields.keys().find(|name| !free(name) && !named(name)) {
             None => Ok(()),
             Some(name) => {
-                let message = format!("The form's policy does not have the field {name:?}.");
+                let message = format!("The form's policy does not allow the field {name:?}.");
                 Err(S3Error::denied("AccessDenied", message))
             }
         }

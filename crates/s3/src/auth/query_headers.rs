@@ -43,7 +43,7 @@ pub fn copy_to_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
         if headers.get_all(&header).iter().any(|other| *other != value) {
             return Err(invalid("is given twice, with different values"));
         }
-        headers.try_insert(header, value).map_err(|_| invalid("is one too many"))?;
+        headers.try_insert(header, value).map_err(|_| invalid("exceeds the limit on headers"))?;
     }
     Ok(())
 }

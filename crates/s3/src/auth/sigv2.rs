@@ -75,7 +75,7 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
         second.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
     if second.abs_diff(now) > MAX_SKEW_SECS {
         let message =
-            format!("The request was signed at {at}, and here it is another time: set the clocks.");
+            format!("The request's time {at} is too far from the server's: synchronize the clocks.");
         return Err(S3Error::denied("RequestTimeTooSkewed", message));
     }
     let (signed, others): (Vec<_>, Vec<_>) = query.0.iter().partition(|(name, _)| is_signed(name));
@@ -95,7 +95,7 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     match valid {
         true => Ok(()),
         false => {
-            let message = "The signature is not the one of this request with this key.";
+            let message = "The signature does not match. Check the secret key.";
             Err(S3Error::denied("SignatureDoesNotMatch", message))
         }
     }
@@ -111,7 +111,7 @@ fn is_signed(name: &str) -> bool {
 }
 
 fn unsigned_param(name: &str) -> S3Error {
-    let message = format!("The parameter {name:?} is not signed in a request like this.");
+    let message = format!("The parameter {name:?} is not covered by a version 2 signature.");
     S3Error::denied("AccessDenied", message)
 }
 
@@ -125,7 +125,7 @@ pub fn verify_presigned(head: &Parts, query: &Query, key_pair: &KeyPair, now: u6
         S3Error::denied("AccessDenied", "Expires in the URL is not a number of seconds.")
     })?;
     if now > expires {
-        let message = format!("The URL was good until {}.", time::compact(expires));
+        let message = format!("The URL expired at {}.", time::compact(expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     // Parameters that stand for headers are signed as headers.
@@ -141,7 +141,7 @@ pub fn verify_presigned(head: &Parts, query: &Query, key_pair: &KeyPair, now: u6
     ) {
         true => Ok(()),
         false => {
-            let message = "The signature is not the one of this URL with this key.";
+            let message = "The URL's signature does not match. Check the secret key.";
             Err(S3Error::denied("SignatureDoesNotMatch", message))
         }
     }

@@ -46,10 +46,10 @@ impl PayloadMode {
                 PayloadMode::Hashed(text.to_ascii_lowercase())
             }
             _ if text.starts_with("STREAMING-") => {
-                return Err(S3Error::not_implemented(&format!("the signature of bodies {text:?}")));
+                return Err(S3Error::not_implemented(&format!("the payload signing mode {text:?}")));
             }
             _ => {
-                let message = format!("x-amz-content-sha256 is {text:?}, which is no SHA-256.");
+                let message = format!("x-amz-content-sha256 is {text:?}, which is not a SHA-256 digest.");
                 return Err(S3Error::bad_request("InvalidArgument", message));
             }
         })
@@ -202,7 +202,7 @@ pub fn verify_request(
         if in_url { parse_query_auth(head, query, now)? } else { parse_header_auth(head, now)? };
     if claimed.access_key != key_pair.access_key {
         let message = format!(
-            "The access key {:?} is not known; `synod object key` shows the one that is.",
+            "The access key {:?} is not known; `synod object key` prints a valid one.",
             claimed.access_key
         );
         return Err(S3Error::denied("InvalidAccessKeyId", message));
@@ -229,8 +229,8 @@ pub fn verify_request(
     if !valid {
         let host = head.headers.get("host").and_then(|host| host.to_str().ok()).unwrap_or_default();
         let message = format!(
-            "The signature is not the one of this request with this key. Is the secret key right, and was it \
-             signed for the host {host:?}, at which it came?"
+            "The signature does not match. Check the secret key, and that the request was \
+             signed for the host {host:?}."
         );
         return Err(S3Error::denied("SignatureDoesNotMatch", message));
     }
@@ -270,7 +270,7 @@ pub fn verify_form(
     match valid {
         true => Ok(()),
         false => {
-            let message = "The form's signature is not the one of its policy with this key.";
+            let message = "The form's signature does not match. Check the secret key.";
             Err(S3Error::denied("SignatureDoesNotMatch", message))
         }
     }
@@ -324,19 +324,19 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
         None => {
             let date =
                 head.headers.get(DATE).and_then(|date| time::parse_http(date.to_str().ok()?));
-            time::compact(date.ok_or_else(|| malformed("There is no x-amz-date."))?)
+            time::compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
         }
     };
-    let at = time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is no date."))?;
+    let at = time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
     if at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
-            "The request was signed at {date}, and here it is {}: set the clocks.",
+            "The request was signed at {date}, but the server's time is {}: synchronize the clocks.",
             time::compact(now)
         );
         return Err(S3Error::denied("RequestTimeTooSkewed", message));
     }
     let payload = header(head, "x-amz-content-sha256").ok_or_else(|| {
-        S3Error::bad_request("MissingSecurityHeader", "There is no x-amz-content-sha256.")
+        S3Error::bad_request("MissingSecurityHeader", "The header x-amz-content-sha256 is missing.")
     })?;
     Ok(SignatureFields {
         access_key,
@@ -360,16 +360,16 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
     }
     let (access_key, scope) = split_credential(&field("X-Amz-Credential")?)?;
     let date = field("X-Amz-Date")?;
-    let at = time::parse_compact(&date).ok_or_else(|| wrong("X-Amz-Date is no date.".into()))?;
+    let at = time::parse_compact(&date).ok_or_else(|| wrong("X-Amz-Date is not a valid date.".into()))?;
     let expires = field("X-Amz-Expires")?.parse::<u64>().ok().filter(|s| *s <= EXPIRES_MAX);
     let expires = expires
         .ok_or_else(|| wrong(format!("X-Amz-Expires is not from 0 to {EXPIRES_MAX} seconds.")))?;
     if at > now + MAX_SKEW_SECS {
-        let message = format!("The URL is good from {date} on, and here it is before that.");
+        let message = format!("The URL is not valid before {date}.");
         return Err(S3Error::denied("AccessDenied", message));
     }
     if now >= at + expires {
-        let message = format!("The URL was good until {}.", time::compact(at + expires));
+        let message = format!("The URL expired at {}.", time::compact(at + expires));
         return Err(S3Error::denied("AccessDenied", message));
     }
     let payload = header(head, "x-amz-content-sha256").or(query.get("X-Amz-Content-Sha256"));

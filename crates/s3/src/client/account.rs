@@ -57,7 +57,7 @@ impl S3Account {
         });
         if known.is_none() {
             return Err(format!(
-                "AWS_ENDPOINT_URL is {endpoint:?}: say http://HOST:PORT or https://HOST"
+                "AWS_ENDPOINT_URL is {endpoint:?}: expected http://HOST:PORT or https://HOST"
             ));
         }
         Ok(S3Account {

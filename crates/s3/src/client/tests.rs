@@ -74,7 +74,7 @@ async fn objects_are_written_listed_read_and_deleted() {
         buckets.delete("b", &keys).expect("they are deleted");
         assert_eq!(buckets.list(&place("s3://b/"), true).expect("a list"), Listing::default());
     };
-    tokio::task::spawn_blocking(work).await.expect("no panic");
+    tokio::task::spawn_blocking(work).await.expect("the lock is not poisoned");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -88,7 +88,7 @@ async fn client_errors_explain_the_cause() {
         good.put(&at, b"two".to_vec()).expect("it is written");
         let changed = good.read(&at, 0, 3, Some(&found.etag)).read_to_end(&mut Vec::new());
         let changed = changed.expect_err("it is another");
-        assert!(changed.to_string() == "s3://b/x: it was changed meanwhile", "{changed}");
+        assert!(changed.to_string() == "s3://b/x: it was modified concurrently", "{changed}");
         let missing = good.get(&place("s3://b/y")).expect_err("it is not there");
         assert_eq!(missing.kind(), ErrorKind::NotFound);
         let why = good.list(&place("s3://nobody/"), true).expect_err("no bucket").to_string();
@@ -97,7 +97,7 @@ async fn client_errors_explain_the_cause() {
         let words = why.to_string();
         assert!(why.kind() == ErrorKind::PermissionDenied && words.contains("secret key"), "{why}");
     };
-    tokio::task::spawn_blocking(work).await.expect("no panic");
+    tokio::task::spawn_blocking(work).await.expect("the lock is not poisoned");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -156,7 +156,7 @@ impl S3Client {
             .thread_name("buckets")
             .enable_all()
             .build()
-            .map_err(|e| format!("cannot start a runtime for buckets: {e}"))?;
+            .map_err(|e| format!("cannot start the S3 client's runtime: {e}"))?;
         let addresses = Mutex::new([account.endpoint.clone()].into());
         Ok(S3Client(Arc::new(Shared { account, addresses, http, runtime: Some(runtime) })))
     }
@@ -204,7 +204,7 @@ impl S3Client {
 }
 
 pub(super) fn wait_for_response(pending: &PendingResponse) -> io::Result<Response<Bytes>> {
-    pending.recv().unwrap_or_else(|_| Err(io::Error::other("the client of buckets has ended")))
+    pending.recv().unwrap_or_else(|_| Err(io::Error::other("the S3 client has shut down")))
 }
 
 impl Shared {
@@ -227,7 +227,7 @@ impl Shared {
             let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send_once(spec, &host)).await;
             let unreached = |reason: String| {
                 let reason = match reason.contains("UnknownIssuer") {
-                    true => format!("{reason}; AWS_CA_BUNDLE can name the file of its authority"),
+                    true => format!("{reason}; set AWS_CA_BUNDLE to its CA certificate"),
                     false => reason,
                 };
                 self.fail_over(&host);
@@ -251,7 +251,7 @@ impl Shared {
                     (retry || busy, response_error(spec, &response))
                 }
                 Ok(Err(reason)) => unreached(reason),
-                Err(_) => unreached(format!("not within {} s", REQUEST_TIMEOUT.as_secs())),
+                Err(_) => unreached(format!("timed out after {} s", REQUEST_TIMEOUT.as_secs())),
             };
             if !retry || last == 0 {
                 return Err(error);
@@ -259,7 +259,7 @@ impl Shared {
             tokio::time::sleep(backoff).await;
             backoff *= 2;
         }
-        Err(io::Error::other("nothing was asked"))
+        Err(io::Error::other("no request was sent"))
     }
 
     async fn send_once(
@@ -312,7 +312,7 @@ pub(super) fn response_error(spec: &ClientRequest, response: &Response<Bytes>) -
         _ => ErrorKind::Other,
     };
     let reason = match (status, message) {
-        (StatusCode::PRECONDITION_FAILED, _) => "it was changed meanwhile".to_owned(),
+        (StatusCode::PRECONDITION_FAILED, _) => "it was modified concurrently".to_owned(),
         (StatusCode::NOT_FOUND, "") => "it is not there".to_owned(),
         (_, "") => format!("the store answers with status {}", status.as_u16()),
         _ => format!("{} ({code})", message.trim_end_matches('.')),

@@ -54,7 +54,7 @@ impl S3Client {
             let response = self.send(request.body(part))?;
             let etag = response.headers().get("etag").and_then(|etag| etag.to_str().ok());
             let etag =
-                etag.ok_or_else(|| io::Error::other(format!("{url}: a piece has no ETag")))?;
+                etag.ok_or_else(|| io::Error::other(format!("{url}: an uploaded part has no ETag")))?;
             etags.push(etag.trim_matches('"').to_owned());
         }
         Ok(etags)

@@ -29,7 +29,7 @@ pub fn random<const N: usize>() -> [u8; N] {
     let mut bytes = [0; N];
     // Without entropy, secrets would be guessable, so panicking is safer than continuing.
     if let Err(e) = getrandom::fill(&mut bytes) {
-        panic!("the system gives no random numbers: {e}");
+        panic!("cannot generate random bytes: {e}");
     }
     bytes
 }
@@ -57,7 +57,7 @@ impl FromStr for BlobId {
     fn from_str(text: &str) -> Result<BlobId, String> {
         let digits = u128::from_str_radix(text, 16).ok();
         let id = digits.filter(|_| text.len() == 32 && !text.starts_with('+'));
-        id.map(|id| BlobId(id.to_be_bytes())).ok_or_else(|| format!("{text:?} names no blob"))
+        id.map(|id| BlobId(id.to_be_bytes())).ok_or_else(|| format!("invalid blob ID {text:?}"))
     }
 }
 

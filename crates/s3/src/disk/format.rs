@@ -92,7 +92,7 @@ pub fn header_length(begin: &[u8]) -> Result<usize, String> {
     let length = length.map_or(usize::MAX, |four| u32::from_le_bytes(four) as usize);
     match begin.starts_with(MAGIC) && length <= LABEL_MAX {
         true => Ok(HEADER_PREFIX_BYTES + length + CHECKSUM_BYTES),
-        false => Err("it does not begin as a blob does".into()),
+        false => Err("invalid blob header".into()),
     }
 }
 
@@ -100,7 +100,7 @@ pub fn header_length(begin: &[u8]) -> Result<usize, String> {
 pub fn parse_header(head: &[u8]) -> Result<BlobLabel, String> {
     let (data, sum) = head.split_at(head.len().saturating_sub(CHECKSUM_BYTES));
     if crc32c_concat(&[data]).to_le_bytes() != sum {
-        return Err("its head has a wrong checksum".into());
+        return Err("header checksum mismatch".into());
     }
     serde_json::from_slice(&data[HEADER_PREFIX_BYTES..]).map_err(|e| format!("its label: {e}"))
 }
@@ -138,7 +138,7 @@ pub fn size(blob: BlobId, footer: &[u8]) -> Result<u64, String> {
         footer[8..12] == footer_checksum(blob, *size).to_le_bytes() && footer[12..] == *FOOTER_MAGIC
     };
     let whole = size.filter(|size| footer.len() == FOOTER_BYTES && right(size));
-    whole.ok_or_else(|| "it does not end as a blob does: it was cut or never finished".into())
+    whole.ok_or_else(|| "invalid blob footer: the file is truncated or incomplete".into())
 }
 
 /// A streaming encoder of frames and the footer.
@@ -230,7 +230,7 @@ impl BlobVerifier {
             data = rest;
             if started && self.pending.len() == wanted {
                 if parse_header(&std::mem::take(&mut self.pending))?.blob != self.blob {
-                    return Err("it is another blob".into());
+                    return Err("the file holds a different blob".into());
                 }
                 self.in_header = false;
             }

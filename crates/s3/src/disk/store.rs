@@ -167,7 +167,7 @@ impl BlobStore {
         if length != (head + FOOTER_BYTES) as u64 + size + 4 * frames {
             return Err(corrupt_error(
                 &path,
-                format!("{size} bytes of data do not make {length} in all"),
+                format!("{size} bytes of data do not match the file length {length}"),
             ));
         }
         let data_offset = head as u64;
@@ -189,7 +189,7 @@ impl BlobStore {
         if own == shard {
             return Ok(reader);
         }
-        let message = format!("{}: it is another part", reader.path.display());
+        let message = format!("{}: the file holds a different shard", reader.path.display());
         Err(io::Error::new(ErrorKind::InvalidData, message))
     }
 
@@ -218,7 +218,7 @@ fn corrupt_error(path: &Path, reason: impl Display) -> io::Error {
 }
 
 fn map_truncated(path: &Path, e: io::Error) -> io::Error {
-    if e.kind() == ErrorKind::UnexpectedEof { corrupt_error(path, "it was cut") } else { e }
+    if e.kind() == ErrorKind::UnexpectedEof { corrupt_error(path, "the file is truncated") } else { e }
 }
 
 /// Returns the label and the offset of the data.
@@ -231,7 +231,7 @@ fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(BlobLabel, 
     let label = format::parse_header(&head).map_err(|reason| corrupt_error(path, reason))?;
     match label.blob == blob {
         true => Ok((label, head.len())),
-        false => Err(corrupt_error(path, "it is another blob")),
+        false => Err(corrupt_error(path, "the file holds a different blob")),
     }
 }
 
@@ -315,7 +315,7 @@ impl BlobFileWriter {
             if let Ok(old) = self.store.label(self.blob)
                 && old.part != read_label(&self.path, &File::open(&self.path)?, self.blob)?.0.part
             {
-                let message = format!("{} holds another part", path.display());
+                let message = format!("{} holds a different shard", path.display());
                 return Err(io::Error::new(ErrorKind::AlreadyExists, message));
             }
             std::fs::rename(&self.path, &path)
@@ -431,19 +431,19 @@ mod tests {
 
     #[tokio::test]
     async fn finished_writes_are_readable_and_unfinished_ones_removed() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::open(dir.path()).expect("a store");
         let (blob, data) = stored(&store, 5 * FRAME_DATA_BYTES + 7).await;
-        let reader = store.read(blob).expect("it");
+        let reader = store.read(blob).expect("the path exists");
         let frames = reader.frames(4, 10).expect("the last two");
         let read: Vec<u8> = frames.iter().flat_map(|f| f[..f.len() - 4].to_vec()).collect();
         assert_eq!(read, data[4 * FRAME_DATA_BYTES..]);
         assert_eq!(store.verify(blob, None).expect("whole"), data.len() as u64);
-        assert_eq!(store.list(blob.0[15]).expect("a folder"), [blob]);
+        assert_eq!(store.list(blob.0[15]).expect("a directory"), [blob]);
 
         let left = store.create(BlobId::new(2)).expect("a file");
         drop(left.write(&[Bytes::from_static(b"x")]).await.expect("room"));
-        assert_eq!(std::fs::read_dir(store.temp_dir()).expect("it").count(), 0);
+        assert_eq!(std::fs::read_dir(store.temp_dir()).expect("the path exists").count(), 0);
         store.remove(blob).expect("removed");
         assert_eq!(store.usage(), (0, 0), "nothing was counted");
         store.scan_usage().expect("counted");
@@ -457,7 +457,7 @@ mod tests {
 
     #[tokio::test]
     async fn multi_block_files_verify_with_any_block_size() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::open(dir.path()).expect("a store");
         for size in [LARGE_BLOCK_BYTES - 300, 2 * LARGE_BLOCK_BYTES + 1] {
             for taken in [0, MAX_LARGE_BLOCKS as u32] {
@@ -470,7 +470,7 @@ mod tests {
 
     #[tokio::test]
     async fn corruption_and_truncation_are_detected() {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a directory");
         let store = BlobStore::open(dir.path()).expect("a store");
         let (blob, _) = stored(&store, FRAME_DATA_BYTES + 100).await;
         let whole = std::fs::read(store.path(blob)).expect("the file");
@@ -485,7 +485,7 @@ mod tests {
         }
         std::fs::write(store.path(blob), [&whole[..], b"more"].concat()).expect("damage");
         assert!(store.verify(blob, None).is_err());
-        std::fs::write(store.path(blob), &whole).expect("mended");
+        std::fs::write(store.path(blob), &whole).expect("repaired");
         assert!(store.verify(blob, None).is_ok());
     }
 }

@@ -134,11 +134,11 @@ pub async fn commit_write(
             let key = &condition.range.key;
             if *condition == key_exists(key.clone()) && ctx.keys.get(key.to_vec()).await?.is_none()
             {
-                let message = "What this request needs was removed meanwhile.";
+                let message = "The bucket or upload was deleted concurrently.";
                 return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
             }
         }
     }
-    let message = format!("{key:?} was written {MAX_ATTEMPTS} times meanwhile; try again.");
+    let message = format!("{key:?} had {MAX_ATTEMPTS} conflicting writes; try again.");
     Err(S3Error::new(StatusCode::CONFLICT, "ConditionalRequestConflict", message))
 }

@@ -67,7 +67,7 @@ type Known = (String, String, bool);
 
 #[tokio::test]
 async fn random_operations_match_a_naive_versioning_model() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     for seed in 0..40 {
         let (mut rng, keys) = (Rng::new(seed), Arc::new(MemoryKeyspace::default()));
         let hub = hub(&keys, dir.path());
@@ -150,7 +150,7 @@ async fn random_operations_match_a_naive_versioning_model() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_lose_no_versions() {
-    let (dir, keys) = (tempfile::tempdir().expect("a folder"), Arc::new(MemoryKeyspace::default()));
+    let (dir, keys) = (tempfile::tempdir().expect("a directory"), Arc::new(MemoryKeyspace::default()));
     let hub = hub(&keys, dir.path());
     keep(&keys, Some(VersioningState::Enabled));
     let tasks = (0..6_u64).map(|seed| {
@@ -180,7 +180,7 @@ async fn concurrent_writers_lose_no_versions() {
     });
     let mut left = Vec::new();
     for task in tasks.collect::<Vec<_>>() {
-        left.extend(task.await.expect("no panic"));
+        left.extend(task.await.expect("the lock is not poisoned"));
     }
     let all = all(&hub, 1_000).await;
     let mut found: Vec<String> = all.iter().map(|entry| entry.head.version().to_owned()).collect();

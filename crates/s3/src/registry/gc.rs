@@ -40,8 +40,8 @@ pub async fn run(ctx: Arc<StoreContext>, jobs: String) {
         tokio::time::sleep(GC_INTERVAL).await;
         match collect_garbage(&ctx, &jobs, &mut cache, time::now()).await {
             Ok(0) => {}
-            Ok(count) => tracing::info!(count, "layers and manifests went that no image needs"),
-            Err(e) => tracing::debug!(error = %e, "what no image needs goes later"),
+            Ok(count) => tracing::info!(count, "deleted unused layers and manifests"),
+            Err(e) => tracing::debug!(error = %e, "cannot delete unused layers; will retry"),
         }
     }
 }
@@ -131,7 +131,7 @@ async fn collect_garbage(
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
     if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
         tracing::info!(
-            "unused layers stay until the quarantined files of the registry are decided"
+            "keeping unused layers while files of the registry are quarantined"
         );
         return Ok(0);
     }

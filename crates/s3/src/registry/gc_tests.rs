@@ -8,7 +8,7 @@ use serde_json::json;
 
 /// Runs a collection `hours` in the future, and returns the number of blobs deleted.
 async fn after(docker: &Docker, hours: u64) -> u64 {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = BlobStore::open(dir.path()).expect("a store");
     let (hub, _damaged) = StoreContext::new("d", docker.0.keys.clone(), PeerConnector(None), store);
     let (now, mut known) = (time::now() + hours * 3_600_000, ReferenceCache::new());

@@ -138,13 +138,13 @@ async fn dispatch(call: S3Request, path: Route, body: Incoming) -> S3Result<Resp
 async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
     let error = |reason: &str| {
         let message = format!(
-            "{reason}: use `docker login` with a key pair of the objects. `synod object key` prints it."
+            "{reason}: use `docker login` with an S3 key pair. `synod object key` prints it."
         );
         let error = S3Error::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", message);
         error.with_header(WWW_AUTHENTICATE.as_str(), "Basic realm=\"Synod's objects\"")
     };
     let header = head.headers.get(AUTHORIZATION).and_then(|header| header.to_str().ok());
-    let header = header.ok_or_else(|| error("The request names no user"))?;
+    let header = header.ok_or_else(|| error("Authentication is required"))?;
     let pair = header.split_once(' ').filter(|(kind, _)| kind.eq_ignore_ascii_case("basic"));
     let pair = pair.and_then(|(_, pair)| BASE64_STANDARD.decode(pair.trim()).ok());
     let pair = pair.and_then(|pair| String::from_utf8(pair).ok());

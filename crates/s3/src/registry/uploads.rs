@@ -72,7 +72,7 @@ impl BlobPush {
         if from.and_then(|from| from.parse().ok()) == Some(self.size()) {
             return Ok(());
         }
-        let message = format!("Content-Range is {text:?}, and {} bytes came before.", self.size());
+        let message = format!("Content-Range is {text:?}, but {} bytes have been uploaded.", self.size());
         let error = S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
         Err(error.with_header(RANGE.as_str(), self.received_range()))
     }
@@ -87,7 +87,7 @@ impl BlobPush {
         let number = self.uploaded.last_key_value().map_or(1, |(last, _)| last + 1);
         let allowed = match number > PARTS_MAX {
             true => {
-                let message = format!("A blob comes in {PARTS_MAX} requests at most.");
+                let message = format!("A blob can be uploaded in at most {PARTS_MAX} chunks.");
                 Err(S3Error::bad_request("BLOB_UPLOAD_INVALID", message))
             }
             false => self.check_offset(),
@@ -246,7 +246,7 @@ pub async fn finish(
     let (ctx, digest) = (push.call.ctx.clone(), push.digest().await?);
     if digest.as_str() != claimed {
         abort_upload(&ctx, (BUCKET, &push.call.key), id).await?;
-        let message = format!("What came has the digest {digest}, not {claimed:?}.");
+        let message = format!("The uploaded data has the digest {digest}, not {claimed:?}.");
         return Err(S3Error::bad_request("DIGEST_INVALID", message));
     }
     let created =
@@ -293,5 +293,5 @@ async fn assign_object_key(ctx: &StoreContext, blob: BlobId, key: &str) -> S3Res
         }
         ctx.keys.barrier().await?;
     }
-    Err(S3Error::unavailable("The data of this upload are being moved; try again."))
+    Err(S3Error::unavailable("The data of this upload is being moved; try again."))
 }

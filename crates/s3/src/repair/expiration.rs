@@ -36,13 +36,13 @@ pub async fn run(ctx: Arc<StoreContext>) {
             Ok(true) => continue,
             Ok(false) => next = Instant::now() + SCAN_INTERVAL,
             Err(e) => {
-                tracing::debug!(error = %e, "what the rules of buckets remove goes later");
+                tracing::debug!(error = %e, "cannot apply lifecycle rules; will retry");
                 next = Instant::now() + RETRY_DELAY;
             }
         }
         if scan.removed > 0 {
             let count = scan.removed;
-            tracing::info!(count, "objects, versions and uploads went by the rules of buckets");
+            tracing::info!(count, "lifecycle rules expired objects, versions or uploads");
         }
         scan = LifecycleScan::default();
     }

@@ -15,7 +15,7 @@ async fn rules(nodes: &TestCluster, rules: &[&str]) {
 
 /// Runs a lifecycle scan `days` in the future, and returns the number of removals.
 async fn after(nodes: &TestCluster, days: u64) -> u64 {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("a directory");
     let store = BlobStore::open(dir.path()).expect("a store");
     let (hub, _damaged) = StoreContext::new("d", nodes.keys.clone(), PeerConnector(None), store);
     let (mut round, now) = (LifecycleScan::default(), time::now() + days * DAY_MS);

@@ -29,7 +29,7 @@ async fn put_everywhere(nodes: &TestCluster, path: &str, data: &[u8]) -> BlobId 
 /// Gives a node an old copy of the file that the node `a` has.
 fn give_old_copy(nodes: &TestCluster, to: &StoreContext, blob: BlobId) {
     let path = to.store.path(blob);
-    std::fs::create_dir_all(path.parent().expect("a folder")).expect("a folder");
+    std::fs::create_dir_all(path.parent().expect("a directory")).expect("a directory");
     std::fs::copy(&copies(&nodes.node_dir("a"))[0], &path).expect("a copy");
     let file = std::fs::File::open(path).expect("the copy");
     file.set_modified(SystemTime::now() - 2 * SURPLUS_GRACE).expect("a time");
@@ -68,12 +68,12 @@ async fn restored(old: &TestCluster, disks: &[&str], names: &[&str], kept: &[&st
         assert!(new.keys.apply(WriteBatch { puts, ..WriteBatch::default() }));
     }
     let gone = disks.iter().filter(|disk| !names.contains(disk)).map(|disk| (*disk).to_owned());
-    new.keys.2.lock().expect("no panic").extend(gone);
+    new.keys.2.lock().expect("the lock is not poisoned").extend(gone);
     for (disk, name) in disks.iter().zip(names) {
         for file in copies(&old.node_dir(disk)) {
             let to =
                 new.node_dir(name).join(file.strip_prefix(old.node_dir(disk)).expect("inside"));
-            std::fs::create_dir_all(to.parent().expect("a folder")).expect("a folder");
+            std::fs::create_dir_all(to.parent().expect("a directory")).expect("a directory");
             std::fs::copy(file, to).expect("a copy");
         }
         new.serving.push(new.node(name).await);

@@ -37,7 +37,7 @@ pub async fn watch(ctx: Arc<StoreContext>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         if let Err(e) = check_nodes(&ctx, &mut unreachable, &mut removed).await {
-            tracing::debug!(error = ?e, "lost nodes are looked for later");
+            tracing::debug!(error = ?e, "cannot check for lost nodes; will retry");
         }
     }
 }
@@ -70,11 +70,11 @@ async fn check_nodes(
         }
         if !change.is_empty() && ctx.keys.commit(change).await? {
             let reason =
-                if is_removed { "it was removed from the cluster" } else { "it is silent" };
+                if is_removed { "it was removed from the cluster" } else { "it does not respond" };
             tracing::warn!(
                 node = name,
                 reason,
-                "other nodes make the copies of objects that it had"
+                "node lost: rebuilding its object replicas on other nodes"
             );
         }
     }

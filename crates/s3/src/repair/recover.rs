@@ -105,7 +105,7 @@ pub async fn recover(
         head.pieces.push((blob, record.size));
         if *name.get_or_insert_with(|| own.clone()) != own || records.insert(blob, record).is_some()
         {
-            return Err(invalid("Name blobs of one key, and each of them once.".into()));
+            return Err(invalid("The blobs must be distinct and belong to one key.".into()));
         }
     }
     let (origin, key) = name.ok_or_else(|| invalid("Name at least one blob.".into()))?;

@@ -63,14 +63,14 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
         if nodes != known {
             (known, next_round) = (nodes, Instant::now());
             if let Err(e) = repairer.count_expected().await {
-                tracing::debug!(error = ?e, "missing copies are counted later");
+                tracing::debug!(error = ?e, "cannot count missing replicas; will retry");
             }
         }
         if repairer.ctx.repair.take_round_request() {
             next_round = next_round.min(last_round + RETRY_DELAY);
         }
         if let Err(e) = repairer.ctx.apply_tombstones().await {
-            tracing::debug!(error = ?e, "files of deleted objects are removed later");
+            tracing::debug!(error = ?e, "cannot remove the files of deleted objects; will retry");
         }
         if Instant::now() >= next_round || repairer.ctx.repair.scrub().is_running() {
             match repairer.run_round().await {
@@ -80,22 +80,22 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
                 }
                 Ok(false) => next_round = Instant::now() + RETRY_DELAY,
                 // A node that has just started may wait for a leader.
-                Err(e) => tracing::debug!(error = ?e, "copies are compared later"),
+                Err(e) => tracing::debug!(error = ?e, "cannot reconcile files with their records; will retry"),
             }
             last_round = Instant::now();
         }
         if repairer.ctx.repair.suspects_loss() && Instant::now() >= next_audit {
             let started = Instant::now();
             if let Err(e) = repairer.ctx.audit_integrity().await {
-                tracing::debug!(error = ?e, "unreadable objects are counted later");
+                tracing::debug!(error = ?e, "cannot count unreadable objects; will retry");
             }
             next_audit = Instant::now() + RETRY_DELAY.max(started.elapsed() * AUDIT_PAUSE_FACTOR);
         }
         if let Err(e) = repairer.prune_failures().await {
-            tracing::debug!(error = ?e, "lost copies are looked for later");
+            tracing::debug!(error = ?e, "cannot check for lost replicas; will retry");
         }
         if let Err(e) = repairer.process_queue().await {
-            tracing::debug!(error = ?e, "missing copies are made later");
+            tracing::debug!(error = ?e, "cannot repair missing replicas; will retry");
         }
         tokio::select! {
             blob = corrupt.recv() => match blob {
@@ -114,7 +114,7 @@ pub async fn run_trash_gc(ctx: Arc<StoreContext>) {
     loop {
         tokio::time::sleep(TRASH_INTERVAL).await;
         if let Err(e) = ctx.empty_trash(time::now().saturating_sub(TRASH_RETENTION_MS)).await {
-            tracing::warn!(error = ?e, "the data of deleted objects are removed later");
+            tracing::warn!(error = ?e, "cannot empty the trash; will retry");
         }
     }
 }
@@ -152,7 +152,7 @@ impl Repairer {
             Ok(RepairOutcome::Intact) => {}
             Ok(RepairOutcome::Rebuilt(_)) => tracing::info!(%blob, "a damaged copy was replaced"),
             Err(e) => {
-                tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                tracing::warn!(%blob, error = e, "cannot repair a replica; will retry");
                 return false;
             }
         }
@@ -188,7 +188,7 @@ impl Repairer {
                     continue;
                 }
                 if let Err(e) = self.repair_blob(blob, None, true).await {
-                    tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                    tracing::warn!(%blob, error = e, "cannot repair a replica; will retry");
                     continue;
                 }
             }
@@ -264,7 +264,7 @@ impl Repairer {
                     Err(e) => {
                         let lost = self.ctx.repair.failing_for(blob);
                         failed += u64::from(lost.is_none_or(|lost| lost < LOST_AFTER));
-                        tracing::warn!(%blob, error = e, "a copy cannot be made yet");
+                        tracing::warn!(%blob, error = e, "cannot repair a replica; will retry");
                     }
                 }
                 if last_log.elapsed() > LOG_INTERVAL {
@@ -272,7 +272,7 @@ impl Repairer {
                     tracing::info!(
                         count = copies,
                         bytes,
-                        "missing copies of objects are being made"
+                        "repairing missing object replicas"
                     );
                 }
             }
@@ -284,7 +284,7 @@ impl Repairer {
                 bytes,
                 failed,
                 seconds,
-                "missing copies of objects were made"
+                "repaired missing object replicas"
             );
         }
         self.scrubbed_until = hours.1;
@@ -328,7 +328,7 @@ impl Repairer {
                 let size = record.size / record.data as u64;
                 self.limiter.throttle(usize::try_from(size).unwrap_or(usize::MAX)).await;
                 if let Err(e) = self.ctx.peers.copy_from(to, blob, &record.nodes[at]).await {
-                    tracing::debug!(%blob, node = to, error = e, "a copy moves later");
+                    tracing::debug!(%blob, node = to, error = e, "cannot move a replica; will retry");
                     return Ok(record);
                 }
                 to.clone_into(&mut next.nodes[at]);
@@ -392,7 +392,7 @@ impl Repairer {
             // A restore may have put a different shard here.
             match self.ctx.resolve_stray(blob).await.map_err(|e| format!("{e:?}"))? {
                 StrayOutcome::Adopted => return Ok(RepairOutcome::Intact),
-                StrayOutcome::Undecided => return Err("the file here is another part".into()),
+                StrayOutcome::Undecided => return Err("the local file holds a different shard".into()),
                 StrayOutcome::Removed | StrayOutcome::Kept => {}
             }
             let size = rebuild_shard(&self.ctx, blob, record, own, &mut self.limiter).await?;

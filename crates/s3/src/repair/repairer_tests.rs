@@ -30,7 +30,7 @@ async fn until_lost(nodes: &TestCluster, wanted: u64) {
     let begun = Instant::now();
     loop {
         let (_, _, words) = nodes.request_text("GET", "/?synod-scrub=", &[], "").await;
-        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("what the nodes tell");
+        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("node statuses as JSON");
         let mut lost = all.iter().map(|node| node.status.as_ref().map(|status| status.lost));
         if lost.all(|lost| lost == Some(wanted)) {
             return;
@@ -186,7 +186,7 @@ async fn exactly_one_concurrent_conditional_create_succeeds() {
     });
     let mut made = 0;
     for task in tasks.collect::<Vec<_>>() {
-        match task.await.expect("no panic") {
+        match task.await.expect("the lock is not poisoned") {
             StatusCode::OK => made += 1,
             other => assert_eq!(other, StatusCode::PRECONDITION_FAILED),
         }
@@ -277,7 +277,7 @@ async fn objects_are_rebalanced_when_nodes_join_and_leave() {
     wait_until("copies", || sum(&nodes, &names) == 12 * (6 + 3)).await;
 
     nodes.serving[1].close();
-    nodes.keys.2.lock().expect("no panic").insert("b".into());
+    nodes.keys.2.lock().expect("the lock is not poisoned").insert("b".into());
     let gone = copies(&nodes.node_dir("b")).len();
     let removed =
         WriteBatch { deletes: vec![single_key(keys::node("b"))], ..WriteBatch::default() };

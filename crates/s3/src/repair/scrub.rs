@@ -147,7 +147,7 @@ impl StoreContext {
 
 /// Starts a scrub on all nodes (`POST`) or reports its progress.
 pub async fn handle(call: &S3Request) -> S3Result<Response<Body>> {
-    call.requester.require_root(&call.ctx, "have all copies read")?;
+    call.requester.require_root(&call.ctx, "start or inspect a scrub")?;
     let all = call.ctx.statuses(call.head.method == Method::POST).await;
     let text = serde_json::to_string(&all.map_err(S3Error::unavailable)?);
     let mut response =

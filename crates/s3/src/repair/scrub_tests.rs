@@ -15,7 +15,7 @@ async fn scrubbed(nodes: &TestCluster) -> Vec<NodeStatus> {
     loop {
         let (status, _, words) = nodes.request_text(method, "/?synod-scrub=", &[], "").await;
         assert_eq!(status, 200, "{words}");
-        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("what the nodes tell");
+        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("node statuses as JSON");
         let scrub = |node: &NodeStatus| node.status.clone().expect("it answers").scrub;
         if all.iter().all(|node| scrub(node).asked > 0 && !scrub(node).is_running()) {
             return all;
@@ -96,7 +96,7 @@ async fn scrub_reports_lost_objects_and_repairs_the_rest() {
     let all = scrubbed(&nodes).await;
     for node in &all {
         let ScrubProgress { checked, made, failed, why, .. } =
-            node.status.clone().expect("told").scrub;
+            node.status.clone().expect("a status").scrub;
         assert_eq!((checked, made, failed), (2, u64::from(node.name == "b"), 1), "{all:?}");
         assert!(why[0].starts_with("b/lost ä: "), "{why:?}");
     }

@@ -32,7 +32,7 @@ impl PeerConnector {
             (false, _) => Stream::Plain(stream),
             (true, Some(tls)) => tls.connect(host, stream).await?,
             (true, None) => {
-                let reason = "it speaks TLS, and this node does not know who signs for the others";
+                let reason = "it requires TLS, but this node has no CA for its peers";
                 return Err(io::Error::other(reason));
             }
         };

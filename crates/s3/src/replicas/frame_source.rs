@@ -92,7 +92,7 @@ impl FrameSource {
                     let more = tokio::time::timeout(STALL_TIMEOUT, body.frame()).await;
                     let Ok(more) = more else {
                         ctx.peers.mark_unreachable(&self.node);
-                        return Err(ReadError::Failed("it stands still".into()));
+                        return Err(ReadError::Failed("the transfer stalled".into()));
                     };
                     let more =
                         more.ok_or_else(|| ReadError::Failed("it ended too early".into()))?;

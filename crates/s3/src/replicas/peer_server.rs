@@ -36,7 +36,7 @@ pub async fn handle(ctx: &Arc<StoreContext>, request: Request) -> Response<Body>
         known = is_peer(ctx, &method, &path, proof).await;
     }
     if !known {
-        return text_response(StatusCode::FORBIDDEN, "only nodes of the cluster may ask this\n");
+        return text_response(StatusCode::FORBIDDEN, "only cluster members may use this endpoint\n");
     }
     match dispatch(ctx, request).await {
         Ok(response) => response,
@@ -86,7 +86,7 @@ async fn handle_node_request(
         }
         (&Method::GET, "quarantine") => {
             let from = query.get("from").and_then(|from| from.parse().ok());
-            let from = from.ok_or_else(|| invalid_input("no folder"))?;
+            let from = from.ok_or_else(|| invalid_input("no directory"))?;
             return json_response(&ctx.list_quarantined(from).await.map_err(fault)?);
         }
         (_, "status") => {

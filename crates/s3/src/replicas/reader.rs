@@ -56,7 +56,7 @@ pub fn read_range_with(
                         // see.
                         let what =
                             error.split(':').next().unwrap_or_default().trim_end_matches('.');
-                        let message = format!("{what}; the log of the node has more.");
+                        let message = format!("{what}; see the node's log.");
                         let _ = out.send(Err(S3Error::internal(message))).await;
                         return;
                     }
@@ -81,7 +81,7 @@ struct BlobRead<'a> {
 
 impl BlobRead<'_> {
     async fn record(&self) -> Result<BlobRecord, ReadError> {
-        let failed = |fault| ReadError::Failed(format!("The keyspace says: {fault:?}."));
+        let failed = |fault| ReadError::Failed(format!("Cannot read the object's metadata: {fault:?}."));
         if let Some((record, _)) = self.ctx.blob_record(self.blob).await.map_err(failed)? {
             return Ok(record);
         }
@@ -105,7 +105,7 @@ impl BlobRead<'_> {
             match self.read_replica(node).await {
                 Err(ReadError::Missing(e)) => error.push(format!("{node}: {e}")),
                 Err(ReadError::Failed(e)) => {
-                    tracing::warn!(blob = %self.blob, node, error = e, "another copy is read");
+                    tracing::warn!(blob = %self.blob, node, error = e, "cannot read a replica; trying another");
                     error.push(format!("{node}: {e}"));
                 }
                 done => return done,

@@ -103,7 +103,7 @@ impl<'a> ShardReader<'a> {
 
     fn record_failure(&mut self, shard: usize, error: String) {
         let node = &self.record.nodes[shard];
-        tracing::warn!(blob = %self.blob, node, error = error, "another part is read");
+        tracing::warn!(blob = %self.blob, node, error = error, "cannot read a shard; trying another");
         self.errors.push(format!("{node}: {error}"));
     }
 }
@@ -134,7 +134,7 @@ pub async fn rebuild_shard(
     for _ in 0..stripes {
         limiter.throttle(record.data * FRAME_DATA_BYTES).await;
         let mut stripe = shards.next(true).await.map_err(|stop| match stop {
-            ReadError::Cancelled => "nobody wants it".into(),
+            ReadError::Cancelled => "the read was cancelled".into(),
             ReadError::Missing(error) | ReadError::Failed(error) => error,
         })?;
         let mut frame = stripe[own].take().unwrap_or_default();

@@ -60,7 +60,7 @@ impl WrittenBlob {
         if self.blob.created_ms() + MAX_UNCOMMITTED_MS < time::now() {
             // Its files are about to be quarantined.
             let hours = MAX_UNCOMMITTED_MS / 3_600_000;
-            let message = format!("The upload took more than {hours} hours: send it in parts.");
+            let message = format!("The upload took more than {hours} hours: use a multipart upload.");
             return Err(S3Error::bad_request("RequestTimeout", message));
         }
         let (size, nodes, data) = (self.size, self.nodes.clone(), self.data_shards);
@@ -103,7 +103,7 @@ impl BlobWriter {
         let nodes: Vec<String> = nodes.into_iter().map(str::to_owned).collect();
         let quorum = scheme.write_quorum();
         if nodes.len() < quorum {
-            return Err(S3Error::unavailable("No node that keeps objects is known yet."));
+            return Err(S3Error::unavailable("No storage node has registered yet."));
         }
         let is_reachable =
             |node: &&String| candidates.iter().any(|p| p.node == **node && p.reachable);
@@ -166,7 +166,7 @@ impl BlobWriter {
                     Err(_) => {
                         self.ctx.peers.mark_unreachable(node);
                         let seconds = STALL_TIMEOUT.as_secs();
-                        self.failed.push(format!("{node} took nothing for {seconds} s"));
+                        self.failed.push(format!("{node} accepted no data for {seconds} s"));
                         dropped.push(*shard);
                     }
                 }
