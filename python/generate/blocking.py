@@ -112,5 +112,5 @@ def _class(node: ast.ClassDef, lines: list[str]) -> str:
 
 
 def module(aio: Path) -> str:
-    """The module's text, from the folder of `synod.aio`."""
+    """The module's text, from the directory of `synod.aio`."""
     return "\n\n\n".join([HEAD, *(_class(*found) for found in _classes(aio))]) + "\n"

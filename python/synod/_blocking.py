@@ -64,7 +64,7 @@ class Client(Blocking, of=aio.Client):
         """Writes a key; the revision of the write.
 
         With the `id` of a lease or a session, the key ends when that does. With a `holder`, the
-        cluster writes only if that lock or office is still held; otherwise `Lost` is raised.
+        cluster writes only if that lock or leadership is still held; otherwise `Lost` is raised.
         """
         return cast("int", self._call("put", key, value, lease=lease, holder=holder))
 
@@ -208,7 +208,7 @@ class Election(Blocking, of=aio.Election):
         ttl: int = 10,
         timeout: Optional[float] = None,
     ) -> Office:
-        """The leader's office. Its `with` block begins when this candidate leads.
+        """A leadership. Its `with` block begins when this candidate leads.
 
         The greatest priority wins, and then the candidate that has stood the longest. With
         `preempt`, a leader with a smaller priority is asked to resign. If this process dies,

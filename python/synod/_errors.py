@@ -28,11 +28,11 @@ class Uncertain(Unavailable):
 
 
 class Busy(Error):
-    """Others had the lock, the office or the resources for as long as you wanted to wait."""
+    """Others had the lock, the leadership or the resources for as long as you wanted to wait."""
 
 
 class Lost(Error):
-    """The lock, the office, the lease or the session is gone. Nothing was written."""
+    """The lock, the leadership, the lease or the session is gone. Nothing was written."""
 
 
 class Refused(Error):
@@ -65,7 +65,7 @@ class LoginExpired(Denied):
 
 
 #: Servers' words, the error that they mean, and what to do. Many share a code, so the words decide.
-_BY_WORDS: tuple[tuple[str, type[Error], str], ...] = (
+_BY_PHRASE: tuple[tuple[str, type[Error], str], ...] = (
     ("etcdserver: no leader", NotDone, "start a majority of the nodes"),
     ("rpc not supported for learner", NotDone, "use a voting member"),
     ("is starting on this node", NotDone, ""),
@@ -102,7 +102,7 @@ def of_status(code: int, message: str) -> Error:
     """The error for what a node answered."""
     text = message.removeprefix("synod: ")
     own = text.split(_QUOTE, 1)[0] + text.rsplit(_QUOTE, 1)[-1]
-    known = ((kind, advice) for words, kind, advice in _BY_WORDS if words in own)
+    known = ((kind, advice) for words, kind, advice in _BY_PHRASE if words in own)
     kind, advice = next(known, _BY_CODE.get(code, (Refused, "")))
     if own.startswith("context "):
         # etcd gave up waiting for its own log, whatever code it says.

@@ -40,11 +40,11 @@ class JobStatus:
         return self.state in ("stopped", "done", "failed")
 
 
-def _task(told: dict[str, Any]) -> TaskStatus:
-    state = (told["record"] or {}).get("state", {})
+def _task(data: dict[str, Any]) -> TaskStatus:
+    state = (data["record"] or {}).get("state", {})
     end = state.get("end", {})
     return TaskStatus(
-        number=told["task"],
+        number=data["task"],
         state=state.get("state", "waiting"),
         node=state.get("node", ""),
         end=end.get("why", ""),
@@ -53,5 +53,5 @@ def _task(told: dict[str, Any]) -> TaskStatus:
     )
 
 
-def status_of(told: dict[str, Any]) -> JobStatus:
-    return JobStatus(told["job"]["name"], told["state"], list(map(_task, told["tasks"])), told)
+def status_of(data: dict[str, Any]) -> JobStatus:
+    return JobStatus(data["job"]["name"], data["state"], list(map(_task, data["tasks"])), data)

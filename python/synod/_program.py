@@ -12,7 +12,7 @@ from ._errors import Error
 def program() -> str:
     """The one that was installed with this package, or else the one in PATH.
 
-    A virtual environment's folder is not in PATH unless the environment was activated.
+    A virtual environment's directory is not in PATH unless the environment was activated.
     """
     try:
         installed = importlib.metadata.files("synod") or []

@@ -13,7 +13,7 @@ V = TypeVar("V")
 
 
 class Holder(Protocol):
-    """A lock, an office, or the active instance of a service."""
+    """A lock, a leadership, or the active instance of a service."""
 
     @property
     def sequencer(self) -> str:

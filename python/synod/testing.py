@@ -47,7 +47,7 @@ def free_ports(count: int, among: Sequence[int] = PORTS) -> list[int]:
 
 
 class Cluster:
-    """Nodes on free ports of 127.0.0.1, with their data in a temporary folder.
+    """Nodes on free ports of 127.0.0.1, with their data in a temporary directory.
 
     They run inside the `with` block. They also end if this process is killed. `jobs` lets them run
     jobs, `objects` makes them an S3 store, and `proxy` starts a load balancer. `settings` are
@@ -74,7 +74,7 @@ class Cluster:
         *addresses, self._proxy, self._pages, self._dns = free
         self._clients, self._peers, self._stores = (addresses[kind::3] for kind in range(3))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._folder: Optional[tempfile.TemporaryDirectory[str]] = None
+        self._dir: Optional[tempfile.TemporaryDirectory[str]] = None
         # A node ends with the thread that started it, so one thread starts all and stays.
         self._parent = ThreadPoolExecutor(1, "synod.testing")
 
@@ -165,9 +165,9 @@ class Cluster:
         return f"n{node + 1}"
 
     def _must_run(self) -> tempfile.TemporaryDirectory[str]:
-        if self._folder is None:
+        if self._dir is None:
             raise Error("the cluster does not run: use it inside its `with` block")
-        return self._folder
+        return self._dir
 
     def _running(self, node: int) -> subprocess.Popen[bytes]:
         self._must_run()
@@ -246,7 +246,7 @@ class Cluster:
             time.sleep(0.05)
 
     def __enter__(self) -> Cluster:
-        self._folder = tempfile.TemporaryDirectory(prefix="synod-")
+        self._dir = tempfile.TemporaryDirectory(prefix="synod-")
         try:
             for node in range(self._nodes):
                 self._start_node(node)
@@ -273,9 +273,9 @@ class Cluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-        if self._folder is not None:
-            self._folder.cleanup()
-            self._folder = None
+        if self._dir is not None:
+            self._dir.cleanup()
+            self._dir = None
 
 
 def _client(kind: type[C], endpoints: list[str], timeout: float = 10.0) -> C:

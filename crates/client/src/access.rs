@@ -188,8 +188,11 @@ impl Access {
             let reason = format!("the endpoint {address} has a user in it: name users with --user");
             return Err(Error::BadEndpoint(reason));
         }
-        let bad =
-            |_| Error::BadEndpoint(format!("endpoint {endpoint:?} is not an address: expected HOST:PORT"));
+        let bad = |_| {
+            Error::BadEndpoint(format!(
+                "endpoint {endpoint:?} is not an address: expected HOST:PORT"
+            ))
+        };
         let transport = Endpoint::from_shared(format!("http://{address}")).map_err(bad)?;
         let transport = settings(transport);
         if let Some(connect) = self.inside.clone() {

@@ -115,9 +115,10 @@ pub fn reason(status: &Status) -> String {
     }
     // A server that shuts down cancels in-flight calls with this message.
     let stopped = lower.contains("not a result of an error");
-    match stopped || BROKEN_CONNECTION.iter().any(|broken| lower.contains(broken)) {
-        true => WENT_AWAY.into(),
-        false => cause,
+    if stopped || BROKEN_CONNECTION.iter().any(|broken| lower.contains(broken)) {
+        WENT_AWAY.into()
+    } else {
+        cause
     }
 }
 
@@ -152,7 +153,7 @@ mod tests {
 
     /// Returns the client's error for a server that sends these bytes and closes the connection,
     /// immediately or after a short delay.
-    async fn said(response: Vec<u8>, at_once: bool, has_answered: bool) -> String {
+    async fn error_text(response: Vec<u8>, at_once: bool, has_answered: bool) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let at = listener.local_addr().expect("an address").to_string();
         tokio::spawn(async move {
@@ -179,15 +180,15 @@ mod tests {
         // A fatal TLS alert: the client sent no valid handshake.
         let tls = vec![0x15, 3, 3, 0, 2, 2, 0x16];
         for other in [http, tls] {
-            let said = said(other, false, true).await;
-            assert!(said.contains(super::NO_GRPC), "{said}");
+            let error_text = error_text(other, false, true).await;
+            assert!(error_text.contains(super::NO_GRPC), "{error_text}");
         }
         for stops in [Vec::new(), SETTINGS.to_vec(), [SETTINGS, GO_AWAY].concat()] {
             for at_once in [false, true] {
-                let went = said(stops.clone(), at_once, true).await;
-                assert!(went.contains(super::WENT_AWAY), "{stops:?}: {went}");
+                let closed = error_text(stops.clone(), at_once, true).await;
+                assert!(closed.contains(super::WENT_AWAY), "{stops:?}: {closed}");
                 // A TLS server may close a plaintext connection silently.
-                let never = said(stops.clone(), at_once, false).await;
+                let never = error_text(stops.clone(), at_once, false).await;
                 assert!(never.contains(super::NO_GRPC), "{stops:?}: {never}");
             }
         }

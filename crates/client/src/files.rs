@@ -123,8 +123,8 @@ impl Shared {
         let mut invalidation = client.record_outcome(number, opened)?.into_inner();
         loop {
             tokio::select! {
-                told = invalidation.message() => match client.record_outcome(number, told)? {
-                    Some(told) => self.invalidate(told),
+                notice = invalidation.message() => match client.record_outcome(number, notice)? {
+                    Some(notice) => self.invalidate(notice),
                     None => return Ok(()),
                 },
                 () = wait_for_failover(client, number) => return Ok(()),

@@ -134,9 +134,10 @@ impl WatchStream {
         for event in response.events {
             let is_put = event.r#type() == mvccpb::event::EventType::Put;
             let Some(kv) = event.kv else { continue };
-            match is_put {
-                true => self.pairs.insert(kv.key.clone(), pair(kv)),
-                false => self.pairs.remove(&kv.key),
+            if is_put {
+                self.pairs.insert(kv.key.clone(), pair(kv))
+            } else {
+                self.pairs.remove(&kv.key)
             };
         }
         Ok(changes)

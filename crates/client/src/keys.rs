@@ -236,9 +236,10 @@ impl Mirror {
             let deleted = event.r#type() == EventType::Delete;
             let Some(kv) = event.kv else { continue };
             self.revision = self.revision.max(kv.mod_revision);
-            match deleted {
-                true => drop(self.entries.remove(&kv.key)),
-                false => self.entries.extend([Entry::from_kv(kv)]),
+            if deleted {
+                drop(self.entries.remove(&kv.key))
+            } else {
+                self.entries.extend([Entry::from_kv(kv)])
             }
         }
     }

@@ -54,16 +54,16 @@ impl Client {
             return Ok(true);
         }
         loop {
-            let news = self.next_watch_response(number, &mut responses).await?;
+            let update = self.next_watch_response(number, &mut responses).await?;
             let gone = |e: &synod_api_proto::mvccpb::Event| {
                 let kv = e.kv.as_ref();
                 // Events older than the key's creation concern a previous holder.
                 kv.is_some_and(|kv| kv.mod_revision > token && !holds(kv))
             };
-            if news.events.iter().any(gone) {
+            if update.events.iter().any(gone) {
                 return Ok(true);
             }
-            if news.canceled {
+            if update.canceled {
                 return Ok(false);
             }
         }

@@ -524,12 +524,11 @@ mod tests {
             assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
             tick(&shared);
             assert!(tokio::time::timeout(pause, shared.relied_on()).await.is_err());
-            let transition = match renewed {
-                true => {
-                    *shared.clock() = SessionClock::new(shared.now_ms(), 60_000, 0);
-                    Some(SessionState::Safe)
-                }
-                false => shared.clock().on_not_found(),
+            let transition = if renewed {
+                *shared.clock() = SessionClock::new(shared.now_ms(), 60_000, 0);
+                Some(SessionState::Safe)
+            } else {
+                shared.clock().on_not_found()
             };
             shared.publish(transition);
             assert_eq!(shared.relied_on().await, renewed);
@@ -549,7 +548,7 @@ mod tests {
             let transition = shared.clock().on_not_found();
             shared.publish(transition);
         };
-        let (heard, ()) = tokio::join!(waits, ends);
-        heard.expect("a minute before the deadline");
+        let (notified, ()) = tokio::join!(waits, ends);
+        notified.expect("a minute before the deadline");
     }
 }

@@ -267,7 +267,10 @@ mod tests {
 
         fn evict(&self, entry: &Path) -> io::Result<bool> {
             let unused = entry != Path::new("2");
-            self.1.lock().expect("the lock is not poisoned").extend(unused.then(|| entry.to_owned()));
+            self.1
+                .lock()
+                .expect("the lock is not poisoned")
+                .extend(unused.then(|| entry.to_owned()));
             Ok(unused)
         }
     }
@@ -280,6 +283,9 @@ mod tests {
         assert_eq!(evict_oldest(&caches, WriteClass::Bulk, || 7), 0, "all of them are not enough");
         let shortfall = || 3 - evicted.lock().expect("the lock is not poisoned").len() as u64;
         assert_eq!(evict_oldest(&caches, WriteClass::Bulk, shortfall), 3);
-        assert_eq!(*evicted.lock().expect("the lock is not poisoned"), ["1", "3", "4"].map(PathBuf::from));
+        assert_eq!(
+            *evicted.lock().expect("the lock is not poisoned"),
+            ["1", "3", "4"].map(PathBuf::from)
+        );
     }
 }

@@ -114,7 +114,9 @@ impl StoreContext {
     async fn try_register(&self, url: &str) -> Result<(), KeyspaceError> {
         self.keys.barrier().await?;
         if !self.keys.is_member(&self.name) {
-            return Err(KeyspaceError::Unavailable("this node is not a member of the cluster".into()));
+            return Err(KeyspaceError::Unavailable(
+                "this node is not a member of the cluster".into(),
+            ));
         }
         let secret_key = hex(&random::<20>());
         let access_key = format!("SYNOD{}", hex(&random::<8>()).to_uppercase());

@@ -57,9 +57,12 @@ impl MemoryKeyspace {
     pub fn apply(&self, change: WriteBatch) -> bool {
         let mut all = self.0.lock().expect("the lock is not poisoned");
         let (pairs, revision) = &mut *all;
-        let inside = |range: &KeyRange, key: &[u8]| match range.end.is_empty() {
-            true => *key == range.key[..],
-            false => *key >= range.key[..] && *key < range.end[..],
+        let inside = |range: &KeyRange, key: &[u8]| {
+            if range.end.is_empty() {
+                *key == range.key[..]
+            } else {
+                *key >= range.key[..] && *key < range.end[..]
+            }
         };
         let holds = |condition: &Compare| {
             let all = pairs.iter().filter(|(key, _)| inside(&condition.range, key));
@@ -102,9 +105,9 @@ impl Keyspace for MemoryKeyspace {
         Box::pin(async { Ok(()) })
     }
     fn get(&self, key: Vec<u8>) -> KeyspaceFuture<'_, Option<KvPair>> {
-        Box::pin(
-            async move { Ok(self.0.lock().expect("the lock is not poisoned").0.get_key_value(&key).map(pair)) },
-        )
+        Box::pin(async move {
+            Ok(self.0.lock().expect("the lock is not poisoned").0.get_key_value(&key).map(pair))
+        })
     }
     fn snapshot(&self) -> Box<dyn Snapshot> {
         Box::new(self.0.lock().expect("the lock is not poisoned").0.clone())
@@ -114,7 +117,8 @@ impl Keyspace for MemoryKeyspace {
     }
     fn users(&self) -> Arc<AuthStore> {
         let mut users = AuthStore::default();
-        for ((name, bucket), permissions) in self.1.lock().expect("the lock is not poisoned").iter() {
+        for ((name, bucket), permissions) in self.1.lock().expect("the lock is not poisoned").iter()
+        {
             let (user, role) = (users.users.entry(name.clone()).or_default(), format!("of {name}"));
             if bucket.is_empty() {
                 user.number = permissions.number;
@@ -190,7 +194,14 @@ impl TestCluster {
     }
 
     pub fn count(&self, prefix: &[u8]) -> usize {
-        self.keys.0.lock().expect("the lock is not poisoned").0.keys().filter(|key| key.starts_with(prefix)).count()
+        self.keys
+            .0
+            .lock()
+            .expect("the lock is not poisoned")
+            .0
+            .keys()
+            .filter(|key| key.starts_with(prefix))
+            .count()
     }
 
     pub async fn request(
@@ -245,7 +256,8 @@ impl TestCluster {
     ) -> (u16, HeaderMap, String) {
         let url = format!("http://{}{path}", self.serving[0].addresses[0]);
         let headers = headers.iter().map(|(n, v)| ((*n).to_owned(), (*v).to_owned())).collect();
-        told(self.send(method.parse().expect("a method"), &url, headers, body).await).await
+        response_parts(self.send(method.parse().expect("a method"), &url, headers, body).await)
+            .await
     }
 
     /// Sends a signed request to the first node, and returns the status, headers and body.
@@ -257,7 +269,8 @@ impl TestCluster {
         body: &str,
     ) -> (u16, HeaderMap, String) {
         let method = method.parse().expect("a method");
-        told(self.request_streaming(0, method, path, headers, body.as_bytes()).await).await
+        response_parts(self.request_streaming(0, method, path, headers, body.as_bytes()).await)
+            .await
     }
 
     /// Sends each request, and checks the status and a substring of the body.
@@ -275,7 +288,7 @@ impl TestCluster {
     }
 }
 
-async fn told(response: Response<Incoming>) -> (u16, HeaderMap, String) {
+async fn response_parts(response: Response<Incoming>) -> (u16, HeaderMap, String) {
     let (head, body) = response.into_parts();
     let body = body.collect().await.map(|body| body.to_bytes()).unwrap_or_default();
     (head.status.as_u16(), head.headers, String::from_utf8_lossy(&body).into_owned())

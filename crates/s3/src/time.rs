@@ -60,9 +60,8 @@ pub fn compact(seconds: u64) -> String {
 pub fn parse_compact(text: &str) -> Option<u64> {
     let digits = text.strip_suffix('Z')?;
     let (date, time) = digits.split_once('T').filter(|(d, t)| d.len() == 8 && t.len() == 6)?;
-    let number = |text: &str| match text.bytes().all(|b| b.is_ascii_digit()) {
-        true => text.parse::<u64>().ok(),
-        false => None,
+    let number = |text: &str| {
+        if text.bytes().all(|b| b.is_ascii_digit()) { text.parse::<u64>().ok() } else { None }
     };
     let (date, time) = (number(date)?, number(time)?);
     let days = days_from_civil(date / 10_000, date / 100 % 100, date % 100)?;

@@ -191,7 +191,7 @@ mod tests {
     #[test]
     fn invalid_choices_are_refused_when_they_are_read() {
         for (line, expected) in [
-            ("s3-parts = \"2\"", "write DATA+PARITY"),
+            ("s3-parts = \"2\"", "expected DATA+PARITY"),
             ("protocol = \"viewstamped\"", "raft, paxos or zab"),
             ("initial-cluster-state = \"old\"", "new or existing"),
             ("log-format = \"xml\"", "text, json or etcd"),

@@ -281,16 +281,19 @@ async fn watch_files(tls: Weak<Tls>) {
                 tracing::info!(file, "reloaded the TLS certificate");
                 tls.warn_if_expired();
             }
-            Err(error) => tracing::warn!(file, error, "cannot reload the TLS certificate; keeping the previous one"),
+            Err(error) => tracing::warn!(
+                file,
+                error,
+                "cannot reload the TLS certificate; keeping the previous one"
+            ),
         }
     }
 }
 
 fn contents(options: &TlsOptions) -> Result<Vec<Vec<u8>>, String> {
     let TlsOptions { cert, key, ca, crl, .. } = options;
-    let read = |path: &PathBuf| match path.as_os_str().is_empty() {
-        true => Ok(Vec::new()),
-        false => crate::pem::read(path),
+    let read = |path: &PathBuf| {
+        if path.as_os_str().is_empty() { Ok(Vec::new()) } else { crate::pem::read(path) }
     };
     let (own_cert, own_key) = options.outgoing.as_ref().map_or((cert, key), |(c, k)| (c, k));
     [cert, key, own_cert, own_key, ca, crl].into_iter().map(read).collect()
@@ -319,26 +322,20 @@ fn load(options: &TlsOptions, contents: Vec<Vec<u8>>) -> Result<Loaded, String> 
     let files = options.outgoing.as_ref().map_or((cert_file, key_file), |(cert, key)| (cert, key));
     let (dialling, dialling_expires) = load_pair(files, dialling_cert, dialling_key)?;
     let expires = expires.min(dialling_expires);
-    let roots = match ca_file.as_os_str().is_empty() {
-        true => Vec::new(),
-        false => named(ca_file, ca)?,
-    };
+    let roots = if ca_file.as_os_str().is_empty() { Vec::new() } else { named(ca_file, ca)? };
     let of_ca = |why: String| format!("{}: {why}", ca_file.display());
-    let revoked = match crl_file.as_os_str().is_empty() {
-        true => BTreeSet::new(),
-        false => parse_crl(crl_file, crl)?,
-    };
+    let revoked =
+        if crl_file.as_os_str().is_empty() { BTreeSet::new() } else { parse_crl(crl_file, crl)? };
     let ResolvedCiphers { provider, versions } = options.cipher_policy.resolve()?;
     let server = ServerConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&versions)
         .map_err(|e| e.to_string())?;
-    let server = match roots.is_empty() {
-        true => server.with_no_client_auth(),
-        false => {
-            let clients = verify::client_verifier(&roots, options.client_cert_optional, &provider)
-                .map_err(of_ca)?;
-            server.with_client_cert_verifier(clients)
-        }
+    let server = if roots.is_empty() {
+        server.with_no_client_auth()
+    } else {
+        let clients = verify::client_verifier(&roots, options.client_cert_optional, &provider)
+            .map_err(of_ca)?;
+        server.with_client_cert_verifier(clients)
     };
     let mut server = server.with_cert_resolver(own);
     server.alpn_protocols = options.protocols.iter().map(|name| name.as_bytes().to_vec()).collect();

@@ -74,7 +74,9 @@ impl JwtSigner {
         else {
             let known: Vec<_> = ALGORITHMS.iter().map(|m| m.0).collect();
             let known = known.join(", ");
-            return Err(format!("unknown signing method {method:?}: expected HS256, HS384, HS512, {known}"));
+            return Err(format!(
+                "unknown signing method {method:?}: expected HS256, HS384, HS512, {known}"
+            ));
         };
         let own = private
             .map(|path| load_private_key(path, &crate::pem::read(path)?, scheme))
@@ -136,7 +138,9 @@ fn load_private_key(
     pem: &[u8],
     scheme: SignatureScheme,
 ) -> Result<Arc<dyn SigningKey>, String> {
-    let bad = |e: &dyn std::fmt::Display| format!("{} has no key for this signing method: {e}", path.display());
+    let bad = |e: &dyn std::fmt::Display| {
+        format!("{} has no key for this signing method: {e}", path.display())
+    };
     let key = PrivateKeyDer::from_pem_slice(pem).map_err(|e| bad(&e))?;
     let key = any_key(&key).map_err(|e| bad(&e))?;
     match key.choose_scheme(&[scheme]) {
@@ -256,10 +260,10 @@ mod tests {
             JwtSigner::open(method, public, private).err().expect("refused")
         };
         let (cert, key, other) = (pem("server.pem"), pem("server.key"), pem("client.pem"));
-        assert!(refused("none", None, None).contains("no method \"none\""));
+        assert!(refused("none", None, None).contains("unknown signing method \"none\""));
         assert!(refused("ES256", None, None).contains("priv-key"));
         assert!(refused("HS256", Some(&cert), None).contains("priv-key"));
-        assert!(refused("RS256", None, Some(&key)).contains("another kind"));
+        assert!(refused("RS256", None, Some(&key)).contains("wrong key type"));
         assert!(refused("ES256", Some(&other), Some(&key)).contains("together"));
     }
 }

@@ -134,10 +134,10 @@ mod tests {
             (cipher_policy(&["TLS_RSA_WITH_RC4_128_SHA"], "", ""), "is not one of TLS_ECDHE"),
             (cipher_policy(&two, "TLS1.3", ""), "excludes"),
             (cipher_policy(&[], "TLS1.3", "TLS1.2"), "greater"),
-            (cipher_policy(&[], "SSL3", ""), "say TLS1.2 or TLS1.3"),
+            (cipher_policy(&[], "SSL3", ""), "expected TLS1.2 or TLS1.3"),
         ] {
-            let told = chosen(wrong).expect_err(why);
-            assert!(told.contains(why), "{told}");
+            let error = chosen(wrong).expect_err(why);
+            assert!(error.contains(why), "{error}");
         }
     }
 }

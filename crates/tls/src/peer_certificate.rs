@@ -103,7 +103,9 @@ impl PeerCertificate {
 /// Returns the serial numbers in a revocation list. As in etcd, the list applies to all CAs, even
 /// after it expires.
 pub(crate) fn parse_crl(path: &Path, contents: &[u8]) -> Result<BTreeSet<Serial>, String> {
-    let bad = |e: &dyn std::fmt::Display| format!("{} is not a certificate revocation list: {e}", path.display());
+    let bad = |e: &dyn std::fmt::Display| {
+        format!("{} is not a certificate revocation list: {e}", path.display())
+    };
     let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(contents).collect();
     let mut lists = lists.map_err(|e| bad(&e))?;
     if lists.is_empty() {

@@ -22,11 +22,10 @@ pub(crate) fn read(path: &Path) -> Result<Vec<u8>, String> {
 pub(crate) fn parse_private_key(pem: &[u8]) -> Result<PrivateKeyDer<'static>, String> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|_| {
         let encrypted = String::from_utf8_lossy(pem).contains("ENCRYPTED");
-        match encrypted {
-            true => {
-                "its key has a password; `openssl pkey -in FILE -out NEW` writes it without one"
-            }
-            false => "it contains no PEM private key",
+        if encrypted {
+            "its key has a password; `openssl pkey -in FILE -out NEW` writes it without one"
+        } else {
+            "it contains no PEM private key"
         }
         .into()
     })
@@ -51,9 +50,7 @@ pub fn certified_key(
 pub(crate) fn explain_mismatch(e: &rustls::Error) -> &'static str {
     match e {
         rustls::Error::InconsistentKeys(_) => "the key belongs to another certificate",
-        _ => {
-            "unsupported key type: use RSA, ECDSA or Ed25519"
-        }
+        _ => "unsupported key type: use RSA, ECDSA or Ed25519",
     }
 }
 
@@ -67,7 +64,7 @@ mod tests {
             "-----BEGIN ENCRYPTED PRIVATE KEY-----\nAA==\n-----END ENCRYPTED PRIVATE KEY-----\n";
         let why = |pem: &str| parse_private_key(pem.as_bytes()).expect_err("no key");
         assert!(why(encrypted).contains("has a password"), "{}", why(encrypted));
-        assert!(why("hello").contains("no key in PEM"), "{}", why("hello"));
+        assert!(why("hello").contains("no PEM private key"), "{}", why("hello"));
         let pair =
             |name: &str| crate::self_signed(vec![name.into()], std::time::Duration::from_secs(60));
         let (a, b) = (pair("a").expect("a pair"), pair("b").expect("a pair"));

@@ -97,9 +97,10 @@ impl TrustAnchors {
         let key = &own.public_key().subject_public_key.data;
         let methods = self.algorithms.mapping.iter().filter(|(scheme, _)| *scheme == signed.scheme);
         let mut methods = methods.flat_map(|(_, all)| *all);
-        match methods.any(|m| m.verify_signature(key, message, signed.signature()).is_ok()) {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        if methods.any(|m| m.verify_signature(key, message, signed.signature()).is_ok()) {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 
@@ -165,9 +166,10 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         self.usual.verify_client_cert(own, intermediates, now).or_else(|why| {
-            match self.trusted.accepts(own, Purpose::Client, now) {
-                true => Ok(ClientCertVerified::assertion()),
-                false => Err(why),
+            if self.trusted.accepts(own, Purpose::Client, now) {
+                Ok(ClientCertVerified::assertion())
+            } else {
+                Err(why)
             }
         })
     }

@@ -108,9 +108,9 @@ async fn meet(
         let (stream, _) = listener.accept().await.expect("a connection");
         let mut accepted = tls.accept(stream).await;
         if let Ok((stream, _)) = &mut accepted {
-            let mut said = [0; 5];
-            stream.read_exact(&mut said).await?;
-            stream.write_all(&said).await?;
+            let mut received = [0; 5];
+            stream.read_exact(&mut received).await?;
+            stream.write_all(&received).await?;
             stream.flush().await?;
         }
         accepted
@@ -120,9 +120,9 @@ async fn meet(
         let mut stream = dial(stream).await?;
         stream.write_all(b"hello").await?;
         stream.flush().await?;
-        let mut heard = [0; 5];
-        stream.read_exact(&mut heard).await?;
-        Ok::<_, io::Error>(heard == *b"hello")
+        let mut echoed = [0; 5];
+        stream.read_exact(&mut echoed).await?;
+        Ok::<_, io::Error>(echoed == *b"hello")
     };
     let (accepted, called) = tokio::join!(listen, call);
     (accepted, called.unwrap_or_default())
@@ -135,8 +135,8 @@ async fn rejected_handshakes_are_counted_by_reason() {
     files.certify("late", "ann", &["ann.test"], Duration::ZERO);
     // Certificate expiry has a granularity of one second.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
-    let stranger = Files::new();
-    stranger.certify("ann", "ann", &["ann.test"], DAY);
+    let untrusted = Files::new();
+    untrusted.certify("ann", "ann", &["ann.test"], DAY);
     files.revoke("server");
     let named = TlsOptions { names: vec!["bob".into(), "ann".into()], ..files.options() };
     let hosted = TlsOptions { hosts: vec!["*.test".into()], ..files.options() };
@@ -145,7 +145,7 @@ async fn rejected_handshakes_are_counted_by_reason() {
         (files.options(), files.caller(""), Some("no_certificate")),
         (TlsOptions { client_cert_optional: true, ..files.options() }, files.caller(""), None),
         (files.options(), files.caller("late"), Some("expired")),
-        (files.options(), stranger.caller("ann"), Some("ours_refused")),
+        (files.options(), untrusted.caller("ann"), Some("ours_refused")),
         (named.clone(), files.caller("ann"), None),
         (named, files.caller("server"), Some("not_allowed")),
         (TlsOptions { hosts: vec!["ann.test".into()], ..hosted }, files.caller("ann"), None),
@@ -265,7 +265,7 @@ fn cluster_file_must_be_private_and_contain_key() {
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).expect("its own");
     assert!(ClusterCa::open(&path).expect_err("too open").contains("chmod 600"));
     write_secret(&path, &files.authority.pem());
-    assert!(ClusterCa::open(&path).expect_err("no key").contains("no cluster file"));
+    assert!(ClusterCa::open(&path).expect_err("no key").contains("not a cluster file"));
     assert!(!files.authority.pem().contains("PRIVATE"));
     let missing = ClusterCa::open(&files.at("none.pem")).expect_err("there is none");
     assert!(missing.contains("synod cluster-file"), "{missing}");

@@ -73,7 +73,7 @@ class Client:
         """Writes a key; the revision of the write.
 
         With the `id` of a lease or a session, the key ends when that does. With a `holder`, the
-        cluster writes only if that lock or office is still held; otherwise `Lost` is raised.
+        cluster writes only if that lock or leadership is still held; otherwise `Lost` is raised.
         """
         request = api.PutRequest(raw(key), raw(value), lease_id(lease))
         written = await self._transport.write(request, sequencer_of(holder))

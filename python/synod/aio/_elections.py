@@ -16,7 +16,7 @@ from ._stream import Feed, Stream
 from ._tasks import PAUSE, first, now
 from ._transport import Transport
 
-#: The shortest time in which a free office can be won, in seconds. A campaign has no "try".
+#: The shortest wait that can win an uncontested election, in seconds. A campaign has no "try".
 CAMPAIGN_MIN = 1.0
 
 
@@ -97,7 +97,7 @@ class Election:
         ttl: int = 10,
         timeout: Optional[float] = None,
     ) -> Office:
-        """The leader's office. Its `with` block begins when this candidate leads.
+        """A leadership. Its `with` block begins when this candidate leads.
 
         The greatest priority wins, and then the candidate that has stood the longest. With
         `preempt`, a leader with a smaller priority is asked to resign. If this process dies,

@@ -83,9 +83,9 @@ class Connection:
         if not whole or self._transport.is_closing() or self._reader.at_eof():
             return False
         # A loop that was kept busy has not seen the end yet. A write sent there would be in doubt.
-        news = _poll()
-        news.register(self._socket, select.POLLIN)
-        return not news.poll(0)
+        poller = _poll()
+        poller.register(self._socket, select.POLLIN)
+        return not poller.poll(0)
 
     async def request(self, start: str, headers: dict[str, str], body: bytes) -> int:
         """Sends a request, and reads the head of its answer; the status."""
@@ -96,11 +96,12 @@ class Connection:
         if await self._reader.readexactly(5) != b"HTTP/":
             raise ValueError("the answer is not HTTP")
         status, *lines = (await self._until(b"\r\n\r\n")).decode("latin-1").lower().split("\r\n")
-        told = {name: value.strip() for name, _, value in (line.partition(":") for line in lines)}
-        self._chunked = told.get("transfer-encoding") == "chunked"
-        length = "0" if self._chunked else told.get("content-length")
+        pairs = (line.partition(":") for line in lines)
+        received = {name: value.strip() for name, _, value in pairs}
+        self._chunked = received.get("transfer-encoding") == "chunked"
+        length = "0" if self._chunked else received.get("content-length")
         self._left = None if length is None else int(length)
-        self._stays_open = status.startswith("1.1") and told.get("connection") != "close"
+        self._stays_open = status.startswith("1.1") and received.get("connection") != "close"
         return int(status[4:7])
 
     async def piece(self) -> bytes:

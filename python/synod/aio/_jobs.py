@@ -25,7 +25,7 @@ from ._transport import Transport
 LOOK_FIRST = 0.1
 LOOK_MAX = 2.0
 
-_BY_WORDS: tuple[tuple[str, type[Error]], ...] = (
+_BY_PHRASE: tuple[tuple[str, type[Error]], ...] = (
     ("no endpoint answers", Unavailable),
     ("no answer within", Unavailable),
     ("permission denied", Denied),
@@ -34,16 +34,16 @@ _BY_WORDS: tuple[tuple[str, type[Error]], ...] = (
 )
 
 
-async def _execute(words: list[str], env: dict[str, str]) -> tuple[Optional[int], bytes, bytes]:
+async def _execute(argv: list[str], env: dict[str, str]) -> tuple[Optional[int], bytes, bytes]:
     """Runs a program; its exit code, its output and its errors."""
     if _gevent.is_active() and (in_caller := IN_CALLER.get(None)) is not None:
         # gevent can wait for a child process only on the main thread.
         done = await in_caller(
-            lambda: subprocess.run(words, env=env, stdin=subprocess.DEVNULL, capture_output=True)
+            lambda: subprocess.run(argv, env=env, stdin=subprocess.DEVNULL, capture_output=True)
         )
         return done.returncode, done.stdout, done.stderr
     process = await asyncio.create_subprocess_exec(
-        *words, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+        *argv, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.PIPE
     )
     try:
         out, errors = await process.communicate()
@@ -58,7 +58,7 @@ async def _execute(words: list[str], env: dict[str, str]) -> tuple[Optional[int]
 async def _synod(transport: Transport, command: Sequence[str], *arguments: str) -> bytes:
     """What the command prints. It asks the same cluster as the same user."""
     variables = {**os.environ, **transport.settings.variables()}
-    words = [
+    argv = [
         program(),
         *command,
         f"--endpoints={','.join(transport.endpoints)}",
@@ -66,13 +66,13 @@ async def _synod(transport: Transport, command: Sequence[str], *arguments: str) 
         *arguments,
     ]
     env = {name: value for name, value in variables.items() if value is not None}
-    code, out, errors = await _execute(words, env)
+    code, out, errors = await _execute(argv, env)
     if code == 0:
         return out
     text = errors.decode(errors="replace").strip().removeprefix("synod: ")
     # Later lines have a program's own last words.
     reason = text.partition("\n")[0]
-    kind = next((kind for words, kind in _BY_WORDS if words in reason), Refused)
+    kind = next((kind for phrase, kind in _BY_PHRASE if phrase in reason), Refused)
     raise kind(text or f"synod {' '.join(command)} ended with code {code}")
 
 
@@ -81,7 +81,7 @@ def _flags(env: Optional[Mapping[str, str]], **given: object) -> list[str]:
     return flags + [f"--env={name}={value}" for name, value in (env or {}).items()]
 
 
-def _words(command: Sequence[str], options: Sequence[str]) -> list[str]:
+def _argv(command: Sequence[str], options: Sequence[str]) -> list[str]:
     if isinstance(command, str) or isinstance(options, str):
         raise TypeError('give a list of words, such as ["sh", "-c", "echo hello"]')
     return [*options, *(["--command", *command] if command else [])]
@@ -102,8 +102,8 @@ class Job:
 
     async def status(self) -> JobStatus:
         """Its state, and that of each task."""
-        told = await _synod(self._transport, ["job", "status"], "--output=json", self._name)
-        return status_of(json.loads(told))
+        output = await _synod(self._transport, ["job", "status"], "--output=json", self._name)
+        return status_of(json.loads(output))
 
     async def wait(self, timeout: Optional[float] = None) -> JobStatus:
         """Waits until it has ended, well or not. After `timeout` seconds, `Busy` is raised."""
@@ -153,9 +153,9 @@ class Jobs:
         flags = _flags(
             env, name=name, image=image, count=count, cores=cores, memory=memory, gpus=gpus
         )
-        words = ["--detach", "--output=json", *flags, *_words(command, options)]
-        told = await _synod(self._transport, ["job", "run"], *words)
-        return self.get(json.loads(told)["job"])
+        argv = ["--detach", "--output=json", *flags, *_argv(command, options)]
+        output = await _synod(self._transport, ["job", "run"], *argv)
+        return self.get(json.loads(output)["job"])
 
     async def deploy(
         self,
@@ -176,7 +176,7 @@ class Jobs:
         """
         job = self.get(name)
         flags = _flags(env, image=image, count=count, cores=cores, memory=memory, gpus=gpus)
-        await _synod(self._transport, ["deploy", name], *flags, *_words(command, options))
+        await _synod(self._transport, ["deploy", name], *flags, *_argv(command, options))
         return job
 
     def get(self, name: str) -> Job:
@@ -185,5 +185,5 @@ class Jobs:
 
     async def all(self) -> list[JobStatus]:
         """All jobs that the cluster remembers, the latest last."""
-        told = await _synod(self._transport, ["job", "list"], "--output=json")
-        return [status_of(json.loads(line)) for line in told.splitlines()]
+        output = await _synod(self._transport, ["job", "list"], "--output=json")
+        return [status_of(json.loads(line)) for line in output.splitlines()]

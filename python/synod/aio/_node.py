@@ -136,12 +136,12 @@ class Exchange:
         streams = isinstance(request, Streaming)
         line = await self._line(to_the_end=not streams)
         try:
-            told = json.loads(line)
+            parsed = json.loads(line)
         except ValueError:
-            told = None
-        answer = told.get("result") if streams and isinstance(told, dict) else told
+            parsed = None
+        answer = parsed.get("result") if streams and isinstance(parsed, dict) else parsed
         if self._status != 200 or not isinstance(answer, dict):
-            raise self._failure(request, told, line)
+            raise self._failure(request, parsed, line)
         return answer_to(request, answer)
 
     async def finish(self) -> None:
@@ -168,13 +168,13 @@ class Exchange:
         del self._unread[:end]
         return line
 
-    def _failure(self, request: Request[Any], told: Any, line: bytes) -> Error:
-        if isinstance(told, dict) and isinstance(told.get("error"), dict):
-            told = told["error"]
+    def _failure(self, request: Request[Any], parsed: Any, line: bytes) -> Error:
+        if isinstance(parsed, dict) and isinstance(parsed.get("error"), dict):
+            parsed = parsed["error"]
         text = line[:200].decode(errors="replace").strip()
-        if isinstance(told, dict) and isinstance(told.get("message"), str):
-            text = told["message"]
-            code = told.get("code", told.get("grpc_code"))
+        if isinstance(parsed, dict) and isinstance(parsed.get("message"), str):
+            text = parsed["message"]
+            code = parsed.get("code", parsed.get("grpc_code"))
             if text != "Not Found" and isinstance(code, int):
                 return _errors.of_status(code, text)
         if self._status == 404:

@@ -22,7 +22,7 @@ S = TypeVar("S", bound="Instance")
 
 #: Instances in one answer.
 PAGE = 1_000
-#: Seconds for which an instance leaves the office to another after a request for a failover.
+#: Seconds for which an instance yields leadership after a request for a failover.
 ASIDE = 5.0
 #: Seconds before an instance registers again after a failure.
 AFTER_FAILURE = 0.5
@@ -51,25 +51,26 @@ class Instance:
     active/passive service, you can pass it as `holder` to a write.
     """
 
-    # It gives up the office, or its place in the queue for it, by closing its session. Only that is
+    # It gives up the lock, or its place in the queue for it, by closing its session. Only that is
     # sure to undo a call that waits at a node which hangs.
 
     def __init__(self, transport: Transport, record: api.ServiceRegisterRequest, ttl: int) -> None:
         self._transport, self._record, self._ttl = transport, record, ttl
         self._session = Session(transport, ttl, f"{record.service}/{record.instance}")
-        self._office: Optional[api.LockAcquireResponse] = None
+        self._leader_lock: Optional[api.LockAcquireResponse] = None
         #: Whom a failover is to make active, and until when this instance stands aside for that.
         self._aside: Optional[tuple[str, float]] = None
-        #: What the cluster was last told; None while this instance is not registered.
-        self._told: Optional[api.ServiceRegisterRequest] = None
+        #: The last published record; None while this instance is not registered.
+        self._published: Optional[api.ServiceRegisterRequest] = None
         self._changed: Optional[asyncio.Event] = None
         self._agent: Optional[asyncio.Task[None]] = None
 
     @property
     def active(self) -> bool:
         """Whether it is to serve at this moment. Ask again before each step of long work."""
-        told = self._told
-        return told is not None and told.active and self._fit and self._session.alive
+        published = self._published
+        active = published is not None and published.active
+        return active and self._fit and self._session.alive
 
     @property
     def token(self) -> int:
@@ -99,16 +100,16 @@ class Instance:
         self._wake()
 
     def _held(self) -> api.LockAcquireResponse:
-        if self._office is None:
+        if self._leader_lock is None:
             raise Lost("this is not the active instance of an active/passive service: stop writing")
-        return self._office
+        return self._leader_lock
 
     @property
     def _fit(self) -> bool:
         return self._record.health == api.InstanceHealth.HEALTHY and self._aside is None
 
     @property
-    def _has_office(self) -> bool:
+    def _elects(self) -> bool:
         return self._record.mode == api.ServiceMode.ACTIVE_PASSIVE
 
     def _wake(self) -> None:
@@ -117,25 +118,25 @@ class Instance:
 
     async def _tell(self) -> None:
         record = dataclasses.replace(self._record, session=self._session.id)
-        record.active = self._fit and (self._office is not None or not self._has_office)
-        record.token = self._office.token if self._office else 0
-        if record != self._told:
+        record.active = self._fit and (self._leader_lock is not None or not self._elects)
+        record.token = self._leader_lock.token if self._leader_lock else 0
+        if record != self._published:
             await self._transport.read(record)
-            self._told = record
+            self._published = record
 
     async def _contend(self) -> None:
         name = f"synod/office/{self._record.service}".encode()
         request = api.LockAcquireRequest(name, self._session.id, attempt=new_attempt())
         request.value = self._record.instance.encode()
-        office = self._office = await self._transport.wait(lambda: request)
+        lock = self._leader_lock = await self._transport.wait(lambda: request)
         self._wake()
-        await lock_lost(self._transport, office.sequencer, office.key)
+        await lock_lost(self._transport, lock.sequencer, lock.key)
 
     async def _publish(self, changed: asyncio.Event, contends: bool) -> None:
         """Keeps the cluster's record current, until it has to begin or to stop contending."""
         while True:
             changed.clear()
-            if contends != (self._has_office and self._fit):
+            if contends != (self._elects and self._fit):
                 return
             await self._tell()
             if self._aside is None:
@@ -157,7 +158,7 @@ class Instance:
         async for request in requests:
             if request.value is not None:
                 to = request.value.decode(errors="replace")
-                may_follow = to == self._record.instance or (not to and self._office is None)
+                may_follow = to == self._record.instance or (not to and self._leader_lock is None)
                 self._aside = None if may_follow else (to, now() + ASIDE)
                 self._wake()
 
@@ -172,16 +173,16 @@ class Instance:
         async with contextlib.AsyncExitStack() as stack:
             await stack.enter_async_context(self._session)
             stack.callback(self._forget)
-            if self._has_office:
+            if self._elects:
                 watch = _keys.watch(self._transport, api.WatchCreateRequest(key))
                 await stack.enter_async_context(watch)
             await self._tell()
             registered.set()
-            duties = [self._hear_of_failovers(watch)] if self._has_office else []
+            duties = [self._hear_of_failovers(watch)] if self._elects else []
             await first(self._serve(changed), self._session._end(), *duties)
 
     def _forget(self) -> None:
-        self._office = self._told = None
+        self._leader_lock = self._published = None
 
     async def _run(self, changed: asyncio.Event, registered: asyncio.Event) -> None:
         # A killed process of the same name stays registered until its session ends.

@@ -17,10 +17,10 @@ from ..support import PATIENCE, Case, free_address, some, until
 class Etcd:
     def __init__(self, *flags: str) -> None:
         self.address, peer = free_address(), f"http://{free_address()}"
-        self._folder = tempfile.TemporaryDirectory()
+        self._dir = tempfile.TemporaryDirectory()
         self._command = [
             os.environ["TEST_ETCD"],
-            f"--data-dir={self._folder.name}",
+            f"--data-dir={self._dir.name}",
             f"--listen-client-urls=http://{self.address}",
             f"--advertise-client-urls=http://{self.address}",
             f"--listen-peer-urls={peer}",
@@ -49,7 +49,7 @@ class Etcd:
 
     def __exit__(self, *error: object) -> None:
         self.kill()
-        self._folder.cleanup()
+        self._dir.cleanup()
 
 
 class OnEtcd(keys.Keys):

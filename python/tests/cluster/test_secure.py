@@ -17,12 +17,12 @@ from ..support import PATIENCE, Case, free_address, some, until
 
 class Secure(Case):
     def setUp(self) -> None:
-        self.folder = Path(self.keep(tempfile.TemporaryDirectory()))
+        self.dir = Path(self.keep(tempfile.TemporaryDirectory()))
         self.at, peer = free_address(), f"https://{free_address()}"
-        self.ca = self.folder / "ca.pem"
+        self.ca = self.dir / "ca.pem"
         file = "--cluster-file=cluster.pem"
         for words in (["cluster-file", "cluster.pem"], ["certificate", "root", file]):
-            subprocess.run([program(), *words], cwd=self.folder, check=True, capture_output=True)
+            subprocess.run([program(), *words], cwd=self.dir, check=True, capture_output=True)
         flags = [
             f"--listen-client-urls=https://{self.at}",
             f"--listen-peer-urls={peer}",
@@ -30,15 +30,15 @@ class Secure(Case):
             "--listen-http-urls=",
         ]
         command = [program(), "server", file, *flags]
-        node = self.keep(subprocess.Popen(command, cwd=self.folder, stderr=subprocess.DEVNULL))
+        node = self.keep(subprocess.Popen(command, cwd=self.dir, stderr=subprocess.DEVNULL))
         self.addCleanup(node.kill)
         ready = [program(), "status", "--ready", file, f"--endpoints={self.at}"]
         until(
             "the node",
-            lambda: subprocess.run(ready, cwd=self.folder, capture_output=True).returncode == 0,
+            lambda: subprocess.run(ready, cwd=self.dir, capture_output=True).returncode == 0,
         )
         self.root = synod.Client(
-            self.at, ca=self.ca, cert=self.folder / "root.pem", key=self.folder / "root.key"
+            self.at, ca=self.ca, cert=self.dir / "root.pem", key=self.dir / "root.key"
         )
 
     def test_users_come_by_certificate_or_password(self) -> None:

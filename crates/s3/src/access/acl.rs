@@ -65,7 +65,8 @@ impl Permission {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Grant {
     pub to: Grantee,
-    pub may: Permission,
+    #[serde(rename = "may")]
+    pub permission: Permission,
     /// The grantee's user number at the time of the grant, or 0 if unknown or not a user.
     #[serde(default, skip_serializing_if = "is_default")]
     pub number: u64,
@@ -73,7 +74,7 @@ pub struct Grant {
 
 impl Grant {
     fn new(to: Grantee, permission: Permission) -> Grant {
-        Grant { to, may: permission, number: 0 }
+        Grant { to, permission, number: 0 }
     }
 
     /// Returns whether this grant gives the caller a permission.
@@ -84,7 +85,7 @@ impl Grant {
             Grantee::Users => *caller.requester != Requester::Anonymous,
             Grantee::User(name) => caller.is_user(name, self.number),
         };
-        is_grantee && (self.may == wanted || self.may == Permission::FullControl)
+        is_grantee && (self.permission == wanted || self.permission == Permission::FullControl)
     }
 }
 
@@ -115,21 +116,19 @@ fn grantee_from_id(id: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
         OWNER => Ok(Grantee::Cluster),
         id if user_exists(id) => Ok(Grantee::User(id.to_owned())),
         id => {
-            let message = format!(
-                "Invalid ID {id:?}: use a user's name, or {OWNER} for the cluster."
-            );
+            let message =
+                format!("Invalid ID {id:?}: use a user's name, or {OWNER} for the cluster.");
             Err(S3Error::bad_request("InvalidArgument", message))
         }
     }
 }
 
 fn grantee_from_email(address: &str, user_exists: UserExists<'_>) -> S3Result<Grantee> {
-    match user_exists(address) {
-        true => Ok(Grantee::User(address.to_owned())),
-        false => {
-            let message = format!("The user {address:?} does not exist.");
-            Err(S3Error::bad_request("UnresolvableGrantByEmailAddress", message))
-        }
+    if user_exists(address) {
+        Ok(Grantee::User(address.to_owned()))
+    } else {
+        let message = format!("The user {address:?} does not exist.");
+        Err(S3Error::bad_request("UnresolvableGrantByEmailAddress", message))
     }
 }
 
@@ -137,9 +136,7 @@ fn grantee_from_group(uri: &str) -> S3Result<Grantee> {
     match uri.strip_prefix(GROUP_URI_PREFIX) {
         Some("global/AllUsers") => Ok(Grantee::Everybody),
         Some("global/AuthenticatedUsers") => Ok(Grantee::Users),
-        Some("s3/LogDelivery") => {
-            Err(S3Error::not_implemented("grants for server access logging"))
-        }
+        Some("s3/LogDelivery") => Err(S3Error::not_implemented("grants for server access logging")),
         _ => Err(S3Error::bad_request("InvalidArgument", format!("Invalid group URI {uri:?}."))),
     }
 }
@@ -240,12 +237,11 @@ pub fn from_headers(
 }
 
 fn check_grant_count(grants: Vec<Grant>) -> S3Result<Vec<Grant>> {
-    match grants.len() <= GRANTS_MAX {
-        true => Ok(grants),
-        false => {
-            let message = format!("The ACL has {} grants, more than {GRANTS_MAX}.", grants.len());
-            Err(S3Error::bad_request("InvalidRequest", message))
-        }
+    if grants.len() <= GRANTS_MAX {
+        Ok(grants)
+    } else {
+        let message = format!("The ACL has {} grants, more than {GRANTS_MAX}.", grants.len());
+        Err(S3Error::bad_request("InvalidRequest", message))
     }
 }
 
@@ -290,7 +286,7 @@ pub fn to_xml(grants: Option<&[Grant]>, owner: &Owner) -> XmlWriter {
             Grantee::Users => xml.group(&format!("{GROUP_URI_PREFIX}global/AuthenticatedUsers")),
             Grantee::Everybody => xml.group(&format!("{GROUP_URI_PREFIX}global/AllUsers")),
         };
-        xml.text("Permission", grant.may.name()).close();
+        xml.text("Permission", grant.permission.name()).close();
     }
     xml
 }

@@ -81,10 +81,11 @@ pub fn for_request(
     let row = rows.iter().find(|(methods, operation, ..)| {
         *operation == subresource && methods.split(' ').any(|known| known == method)
     });
-    row.map(|(_, _, action, of_version)| match version && !of_version.is_empty() {
-        true => *of_version,
-        false => *action,
-    })
+    row.map(
+        |(_, _, action, of_version)| {
+            if version && !of_version.is_empty() { *of_version } else { *action }
+        },
+    )
 }
 
 /// Returns all actions, each with whether it applies to objects.

@@ -51,9 +51,10 @@ impl ConditionKeys<'_> {
     }
 
     fn request_tags(&self) -> Tags {
-        match sets_tags(self.call) {
-            true => tagging::from_headers(&self.call.head.headers).unwrap_or_default(),
-            false => Tags::new(),
+        if sets_tags(self.call) {
+            tagging::from_headers(&self.call.head.headers).unwrap_or_default()
+        } else {
+            Tags::new()
         }
     }
 }

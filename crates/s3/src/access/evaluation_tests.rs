@@ -148,7 +148,7 @@ async fn invalid_policy_is_rejected_or_fails_closed_if_stored() {
         [("111122223333", 403), ("arn:aws:iam::1:user/staff/ann", 200), ("anm", 403)]
     {
         let text = document(&[statement("Deny", who, &["s3:GetObject"])]);
-        nodes.assert_responses(&[("PUT", "/b?policy=", &text, 400, "is no user")]).await;
+        nodes.assert_responses(&[("PUT", "/b?policy=", &text, 400, "is not a user")]).await;
         store_policy(&nodes, &text);
         by(&mut nodes, &ann, &[("GET", "/b/x", NONE, "", 403), ("GET", "/b", NONE, "", 200)]).await;
         by(&mut nodes, &bob, &[("GET", "/b/x", NONE, "", of_bob)]).await;

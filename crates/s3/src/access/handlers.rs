@@ -78,7 +78,8 @@ async fn update_rules(
             return Ok(());
         }
     }
-    let message = format!("The access rules of {:?} were modified concurrently; try again.", call.bucket);
+    let message =
+        format!("The access rules of {:?} were modified concurrently; try again.", call.bucket);
     Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message))
 }
 
@@ -199,8 +200,7 @@ fn requested_acl(
             Ok(bind_grants(&call.ctx, Some(grants)))
         }
         (HeaderAcl::Absent, None) => {
-            let message =
-                format!("Specify an ACL in {CANNED_ACL_HEADER} or in the body.");
+            let message = format!("Specify an ACL in {CANNED_ACL_HEADER} or in the body.");
             Err(S3Error::bad_request("MissingSecurityHeader", message))
         }
         (HeaderAcl::Acl(_), Some(_)) => Err(S3Error::bad_request(
@@ -218,9 +218,10 @@ pub async fn put_acl(
 ) -> S3Result<Response<Body>> {
     let payload = Payload::new(body, &call.head.headers, verified, None)?;
     let text = payload.read_all(MAX_DOCUMENT_BYTES).await?;
-    let list = match text.is_empty() {
-        true => None,
-        false => Some(xml::parse_document(&text, "AccessControlPolicy")?),
+    let list = if text.is_empty() {
+        None
+    } else {
+        Some(xml::parse_document(&text, "AccessControlPolicy")?)
     };
     if call.key.is_empty() {
         let set = |rules: &mut AccessRules| {

@@ -196,7 +196,10 @@ impl BucketAccess {
         let is_new = wanted.action == "CreateBucket";
         match find_bucket(&call.ctx, &self.bucket).await {
             Ok(_) if is_new && call.requester != Requester::Anonymous => {
-                let message = format!("The bucket {:?} already exists and belongs to another user.", self.bucket);
+                let message = format!(
+                    "The bucket {:?} already exists and belongs to another user.",
+                    self.bucket
+                );
                 return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyExists", message));
             }
             Err(error) if !is_new => return Err(error),

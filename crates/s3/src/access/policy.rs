@@ -127,9 +127,10 @@ fn expand_action(pattern: &str) -> S3Result<Vec<(&'static str, bool)>> {
     let found =
         actions::all().filter(|(known, _)| wildcard_match(&name, &known.to_ascii_lowercase()));
     let found: Vec<_> = found.collect();
-    match found.is_empty() {
-        true => Err(S3Error::not_implemented(&format!("the action {pattern:?} in a policy"))),
-        false => Ok(found),
+    if found.is_empty() {
+        Err(S3Error::not_implemented(&format!("the action {pattern:?} in a policy")))
+    } else {
+        Ok(found)
     }
 }
 
@@ -155,7 +156,8 @@ fn resources(bucket: &str, value: &Value) -> S3Result<Vec<String>> {
 
 impl Statement {
     fn parse(bucket: &str, value: &Value, number: usize) -> S3Result<Statement> {
-        let fields = value.as_object().ok_or_else(|| malformed("a statement must be a JSON object"))?;
+        let fields =
+            value.as_object().ok_or_else(|| malformed("a statement must be a JSON object"))?;
         if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
             return Err(malformed(&format!("a statement has the field {name:?}")));
         }
@@ -265,7 +267,8 @@ impl Statement {
                 Some(last) => *name = last.to_owned(),
                 None => {
                     self.applies_to_all = true;
-                    self.name += &format!(", which applies to all but root because {name:?} is not a user");
+                    self.name +=
+                        &format!(", which applies to all but root because {name:?} is not a user");
                 }
             }
         }
@@ -468,7 +471,7 @@ mod tests {
 
     #[test]
     fn unsupported_or_malformed_statements_are_rejected_by_name() {
-        for (change, code, says) in [
+        for (change, code, fragment) in [
             (json!({"Effect": "Perhaps"}), "MalformedPolicy", "Effect"),
             (json!({"Principal": {"Service": "x"}}), "NotImplemented", "Service"),
             (json!({"Principal": "ann"}), "MalformedPolicy", "Principal"),
@@ -481,8 +484,8 @@ mod tests {
             (json!({"Resource": "arn:aws:s3:::b/${x}"}), "NotImplemented", "x"),
             (json!({"Conditions": {}}), "MalformedPolicy", "Conditions"),
         ] {
-            let error = with(change.clone()).expect_err(says);
-            assert!(error.code == code && error.message.contains(says), "{change}: {error}");
+            let error = with(change.clone()).expect_err(fragment);
+            assert!(error.code == code && error.message.contains(fragment), "{change}: {error}");
         }
     }
 

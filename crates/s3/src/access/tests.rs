@@ -10,9 +10,9 @@ const OPEN: &str = r#"{"Version":"2012-10-17","Statement":[{"Sid":"Everybody","E
 pub(super) async fn with_ann() -> (TestCluster, KeyPair) {
     let nodes = TestCluster::start().await;
     nodes.keys.allow("ann", "", Some(Rights { number: 5, ..Rights::default() }));
-    let (status, _, words) = nodes.request_text("GET", "/?synod-key=ann", &[], "").await;
-    assert_eq!(status, 200, "{words}");
-    (nodes, serde_json::from_str(&words).expect("a pair"))
+    let (status, _, reply) = nodes.request_text("GET", "/?synod-key=ann", &[], "").await;
+    assert_eq!(status, 200, "{reply}");
+    (nodes, serde_json::from_str(&reply).expect("a pair"))
 }
 
 /// Method, path, headers, body and expected status.
@@ -22,8 +22,8 @@ pub(super) type Case<'a> = (&'a str, &'a str, &'a [(&'a str, &'a str)], &'a str,
 pub(super) async fn by(nodes: &mut TestCluster, access: &KeyPair, cases: &[Case<'_>]) {
     let own = std::mem::replace(&mut nodes.access, access.clone());
     for (method, path, headers, body, status) in cases {
-        let (found, _, words) = nodes.request_text(method, path, headers, body).await;
-        assert_eq!(found, *status, "{method} {path} {headers:?}: {words}");
+        let (found, _, reply) = nodes.request_text(method, path, headers, body).await;
+        assert_eq!(found, *status, "{method} {path} {headers:?}: {reply}");
     }
     nodes.access = own;
 }
@@ -35,8 +35,8 @@ async fn public_policy_or_acl_allows_anonymous_reads() {
         nodes.put(path, b"data").await;
     }
     let bare = async |method: &str, path: &str| {
-        let (status, _, words) = nodes.request_unsigned(method, path, &[], b"").await;
-        (status, words)
+        let (status, _, reply) = nodes.request_unsigned(method, path, &[], b"").await;
+        (status, reply)
     };
     assert_eq!(bare("GET", "/b/shown/x").await.0, 403);
     nodes
@@ -151,8 +151,8 @@ async fn acl_grants_give_access_without_a_role() {
     assert_eq!(nodes.request_text("PUT", "/b?acl=", &own, "").await.0, 200);
     nodes.assert_responses(&[("PUT", "/b?ownershipControls=", &enforced, 200, "")]).await;
     let open = [("x-amz-acl", "public-read")];
-    let (status, _, words) = nodes.request_text("PUT", "/b/x", &open, "").await;
-    assert_eq!((status, element_text(&words, "Code")), (400, "AccessControlListNotSupported"));
+    let (status, _, reply) = nodes.request_text("PUT", "/b/x", &open, "").await;
+    assert_eq!((status, element_text(&reply, "Code")), (400, "AccessControlListNotSupported"));
     by(&mut nodes, &ann, &[("GET", "/b/y", none, "", 403)]).await;
 }
 

@@ -36,17 +36,11 @@ pub struct ChunkedDecoder {
 }
 
 fn malformed(reason: &str) -> S3Error {
-    S3Error::bad_request(
-        "IncompleteBody",
-        format!("Invalid aws-chunked body: {reason}."),
-    )
+    S3Error::bad_request("IncompleteBody", format!("Invalid aws-chunked body: {reason}."))
 }
 
 fn signature_mismatch() -> S3Error {
-    S3Error::denied(
-        "SignatureDoesNotMatch",
-        "The signature of a chunk does not match its data.",
-    )
+    S3Error::denied("SignatureDoesNotMatch", "The signature of a chunk does not match its data.")
 }
 
 impl ChunkedDecoder {
@@ -148,7 +142,8 @@ impl ChunkedDecoder {
             return if too_long { Err(malformed("a line is too long")) } else { Ok(None) };
         };
         let line = self.buffer.split_to(end + 2);
-        let line = std::str::from_utf8(&line[..end]).map_err(|_| malformed("a line is not UTF-8"))?;
+        let line =
+            std::str::from_utf8(&line[..end]).map_err(|_| malformed("a line is not UTF-8"))?;
         Ok(Some(line.to_owned()))
     }
 

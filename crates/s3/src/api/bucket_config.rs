@@ -88,9 +88,10 @@ pub async fn write(call: &S3Request, name: &str, record: &impl Serialize) -> S3R
         let message = format!("These settings take {length} bytes, more than {SETTING_MAX}.");
         return Err(S3Error::bad_request("InvalidRequest", message));
     }
-    match call.ctx.keys.commit(change).await? {
-        true => Ok(()),
-        false => Err(S3Error::no_such_bucket(&call.bucket)),
+    if call.ctx.keys.commit(change).await? {
+        Ok(())
+    } else {
+        Err(S3Error::no_such_bucket(&call.bucket))
     }
 }
 

@@ -40,15 +40,16 @@ fn check_name(name: &str) -> S3Result<()> {
         && edge(bytes.last())
         && !["..", "-.", ".-"].iter().any(|pair| name.contains(pair))
         && name.parse::<Ipv4Addr>().is_err();
-    match valid {
-        true => Ok(()),
-        false => Err(S3Error::bad_request(
+    if valid {
+        Ok(())
+    } else {
+        Err(S3Error::bad_request(
             "InvalidBucketName",
             format!(
                 "Invalid bucket name {name:?}: use 3 to 63 lower-case letters, digits, dots and \
                  hyphens, with a letter or digit at both ends and beside each dot, and no IP address."
             ),
-        )),
+        ))
     }
 }
 
@@ -61,13 +62,12 @@ pub async fn create(
     let body = payload.read_all(MAX_CONFIG_BYTES).await?;
     check_name(&call.bucket)?;
     let rules = access::new_bucket_rules(call)?;
-    let (location, tags) = match body.is_empty() {
-        true => (String::new(), Tags::new()),
-        false => {
-            let read = xml::parse_document(&body, "CreateBucketConfiguration")?;
-            let location = read.get("LocationConstraint").unwrap_or_default().to_owned();
-            (location, tagging::from_bucket_config(&read)?)
-        }
+    let (location, tags) = if body.is_empty() {
+        (String::new(), Tags::new())
+    } else {
+        let read = xml::parse_document(&body, "CreateBucketConfiguration")?;
+        let location = read.get("LocationConstraint").unwrap_or_default().to_owned();
+        (location, tagging::from_bucket_config(&read)?)
     };
     call.ctx.keys.barrier().await?;
     let key = keys::bucket(&call.bucket);
@@ -88,8 +88,7 @@ pub async fn create(
         let old = find_bucket(&call.ctx, &call.bucket).await?.0;
         // In us-east-1, S3 accepts re-creating a bucket and applies the new ACL.
         if !is_in_region(&old, "us-east-1") || locks && old.lock.is_none() || !tags.is_empty() {
-            let message =
-                format!("The bucket {:?} already exists, and you own it.", call.bucket);
+            let message = format!("The bucket {:?} already exists, and you own it.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "BucketAlreadyOwnedByYou", message));
         }
         access::reapply_bucket_acl(call, &rules).await?;
@@ -171,7 +170,8 @@ pub async fn delete(call: &S3Request) -> S3Result<Response<Body>> {
             }
         }
         if kept.is_empty() {
-            let message = format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
+            let message =
+                format!("The bucket {:?} was modified concurrently; try again.", call.bucket);
             return Err(S3Error::new(StatusCode::CONFLICT, "OperationAborted", message));
         }
         let message = format!("The bucket {:?} still has {}.", call.bucket, kept.join(", and "));

@@ -148,10 +148,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
     let own_tags = is_replace(call, "x-amz-tagging-directive")?;
     let CopySource { head: source, is_target, version } = find_source(call, !own_tags).await?;
     let replace = is_replace(call, "x-amz-metadata-directive")?;
-    let tags = match own_tags {
-        true => tagging::from_headers(headers)?,
-        false => source.tags.clone(),
-    };
+    let tags = if own_tags { tagging::from_headers(headers)? } else { source.tags.clone() };
     if !replace && is_target {
         let message = "The copy of an object onto itself must replace its metadata.";
         return Err(S3Error::bad_request("InvalidRequest", message));
@@ -169,7 +166,7 @@ pub async fn copy_object(call: &S3Request) -> S3Result<Response<Body>> {
         headers: if replace { stored_headers(headers)? } else { source.headers.clone() },
         pieces: written.iter().map(|written| (written.blob, written.size)).collect(),
         tags,
-        kept: locked,
+        lock: locked,
         owner,
         owner_number: call.requester.number(),
         acl,
@@ -202,9 +199,10 @@ fn parse_source_range(text: &str, size: u64) -> S3Result<(u64, u64)> {
         S3Error::bad_request("InvalidArgument", message)
     })?;
     let last = text.rsplit('-').next().and_then(|last| last.parse::<u64>().ok());
-    let is_there = match text.contains("=-") {
-        true => last.is_none_or(|bytes| bytes <= size),
-        false => last.is_none_or(|last| last < size),
+    let is_there = if text.contains("=-") {
+        last.is_none_or(|bytes| bytes <= size)
+    } else {
+        last.is_none_or(|last| last < size)
     };
     if !is_there {
         let message = format!("The range {text:?} exceeds the source's {size} bytes.");

@@ -202,7 +202,8 @@ pub async fn preflight(ctx: &StoreContext, head: &Parts) -> S3Result<Response<Bo
         bucket_config::read(ctx, &bucket, SETTING).await?.unwrap_or_default();
     let rule = rules.iter().find(|rule| rule.allows(origin, method, &headers));
     let rule = rule.ok_or_else(|| {
-        let message = format!("No CORS rule of the bucket allows this {method} request from {origin}.");
+        let message =
+            format!("No CORS rule of the bucket allows this {method} request from {origin}.");
         S3Error::denied("AccessForbidden", message)
     })?;
     let mut response = Response::new(Body::empty());

@@ -76,12 +76,13 @@ pub async fn explain_object(call: &S3Request) -> S3Result<Response<Body>> {
         let nodes = record.map(|record| record.nodes).unwrap_or_default();
         for (node, shard) in nodes.into_iter().zip(0..) {
             let shard = (needed > 1).then_some(shard);
-            let (state, reason) = match node == call.ctx.name {
-                true => peer_server::verify_local(&call.ctx, blob, shard).await,
-                false => match call.ctx.peers.check(&node, blob, shard).await {
+            let (state, reason) = if node == call.ctx.name {
+                peer_server::verify_local(&call.ctx, blob, shard).await
+            } else {
+                match call.ctx.peers.check(&node, blob, shard).await {
                     Ok(message) => parse_check_response(&String::from_utf8_lossy(&message)),
                     Err(e) => (ReplicaState::Unknown, e),
-                },
+                }
             };
             states.push(state);
             replicas.push(ReplicaReport {

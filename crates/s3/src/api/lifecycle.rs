@@ -153,7 +153,8 @@ impl Expiration {
         let date = match element.get("Date") {
             None => None,
             Some(text) => {
-                let date = time::parse_iso(text).ok_or_else(|| malformed("The Date is not a valid ISO 8601 date."))?;
+                let date = time::parse_iso(text)
+                    .ok_or_else(|| malformed("The Date is not a valid ISO 8601 date."))?;
                 if date % DAY_MS != 0 {
                     return Err(invalid("The Date is not at midnight, UTC."));
                 }
@@ -166,7 +167,9 @@ impl Expiration {
             (Some(expiration), None, None)
             | (None, Some(expiration), None)
             | (None, None, Some(expiration)) => Ok(expiration),
-            _ => Err(malformed("An Expiration needs exactly one of Days, Date, ExpiredObjectDeleteMarker.")),
+            _ => Err(malformed(
+                "An Expiration needs exactly one of Days, Date, ExpiredObjectDeleteMarker.",
+            )),
         }
     }
 }
@@ -175,9 +178,7 @@ impl LifecycleRule {
     fn from_xml(element: &Element) -> S3Result<LifecycleRule> {
         for name in ["Transition", "NoncurrentVersionTransition"] {
             if element.child(name).is_some() {
-                return Err(S3Error::not_implemented(
-                    "transitions to other storage classes",
-                ));
+                return Err(S3Error::not_implemented("transitions to other storage classes"));
             }
         }
         let on = match element.get("Status") {
@@ -195,7 +196,9 @@ impl LifecycleRule {
                 Some(and) if filter.children.len() == 1 => {
                     (Filter::from_xml(and)?, FilterForm::And)
                 }
-                Some(_) => return Err(malformed("A Filter with And cannot have other conditions.")),
+                Some(_) => {
+                    return Err(malformed("A Filter with And cannot have other conditions."));
+                }
                 None => (Filter::from_xml(filter)?, FilterForm::One),
             },
             _ => return Err(malformed("A rule needs a Filter, which may be empty.")),
@@ -245,7 +248,9 @@ impl LifecycleRule {
         }
         let of_objects = self.filter.count() > usize::from(self.filter.prefix.is_some());
         if of_objects && (self.uploads.is_some() || self.objects == Some(Expiration::LoneMarkers)) {
-            return reject("A rule for incomplete uploads or delete markers cannot filter by tag or size.");
+            return reject(
+                "A rule for incomplete uploads or delete markers cannot filter by tag or size.",
+            );
         }
         Ok(())
     }

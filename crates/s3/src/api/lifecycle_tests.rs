@@ -37,7 +37,7 @@ async fn lifecycle_rules_round_trip() {
             ("PUT", path, &all(&rules.concat()), 200, ""),
         ])
         .await;
-    let (_, _, words) = nodes.request_text("GET", path, &[], "").await;
+    let (_, _, reply) = nodes.request_text("GET", path, &[], "").await;
     for part in [
         and,
         DAYS,
@@ -48,7 +48,7 @@ async fn lifecycle_rules_round_trip() {
         "<ID>two</ID><Prefix>b</Prefix>",
         "<ID>three</ID><Filter></Filter>",
     ] {
-        assert!(words.contains(part), "{part}: {words}");
+        assert!(reply.contains(part), "{part}: {reply}");
     }
     nodes.assert_responses(&[("DELETE", path, "", 204, ""), ("GET", path, "", 404, "")]).await;
 }
@@ -72,8 +72,8 @@ async fn responses_include_the_expiration_header() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_lifecycle_rules_are_rejected() {
     let nodes = TestCluster::start().await;
-    let put = async |rules: &str, status: u16, says: &str| {
-        nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(rules), status, says)]).await;
+    let put = async |rules: &str, status: u16, fragment: &str| {
+        nodes.assert_responses(&[("PUT", "/b?lifecycle=", &all(rules), status, fragment)]).await;
     };
     let filter = "<Filter/>";
     let good = rule(&format!("{filter}{DAYS}"));

@@ -142,10 +142,7 @@ pub async fn list_objects(call: &S3Request) -> S3Result<Response<Body>> {
         (true, token) => {
             let text = BASE64_URL_SAFE_NO_PAD.decode(token).ok();
             text.and_then(|text| String::from_utf8(text).ok()).ok_or_else(|| {
-                S3Error::bad_request(
-                    "InvalidArgument",
-                    "The continuation-token is invalid.",
-                )
+                S3Error::bad_request("InvalidArgument", "The continuation-token is invalid.")
             })?
         }
     };

@@ -74,7 +74,8 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
             Some((algorithm, false))
         }
         (_, other) => {
-            let message = format!("x-amz-checksum-type {other:?} is not valid for the checksum algorithm.");
+            let message =
+                format!("x-amz-checksum-type {other:?} is not valid for the checksum algorithm.");
             return Err(S3Error::bad_request("InvalidRequest", message));
         }
     };
@@ -86,7 +87,7 @@ pub async fn create(call: &S3Request) -> S3Result<Response<Body>> {
     let (owner, acl) = access::new_object_acl(call).await?;
     let (headers, owner_number) = (stored_headers(headers)?, call.requester.number());
     let upload =
-        UploadRecord { started, headers, sum, tags, kept: locked, owner, owner_number, acl };
+        UploadRecord { started, headers, sum, tags, lock: locked, owner, owner_number, acl };
     let id = BlobId::new(started).to_string();
     let mut change = WriteBatch::default();
     change.conditions.push(key_exists(keys::bucket(&call.bucket)));
@@ -230,7 +231,8 @@ fn select_parts(
     let numbers =
         numbers.ok_or_else(|| S3Error::bad_request("MalformedXML", "A part has no number."))?;
     if let Some(pair) = numbers.windows(2).find(|pair| pair[0] >= pair[1]) {
-        let message = format!("Parts must be in ascending order: part {} follows part {}.", pair[1], pair[0]);
+        let message =
+            format!("Parts must be in ascending order: part {} follows part {}.", pair[1], pair[0]);
         return Err(S3Error::bad_request("InvalidPartOrder", message));
     }
     let mut parts: Vec<PartRecord> = Vec::new();
@@ -243,7 +245,8 @@ fn select_parts(
             part.etag != etag || part.sums.iter().any(other)
         };
         let Some(part) = uploaded.remove(&number).filter(|part| !wrong(part)) else {
-            let message = format!("Part {number} was not uploaded, or its ETag or checksum does not match.");
+            let message =
+                format!("Part {number} was not uploaded, or its ETag or checksum does not match.");
             return Err(S3Error::bad_request("InvalidPart", message));
         };
         if part.size < MIN_PART_BYTES && parts.len() + 1 < listed.len() {
@@ -340,7 +343,7 @@ pub async fn complete(
     let mut head = ObjectMeta {
         headers: upload.headers,
         tags: upload.tags,
-        kept: upload.kept,
+        lock: upload.lock,
         owner: upload.owner,
         owner_number: upload.owner_number,
         acl: upload.acl,
@@ -417,9 +420,10 @@ fn complete_response(call: &S3Request, head: &ObjectMeta, done: &WriteResult) ->
 /// AbortMultipartUpload.
 pub async fn abort(call: &S3Request) -> S3Result<Response<Body>> {
     require_upload(call).await?;
-    match abort_upload(&call.ctx, (&call.bucket, &call.key), upload_id(call)).await? {
-        true => Ok(no_content()),
-        false => Err(S3Error::no_such_upload(upload_id(call))),
+    if abort_upload(&call.ctx, (&call.bucket, &call.key), upload_id(call)).await? {
+        Ok(no_content())
+    } else {
+        Err(S3Error::no_such_upload(upload_id(call)))
     }
 }
 

@@ -88,11 +88,12 @@ pub fn from_headers(headers: &HeaderMap, bucket: &BucketRecord) -> S3Result<Lock
 fn parse_retention(mode: &str, until: &str) -> Result<Retention, String> {
     let read = RetentionMode::parse(mode)
         .ok_or(format!("The mode is {mode:?}, not GOVERNANCE or COMPLIANCE."));
-    let at =
-        time::parse_iso(until).ok_or(format!("Invalid date {until:?}: expected the form 2030-01-31T00:00:00Z."))?;
-    match at > time::now() {
-        true => Ok(Retention { mode: read?, until: at }),
-        false => Err(format!("{until} is not in the future.")),
+    let at = time::parse_iso(until)
+        .ok_or(format!("Invalid date {until:?}: expected the form 2030-01-31T00:00:00Z."))?;
+    if at > time::now() {
+        Ok(Retention { mode: read?, until: at })
+    } else {
+        Err(format!("{until} is not in the future."))
     }
 }
 
@@ -129,7 +130,7 @@ pub fn bypasses_governance(call: &S3Request) -> S3Result<bool> {
 
 /// Rejects the deletion of a locked version.
 pub fn check_deletable(head: &ObjectMeta, bypass: bool, now: u64) -> S3Result<()> {
-    let reason = match head.kept {
+    let reason = match head.lock {
         LockState { hold: Some(true), .. } => "by a legal hold".to_owned(),
         LockState { retention: Some(Retention { mode, until }), .. }
             if until > now && !(bypass && mode == RetentionMode::Governance) =>
@@ -238,12 +239,12 @@ pub async fn put_retention(
     let set = |head: &mut ObjectMeta| {
         let is_extended =
             |old: Retention| new.is_some_and(|n| n.mode == old.mode && n.until >= old.until);
-        if head.kept.retention.is_some_and(|old| !is_extended(old)) {
+        if head.lock.retention.is_some_and(|old| !is_extended(old)) {
             // Shortening the retention or changing its mode counts as removing it.
-            let lock_state = LockState { hold: None, ..head.kept };
-            check_deletable(&ObjectMeta { kept: lock_state, ..head.clone() }, bypass, time::now())?;
+            let lock_state = LockState { hold: None, ..head.lock };
+            check_deletable(&ObjectMeta { lock: lock_state, ..head.clone() }, bypass, time::now())?;
         }
-        head.kept.retention = new;
+        head.lock.retention = new;
         Ok(())
     };
     update_version(call, set).await
@@ -257,7 +258,7 @@ fn not_configured(call: &S3Request, what: &str) -> S3Error {
 async fn load_lock_state(call: &S3Request) -> S3Result<LockState> {
     require_lock(&require_bucket(&call.ctx, &call.bucket).await?)?;
     let found = require_version(&call.ctx, &call.bucket, &call.key, call.version()).await?;
-    Ok(found.head.kept)
+    Ok(found.head.lock)
 }
 
 /// GetObjectRetention.
@@ -282,7 +283,7 @@ pub async fn put_legal_hold(
         hold.ok_or_else(|| S3Error::bad_request("MalformedXML", "The Status is not ON or OFF."))?;
     require_lock(&require_bucket(&call.ctx, &call.bucket).await?)?;
     let set = |head: &mut ObjectMeta| {
-        head.kept.hold = Some(hold);
+        head.lock.hold = Some(hold);
         Ok(())
     };
     update_version(call, set).await

@@ -21,8 +21,8 @@ fn default(rule: &str) -> String {
 
 /// Puts an object and returns its version ID.
 async fn put(nodes: &TestCluster, path: &str, headers: &[(&str, &str)]) -> String {
-    let (status, head, words) = nodes.request_text("PUT", path, headers, "data").await;
-    assert_eq!(status, 200, "{words}");
+    let (status, head, reply) = nodes.request_text("PUT", path, headers, "data").await;
+    assert_eq!(status, 200, "{reply}");
     head["x-amz-version-id"].to_str().expect("text").to_owned()
 }
 
@@ -75,8 +75,8 @@ async fn retention_prevents_deletion() {
     );
     let object = format!("<Object><Key>x</Key><VersionId>{version}</VersionId></Object>");
     let request = format!("<Delete>{object}</Delete>");
-    let (_, _, words) = nodes.request_text("POST", "/locked?delete=", &[], &request).await;
-    assert!(words.contains("<Code>AccessDenied</Code>"), "{words}");
+    let (_, _, reply) = nodes.request_text("POST", "/locked?delete=", &[], &request).await;
+    assert!(reply.contains("<Code>AccessDenied</Code>"), "{reply}");
 
     let strict = until("COMPLIANCE", HOUR);
     assert_eq!(nodes.request_text("PUT", &retention, &passes, &strict).await.0, 200);
@@ -121,8 +121,8 @@ async fn legal_hold_and_lock_headers_prevent_deletion() {
         &[(MODE_HEADER, "X"), (RETAIN_UNTIL_HEADER, &date)],
         &[(LEGAL_HOLD_HEADER, "on")],
     ] {
-        let (status, _, words) = nodes.request_text("PUT", "/locked/z", headers, "data").await;
-        assert!(status == 400 && words.contains("InvalidArgument"), "{words}");
+        let (status, _, reply) = nodes.request_text("PUT", "/locked/z", headers, "data").await;
+        assert!(status == 400 && reply.contains("InvalidArgument"), "{reply}");
     }
 }
 
@@ -157,9 +157,9 @@ async fn default_retention_applies_to_new_versions() {
             ("GET", "/b?object-lock=", "", 200, "<Mode>COMPLIANCE</Mode><Days>1</Days>"),
         ])
         .await;
-    let (status, _, words) =
+    let (status, _, reply) =
         nodes.request_text("PUT", "/b/y", &[(LEGAL_HOLD_HEADER, "ON")], "data").await;
-    assert_eq!(status, 200, "{words}");
+    assert_eq!(status, 200, "{reply}");
     let (_, head, _) = nodes.request_text("HEAD", "/b/y", &[], "").await;
     let until = head[RETAIN_UNTIL_HEADER].to_str().ok().and_then(time::parse_iso).expect("a time");
     assert!(until.abs_diff(time::now() + DAY_MS) < 60_000 && head[MODE_HEADER] == "COMPLIANCE");
@@ -167,7 +167,7 @@ async fn default_retention_applies_to_new_versions() {
     let (_, head, _) = nodes.request_text("HEAD", "/b/x", &[], "").await;
     assert!(!head.contains_key(MODE_HEADER));
     assert_eq!(nodes.request_text("PUT", "/other", &[], "").await.0, 200);
-    let (status, _, words) =
+    let (status, _, reply) =
         nodes.request_text("PUT", "/other/x", &[(LEGAL_HOLD_HEADER, "ON")], "").await;
-    assert!(status == 400 && words.contains("InvalidRequest"), "{words}");
+    assert!(status == 400 && reply.contains("InvalidRequest"), "{reply}");
 }

@@ -54,7 +54,7 @@ pub fn reject_unsupported(headers: &HeaderMap) -> S3Result<()> {
 
 /// Extracts the headers to store with an object.
 pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>> {
-    let (mut kept, mut metadata) = (BTreeMap::new(), 0);
+    let (mut stored, mut metadata) = (BTreeMap::new(), 0);
     for (name, value) in headers {
         let is_metadata = name.as_str().starts_with(METADATA_PREFIX);
         let is_encoding = name == CONTENT_ENCODING;
@@ -74,7 +74,7 @@ pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>>
             metadata += name.as_str().len() - METADATA_PREFIX.len() + text.len();
         }
         if !text.is_empty() || is_metadata {
-            let value = kept.entry(name.as_str().to_owned()).or_insert_with(String::new);
+            let value = stored.entry(name.as_str().to_owned()).or_insert_with(String::new);
             // Join repeated headers with commas.
             value.push_str(if value.is_empty() { "" } else { "," });
             value.push_str(&text);
@@ -84,7 +84,7 @@ pub fn stored_headers(headers: &HeaderMap) -> S3Result<BTreeMap<String, String>>
         let message = format!("The metadata has {metadata} bytes, more than {METADATA_MAX}.");
         return Err(S3Error::bad_request("MetadataTooLarge", message));
     }
-    Ok(kept)
+    Ok(stored)
 }
 
 /// Writes a request body to a quorum of nodes. An empty body needs no blob.
@@ -95,7 +95,8 @@ pub async fn store_body(
     let _permit = call.ctx.acquire_transfer()?;
     let received = async {
         if payload.remaining().is_some_and(|left| left > MAX_PUT_BYTES) {
-            let message = format!("The object exceeds {MAX_PUT_BYTES} bytes: use a multipart upload.");
+            let message =
+                format!("The object exceeds {MAX_PUT_BYTES} bytes: use a multipart upload.");
             return Err(S3Error::bad_request("EntityTooLarge", message));
         }
         let (name, size) = ((&*call.bucket, &*call.key), payload.remaining());
@@ -185,11 +186,11 @@ pub async fn put_payload(
         let old = find_object(&call.ctx, &call.bucket, &call.key).await?;
         conditions.check_write(&call.key, old.as_ref().map(|(old, _)| old))?;
         let tags = tags.map_or_else(|| tagging::from_headers(headers), Ok)?;
-        let (headers, kept) =
+        let (headers, lock) =
             (stored_headers(headers)?, object_lock::from_headers(headers, &bucket)?);
         let (owner, acl) = access::new_object_acl(call).await?;
         let owner_number = call.requester.number();
-        Ok(ObjectMeta { headers, tags, kept, owner, owner_number, acl, ..ObjectMeta::default() })
+        Ok(ObjectMeta { headers, tags, lock, owner, owner_number, acl, ..ObjectMeta::default() })
     };
     let known = match validate.await {
         Ok(known) => known,
@@ -314,7 +315,7 @@ pub async fn get(call: &S3Request, with_body: bool) -> S3Result<Response<Body>> 
     {
         set_checksums(headers, &head);
     }
-    object_lock::set_headers(headers, &head.kept);
+    object_lock::set_headers(headers, &head.lock);
     if call.version().is_none() {
         lifecycle::set_expiration_header(call, &head, headers).await?;
     }

@@ -195,7 +195,8 @@ impl Payload {
         self.expects_continue = false;
         loop {
             let Ok(frame) = tokio::time::timeout(BODY_IDLE_TIMEOUT, self.body.frame()).await else {
-                let message = format!("No data was received for {} s.", BODY_IDLE_TIMEOUT.as_secs());
+                let message =
+                    format!("No data was received for {} s.", BODY_IDLE_TIMEOUT.as_secs());
                 return Err(S3Error::bad_request("RequestTimeout", message));
             };
             match frame {
@@ -225,9 +226,7 @@ impl Payload {
                 let message = "The body exceeds the size limit of one request.";
                 S3Error::new(StatusCode::PAYLOAD_TOO_LARGE, "EntityTooLarge", message)
             }
-            _ => {
-                S3Error::bad_request("IncompleteBody", "The body exceeds its declared length.")
-            }
+            _ => S3Error::bad_request("IncompleteBody", "The body exceeds its declared length."),
         })?;
         self.md5.update(&data).await?;
         if let Some((context, _)) = &mut self.sha256 {
@@ -246,7 +245,8 @@ impl Payload {
                 return Err(S3Error::bad_request("EntityTooSmall", message));
             }
         } else if self.remaining > 0 && !matches!(self.framing, Framing::Unsized) {
-            let message = format!("The body is {} bytes shorter than its declared length.", self.remaining);
+            let message =
+                format!("The body is {} bytes shorter than its declared length.", self.remaining);
             return Err(S3Error::bad_request("IncompleteBody", message));
         }
         if let Some((context, claimed)) = self.sha256

@@ -137,9 +137,10 @@ impl FormFileDecoder {
     pub fn feed(&mut self, data: &[u8]) -> S3Result<()> {
         if self.ended {
             self.trailing_bytes += data.len();
-            return match self.trailing_bytes > MAX_TRAILING_BYTES {
-                true => Err(malformed("the file must be the last field")),
-                false => Ok(()),
+            return if self.trailing_bytes > MAX_TRAILING_BYTES {
+                Err(malformed("the file must be the last field"))
+            } else {
+                Ok(())
             };
         }
         self.buffer.extend_from_slice(data);
@@ -182,8 +183,8 @@ async fn read_fields(body: &mut Incoming, boundary: &[u8]) -> S3Result<(FormFiel
             return Ok((fields, buffer.split_off(length).freeze()));
         }
         let frame = tokio::time::timeout(BODY_IDLE_TIMEOUT, body.frame()).await;
-        let frame =
-            frame.map_err(|_| S3Error::bad_request("RequestTimeout", "Timed out reading the form."))?;
+        let frame = frame
+            .map_err(|_| S3Error::bad_request("RequestTimeout", "Timed out reading the form."))?;
         let frame =
             frame.and_then(Result::ok).ok_or_else(|| malformed("it ends before the file"))?;
         if let Ok(data) = frame.into_data() {

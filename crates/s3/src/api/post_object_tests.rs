@@ -108,15 +108,15 @@ async fn post_policy_restricts_form_uploads() {
     let status = ("success_action_status", "201");
     let kind = ("Content-Type", "text/x");
     let right = [key, status, kind];
-    let (code, head, words) = post(&nodes, &signed, &right, Some("12345")).await;
-    assert!(code == 201 && element_text(&words, "Key") == "up/a;b.txt", "{code}: {words}");
+    let (code, head, reply) = post(&nodes, &signed, &right, Some("12345")).await;
+    assert!(code == 201 && element_text(&reply, "Key") == "up/a;b.txt", "{code}: {reply}");
     assert!(head.contains_key("etag") && head.contains_key("location"));
-    let (_, head, words) = nodes.request_text("GET", "/b/up/a%3Bb.txt", &[], "").await;
-    assert!(head["content-type"] == "text/x" && words == "12345");
+    let (_, head, reply) = nodes.request_text("GET", "/b/up/a%3Bb.txt", &[], "").await;
+    assert!(head["content-type"] == "text/x" && reply == "12345");
 
     let mut other = signed.clone();
     other[4].1 = "00".repeat(32);
-    for (signed, fields, file, code, says) in [
+    for (signed, fields, file, code, fragment) in [
         (&signed, &right[..], Some("123456"), 400, "EntityTooLarge"),
         (&signed, &right, Some("1"), 400, "EntityTooSmall"),
         (&signed, &right, None, 400, "InvalidArgument"),
@@ -126,12 +126,12 @@ async fn post_policy_restricts_form_uploads() {
         (&other, &right, Some("123"), 403, "SignatureDoesNotMatch"),
         (&vec![], &right, Some("123"), 403, "AccessDenied"),
     ] {
-        let (found, _, words) = post(&nodes, signed, fields, file).await;
-        assert!(found == code && words.contains(says), "{fields:?}: {found}: {words}");
+        let (found, _, reply) = post(&nodes, signed, fields, file).await;
+        assert!(found == code && reply.contains(fragment), "{fields:?}: {found}: {reply}");
     }
     let fields = [("x", &*"y".repeat(MAX_FIELDS_BYTES))];
-    let (code, _, words) = post(&nodes, &signed, &fields, Some("123")).await;
-    assert!(code == 400 && words.contains("MaxPostPreDataLengthExceeded"), "{words}");
+    let (code, _, reply) = post(&nodes, &signed, &fields, Some("123")).await;
+    assert!(code == 400 && reply.contains("MaxPostPreDataLengthExceeded"), "{reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -147,12 +147,12 @@ async fn form_uploads_support_sigv2_redirects_and_large_files() {
     let signed = [("AWSAccessKeyId", own), ("policy", policy), ("signature", signature)];
     let large = "0123456789".repeat(200_000);
     let next = ("success_action_redirect", "http://page/done?x=1");
-    let (code, head, words) = post(&nodes, &signed, &[("key", "a b"), next], Some(&large)).await;
-    assert_eq!(code, 303, "{words}");
+    let (code, head, reply) = post(&nodes, &signed, &[("key", "a b"), next], Some(&large)).await;
+    assert_eq!(code, 303, "{reply}");
     let place = head["location"].to_str().expect("text");
     assert!(place.starts_with("http://page/done?x=1&bucket=b&key=a%20b&etag=%22"), "{place}");
-    let (_, _, words) = nodes.request_text("GET", "/b/a%20b", &[], "").await;
-    assert!(words == large, "{} bytes", words.len());
+    let (_, _, reply) = nodes.request_text("GET", "/b/a%20b", &[], "").await;
+    assert!(reply == large, "{} bytes", reply.len());
     // An empty file is valid.
     assert_eq!(post(&nodes, &signed, &[("key", "empty")], Some("")).await.0, 204);
     nodes.assert_responses(&[("GET", "/b/empty", "", 200, "")]).await;

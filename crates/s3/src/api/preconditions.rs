@@ -143,9 +143,8 @@ pub fn parse_range(text: &str, size: u64) -> S3Result<Option<(u64, u64)>> {
     else {
         return Ok(None);
     };
-    let number = |text: &str| match text.bytes().all(|byte| byte.is_ascii_digit()) {
-        true => text.parse::<u64>().ok(),
-        false => None,
+    let number = |text: &str| {
+        if text.bytes().all(|byte| byte.is_ascii_digit()) { text.parse::<u64>().ok() } else { None }
     };
     let found = match (number(from), number(to)) {
         (None, Some(last)) if from.is_empty() => (size.saturating_sub(last), size),

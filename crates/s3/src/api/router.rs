@@ -152,9 +152,10 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
         cors::CorsRequest::from_request(&request).filter(|_| *request.method() != Method::OPTIONS);
     let is_registry = registry::is_registry_path(&path);
     let attempt = audit::AuditContext::attach(&mut request);
-    let result = match is_registry {
-        true => registry::handle(ctx.clone(), request).await,
-        false => dispatch(ctx.clone(), request).await,
+    let result = if is_registry {
+        registry::handle(ctx.clone(), request).await
+    } else {
+        dispatch(ctx.clone(), request).await
     };
     let mut response = match result {
         Ok(response) => response,
@@ -164,9 +165,10 @@ pub async fn handle(ctx: Arc<StoreContext>, mut request: Request) -> Response<Bo
                 let (code, error) = (refused.code, &refused.message);
                 tracing::warn!(path, code, error, "S3 request failed");
             }
-            match is_registry {
-                true => registry::error_response(&refused, with_body),
-                false => refused.into_response(&path, &id, with_body),
+            if is_registry {
+                registry::error_response(&refused, with_body)
+            } else {
+                refused.into_response(&path, &id, with_body)
             }
         }
     };
@@ -341,14 +343,13 @@ async fn authenticate(
     if sigv2::is_presigned(&query) || sigv2::parse_header(&head).is_some() {
         query_headers::copy_to_headers(&query, &mut head.headers)?;
     }
-    let (requester, checked) = match sigv4::is_signed(&head, &query) {
-        false => (Requester::Anonymous, sigv4::unsigned(&head)?),
-        true => {
-            let access_key = sigv4::claimed_key(&head, &query);
-            audit::record_access_key(&head, access_key.as_deref());
-            let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
-            (requester, sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?)
-        }
+    let (requester, checked) = if sigv4::is_signed(&head, &query) {
+        let access_key = sigv4::claimed_key(&head, &query);
+        audit::record_access_key(&head, access_key.as_deref());
+        let (access, requester) = ctx.resolve_signer(access_key.as_deref()).await?;
+        (requester, sigv4::verify_request(&head, &query, &access, time::now() / 1_000)?)
+    } else {
+        (Requester::Anonymous, sigv4::unsigned(&head)?)
     };
     query_headers::copy_to_headers(&query, &mut head.headers)?;
     if let Some(id) = query.get("versionId").filter(|id| !id.is_empty() && !is_version_id(id)) {

@@ -36,7 +36,8 @@ impl PostPolicy {
     pub fn parse(text: &[u8], now: u64) -> S3Result<PostPolicy> {
         let all: Value = serde_json::from_slice(text).map_err(|e| malformed(e.to_string()))?;
         let until = all["expiration"].as_str().and_then(time::parse_iso);
-        let until = until.ok_or_else(|| malformed("expiration must have the form 2030-01-31T00:00:00Z"))?;
+        let until =
+            until.ok_or_else(|| malformed("expiration must have the form 2030-01-31T00:00:00Z"))?;
         if now > until {
             let message = format!("The form's policy expired at {}.", time::iso(until));
             return Err(S3Error::denied("AccessDenied", message));

@@ -74,8 +74,9 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
     let second =
         second.ok_or_else(|| S3Error::denied("AccessDenied", "The request has no date."))?;
     if second.abs_diff(now) > MAX_SKEW_SECS {
-        let message =
-            format!("The request's time {at} is too far from the server's: synchronize the clocks.");
+        let message = format!(
+            "The request's time {at} is too far from the server's: synchronize the clocks."
+        );
         return Err(S3Error::denied("RequestTimeTooSkewed", message));
     }
     let (signed, others): (Vec<_>, Vec<_>) = query.0.iter().partition(|(name, _)| is_signed(name));
@@ -92,12 +93,11 @@ pub fn verify_header(head: &Parts, query: &Query, key_pair: &KeyPair, now: u64) 
         .any(|path| {
             verify_signature(key_pair, &string_to_sign(head, path, &signed, date), signature)
         });
-    match valid {
-        true => Ok(()),
-        false => {
-            let message = "The signature does not match. Check the secret key.";
-            Err(S3Error::denied("SignatureDoesNotMatch", message))
-        }
+    if valid {
+        Ok(())
+    } else {
+        let message = "The signature does not match. Check the secret key.";
+        Err(S3Error::denied("SignatureDoesNotMatch", message))
     }
 }
 
@@ -134,24 +134,26 @@ pub fn verify_presigned(head: &Parts, query: &Query, key_pair: &KeyPair, now: u6
     if let Some((name, _)) = others.iter().find(|(name, _)| !is_signed(name)) {
         return Err(unsigned_param(name));
     }
-    match verify_signature(
+    if verify_signature(
         key_pair,
         &string_to_sign(head, head.uri.path(), &others, get("Expires")),
         get("Signature"),
     ) {
-        true => Ok(()),
-        false => {
-            let message = "The URL's signature does not match. Check the secret key.";
-            Err(S3Error::denied("SignatureDoesNotMatch", message))
-        }
+        Ok(())
+    } else {
+        let message = "The URL's signature does not match. Check the secret key.";
+        Err(S3Error::denied("SignatureDoesNotMatch", message))
     }
 }
 
 /// Builds the string to sign.
 fn string_to_sign(head: &Parts, path: &str, signed: &[&(String, String)], date: &str) -> String {
-    let pair = |(name, value): &(String, String)| match value.is_empty() {
-        true => (name.clone(), name.clone()),
-        false => (name.clone(), format!("{name}={value}")),
+    let pair = |(name, value): &(String, String)| {
+        if value.is_empty() {
+            (name.clone(), name.clone())
+        } else {
+            (name.clone(), format!("{name}={value}"))
+        }
     };
     let signed: BTreeMap<String, String> = signed.iter().map(|one| pair(one)).collect();
     let signed: Vec<String> = signed.into_values().collect();

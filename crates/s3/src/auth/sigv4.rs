@@ -46,10 +46,13 @@ impl PayloadMode {
                 PayloadMode::Hashed(text.to_ascii_lowercase())
             }
             _ if text.starts_with("STREAMING-") => {
-                return Err(S3Error::not_implemented(&format!("the payload signing mode {text:?}")));
+                return Err(S3Error::not_implemented(&format!(
+                    "the payload signing mode {text:?}"
+                )));
             }
             _ => {
-                let message = format!("x-amz-content-sha256 is {text:?}, which is not a SHA-256 digest.");
+                let message =
+                    format!("x-amz-content-sha256 is {text:?}, which is not a SHA-256 digest.");
                 return Err(S3Error::bad_request("InvalidArgument", message));
             }
         })
@@ -252,27 +255,26 @@ pub fn verify_form(
         value.ok_or_else(|| S3Error::bad_request("InvalidArgument", message))
     };
     let is_v2 = fields.contains_key("awsaccesskeyid");
-    let (key, scope) = match is_v2 {
-        true => (field("awsaccesskeyid")?.to_owned(), String::new()),
-        false => split_credential(field("x-amz-credential")?)?,
+    let (key, scope) = if is_v2 {
+        (field("awsaccesskeyid")?.to_owned(), String::new())
+    } else {
+        split_credential(field("x-amz-credential")?)?
     };
     if key != key_pair.access_key {
         let message = format!("The access key {key:?} is not known.");
         return Err(S3Error::denied("InvalidAccessKeyId", message));
     }
-    let valid = match is_v2 {
-        true => sigv2::verify_signature(key_pair, policy, field("signature")?),
-        false => {
-            let signing = SigningKey::new(&key_pair.secret_key, field("x-amz-date")?, &scope);
-            signing.verify(policy, field("x-amz-signature")?)
-        }
+    let valid = if is_v2 {
+        sigv2::verify_signature(key_pair, policy, field("signature")?)
+    } else {
+        let signing = SigningKey::new(&key_pair.secret_key, field("x-amz-date")?, &scope);
+        signing.verify(policy, field("x-amz-signature")?)
     };
-    match valid {
-        true => Ok(()),
-        false => {
-            let message = "The form's signature does not match. Check the secret key.";
-            Err(S3Error::denied("SignatureDoesNotMatch", message))
-        }
+    if valid {
+        Ok(())
+    } else {
+        let message = "The form's signature does not match. Check the secret key.";
+        Err(S3Error::denied("SignatureDoesNotMatch", message))
     }
 }
 
@@ -327,7 +329,8 @@ fn parse_header_auth(head: &Parts, now: u64) -> S3Result<SignatureFields> {
             time::compact(date.ok_or_else(|| malformed("The header x-amz-date is missing."))?)
         }
     };
-    let at = time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
+    let at =
+        time::parse_compact(&date).ok_or_else(|| malformed("x-amz-date is not a valid date."))?;
     if at.abs_diff(now) > MAX_SKEW_SECS {
         let message = format!(
             "The request was signed at {date}, but the server's time is {}: synchronize the clocks.",
@@ -360,7 +363,8 @@ fn parse_query_auth(head: &Parts, query: &Query, now: u64) -> S3Result<Signature
     }
     let (access_key, scope) = split_credential(&field("X-Amz-Credential")?)?;
     let date = field("X-Amz-Date")?;
-    let at = time::parse_compact(&date).ok_or_else(|| wrong("X-Amz-Date is not a valid date.".into()))?;
+    let at = time::parse_compact(&date)
+        .ok_or_else(|| wrong("X-Amz-Date is not a valid date.".into()))?;
     let expires = field("X-Amz-Expires")?.parse::<u64>().ok().filter(|s| *s <= EXPIRES_MAX);
     let expires = expires
         .ok_or_else(|| wrong(format!("X-Amz-Expires is not from 0 to {EXPIRES_MAX} seconds.")))?;

@@ -112,9 +112,10 @@ fn select_platforms(
     let mut chosen: Vec<usize> = architectures.iter().filter_map(position).collect();
     chosen.sort_unstable();
     chosen.dedup();
-    match chosen.is_empty() {
-        true => Err(format!("it has no image for Linux on {}", architectures.join(" or "))),
-        false => Ok(chosen),
+    if chosen.is_empty() {
+        Err(format!("it has no image for Linux on {}", architectures.join(" or ")))
+    } else {
+        Ok(chosen)
     }
 }
 

@@ -86,8 +86,8 @@ impl ObjectReader {
             response => response?,
         };
         let broken = |reason: &str| io::Error::other(format!("{}: {reason}", self.url));
-        let size =
-            object_size(&response).ok_or_else(|| broken("the store does not support range requests"))?;
+        let size = object_size(&response)
+            .ok_or_else(|| broken("the store does not support range requests"))?;
         let chunk = response.into_body();
         if chunk.is_empty() || from + chunk.len() as u64 != to.min(size) {
             return Err(broken("the store returned fewer bytes than requested"));

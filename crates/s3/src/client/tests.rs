@@ -94,8 +94,8 @@ async fn client_errors_explain_the_cause() {
         let why = good.list(&place("s3://nobody/"), true).expect_err("no bucket").to_string();
         assert!(why.starts_with("s3://nobody/: There is no bucket"), "{why}");
         let why = bad.get(&at).expect_err("it is refused");
-        let words = why.to_string();
-        assert!(why.kind() == ErrorKind::PermissionDenied && words.contains("secret key"), "{why}");
+        let reply = why.to_string();
+        assert!(why.kind() == ErrorKind::PermissionDenied && reply.contains("secret key"), "{why}");
     };
     tokio::task::spawn_blocking(work).await.expect("the lock is not poisoned");
 }

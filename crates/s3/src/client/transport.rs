@@ -226,9 +226,10 @@ impl Shared {
             let host = self.addresses()[0].clone();
             let response = tokio::time::timeout(REQUEST_TIMEOUT, self.send_once(spec, &host)).await;
             let unreached = |reason: String| {
-                let reason = match reason.contains("UnknownIssuer") {
-                    true => format!("{reason}; set AWS_CA_BUNDLE to its CA certificate"),
-                    false => reason,
+                let reason = if reason.contains("UnknownIssuer") {
+                    format!("{reason}; set AWS_CA_BUNDLE to its CA certificate")
+                } else {
+                    reason
                 };
                 self.fail_over(&host);
                 (true, io::Error::other(format!("{}: {host} does not answer: {reason}", spec.url)))

@@ -53,8 +53,8 @@ impl S3Client {
                 .query("uploadId", id);
             let response = self.send(request.body(part))?;
             let etag = response.headers().get("etag").and_then(|etag| etag.to_str().ok());
-            let etag =
-                etag.ok_or_else(|| io::Error::other(format!("{url}: an uploaded part has no ETag")))?;
+            let etag = etag
+                .ok_or_else(|| io::Error::other(format!("{url}: an uploaded part has no ETag")))?;
             etags.push(etag.trim_matches('"').to_owned());
         }
         Ok(etags)

@@ -90,9 +90,10 @@ pub fn encode_header(label: &BlobLabel) -> Bytes {
 pub fn header_length(begin: &[u8]) -> Result<usize, String> {
     let length = begin.get(8..HEADER_PREFIX_BYTES).and_then(|four| four.try_into().ok());
     let length = length.map_or(usize::MAX, |four| u32::from_le_bytes(four) as usize);
-    match begin.starts_with(MAGIC) && length <= LABEL_MAX {
-        true => Ok(HEADER_PREFIX_BYTES + length + CHECKSUM_BYTES),
-        false => Err("invalid blob header".into()),
+    if begin.starts_with(MAGIC) && length <= LABEL_MAX {
+        Ok(HEADER_PREFIX_BYTES + length + CHECKSUM_BYTES)
+    } else {
+        Err("invalid blob header".into())
     }
 }
 

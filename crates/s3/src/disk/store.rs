@@ -218,7 +218,11 @@ fn corrupt_error(path: &Path, reason: impl Display) -> io::Error {
 }
 
 fn map_truncated(path: &Path, e: io::Error) -> io::Error {
-    if e.kind() == ErrorKind::UnexpectedEof { corrupt_error(path, "the file is truncated") } else { e }
+    if e.kind() == ErrorKind::UnexpectedEof {
+        corrupt_error(path, "the file is truncated")
+    } else {
+        e
+    }
 }
 
 /// Returns the label and the offset of the data.
@@ -229,9 +233,10 @@ fn read_label(path: &Path, file: &File, blob: BlobId) -> io::Result<(BlobLabel, 
         vec![0; format::header_length(&begin).map_err(|reason| corrupt_error(path, reason))?];
     file.read_exact_at(&mut head, 0).map_err(|e| map_truncated(path, e))?;
     let label = format::parse_header(&head).map_err(|reason| corrupt_error(path, reason))?;
-    match label.blob == blob {
-        true => Ok((label, head.len())),
-        false => Err(corrupt_error(path, "the file holds a different blob")),
+    if label.blob == blob {
+        Ok((label, head.len()))
+    } else {
+        Err(corrupt_error(path, "the file holds a different blob"))
     }
 }
 

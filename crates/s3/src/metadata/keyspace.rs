@@ -384,7 +384,8 @@ pub struct ObjectMeta {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub kept: LockState,
+    #[serde(rename = "kept")]
+    pub lock: LockState,
     /// Whether this is a delete marker.
     #[serde(default, skip_serializing_if = "is_default")]
     pub marker: bool,
@@ -414,7 +415,8 @@ pub struct UploadRecord {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub tags: BTreeMap<String, String>,
     #[serde(default, skip_serializing_if = "is_default")]
-    pub kept: LockState,
+    #[serde(rename = "kept")]
+    pub lock: LockState,
     /// The owner of the resulting object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub owner: Owner,

@@ -44,9 +44,10 @@ impl ObjectMeta {
     /// Returns the sort position among the key's versions. A version that predates versioning sorts
     /// by modification time.
     pub fn position(&self) -> String {
-        match self.place.is_empty() {
-            true => format_position(MAX_TIME_MS.saturating_sub(self.modified), [0; RANDOM_BYTES]),
-            false => self.place.clone(),
+        if self.place.is_empty() {
+            format_position(MAX_TIME_MS.saturating_sub(self.modified), [0; RANDOM_BYTES])
+        } else {
+            self.place.clone()
         }
     }
 }
@@ -222,7 +223,7 @@ pub async fn prepare(
         ObjectWrite::Put(head) => {
             let mut new = head.clone();
             let default = record.lock.and_then(|lock| lock.default_retention(time::now()));
-            new.kept.retention = new.kept.retention.or(default);
+            new.lock.retention = new.lock.retention.or(default);
             history.add(new, record.versions, change).await
         }
         ObjectWrite::Delete => {
@@ -291,14 +292,13 @@ impl VersionHistory<'_> {
                 }
             }
         }
-        match new.marker {
-            false => change.put(object, &new),
-            true => {
-                change.put(self.version_key(&new.place), &new);
-                if self.object.is_some() {
-                    change.deletes.push(single_key(object));
-                }
+        if new.marker {
+            change.put(self.version_key(&new.place), &new);
+            if self.object.is_some() {
+                change.deletes.push(single_key(object));
             }
+        } else {
+            change.put(object, &new)
         }
         Ok(WriteResult { version: Some(new.version().to_owned()), delete_marker: new.marker })
     }

@@ -150,7 +150,8 @@ async fn random_operations_match_a_naive_versioning_model() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_writers_lose_no_versions() {
-    let (dir, keys) = (tempfile::tempdir().expect("a directory"), Arc::new(MemoryKeyspace::default()));
+    let (dir, keys) =
+        (tempfile::tempdir().expect("a directory"), Arc::new(MemoryKeyspace::default()));
     let hub = hub(&keys, dir.path());
     keep(&keys, Some(VersioningState::Enabled));
     let tasks = (0..6_u64).map(|seed| {
@@ -209,14 +210,14 @@ async fn api_exposes_versions_and_delete_markers() {
     let marker = version(&head);
     assert!(status == 204 && head["x-amz-delete-marker"] == "true" && marker != second);
 
-    let (status, head, words) = nodes.request_text("GET", "/b/x", &[], "").await;
-    assert!(status == 404 && words.contains("NoSuchKey") && version(&head) == marker, "{words}");
+    let (status, head, reply) = nodes.request_text("GET", "/b/x", &[], "").await;
+    assert!(status == 404 && reply.contains("NoSuchKey") && version(&head) == marker, "{reply}");
     assert_eq!(head["x-amz-delete-marker"], "true");
     let (status, head, _) =
         nodes.request_text("HEAD", &format!("/b/x?versionId={marker}"), &[], "").await;
     assert!(status == 405 && head["x-amz-delete-marker"] == "true");
-    let (status, head, words) = nodes.request_text("GET", "/b/x?versionId=null", &[], "").await;
-    assert_eq!((status, &*version(&head), &*words), (200, "null", "first"));
+    let (status, head, reply) = nodes.request_text("GET", "/b/x?versionId=null", &[], "").await;
+    assert_eq!((status, &*version(&head), &*reply), (200, "null", "first"));
     let missing = "0".repeat(32);
     nodes
         .assert_responses(&[
@@ -238,21 +239,21 @@ async fn api_exposes_versions_and_delete_markers() {
     let third = version(&head);
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "second")]).await;
     let copy = format!("b/x?versionId={marker}");
-    let (status, _, words) =
+    let (status, _, reply) =
         nodes.request_text("PUT", "/b/y", &[("x-amz-copy-source", &copy)], "").await;
-    assert!(status == 400 && words.contains("InvalidRequest"), "{words}");
+    assert!(status == 400 && reply.contains("InvalidRequest"), "{reply}");
 
     // Pages of one version each, in order.
     let (mut found, mut from) = (Vec::new(), String::new());
     loop {
         let path = format!("/b?max-keys=1&versions={from}");
-        let (_, _, words) = nodes.request_text("GET", &path, &[], "").await;
-        found.push(element_text(&words, "VersionId").to_owned());
-        assert_eq!(element_text(&words, "IsLatest") == "true", found.len() == 1, "{words}");
-        if element_text(&words, "IsTruncated") == "false" {
+        let (_, _, reply) = nodes.request_text("GET", &path, &[], "").await;
+        found.push(element_text(&reply, "VersionId").to_owned());
+        assert_eq!(element_text(&reply, "IsLatest") == "true", found.len() == 1, "{reply}");
+        if element_text(&reply, "IsTruncated") == "false" {
             break;
         }
-        let next = element_text(&words, "NextVersionIdMarker");
+        let next = element_text(&reply, "NextVersionIdMarker");
         from = format!("&key-marker=x&version-id-marker={next}");
     }
     assert_eq!(found, [&*third, &*marker, &*second, NULL_VERSION]);
@@ -261,9 +262,9 @@ async fn api_exposes_versions_and_delete_markers() {
     let objects = [&third, &marker]
         .map(|id| format!("<Object><Key>x</Key><VersionId>{id}</VersionId></Object>"));
     let request = format!("<Delete>{}</Delete>", objects.concat());
-    let (status, _, words) = nodes.request_text("POST", "/b?delete=", &[], &request).await;
-    assert!(status == 200 && words.matches("<Deleted>").count() == 2, "{words}");
-    assert_eq!(element_text(&words, "DeleteMarkerVersionId"), marker);
+    let (status, _, reply) = nodes.request_text("POST", "/b?delete=", &[], &request).await;
+    assert!(status == 200 && reply.matches("<Deleted>").count() == 2, "{reply}");
+    assert_eq!(element_text(&reply, "DeleteMarkerVersionId"), marker);
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "second")]).await;
     nodes.assert_responses(&[("DELETE", &format!("/b/x?versionId={second}"), "", 204, "")]).await;
     nodes.assert_responses(&[("GET", "/b/x", "", 200, "first")]).await;
@@ -284,14 +285,14 @@ async fn new_objects_replace_only_each_other_while_versioning_is_suspended() {
         let (_, head, _) = nodes.request_text("PUT", "/b/y", &[], body).await;
         assert!(!head.contains_key("x-amz-version-id"));
     }
-    let (_, _, words) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
-    assert_eq!(words.matches("<Version>").count(), 2, "{words}");
+    let (_, _, reply) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
+    assert_eq!(reply.matches("<Version>").count(), 2, "{reply}");
     nodes
         .assert_responses(&[("DELETE", "/b/y", "", 204, ""), ("GET", "/b/y", "", 404, "NoSuchKey")])
         .await;
-    let (_, _, words) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
-    let counts = ["<Version>", "<DeleteMarker>"].map(|kind| words.matches(kind).count());
-    assert_eq!(counts, [1, 1], "{words}");
+    let (_, _, reply) = nodes.request_text("GET", "/b?prefix=y&versions=", &[], "").await;
+    let counts = ["<Version>", "<DeleteMarker>"].map(|kind| reply.matches(kind).count());
+    assert_eq!(counts, [1, 1], "{reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -305,25 +306,25 @@ async fn version_listings_support_prefixes_and_markers() {
         let path = format!("/b?versions={}", more.replace('/', "%2F"));
         nodes.request_text("GET", &path, &[], "").await
     };
-    let (_, _, words) = list("&delimiter=/").await;
+    let (_, _, reply) = list("&delimiter=/").await;
     assert_eq!(
-        (words.matches("<Version>").count(), element_text(&words, "CommonPrefixes")),
+        (reply.matches("<Version>").count(), element_text(&reply, "CommonPrefixes")),
         (2, "<Prefix>d/")
     );
-    let (_, _, words) = list("&delimiter=/&max-keys=2").await;
-    assert_eq!(element_text(&words, "NextKeyMarker"), "d/", "{words}");
-    let (_, _, words) = list("&delimiter=/&key-marker=d/").await;
-    assert_eq!((words.matches("<Key>").count(), element_text(&words, "Key")), (1, "e"), "{words}");
-    let (_, _, words) = list("&key-marker=d/1&prefix=d/").await;
+    let (_, _, reply) = list("&delimiter=/&max-keys=2").await;
+    assert_eq!(element_text(&reply, "NextKeyMarker"), "d/", "{reply}");
+    let (_, _, reply) = list("&delimiter=/&key-marker=d/").await;
+    assert_eq!((reply.matches("<Key>").count(), element_text(&reply, "Key")), (1, "e"), "{reply}");
+    let (_, _, reply) = list("&key-marker=d/1&prefix=d/").await;
     assert_eq!(
-        (words.matches("<Key>").count(), element_text(&words, "Key")),
+        (reply.matches("<Key>").count(), element_text(&reply, "Key")),
         (1, "d/2"),
-        "{words}"
+        "{reply}"
     );
-    let (status, _, words) = list("&version-id-marker=null").await;
-    assert!(status == 400 && words.contains("InvalidArgument"), "{words}");
-    let (_, _, words) = list("&max-keys=0").await;
-    assert_eq!(element_text(&words, "IsTruncated"), "false");
+    let (status, _, reply) = list("&version-id-marker=null").await;
+    assert!(status == 400 && reply.contains("InvalidArgument"), "{reply}");
+    let (_, _, reply) = list("&max-keys=0").await;
+    assert_eq!(element_text(&reply, "IsTruncated"), "false");
 }
 
 /// `aws s3 rb` does not see incomplete uploads.

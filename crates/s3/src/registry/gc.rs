@@ -130,9 +130,7 @@ async fn collect_garbage(
     }
     let nodes = ctx.statuses(false).await.map_err(S3Error::unavailable)?;
     if nodes.iter().flat_map(|node| &node.status).any(|status| status.quarantined_image_files > 0) {
-        tracing::info!(
-            "keeping unused layers while files of the registry are quarantined"
-        );
+        tracing::info!("keeping unused layers while files of the registry are quarantined");
         return Ok(0);
     }
     let mut left = found.roots;

@@ -40,9 +40,10 @@ pub async fn get(
     let response = response.map_err(absent)?;
     let media_type =
         response.headers().get(CONTENT_TYPE).and_then(|media_type| media_type.to_str().ok());
-    match media_type.is_some_and(|media_type| MEDIA_TYPES.contains(&media_type)) {
-        true => Ok(response),
-        false => Err(no_manifest(name, &digest)),
+    if media_type.is_some_and(|media_type| MEDIA_TYPES.contains(&media_type)) {
+        Ok(response)
+    } else {
+        Err(no_manifest(name, &digest))
     }
 }
 

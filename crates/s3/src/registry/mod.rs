@@ -155,9 +155,10 @@ async fn authenticate(ctx: &StoreContext, head: &Parts) -> S3Result<Requester> {
     let key = hmac::Key::new(hmac::HMAC_SHA256, access.secret_key.as_bytes());
     let wanted = hmac::sign(&key, access.secret_key.as_bytes());
     let valid = hmac::verify(&key, password.as_bytes(), wanted.as_ref()).is_ok();
-    match access.access_key == user && valid {
-        true => Ok(who),
-        false => Err(error("The user or the password is wrong")),
+    if access.access_key == user && valid {
+        Ok(who)
+    } else {
+        Err(error("The user or the password is wrong"))
     }
 }
 
@@ -174,9 +175,10 @@ pub fn error_response(refused: &S3Error, with_body: bool) -> Response<Body> {
         _ => "UNSUPPORTED",
     };
     let error = json!({ "code": code, "message": refused.message, "detail": null });
-    let mut response = match with_body {
-        true => json_response(&json!({ "errors": [error] })),
-        false => Response::new(Body::empty()),
+    let mut response = if with_body {
+        json_response(&json!({ "errors": [error] }))
+    } else {
+        Response::new(Body::empty())
     };
     *response.status_mut() = refused.status;
     for (name, value) in &refused.headers {

@@ -31,10 +31,10 @@ impl Docker {
         body: &str,
     ) -> (u16, String, String) {
         let headers = [("authorization", &*self.1), ("content-type", kind)];
-        let (status, headers, words) =
+        let (status, headers, reply) =
             self.0.request_unsigned(method, path, &headers, body.as_bytes()).await;
         let place = headers.get("location").and_then(|place| place.to_str().ok());
-        (status, place.unwrap_or_default().to_owned(), words)
+        (status, place.unwrap_or_default().to_owned(), reply)
     }
 
     /// Sends a body with chunked transfer encoding, as Docker does.
@@ -71,9 +71,9 @@ impl Docker {
     }
 
     async fn code(&self, method: &str, path: &str, kind: &str, body: &str) -> (u16, String) {
-        let (status, _, words) = self.ask(method, path, kind, body).await;
-        let words: Value = serde_json::from_str(&words).unwrap_or_default();
-        (status, words["errors"][0]["code"].as_str().unwrap_or_default().to_owned())
+        let (status, _, reply) = self.ask(method, path, kind, body).await;
+        let reply: Value = serde_json::from_str(&reply).unwrap_or_default();
+        (status, reply["errors"][0]["code"].as_str().unwrap_or_default().to_owned())
     }
 }
 
@@ -98,15 +98,15 @@ async fn image_is_pushed_and_pulled() {
     assert_eq!((put.0, &*put.1), (201, &*named), "{}", put.2);
     for path in [tagged, &named] {
         let headers = [("authorization", &*docker.1)];
-        let (status, headers, words) = docker.0.request_unsigned("GET", path, &headers, b"").await;
-        assert_eq!((status, &words), (200, &text));
+        let (status, headers, reply) = docker.0.request_unsigned("GET", path, &headers, b"").await;
+        assert_eq!((status, &reply), (200, &text));
         assert_eq!(headers["content-type"], MEDIA_TYPES[0]);
         assert_eq!(headers["docker-content-digest"], digest(&text).as_str());
     }
     let blob = format!("/v2/team/shop/blobs/{layer}");
     let range = [("authorization", &*docker.1), ("range", "bytes=4-6")];
-    let (status, _, words) = docker.0.request_unsigned("GET", &blob, &range, b"").await;
-    assert_eq!((status, &*words), (206, "lay"));
+    let (status, _, reply) = docker.0.request_unsigned("GET", &blob, &range, b"").await;
+    assert_eq!((status, &*reply), (206, "lay"));
 
     // Another tag and another repository reuse the existing blobs.
     let mount = format!("/v2/shop/blobs/uploads/?mount={layer}&from=team/shop");
@@ -114,14 +114,14 @@ async fn image_is_pushed_and_pulled() {
     for path in ["/v2/team/shop/manifests/latest", "/v2/team/manifests/1", "/v2/shop/manifests/1"] {
         assert_eq!(docker.ask("PUT", path, MEDIA_TYPES[0], &text).await.0, 201);
     }
-    for (path, says) in [
+    for (path, fragment) in [
         ("/v2/team/shop/tags/list", json!({ "name": "team/shop", "tags": ["1.8", "latest"] })),
         ("/v2/team/tags/list", json!({ "name": "team", "tags": ["1"] })),
         ("/v2/_catalog", json!({ "repositories": ["shop", "team", "team/shop"] })),
         ("/v2/_catalog?n=1&last=shop", json!({ "repositories": ["team"] })),
     ] {
-        let (status, _, words) = docker.ask("GET", path, "", "").await;
-        assert_eq!((status, serde_json::from_str(&words).ok()), (200, Some(says)), "{path}");
+        let (status, _, reply) = docker.ask("GET", path, "", "").await;
+        assert_eq!((status, serde_json::from_str(&reply).ok()), (200, Some(fragment)), "{path}");
     }
     // An index references manifests.
     let entry = json!({ "mediaType": MEDIA_TYPES[0], "digest": digest(&text), "size": text.len() });
@@ -136,8 +136,11 @@ async fn image_is_pushed_and_pulled() {
     let gone = docker.code("GET", "/v2/team/shop/tags/list", "", "").await;
     assert_eq!(gone, (404, "NAME_UNKNOWN".into()));
     // S3 clients see the same blobs.
-    let says = hex(&ChecksumAlgorithm::Sha256.compute(b"the layer"));
-    docker.0.assert_responses(&[("GET", "/synod-images?prefix=blobs%2F", "", 200, &says)]).await;
+    let fragment = hex(&ChecksumAlgorithm::Sha256.compute(b"the layer"));
+    docker
+        .0
+        .assert_responses(&[("GET", "/synod-images?prefix=blobs%2F", "", 200, &fragment)])
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -188,8 +191,8 @@ async fn monolithic_and_chunked_uploads_are_accepted_and_validated() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn push_and_pull_require_bucket_permissions() {
     let mut docker = Docker::start().await;
-    let (status, headers, words) = docker.0.request_unsigned("GET", "/v2/", &[], b"").await;
-    assert!(status == 401 && words.contains("UNAUTHORIZED"), "{words}");
+    let (status, headers, reply) = docker.0.request_unsigned("GET", "/v2/", &[], b"").await;
+    assert!(status == 401 && reply.contains("UNAUTHORIZED"), "{reply}");
     assert!(headers["www-authenticate"].to_str().is_ok_and(|how| how.starts_with("Basic ")));
     let layer = docker.push("shop", "layer").await;
     let read = crate::test_nodes::Rights { number: 5, read: true, write: false };

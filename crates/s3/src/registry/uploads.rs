@@ -72,7 +72,8 @@ impl BlobPush {
         if from.and_then(|from| from.parse().ok()) == Some(self.size()) {
             return Ok(());
         }
-        let message = format!("Content-Range is {text:?}, but {} bytes have been uploaded.", self.size());
+        let message =
+            format!("Content-Range is {text:?}, but {} bytes have been uploaded.", self.size());
         let error = S3Error::new(StatusCode::RANGE_NOT_SATISFIABLE, "BLOB_UPLOAD_INVALID", message);
         Err(error.with_header(RANGE.as_str(), self.received_range()))
     }
@@ -85,12 +86,11 @@ impl BlobPush {
     /// Stores a request's body as the next part.
     async fn append(&mut self, body: Incoming) -> S3Result<()> {
         let number = self.uploaded.last_key_value().map_or(1, |(last, _)| last + 1);
-        let allowed = match number > PARTS_MAX {
-            true => {
-                let message = format!("A blob can be uploaded in at most {PARTS_MAX} chunks.");
-                Err(S3Error::bad_request("BLOB_UPLOAD_INVALID", message))
-            }
-            false => self.check_offset(),
+        let allowed = if number > PARTS_MAX {
+            let message = format!("A blob can be uploaded in at most {PARTS_MAX} chunks.");
+            Err(S3Error::bad_request("BLOB_UPLOAD_INVALID", message))
+        } else {
+            self.check_offset()
         };
         let headers = &self.call.head.headers;
         if let Err(error) = allowed {
@@ -159,7 +159,7 @@ pub async fn begin(call: S3Request, name: &str, body: Incoming) -> S3Result<Resp
         headers: BTreeMap::new(),
         sum: Some((ChecksumAlgorithm::Sha256, false)),
         tags: BTreeMap::new(),
-        kept: keys::LockState::default(),
+        lock: keys::LockState::default(),
         owner: None,
         owner_number: 0,
         acl: None,

@@ -24,8 +24,8 @@ async fn after(nodes: &TestCluster, days: u64) -> u64 {
 }
 
 async fn versions(nodes: &TestCluster) -> Vec<String> {
-    let (_, _, words) = nodes.request_text("GET", "/b?versions=", &[], "").await;
-    let all = words.split("<Version>").skip(1).flat_map(|rest| {
+    let (_, _, reply) = nodes.request_text("GET", "/b?versions=", &[], "").await;
+    let all = reply.split("<Version>").skip(1).flat_map(|rest| {
         let (version, rest) = rest.split_once("</Version>").unwrap_or((rest, ""));
         let markers = rest.matches("<DeleteMarker>").count();
         std::iter::once(element_text(version, "Key").to_owned())
@@ -60,10 +60,10 @@ async fn objects_and_uploads_expire_when_due() {
     assert_eq!(after(&nodes, 3).await, 2);
     assert_eq!(versions(&nodes).await, ["lot", "other", "tagged"]);
     assert_eq!(after(&nodes, 6).await, 1);
-    let (_, _, words) = nodes.request_text("GET", "/b?uploads=", &[], "").await;
+    let (_, _, reply) = nodes.request_text("GET", "/b?uploads=", &[], "").await;
     assert!(
-        words.matches("<Upload>").count() == 1 && element_text(&words, "Key") == "other",
-        "{words}"
+        reply.matches("<Upload>").count() == 1 && element_text(&reply, "Key") == "other",
+        "{reply}"
     );
     assert_eq!(after(&nodes, 10).await, 1);
     assert_eq!(after(&nodes, 200 * 366).await, 1);
@@ -113,6 +113,6 @@ async fn noncurrent_versions_expire_unless_locked() {
     assert_eq!(after(&nodes, 3).await, 2);
     assert_eq!(after(&nodes, 3).await, 1);
     assert_eq!(after(&nodes, 3).await, 0);
-    let (_, _, words) = nodes.request_text("GET", "/b?versions=", &[], "").await;
-    assert!(words.contains("<Key>y</Key>") && !words.contains("<Key>x</Key>"), "{words}");
+    let (_, _, reply) = nodes.request_text("GET", "/b?versions=", &[], "").await;
+    assert!(reply.contains("<Key>y</Key>") && !reply.contains("<Key>x</Key>"), "{reply}");
 }

@@ -58,9 +58,10 @@ impl StoreContext {
         run_blocking(move || {
             let label = none_if_lost(store.label(blob))?;
             let shard = label.as_ref().and_then(|label| label.part).map(|[shard, ..]| shard);
-            let size = match deep {
-                true => store.verify(blob, shard),
-                false => store.read(blob).map(|reader| reader.size),
+            let size = if deep {
+                store.verify(blob, shard)
+            } else {
+                store.read(blob).map(|reader| reader.size)
             };
             Ok(FileReport { node, blob, label, size: none_if_lost(size)?, settled })
         })
@@ -81,9 +82,10 @@ impl StoreContext {
             return Err("it does not answer".into());
         }
         let report = self.peers.report(node, blob, depth).await?;
-        match report.node == node {
-            true => Ok(report),
-            false => Err(format!("the node {:?} answers at its address", report.node)),
+        if report.node == node {
+            Ok(report)
+        } else {
+            Err(format!("the node {:?} answers at its address", report.node))
         }
     }
 

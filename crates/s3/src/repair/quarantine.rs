@@ -116,9 +116,10 @@ pub async fn handle(call: &S3Request, body: Incoming) -> S3Result<Response<Body>
 async fn list(ctx: &StoreContext, from: u8) -> S3Result<QuarantinePage> {
     let (mut page, mut files) = (QuarantinePage::default(), BTreeMap::<_, Vec<_>>::new());
     for (node, _) in ctx.peers.nodes().await? {
-        let listed = match node == ctx.name {
-            true => ctx.list_quarantined(from).await.map_err(|e| format!("{e:?}")),
-            false => ctx.peers.quarantined(&node, from).await,
+        let listed = if node == ctx.name {
+            ctx.list_quarantined(from).await.map_err(|e| format!("{e:?}"))
+        } else {
+            ctx.peers.quarantined(&node, from).await
         };
         match listed {
             Ok(listed) => {
@@ -156,18 +157,20 @@ pub fn first_label(files: &[FileReport]) -> Option<&BlobLabel> {
 async fn discard(ctx: &StoreContext, blobs: &[BlobId]) -> S3Result<u64> {
     let (mut count, mut failures) = (0, Vec::new());
     for (node, _) in ctx.peers.nodes().await? {
-        let discarded = match node == ctx.name {
-            true => ctx.discard_quarantined(blobs).await.map_err(|e| format!("{e:?}")),
-            false => ctx.peers.discard(&node, blobs).await,
+        let discarded = if node == ctx.name {
+            ctx.discard_quarantined(blobs).await.map_err(|e| format!("{e:?}"))
+        } else {
+            ctx.peers.discard(&node, blobs).await
         };
         match discarded {
             Ok(files) => count += files,
             Err(reason) => failures.push(format!("{node}: {reason}")),
         }
     }
-    match failures.is_empty() {
-        true => Ok(count),
-        false => Err(S3Error::unavailable(format!("Files remain on {}.", failures.join("; ")))),
+    if failures.is_empty() {
+        Ok(count)
+    } else {
+        Err(S3Error::unavailable(format!("Files remain on {}.", failures.join("; "))))
     }
 }
 

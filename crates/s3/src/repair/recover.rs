@@ -66,9 +66,10 @@ async fn locate(
     let (mut files, mut silent) = (Vec::new(), String::new());
     for node in nodes {
         // Unlike background work, an operator's request also tries nodes that failed recently.
-        let report = match *node == ctx.name {
-            true => ctx.probe(node, blob, ProbeDepth::Header).await,
-            false => ctx.peers.report(node, blob, ProbeDepth::Header).await,
+        let report = if *node == ctx.name {
+            ctx.probe(node, blob, ProbeDepth::Header).await
+        } else {
+            ctx.peers.report(node, blob, ProbeDepth::Header).await
         };
         match report {
             Ok(report) => files.extend(Some(report).filter(|report| report.node == *node)),

@@ -80,7 +80,9 @@ pub async fn run(ctx: Arc<StoreContext>, mut corrupt: mpsc::Receiver<BlobId>) {
                 }
                 Ok(false) => next_round = Instant::now() + RETRY_DELAY,
                 // A node that has just started may wait for a leader.
-                Err(e) => tracing::debug!(error = ?e, "cannot reconcile files with their records; will retry"),
+                Err(e) => {
+                    tracing::debug!(error = ?e, "cannot reconcile files with their records; will retry")
+                }
             }
             last_round = Instant::now();
         }
@@ -269,11 +271,7 @@ impl Repairer {
                 }
                 if last_log.elapsed() > LOG_INTERVAL {
                     last_log = Instant::now();
-                    tracing::info!(
-                        count = copies,
-                        bytes,
-                        "repairing missing object replicas"
-                    );
+                    tracing::info!(count = copies, bytes, "repairing missing object replicas");
                 }
             }
         }
@@ -379,9 +377,12 @@ impl Repairer {
             data => shard_size(record.size, data, own),
         };
         let (store, shard) = (self.ctx.store.clone(), (record.data > 1).then_some(own));
-        let found = run_blocking(move || match deep {
-            true => store.verify(blob, shard),
-            false => store.read_shard(blob, shard).map(|reader| reader.size),
+        let found = run_blocking(move || {
+            if deep {
+                store.verify(blob, shard)
+            } else {
+                store.read_shard(blob, shard).map(|reader| reader.size)
+            }
         });
         match found.await {
             Ok(size) if size == wanted => return Ok(RepairOutcome::Intact),
@@ -392,7 +393,9 @@ impl Repairer {
             // A restore may have put a different shard here.
             match self.ctx.resolve_stray(blob).await.map_err(|e| format!("{e:?}"))? {
                 StrayOutcome::Adopted => return Ok(RepairOutcome::Intact),
-                StrayOutcome::Undecided => return Err("the local file holds a different shard".into()),
+                StrayOutcome::Undecided => {
+                    return Err("the local file holds a different shard".into());
+                }
                 StrayOutcome::Removed | StrayOutcome::Kept => {}
             }
             let size = rebuild_shard(&self.ctx, blob, record, own, &mut self.limiter).await?;
@@ -418,10 +421,7 @@ impl Repairer {
                 Err(e) => errors.push(format!("{node}: {e}")),
             }
         }
-        Err(match errors.is_empty() {
-            true => "no other node has a copy".into(),
-            false => errors.join("; "),
-        })
+        Err(if errors.is_empty() { "no other node has a copy".into() } else { errors.join("; ") })
     }
 }
 

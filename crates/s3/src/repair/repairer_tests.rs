@@ -17,10 +17,10 @@ use synod_kv_coordination::txn::single_key;
 
 /// Returns all blob files of a node.
 pub fn copies(dir: &Path) -> Vec<PathBuf> {
-    let folders = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let folders = folders.filter(|folder| folder.file_name() != "unfinished");
-    folders
-        .flat_map(|folder| std::fs::read_dir(folder.path()).into_iter().flatten().flatten())
+    let subdirs = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let subdirs = subdirs.filter(|subdir| subdir.file_name() != "unfinished");
+    subdirs
+        .flat_map(|subdir| std::fs::read_dir(subdir.path()).into_iter().flatten().flatten())
         .map(|file| file.path())
         .collect()
 }
@@ -29,13 +29,13 @@ pub fn copies(dir: &Path) -> Vec<PathBuf> {
 async fn until_lost(nodes: &TestCluster, wanted: u64) {
     let begun = Instant::now();
     loop {
-        let (_, _, words) = nodes.request_text("GET", "/?synod-scrub=", &[], "").await;
-        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("node statuses as JSON");
+        let (_, _, reply) = nodes.request_text("GET", "/?synod-scrub=", &[], "").await;
+        let all: Vec<NodeStatus> = serde_json::from_str(&reply).expect("node statuses as JSON");
         let mut lost = all.iter().map(|node| node.status.as_ref().map(|status| status.lost));
         if lost.all(|lost| lost == Some(wanted)) {
             return;
         }
-        assert!(begun.elapsed() < Duration::from_secs(20), "not {wanted}: {words}");
+        assert!(begun.elapsed() < Duration::from_secs(20), "not {wanted}: {reply}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -76,9 +76,9 @@ async fn corrupt_and_missing_replicas_are_repaired() {
     for node in ["a", "b", "c"] {
         std::fs::write(&copies(&nodes.node_dir(node))[0], &bad[..800_000]).expect("damage");
     }
-    let (status, words) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
-    let words = String::from_utf8_lossy(&words).into_owned();
-    assert!(status == StatusCode::INTERNAL_SERVER_ERROR && words.contains("3 copies"), "{words}");
+    let (status, reply) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
+    let reply = String::from_utf8_lossy(&reply).into_owned();
+    assert!(status == StatusCode::INTERNAL_SERVER_ERROR && reply.contains("3 copies"), "{reply}");
     // Every node reports the loss until no object needs the blob.
     until_lost(&nodes, 1).await;
     // The object can still be overwritten and deleted.
@@ -139,9 +139,9 @@ async fn erasure_coded_object_survives_two_lost_shards() {
     for (path, _) in &whole[..3] {
         std::fs::write(path, &bad[..200_000]).expect("damage");
     }
-    let (status, words) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
-    let words = String::from_utf8_lossy(&words).into_owned();
-    assert!(status == StatusCode::INTERNAL_SERVER_ERROR && words.contains("4 of 6"), "{words}");
+    let (status, reply) = nodes.request(0, Method::GET, "/b/large", &[], b"").await;
+    let reply = String::from_utf8_lossy(&reply).into_owned();
+    assert!(status == StatusCode::INTERNAL_SERVER_ERROR && reply.contains("4 of 6"), "{reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -199,9 +199,9 @@ async fn write_needs_two_nodes_and_the_third_catches_up() {
     let mut nodes = TestCluster::start().await;
     nodes.serving[2].close();
     // The node is registered but unreachable.
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let url = format!("http://{}", nobody.local_addr().expect("an address"));
-    drop(nobody);
+    let closed_port = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", closed_port.local_addr().expect("an address"));
+    drop(closed_port);
     let mut change = WriteBatch::default();
     change.put(keys::node("c"), &keys::NodeRecord { url: url.clone(), lost: false });
     nodes.keys.apply(change);
@@ -213,8 +213,8 @@ async fn write_needs_two_nodes_and_the_third_catches_up() {
     let mut change = WriteBatch::default();
     change.put(keys::node("b"), &keys::NodeRecord { url, lost: false });
     nodes.keys.apply(change);
-    let (status, words) = nodes.request(0, Method::PUT, "/b/y", &[], b"data").await;
-    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{words:?}");
+    let (status, reply) = nodes.request(0, Method::PUT, "/b/y", &[], b"data").await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "{reply:?}");
     nodes.serving.clear();
 }
 
@@ -304,9 +304,9 @@ async fn requests_without_valid_secrets_are_denied() {
     let path = format!("/_synod/blob/{}?from=0&to=1", blob.to_string_lossy());
     assert_eq!(nodes.request(0, Method::GET, &path, &[], b"").await.0, StatusCode::FORBIDDEN);
     nodes.access.secret_key = "other".into();
-    let (status, words) = nodes.request(0, Method::GET, "/b/x", &[], b"").await;
+    let (status, reply) = nodes.request(0, Method::GET, "/b/x", &[], b"").await;
     assert_eq!(status, StatusCode::FORBIDDEN);
-    assert!(String::from_utf8_lossy(&words).contains("SignatureDoesNotMatch"));
+    assert!(String::from_utf8_lossy(&reply).contains("SignatureDoesNotMatch"));
 }
 
 /// Rounds start more than an hour apart.

@@ -13,14 +13,14 @@ use synod_base::Rng;
 async fn scrubbed(nodes: &TestCluster) -> Vec<NodeStatus> {
     let (mut method, begun) = ("POST", Instant::now());
     loop {
-        let (status, _, words) = nodes.request_text(method, "/?synod-scrub=", &[], "").await;
-        assert_eq!(status, 200, "{words}");
-        let all: Vec<NodeStatus> = serde_json::from_str(&words).expect("node statuses as JSON");
+        let (status, _, reply) = nodes.request_text(method, "/?synod-scrub=", &[], "").await;
+        assert_eq!(status, 200, "{reply}");
+        let all: Vec<NodeStatus> = serde_json::from_str(&reply).expect("node statuses as JSON");
         let scrub = |node: &NodeStatus| node.status.clone().expect("it answers").scrub;
         if all.iter().all(|node| scrub(node).asked > 0 && !scrub(node).is_running()) {
             return all;
         }
-        assert!(begun.elapsed() < Duration::from_secs(60), "it goes on: {words}");
+        assert!(begun.elapsed() < Duration::from_secs(60), "it goes on: {reply}");
         method = "GET";
         tokio::time::sleep(Duration::from_millis(50)).await;
     }

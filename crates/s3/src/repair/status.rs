@@ -207,14 +207,13 @@ impl StoreContext {
     pub async fn statuses(&self, scrub: bool) -> Result<Vec<NodeStatus>, String> {
         let nodes = self.peers.nodes().await.map_err(|e| format!("{e:?}"))?;
         let fetch_status = |(name, node): (String, crate::metadata::keyspace::NodeRecord)| async move {
-            let result = match name == self.name {
-                true => {
-                    if scrub {
-                        self.begin_scrub();
-                    }
-                    Ok(self.status())
+            let result = if name == self.name {
+                if scrub {
+                    self.begin_scrub();
                 }
-                false => self.peers.status(&name, scrub).await,
+                Ok(self.status())
+            } else {
+                self.peers.status(&name, scrub).await
             };
             let reason = result.as_ref().err().cloned().unwrap_or_default();
             NodeStatus { name, url: node.url, lost: node.lost, status: result.ok(), why: reason }

@@ -50,24 +50,18 @@ impl FrameSource {
         (next, to): (u64, u64),
     ) -> Result<FrameSource, ReadError> {
         let to = to.min(frames(size));
-        let origin = match node == ctx.name {
-            true => {
-                let reader = open_local(ctx, blob, shard).await.map_err(|e| match e.kind() {
-                    ErrorKind::NotFound => ReadError::Missing("there is no file".into()),
-                    _ => ReadError::Failed(e.to_string()),
-                })?;
-                if reader.size != size {
-                    return Err(ReadError::Failed(format!(
-                        "it has {} bytes, not {size}",
-                        reader.size
-                    )));
-                }
-                Origin::Local(reader, VecDeque::new())
+        let origin = if node == ctx.name {
+            let reader = open_local(ctx, blob, shard).await.map_err(|e| match e.kind() {
+                ErrorKind::NotFound => ReadError::Missing("there is no file".into()),
+                _ => ReadError::Failed(e.to_string()),
+            })?;
+            if reader.size != size {
+                return Err(ReadError::Failed(format!("it has {} bytes, not {size}", reader.size)));
             }
-            false => {
-                let response = ctx.peers.frames(node, blob, shard, (next, to)).await;
-                Origin::Remote(response.map_err(ReadError::Failed)?, BytesMut::new())
-            }
+            Origin::Local(reader, VecDeque::new())
+        } else {
+            let response = ctx.peers.frames(node, blob, shard, (next, to)).await;
+            Origin::Remote(response.map_err(ReadError::Failed)?, BytesMut::new())
         };
         Ok(FrameSource { blob, node: node.to_owned(), size, next, to, origin })
     }

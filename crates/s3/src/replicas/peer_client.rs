@@ -295,8 +295,8 @@ impl PeerClient {
 }
 
 /// Builds a response from a status and a text body.
-pub fn text_response(status: StatusCode, words: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Body::from(words));
+pub fn text_response(status: StatusCode, message: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(Body::from(message));
     *response.status_mut() = status;
     response
 }

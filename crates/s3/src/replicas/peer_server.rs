@@ -36,7 +36,10 @@ pub async fn handle(ctx: &Arc<StoreContext>, request: Request) -> Response<Body>
         known = is_peer(ctx, &method, &path, proof).await;
     }
     if !known {
-        return text_response(StatusCode::FORBIDDEN, "only cluster members may use this endpoint\n");
+        return text_response(
+            StatusCode::FORBIDDEN,
+            "only cluster members may use this endpoint\n",
+        );
     }
     match dispatch(ctx, request).await {
         Ok(response) => response,

@@ -81,7 +81,8 @@ struct BlobRead<'a> {
 
 impl BlobRead<'_> {
     async fn record(&self) -> Result<BlobRecord, ReadError> {
-        let failed = |fault| ReadError::Failed(format!("Cannot read the object's metadata: {fault:?}."));
+        let failed =
+            |fault| ReadError::Failed(format!("Cannot read the object's metadata: {fault:?}."));
         if let Some((record, _)) = self.ctx.blob_record(self.blob).await.map_err(failed)? {
             return Ok(record);
         }

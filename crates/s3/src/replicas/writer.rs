@@ -60,7 +60,8 @@ impl WrittenBlob {
         if self.blob.created_ms() + MAX_UNCOMMITTED_MS < time::now() {
             // Its files are about to be quarantined.
             let hours = MAX_UNCOMMITTED_MS / 3_600_000;
-            let message = format!("The upload took more than {hours} hours: use a multipart upload.");
+            let message =
+                format!("The upload took more than {hours} hours: use a multipart upload.");
             return Err(S3Error::bad_request("RequestTimeout", message));
         }
         let (size, nodes, data) = (self.size, self.nodes.clone(), self.data_shards);
@@ -108,18 +109,20 @@ impl BlobWriter {
         let is_reachable =
             |node: &&String| candidates.iter().any(|p| p.node == **node && p.reachable);
         // Skip recently unreachable nodes, which would only delay the others.
-        let wanted: Vec<String> = match nodes.iter().filter(is_reachable).count() >= quorum {
-            true => nodes.iter().filter(is_reachable).cloned().collect(),
-            false => nodes.clone(),
+        let wanted: Vec<String> = if nodes.iter().filter(is_reachable).count() >= quorum {
+            nodes.iter().filter(is_reachable).cloned().collect()
+        } else {
+            nodes.clone()
         };
         let (mut active, mut tasks) = (Vec::new(), JoinSet::new());
         for (shard, node) in nodes.iter().enumerate().filter(|(_, node)| wanted.contains(node)) {
             let (sender, receiver) = mpsc::channel(MAX_QUEUED_FRAMES);
             let (ctx, name) = (ctx.clone(), node.clone());
             tasks.spawn(async move {
-                let done = match name == ctx.name {
-                    true => write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string()),
-                    false => ctx.peers.send(&name, blob, StreamBody::from_channel(receiver)).await,
+                let done = if name == ctx.name {
+                    write_local(&ctx, blob, receiver).await.map_err(|e| e.to_string())
+                } else {
+                    ctx.peers.send(&name, blob, StreamBody::from_channel(receiver)).await
                 };
                 (name, done)
             });

@@ -92,9 +92,10 @@ pub(super) fn follow(origin: &str, current: &str, location: &str) -> Result<Stri
         _ => location.to_owned(),
     };
     let is_local = url.starts_with("http://") && is_loopback(origin) && is_loopback(&url);
-    match url.starts_with("https://") || is_local {
-        true => Ok(url),
-        false => Err("the registry refers to an address that is not HTTPS".into()),
+    if url.starts_with("https://") || is_local {
+        Ok(url)
+    } else {
+        Err("the registry refers to an address that is not HTTPS".into())
     }
 }
 

@@ -55,9 +55,12 @@ async fn mock_registry() -> String {
             content => (200, String::new(), content.unwrap_or("wrong").to_owned()),
         }
     });
-    let tokens = serve(|path, _| match path.contains("team") && path.contains("service=mock") {
-        true => (200, String::new(), json!({ "token": "secret" }).to_string()),
-        false => (403, String::new(), String::new()),
+    let tokens = serve(|path, _| {
+        if path.contains("team") && path.contains("service=mock") {
+            (200, String::new(), json!({ "token": "secret" }).to_string())
+        } else {
+            (403, String::new(), String::new())
+        }
     });
     let (storage, tokens) = (storage.await, tokens.await);
     let entries = [("layer", "amd64"), ("other", "s390x")].map(|(layer, architecture)| {
