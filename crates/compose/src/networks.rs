@@ -70,7 +70,7 @@ pub(crate) fn check_separation(services: &[Service], findings: &mut Findings) {
 pub(crate) fn check_ports(services: &[Service], findings: &mut Findings) {
     let mut owners = BTreeMap::new();
     for service in services {
-        for number in service.job.more.ports.iter().filter_map(|port| port.number) {
+        for number in service.job.extras.ports.iter().filter_map(|port| port.number) {
             if let Some(owner) = owners.insert(number, &service.name) {
                 let path = format!("{}.ports", service.path());
                 findings.refuse(&path, format!("{owner} already publishes port {number}"));
@@ -105,16 +105,16 @@ pub(crate) fn publish(
             findings.ignore(&path, message);
         }
         for (number, target) in ports {
-            if job.more.ports.len() == PORTS_MAX {
+            if job.extras.ports.len() == PORTS_MAX {
                 findings.refuse(&path, format!("a service publishes at most {PORTS_MAX} ports"));
                 return;
             }
             let mut name = format!("p{target}");
             if isolation.published.contains_key(&name) {
-                name = format!("{name}-{}", job.more.ports.len());
+                name = format!("{name}-{}", job.extras.ports.len());
             }
             isolation.published.insert(name.clone(), target);
-            job.more.ports.push(Port { name, number });
+            job.extras.ports.push(Port { name, number });
         }
     }
 }

@@ -60,8 +60,8 @@ pub fn plan<'a>(
         let active = record.filter(|record| !view.has_ended(record));
         if active.is_some_and(|record| !belongs_to(&record.job, &project.name)) {
             conflict(format!("job {name} is not part of this application; use --project-name"));
-        } else if active.is_some_and(|record| record.job.stays != service.job.stays) {
-            let change = match service.job.stays {
+        } else if active.is_some_and(|record| record.job.is_service != service.job.is_service) {
+            let change = match service.job.is_service {
                 true => "a one-off job, and cannot become a service",
                 false => "a service, and cannot become a one-off job",
             };
@@ -113,7 +113,7 @@ fn compare(
     }
     let changes = record.changed_fields(job);
     let [waiting, running, _, failed] = view.task_counts(record);
-    let has_failed = match job.stays {
+    let has_failed = match job.is_service {
         true => view.failure(record, now_ms).is_some(),
         false => waiting + running == 0 && failed > 0,
     };
@@ -140,7 +140,7 @@ pub fn active_jobs(project: &Project, view: &JobSnapshot) -> Vec<String> {
 pub fn orphans(project: &Project, view: &JobSnapshot) -> Vec<String> {
     let mut names = active_jobs(project, view);
     names.retain(|name| {
-        view.jobs.get(name).is_some_and(|stored| stored.record.job.stays)
+        view.jobs.get(name).is_some_and(|stored| stored.record.job.is_service)
             && !project.disabled_jobs.contains(name)
             && project.services.iter().all(|service| service.job.name != *name)
     });

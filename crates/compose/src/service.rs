@@ -108,9 +108,9 @@ impl Service {
         }
         // A published port may be a database's, whose connections never drain. Docker does not wait
         // for connections either. A service without ports is marked when it is stored.
-        self.job.tcp = !is_one_off && !self.job.more.ports.is_empty();
+        self.job.tcp = !is_one_off && !self.job.extras.ports.is_empty();
         if is_one_off {
-            self.job.stays = false;
+            self.job.is_service = false;
             self.job.stop_first = false;
             if let Some(isolation) = &mut self.job.isolation {
                 isolation.names.clear();
@@ -133,7 +133,7 @@ pub(crate) fn translate(
         env: environment(&mut section, context, findings),
         user: section.parse("user", findings, scalar).filter(|user| !user.is_empty()),
         volumes: volumes::mounts(&job_name, &mut section, &context.volumes, findings),
-        stays: true,
+        is_service: true,
         name: job_name,
         ..Job::default()
     };

@@ -76,7 +76,7 @@ fn services_become_jobs_in_dependency_order() {
     assert_eq!(job_names(&project), ["myshop-db", "myshop-migrate", "myshop-web"]);
     let [db, migrate, web] = &project.services[..] else { panic!("three services") };
     assert_eq!([db.stage, migrate.stage, web.stage], [0, 1, 2]);
-    assert!(db.job.stays && !migrate.job.stays && migrate.source == ImageSource::Build);
+    assert!(db.job.is_service && !migrate.job.is_service && migrate.source == ImageSource::Build);
 
     let mount = |name: &str, path: &str| VolumeMount { name: name.into(), path: path.into() };
     let mounts = [mount("myshop_data", "/var/lib/db"), mount("myshop-db_cache", "/cache")];
@@ -85,7 +85,7 @@ fn services_become_jobs_in_dependency_order() {
     let isolation = db.job.isolation.as_ref().expect("isolation");
     assert_eq!(isolation.names, ["db", "postgres", "sql"]);
     assert_eq!(isolation.health_check.test, ["CMD-SHELL", "echo $HOME"]);
-    assert!(db.job.more.ports.is_empty());
+    assert!(db.job.extras.ports.is_empty());
 
     let web = &web.job;
     assert_eq!(web.image.as_ref().map(|image| image.name.as_str()), Some("web:1"));
@@ -94,7 +94,7 @@ fn services_become_jobs_in_dependency_order() {
     assert_eq!(env.join(" "), "FLAG=no FROM_SHELL=yes MODE=8 OVERRIDDEN=own RATIO=1.1 VERSION=v1");
     assert_eq!((web.cores_milli, web.memory, web.memory_max), (500, 128 << 20, Some(128 << 20)));
     let published = &web.isolation.as_ref().expect("isolation").published;
-    let ports: Vec<_> = web.more.ports.iter().map(|p| (p.number, published[&p.name])).collect();
+    let ports: Vec<_> = web.extras.ports.iter().map(|p| (p.number, published[&p.name])).collect();
     assert_eq!(ports, [(Some(8_080), 80), (None, 443), (Some(8_081), 80)]);
 }
 
@@ -309,7 +309,7 @@ fn one_off_jobs_are_not_orphans() {
     let project = read_service("scale: 1");
     let service = project.services[0].job.clone();
     let removed = Job { name: "myshop-old".into(), ..service.clone() };
-    let backup = Job { name: "myshop-backup".into(), stays: false, ..service.clone() };
+    let backup = Job { name: "myshop-backup".into(), is_service: false, ..service.clone() };
     let view = cluster([service, removed, backup]);
     assert_eq!(orphans(&project, &view), ["myshop-old"]);
     assert_eq!(active_jobs(&project, &view), ["myshop-backup", "myshop-old", "myshop-a"]);

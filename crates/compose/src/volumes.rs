@@ -111,7 +111,7 @@ fn absolute(path: &str) -> String {
 fn add_image_volume(service: &mut Service, path: &str, findings: &mut Findings) {
     let (at, subject) = (service.path(), format!("the image's VOLUME {path}"));
     let job = &mut service.job;
-    if !job.stays {
+    if !job.is_service {
         findings.ignore(&at, format!("{subject} is not kept, because the service runs once"));
         return;
     }

@@ -135,7 +135,7 @@ impl JobClient {
             let active = before.filter(|stored| !view.has_ended(&stored.record));
             match active.map(|stored| &stored.record) {
                 Some(record) if record.stopped => return Err(JobError::Stopping(name.into())),
-                Some(record) if !record.job.stays => {
+                Some(record) if !record.job.is_service => {
                     return Err(JobError::StillActive(name.into()));
                 }
                 _ => {}
@@ -144,7 +144,7 @@ impl JobClient {
             let fails =
                 |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
             let force_restart = force_restart || active.is_some_and(fails);
-            let previous = before.map(|stored| &stored.record).filter(|record| record.job.stays);
+            let previous = before.map(|stored| &stored.record).filter(|record| record.job.is_service);
             let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;
             job.validate().map_err(JobError::Invalid)?;
             view.admit(&job).map_err(JobError::Invalid)?;
@@ -173,7 +173,7 @@ impl JobClient {
         let key = keys::job(name);
         for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
-            let stored = view.jobs.get(name).filter(|stored| stored.record.job.stays);
+            let stored = view.jobs.get(name).filter(|stored| stored.record.job.is_service);
             let stored = stored.ok_or_else(|| JobError::NotFound(name.into()))?;
             if stored.record.stopped {
                 return Err(JobError::Stopping(name.into()));
@@ -217,7 +217,7 @@ impl JobClient {
     pub async fn restart(&self, name: &str) -> Result<Option<u64>, JobError> {
         let unknown = || JobError::NotFound(name.into());
         let previous = self.view().await?.jobs.remove(name).ok_or_else(unknown)?.record;
-        if previous.job.stays {
+        if previous.job.is_service {
             let same = |job: Option<&Job>| job.cloned().ok_or_else(|| unknown().to_string());
             return self.deploy(name, true, same).await.map(Some);
         }

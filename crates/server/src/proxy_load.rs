@@ -65,14 +65,14 @@ impl Samples {
         let mut load = BalancerLoad::default();
         for (service, sum) in sums.into_iter().take(SERVICES_MAX) {
             let mean = hundredths(sum as f64 / self.0.len() as f64);
-            load.open.extend((sum > 0).then(|| (service.clone(), mean)));
+            load.in_flight.extend((sum > 0).then(|| (service.clone(), mean)));
             load.latency.extend(self.latency(service).map(|seen| (service.clone(), seen)));
             let failing = self.failing(service);
             load.failing.extend((!failing.is_empty()).then(|| (service.clone(), failing)));
             let all = self.0.iter().filter_map(|(_, all)| all.get(service));
             for (&version, &(requests, failed)) in all.flat_map(|traffic| &traffic.versions) {
                 let sum =
-                    load.answers.entry(service.clone()).or_default().entry(version).or_default();
+                    load.responses.entry(service.clone()).or_default().entry(version).or_default();
                 *sum = sum.plus(RequestCounts { requests, failed });
             }
         }
@@ -116,10 +116,10 @@ fn differs(old: &BalancerLoad, new: &BalancerLoad) -> bool {
     let slower = |(was, now): (&Latency, &Latency)| {
         moved(was.p95_ms, now.p95_ms) || moved(was.per_s, now.per_s)
     };
-    old.answers != new.answers
+    old.responses != new.responses
         || old.failing != new.failing
-        || old.open.keys().ne(new.open.keys())
-        || old.open.values().zip(new.open.values()).any(|(was, now)| moved(*was, *now))
+        || old.in_flight.keys().ne(new.in_flight.keys())
+        || old.in_flight.values().zip(new.in_flight.values()).any(|(was, now)| moved(*was, *now))
         || old.latency.keys().ne(new.latency.keys())
         || old.latency.values().zip(new.latency.values()).any(slower)
 }
@@ -220,8 +220,8 @@ mod tests {
         counts(SAMPLES_MAX, &mut all, &open(9));
         counts(SAMPLES_MAX / 2, &mut all, &open(3));
         let load = all.load();
-        assert_eq!(load.open["web"], 6.0);
-        let with = |mean| BalancerLoad { open: [("web".into(), mean)].into(), ..load.clone() };
+        assert_eq!(load.in_flight["web"], 6.0);
+        let with = |mean| BalancerLoad { in_flight: [("web".into(), mean)].into(), ..load.clone() };
         assert!(!differs(&load, &with(6.2)) && differs(&load, &with(7.0)));
         assert!(differs(&load, &BalancerLoad::default()));
         (0..SAMPLES_MAX).for_each(|_| all.push(SAMPLE_INTERVAL, BTreeMap::new()));
@@ -267,7 +267,7 @@ mod tests {
         assert!(all.has_errors(3) && !all.has_errors(2));
         let responses = |requests, failed| RequestCounts { requests, failed };
         assert_eq!(
-            all.load().answers["web"],
+            all.load().responses["web"],
             [(1, responses(30, 0)), (2, responses(10, 3))].into()
         );
     }

@@ -39,7 +39,7 @@ pub(crate) fn tracked_objects(handle: &MemberHandle) -> TrackedObjects {
     let mut all: TrackedObjects =
         kinds.filter_map(|(kind, prefix)| Some((kind, below(prefix)?))).collect();
     if let Some((view, _)) = status::read_snapshot(handle) {
-        let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.stays);
+        let services = view.jobs.iter().filter(|(_, stored)| stored.record.job.is_service);
         let services = services.map(|(name, stored)| (name.clone(), deployment(&stored.record)));
         all.push((ChangeKind::Deployment, services.collect()));
         let drains = view.drains.keys().map(|node| (node.clone(), "it gets no tasks".to_owned()));

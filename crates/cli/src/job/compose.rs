@@ -234,7 +234,7 @@ async fn run_stage(
             versions.push(view.jobs.get(&job.name).map_or(0, |known| known.record.rollout.version));
             continue;
         }
-        versions.push(if job.stays {
+        versions.push(if job.is_service {
             let change = |_: Option<&Job>| Ok(job.clone());
             with_timeout(connect, jobs.deploy(&job.name, false, change)).await?
         } else {
@@ -244,7 +244,7 @@ async fn run_stage(
     }
     for (step, version) in stage.iter().zip(versions) {
         let job = &step.service.job;
-        let ready = match job.stays {
+        let ready = match job.is_service {
             true => wait_healthy(connect, jobs, &job.name, version).await,
             false => wait_finished(connect, jobs, &job.name).await,
         };
@@ -295,8 +295,8 @@ fn print_ports(connect: &ConnectArgs, project: &Project, view: &JobSnapshot) {
         let job = &service.job;
         let Some(isolation) = &job.isolation else { continue };
         let grants = view.grants.iter().filter(|((_, name, _), _)| *name == job.name);
-        for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.leave.is_none()) {
-            for (port, number) in job.more.ports.iter().zip(&grant.record.more.ports) {
+        for ((node, ..), grant) in grants.filter(|(_, grant)| grant.record.stop_reason.is_none()) {
+            for (port, number) in job.extras.ports.iter().zip(&grant.record.extras.ports) {
                 let Some(target) = isolation.published.get(&port.name) else { continue };
                 match connect.is_json() {
                     true => println!(

@@ -145,7 +145,7 @@ impl DeployArgs {
         let change = |current: Option<&Job>| self.job(file.as_ref(), current);
         let view = with_timeout(&self.connect, jobs.view()).await?;
         let current = view.jobs.get(&self.name).map(|known| &known.record.job);
-        let job = change(current.filter(|job| job.stays))?;
+        let job = change(current.filter(|job| job.is_service))?;
         if !self.anyway
             && let Some(reason) = view.explain_unplaceable(&job).filter(|reason| !reason.fits_empty)
         {
@@ -197,13 +197,13 @@ impl DeployArgs {
         job.user = job.user.or_else(|| owner?.user.clone());
         job.check_path = self.check_path.clone().or(job.check_path);
         job = self.service.apply(self.process.apply(job), current, &self.hosts);
-        let measure = scaling_metric(self.query.clone(), self.target)?;
+        let metric = scaling_metric(self.query.clone(), self.target)?;
         job = apply_scaling(
             job,
             self.count,
-            ScalingTargets { requests: self.requests, latency_ms: self.latency, measure },
+            ScalingTargets { requests: self.requests, latency_ms: self.latency, metric },
         )?;
-        job.once = self.once.unwrap_or(job.once);
+        job.at_most_once = self.once.unwrap_or(job.at_most_once);
         // A variable may be in `env` or `env_from`, but not both.
         let given = self.env.iter().chain(&self.env_from).map(|(name, _)| name);
         for name in given.chain(&self.unset) {
@@ -241,7 +241,7 @@ impl DeployArgs {
 /// Returns a service with default settings.
 pub(super) fn default_service(name: &str) -> Job {
     let (cores_milli, memory) = (DEFAULT_CORES_MILLI, DEFAULT_MEMORY);
-    Job { name: name.into(), cores_milli, memory, stays: true, ..Job::default() }
+    Job { name: name.into(), cores_milli, memory, is_service: true, ..Job::default() }
 }
 
 /// Returns whether the argument is a job file rather than a job name.
@@ -348,12 +348,12 @@ pub(super) async fn wait_healthy(
                 rollout.version
             ));
         }
-        if !rollout.open && view.healthy_count(record) == record.job.count as usize {
+        if !rollout.in_progress && view.healthy_count(record) == record.job.count as usize {
             print_deployed(connect, name, version, &instance_nodes(&view, record));
             return Ok(());
         }
         // If there is a previous version, the scheduler decides whether to roll back.
-        if rollout.before.is_none()
+        if rollout.previous.is_none()
             && let Some(failed) = view.failure(record, now_ms())
         {
             let next = format!("it is tried again until you stop it: `synod job stop {name}`");
@@ -414,11 +414,11 @@ impl RolloutProgress {
             message.push(format!("{name} waits\n{}", show::indented(&reason.to_string(), "  ")));
         }
         for number in 0..=record.job.count {
-            if let Some(task) = view.task(name, number).filter(|task| !task.unwell.is_empty()) {
-                message.push(format!("{name}/{number} is not well yet: {}", task.unwell));
+            if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty()) {
+                message.push(format!("{name}/{number} is not well yet: {}", task.health_error));
             }
         }
-        if healthy == record.job.count as usize && record.rollout.before.is_none() {
+        if healthy == record.job.count as usize && record.rollout.previous.is_none() {
             message.push(format!(
                 "all instances of {name} are well, and the node that places jobs does not say so: it may be \
                  of an older release"
@@ -450,11 +450,11 @@ mod tests {
 
     #[test]
     fn service_has_a_port_unless_it_was_deployed_without_one() {
-        assert_eq!(deployed("--command web", None, None).more.ports.len(), 1);
+        assert_eq!(deployed("--command web", None, None).extras.ports.len(), 1);
         let worker = deployed("--no-port --command mail", None, None);
-        assert!(deployed("--command mail2", None, Some(&worker)).more.ports.is_empty());
+        assert!(deployed("--command mail2", None, Some(&worker)).extras.ports.is_empty());
         let web = deployed("--host shop.example/a --check-path /up", None, Some(&worker));
-        assert_eq!((web.more.ports.len(), web.check.host.as_deref()), (1, Some("shop.example")));
+        assert_eq!((web.extras.ports.len(), web.check.host.as_deref()), (1, Some("shop.example")));
     }
 
     #[test]

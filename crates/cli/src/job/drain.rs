@@ -105,7 +105,7 @@ fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
     let here: BTreeSet<&String> =
         view.grants.keys().filter(|(at, ..)| at == node).map(|(_, job, _)| job).collect();
     let services = here.into_iter().filter_map(|job| view.jobs.get(job));
-    let waiting = services.filter(|known| known.record.job.stays).filter_map(|known| {
+    let waiting = services.filter(|known| known.record.job.is_service).filter_map(|known| {
         let name = &known.record.job.name;
         if let Some(reason) =
             view.explain_pending(known).or_else(|| view.explain_blocked_drain(name, now_ms()))
@@ -113,9 +113,9 @@ fn blocked_services(view: &JobSnapshot, node: &str) -> Vec<String> {
             let reason = show::indented(&reason.to_string(), "  ");
             return Some(format!("{name} has no place elsewhere yet\n{reason}"));
         }
-        let task = |number| view.task(name, number).filter(|task| !task.unwell.is_empty());
+        let task = |number| view.task(name, number).filter(|task| !task.health_error.is_empty());
         let sick = (0..view.shown_tasks(&known.record)).find_map(task)?;
-        let reason = display_inline(sick.unwell.as_bytes());
+        let reason = display_inline(sick.health_error.as_bytes());
         Some(format!("{name} stays until its next instance is well: {reason}"))
     });
     waiting.collect()

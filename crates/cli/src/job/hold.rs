@@ -46,8 +46,8 @@ pub(super) struct HoldArgs {
 
 /// Converts a job's resources to the API's type.
 fn resource_needs(job: &Job) -> ResourceNeeds {
-    let more = &job.more;
-    let gpus = more.gpus.as_ref().map(|gpus| GpuNeeds {
+    let extras = &job.extras;
+    let gpus = extras.gpus.as_ref().map(|gpus| GpuNeeds {
         count: gpus.count,
         share_milli: gpus.milli,
         model: gpus.model.clone(),
@@ -56,16 +56,16 @@ fn resource_needs(job: &Job) -> ResourceNeeds {
     let constraint = |like: &synod_jobs::JobConstraint| NodeConstraint {
         attribute: like.attribute.clone(),
         value: like.value.clone(),
-        unlike: !like.is,
+        unlike: !like.equals,
     };
     ResourceNeeds {
         cores_milli: job.cores_milli,
         memory: job.memory,
-        disk: more.disk,
-        bandwidth: more.bandwidth,
+        disk: extras.disk,
+        bandwidth: extras.bandwidth,
         gpus,
-        ports: more.ports.iter().map(|port| port.number.unwrap_or(0).into()).collect(),
-        licences: more.licences.clone().into_iter().collect(),
+        ports: extras.ports.iter().map(|port| port.number.unwrap_or(0).into()).collect(),
+        licences: extras.licences.clone().into_iter().collect(),
         constraints: job.constraints.iter().map(constraint).collect(),
     }
 }
@@ -77,11 +77,11 @@ fn environment(session: &Session, job: &Job, grant: &Grant) -> Vec<(&'static str
         ("SYNOD_TOKEN", grant.token.to_string()),
         ("SYNOD_SESSION", format!("{:x}", session.id())),
     ];
-    if job.more.gpus.is_some() {
+    if job.extras.gpus.is_some() {
         let gpus: Vec<&str> = grant.gpus.iter().map(|gpu| &*gpu.id).collect();
         all.push(("CUDA_VISIBLE_DEVICES", gpus.join(",")));
     }
-    for (port, number) in job.more.ports.iter().zip(&grant.ports) {
+    for (port, number) in job.extras.ports.iter().zip(&grant.ports) {
         // Leaking is fine: there are few names, and they are needed until exit.
         all.push((Box::leak(port.variable().into_boxed_str()), number.to_string()));
     }

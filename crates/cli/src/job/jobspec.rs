@@ -68,7 +68,7 @@ pub(super) fn read(path: &Path, is_service: bool) -> Outcome<JobFile> {
     let (mut job, notes) = read?;
     resolve_program_path(path, &mut job).map_err(|e| with_path(&e))?;
     notes.warnings().iter().for_each(|words| note(&with_path(words)));
-    if is_service && !job.stays {
+    if is_service && !job.is_service {
         return Err(with_path(&"type = \"batch\": `synod job run FILE` runs it"));
     }
     Ok(JobFile { job, hosts: notes.hosts })
@@ -171,8 +171,8 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
         match &structure {
             Structure::Attribute(a) => match a.key() {
                 "type" => match &*text(a)? {
-                    "batch" => job.stays = false,
-                    "service" => job.stays = true,
+                    "batch" => job.is_service = false,
+                    "service" => job.is_service = true,
                     other => {
                         return Err(format!(
                             "type = {other:?}: \"batch\" and \"service\" are known here"
@@ -183,13 +183,13 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
                     job.priority = number(a).map_err(|reason| format!("{reason}, 0 to 100"))?;
                 }
                 "queue" => job.queue = text(a)?,
-                "strategy" => job.wishes.strategy = strategy(&text(a)?)?,
-                "kind" => job.wishes.kind = text(a)?,
+                "strategy" => job.preferences.strategy = strategy(&text(a)?)?,
+                "kind" => job.preferences.kind = text(a)?,
                 _ => notes.ignore_or_reject(&structure, "the job", &known)?,
             },
             Structure::Block(b) => match b.identifier() {
                 "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.wishes.affinities.push(parse_affinity(b)?),
+                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
                 "group" => {
                     groups += 1;
                     parse_group(b, &mut job, notes)?;
@@ -198,7 +198,7 @@ fn parse_job(block: Block, notes: &mut ParseNotes, is_service: bool) -> Outcome<
             },
         }
     }
-    if !job.stays && std::mem::take(&mut job.check) != CheckSettings::default() {
+    if !job.is_service && std::mem::take(&mut job.check) != CheckSettings::default() {
         notes.ignored.insert("check".into());
     }
     if let Some(label) = &notes.service_port {
@@ -229,13 +229,13 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
         match structure {
             Structure::Attribute(a) => match a.key() {
                 "count" => job.count = number(a)?,
-                "together" => job.together = boolean(a)?,
-                "keep" => job.keeps = number(a)?,
+                "together" => job.gang = boolean(a)?,
+                "keep" => job.protected_tasks = number(a)?,
                 _ => notes.ignore_or_reject(structure, "the group", &known)?,
             },
             Structure::Block(b) => match b.identifier() {
                 "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.wishes.affinities.push(parse_affinity(b)?),
+                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
                 "reschedule" => {
                     for inner in b.body.iter() {
                         match inner {
@@ -253,7 +253,7 @@ fn parse_group(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome 
                     for inner in b.body.iter() {
                         match inner {
                             Structure::Attribute(a) if a.key() == "size" => {
-                                job.more.disk = mib(a)?;
+                                job.extras.disk = mib(a)?;
                             }
                             other => notes.ignore_or_reject(other, "ephemeral_disk", &["size"])?,
                         }
@@ -299,18 +299,18 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
                 "kill_timeout" => job.stop.grace_ms = Some(parse_millis(&text(a)?)?),
                 "run_time" => job.run_s = Some(super::parse_seconds(&text(a)?)?),
                 "work" => {
-                    job.wishes.work_ms = super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
+                    job.preferences.work_ms = super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
                 }
                 _ => notes.ignore_or_reject(structure, "the task", &known)?,
             },
             Structure::Block(b) => match b.identifier() {
                 "constraint" => job.constraints.push(parse_constraint(b)?),
-                "affinity" => job.wishes.affinities.push(parse_affinity(b)?),
+                "affinity" => job.preferences.affinities.push(parse_affinity(b)?),
                 "input" => {
                     let (like, bytes) = parse_condition(b, "size")?;
                     let bytes = bytes.ok_or("input: how large is it? Say size = \"10GiB\"")?;
                     let bytes = super::parse_bytes(&bytes)?;
-                    job.wishes.inputs.push(Input { bytes, at: like.into() });
+                    job.preferences.inputs.push(Input { bytes, at: like.into() });
                 }
                 "config" => parse_config(b, job)?,
                 "env" => job.env.extend(parse_variables(b, "NAME = \"value\"")?),

@@ -53,7 +53,7 @@ pub(super) fn parse_service(block: &Block, job: &mut Job, notes: &mut ParseNotes
 
 /// Makes the port with this name or number the first, which is the one that is checked and balanced.
 pub(super) fn move_port_first(job: &mut Job, label: &str) -> Outcome {
-    let ports = &mut job.more.ports;
+    let ports = &mut job.extras.ports;
     let is_it =
         |port: &Port| port.name == label || port.number.is_some_and(|n| label.parse() == Ok(n));
     match ports.iter().position(is_it) {
@@ -71,7 +71,7 @@ pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
         max: 0,
         requests: DEFAULT_TARGET_REQUESTS,
         latency_ms: None,
-        measure: None,
+        metric: None,
     };
     let (mut query, mut target) = (None, None);
     for structure in block.body.iter() {
@@ -90,7 +90,7 @@ pub(super) fn parse_scaling(block: &Block) -> Outcome<ScalingPolicy> {
             }
         }
     }
-    scaling.measure = scaling_metric(query, target)?;
+    scaling.metric = scaling_metric(query, target)?;
     match scaling.max {
         0 => Err("scaling: how many instances at most? Say max = 10".into()),
         _ => Ok(scaling),
@@ -113,7 +113,7 @@ pub(super) fn parse_network(block: &Block, job: &mut Job) -> Outcome {
     for structure in block.body.iter() {
         match structure {
             Structure::Attribute(a) if a.key() == "mbits" => {
-                job.more.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000);
+                job.extras.bandwidth = number::<u64>(a)?.saturating_mul(1_000_000);
             }
             Structure::Block(b) if b.identifier() == "port" => {
                 let mut port = Port { name: label(b)?, number: None };
@@ -125,7 +125,7 @@ pub(super) fn parse_network(block: &Block, job: &mut Job) -> Outcome {
                         other => return Err(unknown_field(other, "port", &["static"])),
                     }
                 }
-                job.more.ports.push(port);
+                job.extras.ports.push(port);
             }
             other => return Err(unknown_field(other, "network", &["mbits", "port"])),
         }

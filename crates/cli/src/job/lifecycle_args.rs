@@ -90,7 +90,7 @@ impl ServiceArgs {
         job.volumes.sort_by(|a, b| a.name.cmp(&b.name));
         job.stop_first = self.stop_first.unwrap_or(job.stop_first);
         if self.no_port {
-            job.more.ports.clear();
+            job.extras.ports.clear();
             return Job { tcp: false, check_path: None, check: CheckSettings::default(), ..job };
         }
         job.tcp = self.tcp.unwrap_or(job.tcp);
@@ -102,11 +102,11 @@ impl ServiceArgs {
             failures: self.check_failures.or(job.check.failures),
             host: self.check_host.clone().or(job.check.host).or(routed.map(str::to_owned)),
         };
-        let is_worker = current.is_some_and(|current| current.more.ports.is_empty());
+        let is_worker = current.is_some_and(|current| current.extras.ports.is_empty());
         let needs_port =
             job.tcp || job.check_path.is_some() || !job.check.is_default() || !hosts.is_empty();
-        if job.more.ports.is_empty() && (needs_port || !is_worker) {
-            job.more.ports.push(Port { name: "http".into(), number: None });
+        if job.extras.ports.is_empty() && (needs_port || !is_worker) {
+            job.extras.ports.push(Port { name: "http".into(), number: None });
         }
         job
     }

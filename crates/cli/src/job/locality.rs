@@ -45,13 +45,13 @@ fn locate(account: S3Account, objects: &[S3Url]) -> Option<DataLocality> {
 /// Adds locality hints to a batch job, unless it has its own placement preferences.
 pub(super) async fn add_hints(job: Job) -> Job {
     let objects = referenced_objects(&job);
-    let asks = !objects.is_empty() && job.wishes == Preferences::default() && !job.stays;
+    let asks = !objects.is_empty() && job.preferences == Preferences::default() && !job.is_service;
     let Some(account) = s3_account(&job).filter(|_| asks) else { return job };
     let (tell, told) = tokio::sync::oneshot::channel();
     // The thread is detached, so an unresponsive store blocks nothing.
     std::thread::spawn(move || tell.send(locate(account, &objects)));
     let near = tokio::time::timeout(LOCATE_TIMEOUT, told).await.ok().and_then(Result::ok).flatten();
-    Job { near: near.unwrap_or_default(), ..job }
+    Job { locality: near.unwrap_or_default(), ..job }
 }
 
 #[cfg(test)]

@@ -228,13 +228,13 @@ impl JobFollower {
         }
         for number in 0..job.job.count {
             let Some(task) = view.task(&self.name, number) else { continue };
-            match (&task.state, task.before.last()) {
+            match (&task.state, task.attempts.last()) {
                 (TaskState::Ended { end, node, .. }, _) if !end.is_success() => {
                     report(Some(number), format!("{}/{number} at {node}: {end}", self.name));
                 }
                 (TaskState::Ended { .. }, _) | (_, None) => {}
                 (_, Some(before)) => {
-                    let (name, run) = (&self.name, task.before.len() + 1);
+                    let (name, run) = (&self.name, task.attempts.len() + 1);
                     let node = &before.node;
                     let message =
                         format!("{name}/{number} runs again ({run}); at {node}: {before}");
@@ -337,7 +337,7 @@ pub(super) async fn print_logs(
 ) -> Outcome {
     let view = with_timeout(connect, jobs.view()).await?;
     let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
-    if known.record.job.stays && task.is_none() && !is_stderr {
+    if known.record.job.is_service && task.is_none() && !is_stderr {
         return service_logs(connect, jobs, name, follow).await;
     }
     let stream = if is_stderr { OutputStream::Stderr } else { OutputStream::Stdout };
@@ -354,7 +354,7 @@ pub(super) async fn print_earlier_runs(
     let known = view.jobs.get(name).ok_or_else(|| JobError::NotFound(name.into()).to_string())?;
     let job = &known.record.job;
     let (tasks, streams) = match (task, is_stderr) {
-        (None, false) if job.stays => {
+        (None, false) if job.is_service => {
             (0..=job.count, &[OutputStream::Stdout, OutputStream::Stderr][..])
         }
         (task, false) => (task.unwrap_or(0)..=task.unwrap_or(0), &[OutputStream::Stdout][..]),
@@ -363,7 +363,7 @@ pub(super) async fn print_earlier_runs(
     let outputs = OutputClient::new(connect);
     let mut any = false;
     for (number, task) in tasks.filter_map(|number| Some((number, view.task(name, number)?))) {
-        for before in &task.before {
+        for before in &task.attempts {
             any = true;
             note(&format!("{name}/{number} {}", show::format_earlier_run(&known.record, before)));
             let Some(output) = before.output_location(name, number) else { continue };

@@ -38,7 +38,7 @@ pub(super) struct ScalingTargets {
     /// Target latency in milliseconds; 0 disables it.
     pub latency_ms: Option<u32>,
     /// A query and its target value per instance.
-    pub measure: Option<CustomMetric>,
+    pub metric: Option<CustomMetric>,
 }
 
 /// Applies a count and autoscaling targets to a job. Omitted values stay unchanged.
@@ -52,7 +52,7 @@ pub(super) fn apply_scaling(
         (None, Some(was)) => Some((was.min, was.max)),
         _ if targets.requests.is_some()
             || targets.latency_ms.is_some()
-            || targets.measure.is_some() =>
+            || targets.metric.is_some() =>
         {
             return Err(
                 "--requests, --latency and --query count when the size follows them: say --count MIN..MAX, too"
@@ -74,7 +74,7 @@ pub(super) fn apply_scaling(
             max,
             requests,
             latency_ms,
-            measure: targets.measure.or(was.and_then(|was| was.measure)),
+            metric: targets.metric.or(was.and_then(|was| was.metric)),
         }
     });
     if let Some(scaling) = scaling.as_ref().filter(|scaling| scaling.min > scaling.max) {
@@ -110,7 +110,7 @@ mod tests {
             max: 10,
             requests: DEFAULT_TARGET_REQUESTS,
             latency_ms: None,
-            measure: None,
+            metric: None,
         };
         assert_eq!((scaled.count, scaled.scaling.clone()), (2, Some(default.clone())));
         let five = || ScalingTargets { requests: Some(5), ..ScalingTargets::default() };

@@ -30,7 +30,7 @@ pub(super) fn printable_lines(text: &str, by: &str) -> String {
 /// Formats the error for a job that no node can run.
 pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
     let tasks =
-        if job.together { format!("{} tasks that need", job.count) } else { "it needs".into() };
+        if job.gang { format!("{} tasks that need", job.count) } else { "it needs".into() };
     format!(
         "no node can run job {:?}: {tasks} {}\n{}\nnothing was submitted; --anyway has it wait for \
          a node that can",
@@ -133,14 +133,14 @@ fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
         "waiting": waiting, "running": running, "done": done, "failed": failed,
         "tasks": (0..job.job.count).map(task).collect::<Vec<_>>(),
         "why": view.explain_pending(known).as_ref().map(reason_json),
-        "rollout": job.job.stays.then_some(&job.rollout),
+        "rollout": job.job.is_service.then_some(&job.rollout),
         "open_requests": job.job.scaling.as_ref().and_then(|_| view.in_flight(&job.job.name)),
         "latency": job.job.scaling.as_ref().and_then(|_| view.latency(&job.job.name)),
     })
 }
 
 /// Prints a service's current version and the versions it can revert to.
-fn print_versions(name: &str, Rollout { version, open, before, failed, past }: &Rollout) {
+fn print_versions(name: &str, Rollout { version, in_progress: open, previous: before, failed, past }: &Rollout) {
     let before = before.as_ref().filter(|_| *open);
     match before {
         Some(before) => line!(
@@ -177,7 +177,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         1 => line!("  it needs {}", job.job.resources()),
         count => line!("  each of its {count} tasks needs {}", job.job.resources()),
     }
-    if let Some(ScalingPolicy { min, max, requests, latency_ms, measure }) = &job.job.scaling {
+    if let Some(ScalingPolicy { min, max, requests, latency_ms, metric }) = &job.job.scaling {
         let open = match view.in_flight(name) {
             Some(open) => format!("{} are open", open.round()),
             None => "no balancer tells of any, so it does not shrink".into(),
@@ -190,7 +190,7 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
             };
             line!("  95 of 100 answers are to take {target} ms at most: {is}");
         }
-        if let Some(CustomMetric { query, target }) = measure {
+        if let Some(CustomMetric { query, target }) = metric {
             let gives = match view.query_results.get(name) {
                 Some(value) => format!("gives {value}"),
                 None => "gives no number, so it does not shrink".into(),
@@ -205,23 +205,23 @@ pub(super) fn print_job(connect: &ConnectArgs, view: &JobSnapshot, name: &str) -
         let digest = image.digest.as_ref().map_or("", |digest| digest.as_str());
         line!("  image {} {digest}", display_inline(image.name.as_bytes()));
     }
-    if job.job.stays {
+    if job.job.is_service {
         print_versions(name, &job.rollout);
         super::volume_command::print_for_job(view, name);
     }
     // For a long-running service, only recent runs are relevant.
-    let runs_shown = if job.job.stays { RUNS_SHOWN } else { usize::MAX };
+    let runs_shown = if job.job.is_service { RUNS_SHOWN } else { usize::MAX };
     for number in 0..view.shown_tasks(job).min(TASKS_SHOWN) {
-        let version = view.version_of(name, number).filter(|_| job.rollout.open);
+        let version = view.version_of(name, number).filter(|_| job.rollout.in_progress);
         let version = version.map_or(String::new(), |version| format!(", version {version}"));
         let extra =
             if number < job.job.count { "" } else { " (an extra one, only for the update)" };
         line!("  task {number}  {}{version}{extra}", format_task_state(view, job, number));
         let Some(task) = view.task(name, number) else { continue };
-        if !task.unwell.is_empty() {
-            line!("    its checks fail: {}", display_inline(task.unwell.as_bytes()));
+        if !task.health_error.is_empty() {
+            line!("    its checks fail: {}", display_inline(task.health_error.as_bytes()));
         }
-        for before in &task.before[task.before.len().saturating_sub(runs_shown)..] {
+        for before in &task.attempts[task.attempts.len().saturating_sub(runs_shown)..] {
             line!("    {}", format_earlier_run(job, before));
         }
         let stderr = view.stderr_tail(name, number);

@@ -157,8 +157,8 @@ impl ResourceArgs {
     /// Overrides the job's resources with the flags that were given.
     pub fn apply(&self, job: Job) -> Job {
         let given = self.extra_resources();
-        let was = job.more;
-        let more = ExtraResources {
+        let was = job.extras;
+        let extras = ExtraResources {
             disk: self.disk.unwrap_or(was.disk),
             bandwidth: self.bandwidth.unwrap_or(was.bandwidth),
             gpus: if self.requests_gpus() { given.gpus } else { was.gpus },
@@ -174,7 +174,7 @@ impl ResourceArgs {
             memory: self.memory.unwrap_or(job.memory),
             priority: self.priority.unwrap_or(job.priority),
             queue: self.queue.clone().unwrap_or(job.queue),
-            more,
+            extras,
             constraints,
             ..job
         }
@@ -215,12 +215,12 @@ pub(crate) fn parse_seconds(text: &str) -> Result<u64, String> {
 }
 
 fn parse_constraint(text: &str) -> Result<JobConstraint, String> {
-    let (attribute, is, value) = match (text.split_once("!="), text.split_once('=')) {
+    let (attribute, equals, value) = match (text.split_once("!="), text.split_once('=')) {
         (Some((name, value)), _) => (name, false, value),
         (None, Some((name, value))) => (name, true, value),
         _ => return Err(format!("{text:?} is not NAME=VALUE or NAME!=VALUE")),
     };
-    Ok(JobConstraint { attribute: attribute.into(), is, value: value.into() })
+    Ok(JobConstraint { attribute: attribute.into(), equals, value: value.into() })
 }
 
 pub(super) fn strategy(text: &str) -> Result<Strategy, String> {
@@ -275,7 +275,7 @@ pub(super) fn parse_variable(text: &str) -> Result<(String, String), String> {
 impl JobSpecArgs {
     pub fn job(self, view: &JobSnapshot) -> Outcome<Job> {
         let like = self.like.as_ref().map(|name| {
-            let known = view.jobs.get(name).filter(|known| known.record.job.stays);
+            let known = view.jobs.get(name).filter(|known| known.record.job.is_service);
             known
                 .map(|known| one_off_job(&known.record.job))
                 .ok_or_else(|| deploy::not_a_service(name))
@@ -311,11 +311,11 @@ impl JobSpecArgs {
                 format!("{program}-{:05x}", RandomState::new().hash_one(program) & 0xf_ffff)
             }),
             count: self.count.unwrap_or(requested.count),
-            together: self.together,
+            gang: self.together,
             run_s: self.run_time,
             reruns: self.reruns.unwrap_or(requested.reruns),
-            keeps: self.keep.unwrap_or(requested.keeps),
-            wishes: Preferences {
+            protected_tasks: self.keep.unwrap_or(requested.protected_tasks),
+            preferences: Preferences {
                 strategy: self.strategy.unwrap_or_default(),
                 affinities: self.affinities.into_iter().map(default_affinity).collect(),
                 kind: self.kind.unwrap_or_default(),
@@ -368,7 +368,7 @@ mod tests {
         assert!(parse_seconds("10ms").is_err());
         assert_eq!(
             parse_constraint("node!=a=b"),
-            Ok(JobConstraint { attribute: "node".into(), is: false, value: "a=b".into() })
+            Ok(JobConstraint { attribute: "node".into(), equals: false, value: "a=b".into() })
         );
         assert_eq!((parse_percent("20%"), parse_percent("12.5")), (Ok(200), Ok(125)));
         assert!(parse_percent("101%").is_err() && parse_percent("x").is_err());

@@ -225,7 +225,7 @@ impl ClusterRun<'_> {
         let Some(copy) = self.tasks.start_backup(now_ms) else { return Ok(()) };
         let node = nodes.remove(&copy.task).into_iter();
         let elsewhere =
-            node.map(|value| JobConstraint { attribute: "node".into(), is: false, value });
+            node.map(|value| JobConstraint { attribute: "node".into(), equals: false, value });
         self.submit_round(vec![copy], elsewhere.collect()).await
     }
 
@@ -241,7 +241,7 @@ impl ClusterRun<'_> {
         let round = self.rounds.len();
         let job = self.round_job(round, attempts.len() as u32);
         let near = self.store.locality_hints(&self.job.plan, &attempts);
-        let job = synod_jobs::Job { constraints, near, ..job };
+        let job = synod_jobs::Job { constraints, locality: near, ..job };
         let is_reduce = attempts.iter().any(|attempt| attempt.task.kind == Phase::Reduce);
         let maps = if is_reduce { self.tasks.map_outputs() } else { Vec::new() };
         let (shared, together) = (self.job.shared.clone(), Together { attempts, maps });

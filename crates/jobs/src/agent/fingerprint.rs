@@ -101,7 +101,7 @@ pub(crate) async fn build_offer(
             None => detect_gpus().await,
         },
         ports: overrides.ports.unwrap_or(DYNAMIC_PORTS),
-        begun_ms: now_ms(),
+        started_ms: now_ms(),
     }
 }
 

@@ -48,7 +48,7 @@ impl IsolatedTask {
         let mut network = NetworkSpec { key, ..NetworkSpec::new(bundle)? };
         // The job's first port is usually in `PORT`, but a mapped port is the image's own choice.
         let mut keeps_port = job.env.contains_key("PORT") || job.env_from.contains_key("PORT");
-        for (index, port) in job.more.ports.iter().enumerate() {
+        for (index, port) in job.extras.ports.iter().enumerate() {
             let host = env.remove(&port.variable()).and_then(|number| number.parse::<u16>().ok());
             let host = host.ok_or_else(|| io::Error::other("a port was not allocated"))?;
             if port.name == RELAY_PORT {
@@ -187,8 +187,8 @@ mod tests {
         let ports = ["http", RELAY_PORT].map(|name| Port { name: name.into(), number: None });
         let variables = [("PORT".into(), 1), (ports[0].variable(), 1), (ports[1].variable(), 2)];
         let mut env = BTreeMap::from(variables.map(|(name, port)| (name, format!("2000{port}"))));
-        let more = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
-        let job = Job { name: "web".into(), more, ..Job::default() };
+        let extras = ExtraResources { ports: ports.into(), ..ExtraResources::default() };
+        let job = Job { name: "web".into(), extras, ..Job::default() };
         let image = ImageConfig::parse(image.as_bytes()).expect("a configuration");
         let task = IsolatedTask::new(&job, &isolation, &image, Path::new("/b"), "", "s", &mut env);
         let network = task.expect("settings").network;

@@ -147,9 +147,9 @@ impl Agent {
                 self.runners.spawn(runner.run(receiver));
                 sender
             });
-            if let Some(leave) = &stored.record.leave {
+            if let Some(stop_reason) = &stored.record.stop_reason {
                 // If the channel is full, the task already has the request.
-                let _ = sender.try_send(TaskCommand::Stop(leave.clone()));
+                let _ = sender.try_send(TaskCommand::Stop(stop_reason.clone()));
             }
         }
         self.prune_output();

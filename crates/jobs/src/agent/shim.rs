@@ -382,7 +382,7 @@ async fn supervise(
                 program.terminate_within(stop, grace);
             }
             () = &mut time_limit, if timed_out.is_none() => {
-                timed_out = Some(RunEnd::TimeOver { limit_s: spec.run_s.unwrap_or(0) });
+                timed_out = Some(RunEnd::TimedOut { limit_s: spec.run_s.unwrap_or(0) });
                 program.terminate_within(stop, grace);
             }
             () = tokio::time::sleep(remaining.min(POLL_INTERVAL)) => {

@@ -155,7 +155,7 @@ impl TaskRunner {
             self.write(vec![Change::Put(key, waits, 0)], true).await;
             return None;
         }
-        if let Some(port) = first_busy_port(&self.grant.more.ports) {
+        if let Some(port) = first_busy_port(&self.grant.extras.ports) {
             self.handle_busy_port(&job.job, previous.as_ref(), port).await;
             return None;
         }
@@ -194,7 +194,7 @@ impl TaskRunner {
         let error = format!("port {port} of {node} is used by a program that is no task");
         let end = RunEnd::NotStarted { error };
         let key = keys::task(&self.job, self.task);
-        if job.more.ports.iter().any(|wanted| wanted.number == Some(port)) {
+        if job.extras.ports.iter().any(|wanted| wanted.number == Some(port)) {
             let run = RunOutcome::Ended { end, stderr: String::new() };
             let record = self.finish_record(job, previous, run, None);
             return self.write(vec![Change::Put(key, encode(&record), 0)], true).await;
@@ -218,7 +218,7 @@ impl TaskRunner {
         run: RunOutcome,
         stop_reason: Option<StopReason>,
     ) -> TaskRecord {
-        if job.stays && stop_reason.is_none() {
+        if job.is_service && stop_reason.is_none() {
             self.count_restart();
         }
         let ran = RunInfo {
@@ -229,7 +229,7 @@ impl TaskRunner {
             at_ms: now_ms(),
             version: self.grant.version,
         };
-        let reruns = RestartPolicy { max_reruns: job.reruns, is_service: job.stays };
+        let reruns = RestartPolicy { max_reruns: job.reruns, is_service: job.is_service };
         let node = ran.node.clone();
         let (end, record) = run_outcome::task_record(run, stop_reason, previous, reruns, ran);
         JobEvent::Ended { job: self.job.clone(), task: self.task, node, end }.log();
@@ -388,7 +388,7 @@ impl TaskRunner {
                 shim.send(&ShimCommand::Until(until)).await;
             }
             let left = Duration::from_millis(until.saturating_sub(since_boot_ms()));
-            let is_portless = job.stays && self.grant.more.ports.is_empty();
+            let is_portless = job.is_service && self.grant.extras.ports.is_empty();
             let starting = started.filter(|_| is_portless && health.since_ms.is_none());
             tokio::select! {
                 report = shim.recv() => match report {
@@ -465,7 +465,7 @@ impl TaskRunner {
         match record.map(|record| (&record.state, record)) {
             Some((TaskState::Running { token, since_ms, .. }, record)) if *token == self.token => (
                 Some(*since_ms),
-                TaskHealth { since_ms: record.healthy_ms, error: record.unwell.clone() },
+                TaskHealth { since_ms: record.healthy_ms, error: record.health_error.clone() },
             ),
             _ => (None, TaskHealth::default()),
         }
@@ -494,17 +494,17 @@ impl TaskRunner {
         let mut all = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
         all.extend(["PATH", "LANG", "TZ"].into_iter().filter_map(own));
         all.insert("HOME".into(), self.dir().join(WORK_DIR).display().to_string());
-        let ports = || job.more.ports.iter().zip(&self.grant.more.ports);
+        let ports = || job.extras.ports.iter().zip(&self.grant.extras.ports);
         if let Some((_, first)) = ports().next() {
             // A convention that many servers follow.
             all.insert("PORT".into(), first.to_string());
         }
-        all.extend(job.near.s3_url(&settings.name).map(|url| (S3_URL_VARIABLE.into(), url.into())));
+        all.extend(job.locality.s3_url(&settings.name).map(|url| (S3_URL_VARIABLE.into(), url.into())));
         all.extend(job.env.clone());
         all.extend(ports().map(|(port, number)| (port.variable(), number.to_string())));
         if !self.shared.offer().gpus.is_empty() {
             // Without this variable, a program would use every GPU.
-            let gpus: Vec<&str> = self.grant.more.gpus.iter().map(|part| &*part.id).collect();
+            let gpus: Vec<&str> = self.grant.extras.gpus.iter().map(|part| &*part.id).collect();
             all.insert("CUDA_VISIBLE_DEVICES".into(), gpus.join(","));
         }
         let of_task = [
@@ -526,7 +526,7 @@ impl TaskRunner {
 
     /// Registers the task if it is a service with a port.
     fn register(&self, job: &Job, health: &TaskHealth) -> Option<Registration> {
-        let port = *self.grant.more.ports.first().filter(|_| job.stays)?;
+        let port = *self.grant.extras.ports.first().filter(|_| job.is_service)?;
         let settings = &self.shared.settings;
         let spec = InstanceSpec {
             service: self.job.clone(),
@@ -555,7 +555,7 @@ impl TaskRunner {
         let running = TaskState::Running { node, address, token, since_ms };
         let record = TaskRecord {
             healthy_ms: health.since_ms,
-            unwell: health.error,
+            health_error: health.error,
             ..TaskRecord::transition(previous, running)
         };
         let record = encode(&record);
@@ -605,7 +605,7 @@ impl TaskRunner {
 
 /// Returns whether a task keeps running while its node is cut off from the cluster.
 fn survives_partition(job: &Job) -> bool {
-    job.stays && !job.once
+    job.is_service && !job.at_most_once
 }
 
 /// Resolves a command, or a closed channel, into the action for this task. `None` means kill.

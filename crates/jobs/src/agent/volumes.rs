@@ -32,7 +32,7 @@ fn volume_dir(jobs_dir: &Path, (name, number): &VolumeKey, record: &VolumeRecord
 pub(crate) async fn open(runner: &TaskRunner, name: &str) -> Result<PathBuf, String> {
     let (shared, key) = (&*runner.shared, (name.to_owned(), runner.task));
     let failed = |why: &dyn std::fmt::Display| format!("volume {name}/{}: {why}", runner.task);
-    if !runner.grant.more.volumes.contains(&key.0) {
+    if !runner.grant.extras.volumes.contains(&key.0) {
         return Err(failed(&"the scheduler did not assign it to this task"));
     }
     loop {

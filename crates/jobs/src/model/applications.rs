@@ -35,7 +35,7 @@ pub(crate) fn applications(
     instances: impl Fn(&str) -> Vec<InstanceRecord>,
 ) -> Applications {
     let mut all = Applications::new();
-    for job in jobs.iter().filter(|job| job.stays) {
+    for job in jobs.iter().filter(|job| job.is_service) {
         let Some(isolation) = &job.isolation else { continue };
         let healthy: Vec<Endpoint> =
             instances(&job.name).into_iter().filter_map(|one| endpoint(one, secret)).collect();
@@ -56,7 +56,7 @@ mod tests {
     fn names_lead_to_healthy_instances_of_the_same_application() {
         let job = |application: &str, name: &str| Job {
             name: format!("{application}-{name}"),
-            stays: true,
+            is_service: true,
             isolation: Some(Isolation {
                 application: application.into(),
                 names: vec![name.into()],

@@ -43,20 +43,20 @@ pub struct ScalingPolicy {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latency_ms: Option<u32>,
     /// An additional custom metric. The highest recommendation wins.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub measure: Option<CustomMetric>,
+    #[serde(rename = "measure", default, skip_serializing_if = "Option::is_none")]
+    pub metric: Option<CustomMetric>,
 }
 
 impl ScalingPolicy {
     /// Validates the policy. Errors are user-facing messages.
     pub(crate) fn validate(&self) -> Result<(), String> {
-        let ScalingPolicy { min, max, requests, latency_ms, measure } = self;
+        let ScalingPolicy { min, max, requests, latency_ms, metric } = self;
         if *min == 0 || min > max || *max > TASKS_MAX {
             return Err(format!(
                 "scaling from {min} to {max} instances: say 1 to {TASKS_MAX}, the smaller number first"
             ));
         }
-        measure.as_ref().map_or(Ok(()), CustomMetric::validate)?;
+        metric.as_ref().map_or(Ok(()), CustomMetric::validate)?;
         if *latency_ms == Some(0) {
             return Err("scaling: a latency is 1 ms at least".into());
         }
@@ -88,13 +88,14 @@ const FAILING_MAX: usize = 5;
 #[derive(Serialize, Deserialize, Clone, PartialEq, Debug, Default)]
 pub struct BalancerLoad {
     /// In-flight requests per service, averaged over the last 30 s.
-    pub open: BTreeMap<String, f64>,
+    #[serde(rename = "open")]
+    pub in_flight: BTreeMap<String, f64>,
     /// Latency per service over the last 15 s, if there were enough samples.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub latency: BTreeMap<String, Latency>,
     /// Request counts of the last 30 s by service and version, while several versions served.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub answers: BTreeMap<String, BTreeMap<u64, RequestCounts>>,
+    #[serde(rename = "answers", default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub responses: BTreeMap<String, BTreeMap<u64, RequestCounts>>,
     /// Instances that answered most requests of the last 30 s with a 5xx status, by service and
     /// instance name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -105,7 +106,7 @@ impl JobSnapshot {
     /// Sums a service's in-flight requests over all balancers. Returns `None` if no balancer
     /// reports.
     pub fn in_flight(&self, service: &str) -> Option<f64> {
-        let reports = self.loads.values().map(|load| load.record.open.get(service).copied());
+        let reports = self.loads.values().map(|load| load.record.in_flight.get(service).copied());
         // Ignore invalid values.
         let reports = reports.flatten().filter(|open| open.is_finite() && *open > 0.0);
         let has_reports = !self.loads.is_empty() || planted("size: silence counts as no load");
@@ -226,8 +227,8 @@ impl Autoscaler {
             let each = scaling.requests;
             let by = ScalingSignal::Requests { open: open.unwrap_or(0.0).round() as u64, each };
             let of_requests = (recommended(open.map(|open| open / f64::from(each))), by);
-            let of_query = scaling.measure.as_ref().map(|measure| {
-                let exact = view.query_results.get(name).map(|value| value / measure.target);
+            let of_query = scaling.metric.as_ref().map(|metric| {
+                let exact = view.query_results.get(name).map(|value| value / metric.target);
                 (recommended(exact), ScalingSignal::Query(exact.map_or(count, |n| n.ceil() as u32)))
             });
             let of_latency =
@@ -273,7 +274,7 @@ mod tests {
     use synod_base::Rng;
 
     const SCALING: ScalingPolicy =
-        ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: None, measure: None };
+        ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: None, metric: None };
 
     struct World {
         keys: FakeKeyspace,
@@ -285,7 +286,7 @@ mod tests {
     impl World {
         fn new() -> World {
             let mut keys = FakeKeyspace::default();
-            let job = Job { name: "web".into(), stays: true, count: 2, ..Job::default() };
+            let job = Job { name: "web".into(), is_service: true, count: 2, ..Job::default() };
             let job = Job { scaling: Some(SCALING), ..job };
             keys.put(keys::job("web"), encode(&JobRecord::submitted(&job, None, 0)), 0);
             World { keys, sizes: Autoscaler::default(), now: 1_000_000, changes: Vec::new() }
@@ -305,7 +306,7 @@ mod tests {
                         let open = [("web".to_owned(), open)].into();
                         self.keys.put(
                             keys::load("p"),
-                            encode(&BalancerLoad { open, ..BalancerLoad::default() }),
+                            encode(&BalancerLoad { in_flight: open, ..BalancerLoad::default() }),
                             7,
                         );
                     }
@@ -372,8 +373,8 @@ mod tests {
     fn larger_desired_count_wins() {
         let mut world = World::new();
         let mut record = world.keys.snapshot().jobs["web"].record.clone();
-        let measure = Some(CustomMetric { query: "queue".into(), target: 50.0 });
-        record.job.scaling = Some(ScalingPolicy { measure, ..SCALING });
+        let metric = Some(CustomMetric { query: "queue".into(), target: 50.0 });
+        record.job.scaling = Some(ScalingPolicy { metric, ..SCALING });
         world.keys.put(keys::job("web"), encode(&record), 0);
         let measured = |world: &mut World, value: f64| {
             let all = BTreeMap::from([("web".to_owned(), value)]);

@@ -150,7 +150,7 @@ mod tests {
             let mut world = World::new();
             let latency_ms = Some(TARGET_MS);
             let scaling =
-                Some(ScalingPolicy { min: 2, max: 30, requests: 20, latency_ms, measure: None });
+                Some(ScalingPolicy { min: 2, max: 30, requests: 20, latency_ms, metric: None });
             world.deploy(&Job { scaling, ..job("v1", 2) }, false);
             world.settle();
             Shop {

@@ -15,7 +15,8 @@ pub struct RestartBackoff {
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
     /// The number of consecutive short runs.
-    pub ends: u32,
+    #[serde(rename = "ends")]
+    pub exits: u32,
     /// The earliest start of the next run, Unix time, ms.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub from_ms: u64,
@@ -32,8 +33,8 @@ pub struct RestartBackoff {
 
 /// Returns the delay after `ends` consecutive exits: none after the first, then 1, 2, 4 s and so
 /// on.
-fn delay_ms(ends: u32) -> u64 {
-    match ends {
+fn delay_ms(exits: u32) -> u64 {
+    match exits {
         0 | 1 => 0,
         more => DELAY_MAX_MS.min(1_000 << (more - 2).min(6)),
     }
@@ -49,12 +50,12 @@ impl RestartBackoff {
     ) -> RestartBackoff {
         let same =
             |previous: &&RestartBackoff| ran_ms < RESET_AFTER_MS && previous.version == version;
-        let in_a_row = previous.filter(same).map_or(0, |previous| previous.ends);
-        let ends = in_a_row.saturating_add(1);
+        let in_a_row = previous.filter(same).map_or(0, |previous| previous.exits);
+        let exits = in_a_row.saturating_add(1);
         RestartBackoff {
             version,
-            ends,
-            from_ms: at_ms.saturating_add(delay_ms(ends)),
+            exits,
+            from_ms: at_ms.saturating_add(delay_ms(exits)),
             ..RestartBackoff::default()
         }
     }
@@ -82,15 +83,15 @@ mod tests {
         assert_eq!(pauses[..10], [0, 1, 2, 4, 8, 16, 32, 60, 60, 60]);
         assert!(pauses[10..].iter().all(|pause| *pause == 60), "it never gives up");
         let well = RestartBackoff::after_run(again.as_ref(), 1, RESET_AFTER_MS, 1_000);
-        assert_eq!((well.ends, well.remaining_ms(1_000)), (1, 0));
+        assert_eq!((well.exits, well.remaining_ms(1_000)), (1, 0));
         // A new version does not inherit the backoff.
-        assert_eq!(RestartBackoff::after_run(again.as_ref(), 2, 5, 1_000).ends, 1);
+        assert_eq!(RestartBackoff::after_run(again.as_ref(), 2, 5, 1_000).exits, 1);
     }
 
     #[test]
     fn clock_skew_does_not_delay_a_restart() {
         let ahead = RestartBackoff::after_run(
-            Some(&RestartBackoff { ends: 3, ..RestartBackoff::default() }),
+            Some(&RestartBackoff { exits: 3, ..RestartBackoff::default() }),
             0,
             5,
             7_200_000,

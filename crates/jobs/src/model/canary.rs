@@ -84,9 +84,9 @@ impl fmt::Display for CanaryComparison {
 impl JobSnapshot {
     /// Sums the counts of all balancers for a service's rollout, if one is in progress.
     pub(crate) fn compare_canary(&self, job: &JobRecord) -> Option<CanaryComparison> {
-        let old_version = job.rollout.before.as_ref().filter(|_| job.rollout.open)?.number;
+        let old_version = job.rollout.previous.as_ref().filter(|_| job.rollout.in_progress)?.number;
         let of = |version: u64| {
-            let all = self.loads.values().filter_map(|load| load.record.answers.get(&job.job.name));
+            let all = self.loads.values().filter_map(|load| load.record.responses.get(&job.job.name));
             all.filter_map(|all| all.get(&version))
                 .fold(RequestCounts::default(), |sum, one| sum.plus(*one))
         };
@@ -115,7 +115,7 @@ mod tests {
         for moment in 0..1_000 {
             assert!(world.step() >= 2, "an instance is missing");
             let view = world.keys.snapshot();
-            if !view.jobs["web"].record.rollout.open {
+            if !view.jobs["web"].record.rollout.in_progress {
                 break;
             }
             let serves = |task: u32| view.task("web", task).is_some_and(|t| t.healthy_ms.is_some());
@@ -131,7 +131,7 @@ mod tests {
                     *sum = sum.plus(RequestCounts { requests: 1, failed });
                 }
                 let answers = [("web".to_owned(), counted.clone())].into();
-                let load = BalancerLoad { answers, ..BalancerLoad::default() };
+                let load = BalancerLoad { responses: answers, ..BalancerLoad::default() };
                 world.keys.put(keys::load(&balancer.to_string()), encode(&load), 7);
             }
         }

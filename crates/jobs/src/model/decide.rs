@@ -79,7 +79,7 @@ fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
         };
         let lost = if ran_long { 0 } else { task.record.lost };
         let spec = &stored.record.job;
-        let rescheduled = (lost < spec.reruns || spec.stays) && !stored.record.stopped;
+        let rescheduled = (lost < spec.reruns || spec.is_service) && !stored.record.stopped;
         let state = match rescheduled {
             true => TaskState::Waiting,
             false => TaskState::Ended {
@@ -111,7 +111,7 @@ fn handle_lost_tasks(view: &JobSnapshot, now_ms: u64) -> Vec<Transaction> {
 /// the same process.
 fn refund_stalled_runs(view: &JobSnapshot) -> Vec<Transaction> {
     let paused = |attempt: &Attempt| {
-        let begun = view.offers.get(&attempt.node).map_or(0, |stored| stored.record.begun_ms);
+        let begun = view.offers.get(&attempt.node).map_or(0, |stored| stored.record.started_ms);
         begun != 0 && begun.saturating_add(STALL_PROOF_MS) < attempt.at_ms
     };
     let txn = |((job, number), task): (&(String, u32), &Stored<TaskRecord>)| {
@@ -156,7 +156,7 @@ pub(crate) fn request_stop(
 ) -> Transaction {
     let (node, job, task) = placement.clone();
     let key = keys::grant(&node, &job, task);
-    let record = Grant { leave: Some(reason.clone()), ..grant.record.clone() };
+    let record = Grant { stop_reason: Some(reason.clone()), ..grant.record.clone() };
     Transaction {
         events: vec![JobEvent::StopRequested { job, task, node, why: reason }],
         conditions: vec![Condition::Modified(key.clone(), grant.modified)],
@@ -168,7 +168,7 @@ pub(crate) fn request_stop(
 fn stop_unwanted_tasks(view: &JobSnapshot) -> Vec<Transaction> {
     let wanted = |job: &String| view.jobs.get(job).is_some_and(|stored| !stored.record.stopped);
     let is_stopping =
-        |grant: &Stored<Grant>| matches!(grant.record.leave, Some(StopReason::Stopped));
+        |grant: &Stored<Grant>| matches!(grant.record.stop_reason, Some(StopReason::Stopped));
     let over =
         view.grants.iter().filter(|((_, job, _), grant)| !wanted(job) && !is_stopping(grant));
     over.map(|(placement, grant)| request_stop(placement, grant, StopReason::Stopped)).collect()
@@ -285,15 +285,15 @@ impl<'a> PlacementBuilder<'a> {
             priority: *priority,
             since_ms: self.now_ms,
             ends_ms: run_ms.map(|run| self.now_ms.saturating_add(run)),
-            leave: None,
+            stop_reason: None,
             version: stored.record.rollout.version,
-            more: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
+            extras: ExtraAllocation { volumes, ..ExtraAllocation::from_allocation(allocation) },
         };
         // The grant expires with the agent's session.
         let placement = keys::grant(node, job, number);
         self.changes.push(Change::Put(placement, encode(&grant), offer.session));
         self.changes.push(Change::Put(key, encode(&record), 0));
-        let (job, node, extras) = (job.clone(), node.to_owned(), grant.more);
+        let (job, node, extras) = (job.clone(), node.to_owned(), grant.extras);
         let near = request.preferred_nodes.clone();
         self.events.push(JobEvent::Placed { job, task: number, node, extras, near });
     }
@@ -363,7 +363,7 @@ mod tests {
             name: name.clone(),
             command: vec!["true".into()],
             count: 1 + rng.below(6) as u32,
-            together: rng.below(4) == 0,
+            gang: rng.below(4) == 0,
             cores_milli: 500 + 500 * rng.below(4),
             memory: 1 << 28,
             priority: rng.below(100) as u8,
@@ -379,7 +379,7 @@ mod tests {
     fn end(keys: &mut FakeKeyspace, placement: &(String, String, u32), grant: &Stored<Grant>) {
         let (node, job, task) = placement.clone();
         let (key, token) = (keys::grant(&node, &job, task), grant.created);
-        let state = match &grant.record.leave {
+        let state = match &grant.record.stop_reason {
             Some(StopReason::Preempted { .. }) => TaskState::Waiting,
             _ => TaskState::Ended {
                 node,
@@ -490,11 +490,11 @@ mod tests {
             keys.put(keys::job("a"), encode(&record), 0);
             for turn in 1..=20 {
                 let now = turn * 60_000;
-                let begun_ms = if expected { 1 } else { now - 1_000 };
+                let started_ms = if expected { 1 } else { now - 1_000 };
                 let offer = NodeOffer {
                     cores_milli: 4_000,
                     memory: 4 << 30,
-                    begun_ms,
+                    started_ms,
                     ..NodeOffer::default()
                 };
                 keys.put(keys::offer("n1"), encode(&offer), turn as i64);

@@ -33,19 +33,20 @@ pub struct JobDetail {
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct TaskDetail {
     /// A human-readable status.
-    pub words: String,
+    #[serde(rename = "words")]
+    pub status: String,
     /// The time its health checks began to pass, Unix time, ms.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthy_ms: Option<u64>,
     /// The reason its health checks fail, if they do.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub unwell: String,
+    #[serde(rename = "unwell", skip_serializing_if = "String::is_empty")]
+    pub health_error: String,
     /// The tail of its stderr, if it failed.
-    #[serde(skip_serializing_if = "String::is_empty")]
-    pub last_words: String,
+    #[serde(rename = "last_words", skip_serializing_if = "String::is_empty")]
+    pub stderr_tail: String,
     /// Earlier runs, oldest first.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub before: Vec<FinishedRun>,
+    #[serde(rename = "before", skip_serializing_if = "Vec::is_empty")]
+    pub attempts: Vec<FinishedRun>,
 }
 
 /// A finished run.
@@ -56,7 +57,8 @@ pub struct FinishedRun {
     /// The end time, Unix time, ms.
     pub at_ms: u64,
     /// A human-readable outcome.
-    pub words: String,
+    #[serde(rename = "words")]
+    pub outcome: String,
 }
 
 impl JobSnapshot {
@@ -65,7 +67,7 @@ impl JobSnapshot {
         let ago = |ms: u64| format!("{} s", now_ms.saturating_sub(ms) / 1_000);
         let task = self.task(&job.job.name, number);
         let backoff_ms =
-            task.and_then(|task| task.again.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
+            task.and_then(|task| task.backoff.as_ref()).map(|backoff| backoff.remaining_ms(now_ms));
         match task.map(|task| &task.state) {
             None | Some(TaskState::Waiting) if job.stopped => match backoff_ms {
                 Some(_) => "stopped before it ran again".into(),
@@ -88,7 +90,7 @@ impl JobSnapshot {
     /// Returns the tail of a failed task's stderr, or an empty string if it did not fail.
     pub fn stderr_tail(&self, job: &str, number: u32) -> &str {
         let Some(task) = self.task(job, number) else { return "" };
-        match (&task.state, &task.again) {
+        match (&task.state, &task.backoff) {
             (TaskState::Ended { end, stderr, .. }, _) if !end.is_success() => stderr,
             (TaskState::Waiting, Some(backoff)) => &backoff.stderr,
             _ => "",
@@ -105,7 +107,7 @@ impl JobSnapshot {
                 (address, token)
             }
             TaskState::Waiting | TaskState::Granted { .. } => {
-                task.again.as_ref().map(|last| (&last.address, &last.token))?
+                task.backoff.as_ref().map(|last| (&last.address, &last.token))?
             }
         };
         (!address.is_empty()).then(|| (address.clone(), run_name(job, number, *token)))
@@ -120,20 +122,20 @@ impl JobSnapshot {
             let ended = |run: &crate::Attempt| FinishedRun {
                 node: run.node.clone(),
                 at_ms: run.at_ms,
-                words: run.to_string(),
+                outcome: run.to_string(),
             };
             TaskDetail {
-                words: self.task_status(record, number, now_ms),
+                status: self.task_status(record, number, now_ms),
                 healthy_ms: task.and_then(|task| task.healthy_ms),
-                unwell: task.map_or(String::new(), |task| task.unwell.clone()),
-                last_words: self.stderr_tail(name, number).to_owned(),
-                before: task.map_or(Vec::new(), |task| task.before.iter().map(ended).collect()),
+                health_error: task.map_or(String::new(), |task| task.health_error.clone()),
+                stderr_tail: self.stderr_tail(name, number).to_owned(),
+                attempts: task.map_or(Vec::new(), |task| task.attempts.iter().map(ended).collect()),
             }
         };
         let without_env = |job: &Job| Job { env: BTreeMap::new(), ..job.clone() };
-        let rollout = record.job.stays.then(|| {
+        let rollout = record.job.is_service.then(|| {
             let mut rollout = record.rollout.clone();
-            let versions = rollout.past.iter_mut().chain(rollout.before.as_deref_mut());
+            let versions = rollout.past.iter_mut().chain(rollout.previous.as_deref_mut());
             versions.for_each(|version| version.job = without_env(&version.job));
             rollout
         });
@@ -146,7 +148,7 @@ impl JobSnapshot {
             why: self
                 .explain_pending_at(stored, now_ms)
                 .map_or(String::new(), |why| why.to_string()),
-            open_requests: self.in_flight(name).filter(|_| record.job.stays),
+            open_requests: self.in_flight(name).filter(|_| record.job.is_service),
         })
     }
 }

@@ -42,9 +42,9 @@ pub(crate) fn not_draining() -> Constraint {
 /// Preempts batch tasks on nodes drained with `now`.
 pub(crate) fn transactions(view: &JobSnapshot) -> Vec<Transaction> {
     let is_urgent = |node: &str| view.drains.get(node).is_some_and(|drain| drain.now);
-    let batch = |job: &str| view.jobs.get(job).is_some_and(|known| !known.record.job.stays);
+    let batch = |job: &str| view.jobs.get(job).is_some_and(|known| !known.record.job.is_service);
     let victims = view.grants.iter().filter(|((node, job, _), grant)| {
-        grant.record.leave.is_none() && is_urgent(node) && batch(job)
+        grant.record.stop_reason.is_none() && is_urgent(node) && batch(job)
     });
     let why = || StopReason::Preempted { by: DRAIN_PREEMPTOR.into() };
     victims.map(|(place, grant)| request_stop(place, grant, why())).collect()
@@ -54,7 +54,7 @@ impl JobSnapshot {
     /// Whether this is an instance on a drained node that has to stop before its replacement starts.
     /// It must not stop unless the replacement has room.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let moves = |r: &JobRecord| r.job.stays && r.job.volumes.is_empty() && self.stops_first(r);
+        let moves = |r: &JobRecord| r.job.is_service && r.job.volumes.is_empty() && self.stops_first(r);
         self.drains.contains_key(node)
             && self.jobs.get(job).is_some_and(|known| moves(&known.record))
     }
@@ -62,7 +62,7 @@ impl JobSnapshot {
     /// Whether such an instance is stopping. They move one at a time, or two could count on the same room.
     pub(crate) fn is_move_in_progress(&self) -> bool {
         let mut grants = self.grants.iter();
-        grants.any(|(place, grant)| grant.record.leave.is_some() && self.must_stop_to_move(place))
+        grants.any(|(place, grant)| grant.record.stop_reason.is_some() && self.must_stop_to_move(place))
     }
 
     /// The scheduler's state once an instance has stopped, and the request for its replacement.
@@ -107,7 +107,7 @@ impl JobSnapshot {
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
                 && grant.record.version != record.rollout.version
-                && grant.record.leave.is_none()
+                && grant.record.stop_reason.is_none()
                 && !self.has_room_for_update(place, now_ms)
         })?;
         let (mut state, request) = self.state_after_stop(place, now_ms)?;
@@ -119,7 +119,7 @@ impl JobSnapshot {
     pub fn explain_blocked_drain(&self, job: &str, now_ms: u64) -> Option<Explanation> {
         let (place, _) = self.grants.iter().find(|(place, grant)| {
             place.1 == job
-                && grant.record.leave.is_none()
+                && grant.record.stop_reason.is_none()
                 && self.must_stop_to_move(place)
                 && !self.has_room_elsewhere(place, now_ms)
         })?;

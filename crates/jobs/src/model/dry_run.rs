@@ -21,7 +21,7 @@ impl JobSnapshot {
         let mut state = self.cluster_state(now_ms);
         let others = state.pending.len();
         let all = 0..job.count;
-        let tasks = if job.together { vec![all.collect()] } else { all.map(|n| vec![n]).collect() };
+        let tasks = if job.gang { vec![all.collect()] } else { all.map(|n| vec![n]).collect() };
         state
             .pending
             .extend(tasks.into_iter().map(|tasks: Vec<u32>| self.request(job, tasks, u64::MAX)));
@@ -77,7 +77,7 @@ impl JobSnapshot {
     pub(crate) fn explain_unplaceable_at(&self, job: &Job, now_ms: u64) -> Option<Explanation> {
         let job = &job.to_stored();
         let mut state = self.cluster_state(now_ms);
-        let tasks = if job.together { (0..job.count).collect() } else { vec![0] };
+        let tasks = if job.gang { (0..job.count).collect() } else { vec![0] };
         let request = self.request(job, tasks, u64::MAX);
         state.pending.push(request.clone());
         explain(&state, &request)

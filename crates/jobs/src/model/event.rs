@@ -250,9 +250,9 @@ impl JobEvent {
 }
 
 /// Formats the allocated GPUs and ports for a log message.
-fn format_extras(more: &ExtraAllocation) -> String {
-    let gpus = more.gpus.iter().map(|part| format!("GPU {}", part.id));
-    let ports = more.ports.iter().map(|port| format!("port {port}"));
+fn format_extras(extras: &ExtraAllocation) -> String {
+    let gpus = extras.gpus.iter().map(|part| format!("GPU {}", part.id));
+    let ports = extras.ports.iter().map(|port| format!("port {port}"));
     let all: Vec<String> = gpus.chain(ports).collect();
     if all.is_empty() { String::new() } else { format!(" with {}", all.join(", ")) }
 }

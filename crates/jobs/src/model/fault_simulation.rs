@@ -157,7 +157,7 @@ impl World {
             milli: if rng.below(2) == 0 { WHOLE_GPU } else { 400 },
             ..GpuRequest::default()
         };
-        let more = ExtraResources {
+        let extras = ExtraResources {
             gpus: (rng.below(2) == 0).then(|| gpus(rng)),
             ports: (0..rng.below(2)).map(|_| Port { name: "p".into(), number: None }).collect(),
             licences: (0..rng.below(2)).map(|_| ("x".to_owned(), 1)).collect(),
@@ -167,12 +167,12 @@ impl World {
             name: format!("j{}", self.now),
             command: vec!["true".into()],
             count: 1 + rng.below(4) as u32,
-            together: rng.below(4) == 0,
+            gang: rng.below(4) == 0,
             cores_milli: 500 + 500 * rng.below(4),
             memory: 1 << 28,
             priority: rng.below(100) as u8,
             reruns: 1_000,
-            more,
+            extras,
             ..Job::default()
         };
         let name = job.name.clone();
@@ -221,8 +221,8 @@ impl World {
         }
         self.keys.end_session(earlier);
         let agent = &mut self.processes[node];
-        let stays = |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
-        agent.uses = uses.into_iter().filter(|(run, _)| stays(run)).collect();
+        let is_adopted = |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
+        agent.uses = uses.into_iter().filter(|(run, _)| is_adopted(run)).collect();
         self.adopted += agent.uses.len() as u64;
         (agent.started, agent.finished) = (started, finished);
     }
@@ -268,7 +268,7 @@ impl World {
             if agent.started.insert(run.clone()) {
                 let holds = stored
                     .record
-                    .more
+                    .extras
                     .to_allocation(stored.record.cores_milli, stored.record.memory);
                 let task = Some((job.clone(), *task));
                 agent.uses.insert(run, (Usage { machine: MACHINES[node], holds, task }, until));
@@ -280,7 +280,7 @@ impl World {
                 };
                 let over = agent.finished.get(&run).cloned().unwrap_or(paused);
                 self.writes.push(end_transaction(&node.to_string(), job, *task, stored, over));
-            } else if rng.below(6) == 0 || stored.record.leave.is_some() {
+            } else if rng.below(6) == 0 || stored.record.stop_reason.is_some() {
                 agent.uses.remove(&run);
                 let done =
                     RunOutcome::Ended { end: RunEnd::Exited { code: 0 }, stderr: String::new() };
@@ -440,7 +440,7 @@ fn end_transaction(
         version: 0,
     };
     let reruns = RestartPolicy { max_reruns: 1_000, is_service: false };
-    let (_, record) = run_outcome::task_record(run, grant.record.leave.clone(), None, reruns, ran);
+    let (_, record) = run_outcome::task_record(run, grant.record.stop_reason.clone(), None, reruns, ran);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }

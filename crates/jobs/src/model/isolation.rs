@@ -120,7 +120,7 @@ impl Isolation {
             if self.health_check.test.first().is_some_and(|kind| kind != "NONE") {
                 return Err("a service has a check path or a check command, not both".into());
             }
-            if job.more.ports.iter().all(|port| port.name == RELAY_PORT) {
+            if job.extras.ports.iter().all(|port| port.name == RELAY_PORT) {
                 return Err("a check path needs a published port".into());
             }
         }
@@ -135,7 +135,7 @@ mod tests {
 
     fn service(isolation: Isolation) -> Job {
         let image = Some(PinnedImage { name: "db:1".into(), digest: None });
-        Job { name: "db".into(), stays: true, image, isolation: Some(isolation), ..Job::default() }
+        Job { name: "db".into(), is_service: true, image, isolation: Some(isolation), ..Job::default() }
     }
 
     fn shop() -> Isolation {
@@ -145,11 +145,11 @@ mod tests {
     #[test]
     fn stored_service_has_one_relay_port() {
         let stored = service(shop()).to_stored();
-        let ports: Vec<&str> = stored.more.ports.iter().map(|port| port.name.as_str()).collect();
+        let ports: Vec<&str> = stored.extras.ports.iter().map(|port| port.name.as_str()).collect();
         assert_eq!(ports, [RELAY_PORT]);
         assert_eq!(stored.validate(), Ok(()));
         assert_eq!(stored.to_stored(), stored);
-        assert!(Job { stays: false, ..service(shop()) }.to_stored().more.ports.is_empty());
+        assert!(Job { is_service: false, ..service(shop()) }.to_stored().extras.ports.is_empty());
     }
 
     #[test]

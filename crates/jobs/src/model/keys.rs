@@ -1,7 +1,7 @@
 //! The key layout for job state.
 
 /// The scheduler's leader lock.
-pub use synod_kv_coordination::JOB_LEADER_LOCK as OFFICE;
+pub use synod_kv_coordination::JOB_LEADER_LOCK as LEADER_LOCK;
 /// The prefix of all job keys. Client locks cannot use it.
 pub use synod_kv_coordination::JOBS as ROOT;
 use synod_kv_coordination::{RESOURCE_GRANTS, RESOURCE_REQUESTS};
@@ -193,7 +193,7 @@ mod tests {
         for (key, about) in all {
             assert_eq!(parse(key.as_bytes()), Some(about), "{key}");
         }
-        assert_eq!(parse(format!("{OFFICE}/1f").as_bytes()), None);
+        assert_eq!(parse(format!("{LEADER_LOCK}/1f").as_bytes()), None);
         assert_eq!(parse(b"synod/job/task/a/x"), None);
     }
 }

@@ -38,8 +38,8 @@ pub struct NodeOffer {
     #[serde(default)]
     pub ports: (u16, u16),
     /// The start time of the node's process; 0 if unknown.
-    #[serde(default, skip_serializing_if = "is_zero")]
-    pub begun_ms: u64,
+    #[serde(rename = "begun_ms", default, skip_serializing_if = "is_zero")]
+    pub started_ms: u64,
 }
 
 /// A cluster-wide licence pool.
@@ -71,7 +71,7 @@ impl Serialize for JobRecord {
     /// would run without them.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let JobRecord { job, submitted_ms, stopped, rollout } = self;
-        let mut earlier = rollout.before.as_deref().into_iter().chain(&rollout.past);
+        let mut earlier = rollout.previous.as_deref().into_iter().chain(&rollout.past);
         let is_v2 = job.needs_v2_record() || earlier.any(|v| v.job.needs_v2_record());
         let mut record = serializer.serialize_struct("JobRecord", 4)?;
         record.serialize_field(if is_v2 { "job_v2" } else { "job" }, job)?;
@@ -148,14 +148,14 @@ pub struct Grant {
     /// The latest time the task can end, if known.
     pub ends_ms: Option<u64>,
     /// Set when the task has been asked to stop.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub leave: Option<StopReason>,
+    #[serde(rename = "leave", default, skip_serializing_if = "Option::is_none")]
+    pub stop_reason: Option<StopReason>,
     /// The service version to run; 0 means the stored spec.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub version: u64,
     /// Other allocated resources.
     #[serde(flatten)]
-    pub more: ExtraAllocation,
+    pub extras: ExtraAllocation,
 }
 
 /// The reason a task is asked to stop.
@@ -191,7 +191,8 @@ pub enum RunEnd {
         limit: u64,
     },
     /// The task exceeded its run time limit.
-    TimeOver {
+    #[serde(rename = "time_over")]
+    TimedOut {
         /// The limit, s.
         limit_s: u64,
     },
@@ -228,7 +229,7 @@ impl fmt::Display for RunEnd {
                 let limit = synod_jobs_placement::format_bytes(*limit);
                 write!(f, "out of memory: it may use {limit} (--memory)")
             }
-            RunEnd::TimeOver { limit_s } => write!(f, "run time over: {limit_s} s (--run-time)"),
+            RunEnd::TimedOut { limit_s } => write!(f, "run time over: {limit_s} s (--run-time)"),
             RunEnd::Stopped => write!(f, "stopped"),
             RunEnd::Preempted { by } if by == DRAIN_PREEMPTOR => {
                 write!(f, "its node is to be empty")
@@ -295,20 +296,20 @@ pub struct TaskRecord {
     /// The current state.
     pub state: TaskState,
     /// Earlier runs, oldest first.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub before: Vec<Attempt>,
+    #[serde(rename = "before", default, skip_serializing_if = "Vec::is_empty")]
+    pub attempts: Vec<Attempt>,
     /// The number of runs lost with their node.
     #[serde(default)]
     pub lost: u32,
     /// A service task's restart backoff, once a run has ended.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub again: Option<RestartBackoff>,
+    #[serde(rename = "again", default, skip_serializing_if = "Option::is_none")]
+    pub backoff: Option<RestartBackoff>,
     /// The time a running task's health checks began to pass, Unix time, ms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub healthy_ms: Option<u64>,
     /// The reason a running task's health checks fail, if they do.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub unwell: String,
+    #[serde(rename = "unwell", default, skip_serializing_if = "String::is_empty")]
+    pub health_error: String,
 }
 
 /// A task's lifecycle state.
@@ -360,17 +361,17 @@ const ATTEMPTS_MAX: usize = 8;
 impl TaskRecord {
     /// Creates a record in `state` that keeps the history of `before`.
     pub(crate) fn transition(before: Option<&TaskRecord>, state: TaskState) -> TaskRecord {
-        let (lost, again) = before.map_or((0, None), |b| (b.lost, b.again.clone()));
-        let before = before.map_or_else(Vec::new, |b| b.before.clone());
-        TaskRecord { state, before, lost, again, healthy_ms: None, unwell: String::new() }
+        let (lost, backoff) = before.map_or((0, None), |b| (b.lost, b.backoff.clone()));
+        let attempts = before.map_or_else(Vec::new, |b| b.attempts.clone());
+        TaskRecord { state, attempts, lost, backoff, healthy_ms: None, health_error: String::new() }
     }
 
     /// Appends an attempt to the history.
     pub(crate) fn with_attempt(mut self, attempt: Attempt) -> TaskRecord {
         self.lost += u32::from(attempt.end == RunEnd::NodeLost && !attempt.paused);
-        self.before.push(attempt);
-        let old = self.before.len().saturating_sub(ATTEMPTS_MAX);
-        self.before.drain(..old);
+        self.attempts.push(attempt);
+        let old = self.attempts.len().saturating_sub(ATTEMPTS_MAX);
+        self.attempts.drain(..old);
         self
     }
 
@@ -379,7 +380,7 @@ impl TaskRecord {
     pub(crate) fn refund_stalls(&self, paused: impl Fn(&Attempt) -> bool) -> Option<TaskRecord> {
         let mut record = self.clone();
         let wrong = |a: &&mut Attempt| a.end == RunEnd::NodeLost && !a.paused && paused(a);
-        for attempt in record.before.iter_mut().filter(wrong) {
+        for attempt in record.attempts.iter_mut().filter(wrong) {
             attempt.paused = true;
             record.lost = record.lost.saturating_sub(1);
         }
@@ -407,18 +408,18 @@ mod tests {
         assert_eq!((offer.cores_milli, offer.gpus.len(), offer.ports), (2_000, 0, (0, 0)));
         let grant = r#"{"cores_milli":1000,"memory":5,"queue":"default","priority":50,"since_ms":7,"ends_ms":null}"#;
         let grant: Grant = decode(grant.as_bytes()).expect("a grant");
-        assert_eq!((grant.cores_milli, grant.more), (1_000, ExtraAllocation::default()));
+        assert_eq!((grant.cores_milli, grant.extras), (1_000, ExtraAllocation::default()));
         let job = r#"{"job":{"name":"a","command":["true"],"count":1,"together":false,"cores_milli":1000,
             "memory":5,"priority":50,"queue":"default","reruns":10},"submitted_ms":1,"stopped":false}"#;
         let job: JobRecord = decode(job.as_bytes()).expect("a job");
-        assert_eq!(job.job.more, crate::ExtraResources::default());
+        assert_eq!(job.job.extras, crate::ExtraResources::default());
     }
 
     #[test]
     fn grant_round_trips_through_its_encoding() {
         let gpus = vec![GpuAllocation { id: "GPU-7f".into(), milli: 500 }];
         let licences = [("x".to_owned(), 2)].into();
-        let more = ExtraAllocation {
+        let extras = ExtraAllocation {
             disk: 1 << 40,
             bandwidth: 7,
             gpus,
@@ -433,15 +434,15 @@ mod tests {
             priority: 1,
             since_ms: 2,
             ends_ms: Some(3),
-            leave: Some(StopReason::Stopped),
+            stop_reason: Some(StopReason::Stopped),
             version: 2,
-            more,
+            extras,
         };
         assert_eq!(decode::<Grant>(&encode(&grant)), Some(grant.clone()));
-        let allocation = grant.more.to_allocation(grant.cores_milli, grant.memory);
+        let allocation = grant.extras.to_allocation(grant.cores_milli, grant.memory);
         assert_eq!(
             (allocation.amounts.gpus, ExtraAllocation::from_allocation(&allocation)),
-            (500, grant.more)
+            (500, grant.extras)
         );
     }
 }

@@ -27,7 +27,8 @@ pub struct NodeReport {
     /// Its name.
     pub node: String,
     /// The machine's total resources.
-    pub whole: Resources,
+    #[serde(rename = "whole")]
+    pub total: Resources,
     /// The unallocated resources.
     pub free: Resources,
 }
@@ -57,7 +58,8 @@ pub struct JobReport {
     /// Running tasks.
     pub running: usize,
     /// Running tasks whose health checks fail.
-    pub unwell: usize,
+    #[serde(rename = "unwell")]
+    pub unhealthy: usize,
     /// Succeeded tasks.
     pub done: usize,
     /// Failed tasks.
@@ -122,10 +124,10 @@ impl JobSnapshot {
                 None | Some(TaskState::Waiting) if job.stopped => 3,
                 None | Some(TaskState::Waiting) => 0,
                 Some(TaskState::Granted { .. } | TaskState::Running { .. }) => 1,
-                Some(TaskState::Ended { .. }) if job.job.stays && !job.stopped => 0,
+                Some(TaskState::Ended { .. }) if job.job.is_service && !job.stopped => 0,
                 Some(TaskState::Ended { end, .. }) if end.is_success() => 2,
                 // Being stopped is a service's normal end.
-                Some(TaskState::Ended { end: RunEnd::Stopped, .. }) if job.job.stays => 2,
+                Some(TaskState::Ended { end: RunEnd::Stopped, .. }) if job.job.is_service => 2,
                 Some(TaskState::Ended { .. }) => 3,
             };
             counts[index] += 1;
@@ -155,7 +157,7 @@ impl JobSnapshot {
         let left = free_capacity(&state);
         let node =
             |(offer, left): (&synod_jobs_placement::Offer, &synod_jobs_placement::NodeCapacity)| {
-                NodeReport { node: offer.node.clone(), whole: left.total, free: left.free }
+                NodeReport { node: offer.node.clone(), total: left.total, free: left.free }
             };
         let mut all: Vec<_> = self.jobs.values().map(|stored| &stored.record).collect();
         all.retain(|job| is_wanted(job));
@@ -174,7 +176,7 @@ impl JobSnapshot {
             let [waiting, running, done, failed] = counts;
             let is_unhealthy = |number: &u32| {
                 self.task(&job.job.name, *number).is_some_and(|task| {
-                    matches!(task.state, TaskState::Running { .. }) && !task.unwell.is_empty()
+                    matches!(task.state, TaskState::Running { .. }) && !task.health_error.is_empty()
                 })
             };
             JobReport {
@@ -184,7 +186,7 @@ impl JobSnapshot {
                 submitted_ms: job.submitted_ms,
                 waiting,
                 running,
-                unwell: (0..job.job.count).filter(is_unhealthy).count(),
+                unhealthy: (0..job.job.count).filter(is_unhealthy).count(),
                 done,
                 failed,
                 why: if waiting > 0 { describe(&job.job.name) } else { String::new() },
@@ -201,7 +203,7 @@ impl JobSnapshot {
     fn service_statuses(&self) -> Vec<ServiceStatus> {
         let services = self.jobs.values().map(|stored| &stored.record);
         let services =
-            services.filter(|record| record.job.stays && !record.stopped).take(SERVICES_MAX);
+            services.filter(|record| record.job.is_service && !record.stopped).take(SERVICES_MAX);
         let serving = self.serving_counts();
         let load = |record: &JobRecord| {
             let name = &*record.job.name;
@@ -237,7 +239,7 @@ impl JobSnapshot {
         let mut hopeless: Vec<_> =
             unschedulable(&state).iter().map(|at| &state.pending[*at]).collect();
         let is_service =
-            |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.stays);
+            |name: &str| self.jobs.get(name).is_some_and(|stored| stored.record.job.is_service);
         hopeless.sort_by_key(|request| !is_service(&request.job));
         let names: BTreeSet<&str> = hopeless.iter().map(|request| &*request.job).collect();
         let blocked = state.pending.iter().filter(|request| names.contains(&*request.job));

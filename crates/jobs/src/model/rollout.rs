@@ -44,11 +44,11 @@ pub struct Rollout {
     /// The version number; 0 for a batch job.
     pub version: u64,
     /// Whether the rollout is in progress: not all instances have been healthy on this version yet.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub open: bool,
+    #[serde(rename = "open", default, skip_serializing_if = "std::ops::Not::not")]
+    pub in_progress: bool,
     /// The version to roll back to if this one fails.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub before: Option<Box<ServiceVersion>>,
+    #[serde(rename = "before", default, skip_serializing_if = "Option::is_none")]
+    pub previous: Option<Box<ServiceVersion>>,
     /// The last version that was rolled back.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<RolloutFailure>,
@@ -98,10 +98,10 @@ impl Rollout {
 
     /// Completes the rollout of `job` and moves the previous version to the history.
     fn complete(&mut self, job: &Job) {
-        self.open = false;
+        self.in_progress = false;
         let differs = |before: &ServiceVersion| before.job.with_size_of(job) != *job;
         // A mere restart is not a useful rollback target.
-        if let Some(before) = self.before.take().filter(|before| differs(before)) {
+        if let Some(before) = self.previous.take().filter(|before| differs(before)) {
             self.past.insert(0, *before);
         }
         let mut bytes = 0;
@@ -121,12 +121,12 @@ impl Rollout {
 impl JobRecord {
     /// Creates the record of a new job, replacing the finished job `previous`.
     pub(crate) fn submitted(job: &Job, previous: Option<&JobRecord>, now_ms: u64) -> JobRecord {
-        let version = if job.stays {
+        let version = if job.is_service {
             previous.map_or(1, |previous| previous.rollout.next_version())
         } else {
             0
         };
-        let rollout = Rollout { version, open: job.stays, ..Rollout::default() };
+        let rollout = Rollout { version, in_progress: job.is_service, ..Rollout::default() };
         JobRecord { job: job.to_stored(), submitted_ms: now_ms, stopped: false, rollout }
     }
 
@@ -139,18 +139,18 @@ impl JobRecord {
         }
         let rollout = &self.rollout;
         let now = || Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() });
-        let before = if rollout.open { rollout.before.clone() } else { Some(now()) };
+        let before = if rollout.in_progress { rollout.previous.clone() } else { Some(now()) };
         let (failed, past) = (rollout.failed.clone(), rollout.past.clone());
-        let rollout = Rollout { version: rollout.next_version(), open: true, before, failed, past };
+        let rollout = Rollout { version: rollout.next_version(), in_progress: true, previous: before, failed, past };
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout }
     }
 
     /// Returns the record after rolling back the failed version.
     fn rolled_back(&self, failed: RolloutFailure) -> Option<JobRecord> {
-        let before = self.rollout.before.as_ref()?;
+        let before = self.rollout.previous.as_ref()?;
         let job = before.job.with_size_of(&self.job);
         let (version, past) = (before.number, self.rollout.past.clone());
-        let rollout = Rollout { version, open: true, before: None, failed: Some(failed), past };
+        let rollout = Rollout { version, in_progress: true, previous: None, failed: Some(failed), past };
         Some(JobRecord { job, rollout, ..self.clone() })
     }
 }
@@ -158,7 +158,7 @@ impl JobRecord {
 impl JobRecord {
     /// Returns the record after a manual rollback, abandoning any rollout in progress.
     pub(crate) fn reverted(&self, to: Option<u64>, now_ms: u64) -> Result<JobRecord, String> {
-        let Rollout { version, open, before, past, .. } = &self.rollout;
+        let Rollout { version, in_progress: open, previous: before, past, .. } = &self.rollout;
         let name = &self.job.name;
         let before = before.as_ref().filter(|_| *open);
         if before.is_some_and(|before| to.is_none_or(|to| to == before.number)) {
@@ -193,11 +193,11 @@ struct Instance<'a> {
 
 impl Instance<'_> {
     fn is_stopping(&self) -> bool {
-        self.grant.record.leave.is_some()
+        self.grant.record.stop_reason.is_some()
     }
 
     fn has_volumes(&self) -> bool {
-        !self.grant.record.more.volumes.is_empty()
+        !self.grant.record.extras.volumes.is_empty()
     }
 
     /// Returns the time it became healthy, unless it is unhealthy or stopping.
@@ -220,7 +220,7 @@ fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
 impl JobSnapshot {
     /// Returns the services that have not been stopped.
     fn services(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>)> {
-        self.jobs.iter().filter(|(_, stored)| stored.record.job.stays && !stored.record.stopped)
+        self.jobs.iter().filter(|(_, stored)| stored.record.job.is_service && !stored.record.stopped)
     }
 
     /// Returns the instances of each service.
@@ -232,7 +232,7 @@ impl JobSnapshot {
             if let Some(instances) = all.get_mut(&**job) {
                 let record = self.task(job, *number);
                 let draining = (self.drains.get(&key.0)).is_some_and(|drain| {
-                    drain.leave_volumes || grant.record.more.volumes.is_empty()
+                    drain.leave_volumes || grant.record.extras.volumes.is_empty()
                 });
                 instances.push(Instance { number: *number, key, grant, record, draining });
             }
@@ -243,10 +243,10 @@ impl JobSnapshot {
     /// Returns whether a service's instances stop before their replacements start.
     pub(crate) fn stops_first(&self, record: &JobRecord) -> bool {
         let job = &record.job;
-        if job.once || job.stop_first || !job.volumes.is_empty() {
+        if job.at_most_once || job.stop_first || !job.volumes.is_empty() {
             return true;
         }
-        if !record.rollout.open || job.more.ports.iter().all(|port| port.number.is_none()) {
+        if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none()) {
             return false;
         }
         // With a fixed port, the extra task needs a machine of its own.
@@ -281,7 +281,7 @@ impl JobSnapshot {
 
     /// Returns the number of tasks to display, including a rollout's extra task.
     pub fn shown_tasks(&self, job: &JobRecord) -> u32 {
-        let extra = job.job.stays && self.task(&job.job.name, job.job.count).is_some();
+        let extra = job.job.is_service && self.task(&job.job.name, job.job.count).is_some();
         job.job.count + u32::from(extra)
     }
 
@@ -309,12 +309,12 @@ impl JobSnapshot {
         let version = job.rollout.version;
         let of_task = |number: u32| {
             let record = self.task(&job.job.name, number)?;
-            let backoff = record.again.as_ref().filter(|backoff| backoff.version == version);
-            if let Some(backoff) = backoff.filter(|backoff| backoff.ends >= CRASHES_MAX) {
-                let last = record.before.last();
+            let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version);
+            if let Some(backoff) = backoff.filter(|backoff| backoff.exits >= CRASHES_MAX) {
+                let last = record.attempts.last();
                 let node = last.map_or_else(String::new, |last| last.node.clone());
                 let end = last.map_or_else(String::new, |last| last.end.to_string());
-                let why = format!("it ended {} times in a row: {end}", backoff.ends);
+                let why = format!("it ended {} times in a row: {end}", backoff.exits);
                 return Some(RolloutFailure {
                     version,
                     task: number,
@@ -335,7 +335,7 @@ impl JobSnapshot {
                 why: format!(
                     "its checks did not pass within {} min: {}",
                     HEALTHY_DEADLINE_MS / 60_000,
-                    record.unwell
+                    record.health_error
                 ),
                 stderr: String::new(),
             })
@@ -354,17 +354,17 @@ impl JobSnapshot {
             let task = |number: u32| {
                 let record = self.task(name, number).filter(|task| task.healthy_ms.is_none())?;
                 if let TaskState::Running { node, since_ms, .. } = &record.state
-                    && !record.unwell.is_empty()
+                    && !record.health_error.is_empty()
                     && remaining_ms(*since_ms, UNHEALTHY_REPORT_MS, now_ms) == 0
                 {
-                    let why = &record.unwell;
+                    let why = &record.health_error;
                     return Some((name.clone(), format!("{name}/{number} at {node}: {why}")));
                 }
-                let backoff = record.again.as_ref().filter(|backoff| backoff.version == version)?;
-                let last = record.before.last().filter(|_| backoff.ends >= CRASHES_MAX)?;
+                let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version)?;
+                let last = record.attempts.last().filter(|_| backoff.exits >= CRASHES_MAX)?;
                 let how = format!(
                     "{name}/{number} at {}: {} ({} times)",
-                    last.node, last.end, backoff.ends
+                    last.node, last.end, backoff.exits
                 );
                 Some((name.clone(), how))
             };
@@ -377,11 +377,11 @@ impl JobSnapshot {
     /// submission.
     pub(crate) fn pending_since(&self, job: &JobRecord) -> u64 {
         let waits =
-            (0..job.job.count).filter(|number| job.job.stays && self.is_pending(job, *number));
+            (0..job.job.count).filter(|number| job.job.is_service && self.is_pending(job, *number));
         let ended = |number: u32| {
             let record = self.task(&job.job.name, number)?;
-            let due = record.again.as_ref().map_or(0, |backoff| backoff.from_ms);
-            record.before.last().map(|last| last.at_ms.max(due))
+            let due = record.backoff.as_ref().map_or(0, |backoff| backoff.from_ms);
+            record.attempts.last().map(|last| last.at_ms.max(due))
         };
         let since = waits.map(|number| ended(number).unwrap_or(job.submitted_ms)).min();
         since.unwrap_or(job.submitted_ms)
@@ -390,7 +390,7 @@ impl JobSnapshot {
     /// Returns the time until the next rollout timer fires, ms.
     pub(crate) fn rollout_timer_ms(&self, now_ms: u64) -> Option<u64> {
         let changes = |stored: &Stored<JobRecord>, all: &[Instance<'_>]| {
-            stored.record.rollout.open || all.iter().any(|i| i.draining)
+            stored.record.rollout.in_progress || all.iter().any(|i| i.draining)
         };
         let all = self.instances();
         let of_job = self.services().filter_map(|(name, stored)| {
@@ -425,7 +425,7 @@ fn is_settled(job: &JobRecord, instance: &Instance<'_>) -> bool {
 /// Returns whether an instance of another version can be replaced without a canary: it is not
 /// healthy, and there is no version to go back to. A failed update would otherwise leave two.
 fn is_expendable(job: &JobRecord, instance: &Instance<'_>) -> bool {
-    job.rollout.before.is_none()
+    job.rollout.previous.is_none()
         && !is_current(job, instance)
         && instance.record.is_none_or(|record| record.healthy_ms.is_none())
 }
@@ -480,8 +480,8 @@ fn advance(
 ) -> Vec<Transaction> {
     let record = &stored.record;
     let (name, count, version) = (&record.job.name, record.job.count, record.rollout.version);
-    if record.rollout.open {
-        if record.rollout.before.is_some()
+    if record.rollout.in_progress {
+        if record.rollout.previous.is_some()
             && !planted("service: a bad version stays")
             && let Some(failed) = view.failure(record, now_ms)
             && let Some(rollback) = record.rolled_back(failed.clone())

@@ -46,8 +46,8 @@ pub(crate) fn job(command: &str, count: u32) -> Job {
         count,
         cores_milli: 100,
         memory: 1 << 20,
-        stays: true,
-        more: ExtraResources { ports, ..ExtraResources::default() },
+        is_service: true,
+        extras: ExtraResources { ports, ..ExtraResources::default() },
         ..Job::default()
     }
 }
@@ -100,7 +100,7 @@ impl World {
         });
         let (since_ms, command) = begun.clone();
         let program = self.programs[&command];
-        let end = match (program, &grant.record.leave) {
+        let end = match (program, &grant.record.stop_reason) {
             (_, Some(_)) => Some(RunEnd::Signalled { signal: 15 }),
             (Program::Crashes, _) => Some(RunEnd::Exited { code: 7 }),
             _ => None,
@@ -117,7 +117,7 @@ impl World {
                 changes.push(Change::Delete(grants.clone()));
                 run_outcome::task_record(
                     run,
-                    grant.record.leave.clone(),
+                    grant.record.stop_reason.clone(),
                     before.as_ref(),
                     reruns,
                     ran,
@@ -149,7 +149,7 @@ impl World {
         }
         let view = self.keys.snapshot();
         let serves = |((_, name, task), grant): &(&(String, String, u32), &Stored<Grant>)| {
-            grant.record.leave.is_none()
+            grant.record.stop_reason.is_none()
                 && view.task(name, *task).is_some_and(|task| task.healthy_ms.is_some())
         };
         view.grants.iter().filter(serves).count()
@@ -162,7 +162,7 @@ impl World {
             fewest = fewest.min(self.step());
             let (view, record) = (self.keys.snapshot(), self.record());
             let count = record.job.count as usize;
-            let over = !record.rollout.open && view.healthy_count(&record) == count;
+            let over = !record.rollout.in_progress && view.healthy_count(&record) == count;
             if over && view.grants.len() == count && view.tasks.len() == count {
                 return fewest;
             }
@@ -219,9 +219,9 @@ fn an_update_has_all_instances_serve_all_the_time() {
 fn there_are_never_two_where_one_is_asked_for() {
     for count in [1, 3] {
         let mut world = World::new();
-        let once = |command: &str| Job { once: true, ..job(command, count) };
+        let at_most_once = |command: &str| Job { at_most_once: true, ..job(command, count) };
         for command in ["v1", "v2", "sick", "v2", "crashes", "v1"] {
-            world.deploy(&once(command), false);
+            world.deploy(&at_most_once(command), false);
             let steps = if command == "sick" { 20 } else { 250 };
             for _ in 0..steps {
                 world.step();
@@ -376,7 +376,7 @@ fn a_first_version_that_crashes_is_tried_again() {
     assert_eq!((failed.version, &*failed.stderr), (1, "it was me"));
     let crashing = view.totals(world.now).crashing;
     assert!(crashing.len() == 1 && crashing[0].1.contains("exit code 7"), "{crashing:?}");
-    assert!(record.rollout.open && world.runs.len() > 4, "{}", world.runs.len());
+    assert!(record.rollout.in_progress && world.runs.len() > 4, "{}", world.runs.len());
     // A new version skips the restart backoff.
     world.deploy(&job("v1", 1), false);
     let begun = world.now;
@@ -423,8 +423,8 @@ fn a_drain_does_not_stop_a_once_service_that_has_nowhere_to_go() {
         world.keys.put(keys::offer(node), encode(&record), session);
     };
     label(&mut world, "n0");
-    let ssd = crate::JobConstraint { attribute: "disk".into(), is: true, value: "ssd".into() };
-    world.deploy(&Job { once: true, constraints: vec![ssd], ..job("v1", 1) }, false);
+    let ssd = crate::JobConstraint { attribute: "disk".into(), equals: true, value: "ssd".into() };
+    world.deploy(&Job { at_most_once: true, constraints: vec![ssd], ..job("v1", 1) }, false);
     world.settle();
 
     world.keys.put(keys::drain("n0"), encode(&Drain::default()), 0);
@@ -449,7 +449,7 @@ fn two_once_services_do_not_stop_for_the_same_room() {
     let spare = world.keys.snapshot().offers["n1"].clone();
     (2..=i64::from(NODES)).for_each(|session| world.keys.end_session(session));
     for name in ["db", "web"] {
-        let job = Job { name: name.into(), once: true, cores_milli: 2_000, ..job("v1", 1) };
+        let job = Job { name: name.into(), at_most_once: true, cores_milli: 2_000, ..job("v1", 1) };
         world.keys.put(keys::job(name), encode(&JobRecord::submitted(&job, None, world.now)), 0);
     }
     for _ in 0..100 {

@@ -85,10 +85,10 @@ pub(crate) fn task_record(
         (Some(StopReason::Stopped), RunOutcome::Stalled { .. }) => (RunEnd::Stopped, String::new()),
         (None, RunOutcome::Ended { end, stderr }) if policy.is_service => {
             let (end, mut record) = requeue(end, false);
-            let last = previous.and_then(|previous| previous.again.as_ref());
+            let last = previous.and_then(|previous| previous.backoff.as_ref());
             let last =
                 RestartBackoff::after_run(last, version, at_ms.saturating_sub(since_ms), at_ms);
-            record.again = Some(RestartBackoff { address, token, stderr, ..last });
+            record.backoff = Some(RestartBackoff { address, token, stderr, ..last });
             return (end, record);
         }
         (None, RunOutcome::Ended { end, stderr }) => (end, stderr),
@@ -127,21 +127,21 @@ mod tests {
     /// A service restarts even after exit code 0 or a node stall.
     #[test]
     fn service_restarts_after_any_exit() {
-        let stays = RestartPolicy { max_reruns: 0, is_service: true };
+        let service = RestartPolicy { max_reruns: 0, is_service: true };
         let exited =
             |code| RunOutcome::Ended { end: RunEnd::Exited { code }, stderr: format!("{code}") };
         let killed =
             RunOutcome::Ended { end: RunEnd::Signalled { signal: 9 }, stderr: String::new() };
         let mut record = None;
         for run in [exited(0), RunOutcome::Stalled { started: true }, killed, exited(3)] {
-            record = Some(task_record(run, None, record.as_ref(), stays, ran()).1);
+            record = Some(task_record(run, None, record.as_ref(), service, ran()).1);
             let state = record.as_ref().map(|record| &record.state);
             assert_eq!(state, Some(&TaskState::Waiting));
         }
-        let requeue = record.clone().and_then(|record| record.again).expect("it has ended");
-        assert_eq!((requeue.ends, requeue.from_ms, &*requeue.stderr), (3, 2_030, "3"));
+        let requeue = record.clone().and_then(|record| record.backoff).expect("it has ended");
+        assert_eq!((requeue.exits, requeue.from_ms, &*requeue.stderr), (3, 2_030, "3"));
         let stopped =
-            task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), stays, ran());
+            task_record(exited(0), Some(StopReason::Stopped), record.as_ref(), service, ran());
         assert!(matches!(stopped.1.state, TaskState::Ended { end: RunEnd::Stopped, .. }));
     }
 
@@ -155,7 +155,7 @@ mod tests {
         let record = record.expect("a record");
         // Stalls never count as node losses, however many there are.
         assert_eq!((&record.state, record.lost), (&TaskState::Waiting, 0));
-        assert_eq!(record.before.last().expect("a run").to_string(), "its node stood still");
+        assert_eq!(record.attempts.last().expect("a run").to_string(), "its node stood still");
     }
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
         assert!(matches!(record.state, TaskState::Ended { stderr, .. } if stderr == "why"));
         let by = Some(StopReason::Preempted { by: "b".into() });
         let (_, record) = task_record(run, by, None, lost(10), ran());
-        assert_eq!((record.state, record.before.len()), (TaskState::Waiting, 1));
+        assert_eq!((record.state, record.attempts.len()), (TaskState::Waiting, 1));
     }
 
     #[test]

@@ -132,13 +132,13 @@ impl JobSnapshot {
     pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
         let state = self.task(&job.job.name, number).map(|task| &task.state);
         let ended = matches!(state, Some(TaskState::Ended { .. }));
-        !job.stopped && (matches!(state, None | Some(TaskState::Waiting)) || job.job.stays && ended)
+        !job.stopped && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
     }
 
     /// Returns a pending task's remaining restart backoff, ms.
     fn backoff_ms(&self, job: &str, number: u32, now_ms: u64) -> u64 {
         let version = self.jobs.get(job).map_or(0, |stored| stored.record.rollout.version);
-        let backoff = self.task(job, number).and_then(|task| task.again.as_ref());
+        let backoff = self.task(job, number).and_then(|task| task.backoff.as_ref());
         // A new version does not inherit the old one's backoff.
         backoff
             .filter(|backoff| backoff.version == version)
@@ -156,7 +156,7 @@ impl JobSnapshot {
 
     /// Returns whether none of a job's tasks will run again.
     pub fn has_ended(&self, job: &JobRecord) -> bool {
-        if job.job.stays {
+        if job.job.is_service {
             return job.stopped && !self.grants.keys().any(|(_, name, _)| *name == job.job.name);
         }
         let over = |number| match self.task(&job.job.name, number).map(|task| &task.state) {
@@ -193,7 +193,7 @@ impl JobSnapshot {
             node: node.clone(),
             allocation: stored
                 .record
-                .more
+                .extras
                 .to_allocation(stored.record.cores_milli, stored.record.memory),
             queue: stored.record.queue.clone(),
             priority: stored.record.priority,
@@ -202,8 +202,8 @@ impl JobSnapshot {
             expected_end_ms: medians
                 .get(&**job)
                 .map(|ms| stored.record.since_ms.saturating_add(*ms)),
-            protected_tasks: self.jobs.get(job).map_or(0, |stored| stored.record.job.keeps),
-            stopping: stored.record.leave.is_some(),
+            protected_tasks: self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks),
+            stopping: stored.record.stop_reason.is_some(),
             // A rollout's extra task is temporary.
             temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),
             // Not needed: the grant expires together with its node's offer.
@@ -235,7 +235,7 @@ impl JobSnapshot {
             self.retain_placeable(job, &mut tasks);
             // A batch job's record is written only at submission and when it is stopped.
             let since = stored.modified.unsigned_abs();
-            match job.together {
+            match job.gang {
                 true => {
                     Vec::from_iter((!tasks.is_empty()).then(|| self.request(job, tasks, since)))
                 }
@@ -285,7 +285,7 @@ impl JobSnapshot {
             job: job.name.clone(),
             preferred_nodes: tasks
                 .first()
-                .map(|task| job.near.preferred_nodes(*task))
+                .map(|task| job.locality.preferred_nodes(*task))
                 .unwrap_or_default(),
             tasks,
             needs: job.resources(),
@@ -294,8 +294,8 @@ impl JobSnapshot {
             priority: job.priority,
             since,
             run_ms: job.run_s.map(|s| s.saturating_mul(1_000)),
-            preferences: job.wishes.clone(),
-            spread: job.stays,
+            preferences: job.preferences.clone(),
+            spread: job.is_service,
         }
     }
 

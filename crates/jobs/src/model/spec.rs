@@ -36,7 +36,8 @@ pub struct Job {
     /// The number of tasks.
     pub count: u32,
     /// Gang scheduling: the tasks start together or not at all.
-    pub together: bool,
+    #[serde(rename = "together")]
+    pub gang: bool,
     /// CPU per task, millicores.
     pub cores_milli: u64,
     /// Memory per task, bytes.
@@ -58,23 +59,23 @@ pub struct Job {
     pub constraints: Vec<JobConstraint>,
     /// Additional resources per task.
     #[serde(flatten)]
-    pub more: ExtraResources,
+    pub extras: ExtraResources,
     /// Placement preferences.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub wishes: Preferences,
+    #[serde(rename = "wishes", default, skip_serializing_if = "is_default")]
+    pub preferences: Preferences,
     /// The nodes that hold the objects its tasks read.
-    #[serde(default, skip_serializing_if = "DataLocality::is_empty")]
-    pub near: DataLocality,
+    #[serde(rename = "near", default, skip_serializing_if = "DataLocality::is_empty")]
+    pub locality: DataLocality,
     /// The number of tasks protected from preemption.
-    #[serde(default, skip_serializing_if = "is_zero_count")]
-    pub keeps: u32,
+    #[serde(rename = "keeps", default, skip_serializing_if = "is_zero_count")]
+    pub protected_tasks: u32,
     /// Whether this is a service, whose tasks restart after any exit.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub stays: bool,
+    #[serde(rename = "stays", default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_service: bool,
     /// At-most-once execution: a task is killed before its grant can expire, so it never overlaps
     /// with its replacement.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub once: bool,
+    #[serde(rename = "once", default, skip_serializing_if = "std::ops::Not::not")]
+    pub at_most_once: bool,
     /// The HTTP health check path of a service with a port. `None` means a TCP check of the first
     /// port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -112,8 +113,8 @@ pub struct Job {
     pub image: Option<PinnedImage>,
 }
 
-fn is_default(wishes: &Preferences) -> bool {
-    *wishes == Preferences::default()
+fn is_default(preferences: &Preferences) -> bool {
+    *preferences == Preferences::default()
 }
 
 fn is_zero_count(count: &u32) -> bool {
@@ -160,7 +161,8 @@ pub struct JobConstraint {
     /// The attribute's name.
     pub attribute: String,
     /// Whether the attribute must equal the value or differ from it.
-    pub is: bool,
+    #[serde(rename = "is")]
+    pub equals: bool,
     /// The value.
     pub value: String,
 }
@@ -172,7 +174,7 @@ impl Default for Job {
             command: Vec::new(),
             env: BTreeMap::new(),
             count: 1,
-            together: false,
+            gang: false,
             cores_milli: 1_000,
             memory: 512 << 20,
             memory_max: None,
@@ -181,12 +183,12 @@ impl Default for Job {
             run_s: None,
             reruns: 10,
             constraints: Vec::new(),
-            more: ExtraResources::default(),
-            wishes: Preferences::default(),
-            near: DataLocality::default(),
-            keeps: 0,
-            stays: false,
-            once: false,
+            extras: ExtraResources::default(),
+            preferences: Preferences::default(),
+            locality: DataLocality::default(),
+            protected_tasks: 0,
+            is_service: false,
+            at_most_once: false,
             check_path: None,
             check: CheckSettings::default(),
             tcp: false,
@@ -217,7 +219,7 @@ impl Job {
         validate_name("queue", &self.queue)?;
         if let Some(image) = &self.image {
             image.name.parse::<ImageReference>()?;
-            if self.more.gpus.is_some() {
+            if self.extras.gpus.is_some() {
                 return Err(format!("job {:?}: images cannot use GPUs yet", self.name));
             }
         } else if self.command.first().is_none_or(String::is_empty) {
@@ -244,8 +246,8 @@ impl Job {
                 self.name
             ));
         }
-        let max_tasks = if self.together { GANG_MAX } else { TASKS_MAX };
-        let together = if self.together { " that begin together" } else { "" };
+        let max_tasks = if self.gang { GANG_MAX } else { TASKS_MAX };
+        let together = if self.gang { " that begin together" } else { "" };
         if self.count == 0 || self.count > max_tasks {
             return Err(format!(
                 "count {}: a job has 1 to {max_tasks} tasks{together}",
@@ -264,7 +266,7 @@ impl Job {
         if self.run_s == Some(0) {
             return Err("a task cannot run for 0 s".into());
         }
-        if self.stays && (self.together || self.run_s.is_some()) {
+        if self.is_service && (self.gang || self.run_s.is_some()) {
             return Err(format!(
                 "job {:?} is a service: its tasks begin one by one, and have no run time",
                 self.name
@@ -277,32 +279,32 @@ impl Job {
                     "check path {path:?}: it begins with / and has at most {CHECK_PATH_MAX} plain characters"
                 ));
             }
-            if !self.stays || self.more.ports.is_empty() {
+            if !self.is_service || self.extras.ports.is_empty() {
                 return Err("only a service with a port can have a check".into());
             }
         }
         if let Some(scaling) = &self.scaling {
             scaling.validate()?;
-            if !self.stays || self.more.ports.is_empty() {
+            if !self.is_service || self.extras.ports.is_empty() {
                 return Err("only a service with a port can follow its load".into());
             }
         }
-        for (index, port) in self.more.ports.iter().enumerate() {
+        for (index, port) in self.extras.ports.iter().enumerate() {
             validate_name("port", &port.name)?;
             let same = |other: &Port| port.variable() == other.variable();
-            if self.more.ports[..index].iter().any(same) {
+            if self.extras.ports[..index].iter().any(same) {
                 return Err(format!("port {:?}: another has this name", port.name));
             }
         }
         self.validate_lifecycle()?;
-        self.wishes.validate()?;
+        self.preferences.validate()?;
         self.resources().validate()
     }
 
     fn validate_lifecycle(&self) -> Result<(), String> {
         self.stop.validate()?;
         self.check.validate()?;
-        let has_port = self.stays && !self.more.ports.is_empty();
+        let has_port = self.is_service && !self.extras.ports.is_empty();
         if !has_port && (self.tcp || !self.check.is_default()) {
             return Err("only a service with a port can have a check or a protocol".into());
         }
@@ -322,7 +324,7 @@ impl Job {
 
     /// Returns the resources each task needs.
     pub fn resources(&self) -> Requirements {
-        let ExtraResources { disk, bandwidth, gpus, ports, licences } = &self.more;
+        let ExtraResources { disk, bandwidth, gpus, ports, licences } = &self.extras;
         let (cores, memory) = (self.cores_milli, self.memory);
         Requirements {
             amounts: Resources { cores, memory, disk: *disk, bandwidth: *bandwidth, gpus: 0 },
@@ -337,11 +339,11 @@ impl Job {
     pub(crate) fn to_stored(&self) -> Job {
         let mut job = self.clone();
         for ((name, value), is_needed) in [
-            (SERVICES_ATTRIBUTE, job.stays),
+            (SERVICES_ATTRIBUTE, job.is_service),
             (IMAGES_ATTRIBUTE, job.image.is_some()),
             (VOLUMES_ATTRIBUTE, job.needs_volume_support()),
         ] {
-            let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
+            let supports = JobConstraint { attribute: name.into(), equals: true, value: value.into() };
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
         }
@@ -352,15 +354,15 @@ impl Job {
     /// Adds the constraint of an isolated job, and the relay port of an isolated service.
     fn add_isolation_needs(&mut self) {
         let (name, value) = ISOLATION_ATTRIBUTE;
-        let supports = JobConstraint { attribute: name.into(), is: true, value: value.into() };
+        let supports = JobConstraint { attribute: name.into(), equals: true, value: value.into() };
         self.constraints.retain(|existing| *existing != supports);
-        self.more.ports.retain(|port| port.name != RELAY_PORT);
+        self.extras.ports.retain(|port| port.name != RELAY_PORT);
         if self.isolation.is_some() {
             self.constraints.push(supports);
             // Unpublished services are often databases, whose connections never drain.
-            self.tcp |= self.stays && self.more.ports.is_empty();
+            self.tcp |= self.is_service && self.extras.ports.is_empty();
             let relay = Port { name: RELAY_PORT.into(), number: None };
-            self.more.ports.extend(self.stays.then_some(relay));
+            self.extras.ports.extend(self.is_service.then_some(relay));
         }
     }
 
@@ -370,8 +372,8 @@ impl Job {
 }
 
 impl From<JobConstraint> for Constraint {
-    fn from(JobConstraint { attribute, is, value }: JobConstraint) -> Constraint {
-        Constraint { attribute, test: if is { Operator::Is } else { Operator::IsNot }, value }
+    fn from(JobConstraint { attribute, equals, value }: JobConstraint) -> Constraint {
+        Constraint { attribute, test: if equals { Operator::Is } else { Operator::IsNot }, value }
     }
 }
 
@@ -387,8 +389,8 @@ mod tests {
         let port = |name: &str, number| Port { name: name.into(), number };
         for (other, wanted) in [("db", "port 80 is asked for twice"), ("WEB", "has this name")] {
             let ports = vec![port("web", Some(80)), port(other, Some(80))];
-            let more = ExtraResources { ports, ..ExtraResources::default() };
-            let why = Job { more, ..good.clone() }.validate().expect_err("two alike");
+            let extras = ExtraResources { ports, ..ExtraResources::default() };
+            let why = Job { extras, ..good.clone() }.validate().expect_err("two alike");
             assert!(why.contains(wanted), "{why}");
         }
         let bad: [(&str, Spoil); 14] = [
@@ -399,17 +401,17 @@ mod tests {
             ("zero byte", |job| job.command.push("\0".into())),
             ("variable", |job| drop(job.env.insert("A=B".into(), String::new()))),
             ("262145 bytes", |job| job.command = vec!["x".repeat((256 << 10) + 1)]),
-            ("40 tasks that begin together", |job| (job.count, job.together) = (41, true)),
+            ("40 tasks that begin together", |job| (job.count, job.gang) = (41, true)),
             ("priority", |job| job.priority = 101),
             ("memory_max", |job| job.memory_max = Some(1)),
             ("1 to 64", |job| {
-                job.more.gpus = Some(GpuRequest { count: 65, ..GpuRequest::default() })
+                job.extras.gpus = Some(GpuRequest { count: 65, ..GpuRequest::default() })
             }),
             ("gpu share 1.5", |job| {
-                job.more.gpus = Some(GpuRequest { milli: 1_500, ..GpuRequest::default() });
+                job.extras.gpus = Some(GpuRequest { milli: 1_500, ..GpuRequest::default() });
             }),
-            ("licence \"a b\"", |job| job.more.licences = [("a b".into(), 1)].into()),
-            ("needs one", |job| job.more.licences = [("a".into(), 0)].into()),
+            ("licence \"a b\"", |job| job.extras.licences = [("a b".into(), 1)].into()),
+            ("needs one", |job| job.extras.licences = [("a".into(), 0)].into()),
         ];
         for (wanted, spoil) in bad {
             let mut job = good.clone();

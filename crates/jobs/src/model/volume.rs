@@ -76,7 +76,7 @@ impl JobSnapshot {
     /// Returns the job whose placed instance has the volume.
     fn volume_holder(&self, volume: &str, number: u32) -> Option<&str> {
         let found = self.grants.iter().find(|((_, _, task), grant)| {
-            *task == number && grant.record.more.volumes.iter().any(|name| name == volume)
+            *task == number && grant.record.extras.volumes.iter().any(|name| name == volume)
         });
         found.map(|((_, job, _), _)| job.as_str())
     }
@@ -86,7 +86,7 @@ impl JobSnapshot {
         self.volume_holder(volume, *number).or_else(|| {
             let mut active = self.jobs.values().map(|stored| &stored.record).filter(|r| !r.stopped);
             let found = active.find(|record| {
-                let rollback = record.rollout.before.as_ref();
+                let rollback = record.rollout.previous.as_ref();
                 *number < record.job.count
                     && (record.job.mounts(volume) || rollback.is_some_and(|v| v.job.mounts(volume)))
             });

@@ -61,7 +61,7 @@ impl Job {
         if self.volumes.is_empty() {
             return Ok(());
         }
-        if !self.stays || self.scaling.is_some() {
+        if !self.is_service || self.scaling.is_some() {
             return Err("only a service with a fixed number of instances can have volumes".into());
         }
         if self.volumes.len() > VOLUMES_MAX {

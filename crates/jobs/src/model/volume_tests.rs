@@ -186,7 +186,7 @@ fn older_releases_cannot_read_or_receive_a_job_with_volumes() {
     assert!(!is_readable(&JobRecord::submitted(&isolated, None, 0)));
     let mut record = JobRecord::submitted(&database("v1", 1), None, 0);
     assert!(!is_readable(&record));
-    record.rollout.open = false;
+    record.rollout.in_progress = false;
     assert!(!is_readable(&record.updated(&job("v2", 1), false, 0)), "it may be rolled back");
 
     let mut world = World::new();
@@ -202,7 +202,7 @@ fn fixed_port_is_updated_in_place_only_without_a_spare_machine() {
         let mut world = World::new();
         let fixed = |command: &str| {
             let mut job = job(command, count);
-            job.more.ports[0].number = Some(80);
+            job.extras.ports[0].number = Some(80);
             job
         };
         world.deploy(&fixed("v1"), false);

@@ -24,7 +24,7 @@ impl JobSnapshot {
     /// Returns the queries of all active services.
     pub(crate) fn queries(&self) -> Queries {
         let all = self.jobs.iter().filter(|(_, stored)| !stored.record.stopped);
-        let query = |job: &crate::Job| Some(job.scaling.as_ref()?.measure.as_ref()?.query.clone());
+        let query = |job: &crate::Job| Some(job.scaling.as_ref()?.metric.as_ref()?.query.clone());
         all.filter_map(|(name, stored)| Some((name.clone(), query(&stored.record.job)?))).collect()
     }
 }

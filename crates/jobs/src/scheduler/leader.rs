@@ -21,7 +21,7 @@ pub(crate) async fn run(client: &Client, session: &Session, settings: &NodeSetti
     let node = &*settings.name;
     loop {
         let options = LockOptions { owner: node.to_owned(), ..LockOptions::default() };
-        match session.lock_with(keys::OFFICE, options).await {
+        match session.lock_with(keys::LEADER_LOCK, options).await {
             Ok(leadership) => {
                 tracing::info!(node, "this node places the cluster's jobs");
                 let (sender, queries) = watch::channel(BTreeMap::new());

@@ -123,11 +123,11 @@ fn start_cluster(runc: &Path, busybox: &Path) -> Cluster {
 fn service(application: &str, name: &str, image: &str, node: &str) -> Job {
     Job {
         name: format!("{application}-{name}"),
-        stays: true,
+        is_service: true,
         cores_milli: 100,
         memory: 64 << 20,
         image: Some(PinnedImage { name: format!("{image}:1"), digest: None }),
-        constraints: vec![JobConstraint { attribute: "node".into(), is: true, value: node.into() }],
+        constraints: vec![JobConstraint { attribute: "node".into(), equals: true, value: node.into() }],
         isolation: Some(Isolation {
             application: application.into(),
             names: vec![name.into()],
@@ -225,7 +225,7 @@ fn run_applications(mut cluster: Cluster) {
     deploy(&cluster, &service("blog", "db", "plain", "n0"));
     deploy(&cluster, &service("blog", "wiki", "plain", "n0"));
     let mut job = service("shop", "web", "plain", "n1");
-    job.more.ports.push(Port { name: "http".into(), number: None });
+    job.extras.ports.push(Port { name: "http".into(), number: None });
     job.env.insert("GOODBYE".into(), format!("http://{outside}/goodbye"));
     deploy(&cluster, &job);
     let [.., web] =
@@ -233,7 +233,7 @@ fn run_applications(mut cluster: Cluster) {
     wait_for("the failing check", TIMEOUT, || {
         let view = block_on(async { JobClient::new(connect(&cluster).await).view().await });
         let task = view.ok().and_then(|mut view| view.tasks.remove(&("shop-db".to_owned(), 1)));
-        let fails = task.is_some_and(|task| task.record.unwell.contains("\"task 1\""));
+        let fails = task.is_some_and(|task| task.record.health_error.contains("\"task 1\""));
         fails.then_some(()).ok_or_else(|| describe(&cluster, "shop-db"))
     });
 

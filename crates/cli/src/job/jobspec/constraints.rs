@@ -25,7 +25,7 @@ pub(super) fn parse_condition(
     extra_field: &str,
 ) -> Outcome<(JobConstraint, Option<String>)> {
     let name = block.identifier();
-    let mut like = JobConstraint { attribute: String::new(), is: true, value: String::new() };
+    let mut like = JobConstraint { attribute: String::new(), equals: true, value: String::new() };
     let mut further = None;
     let known: Vec<&str> = ["attribute", "operator", "value", extra_field]
         .into_iter()
@@ -39,8 +39,8 @@ pub(super) fn parse_condition(
             ("attribute", name) => like.attribute = name,
             ("value", value) => like.value = value,
             ("operator", operator) => match &*operator {
-                "=" | "==" | "is" => like.is = true,
-                "!=" | "not" => like.is = false,
+                "=" | "==" | "is" => like.equals = true,
+                "!=" | "not" => like.equals = false,
                 other => {
                     return Err(format!("{name}: operator {other:?}; = and != are known here"));
                 }

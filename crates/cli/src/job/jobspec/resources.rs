@@ -26,14 +26,14 @@ pub(super) fn parse_resources(block: &Block, job: &mut Job, notes: &mut ParseNot
                 _ => return Err(unknown_field(structure, "resources", &known)),
             },
             Structure::Block(b) => match b.identifier() {
-                "device" if job.more.gpus.is_none() => job.more.gpus = Some(parse_device(b)?),
+                "device" if job.extras.gpus.is_none() => job.extras.gpus = Some(parse_device(b)?),
                 "device" => return Err("resources: there are two devices: a task has one".into()),
                 "licences" => {
                     for inner in b.body.iter() {
                         let Structure::Attribute(a) = inner else {
                             return Err(unknown_field(inner, "licences", &["NAME = COUNT"]));
                         };
-                        job.more.licences.insert(a.key().to_owned(), number(a)?);
+                        job.extras.licences.insert(a.key().to_owned(), number(a)?);
                     }
                 }
                 _ => return Err(unknown_field(structure, "resources", &known)),

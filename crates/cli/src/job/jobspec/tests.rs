@@ -77,10 +77,10 @@ fn parses_a_nomad_job_file() {
         reruns: 0,
         constraints: vec![JobConstraint {
             attribute: "arch".into(),
-            is: false,
+            equals: false,
             value: "arm".into(),
         }],
-        more: ExtraResources {
+        extras: ExtraResources {
             disk: 100 << 20,
             bandwidth: 10_000_000,
             gpus: Some(GpuRequest { count: 2, milli: 500, model: "V100".into(), memory: 0 }),
@@ -90,7 +90,7 @@ fn parses_a_nomad_job_file() {
             ],
             licences: [("matlab".to_owned(), 1)].into(),
         },
-        wishes: Preferences {
+        preferences: Preferences {
             strategy: Strategy::Fast,
             affinities: vec![Affinity { to: is("disk", "ssd"), weight: -20 }],
             kind: String::new(),
@@ -121,7 +121,7 @@ fn docker_driver_accepts_an_image() {
 fn service_job_rejects_a_run_time() {
     let service = GOOD.replacen("\"batch\"", "\"service\"", 1);
     let (job, _) = parse(&service, false).expect("it is read");
-    assert!(job.stays && job.validate().is_err_and(|reason| reason.contains("no run time")));
+    assert!(job.is_service && job.validate().is_err_and(|reason| reason.contains("no run time")));
     let (endless, _) =
         parse(&service.replacen("run_time = \"10m\"", "", 1), false).expect("it is read");
     assert_eq!(endless.validate(), Ok(()));
@@ -158,14 +158,14 @@ job "shop" {
 }
 "#;
     let (job, notes) = parse(text, true).expect("it is read");
-    let sizes = ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: Some(9), measure: None };
+    let sizes = ScalingPolicy { min: 2, max: 10, requests: 20, latency_ms: Some(9), metric: None };
     let wanted = Job {
         command: vec!["web".into()],
         check_path: Some("/up".into()),
         check: CheckSettings { interval_ms: Some(10_000), ..CheckSettings::default() },
         scaling: Some(sizes),
         env_from: [("DB_URL".to_owned(), "shop/db-url".to_owned())].into(),
-        more: ExtraResources {
+        extras: ExtraResources {
             ports: vec![Port { name: "http".into(), number: None }],
             ..ExtraResources::default()
         },
@@ -199,7 +199,7 @@ fn service_port_user_and_stop_settings_are_obeyed() {
     };
     let (job, notes) = with_port("db").expect("it is read");
     assert!(notes.warnings().is_empty());
-    assert_eq!(job.more.ports.iter().map(|port| &*port.name).collect::<Vec<_>>(), ["db", "web"]);
+    assert_eq!(job.extras.ports.iter().map(|port| &*port.name).collect::<Vec<_>>(), ["db", "web"]);
     assert_eq!((job.user.as_deref(), job.stop.signal.as_deref()), (Some("db"), Some("SIGINT")));
     assert_eq!(job.stop.grace_ms, Some(8_000));
     assert!(with_port("admin").is_err_and(|reason| reason.contains("no such port")));
@@ -213,7 +213,7 @@ fn ignored_fields_are_accepted_and_reported() {
         .replacen("{ size = 100 }", "{\n size = 100\n sticky = true\n }", 1)
         .replacen("cores  = 0.5", "cpu = 500", 1);
     let (job, notes) = parse(&theirs, false).expect("it is read");
-    assert_eq!((job.cores_milli, job.more.disk), (250, 100 << 20));
+    assert_eq!((job.cores_milli, job.extras.disk), (250, 100 << 20));
     let wanted = [
         "datacenters, sticky, update have no effect here",
         "cpu = 500 MHz is taken as cores = 0.25",
