@@ -144,7 +144,8 @@ impl JobClient {
             let fails =
                 |stored: &Stored<JobRecord>| view.failure(&stored.record, now_ms()).is_some();
             let force_restart = force_restart || active.is_some_and(fails);
-            let previous = before.map(|stored| &stored.record).filter(|record| record.job.is_service);
+            let previous =
+                before.map(|stored| &stored.record).filter(|record| record.job.is_service);
             let job = change(previous.map(|record| &record.job)).map_err(JobError::Invalid)?;
             job.validate().map_err(JobError::Invalid)?;
             view.admit(&job).map_err(JobError::Invalid)?;

@@ -414,7 +414,8 @@ impl RolloutProgress {
             message.push(format!("{name} waits\n{}", show::indented(&reason.to_string(), "  ")));
         }
         for number in 0..=record.job.count {
-            if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty()) {
+            if let Some(task) = view.task(name, number).filter(|task| !task.health_error.is_empty())
+            {
                 message.push(format!("{name}/{number} is not well yet: {}", task.health_error));
             }
         }

@@ -299,7 +299,8 @@ fn parse_task(block: &Block, job: &mut Job, notes: &mut ParseNotes) -> Outcome {
                 "kill_timeout" => job.stop.grace_ms = Some(parse_millis(&text(a)?)?),
                 "run_time" => job.run_s = Some(super::parse_seconds(&text(a)?)?),
                 "work" => {
-                    job.preferences.work_ms = super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
+                    job.preferences.work_ms =
+                        super::parse_seconds(&text(a)?)?.saturating_mul(1_000);
                 }
                 _ => notes.ignore_or_reject(structure, "the task", &known)?,
             },

@@ -29,8 +29,7 @@ pub(super) fn printable_lines(text: &str, by: &str) -> String {
 
 /// Formats the error for a job that no node can run.
 pub(super) fn unplaceable_message(job: &Job, reason: &Explanation) -> String {
-    let tasks =
-        if job.gang { format!("{} tasks that need", job.count) } else { "it needs".into() };
+    let tasks = if job.gang { format!("{} tasks that need", job.count) } else { "it needs".into() };
     format!(
         "no node can run job {:?}: {tasks} {}\n{}\nnothing was submitted; --anyway has it wait for \
          a node that can",
@@ -140,7 +139,10 @@ fn job_json(view: &JobSnapshot, known: &Stored<JobRecord>) -> Value {
 }
 
 /// Prints a service's current version and the versions it can revert to.
-fn print_versions(name: &str, Rollout { version, in_progress: open, previous: before, failed, past }: &Rollout) {
+fn print_versions(
+    name: &str,
+    Rollout { version, in_progress: open, previous: before, failed, past }: &Rollout,
+) {
     let before = before.as_ref().filter(|_| *open);
     match before {
         Some(before) => line!(

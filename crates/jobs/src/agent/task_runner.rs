@@ -499,7 +499,9 @@ impl TaskRunner {
             // A convention that many servers follow.
             all.insert("PORT".into(), first.to_string());
         }
-        all.extend(job.locality.s3_url(&settings.name).map(|url| (S3_URL_VARIABLE.into(), url.into())));
+        all.extend(
+            job.locality.s3_url(&settings.name).map(|url| (S3_URL_VARIABLE.into(), url.into())),
+        );
         all.extend(job.env.clone());
         all.extend(ports().map(|(port, number)| (port.variable(), number.to_string())));
         if !self.shared.offer().gpus.is_empty() {

@@ -183,7 +183,12 @@ impl TaskRunner {
             memory_limit: job.memory_max.unwrap_or(self.grant.memory),
             totals: Mutex::default(),
         };
-        self.shared.settings.usage.track(self.usage_name(), run, !job.is_service, self.grant.since_ms)
+        self.shared.settings.usage.track(
+            self.usage_name(),
+            run,
+            !job.is_service,
+            self.grant.since_ms,
+        )
     }
 
     /// Counts an end of a service's instance that nobody asked for.

@@ -86,7 +86,8 @@ impl JobSnapshot {
     pub(crate) fn compare_canary(&self, job: &JobRecord) -> Option<CanaryComparison> {
         let old_version = job.rollout.previous.as_ref().filter(|_| job.rollout.in_progress)?.number;
         let of = |version: u64| {
-            let all = self.loads.values().filter_map(|load| load.record.responses.get(&job.job.name));
+            let all =
+                self.loads.values().filter_map(|load| load.record.responses.get(&job.job.name));
             all.filter_map(|all| all.get(&version))
                 .fold(RequestCounts::default(), |sum, one| sum.plus(*one))
         };

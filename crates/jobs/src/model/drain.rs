@@ -54,7 +54,8 @@ impl JobSnapshot {
     /// Whether this is an instance on a drained node that has to stop before its replacement starts.
     /// It must not stop unless the replacement has room.
     fn must_stop_to_move(&self, (node, job, _): &GrantKey) -> bool {
-        let moves = |r: &JobRecord| r.job.is_service && r.job.volumes.is_empty() && self.stops_first(r);
+        let moves =
+            |r: &JobRecord| r.job.is_service && r.job.volumes.is_empty() && self.stops_first(r);
         self.drains.contains_key(node)
             && self.jobs.get(job).is_some_and(|known| moves(&known.record))
     }
@@ -62,7 +63,9 @@ impl JobSnapshot {
     /// Whether such an instance is stopping. They move one at a time, or two could count on the same room.
     pub(crate) fn is_move_in_progress(&self) -> bool {
         let mut grants = self.grants.iter();
-        grants.any(|(place, grant)| grant.record.stop_reason.is_some() && self.must_stop_to_move(place))
+        grants.any(|(place, grant)| {
+            grant.record.stop_reason.is_some() && self.must_stop_to_move(place)
+        })
     }
 
     /// The scheduler's state once an instance has stopped, and the request for its replacement.

@@ -221,7 +221,8 @@ impl World {
         }
         self.keys.end_session(earlier);
         let agent = &mut self.processes[node];
-        let is_adopted = |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
+        let is_adopted =
+            |run: &String| granted.contains(run) || self.bug == Some(Bug::AdoptsBlindly);
         agent.uses = uses.into_iter().filter(|(run, _)| is_adopted(run)).collect();
         self.adopted += agent.uses.len() as u64;
         (agent.started, agent.finished) = (started, finished);
@@ -440,7 +441,8 @@ fn end_transaction(
         version: 0,
     };
     let reruns = RestartPolicy { max_reruns: 1_000, is_service: false };
-    let (_, record) = run_outcome::task_record(run, grant.record.stop_reason.clone(), None, reruns, ran);
+    let (_, record) =
+        run_outcome::task_record(run, grant.record.stop_reason.clone(), None, reruns, ran);
     let put = Change::Put(keys::task(job, task), encode(&record), 0);
     (vec![Condition::Created(key.clone(), token)], vec![put, Change::Delete(key)])
 }

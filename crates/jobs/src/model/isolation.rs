@@ -135,7 +135,13 @@ mod tests {
 
     fn service(isolation: Isolation) -> Job {
         let image = Some(PinnedImage { name: "db:1".into(), digest: None });
-        Job { name: "db".into(), is_service: true, image, isolation: Some(isolation), ..Job::default() }
+        Job {
+            name: "db".into(),
+            is_service: true,
+            image,
+            isolation: Some(isolation),
+            ..Job::default()
+        }
     }
 
     fn shop() -> Isolation {

@@ -141,7 +141,13 @@ impl JobRecord {
         let now = || Box::new(ServiceVersion { number: rollout.version, job: self.job.clone() });
         let before = if rollout.in_progress { rollout.previous.clone() } else { Some(now()) };
         let (failed, past) = (rollout.failed.clone(), rollout.past.clone());
-        let rollout = Rollout { version: rollout.next_version(), in_progress: true, previous: before, failed, past };
+        let rollout = Rollout {
+            version: rollout.next_version(),
+            in_progress: true,
+            previous: before,
+            failed,
+            past,
+        };
         JobRecord { job, submitted_ms: now_ms, stopped: false, rollout }
     }
 
@@ -150,7 +156,8 @@ impl JobRecord {
         let before = self.rollout.previous.as_ref()?;
         let job = before.job.with_size_of(&self.job);
         let (version, past) = (before.number, self.rollout.past.clone());
-        let rollout = Rollout { version, in_progress: true, previous: None, failed: Some(failed), past };
+        let rollout =
+            Rollout { version, in_progress: true, previous: None, failed: Some(failed), past };
         Some(JobRecord { job, rollout, ..self.clone() })
     }
 }
@@ -220,7 +227,9 @@ fn remaining_ms(since_ms: u64, duration_ms: u64, now_ms: u64) -> u64 {
 impl JobSnapshot {
     /// Returns the services that have not been stopped.
     fn services(&self) -> impl Iterator<Item = (&String, &Stored<JobRecord>)> {
-        self.jobs.iter().filter(|(_, stored)| stored.record.job.is_service && !stored.record.stopped)
+        self.jobs
+            .iter()
+            .filter(|(_, stored)| stored.record.job.is_service && !stored.record.stopped)
     }
 
     /// Returns the instances of each service.
@@ -246,7 +255,8 @@ impl JobSnapshot {
         if job.at_most_once || job.stop_first || !job.volumes.is_empty() {
             return true;
         }
-        if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none()) {
+        if !record.rollout.in_progress || job.extras.ports.iter().all(|port| port.number.is_none())
+        {
             return false;
         }
         // With a fixed port, the extra task needs a machine of its own.
@@ -360,7 +370,8 @@ impl JobSnapshot {
                     let why = &record.health_error;
                     return Some((name.clone(), format!("{name}/{number} at {node}: {why}")));
                 }
-                let backoff = record.backoff.as_ref().filter(|backoff| backoff.version == version)?;
+                let backoff =
+                    record.backoff.as_ref().filter(|backoff| backoff.version == version)?;
                 let last = record.attempts.last().filter(|_| backoff.exits >= CRASHES_MAX)?;
                 let how = format!(
                     "{name}/{number} at {}: {} ({} times)",

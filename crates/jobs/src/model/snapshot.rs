@@ -132,7 +132,8 @@ impl JobSnapshot {
     pub fn is_pending(&self, job: &JobRecord, number: u32) -> bool {
         let state = self.task(&job.job.name, number).map(|task| &task.state);
         let ended = matches!(state, Some(TaskState::Ended { .. }));
-        !job.stopped && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
+        !job.stopped
+            && (matches!(state, None | Some(TaskState::Waiting)) || job.job.is_service && ended)
     }
 
     /// Returns a pending task's remaining restart backoff, ms.
@@ -202,7 +203,10 @@ impl JobSnapshot {
             expected_end_ms: medians
                 .get(&**job)
                 .map(|ms| stored.record.since_ms.saturating_add(*ms)),
-            protected_tasks: self.jobs.get(job).map_or(0, |stored| stored.record.job.protected_tasks),
+            protected_tasks: self
+                .jobs
+                .get(job)
+                .map_or(0, |stored| stored.record.job.protected_tasks),
             stopping: stored.record.stop_reason.is_some(),
             // A rollout's extra task is temporary.
             temporary: (self.jobs.get(job)).is_some_and(|stored| *task >= stored.record.job.count),

@@ -343,7 +343,8 @@ impl Job {
             (IMAGES_ATTRIBUTE, job.image.is_some()),
             (VOLUMES_ATTRIBUTE, job.needs_volume_support()),
         ] {
-            let supports = JobConstraint { attribute: name.into(), equals: true, value: value.into() };
+            let supports =
+                JobConstraint { attribute: name.into(), equals: true, value: value.into() };
             job.constraints.retain(|existing| *existing != supports);
             job.constraints.extend(is_needed.then_some(supports));
         }

@@ -127,7 +127,11 @@ fn service(application: &str, name: &str, image: &str, node: &str) -> Job {
         cores_milli: 100,
         memory: 64 << 20,
         image: Some(PinnedImage { name: format!("{image}:1"), digest: None }),
-        constraints: vec![JobConstraint { attribute: "node".into(), equals: true, value: node.into() }],
+        constraints: vec![JobConstraint {
+            attribute: "node".into(),
+            equals: true,
+            value: node.into(),
+        }],
         isolation: Some(Isolation {
             application: application.into(),
             names: vec![name.into()],
